@@ -28,7 +28,7 @@ use crate::gossip::{Gossip, GossipSocket};
 use crate::http::{self, Https};
 use crate::model::{Member, MemberState, Timestamp};
 use crate::net;
-use crate::ops::{Handles, Ops, PublicKeys};
+use crate::ops::{Consul, Handles, Ops, PublicKeys};
 use crate::peer::{Bound, Endpoint, SiteDialer};
 use crate::proto::reconcile::SessionLimits;
 use crate::proto::secret::Secret;
@@ -208,7 +208,7 @@ async fn serve(
         tokio::select! {
             biased;
             _ = futures_util::future::join(clients, sites) => {}
-            never = ops.tend_sessions() => match never {},
+            never = Consul::new(&ops).tend_sessions() => match never {},
         }
     });
     start(&mut parts, "the systemd notifier", |stop| {

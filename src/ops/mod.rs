@@ -50,6 +50,7 @@ pub(crate) use crate::peer::{Tunnel, websocket_accept};
 use access::{AccessControl, Bounds, WritesInFlight};
 pub(crate) use access::{Admin, Caller, ClientConnection, Rights};
 pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
+pub use consul::Consul;
 pub(crate) use error::{Error, Extra, FailedCondition};
 use forwarded::Visitors;
 pub use handles::{Handles, LeaveRequest};

@@ -16,7 +16,7 @@ use crate::api::Base64;
 use crate::http::extract::RequestBody;
 use crate::http::respond::{self, JSON};
 use crate::ops::consul::{ConsulQuery, Indexed, Item, Verb, VerbFailure, key_of, prefix_of};
-use crate::ops::{BodyPermit, Error, Ops};
+use crate::ops::{BodyPermit, Consul, Error, Ops};
 
 /// A key and its value in a response.
 #[derive(Serialize)]
@@ -58,7 +58,7 @@ pub(super) async fn get(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
     } else {
         ConsulQuery::Key(key_of(&name)?)
     };
-    let Indexed { index, found } = ops.consul_read(&client.caller, &query, options).await?;
+    let Indexed { index, found } = Consul::new(&ops).read(&client.caller, &query, options).await?;
     let is_names = matches!(query, ConsulQuery::Names(..));
     if found.value.is_empty() && !(is_names && name.is_empty()) {
         return Ok(with_index(StatusCode::NOT_FOUND.into_response(), index));
@@ -104,7 +104,7 @@ pub(super) async fn put(
         (key, Some(session)) => Verb::Unlock { key, value, flags, session },
         (key, None) => Verb::Set { key, value, flags, index },
     };
-    ops.admit_verb(&client.caller, &verb(Bytes::new()))?;
+    Consul::new(&ops).admit(&client.caller, &verb(Bytes::new()))?;
     let (value, permit) = body?.value(&client.caller).await?;
     apply(&ops, &client, verb(value), permit).await
 }
@@ -113,7 +113,7 @@ pub(super) async fn delete(State(ops): State<Arc<Ops>>, client: Client) -> Reply
     let name = client.path_after(1)?;
     client.check_exclusive(&["cas", "recurse"])?;
     if client.has("recurse") {
-        ops.consul_delete_tree(&client.caller, &prefix_of(&name)?).await?;
+        Consul::new(&ops).delete_tree(&client.caller, &prefix_of(&name)?).await?;
         return json_response(&true);
     }
     let verb = Verb::Delete { key: key_of(&name)?, index: client.number("cas")? };
@@ -121,7 +121,7 @@ pub(super) async fn delete(State(ops): State<Arc<Ops>>, client: Client) -> Reply
 }
 
 async fn apply(ops: &Arc<Ops>, client: &Client, verb: Verb, body: BodyPermit) -> Reply {
-    let failures = ops.consul_txn(&client.caller, vec![verb], body).await?.err();
+    let failures = Consul::new(ops).txn(&client.caller, vec![verb], body).await?.err();
     match failures.into_iter().flatten().next() {
         None => json_response(&true),
         Some((_, VerbFailure::Conflict(_))) => json_response(&false),

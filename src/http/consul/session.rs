@@ -15,7 +15,7 @@ use crate::http::extract::RequestBody;
 use crate::http::respond::{self, JSON};
 use crate::model::shown;
 use crate::ops::consul::{ConsulSession, ConsulSessionInfo, Indexed};
-use crate::ops::{Error, Ops};
+use crate::ops::{Consul, Error, Ops};
 
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(86_400);
 const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
@@ -28,7 +28,7 @@ pub(super) async fn create(
     client: Client,
     body: Result<RequestBody, Error>,
 ) -> Reply {
-    ops.admit_sessions(&client.caller)?;
+    Consul::new(&ops).sessions().admit(&client.caller)?;
     let (body, _permit) = body?.value(&client.caller).await?;
     if body.len() > BODY_BYTES_MAX {
         let text = format!("Request too large: a session is limited to {BODY_BYTES_MAX} bytes");
@@ -36,7 +36,8 @@ pub(super) async fn create(
     }
     let node = client.caller.site().map_or(&ops.member().name, |site| &site.name);
     let session = parse(if body.is_empty() { b"{}" } else { &body }, node)?;
-    json_response(&json!({ "ID": ops.create_session(&client.caller, session).await? }))
+    let id = Consul::new(&ops).sessions().create(&client.caller, session).await?;
+    json_response(&json!({ "ID": id }))
 }
 
 fn parse(body: &[u8], own_node: &str) -> Result<ConsulSession, Failure> {
@@ -118,7 +119,9 @@ fn session_id(client: &Client) -> Result<Uuid, Error> {
 }
 
 pub(super) async fn renew(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
-    let Some(info) = ops.renew_session(&client.caller, session_id(&client)?).await? else {
+    let Some(info) =
+        Consul::new(&ops).sessions().renew(&client.caller, session_id(&client)?).await?
+    else {
         let text = format!("Session id '{}' not found", shown(&client.path_after(2)?));
         return Err(Failure::new(StatusCode::NOT_FOUND, text));
     };
@@ -126,7 +129,7 @@ pub(super) async fn renew(State(ops): State<Arc<Ops>>, client: Client) -> Reply 
 }
 
 pub(super) async fn destroy(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
-    ops.destroy_session(&client.caller, session_id(&client)?).await?;
+    Consul::new(&ops).sessions().destroy(&client.caller, session_id(&client)?).await?;
     json_response(&true)
 }
 
@@ -145,9 +148,14 @@ pub(super) async fn list(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
     respond_with(&ops, &client, None, None).await
 }
 
-async fn respond_with(ops: &Ops, client: &Client, id: Option<Uuid>, node: Option<&str>) -> Reply {
+async fn respond_with(
+    ops: &Arc<Ops>,
+    client: &Client,
+    id: Option<Uuid>,
+    node: Option<&str>,
+) -> Reply {
     let Indexed { index, found } =
-        ops.list_sessions(&client.caller, id, node, client.read_options()?).await?;
+        Consul::new(ops).sessions().list(&client.caller, id, node, client.read_options()?).await?;
     let text = ops.render(found, |sessions, to| {
         respond::write_json(&sessions.iter().map(describe).collect::<Vec<_>>(), to)
     });

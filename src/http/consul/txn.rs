@@ -21,7 +21,7 @@ use crate::http::relay::Relay;
 use crate::http::respond::{self, JSON};
 use crate::model::shown;
 use crate::ops::consul::{Verb, VerbFailure, key_of};
-use crate::ops::{Error, Intent, Ops, check_list_length};
+use crate::ops::{Consul, Error, Intent, Ops, check_list_length};
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -64,12 +64,12 @@ pub(super) async fn txn(
         && !verbs.is_empty()
         && verbs.iter().all(|verb| verb.key().is_strong())
     {
-        verbs.iter().try_for_each(|verb| ops.admit_verb(&client.caller, verb))?;
+        verbs.iter().try_for_each(|verb| Consul::new(&ops).admit(&client.caller, verb))?;
         let is_write = verbs.iter().any(Verb::is_write);
         return Ok(Box::pin(relay.send(&ops, &client.caller, &text, is_write)).await?);
     }
     drop(text);
-    match ops.consul_txn(&client.caller, verbs, permit).await? {
+    match Consul::new(&ops).txn(&client.caller, verbs, permit).await? {
         Ok(found) => {
             let text = ops.render(found, |items, to| {
                 let results = items.iter().map(|item| KvResult { kv: Pair::of(item) }).collect();

@@ -64,47 +64,45 @@ impl ReadOptions {
     }
 }
 
-impl Ops {
-    /// Repeats `read` while its index is the client's. It wakes when something in `scope` changes,
-    /// or a key that an item depends on.
-    pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>(
-        &self,
-        caller: &Caller,
-        scope: Scope,
-        consistency: Consistency,
-        options: ReadOptions,
-        read: impl Fn() -> F,
-    ) -> Result<Indexed<T>, Error> {
-        self.check_serving()?;
-        if options.index == 0 {
+/// Repeats `read` while its index is the client's. It wakes when something in `scope` changes,
+/// or a key that an item depends on.
+pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>(
+    ops: &Ops,
+    caller: &Caller,
+    scope: Scope,
+    consistency: Consistency,
+    options: ReadOptions,
+    read: impl Fn() -> F,
+) -> Result<Indexed<T>, Error> {
+    ops.check_serving()?;
+    if options.index == 0 {
+        return read().await;
+    }
+    // Some clients wait on a list with its newest `ModifyIndex`, and would spin if they were
+    // answered at once.
+    let has_timestamp = !matches!(scope, Scope::Key(_)) && TIMESTAMPS.contains(&options.index);
+    let wait = if has_timestamp { options.wait.min(TIMESTAMP_WAIT_MAX) } else { options.wait };
+    let mut waiter = ops.change_waiter(caller, wait, scope);
+    let look_again = (consistency == Consistency::Quorum).then_some(LOOK_AGAIN);
+    let mut began = ops.clock().instant();
+    let mut current = read().await?;
+    let has_news = current.found.value.iter().any(|item| item.modify_index() > options.index);
+    let known = if has_timestamp && !has_news { current.index } else { options.index };
+    while current.index == known {
+        let followed = current.found.value.iter().filter_map(Held::depends_on);
+        let keys: BTreeSet<_> = followed.take(FOLLOWED_MAX).collect();
+        // A waiting request must not keep the memory of a response.
+        drop(current);
+        // Changes that the client cannot see must not keep the node reading all the time.
+        tokio::time::sleep(ops.clock().instant() - began).await;
+        // A key that was not followed yet may have changed since the read.
+        if !waiter.follow(keys) && !waiter.changed(look_again).await? {
             return read().await;
         }
-        // Some clients wait on a list with its newest `ModifyIndex`, and would spin if they were
-        // answered at once.
-        let has_timestamp = !matches!(scope, Scope::Key(_)) && TIMESTAMPS.contains(&options.index);
-        let wait = if has_timestamp { options.wait.min(TIMESTAMP_WAIT_MAX) } else { options.wait };
-        let mut waiter = self.change_waiter(caller, wait, scope);
-        let look_again = (consistency == Consistency::Quorum).then_some(LOOK_AGAIN);
-        let mut began = self.clock().instant();
-        let mut current = read().await?;
-        let has_news = current.found.value.iter().any(|item| item.modify_index() > options.index);
-        let known = if has_timestamp && !has_news { current.index } else { options.index };
-        while current.index == known {
-            let followed = current.found.value.iter().filter_map(Held::depends_on);
-            let keys: BTreeSet<_> = followed.take(FOLLOWED_MAX).collect();
-            // A waiting request must not keep the memory of a response.
-            drop(current);
-            // Changes that the client cannot see must not keep the node reading all the time.
-            tokio::time::sleep(self.clock().instant() - began).await;
-            // A key that was not followed yet may have changed since the read.
-            if !waiter.follow(keys) && !waiter.changed(look_again).await? {
-                return read().await;
-            }
-            began = self.clock().instant();
-            current = read().await?;
-        }
-        Ok(current)
+        began = ops.clock().instant();
+        current = read().await?;
     }
+    Ok(current)
 }
 
 #[cfg(test)]

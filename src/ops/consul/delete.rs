@@ -1,51 +1,49 @@
 //! Deleting every key that starts with a text. It is not atomic.
 
-use std::sync::Arc;
-
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{is_reserved, keys_at_once};
+use super::{Consul, is_reserved, keys_at_once};
 use crate::api::code::Code;
 use crate::model::{Key, Prefix, TextPrefix};
 use crate::ops::access::Caller;
 use crate::ops::error::Error;
-use crate::ops::{Intent, Ops, WriteOptions};
+use crate::ops::{Intent, WriteOptions};
 use crate::store::feed::Scope;
 use crate::store::{Change, Write};
 
-impl Ops {
+impl Consul<'_> {
     /// As in the native API, a prefix that is not itself under `strong/` leaves strong keys alone.
-    pub(crate) async fn consul_delete_tree(
-        self: &Arc<Self>,
+    pub(crate) async fn delete_tree(
+        self,
         caller: &Caller,
         prefix: &TextPrefix,
     ) -> Result<(), Error> {
-        self.admit(caller, Intent::DeleteRange(&Prefix::parse(prefix.as_str())?))?;
+        self.ops.admit(caller, Intent::DeleteRange(&Prefix::parse(prefix.as_str())?))?;
         // The prefix `app` also covers `apple`, which a token for `app` must not delete.
         for part in caller.writable_parts(prefix) {
             if prefix.is_strong() {
                 self.delete_strong(caller, &part).await?;
             } else {
-                self.delete_in_steps(caller, part).await?;
+                self.ops.delete_in_steps(caller, part).await?;
             }
         }
         Ok(())
     }
 
-    async fn delete_strong(self: &Arc<Self>, caller: &Caller, scope: &Scope) -> Result<(), Error> {
-        let pages = self.strong_pages(scope).await?;
+    async fn delete_strong(self, caller: &Caller, scope: &Scope) -> Result<(), Error> {
+        let pages = self.ops.strong_pages(scope).await?;
         let entries = pages.map_ok(|page| stream::iter(page).map(Ok::<_, Error>)).try_flatten();
         let delete = |(key, _)| self.delete_if_there(caller, key);
         entries.boxed().try_for_each_concurrent(keys_at_once(caller), delete).await
     }
 
-    async fn delete_if_there(self: &Arc<Self>, caller: &Caller, key: Key) -> Result<(), Error> {
+    async fn delete_if_there(self, caller: &Caller, key: Key) -> Result<(), Error> {
         // A key whose holder has ended must get its lock delay, even if it is deleted.
-        if is_reserved(&key) || self.freed(caller, &key).await?.is_none() {
+        if is_reserved(&key) || self.locks().freed(caller, &key).await?.is_none() {
             return Ok(());
         }
         let write = Write { key, change: Change::Delete, conditions: Vec::new(), uuid: None };
-        match self.write(caller, write, WriteOptions::default()).await {
+        match self.ops.write(caller, write, WriteOptions::default()).await {
             Err(error) if error.code != Code::KeyNotFound => Err(error),
             _ => Ok(()),
         }

@@ -6,24 +6,32 @@
 //! - `item` maps keys and values to Consul's names and fields.
 //! - `read` has keys and lists, and `blocking` holds them until they change.
 //! - `verbs` decides every write, and `delete` removes whole trees.
-//! - `sessions` creates and ends Consul sessions, and frees the keys that they held.
+//! - `sessions` creates and ends Consul sessions, and `locks` frees the keys that they held.
+//!   `timers` does both without being asked.
+//! - `swap` has the loop that all of them write with.
 
 mod blocking;
 mod delete;
 mod item;
+mod locks;
 mod read;
 mod sessions;
+mod swap;
+mod timers;
 mod verbs;
+
+use std::convert::Infallible;
+use std::sync::Arc;
 
 pub(crate) use blocking::{Indexed, ReadOptions};
 pub(crate) use item::{Item, key_of, prefix_of};
+use locks::Locks;
 pub(crate) use read::ConsulQuery;
+use sessions::ConsulSessions;
 pub(crate) use sessions::{ConsulSession, ConsulSessionInfo};
 pub(crate) use verbs::{Verb, VerbFailure};
 
-use super::error::Error;
 use super::{Caller, Ops};
-use crate::api::code::Code;
 use crate::model::Key;
 
 /// Only the node writes the keys under this prefix, and Consul's API does not show them.
@@ -41,20 +49,36 @@ pub(crate) fn is_reserved(key: &Key) -> bool {
     key.as_str().starts_with(RESERVED)
 }
 
-impl Ops {
-    /// Repeats `attempt` until it has an outcome, which it lacks if another write came first.
-    async fn until_swapped<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
-    where
-        F: Future<Output = Result<Option<T>, Error>>,
-    {
-        let deadline = self.clock().instant() + 2 * self.config().quorum.timeout;
-        while self.clock().instant() < deadline {
-            if let Some(outcome) = attempt().await? {
-                return Ok(outcome);
-            }
+/// Consul's operations on one node. They keep no state outside the store.
+#[derive(Clone, Copy, Debug)]
+pub struct Consul<'a> {
+    ops: &'a Arc<Ops>,
+}
+
+impl<'a> Consul<'a> {
+    /// Builds on the reads and writes of `ops`.
+    #[must_use]
+    pub fn new(ops: &'a Arc<Ops>) -> Self {
+        Self { ops }
+    }
+
+    pub(crate) fn sessions(self) -> ConsulSessions<'a> {
+        ConsulSessions::new(self.ops)
+    }
+
+    fn locks(self) -> Locks<'a> {
+        Locks::new(self.ops)
+    }
+
+    /// Ends the sessions that are not renewed, and frees their keys. Runs until it is dropped.
+    pub async fn tend_sessions(self) -> Infallible {
+        if self.ops.is_site() {
+            return std::future::pending().await;
         }
-        let detail =
-            "other writes keep changing the key; nothing was written, so retry with backoff";
-        Err(Error::new(Code::Overloaded, detail))
+        tokio::select! {
+            biased;
+            never = timers::time_sessions(self.ops) => never,
+            never = timers::keep_sweeping(self.ops) => never,
+        }
     }
 }

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::blocking::{Held, Indexed, ReadOptions};
-use super::is_reserved;
+use super::blocking::{Held, Indexed, ReadOptions, hold};
 use super::item::{Item, name_of};
 use super::sessions::session_key;
+use super::{Consul, is_reserved};
 use crate::api::code::Code;
 use crate::model::{Key, TextPrefix, Timestamp};
 use crate::ops::access::Caller;
 use crate::ops::error::Error;
 use crate::ops::gather::{Gather, Gathered, Naming};
 use crate::ops::memory::Reserved;
-use crate::ops::{Consistency, Load, Ops, Read, ReadConditions, ReadOutcome};
+use crate::ops::{Consistency, Load, Read, ReadConditions, ReadOutcome};
 use crate::store::feed::Scope;
 
 /// How long a local read waits for the majority to free its keys.
@@ -38,10 +38,10 @@ impl Held for Item {
     }
 }
 
-impl Ops {
+impl Consul<'_> {
     /// Reads a key or a list, which leaves out what the caller may not read.
-    pub(crate) async fn consul_read(
-        self: &Arc<Self>,
+    pub(crate) async fn read(
+        self,
         caller: &Caller,
         query: &ConsulQuery,
         options: ReadOptions,
@@ -54,28 +54,28 @@ impl Ops {
         };
         let consistency = options.consistency(is_strong);
         let read = || self.read_and_free(caller, query, consistency, options);
-        self.hold(caller, scope, consistency, options, read).await
+        hold(self.ops, caller, scope, consistency, options, read).await
     }
 
     /// Whoever reads a key whose holder has ended frees it first.
     async fn read_and_free(
-        self: &Arc<Self>,
+        self,
         caller: &Caller,
         query: &ConsulQuery,
         consistency: Consistency,
         options: ReadOptions,
     ) -> Result<Indexed<Item>, Error> {
         let current = self.look(caller, query, consistency, options).await?;
-        if self.is_site() {
+        if self.ops.is_site() {
             // A site has no copy of the sessions, so it cannot tell who has ended.
             return Ok(current);
         }
-        let orphans = self.orphans(&current.found.value, consistency).await?;
+        let orphans = self.locks().orphans(&current.found.value, consistency).await?;
         if orphans.is_empty() {
             return Ok(current);
         }
         drop(current);
-        let free = self.free_all(caller, orphans);
+        let free = self.locks().free_all(caller, orphans);
         match consistency {
             Consistency::Quorum => free.await?,
             // A local read must work without a majority, too.
@@ -85,7 +85,7 @@ impl Ops {
     }
 
     async fn look(
-        &self,
+        self,
         caller: &Caller,
         query: &ConsulQuery,
         consistency: Consistency,
@@ -114,7 +114,7 @@ impl Ops {
     }
 
     async fn look_at_key(
-        &self,
+        self,
         caller: &Caller,
         key: &Key,
         consistency: Consistency,
@@ -128,8 +128,8 @@ impl Ops {
         let read =
             Read { key: key.clone(), consistency, load: Load::Envelope, conditions, wait: None };
         let outcome = match consistency {
-            Consistency::Local => self.get(caller, &read).await,
-            Consistency::Quorum => self.promptly(self.get(caller, &read)).await,
+            Consistency::Local => self.ops.get(caller, &read).await,
+            Consistency::Quorum => self.ops.promptly(self.ops.get(caller, &read)).await,
         };
         match outcome.map(|outcome| outcome.value) {
             Ok(ReadOutcome::Found(found)) => Ok(Indexed {
@@ -137,25 +137,25 @@ impl Ops {
                 found: found.map(|entry| vec![Item::of(key.clone(), entry)]),
             }),
             Err(error) if error.code != Code::KeyNotFound => Err(error),
-            _ => nothing(self.store().absent_since(key)?.map_or(1, Timestamp::micros)),
+            _ => nothing(self.ops.store().absent_since(key)?.map_or(1, Timestamp::micros)),
         }
     }
 
     /// A quorum list is not a snapshot, but two equal ones in a row are as good as one.
     async fn gather_settled(
-        &self,
+        self,
         caller: &Caller,
         gather: &Gather,
     ) -> Result<Reserved<Gathered>, Error> {
         if gather.consistency == Consistency::Local {
-            return self.gather(caller, gather).await;
+            return self.ops.gather(caller, gather).await;
         }
-        let deadline = self.clock().instant() + self.config().quorum.timeout;
+        let deadline = self.ops.clock().instant() + self.ops.config().quorum.timeout;
         let mut previous = None;
         loop {
-            let found = self.gather(caller, gather).await?;
+            let found = self.ops.gather(caller, gather).await?;
             let digest = Some(found.value.digest);
-            if digest == previous || self.clock().instant() >= deadline {
+            if digest == previous || self.ops.clock().instant() >= deadline {
                 return Ok(found);
             }
             previous = digest;

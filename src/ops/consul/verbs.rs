@@ -9,8 +9,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::is_reserved;
 use super::item::{Item, StoredAs, name_of, unchanged};
+use super::locks::Locks;
+use super::sessions::ConsulSessions;
+use super::swap::SwapOutcome::{self, Again, Done};
+use super::swap::until_swapped;
+use super::{Consul, is_reserved};
 use crate::api::code::Code;
 use crate::model::{Key, shown};
 use crate::ops::access::Caller;
@@ -60,7 +64,7 @@ pub(crate) enum VerbFailure {
 }
 
 /// The results in order, or each failure with the index of its verb.
-pub(crate) type Verdict = Result<Reserved<Vec<Item>>, Vec<(usize, VerbFailure)>>;
+pub(crate) type VerbResults = Result<Reserved<Vec<Item>>, Vec<(usize, VerbFailure)>>;
 
 impl Verb {
     pub(crate) fn is_write(&self) -> bool {
@@ -84,12 +88,12 @@ impl Verb {
     }
 }
 
-impl Ops {
-    /// Fails if `verb` is certain to be rejected; see [`Self::admit`].
-    pub(crate) fn admit_verb(&self, caller: &Caller, verb: &Verb) -> Result<(), Error> {
+impl Consul<'_> {
+    /// Fails if `verb` is certain to be rejected; see [`Ops::admit`].
+    pub(crate) fn admit(self, caller: &Caller, verb: &Verb) -> Result<(), Error> {
         match verb {
             Verb::Set { key, index: None, .. } | Verb::Delete { key, index: None } => {
-                self.admit(caller, Intent::Write(key, &[]))
+                self.ops.admit(caller, Intent::Write(key, &[]))
             }
             Verb::Lock { key, .. } | Verb::Unlock { key, .. } | Verb::CheckSession(key, _)
                 if !key.is_strong() =>
@@ -103,7 +107,7 @@ impl Ops {
             Verb::Set { key, .. }
             | Verb::Delete { key, .. }
             | Verb::Lock { key, .. }
-            | Verb::Unlock { key, .. } => self.admit(caller, Intent::Swap(key)),
+            | Verb::Unlock { key, .. } => self.ops.admit(caller, Intent::Swap(key)),
             Verb::Get(key)
             | Verb::CheckIndex(key, _)
             | Verb::CheckNotExists(key)
@@ -112,14 +116,14 @@ impl Ops {
     }
 
     /// Runs the verbs atomically: on this node or, for one strong key or group, in the whole cluster.
-    pub(crate) async fn consul_txn(
-        self: &Arc<Self>,
+    pub(crate) async fn txn(
+        self,
         caller: &Caller,
         verbs: Vec<Verb>,
         body: BodyPermit,
-    ) -> Result<Verdict, Error> {
-        self.check_serving()?;
-        verbs.iter().try_for_each(|verb| self.admit_verb(caller, verb))?;
+    ) -> Result<VerbResults, Error> {
+        self.ops.check_serving()?;
+        verbs.iter().try_for_each(|verb| self.admit(caller, verb))?;
         if let Some(strong) = verbs.iter().map(Verb::key).find(|key| key.is_strong())
             && !verbs.iter().map(Verb::key).all(|key| {
                 key == strong || (strong.group().is_some() && key.group() == strong.group())
@@ -130,13 +134,13 @@ impl Ops {
                  group, `strong/@NAME/`; send one request for each key",
             ));
         }
-        let ops = Arc::clone(self);
+        let ops = Arc::clone(self.ops);
         let caller = caller.clone();
         let work = async move {
             let _body = body;
-            ops.until_swapped(|| Plan::new(&ops, &caller).run(&verbs)).await
+            until_swapped(&ops, || Plan::new(&ops, &caller).run(&verbs)).await
         };
-        run_to_completion(&self.detached, work).await
+        run_to_completion(&self.ops.detached, work).await
     }
 }
 
@@ -155,21 +159,21 @@ impl<'a> Plan<'a> {
         Self { ops, caller, read: BTreeMap::new(), written: BTreeMap::new(), results: Vec::new() }
     }
 
-    /// Returns `None` if a key has changed since it was read.
-    async fn run(mut self, verbs: &[Verb]) -> Result<Option<Verdict>, Error> {
+    async fn run(mut self, verbs: &[Verb]) -> Result<SwapOutcome<VerbResults>, Error> {
         let mut failures = Vec::new();
         for (index, verb) in verbs.iter().enumerate() {
             failures.extend(self.decide(verb).await?.map(|failure| (index, failure)));
         }
         if !failures.is_empty() {
-            return Ok(Some(Err(failures)));
+            return Ok(Done(Err(failures)));
         }
-        let Some(mut results) = self.load_results().await? else { return Ok(None) };
-        let Some(stored) = self.commit().await? else { return Ok(None) };
+        // The results come first, because a lack of memory must not fail a write that is stored.
+        let Done(mut results) = self.load_results().await? else { return Ok(Again) };
+        let Done(stored) = self.commit().await? else { return Ok(Again) };
         for item in results.value.iter_mut().filter(|item| item.stored.is_none()) {
             item.stored = stored.get(&item.key).copied();
         }
-        Ok(Some(Ok(results)))
+        Ok(Done(Ok(results)))
     }
 
     async fn decide(&mut self, verb: &Verb) -> Result<Option<VerbFailure>, Error> {
@@ -240,7 +244,7 @@ impl<'a> Plan<'a> {
         let name = &item.name;
         let id: Result<Uuid, _> = id.parse().map_err(|_| shown(id));
         let session = match &id {
-            Ok(id) => self.ops.live_session(self.caller, *id).await?,
+            Ok(id) => ConsulSessions::new(self.ops).live(self.caller, *id).await?,
             Err(_) => None,
         };
         let Some(session) = session else {
@@ -253,7 +257,7 @@ impl<'a> Plan<'a> {
                 return Ok(Some(VerbFailure::Conflict(text)));
             }
             // The key was read first. If it had just been freed, its delay is therefore visible.
-            if self.ops.is_delayed(&item.key).await? {
+            if Locks::new(self.ops).is_delayed(&item.key).await? {
                 let text = format!("failed to lock key {name:?} due to lock delay");
                 return Ok(Some(VerbFailure::Conflict(text)));
             }
@@ -278,7 +282,7 @@ impl<'a> Plan<'a> {
         let item = if is_reserved(key) {
             None
         } else if key.is_strong() {
-            self.ops.freed(self.caller, key).await?
+            Locks::new(self.ops).freed(self.caller, key).await?
         } else {
             // Values are only loaded once there is memory for them.
             let entry = self.ops.store().peek(key)?;
@@ -288,8 +292,8 @@ impl<'a> Plan<'a> {
         Ok(item)
     }
 
-    /// Reserves memory for the results and loads their values, or returns `None` if one has changed.
-    async fn load_results(&mut self) -> Result<Option<Reserved<Vec<Item>>>, Error> {
+    /// Reserves memory for the results and loads their values.
+    async fn load_results(&mut self) -> Result<SwapOutcome<Reserved<Vec<Item>>>, Error> {
         let mut results = std::mem::take(&mut self.results);
         results.retain(|(item, _)| self.caller.may_read(&item.key));
         let size = |(item, with_value): &(Item, bool)| match item.stored {
@@ -311,17 +315,17 @@ impl<'a> Plan<'a> {
             } else if let Some(stored) = item.stored.filter(|_| !item.key.is_strong()) {
                 let found = self.ops.store().get(&item.key).await?;
                 let Some(found) = found.filter(|it| it.header.version.uuid == stored.uuid) else {
-                    return Ok(None);
+                    return Ok(Again);
                 };
                 item.value = found.body.unwrap_or_default();
             }
             items.push(item);
         }
-        Ok(Some(Reserved::new(items, text_bytes, permit)))
+        Ok(Done(Reserved::new(items, text_bytes, permit)))
     }
 
-    /// Stores the writes and returns their versions, or `None` if a key has changed.
-    async fn commit(self) -> Result<Option<BTreeMap<Key, StoredAs>>, Error> {
+    /// Stores the writes and returns their versions.
+    async fn commit(self) -> Result<SwapOutcome<BTreeMap<Key, StoredAs>>, Error> {
         let Self { ops, caller, read, written, .. } = self;
         let keys = read.keys().chain(written.keys()).collect::<BTreeSet<_>>().len();
         let compare: Vec<_> =
@@ -337,16 +341,16 @@ impl<'a> Plan<'a> {
         let mut stored = BTreeMap::new();
 
         if keys <= 1 {
-            let Some((key, change)) = changes.pop() else { return Ok(Some(stored)) };
+            let Some((key, change)) = changes.pop() else { return Ok(Done(stored)) };
             let conditions = compare.into_iter().map(|(_, condition)| condition).collect();
             let write = Write { key: key.clone(), change, conditions, uuid: None };
             match ops.write(caller, write, WriteOptions::default()).await {
                 Ok(it) => drop(stored.insert(key, stored_as(it.uuid, it.timestamp.micros()))),
                 Err(error) if error.code == Code::KeyNotFound => {}
-                Err(error) if error.code == Code::PreconditionFailed => return Ok(None),
+                Err(error) if error.code == Code::PreconditionFailed => return Ok(Again),
                 Err(error) => return Err(error),
             }
-            return Ok(Some(stored));
+            return Ok(Done(stored));
         }
 
         let success = changes.into_iter().map(|(key, it)| Operation::Write(key, it)).collect();
@@ -363,6 +367,6 @@ impl<'a> Plan<'a> {
                 stored.insert(key, stored_as(uuid, timestamp.micros()));
             }
         }
-        Ok(done.failed.is_empty().then_some(stored))
+        Ok(if done.failed.is_empty() { Done(stored) } else { Again })
     }
 }
