@@ -11,7 +11,7 @@ use crate::api::code::{Code, UUID_FORGOTTEN};
 use crate::model::patch::PatchError;
 use crate::model::{Key, KeyError};
 use crate::proto::quorum::STRONG_VALUE_BYTES_MAX;
-use crate::quorum::{LISTED_KEYS_MAX, QuorumError};
+use crate::quorum::QuorumError;
 use crate::store::feed::FeedPosition;
 use crate::store::{Entry, StorageError, WriteError};
 
@@ -294,13 +294,6 @@ impl From<QuorumError> for Error {
                  out, repeat it on any node with the same `Idempotency-Key` or the same condition",
             ),
             QuorumError::Rejected(error) => error.into(),
-            QuorumError::ListTooLarge => Self::new(
-                Code::TooManyOperations,
-                format!(
-                    "the quorum lists at most {LISTED_KEYS_MAX} keys and limits.body_bytes_max of \
-                     values; use a narrower prefix, or omit `consistency=quorum`"
-                ),
-            ),
             QuorumError::Unsafe(why) => Self::bad(why),
         }
     }

@@ -27,7 +27,8 @@ impl Ops {
         };
         let bytes = needs(&self.revision_headers(caller, key, limit).await?);
         let read = || self.store().history(key, limit, CURRENT_BYTES_MAX);
-        let (revisions, permit) = self.responses.read(caller.address, bytes, read, needs).await?;
+        let (revisions, permit) =
+            self.memory.responses.read(caller.address, bytes, read, needs).await?;
         let sizes = revisions.iter().map(Revision::content_bytes);
         let text_bytes = sizes.map(memory::envelope_bytes).sum();
         Ok(Reserved::new(revisions, text_bytes, permit))
@@ -52,7 +53,8 @@ impl Ops {
         let bytes = memory::value_bytes(header);
         let read = || self.store().revision(key, uuid);
         let needs = |found: &Option<Revision>| found.as_ref().map_or(0, Revision::content_bytes);
-        let (found, permit) = self.responses.read(caller.address, bytes, read, needs).await?;
+        let (found, permit) =
+            self.memory.responses.read(caller.address, bytes, read, needs).await?;
         let Revision { header, body, .. } = found.ok_or(missing(unknown))?;
         if body.is_none() {
             return Err(missing("this revision's value is no longer stored"));

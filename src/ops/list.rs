@@ -6,18 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::OptionFuture;
 use uuid::Uuid;
 
 use super::access::Caller;
 use super::error::{Error, Extra};
-use super::forwarded::Visit;
-use super::gather::Gather;
+use super::gather::{RangeReader, WholeRange, by_key};
 use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
 use super::{Consistency, Ops, Positioned};
 use crate::api::code::Code;
 use crate::model::{Key, Prefix, Tags, json};
-use crate::quorum::{LISTED_KEYS_MAX, QuorumError};
 use crate::store::feed::Scope;
 use crate::store::{ChildEntry, ChildPlace, Entry, Page};
 
@@ -39,15 +36,9 @@ pub(crate) struct RangeConditions {
 
 /// Where the pages of a range come from.
 #[derive(Clone)]
-enum Source {
+enum PageSource {
     Store,
-    /// The whole range, as the quorum has listed it.
-    Listed(Arc<Listed>),
-}
-
-struct Listed {
-    entries: BTreeMap<Key, Entry>,
-    _memory: Option<ResponsePermit>,
+    Quorum(Arc<WholeRange>),
 }
 
 pub(crate) struct Listing<T> {
@@ -70,7 +61,7 @@ pub(crate) struct Scan {
 pub(crate) struct ScanStream {
     ops: Arc<Ops>,
     caller: Caller,
-    source: Source,
+    source: PageSource,
     scan: Scan,
     /// The number of items that may still follow.
     left: usize,
@@ -94,8 +85,10 @@ impl Ops {
         }
         let limit = limit.unwrap_or(ITEMS_MAX);
         let read = async |source| match source {
-            Source::Store => Ok(self.store().children(prefix, after, limit).await?),
-            Source::Listed(listed) => Ok(listed_children(&listed.entries, prefix, after, limit)),
+            PageSource::Store => Ok(self.store().children(prefix, after, limit).await?),
+            PageSource::Quorum(listed) => {
+                Ok(listed_children(&listed.entries, prefix, after, limit))
+            }
         };
         self.read_range(caller, prefix, false, conditions, read).await
     }
@@ -147,16 +140,10 @@ impl Ops {
         prefix: &Prefix,
         conditions: &RangeConditions,
     ) -> Result<Positioned<Listing<Reserved<Vec<Bytes>>>>, Error> {
-        let reader = caller.clone();
-        let gather = Gather {
-            parts: caller.readable_parts(&prefix.into()),
-            consistency: conditions.consistency,
-            with_values: true,
-            naming: Arc::new(move |key| reader.may_read(key).then(|| key.to_string())),
-        };
+        let reader = self.reader(caller, prefix, conditions.consistency, true);
         // The quorum lists twice here, but the first time only for the tag, without values.
-        let read = async |_: Source| {
-            let found = self.gather(caller, &gather).await?;
+        let read = async |_: PageSource| {
+            let found = reader.gather(&by_key()).await?;
             let bytes = found.text_bytes;
             let select = move || {
                 found.map(|found| {
@@ -164,7 +151,7 @@ impl Ops {
                     values.filter(|value| json::check(value).is_ok()).collect()
                 })
             };
-            Ok(self.compute(bytes, select).await)
+            Ok(self.memory.compute(bytes, select).await)
         };
         self.read_range(caller, prefix, false, conditions, read).await
     }
@@ -176,7 +163,7 @@ impl Ops {
         prefix: &Prefix,
         with_values: bool,
         conditions: &RangeConditions,
-        read: impl FnOnce(Source) -> F,
+        read: impl FnOnce(PageSource) -> F,
     ) -> Result<Positioned<Listing<T>>, Error> {
         caller.check_read_prefix(prefix)?;
         self.check_serving()?;
@@ -192,14 +179,19 @@ impl Ops {
             // read, but a newer one would hide a change.
             let position = self.store().feed_position();
             let (source, tag, look_again) = match conditions.consistency {
-                Consistency::Local => (Source::Store, self.store().range_tag(prefix).await?, None),
+                Consistency::Local => {
+                    (PageSource::Store, self.store().range_tag(prefix).await?, None)
+                }
                 Consistency::Quorum => {
-                    let listed = self.list_by_quorum(caller, prefix, with_values).await?;
+                    let listed = self
+                        .reader(caller, prefix, Consistency::Quorum, with_values)
+                        .whole()
+                        .await?;
                     let headers = || listed.entries.iter().map(|(key, entry)| (key, &entry.header));
                     let tag = self.store().tag_of(headers());
                     let looks = headers().map(|(_, header)| self.until_next_look(Some(header)));
                     let look_again = looks.fold(self.until_next_look(None), Duration::min);
-                    (Source::Listed(Arc::new(listed)), Some(tag), Some(look_again))
+                    (PageSource::Quorum(Arc::new(listed)), Some(tag), Some(look_again))
                 }
             };
             let is_current = |tags: &Tags| match tags {
@@ -224,46 +216,24 @@ impl Ops {
         }
     }
 
-    async fn list_by_quorum(
-        &self,
-        caller: &Caller,
+    fn reader<'a>(
+        &'a self,
+        caller: &'a Caller,
         prefix: &Prefix,
+        consistency: Consistency,
         with_values: bool,
-    ) -> Result<Listed, Error> {
-        let bytes_max = with_values.then_some(self.config().limits.body_bytes_max);
-        let _turn = OptionFuture::from(caller.visit().map(Visit::turn_to_list)).await;
-        let _gathering = self.gathering.permit(bytes_max.unwrap_or_default()).await?;
-        let quorum = &self.node.quorum;
-        let mut entries = BTreeMap::new();
-        let mut bytes = 0;
+    ) -> RangeReader<'a> {
         // A site may list a prefix that is wider than its scope. The keys outside the scope must not
         // even count towards the limits.
-        for part in caller.readable_parts(&prefix.into()) {
-            match part {
-                Scope::Key(key) => {
-                    if let Some(Entry { header, body }) = quorum.read(&key).await? {
-                        entries.insert(key, Entry { header, body: body.filter(|_| with_values) });
-                    }
-                }
-                Scope::Below(part) => {
-                    entries.extend(quorum.list(&(&part).into(), bytes_max).await?);
-                }
-                Scope::Starting(part) => entries.extend(quorum.list(&part, bytes_max).await?),
-            }
-            entries.retain(|key, _| caller.may_read(key));
-            bytes = entries.values().map(Entry::content_bytes).sum();
-            if entries.len() > LISTED_KEYS_MAX || bytes_max.is_some_and(|max| bytes > max) {
-                return Err(QuorumError::ListTooLarge.into());
-            }
-        }
-        Ok(Listed { entries, _memory: self.responses.permit(caller.address, bytes).await? })
+        let parts = caller.readable_parts(&prefix.into());
+        RangeReader { ops: self, caller, parts, consistency, with_values, is_urgent: false }
     }
 
     /// Reads a page that is empty only at the end of the range.
     async fn next_page(
         &self,
         caller: &Caller,
-        source: &Source,
+        source: &PageSource,
         scan: &Scan,
         limit: usize,
         bytes_max: usize,
@@ -271,12 +241,12 @@ impl Ops {
         let mut scan = scan.clone();
         loop {
             let (page, permit) = match source {
-                Source::Store => self.read_page(caller, &scan, limit, bytes_max).await?,
-                Source::Listed(listed) => {
+                PageSource::Store => self.read_page(caller, &scan, limit, bytes_max).await?,
+                PageSource::Quorum(listed) => {
                     let page = listed_page(&listed.entries, scan.after.as_ref(), limit);
                     let values = page.items.iter().map(|(_, entry)| entry.content_bytes()).sum();
                     let bytes = page_bytes(page.items.len(), values);
-                    (page, self.responses.permit(caller.address, bytes).await?)
+                    (page, self.memory.responses.permit(caller.address, bytes).await?)
                 }
             };
             // Values that were deleted during the read are skipped, which may leave none.
@@ -299,7 +269,7 @@ impl Ops {
         bytes_max: usize,
     ) -> Result<(Page, Option<ResponsePermit>), Error> {
         let reserve =
-            |values: usize| self.responses.permit(caller.address, page_bytes(limit, values));
+            |values: usize| self.memory.responses.permit(caller.address, page_bytes(limit, values));
         let read = |values| self.store().scan(&scan.prefix, scan.after.as_ref(), limit, values);
         if !scan.with_values {
             let permit = reserve(0).await?;
@@ -308,7 +278,7 @@ impl Ops {
         // A page always has room for one value, however large.
         let value_bytes_max = self.config().limits.value_bytes_max;
         let most = bytes_max.max(value_bytes_max).min(limit.saturating_mul(value_bytes_max));
-        if !self.responses.has_room(page_bytes(limit, most)) {
+        if !self.memory.responses.has_room(page_bytes(limit, most)) {
             // Measure the page, so that a small one does not wait for the memory of the largest.
             let permit = reserve(0).await?;
             let size = values_bytes(&read(None).await?);

@@ -1,21 +1,19 @@
-//! Memory budgets for request bodies and responses.
+//! How the memory for request bodies and responses is divided into budgets.
 //!
 //! To avoid deadlock, a request holds at most one permit per budget and acquires them in a fixed
-//! order: body, parsing, response. Body permits can grow, which [`BodyBudget`] handles separately.
+//! order: body, parsing, response. Body permits can grow, which [`BodyMemory`] handles separately.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit as Permit, Semaphore, watch};
 use tokio::time::timeout;
 
+use super::budget::{Budget, PERMIT_WAIT, Permit, Shares};
 use super::error::Error;
 use crate::config::LimitsConfig;
 use crate::model::{Header, with_guard};
-use crate::store::{CURRENT_BYTES_MAX, Entry, StorageError, lock};
+use crate::store::{CURRENT_BYTES_MAX, Entry, StorageError, Store};
 
 /// Content of at least this size counts against a budget and is processed on a blocking thread.
 pub(super) const LARGE_BYTES_MIN: usize = 64 << 10;
@@ -31,7 +29,7 @@ pub(super) const ITEM_BYTES_MAX: usize = 8 << 10;
 pub(super) const REVISION_BYTES_MAX: usize = 2 << 10;
 
 /// Extra memory needed to parse a JSON body, as a multiple of its size.
-pub(super) const PARSING_FACTOR: usize = 2;
+const PARSING_FACTOR: usize = 2;
 /// How many maximum-size JSON bodies can be parsed concurrently.
 const PARSED_AT_ONCE: usize = 2;
 /// Total memory for a large JSON body, as a multiple of its size. Decoded base64 is kept alongside
@@ -46,12 +44,77 @@ const LISTS_MAX: usize = 3;
 
 /// Responses above each size may together use only so many sixteenths of their budget. This keeps
 /// room for smaller ones, however many clients read slowly.
-const RESPONSE_CLASSES: [(usize, usize); 2] = [(12 << 20, 14), (512 << 10, 15)];
+const RESPONSE_CLASSES: [(usize, usize); 3] = [(12 << 20, 14), (512 << 10, 15), (0, 16)];
 /// Bodies that declare at most this size can fall back on memory that larger ones cannot use.
 const MEDIUM_BYTES_MAX: usize = 1 << 20;
 
-/// The granularity of a budget.
-const UNIT_BYTES: usize = 1024;
+/// An address must wait once it is using a quarter of the memory for bodies or for responses.
+const ADDRESS_PART: usize = 4;
+/// The limits that a read of unknown size tries first. Most such reads are small, and reserving the
+/// maximum for each would make them queue for memory.
+const TRIAL_BYTES: [usize; 2] = [16 << 10, 1 << 20];
+
+/// The memory that all requests share.
+pub(crate) struct RequestMemory {
+    /// Runs the work on large content.
+    store: Store,
+    bodies: BodyMemory,
+    /// A request that already has memory for its body could deadlock if it waited for more of it.
+    parsing: Budget,
+    /// Kept separate so that slow readers cannot block writers.
+    pub(super) responses: ResponseMemory,
+}
+
+impl RequestMemory {
+    pub(super) fn new(store: Store, limits: &LimitsConfig) -> Self {
+        let json_bytes_max = json_body_bytes(limits.body_bytes_max, LISTS_MAX, limits);
+        let body_bytes_max = limits.value_bytes_max.max(json_bytes_max);
+        Self {
+            store,
+            bodies: BodyMemory::new(limits.body_memory_bytes_max, body_bytes_max),
+            parsing: Budget::new(PARSED_AT_ONCE * PARSING_FACTOR * limits.body_bytes_max),
+            responses: ResponseMemory::new(limits.answer_memory_bytes_max),
+        }
+    }
+
+    /// Reserves memory for a request body to grow to `bytes`, or fails with `overloaded`.
+    pub(crate) async fn grow_body(&self, body: &mut BodyPermit, bytes: usize) -> Result<(), Error> {
+        self.bodies.grow(body, bytes).await
+    }
+
+    /// Runs `parse` on a body of `bytes`, once there is memory for that.
+    pub(crate) async fn parse<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        parse: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        if bytes < LARGE_BYTES_MIN {
+            return parse();
+        }
+        let _permit = self.parsing.take(PARSING_FACTOR * bytes).await?;
+        self.compute(bytes, parse).await
+    }
+
+    /// Serializes what an operation has read. The text keeps as much of the reserved memory as it
+    /// needs until its last clone is dropped.
+    pub(crate) async fn render<T: Send + 'static>(
+        &self,
+        read: Reserved<T>,
+        render: impl FnOnce(&T, &mut Vec<u8>) -> Result<(), Error> + Send + 'static,
+    ) -> Result<Bytes, Error> {
+        self.compute(read.text_bytes, move || read.render(render)).await
+    }
+
+    /// Runs `work` inline if `bytes` is small, or else on a blocking thread so that it does not
+    /// stall other requests.
+    pub(crate) async fn compute<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        if bytes < LARGE_BYTES_MIN { work() } else { self.store.blocking(|_| work()).await }
+    }
+}
 
 /// Estimates the memory for a JSON body of `size` bytes that has up to `lists` lists.
 pub(crate) fn json_body_bytes(size: usize, lists: usize, limits: &LimitsConfig) -> usize {
@@ -87,7 +150,7 @@ impl<T> Reserved<T> {
         Reserved::new(convert(self.value), self.text_bytes, self.permit)
     }
 
-    pub(super) fn render(
+    fn render(
         self,
         render: impl FnOnce(&T, &mut Vec<u8>) -> Result<(), Error>,
     ) -> Result<Bytes, Error> {
@@ -116,81 +179,22 @@ impl Reserved<Entry> {
     }
 }
 
-/// A pool of memory shared between requests.
-pub(super) struct Budget {
-    units: Arc<Semaphore>,
-    units_max: u32,
-    wait: Duration,
-}
-
 /// Memory for responses that have not been sent yet.
-pub(super) struct ResponseBudget {
+pub(super) struct ResponseMemory {
     /// Each budget applies to the responses above its size. The last one applies to all.
-    classes: Vec<(usize, Budget)>,
-    shares: Shares,
+    classes: [(usize, Budget); RESPONSE_CLASSES.len()],
+    addresses: AddressShares,
 }
 
 /// Memory reserved for one response. Released on drop.
 #[derive(Debug)]
-pub(super) struct ResponsePermit {
-    permits: Vec<Permit>,
-    held: Option<Held>,
-}
+pub(super) struct ResponsePermit(Vec<Permit>);
 
-impl Budget {
-    /// Rounds `bytes_max` down to whole KiB, with a minimum of one. Requests wait for up to `wait`.
-    fn new(bytes_max: usize, wait: Duration) -> Self {
-        let units_max = u32::try_from(bytes_max / UNIT_BYTES).unwrap_or(u32::MAX).max(1);
-        Self { units: Arc::new(Semaphore::new(units_max as usize)), units_max, wait }
-    }
-
-    pub(super) fn for_parsing(limits: &LimitsConfig) -> Self {
-        Self::new(PARSED_AT_ONCE * PARSING_FACTOR * limits.body_bytes_max, PERMIT_WAIT)
-    }
-
-    fn units(&self, bytes: usize) -> u32 {
-        u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX).clamp(1, self.units_max)
-    }
-
-    /// Reserves `bytes`, capped at the size of the budget. Fails with `overloaded` on timeout.
-    pub(super) async fn permit(&self, bytes: usize) -> Result<Permit, Error> {
-        if let Some(permit) = self.permit_now(bytes) {
-            return Ok(permit);
-        }
-        let acquired = Arc::clone(&self.units).acquire_many_owned(self.units(bytes));
-        match timeout(self.wait, acquired).await {
-            Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(Error::OUT_OF_MEMORY),
-        }
-    }
-
-    /// Reserves `bytes` if they are available immediately.
-    fn permit_now(&self, bytes: usize) -> Option<Permit> {
-        Arc::clone(&self.units).try_acquire_many_owned(self.units(bytes)).ok()
-    }
-
-    /// Reserves whatever is available, up to `bytes`.
-    fn rest(&self, bytes: usize) -> Option<Permit> {
-        let left = u32::try_from(self.units.available_permits()).unwrap_or(u32::MAX);
-        let units = self.units(bytes).min(left);
-        let taken = Arc::clone(&self.units).try_acquire_many_owned(units).ok()?;
-        (units > 0).then_some(taken)
-    }
-}
-
-/// Releases everything beyond `bytes`.
-fn shrink(permit: &mut Permit, bytes: usize) {
-    let excess = permit.num_permits().saturating_sub(bytes.div_ceil(UNIT_BYTES).max(1));
-    drop(permit.split(excess));
-}
-
-impl ResponseBudget {
-    pub(super) fn new(bytes_max: usize) -> Self {
-        let shares = Shares::new(bytes_max);
-        let class = |(size, sixteenths): (usize, usize)| {
-            (size, Budget::new(bytes_max * sixteenths / 16, PERMIT_WAIT))
-        };
-        Self { classes: RESPONSE_CLASSES.into_iter().chain([(0, 16)]).map(class).collect(), shares }
+impl ResponseMemory {
+    fn new(bytes_max: usize) -> Self {
+        let classes = RESPONSE_CLASSES
+            .map(|(size, sixteenths)| (size, Budget::new(bytes_max * sixteenths / 16)));
+        Self { classes, addresses: AddressShares::new(bytes_max) }
     }
 
     fn budgets(&self, bytes: usize) -> impl Iterator<Item = &Budget> {
@@ -199,7 +203,7 @@ impl ResponseBudget {
 
     /// Returns whether a response of this size would get its memory without waiting for others.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.budgets(bytes).all(|budget| budget.permit_now(bytes).is_some())
+        self.budgets(bytes).all(|budget| budget.try_take(bytes).is_some())
     }
 
     /// Reserves memory for a response, failing with `overloaded` after [`PERMIT_WAIT`]. Small
@@ -212,16 +216,16 @@ impl ResponseBudget {
         if bytes < LARGE_BYTES_MIN {
             return Ok(None);
         }
-        let held = self.shares.hold(client, bytes).await?;
-        let mut permits = Vec::new();
+        // The address comes first, so that a client beyond its share waits without holding up others.
+        let mut permits = vec![self.addresses.take(client, bytes).await?];
         let reserve = async {
             for budget in self.budgets(bytes) {
-                permits.push(budget.permit(bytes).await?);
+                permits.push(budget.take(bytes).await?);
             }
             Ok::<(), Error>(())
         };
         timeout(PERMIT_WAIT, reserve).await.map_err(|_| Error::OUT_OF_MEMORY)??;
-        Ok(Some(ResponsePermit { permits, held }))
+        Ok(Some(ResponsePermit(permits)))
     }
 
     /// Reserves `bytes`, then reads. If the data has grown in the meantime, so that it `needs`
@@ -242,46 +246,61 @@ impl ResponseBudget {
             bytes = needs(&found);
         }
     }
+
+    /// Reads something whose size is not known beforehand. It calls `read` with growing `limits`,
+    /// each once it has the memory that this limit `needs`, until that returns something. Returns
+    /// `None` if even the largest limit is too small.
+    pub(super) async fn read_within<T, F: Future<Output = Result<Option<T>, Error>>>(
+        &self,
+        client: Option<IpAddr>,
+        limits: RangeInclusive<usize>,
+        needs: impl Fn(usize) -> usize,
+        read: impl Fn(usize) -> F,
+    ) -> Result<Option<(T, Option<ResponsePermit>)>, Error> {
+        let (least, most) = limits.into_inner();
+        let trials = TRIAL_BYTES.into_iter().filter(|bytes| (least..most).contains(bytes));
+        for limit in trials.chain([most]) {
+            let permit = self.permit(client, needs(limit)).await?;
+            if let Some(found) = read(limit).await? {
+                return Ok(Some((found, permit)));
+            }
+        }
+        Ok(None)
+    }
 }
 
 impl ResponsePermit {
     /// Releases everything beyond `bytes`.
-    fn shrink(&mut self, bytes: usize) {
-        for permit in &mut self.permits {
-            shrink(permit, bytes);
-        }
-        if let Some(held) = &mut self.held {
-            held.shrink(bytes);
+    pub(super) fn shrink(&mut self, bytes: usize) {
+        for permit in &mut self.0 {
+            permit.shrink(bytes);
         }
     }
 }
 
 /// Memory for request bodies, reserved as their bytes arrive.
 ///
-/// Small and medium bodies have their own pools so that large ones cannot starve them. Large bodies
+/// Small and medium bodies have their own budgets so that large ones cannot starve them. Large bodies
 /// could deadlock, each holding some memory while waiting for more. To prevent that, one waiting
-/// body at a time gets a turn to use the reserve until it is done.
+/// body at a time gets the whole reserve until it is done.
 ///
 /// For the same reason, a large body counts against its address at its maximum size from the start.
-pub(super) struct BodyBudget {
+struct BodyMemory {
     small: Budget,
     medium: Budget,
     large: Budget,
     reserve: Budget,
-    turn: Arc<Semaphore>,
-    shares: Shares,
+    addresses: AddressShares,
 }
 
 /// Memory reserved for one request body. Released on drop.
 #[derive(Debug, Default)]
 pub(crate) struct BodyPermit {
-    small: Option<Permit>,
-    /// Covers the whole body.
-    medium: Option<Permit>,
-    large: Option<Permit>,
-    turn: Option<Permit>,
-    reserve: Option<Permit>,
-    held: Option<Held>,
+    small: Permit,
+    large: Permit,
+    /// Enough for the rest of the body, from the medium budget or the reserve.
+    rest: Permit,
+    address: Permit,
     client: Option<IpAddr>,
     bytes_max: usize,
     /// The size of the body, once it is complete.
@@ -302,24 +321,13 @@ impl BodyPermit {
         if bytes == self.bytes_max {
             return;
         }
-        if let (Some(large), None) = (&mut self.large, &self.turn) {
-            shrink(large, bytes);
-        }
-        if let Some(small) = &mut self.small {
-            shrink(small, bytes);
-        }
-        if let Some(held) = &mut self.held {
-            held.shrink(bytes);
-        }
+        self.small.shrink(bytes);
+        self.large.shrink(bytes);
+        self.address.shrink(bytes);
     }
 }
 
-impl BodyBudget {
-    pub(super) fn for_limits(limits: &LimitsConfig) -> Self {
-        let json_bytes_max = json_body_bytes(limits.body_bytes_max, LISTS_MAX, limits);
-        Self::new(limits.body_memory_bytes_max, limits.value_bytes_max.max(json_bytes_max))
-    }
-
+impl BodyMemory {
     /// `bytes_max` is the total budget, and `body_bytes_max` is the most that one body can need.
     fn new(bytes_max: usize, body_bytes_max: usize) -> Self {
         let small = bytes_max / 8;
@@ -328,174 +336,81 @@ impl BodyBudget {
         let reserve = body_bytes_max.min(rest / 2);
         assert!(reserve < rest, "no memory is left for large bodies");
         Self {
-            small: Budget::new(small, PERMIT_WAIT),
-            medium: Budget::new(medium, PERMIT_WAIT),
-            large: Budget::new(rest - reserve, PERMIT_WAIT),
-            reserve: Budget::new(reserve, PERMIT_WAIT),
-            turn: Arc::new(Semaphore::new(1)),
-            shares: Shares::new(bytes_max),
+            small: Budget::new(small),
+            medium: Budget::new(medium),
+            large: Budget::new(rest - reserve),
+            reserve: Budget::new(reserve),
+            addresses: AddressShares::new(bytes_max),
         }
     }
 
     /// Grows `permit` to cover `bytes`, failing with `overloaded` after [`PERMIT_WAIT`].
-    pub(super) async fn grow(&self, permit: &mut BodyPermit, bytes: usize) -> Result<(), Error> {
-        if bytes <= LARGE_BYTES_MIN && permit.large.is_none() && permit.turn.is_none() {
-            let more = missing(bytes, &[permit.small.as_ref()]);
-            if more > 0 {
-                add(&mut permit.small, self.small.permit(more).await?);
-            }
+    async fn grow(&self, permit: &mut BodyPermit, bytes: usize) -> Result<(), Error> {
+        if !permit.rest.is_empty() || bytes <= permit.small.amount().max(permit.large.amount()) {
             return Ok(());
         }
-        if permit.held.is_none() {
-            permit.held = self.shares.hold(permit.client, permit.bytes_max).await?;
-        }
-        let more = missing(bytes, &[permit.large.as_ref(), permit.reserve.as_ref()]);
-        if more == 0 || permit.medium.is_some() {
+        if bytes <= LARGE_BYTES_MIN {
+            let more = self.small.take(bytes - permit.small.amount()).await?;
+            permit.small.merge(more);
             return Ok(());
         }
-        if permit.turn.is_none() {
-            if let Some(more) = self.large.permit_now(more) {
-                add(&mut permit.large, more);
-            } else {
-                let is_medium = (bytes..=MEDIUM_BYTES_MAX).contains(&permit.bytes_max);
-                tokio::select! {
-                    biased;
-                    Ok(all) = self.medium.permit(permit.bytes_max), if is_medium => {
-                        permit.medium = Some(all);
-                    }
-                    more = self.large.permit(more) => add(&mut permit.large, more?),
-                    // The semaphore is never closed.
-                    Ok(turn) = Arc::clone(&self.turn).acquire_owned() => permit.turn = Some(turn),
-                }
+        if permit.address.is_empty() {
+            permit.address = self.addresses.take(permit.client, permit.bytes_max).await?;
+        }
+        let missing = bytes - permit.large.amount();
+        if let Some(more) = self.large.try_take(missing) {
+            permit.large.merge(more);
+        } else {
+            let is_medium = (bytes..=MEDIUM_BYTES_MAX).contains(&permit.bytes_max);
+            tokio::select! {
+                biased;
+                Ok(rest) = self.medium.take(permit.bytes_max), if is_medium => permit.rest = rest,
+                more = self.large.take(missing) => permit.large.merge(more?),
+                Ok(rest) = self.reserve.take(usize::MAX) => permit.rest = rest,
             }
         }
-        if permit.turn.is_some()
-            && let Some(more) = self.reserve.rest(more)
-        {
-            add(&mut permit.reserve, more);
-        }
-        permit.small = None;
+        permit.small = Permit::default();
         Ok(())
     }
 }
 
-/// Returns how much of `bytes` the permits do not cover.
-fn missing(bytes: usize, permits: &[Option<&Permit>]) -> usize {
-    let held: usize = permits.iter().flatten().map(|permit| permit.num_permits()).sum();
-    bytes.saturating_sub(held * UNIT_BYTES)
+/// Keeps one client with many slow connections from taking all memory.
+///
+/// An address that is below its share may add a request of any size. Otherwise its large requests
+/// would have to wait until all of its others had ended.
+struct AddressShares {
+    /// Each has room for the largest request exactly while its address is below its share.
+    shares: Shares<IpAddr>,
+    largest: usize,
 }
 
-fn add(permit: &mut Option<Permit>, more: Permit) {
-    match permit {
-        Some(permit) => permit.merge(more),
-        None => *permit = Some(more),
-    }
-}
-
-/// How long a request waits for memory before failing with `overloaded`.
-const PERMIT_WAIT: Duration = Duration::from_secs(5);
-
-/// An address must wait once it is using a quarter of the budget.
-const ADDRESS_PART: usize = 4;
-
-/// Limits each address's share of a budget, so that one client with many slow connections cannot
-/// take all of it.
-struct Shares {
-    bytes_max: usize,
-    open: Mutex<HashMap<IpAddr, Weak<Share>>>,
-}
-
-/// The memory in use by one address.
-#[derive(Debug, Default)]
-struct Share {
-    /// Admits waiting requests one at a time, in arrival order.
-    turn: tokio::sync::Mutex<()>,
-    bytes: watch::Sender<usize>,
-}
-
-/// Bytes charged to an address. Released on drop.
-#[derive(Debug)]
-struct Held {
-    share: Arc<Share>,
-    bytes: usize,
-}
-
-impl Shares {
-    fn new(budget_bytes: usize) -> Self {
-        let bytes_max = (budget_bytes / ADDRESS_PART).max(1);
-        Self { bytes_max, open: Mutex::default() }
+impl AddressShares {
+    fn new(bytes_max: usize) -> Self {
+        // No permit can be larger.
+        let largest = bytes_max.min(u32::MAX as usize);
+        Self { shares: Shares::new(bytes_max / ADDRESS_PART + largest - 1), largest }
     }
 
-    /// Waits until the address is below its share, then charges `bytes` to it. The charge may
-    /// exceed the share, or a small budget could never serve a large value.
-    ///
-    /// Returns `None` for exempt clients. Fails with `overloaded` after [`PERMIT_WAIT`].
-    async fn hold(&self, client: Option<IpAddr>, bytes: usize) -> Result<Option<Held>, Error> {
-        let Some(address) = client else { return Ok(None) };
-        let share = self.share(address);
-        let counted = async {
-            let _turn = share.turn.lock().await;
-            // Cannot fail, because `share` owns the sender.
-            let _ = share.bytes.subscribe().wait_for(|held| *held < self.bytes_max).await;
-            share.bytes.send_modify(|held| *held += bytes);
-        };
-        timeout(PERMIT_WAIT, counted).await.map_err(|_| Error::OUT_OF_MEMORY)?;
-        Ok(Some(Held { share, bytes }))
-    }
-
-    fn share(&self, address: IpAddr) -> Arc<Share> {
-        let mut open = lock(&self.open);
-        if let Some(share) = open.get(&address).and_then(Weak::upgrade) {
-            return share;
-        }
-        open.retain(|_, share| share.strong_count() > 0);
-        let share = Arc::default();
-        open.insert(address, Arc::downgrade(&share));
-        share
-    }
-}
-
-impl Held {
-    fn shrink(&mut self, bytes: usize) {
-        let excess = self.bytes.saturating_sub(bytes);
-        self.bytes -= excess;
-        self.share.bytes.send_modify(|held| *held -= excess);
-    }
-}
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        self.shrink(0);
+    /// Waits until the address is below its share, then charges `bytes` to it. `None` is exempt.
+    async fn take(&self, client: Option<IpAddr>, bytes: usize) -> Result<Permit, Error> {
+        let Some(address) = client else { return Ok(Permit::default()) };
+        let mut permit = self.shares.of(address).take(self.largest).await?;
+        permit.shrink(bytes);
+        Ok(permit)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::api::code::Code;
-    use crate::config::TrustedProxies;
+    use std::sync::Arc;
 
-    #[tokio::test]
-    async fn a_budget_is_shared_waited_for_and_returned() {
-        let budget = Budget::new(10 * UNIT_BYTES, Duration::from_millis(1));
-        let mut most = budget.permit(9 * UNIT_BYTES).await.unwrap();
-        let rejected = budget.permit(2 * UNIT_BYTES).await;
-        assert!(matches!(rejected, Err(Error { code: Code::Overloaded, .. })));
-        let one = budget.permit(0).await.unwrap();
-        shrink(&mut most, UNIT_BYTES + 1);
-        assert_eq!(most.num_permits(), 2);
-        drop(one);
-        drop(most);
-        let all = budget.permit(100 * UNIT_BYTES).await.unwrap();
-        assert_eq!(all.num_permits(), 10, "never more than the budget");
-        drop(all);
-        assert_eq!(budget.units.available_permits(), 10);
-    }
+    use super::*;
+    use crate::config::TrustedProxies;
 
     const MIB: usize = 1 << 20;
 
-    fn bodies() -> Arc<BodyBudget> {
-        Arc::new(BodyBudget::new(64 * MIB, 16 * MIB))
+    fn bodies() -> Arc<BodyMemory> {
+        Arc::new(BodyMemory::new(64 * MIB, 16 * MIB))
     }
 
     #[tokio::test(start_paused = true)]
@@ -515,9 +430,8 @@ mod tests {
         while let Some(grown) = growing.join_next().await {
             grown.unwrap();
         }
-        for part in [&budget.small, &budget.medium, &budget.large, &budget.reserve] {
-            assert_eq!(part.units.available_permits(), part.units_max as usize);
-        }
+        let parts = [&budget.small, &budget.medium, &budget.large, &budget.reserve];
+        assert_eq!(parts.map(Budget::left).iter().sum::<usize>(), 64 * MIB);
     }
 
     #[tokio::test(start_paused = true)]
@@ -548,7 +462,7 @@ mod tests {
     /// Time is paused, so blocked requests time out immediately.
     #[tokio::test(start_paused = true)]
     async fn slow_readers_of_one_address_leave_memory_for_the_responses_of_others() {
-        let budget = ResponseBudget::new(64 * MIB);
+        let budget = ResponseMemory::new(64 * MIB);
         let mut unread = Vec::new();
         while let Ok(permit) = budget.permit(client("192.0.2.1"), 5 * MIB).await {
             unread.push(permit.unwrap());
@@ -567,7 +481,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_readers_leave_memory_for_smaller_responses() {
-        let budget = ResponseBudget::new(256 * MIB);
+        let budget = ResponseMemory::new(256 * MIB);
         let mut unread = Vec::new();
         for (bytes, expected) in [(16 * MIB, 14), (MIB, 16), (128 << 10, 128)] {
             let before = unread.len();
@@ -580,7 +494,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_senders_of_one_address_leave_memory_for_the_bodies_of_others() {
-        let budget = BodyBudget::new(64 * MIB, 16 * MIB);
+        let budget = BodyMemory::new(64 * MIB, 16 * MIB);
         let send = async |address: &str| {
             let mut permit = BodyPermit::new(client(address), 8 * MIB);
             budget.grow(&mut permit, MIB).await.map(|()| permit)
@@ -600,19 +514,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_wait_for_the_share_of_their_address_in_order_and_it_is_forgotten() {
-        let shares = Shares::new(ADDRESS_PART);
-        let first = shares.hold(client("2001:db8::1"), 9).await.unwrap();
-        let (second, third) =
-            (shares.hold(client("2001:db8::2"), 9), shares.hold(client("2001:db8::3"), 9));
-        let (mut second, mut third) = (std::pin::pin!(second), std::pin::pin!(third));
+    async fn requests_wait_for_the_share_of_their_address_in_order() {
+        let shares = AddressShares::new(ADDRESS_PART);
+        let first = shares.take(client("2001:db8::1"), 9).await.unwrap();
+        let mut second = std::pin::pin!(shares.take(client("2001:db8::2"), 9));
+        let mut third = std::pin::pin!(shares.take(client("2001:db8::3"), 9));
         assert!(futures_util::poll!(&mut second).is_pending());
         assert!(futures_util::poll!(&mut third).is_pending());
         drop(first);
         assert!(futures_util::poll!(&mut third).is_pending());
         drop(second.await.unwrap());
         drop(third.await.unwrap());
-        drop(shares.hold(client("192.0.2.1"), 9).await.unwrap());
-        assert_eq!(shares.open.lock().unwrap().len(), 1);
     }
 }

@@ -15,6 +15,7 @@
 
 mod access;
 mod admin;
+mod budget;
 pub(crate) mod consul;
 mod detached;
 mod error;
@@ -41,7 +42,6 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -55,7 +55,7 @@ pub(crate) use error::{Error, Extra, FailedCondition};
 use forwarded::Visitors;
 pub use handles::{Handles, LeaveRequest};
 pub(crate) use list::{ITEMS_MAX, RangeConditions, Scan, ScanStream};
-use memory::{BodyBudget, Budget, LARGE_BYTES_MIN, ResponseBudget};
+use memory::RequestMemory;
 pub(crate) use memory::{BodyPermit, Reserved, json_body_bytes};
 pub(crate) use read::{Load, Read, ReadConditions, ReadOutcome};
 pub(crate) use seen::Seen;
@@ -84,15 +84,7 @@ const AUDITED_PATH_CHARS_MAX: usize = 256;
 pub struct Ops {
     node: Handles,
     access: AccessControl,
-    /// Memory for request bodies.
-    bodies: BodyBudget,
-    /// Memory for parsing. A request that already has a `bodies` permit could deadlock if it waited
-    /// on the same budget again.
-    parsing: Budget,
-    /// Memory for the values that quorum lists are gathering, whose size is not known beforehand.
-    gathering: Budget,
-    /// Memory for unsent responses. Kept separate so that slow readers cannot block writers.
-    responses: ResponseBudget,
+    memory: RequestMemory,
     waits: WaitLimits,
     in_flight: WritesInFlight,
     turns: Turns,
@@ -134,14 +126,11 @@ impl Ops {
         let Handles { config, clock, store, keys, .. } = &node;
         Arc::new(Self {
             access: AccessControl::new(keys.clone(), store.watch_system(), config, clock),
-            bodies: BodyBudget::for_limits(&config.limits),
-            parsing: Budget::for_parsing(&config.limits),
-            gathering: Budget::for_parsing(&config.limits),
-            responses: ResponseBudget::new(config.limits.answer_memory_bytes_max),
+            memory: RequestMemory::new(store.clone(), &config.limits),
             waits: WaitLimits::new(&config.limits),
             in_flight: WritesInFlight::default(),
             turns: Turns::new(clock.clone()),
-            visitors: Visitors::default(),
+            visitors: Visitors::new(),
             atomic_delete: Arc::default(),
             site_reports: Arc::default(),
             detached: TaskTracker::new(),
@@ -164,6 +153,10 @@ impl Ops {
 
     pub(crate) fn metrics(&self) -> &Arc<Metrics> {
         &self.node.metrics
+    }
+
+    pub(crate) fn memory(&self) -> &RequestMemory {
+        &self.memory
     }
 
     pub(crate) fn node_id(&self) -> NodeId {
@@ -238,47 +231,9 @@ impl Ops {
         });
     }
 
-    /// Reserves memory for a request body to grow to `bytes`, or fails with `overloaded`.
-    pub(crate) async fn grow_body(&self, body: &mut BodyPermit, bytes: usize) -> Result<(), Error> {
-        self.bodies.grow(body, bytes).await
-    }
-
     /// Counts received bytes against `limits.bytes_per_second`.
     pub(crate) fn charge_bytes(&self, caller: &Caller, bytes: usize) {
         self.access.charge_bytes(caller, bytes);
-    }
-
-    /// Runs `parse` on a body of `bytes`, once there is memory for that.
-    pub(crate) async fn parse<T: Send + 'static>(
-        &self,
-        bytes: usize,
-        parse: impl FnOnce() -> Result<T, Error> + Send + 'static,
-    ) -> Result<T, Error> {
-        if bytes < LARGE_BYTES_MIN {
-            return parse();
-        }
-        let _permit = self.parsing.permit(memory::PARSING_FACTOR * bytes).await?;
-        self.compute(bytes, parse).await
-    }
-
-    /// Serializes what an operation has read. The text keeps as much of the reserved memory as it
-    /// needs until its last clone is dropped.
-    pub(crate) async fn render<T: Send + 'static>(
-        &self,
-        read: Reserved<T>,
-        render: impl FnOnce(&T, &mut Vec<u8>) -> Result<(), Error> + Send + 'static,
-    ) -> Result<Bytes, Error> {
-        self.compute(read.text_bytes, move || read.render(render)).await
-    }
-
-    /// Runs `work` inline if `bytes` is small, or else on a blocking thread so that it does not
-    /// stall other requests.
-    pub(crate) async fn compute<T: Send + 'static>(
-        &self,
-        bytes: usize,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
-        if bytes < LARGE_BYTES_MIN { work() } else { self.store().blocking(|_| work()).await }
     }
 
     /// Waits for the writes whose clients have disconnected. Call this after the last request.
@@ -314,7 +269,7 @@ fn with_claims(mut author: Author, claims: Option<&Claims>) -> Author {
 impl Ops {
     /// Takes `bytes` of the memory for responses until the result is dropped.
     pub(crate) async fn occupy_response_memory(&self, bytes: usize) -> Result<impl Sized, Error> {
-        self.responses.permit(None, bytes).await
+        self.memory.responses.permit(None, bytes).await
     }
 
     pub(crate) fn handles(&self) -> &Handles {

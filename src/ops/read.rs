@@ -130,7 +130,7 @@ impl Ops {
             Verdict::Passed => {}
         }
         let entry = found.ok_or_else(|| Error::key_not_found(&read.key))?;
-        let permit = self.responses.permit(caller.address, read.load.bytes(&entry)).await?;
+        let permit = self.memory.responses.permit(caller.address, read.load.bytes(&entry)).await?;
         Ok(ReadOutcome::Found(Reserved::entry(entry, permit)))
     }
 
@@ -172,7 +172,7 @@ impl Ops {
         let read = || self.store().get(key);
         let needs = |found: &Option<Entry>| found.as_ref().map_or(0, |entry| load.bytes(entry));
         let (found, permit) =
-            Box::pin(self.responses.read(caller.address, bytes, read, needs)).await?;
+            Box::pin(self.memory.responses.read(caller.address, bytes, read, needs)).await?;
         Ok(found.map(|entry| Reserved::entry(entry, permit)))
     }
 

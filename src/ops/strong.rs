@@ -5,8 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
-
 use super::Ops;
 use super::access::{Admin, Caller};
 use super::detached::run_to_completion;
@@ -15,7 +13,7 @@ use crate::api::code::Code;
 use crate::api::request::QuorumBody;
 use crate::model::condition::Current;
 use crate::model::{Condition, Header, Key, Member, MemberState, Prefix, Receipt};
-use crate::quorum::{Pages, QuorumError, QuorumStatus};
+use crate::quorum::{QuorumError, QuorumStatus};
 use crate::store::audit::Author;
 use crate::store::feed::Scope;
 use crate::store::{Entry, Txn, TxnDone, Wait, Write, WriteError};
@@ -71,20 +69,6 @@ impl Ops {
                 "no majority of the voters answered in time (`kvs quorum` shows them); under /v1, \
                  `?stale` reads this node's copy",
             )),
-        }
-    }
-
-    /// Starts to read the values in `scope` from the majority, in no order.
-    pub(super) async fn strong_pages(&self, scope: &Scope) -> Result<Pages<'_>, Error> {
-        let quorum = &self.node.quorum;
-        match scope {
-            Scope::Key(key) => {
-                let found = self.promptly(quorum.read(key)).await?;
-                let page = Vec::from_iter(found.map(|entry| (key.clone(), entry)));
-                Ok(stream::iter([Ok(page)]).boxed())
-            }
-            Scope::Below(prefix) => self.promptly(quorum.pages(prefix.into())).await,
-            Scope::Starting(prefix) => self.promptly(quorum.pages(prefix.clone())).await,
         }
     }
 

@@ -70,7 +70,7 @@ impl Ops {
         let page_bytes_max = limits.body_bytes_max.max(report_bytes_max);
         let values = page_bytes_max.min(limit.saturating_mul(report_bytes_max));
         let bytes = CONTENT_FACTOR * values + 2 * limit * ITEM_BYTES_MAX;
-        let permit = self.responses.permit(caller.address, bytes).await?;
+        let permit = self.memory.responses.permit(caller.address, bytes).await?;
         let own = self
             .store()
             .superseded(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)

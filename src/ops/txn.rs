@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::sync::OwnedSemaphorePermit;
-
 use super::Ops;
 use super::access::Caller;
+use super::budget::Permit;
 use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit};
 use super::seen::Seen;
@@ -19,10 +18,6 @@ use crate::model::Key;
 use crate::quorum::QuorumError;
 use crate::store::{Change, Operation, OperationResult, Store, Txn, TxnDone, Wait, WriteError};
 
-/// Read limits for a transaction's first attempts. Most transactions read little, and reserving
-/// the maximum for each would make them queue for memory. An attempt that exceeds its limit has no
-/// effect and is retried with the next one, up to `limits.body_bytes_max`.
-const CONTENT_BYTES_STEPS: [usize; 2] = [16 << 10, 1 << 20];
 /// The read limit with `wait`. It is low because the memory stays reserved while waiting.
 const WAITING_CONTENT_BYTES: usize = 64 << 10;
 /// The maximum size of a write's result without its key.
@@ -86,7 +81,7 @@ impl Ops {
         &self,
         caller: &Caller,
         txn: &Txn,
-    ) -> Result<Option<OwnedSemaphorePermit>, Error> {
+    ) -> Result<Option<Permit>, Error> {
         if caller.site().is_none() {
             return Ok(None);
         }
@@ -124,20 +119,19 @@ impl Ops {
         let most = self.config().limits.body_bytes_max;
         let reads = returns_values(txn);
         let results_bytes = results_bytes_max(&txn.success).max(results_bytes_max(&txn.failure));
-        let steps = CONTENT_BYTES_STEPS.into_iter().filter(|step| reads && *step < most);
-        for content_bytes_max in steps.chain([most]) {
-            let values_bytes = if reads { CONTENT_FACTOR * content_bytes_max } else { 0 };
-            let permit =
-                self.responses.permit(caller.address, values_bytes + results_bytes).await?;
-            match self
-                .apply_txn(store, caller, Txn { content_bytes_max, ..txn.clone() }, None)
-                .await
-            {
-                Err(QuorumError::Rejected(WriteError::ContentTooLarge)) => {}
-                done => return Ok((done?, permit)),
+        let limits = if reads { 0..=most } else { most..=most };
+        let needs = |limit| results_bytes + if reads { CONTENT_FACTOR * limit } else { 0 };
+        let attempt = |content_bytes_max| async move {
+            let txn = Txn { content_bytes_max, ..txn.clone() };
+            match self.apply_txn(store, caller, txn, None).await {
+                // Such an attempt has had no effect, so it is safe to repeat.
+                Err(QuorumError::Rejected(WriteError::ContentTooLarge)) => Ok(None),
+                done => Ok(Some(done?)),
             }
-        }
-        Err(WriteError::ContentTooLarge.into())
+        };
+        let done =
+            self.memory.responses.read_within(caller.address, limits, needs, attempt).await?;
+        Ok(done.ok_or(WriteError::ContentTooLarge)?)
     }
 
     async fn run_waiting(

@@ -1,35 +1,41 @@
 //! Requests that wait for a change, and the limits on them.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::select_all;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::{OwnedSemaphorePermit as Permit, Semaphore};
 use tokio::time::Instant;
 
 use super::Ops;
 use super::access::{Caller, TokenError};
+use super::budget::{Budget, Permit, Shares};
 use super::error::Error;
 use super::memory::LARGE_BYTES_MIN;
 use crate::api::code::Code;
 use crate::config::LimitsConfig;
-use crate::model::Key;
+use crate::model::{Key, NodeId};
 use crate::store::feed::{Changes, Scope};
-use crate::store::lock;
 
 const WAIT_MAX: Duration = Duration::from_secs(300);
 /// Estimated memory use of a waiting request, excluding its body.
 const REQUEST_BYTES: usize = 2048;
+/// This is below a connection's limit on streams, so that waiters cannot block a lock's release.
+const SITE_WAITING_MAX: usize = 48;
 
-const TOO_MANY: &str = "too many requests are waiting or watching (limits.waiting_max, \
-                        waiting_bytes_max or connections_max); try again, or omit `wait`";
-const SHARE_USED: &str = "too many requests are waiting or watching for this address or token (its \
-                          share of limits.waiting_max, waiting_bytes_max or connections_max); try \
-                          again, or omit `wait`";
+const TOO_MANY: Error = Error::fixed(
+    Code::Overloaded,
+    "too many requests are waiting or watching (limits.waiting_max, \
+     waiting_bytes_max or connections_max); try again, or omit `wait`",
+);
+const SHARE_USED: Error = Error::fixed(
+    Code::Overloaded,
+    "too many requests are waiting or watching for this address or token (its \
+     share of limits.waiting_max, waiting_bytes_max or connections_max); try \
+     again, or omit `wait`",
+);
 /// Sent to a client that has half-closed the connection and may still be reading.
 const CLIENT_LEFT: &str = "the waiting request was cancelled because the client closed its side of \
                            the connection; keep it open until the response arrives";
@@ -67,8 +73,8 @@ impl Ops {
     pub(super) fn reserve_wait(&self, caller: &Caller, bytes: usize) -> Result<Place, Error> {
         let bytes = Some(REQUEST_BYTES + bytes);
         let mut permits = self.waits.reserve(caller.address, caller.token_id(), bytes)?;
-        if let Some(visit) = caller.visit() {
-            permits.push(visit.reserve_wait()?);
+        if let Some(site) = caller.site() {
+            permits.push(self.waits.reserve_for_site(site.id)?);
         }
         Ok(Place::new(permits, &self.metrics().http_waiting))
     }
@@ -186,23 +192,43 @@ impl Drop for Place {
 }
 
 /// Limits on waiting requests and watches.
-///
-/// No client may take all the places: an address gets a quarter of each limit, and a token, which
-/// many hosts may share, gets half. Large requests together get three quarters, so that even exempt
-/// clients cannot use up the memory with a few connections.
 pub(super) struct WaitLimits {
-    /// The number of connections, waiting requests and bytes, in this order.
-    limits: [usize; 3],
-    /// What is left of each share that is in use, by owner and index into `limits`.
-    shares: Mutex<HashMap<(String, usize), Weak<Semaphore>>>,
+    connections: WaitLimit,
+    requests: WaitLimit,
+    bytes: WaitLimit,
+    sites: Shares<NodeId>,
+}
+
+/// No client may take all of a limit: an address gets a quarter, and a token, which many hosts may
+/// share, gets half. Large requests together get three quarters, so that even exempt clients cannot
+/// use up the memory with a few connections.
+struct WaitLimit {
+    addresses: Shares<IpAddr>,
+    tokens: Shares<String>,
+    large: Budget,
+    all: Budget,
+}
+
+impl WaitLimit {
+    fn new(size: usize) -> Self {
+        Self {
+            addresses: Shares::new(size / 4),
+            tokens: Shares::new(size / 2),
+            large: Budget::new(size * 3 / 4),
+            all: Budget::new(size),
+        }
+    }
 }
 
 impl WaitLimits {
     pub(super) fn new(limits: &LimitsConfig) -> Self {
-        // Leave some connections for ordinary requests.
-        let connections = limits.connections_max / 4 * 3;
-        let limits = [connections, limits.waiting_max, limits.waiting_bytes_max];
-        Self { limits, shares: Mutex::default() }
+        Self {
+            // Leave some connections for ordinary requests.
+            connections: WaitLimit::new(limits.connections_max / 4 * 3),
+            requests: WaitLimit::new(limits.waiting_max),
+            bytes: WaitLimit::new(limits.waiting_bytes_max),
+            sites: Shares::new(SITE_WAITING_MAX),
+        }
     }
 
     /// Reserves a place for a waiting request of `bytes`, or with `None`, for a watch. Fails with
@@ -213,43 +239,34 @@ impl WaitLimits {
         token_id: Option<&str>,
         bytes: Option<usize>,
     ) -> Result<Vec<Permit>, Error> {
-        let needs = [Some(1), bytes.and(Some(1)), bytes];
-        let is_large = bytes.is_some_and(|bytes| bytes >= LARGE_BYTES_MIN);
-        let owners = [
-            address.map(|address| (address.to_string(), 1, SHARE_USED)),
-            token_id.map(|id| (format!("token {id}"), 2, SHARE_USED)),
-            is_large.then(|| ("large".to_owned(), 3, TOO_MANY)),
-            Some(("all".to_owned(), 4, TOO_MANY)),
-        ];
+        let mut needs = vec![(&self.connections, 1)];
+        if let Some(bytes) = bytes {
+            needs.extend([(&self.requests, 1), (&self.bytes, bytes)]);
+        }
         let mut permits = Vec::new();
-        for (owner, quarters, detail) in owners.into_iter().flatten() {
-            for (index, (limit, need)) in self.limits.into_iter().zip(needs).enumerate() {
-                let Some(need) = need else { continue };
-                let size = (limit * quarters / 4).max(1);
-                // A request larger than a share takes all of it.
-                let need = u32::try_from(need.min(size)).unwrap_or(u32::MAX);
-                let share = self.share((owner.clone(), index), size);
-                let permit = share.try_acquire_many_owned(need);
-                permits.push(permit.map_err(|_| Error::fixed(Code::Overloaded, detail))?);
+        for (limit, need) in needs {
+            if let Some(address) = address {
+                permits.push(limit.addresses.of(address).try_take(need).ok_or(SHARE_USED)?);
             }
+            if let Some(id) = token_id {
+                permits.push(limit.tokens.of(id.to_owned()).try_take(need).ok_or(SHARE_USED)?);
+            }
+            if bytes.is_some_and(|bytes| bytes >= LARGE_BYTES_MIN) {
+                permits.push(limit.large.try_take(need).ok_or(TOO_MANY)?);
+            }
+            permits.push(limit.all.try_take(need).ok_or(TOO_MANY)?);
         }
         Ok(permits)
     }
 
-    fn share(&self, name: (String, usize), size: usize) -> Arc<Semaphore> {
-        let mut shares = lock(&self.shares);
-        if let Some(share) = shares.get(&name).and_then(Weak::upgrade) {
-            return share;
-        }
-        if shares.len() == shares.capacity() {
-            shares.retain(|_, share| share.strong_count() > 0);
-            // Make sure that the next sweep is far away.
-            let in_use = shares.len();
-            shares.reserve(in_use);
-        }
-        let share = Arc::new(Semaphore::new(size));
-        shares.insert(name, Arc::downgrade(&share));
-        share
+    fn reserve_for_site(&self, site: NodeId) -> Result<Permit, Error> {
+        self.sites.of(site).try_take(1).ok_or_else(|| {
+            let detail = format!(
+                "this site already has {SITE_WAITING_MAX} requests waiting at its hub; try again, \
+                 or omit `wait`"
+            );
+            Error::new(Code::Overloaded, detail)
+        })
     }
 }
 
@@ -261,7 +278,12 @@ mod tests {
 
     #[test]
     fn addresses_and_tokens_get_a_share_of_each_limit() {
-        let waits = WaitLimits { limits: [80, 40, 16 * MIB], shares: Mutex::default() };
+        let waits = WaitLimits {
+            connections: WaitLimit::new(80),
+            requests: WaitLimit::new(40),
+            bytes: WaitLimit::new(16 * MIB),
+            sites: Shares::new(1),
+        };
         let address = "192.0.2.1".parse().ok();
         for (bytes, expected) in
             [(None, [20, 40, 80]), (Some(1), [10, 20, 40]), (Some(MIB), [4, 8, 12])]
@@ -275,9 +297,5 @@ mod tests {
             });
             assert_eq!(places, expected, "{bytes:?}");
         }
-        for id in 0..1000 {
-            waits.reserve(None, Some(&id.to_string()), None).unwrap();
-        }
-        assert!(waits.shares.lock().unwrap().len() < 100);
     }
 }

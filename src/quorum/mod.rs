@@ -13,13 +13,12 @@ mod queue;
 mod round;
 mod voters;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{OnceCell, mpsc, oneshot, watch};
@@ -44,8 +43,6 @@ use queue::Work;
 use round::{Answers, Guest, Own};
 pub use voters::{NamedVoter, QuorumStatus, VoterState};
 
-/// The most keys in a [`Quorum::list`].
-pub const LISTED_KEYS_MAX: usize = 1000;
 /// How many registers one request works on at a time.
 const REGISTERS_AT_ONCE: usize = 128;
 /// The capacity of the queue of requests. Senders wait while it is full.
@@ -76,9 +73,6 @@ pub enum QuorumError {
     /// The request was decided, and rejected.
     #[error(transparent)]
     Rejected(#[from] WriteError),
-    /// A list would exceed one of its limits.
-    #[error("the list is too large")]
-    ListTooLarge,
     /// A founding could destroy strong keys. The text says why, and what to do instead.
     #[error("{0}")]
     Unsafe(&'static str),
@@ -325,30 +319,6 @@ impl Quorum {
         let read =
             move |register| self.0.read(move |_| register, Selection::Starting(prefix.clone()));
         Ok(stream::iter(registers).map(read).buffer_unordered(REGISTERS_AT_ONCE).boxed())
-    }
-
-    /// Returns all [`Self::pages`] at once. The bytes are included if `bytes_max` is set.
-    ///
-    /// # Errors
-    /// Fails with [`QuorumError::ListTooLarge`] beyond [`LISTED_KEYS_MAX`] keys or `bytes_max`.
-    pub async fn list(
-        &self,
-        prefix: &TextPrefix,
-        bytes_max: Option<usize>,
-    ) -> Result<BTreeMap<Key, Entry>, QuorumError> {
-        let mut pages = self.pages(prefix.clone()).await?;
-        let mut listed = BTreeMap::new();
-        let mut bytes = 0;
-        while let Some(page) = pages.next().await {
-            for (key, Entry { header, body }) in page? {
-                bytes += body.as_ref().map_or(0, Bytes::len);
-                listed.insert(key, Entry { header, body: bytes_max.and(body) });
-            }
-            if listed.len() > LISTED_KEYS_MAX || bytes_max.is_some_and(|max| bytes > max) {
-                return Err(QuorumError::ListTooLarge);
-            }
-        }
-        Ok(listed)
     }
 }
 

@@ -156,7 +156,7 @@ async fn respond_with(
 ) -> Reply {
     let Indexed { index, found } =
         Consul::new(ops).sessions().list(&client.caller, id, node, client.read_options()?).await?;
-    let text = ops.render(found, |sessions, to| {
+    let text = ops.memory().render(found, |sessions, to| {
         respond::write_json(&sessions.iter().map(describe).collect::<Vec<_>>(), to)
     });
     Ok(with_index(respond::ok(JSON, text.await?), index))

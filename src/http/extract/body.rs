@@ -72,7 +72,8 @@ impl RequestBody {
             ));
         }
         let size = bytes.len();
-        let hashed = self.ops.compute(size, move || Change::put(content_type, bytes, lifetime));
+        let hashed =
+            self.ops.memory().compute(size, move || Change::put(content_type, bytes, lifetime));
         Ok((hashed.await, permit))
     }
 
@@ -148,7 +149,7 @@ impl RequestBody {
             return Err(Error::new(Code::BodyTooLarge, detail));
         };
         let body = if body.is_empty() && self.is_optional { "{}".into() } else { body };
-        let parsed = self.ops.parse(body.len(), move || {
+        let parsed = self.ops.memory().parse(body.len(), move || {
             json::check(&body)?;
             parse(&body, &config.limits)
         });
@@ -194,7 +195,7 @@ impl RequestBody {
             if size > bytes.capacity() {
                 // Double the capacity to amortise copying.
                 let capacity = size.max(max.min(2 * bytes.capacity()));
-                ops.grow_body(&mut permit, needs(capacity)).await?;
+                ops.memory().grow_body(&mut permit, needs(capacity)).await?;
                 // Time spent waiting for memory does not count against the client.
                 deadline += ops.clock().instant() - received_at;
                 bytes.reserve_exact(capacity - bytes.len());

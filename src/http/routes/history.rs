@@ -42,7 +42,7 @@ pub(in crate::http) async fn history(
     let revisions = ops.history(&caller, &key, query.limit.0).await?;
     let form = query.exact.form();
     let unsent: Vec<_> = revisions.value.iter().map(|it| ops.is_unsent(&it.header)).collect();
-    let text = ops.render(revisions, move |revisions, to| {
+    let text = ops.memory().render(revisions, move |revisions, to| {
         let describe = |(it, unsent)| Revision { unsent, ..Revision::of(it, form) };
         let revisions = revisions.iter().zip(unsent).map(describe).collect();
         respond::write_json(&History { key, revisions }, to)

@@ -78,7 +78,7 @@ async fn envelope_response(
 ) -> Result<Response, Error> {
     let tag = respond::etag(found.value.header.version.uuid);
     let unsent = ops.is_unsent(&found.value.header);
-    let text = ops.render(found, move |entry, to| {
+    let text = ops.memory().render(found, move |entry, to| {
         let scope = (read.consistency == Consistency::Quorum).then(|| "quorum".into());
         respond::write_json(&Envelope { scope, unsent, ..Envelope::of(&read.key, entry, form) }, to)
     });

@@ -149,7 +149,7 @@ async fn page_response(
     form: ContentForm,
 ) -> Result<Response, Error> {
     let unsent: Vec<_> = page.value.items.iter().map(|(_, it)| ops.is_unsent(&it.header)).collect();
-    let text = ops.render(page, move |page, to| {
+    let text = ops.memory().render(page, move |page, to| {
         let items = page.items.iter().zip(unsent);
         let body = api::Page {
             prefix: prefix.as_str().to_owned(),
@@ -164,7 +164,7 @@ async fn page_response(
 }
 
 async fn array_response(ops: &Ops, values: Reserved<Vec<Bytes>>) -> Result<Response, Error> {
-    let text = ops.render(values, |values, to| {
+    let text = ops.memory().render(values, |values, to| {
         to.push(b'[');
         for (index, value) in values.iter().enumerate() {
             to.extend((index > 0).then_some(b','));
@@ -209,7 +209,7 @@ impl Lines {
         if let Some(batch) = self.stream.next().await? {
             self.items += batch.value.items.len() as u64;
             let form = self.form;
-            let text = self.ops.render(batch, move |batch, to| {
+            let text = self.ops.memory().render(batch, move |batch, to| {
                 for (key, entry) in &batch.items {
                     respond::write_json(&Envelope::of_line(key, entry, form), to)?;
                     to.push(b'\n');

@@ -87,8 +87,8 @@ async fn work_on_large_content_leaves_the_reactor_thread() {
         let ops = Arc::clone(&ops);
         tokio::task::spawn(async move {
             let here = thread();
-            assert_eq!(ops.compute(LARGE_BYTES_MIN - 1, thread).await, here);
-            assert_ne!(ops.compute(LARGE_BYTES_MIN, thread).await, here);
+            assert_eq!(ops.memory().compute(LARGE_BYTES_MIN - 1, thread).await, here);
+            assert_ne!(ops.memory().compute(LARGE_BYTES_MIN, thread).await, here);
         })
     };
     here.await.unwrap();

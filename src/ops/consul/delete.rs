@@ -7,6 +7,7 @@ use crate::api::code::Code;
 use crate::model::{Key, Prefix, TextPrefix};
 use crate::ops::access::Caller;
 use crate::ops::error::Error;
+use crate::ops::gather::strong_pages;
 use crate::ops::{Intent, WriteOptions};
 use crate::store::feed::Scope;
 use crate::store::{Change, Write};
@@ -31,7 +32,7 @@ impl Consul<'_> {
     }
 
     async fn delete_strong(self, caller: &Caller, scope: &Scope) -> Result<(), Error> {
-        let pages = self.ops.strong_pages(scope).await?;
+        let pages = self.ops.promptly(strong_pages(self.ops, scope)).await?;
         let entries = pages.map_ok(|page| stream::iter(page).map(Ok::<_, Error>)).try_flatten();
         let delete = |(key, _)| self.delete_if_there(caller, key);
         entries.boxed().try_for_each_concurrent(keys_at_once(caller), delete).await

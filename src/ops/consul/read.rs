@@ -11,7 +11,7 @@ use crate::api::code::Code;
 use crate::model::{Key, TextPrefix, Timestamp};
 use crate::ops::access::Caller;
 use crate::ops::error::Error;
-use crate::ops::gather::{Gather, Gathered, Naming};
+use crate::ops::gather::{Gathered, Naming, RangeReader};
 use crate::ops::memory::Reserved;
 use crate::ops::{Consistency, Load, Read, ReadConditions, ReadOutcome};
 use crate::store::feed::Scope;
@@ -101,9 +101,10 @@ impl Consul<'_> {
         // Under `strong/` each key of a name is kept, because each may have to be freed.
         let grouped_by = if consistency == Consistency::Quorum { "" } else { separator };
         let naming = naming(prefix.clone(), grouped_by.to_owned());
-        let gather =
-            Gather { parts: caller.readable_parts(prefix), consistency, with_values, naming };
-        let found = self.gather_settled(caller, &gather).await?;
+        let parts = caller.readable_parts(prefix);
+        let reader =
+            RangeReader { ops: self.ops, caller, parts, consistency, with_values, is_urgent: true };
+        let found = self.gather_settled(&reader, &naming).await?;
         let index = options.list_index(found.value.digest);
         let item = |(name, (key, entry)): (String, _)| Item {
             name: cut(&name, prefix, separator).unwrap_or(name),
@@ -144,16 +145,16 @@ impl Consul<'_> {
     /// A quorum list is not a snapshot, but two equal ones in a row are as good as one.
     async fn gather_settled(
         self,
-        caller: &Caller,
-        gather: &Gather,
+        reader: &RangeReader<'_>,
+        naming: &Naming,
     ) -> Result<Reserved<Gathered>, Error> {
-        if gather.consistency == Consistency::Local {
-            return self.ops.gather(caller, gather).await;
+        if reader.consistency == Consistency::Local {
+            return reader.gather(naming).await;
         }
         let deadline = self.ops.clock().instant() + self.ops.config().quorum.timeout;
         let mut previous = None;
         loop {
-            let found = self.ops.gather(caller, gather).await?;
+            let found = reader.gather(naming).await?;
             let digest = Some(found.value.digest);
             if digest == previous || self.ops.clock().instant() >= deadline {
                 return Ok(found);

@@ -16,7 +16,7 @@ use super::swap::SwapOutcome::{self, Done};
 use super::swap::{put_json, read_strong, reserved_key, swap_as_node, until_swapped};
 use crate::api::code::Code;
 use crate::model::{Condition, Expected, Key, Prefix, TextPrefix};
-use crate::ops::gather::{Gather, short_hash};
+use crate::ops::gather::{RangeReader, by_key, short_hash};
 use crate::ops::{Caller, Consistency, Error, Ops, Reserved};
 use crate::store::feed::Scope;
 use crate::store::{Change, Entry, Lifetime};
@@ -265,9 +265,17 @@ impl<'a> ConsulSessions<'a> {
                 && node.is_none_or(|node| info.session.node == node)
                 && (is_own || may_read_all || id.is_some())
         };
-        let gather = &Gather::all(prefix.clone(), options.consistency(true));
+        let scope = Scope::Starting(prefix);
+        let reader = &RangeReader {
+            ops: self.ops,
+            caller,
+            parts: vec![scope.clone()],
+            consistency: options.consistency(true),
+            with_values: true,
+            is_urgent: true,
+        };
         let read = || async move {
-            let found: Reserved<Vec<_>> = self.ops.gather(caller, gather).await?.map(|found| {
+            let found: Reserved<Vec<_>> = reader.gather(&by_key()).await?.map(|found| {
                 let entries = found.entries.values();
                 let all = entries.filter_map(|(key, entry)| ConsulSessionInfo::of(key, entry));
                 all.filter(is_listed).collect()
@@ -276,7 +284,7 @@ impl<'a> ConsulSessions<'a> {
             let ids: Vec<_> = found.value.iter().map(|info| &info.id.as_bytes()[..]).collect();
             Ok(Indexed { index: options.list_index(short_hash(&ids)), found })
         };
-        hold(self.ops, caller, Scope::Starting(prefix), gather.consistency, options, read).await
+        hold(self.ops, caller, scope, reader.consistency, options, read).await
     }
 
     pub(super) async fn read(

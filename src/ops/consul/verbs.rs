@@ -306,8 +306,12 @@ impl<'a> Plan<'a> {
             return Err(Error::new(Code::BodyTooLarge, detail));
         }
         let text_bytes = results.iter().map(size).map(memory::envelope_bytes).sum();
-        let permit =
-            self.ops.responses.permit(self.caller.address, CONTENT_FACTOR * text_bytes).await?;
+        let permit = self
+            .ops
+            .memory
+            .responses
+            .permit(self.caller.address, CONTENT_FACTOR * text_bytes)
+            .await?;
         let mut items = Vec::new();
         for (mut item, with_value) in results {
             if !with_value {
@@ -335,7 +339,7 @@ impl<'a> Plan<'a> {
             let change = |item: Item| item.to_change(Lifetime::Unbounded);
             written.into_iter().map(|(key, it)| (key, it.map_or(Change::Delete, change))).collect()
         };
-        let mut changes = ops.compute(bytes, hash).await;
+        let mut changes = ops.memory.compute(bytes, hash).await;
         // The size is only needed for reading.
         let stored_as = |uuid, timestamp| StoredAs { uuid, timestamp, size: 0 };
         let mut stored = BTreeMap::new();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use futures_util::TryStreamExt as _;
 use kvs::model::patch::{Patch, PatchOperation, Pointer};
 use kvs::model::{Condition, ContentType, Expected, Header, Key, Prefix, Receipt, Timestamp, json};
 use kvs::quorum::{Quorum, QuorumError};
@@ -292,7 +293,8 @@ impl Client {
         };
         let reads = keys.map(|key| self.request(request.generation, key, Operation::Get));
         let places = reads.each_ref().map(|read| self.book().begin(read));
-        let listed = self.quorum.list(&(&prefix).into(), Some(usize::MAX)).await;
+        let listed = async { self.quorum.pages((&prefix).into()).await?.try_concat().await };
+        let listed = listed.await.map(BTreeMap::from_iter);
         for (read, at) in reads.iter().zip(places) {
             self.end(read, at, listed.as_ref().ok().map(|listed| saw(listed.get(&read.key))));
         }
