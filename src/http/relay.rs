@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::respond;
 use crate::api::code::Code;
-use crate::ops::{Caller, Error, Ops, Positioned, Rights};
+use crate::ops::{Caller, Error, HubStream, Ops, Rights};
 use crate::peer::Stream;
 use crate::proto::site::FRAME_BYTES_MAX;
 
@@ -116,7 +116,7 @@ impl Relay {
             let detail = "a site forwards at most 32 KiB of headers and a body of 2 MiB; send less";
             return Err(Error::fixed(Code::BodyTooLarge, detail));
         }
-        let Positioned { position, value: (mut stream, ended) } = ops.open_to_hub(is_write).await?;
+        let HubStream { mut stream, ended, position } = ops.open_to_hub(is_write).await?;
         let silent = || Error::cut_off("it stopped answering");
         for frame in [head.as_slice()].into_iter().chain(body.chunks(CHUNK_BYTES)) {
             let idle = SILENCE_MAX + stream.sending_time(0);

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::time::Duration;
 
+use super::Consistency;
 use crate::api::code::{Code, UUID_FORGOTTEN};
 use crate::model::patch::PatchError;
 use crate::model::{Key, KeyError};
@@ -26,6 +27,8 @@ pub(crate) struct Error {
     pub(crate) operation: Option<usize>,
     /// For a read, the feed position before it began.
     pub(crate) position: Option<FeedPosition>,
+    /// Who was asked, if the request was for one strong key.
+    pub(crate) by: Option<Consistency>,
 }
 
 /// What some errors carry besides their message.
@@ -85,6 +88,7 @@ impl Error {
         extra: Extra::OutOfMemory,
         operation: None,
         position: None,
+        by: None,
     };
     pub(crate) const TOO_MANY_WRITES: Self = Self::fixed(
         Code::Overloaded,
@@ -93,11 +97,15 @@ impl Error {
 
     pub(crate) const fn fixed(code: Code, detail: &'static str) -> Self {
         let detail = Cow::Borrowed(detail);
-        Self { code, detail, extra: Extra::None, operation: None, position: None }
+        Self { code, detail, extra: Extra::None, operation: None, position: None, by: None }
     }
 
     pub(crate) fn new(code: Code, detail: impl Into<Cow<'static, str>>) -> Self {
         Self { detail: detail.into(), ..Self::fixed(code, "") }
+    }
+
+    pub(super) fn since(self, position: FeedPosition) -> Self {
+        Self { position: Some(position), ..self }
     }
 
     /// Creates a `bad_request` error. `detail` should tell the client what to change.

@@ -12,7 +12,9 @@ use super::access::Caller;
 use super::error::{Error, Extra};
 use super::gather::{RangeReader, WholeRange, by_key};
 use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
-use super::{Consistency, Ops, Positioned};
+use super::strong::until_next_look;
+use super::waiting::{Look, Wake, check_wait, keep_looking};
+use super::{Answered, Consistency, Ops};
 use crate::api::code::Code;
 use crate::model::{Key, Prefix, Tags, json};
 use crate::store::feed::Scope;
@@ -25,7 +27,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Who reads a range, and conditions on its tag, which changes whenever a value in it does.
 pub(crate) struct RangeConditions {
-    pub(crate) consistency: Consistency,
+    /// By default this node answers, even for strong keys.
+    pub(crate) consistency: Option<Consistency>,
     /// The read fails unless the range has one of these tags.
     pub(crate) matches: Option<Tags>,
     /// The caller already has the range with these tags.
@@ -69,56 +72,64 @@ pub(crate) struct ScanStream {
     first: Option<Reserved<Page>>,
 }
 
-impl Ops {
+/// The lists and scans of one caller.
+#[derive(Clone, Copy)]
+pub(crate) struct Lists<'a> {
+    ops: &'a Arc<Ops>,
+    caller: &'a Caller,
+}
+
+impl<'a> Lists<'a> {
+    pub(crate) fn new(ops: &'a Arc<Ops>, caller: &'a Caller) -> Self {
+        Self { ops, caller }
+    }
+
     /// Lists the keys and directories directly under a prefix.
-    pub(crate) async fn list(
-        &self,
-        caller: &Caller,
+    pub(crate) async fn children(
+        self,
         prefix: &Prefix,
         after: Option<&ChildPlace>,
         limit: Option<usize>,
         conditions: &RangeConditions,
-    ) -> Result<Positioned<Listing<Page<ChildEntry, ChildPlace>>>, Error> {
+    ) -> Result<Answered<Listing<Page<ChildEntry, ChildPlace>>>, Error> {
         let is_child = |key: &Key| prefix.covers(key) && prefix.directory(key).is_none();
         if after.is_some_and(|place| !is_child(place.path())) {
             return Err(Error::BAD_CURSOR);
         }
         let limit = limit.unwrap_or(ITEMS_MAX);
         let read = async |source| match source {
-            PageSource::Store => Ok(self.store().children(prefix, after, limit).await?),
+            PageSource::Store => Ok(self.ops.store().children(prefix, after, limit).await?),
             PageSource::Quorum(listed) => {
                 Ok(listed_children(&listed.entries, prefix, after, limit))
             }
         };
-        self.read_range(caller, prefix, false, conditions, read).await
+        self.read_range(prefix, false, conditions, read).await
     }
 
     /// Reads one page of the keys under a prefix. With values, it ends at `limits.body_bytes_max`.
     pub(crate) async fn scan(
-        &self,
-        caller: &Caller,
+        self,
         scan: &Scan,
         conditions: &RangeConditions,
-    ) -> Result<Positioned<Listing<Reserved<Page>>>, Error> {
+    ) -> Result<Answered<Listing<Reserved<Page>>>, Error> {
         scan.check_cursor()?;
         let limit = scan.limit.unwrap_or(ITEMS_MAX);
-        let bytes_max = self.config().limits.body_bytes_max;
-        let read = async |source| self.next_page(caller, &source, scan, limit, bytes_max).await;
-        self.read_range(caller, &scan.prefix, scan.with_values, conditions, read).await
+        let bytes_max = self.ops.config().limits.body_bytes_max;
+        let read = async |source| self.next_page(&source, scan, limit, bytes_max).await;
+        self.read_range(&scan.prefix, scan.with_values, conditions, read).await
     }
 
     /// Starts to read all keys under a prefix.
     pub(crate) async fn scan_stream(
-        self: &Arc<Self>,
-        caller: &Caller,
+        self,
         scan: &Scan,
         conditions: &RangeConditions,
-    ) -> Result<Positioned<Listing<ScanStream>>, Error> {
+    ) -> Result<Answered<Listing<ScanStream>>, Error> {
         scan.check_cursor()?;
         let read = async |source| {
             let mut stream = ScanStream {
-                ops: Arc::clone(self),
-                caller: caller.clone(),
+                ops: Arc::clone(self.ops),
+                caller: self.caller.clone(),
                 source,
                 scan: scan.clone(),
                 left: scan.limit.unwrap_or(usize::MAX),
@@ -127,7 +138,7 @@ impl Ops {
             stream.first = Some(stream.read_batch().await?);
             Ok(stream)
         };
-        self.read_range(caller, &scan.prefix, scan.with_values, conditions, read).await
+        self.read_range(&scan.prefix, scan.with_values, conditions, read).await
     }
 
     /// Reads the values under a prefix that are JSON, in key order.
@@ -135,12 +146,12 @@ impl Ops {
     /// # Errors
     /// `body_too_large` if all values together exceed `limits.body_bytes_max`.
     pub(crate) async fn json_values(
-        &self,
-        caller: &Caller,
+        self,
         prefix: &Prefix,
         conditions: &RangeConditions,
-    ) -> Result<Positioned<Listing<Reserved<Vec<Bytes>>>>, Error> {
-        let reader = self.reader(caller, prefix, conditions.consistency, true);
+    ) -> Result<Answered<Listing<Reserved<Vec<Bytes>>>>, Error> {
+        let consistency = conditions.consistency.unwrap_or(Consistency::Local);
+        let reader = self.reader(prefix, consistency, true);
         // The quorum lists twice here, but the first time only for the tag, without values.
         let read = async |_: PageSource| {
             let found = reader.gather(&by_key()).await?;
@@ -151,88 +162,99 @@ impl Ops {
                     values.filter(|value| json::check(value).is_ok()).collect()
                 })
             };
-            Ok(self.memory.compute(bytes, select).await)
+            Ok(self.ops.memory.compute(bytes, select).await)
         };
-        self.read_range(caller, prefix, false, conditions, read).await
+        self.read_range(prefix, false, conditions, read).await
     }
 
     /// Checks a range's conditions, and runs `read` only if the caller needs the content.
     async fn read_range<T, F: Future<Output = Result<T, Error>>>(
-        &self,
-        caller: &Caller,
+        self,
         prefix: &Prefix,
         with_values: bool,
         conditions: &RangeConditions,
         read: impl FnOnce(PageSource) -> F,
-    ) -> Result<Positioned<Listing<T>>, Error> {
-        caller.check_read_prefix(prefix)?;
-        self.check_serving()?;
-        conditions.consistency.check(prefix.is_strong())?;
-        if caller.site().is_some() && conditions.consistency == Consistency::Local {
+    ) -> Result<Answered<Listing<T>>, Error> {
+        self.caller.check_read_prefix(prefix)?;
+        self.ops.check_serving()?;
+        let by = Consistency::Local.unless(conditions.consistency, prefix.is_strong())?;
+        if self.caller.site().is_some() && by != Some(Consistency::Quorum) {
             // Only a quorum list is cut down to the site's scope.
             return Err(Error::bad("a site lists its own copy; add `consistency=quorum`"));
         }
-        let mut waiter =
-            self.wait_for_change(caller, conditions.wait, || Scope::Below(prefix.clone()))?;
-        loop {
-            // Take both before reading. A tag older than the values only costs the client an extra
-            // read, but a newer one would hide a change.
-            let position = self.store().feed_position();
-            let (source, tag, look_again) = match conditions.consistency {
-                Consistency::Local => {
-                    (PageSource::Store, self.store().range_tag(prefix).await?, None)
+        let look = || self.look(prefix, with_values, conditions, by);
+        let Answered { value: Listing { tag, content }, position, by } =
+            match check_wait(conditions.wait)? {
+                Some(wait) => {
+                    let scope = Scope::Below(prefix.clone());
+                    let until = self.ops.clock().instant() + wait;
+                    keep_looking(self.ops, scope, until, self.ops.occupy_place(self.caller), look)
+                        .await?
                 }
-                Consistency::Quorum => {
-                    let listed = self
-                        .reader(caller, prefix, Consistency::Quorum, with_values)
-                        .whole()
-                        .await?;
-                    let headers = || listed.entries.iter().map(|(key, entry)| (key, &entry.header));
-                    let tag = self.store().tag_of(headers());
-                    let looks = headers().map(|(_, header)| self.until_next_look(Some(header)));
-                    let look_again = looks.fold(self.until_next_look(None), Duration::min);
-                    (PageSource::Quorum(Arc::new(listed)), Some(tag), Some(look_again))
-                }
+                None => look().await?.now(),
             };
-            let is_current = |tags: &Tags| match tags {
-                // Even an empty range exists.
-                Tags::Any => true,
-                Tags::These(tags) => tag.is_some_and(|tag| tags.contains(&tag)),
-            };
-            let content = if !conditions.matches.as_ref().is_none_or(is_current) {
-                Err(range_changed())
-            } else if !conditions.differs.as_ref().is_some_and(is_current) {
-                read(source).await.map(Some)
-            } else if let Some(waiter) = &mut waiter {
-                drop(source);
-                match waiter.changed(look_again).await {
-                    Ok(true) => continue,
-                    ended => ended.map(|_| None),
-                }
-            } else {
-                Ok(None)
-            };
-            return Positioned::new(position, content.map(|content| Listing { tag, content }));
-        }
+        let content = match content {
+            Some(source) => Some(read(source).await.map_err(|error| error.since(position))?),
+            None => None,
+        };
+        Ok(Answered { value: Listing { tag, content }, position, by })
     }
 
-    fn reader<'a>(
-        &'a self,
-        caller: &'a Caller,
+    /// Compares the range's tag with the conditions.
+    async fn look(
+        self,
+        prefix: &Prefix,
+        with_values: bool,
+        conditions: &RangeConditions,
+        by: Option<Consistency>,
+    ) -> Result<Look<Answered<Listing<PageSource>>>, Error> {
+        // Take the position and the tag before the values. An older one only costs the client an
+        // extra read, but a newer one would hide a change.
+        let position = self.ops.store().feed_position();
+        let mut wake = Wake::default();
+        let (source, tag) = if by == Some(Consistency::Quorum) {
+            let range = self.reader(prefix, Consistency::Quorum, with_values).whole().await?;
+            let headers = range.entries.iter().map(|(key, entry)| (key, &entry.header));
+            let pauses = headers.clone().map(|(_, header)| until_next_look(self.ops, Some(header)));
+            wake.after = Some(pauses.fold(until_next_look(self.ops, None), Duration::min));
+            let tag = self.ops.store().tag_of(headers);
+            (PageSource::Quorum(Arc::new(range)), Some(tag))
+        } else {
+            (PageSource::Store, self.ops.store().range_tag(prefix).await?)
+        };
+        if conditions.matches.as_ref().is_some_and(|tags| !includes(tags, tag)) {
+            return Err(range_changed().since(position));
+        }
+        let mut answer = Answered { value: Listing { tag, content: None }, position, by };
+        if conditions.differs.as_ref().is_some_and(|tags| includes(tags, tag)) {
+            return Ok(Look::NotYet(answer, wake));
+        }
+        answer.value.content = Some(source);
+        Ok(Look::Done(answer))
+    }
+
+    fn reader(
+        self,
         prefix: &Prefix,
         consistency: Consistency,
         with_values: bool,
     ) -> RangeReader<'a> {
         // A site may list a prefix that is wider than its scope. The keys outside the scope must not
         // even count towards the limits.
-        let parts = caller.readable_parts(&prefix.into());
-        RangeReader { ops: self, caller, parts, consistency, with_values, is_urgent: false }
+        let parts = self.caller.readable_parts(&prefix.into());
+        RangeReader {
+            ops: self.ops,
+            caller: self.caller,
+            parts,
+            consistency,
+            with_values,
+            is_urgent: false,
+        }
     }
 
     /// Reads a page that is empty only at the end of the range.
     async fn next_page(
-        &self,
-        caller: &Caller,
+        self,
         source: &PageSource,
         scan: &Scan,
         limit: usize,
@@ -241,12 +263,12 @@ impl Ops {
         let mut scan = scan.clone();
         loop {
             let (page, permit) = match source {
-                PageSource::Store => self.read_page(caller, &scan, limit, bytes_max).await?,
+                PageSource::Store => self.read_page(&scan, limit, bytes_max).await?,
                 PageSource::Quorum(listed) => {
                     let page = listed_page(&listed.entries, scan.after.as_ref(), limit);
                     let values = page.items.iter().map(|(_, entry)| entry.content_bytes()).sum();
                     let bytes = page_bytes(page.items.len(), values);
-                    (page, self.memory.responses.permit(caller.address, bytes).await?)
+                    (page, self.ops.memory.responses.permit(self.caller.address, bytes).await?)
                 }
             };
             // Values that were deleted during the read are skipped, which may leave none.
@@ -262,23 +284,23 @@ impl Ops {
 
     /// Reserves memory, then reads up to `limit` items with about `bytes_max` of values.
     async fn read_page(
-        &self,
-        caller: &Caller,
+        self,
         scan: &Scan,
         limit: usize,
         bytes_max: usize,
     ) -> Result<(Page, Option<ResponsePermit>), Error> {
-        let reserve =
-            |values: usize| self.memory.responses.permit(caller.address, page_bytes(limit, values));
-        let read = |values| self.store().scan(&scan.prefix, scan.after.as_ref(), limit, values);
+        let reserve = |values: usize| {
+            self.ops.memory.responses.permit(self.caller.address, page_bytes(limit, values))
+        };
+        let read = |values| self.ops.store().scan(&scan.prefix, scan.after.as_ref(), limit, values);
         if !scan.with_values {
             let permit = reserve(0).await?;
             return Ok((read(None).await?, permit));
         }
         // A page always has room for one value, however large.
-        let value_bytes_max = self.config().limits.value_bytes_max;
+        let value_bytes_max = self.ops.config().limits.value_bytes_max;
         let most = bytes_max.max(value_bytes_max).min(limit.saturating_mul(value_bytes_max));
-        if !self.memory.responses.has_room(page_bytes(limit, most)) {
+        if !self.ops.memory.responses.has_room(page_bytes(limit, most)) {
             // Measure the page, so that a small one does not wait for the memory of the largest.
             let permit = reserve(0).await?;
             let size = values_bytes(&read(None).await?);
@@ -323,11 +345,19 @@ impl ScanStream {
     async fn read_batch(&mut self) -> Result<Reserved<Page>, Error> {
         let limit = self.left.min(ITEMS_MAX);
         let Self { ops, caller, source, scan, .. } = &*self;
-        let batch = ops.next_page(caller, source, scan, limit, BATCH_BYTES_MAX).await?;
+        let batch = Lists::new(ops, caller).next_page(source, scan, limit, BATCH_BYTES_MAX).await?;
         let Page { items, next } = &batch.value;
         self.left = if next.is_some() { self.left.saturating_sub(items.len()) } else { 0 };
         self.scan.after.clone_from(next);
         Ok(batch)
+    }
+}
+
+fn includes(tags: &Tags, tag: Option<Uuid>) -> bool {
+    match tags {
+        // Even an empty range exists.
+        Tags::Any => true,
+        Tags::These(tags) => tag.is_some_and(|tag| tags.contains(&tag)),
     }
 }
 
@@ -359,7 +389,7 @@ fn listed_children(
     items.dedup();
     let has_more = items.len() > limit;
     items.truncate(limit);
-    let next = items.last().filter(|_| has_more).map(|child| child.place.clone());
+    let next = if has_more { items.last().map(|child| child.place.clone()) } else { None };
     Page { items, next }
 }
 

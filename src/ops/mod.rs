@@ -17,6 +17,7 @@ mod access;
 mod admin;
 mod budget;
 pub(crate) mod consul;
+mod delete;
 mod detached;
 mod error;
 mod forwarded;
@@ -54,7 +55,7 @@ pub use consul::Consul;
 pub(crate) use error::{Error, Extra, FailedCondition};
 use forwarded::Visitors;
 pub use handles::{Handles, LeaveRequest};
-pub(crate) use list::{ITEMS_MAX, RangeConditions, Scan, ScanStream};
+pub(crate) use list::{ITEMS_MAX, Listing, Lists, RangeConditions, Scan, ScanStream};
 use memory::RequestMemory;
 pub(crate) use memory::{BodyPermit, Reserved, json_body_bytes};
 pub(crate) use read::{Load, Read, ReadConditions, ReadOutcome};
@@ -64,6 +65,7 @@ pub(crate) use strong::Consistency;
 pub(crate) use superseded::{Report, ReportCursor};
 use turns::Turns;
 pub(crate) use txn::check_list_length;
+pub(crate) use uplink::HubStream;
 use waiting::WaitLimits;
 pub(crate) use watch::Event;
 pub(crate) use write::{Intent, WriteOptions};
@@ -98,19 +100,13 @@ pub struct Ops {
     stop: CancellationToken,
 }
 
-/// The result of a read. A watch from `position` sees every later change.
-pub(crate) struct Positioned<T> {
-    pub(crate) position: FeedPosition,
+/// The result of a read.
+pub(crate) struct Answered<T> {
     pub(crate) value: T,
-}
-
-impl<T> Positioned<T> {
-    fn new(position: FeedPosition, result: Result<T, Error>) -> Result<Self, Error> {
-        match result {
-            Ok(value) => Ok(Self { position, value }),
-            Err(error) => Err(Error { position: Some(position), ..error }),
-        }
-    }
+    /// A watch from here sees every later change.
+    pub(crate) position: FeedPosition,
+    /// Who has answered, if the keys are strong.
+    pub(crate) by: Option<Consistency>,
 }
 
 impl fmt::Debug for Ops {

@@ -5,7 +5,9 @@ use std::time::Duration;
 use super::access::Caller;
 use super::error::{Error, FailedCondition};
 use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved};
-use super::{Consistency, Ops, Positioned};
+use super::strong::until_next_look;
+use super::waiting::{Look, Wake, check_wait, keep_looking};
+use super::{Answered, Consistency, Ops};
 use crate::api::code::Code;
 use crate::model::condition::Current;
 use crate::model::{Condition, Header, Key, Tags};
@@ -14,7 +16,8 @@ use crate::store::{CURRENT_BYTES_MAX, Entry};
 
 pub(crate) struct Read {
     pub(crate) key: Key,
-    pub(crate) consistency: Consistency,
+    /// By default, the quorum answers for a strong key.
+    pub(crate) consistency: Option<Consistency>,
     pub(crate) load: Load,
     pub(crate) conditions: ReadConditions,
     /// How long to wait until the value differs or, without `differs`, until it exists.
@@ -87,39 +90,58 @@ impl Ops {
         &self,
         caller: &Caller,
         read: &Read,
-    ) -> Result<Positioned<ReadOutcome>, Error> {
+    ) -> Result<Answered<ReadOutcome>, Error> {
         caller.check_read(&read.key)?;
         self.check_serving()?;
-        read.consistency.check(read.key.is_strong())?;
-        let mut waiter =
-            self.wait_for_change(caller, read.wait, || Scope::Key(read.key.clone()))?;
-        loop {
-            // Take the position first, so that a watch from it cannot miss a change.
-            let position = self.store().feed_position();
-            let mut result = match read.consistency {
-                Consistency::Local => self.get_local(caller, read).await,
-                // Boxed to keep the future of an ordinary read small.
-                Consistency::Quorum => Box::pin(self.get_from_quorum(caller, read)).await,
+        let by = Consistency::Quorum.unless(read.consistency, read.key.is_strong())?;
+        let answer = match check_wait(read.wait)? {
+            None => self.get_now(caller, read, by).await,
+            // Boxed to keep the future of an ordinary read small.
+            Some(wait) => Box::pin(self.get_news(caller, read, by, wait)).await,
+        };
+        answer.map_err(|error| Error { by, ..error })
+    }
+
+    async fn get_news(
+        &self,
+        caller: &Caller,
+        read: &Read,
+        by: Option<Consistency>,
+        wait: Duration,
+    ) -> Result<Answered<ReadOutcome>, Error> {
+        let awaits_creation = read.conditions.differs.is_none();
+        let look = || async {
+            let answer = self.get_now(caller, read, by).await;
+            let current = match &answer {
+                Ok(Answered { value: ReadOutcome::Unchanged(header), .. }) => Some(header),
+                Err(error) if error.code == Code::KeyNotFound && awaits_creation => None,
+                _ => return Ok(Look::Done(answer)),
             };
-            let is_old_news = match &result {
-                Ok(ReadOutcome::Found(_)) => false,
-                Ok(ReadOutcome::Unchanged(_)) => read.conditions.differs.is_some(),
-                Err(error) => error.code == Code::KeyNotFound && read.conditions.differs.is_none(),
+            let wake = match by {
+                Some(Consistency::Quorum) => Wake::after(until_next_look(self, current)),
+                _ => Wake::default(),
             };
-            if is_old_news && let Some(waiter) = &mut waiter {
-                let current = match &result {
-                    Ok(ReadOutcome::Unchanged(header)) => Some(header),
-                    _ => None,
-                };
-                let is_quorum = read.consistency == Consistency::Quorum;
-                match waiter.changed(is_quorum.then(|| self.until_next_look(current))).await {
-                    Ok(true) => continue,
-                    Ok(false) => {}
-                    Err(error) => result = Err(error),
-                }
-            }
-            return Positioned::new(position, result);
-        }
+            Ok(Look::NotYet(answer, wake))
+        };
+        let until = self.clock().instant() + wait;
+        keep_looking(self, Scope::Key(read.key.clone()), until, self.occupy_place(caller), look)
+            .await?
+    }
+
+    async fn get_now(
+        &self,
+        caller: &Caller,
+        read: &Read,
+        by: Option<Consistency>,
+    ) -> Result<Answered<ReadOutcome>, Error> {
+        // Take the position first, so that a watch from it cannot miss a change.
+        let position = self.store().feed_position();
+        let outcome = match by {
+            // Boxed to keep the future of an ordinary read small.
+            Some(Consistency::Quorum) => Box::pin(self.get_from_quorum(caller, read)).await,
+            _ => self.get_local(caller, read).await,
+        };
+        Ok(Answered { value: outcome.map_err(|error| error.since(position))?, position, by })
     }
 
     async fn get_from_quorum(&self, caller: &Caller, read: &Read) -> Result<ReadOutcome, Error> {
@@ -207,7 +229,7 @@ impl Ops {
     async fn is_unchanged(&self, read: &Read, header: &Header, since: u64) -> Result<bool, Error> {
         let written = header.version.timestamp.seconds();
         // The history of a strong key may have skipped a version.
-        if written != since || read.consistency == Consistency::Quorum {
+        if written != since || read.consistency == Some(Consistency::Quorum) {
             return Ok(written < since);
         }
         let revisions = self.store().history(&read.key, 2, 0).await?;

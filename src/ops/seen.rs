@@ -125,8 +125,7 @@ impl Ops {
         tokio::select! {
             biased;
             () = poll => Ok(()),
-            () = self.stop.cancelled() => Err(Error::SHUTTING_DOWN),
-            why = self.interrupted(caller) => Err(why),
+            why = self.abandoned(caller) => Err(why),
             () = tokio::time::sleep_until(until) => Err(Error::new(
                 Code::NotSeenYet,
                 "this node has not yet received the writes in `Kvs-Seen`, and nothing was read or \

@@ -5,10 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::Ops;
 use super::access::{Admin, Caller};
 use super::detached::run_to_completion;
 use super::error::Error;
+use super::waiting::{Look, Wake, keep_looking};
 use crate::api::code::Code;
 use crate::api::request::QuorumBody;
 use crate::model::condition::Current;
@@ -41,15 +44,28 @@ pub(crate) enum Consistency {
 }
 
 impl Consistency {
-    /// Fails if the quorum is asked for keys that it does not decide.
-    pub(super) fn check(self, is_strong: bool) -> Result<(), Error> {
-        if self == Self::Quorum && !is_strong {
+    /// Decides who answers a read, which is `self` unless the client has `asked` otherwise. Returns
+    /// `None` for ordinary keys, which leave no choice.
+    pub(super) fn unless(
+        self,
+        asked: Option<Self>,
+        is_strong: bool,
+    ) -> Result<Option<Self>, Error> {
+        if is_strong {
+            return Ok(Some(asked.unwrap_or(self)));
+        }
+        if asked == Some(Self::Quorum) {
             return Err(Error::bad(
                 "`consistency=quorum` only works under `strong/`; to read your own writes of other \
                  keys on any node, send their `Kvs-Seen` header",
             ));
         }
-        Ok(())
+        Ok(None)
+    }
+
+    /// Returns who decides the writes of `key`, if it is strong.
+    pub(crate) fn of_writes(key: &Key) -> Option<Self> {
+        if key.is_strong() { Some(Self::Quorum) } else { None }
     }
 }
 
@@ -69,93 +85,6 @@ impl Ops {
                 "no majority of the voters answered in time (`kvs quorum` shows them); under /v1, \
                  `?stale` reads this node's copy",
             )),
-        }
-    }
-
-    /// Has the quorum decide a write. With `wait`, it is tried again whenever a read shows that its
-    /// conditions hold.
-    pub(super) async fn write_strong(
-        &self,
-        write: Write,
-        author: Option<Arc<Author>>,
-        wait: Option<Wait>,
-    ) -> Result<Receipt, QuorumError> {
-        let quorum = &self.node.quorum;
-        let Some(Wait { until, stop }) = wait else { return quorum.write(write, author).await };
-        let conditions: Arc<[_]> =
-            write.conditions.iter().cloned().chain(write.change.tests()).collect();
-        let mut changes = self.store().changes(Scope::Key(write.key.clone()));
-        loop {
-            let result = quorum.write(write.clone(), author.clone()).await;
-            let Err(QuorumError::Rejected(
-                WriteError::PreconditionFailed { current } | WriteError::TestFailed { current, .. },
-            )) = &result
-            else {
-                return result;
-            };
-            let mut current = current.as_ref().map(|entry| entry.header.clone());
-            let is_past = |header| conditions.iter().any(|condition| condition.is_past(header));
-            if self.clock().instant() >= until || current.as_ref().is_some_and(is_past) {
-                return result;
-            }
-            while self.clock().instant() < until {
-                let look_at = self.clock().instant() + self.until_next_look(current.as_ref());
-                tokio::select! {
-                    biased;
-                    () = stop.cancelled() => return Err(WriteError::ShuttingDown.into()),
-                    () = changes.next() => {}
-                    () = tokio::time::sleep_until(until.min(look_at)) => {}
-                }
-                let found = quorum.read(&write.key).await?;
-                current = found.as_ref().map(|entry| entry.header.clone());
-                let conditions = Arc::clone(&conditions);
-                // Even on a small value, a patch can take seconds.
-                if self.store().blocking(move |_| is_decided(&conditions, found.as_ref())).await {
-                    break;
-                }
-            }
-        }
-    }
-
-    /// Has the quorum decide a transaction on a group. With `wait`, its `failure` branch only runs once
-    /// the time is up.
-    pub(super) async fn txn_strong(
-        &self,
-        txn: &Txn,
-        author: Option<Arc<Author>>,
-        wait: Option<Wait>,
-    ) -> Result<TxnDone, QuorumError> {
-        let quorum = &self.node.quorum;
-        let group = txn.keys().next().and_then(Key::group).and_then(|it| Prefix::parse(it).ok());
-        if let Some((Wait { until, stop }, group)) = wait.zip(group) {
-            let mut changes = self.store().changes(Scope::Below(group));
-            while self.clock().instant() < until {
-                match quorum.txn(txn.clone(), true, author.clone()).await {
-                    Err(QuorumError::Rejected(WriteError::PreconditionFailed { .. })) => {}
-                    Err(QuorumError::Rejected(WriteError::InOperation { why, .. }))
-                        if matches!(*why, WriteError::TestFailed { .. }) => {}
-                    result => return result,
-                }
-                let again_at = until.min(self.clock().instant() + TXN_AGAIN_EVERY);
-                tokio::select! {
-                    biased;
-                    () = stop.cancelled() => return Err(WriteError::ShuttingDown.into()),
-                    () = changes.next() => {}
-                    () = tokio::time::sleep_until(again_at) => {}
-                }
-            }
-        }
-        quorum.txn(txn.clone(), false, author).await
-    }
-
-    /// Returns when a request that waits for a strong key has to read it again, even if this node's
-    /// copy does not change. The copy may miss a write, and it expires values by another clock.
-    pub(super) fn until_next_look(&self, current: Option<&Header>) -> Duration {
-        let interval = self.config().sync.interval;
-        match current.and_then(|header| header.expires_at) {
-            // Once the value is overdue, the pauses grow again.
-            Some(at) => at.distance(self.clock().now()).max(READ_AGAIN_MIN).min(interval),
-            None => interval,
         }
     }
 
@@ -239,6 +168,121 @@ impl Ops {
     }
 }
 
+/// Has the quorum decide a write. With `wait`, it is tried again whenever a read shows that its
+/// conditions hold, and once more when the time is up.
+pub(super) async fn write(
+    ops: &Ops,
+    write: Write,
+    author: Option<Arc<Author>>,
+    wait: Option<Wait>,
+) -> Result<Receipt, QuorumError> {
+    if let Some(wait) = wait {
+        let conditions = write.conditions.iter().cloned().chain(write.change.tests()).collect();
+        let waiting = WaitingWrite {
+            ops,
+            write: &write,
+            author: author.as_ref(),
+            conditions,
+            until: wait.until,
+        };
+        let mut has_failed = false;
+        let look = || waiting.look(std::mem::replace(&mut has_failed, true));
+        let scope = Scope::Key(write.key.clone());
+        if let Some(receipt) = keep_looking(ops, scope, wait.until, stopped(&wait), look).await? {
+            return Ok(receipt);
+        }
+    }
+    ops.node.quorum.write(write, author).await
+}
+
+struct WaitingWrite<'a> {
+    ops: &'a Ops,
+    write: &'a Write,
+    author: Option<&'a Arc<Author>>,
+    /// These include the tests of a patch.
+    conditions: Arc<[Condition]>,
+    until: Instant,
+}
+
+impl WaitingWrite<'_> {
+    async fn look(&self, has_failed: bool) -> Result<Look<Option<Receipt>>, QuorumError> {
+        let ops = self.ops;
+        // The first attempt must not depend on a read. If it is a retry of a write that has
+        // succeeded, its conditions no longer hold, but the quorum has its receipt.
+        if has_failed {
+            let found = ops.node.quorum.read(&self.write.key).await?;
+            let pause = until_next_look(ops, found.as_ref().map(|entry| &entry.header));
+            let conditions = Arc::clone(&self.conditions);
+            // Even on a small value, a patch can take seconds.
+            if !ops.store().blocking(move |_| is_decided(&conditions, found.as_ref())).await {
+                return Ok(Look::NotYet(None, Wake::after(pause)));
+            }
+        }
+        let result = ops.node.quorum.write(self.write.clone(), self.author.cloned()).await;
+        if let Err(QuorumError::Rejected(
+            WriteError::PreconditionFailed { current } | WriteError::TestFailed { current, .. },
+        )) = &result
+            && ops.clock().instant() < self.until
+            && !is_past(&self.conditions, current.as_deref())
+        {
+            let pause = until_next_look(ops, current.as_ref().map(|entry| &entry.header));
+            return Ok(Look::NotYet(None, Wake::after(pause)));
+        }
+        Ok(Look::Done(Some(result?)))
+    }
+}
+
+/// Has the quorum decide a transaction on a group. With `wait`, its `failure` branch only runs once
+/// the time is up.
+pub(super) async fn txn(
+    ops: &Ops,
+    txn: &Txn,
+    author: Option<Arc<Author>>,
+    wait: Option<Wait>,
+) -> Result<TxnDone, QuorumError> {
+    let quorum = &ops.node.quorum;
+    let group = txn.keys().next().and_then(Key::group).and_then(|it| Prefix::parse(it).ok());
+    if let Some(wait) = wait
+        && let Some(group) = group
+    {
+        let look = || async {
+            match quorum.txn(txn.clone(), true, author.clone()).await {
+                Err(QuorumError::Rejected(WriteError::PreconditionFailed { .. })) => {}
+                Err(QuorumError::Rejected(WriteError::InOperation { why, .. }))
+                    if matches!(*why, WriteError::TestFailed { .. }) => {}
+                result => return Ok(Look::Done(Some(result?))),
+            }
+            Ok(Look::NotYet(None, Wake::after(TXN_AGAIN_EVERY)))
+        };
+        let scope = Scope::Below(group);
+        if let Some(done) = keep_looking(ops, scope, wait.until, stopped(&wait), look).await? {
+            return Ok(done);
+        }
+    }
+    quorum.txn(txn.clone(), false, author).await
+}
+
+async fn stopped(wait: &Wait) -> QuorumError {
+    wait.stop.cancelled().await;
+    WriteError::ShuttingDown.into()
+}
+
+/// Returns when a request that waits for a strong key has to read it again, even if this node's
+/// copy does not change. The copy may miss a write, and it expires values by another clock.
+pub(super) fn until_next_look(ops: &Ops, current: Option<&Header>) -> Duration {
+    let interval = ops.config().sync.interval;
+    match current.and_then(|header| header.expires_at) {
+        // Once the value is overdue, the pauses grow again.
+        Some(at) => at.distance(ops.clock().now()).max(READ_AGAIN_MIN).min(interval),
+        None => interval,
+    }
+}
+
+/// Whether one of the conditions can never hold again.
+fn is_past(conditions: &[Condition], found: Option<&Entry>) -> bool {
+    found.is_some_and(|entry| conditions.iter().any(|condition| condition.is_past(&entry.header)))
+}
+
 /// Whether waiting is over, because the conditions hold or never will.
 fn is_decided(conditions: &[Condition], found: Option<&Entry>) -> bool {
     let current = found.map(|Entry { header, body }| Current {
@@ -246,8 +290,7 @@ fn is_decided(conditions: &[Condition], found: Option<&Entry>) -> bool {
         displaced_twin: false,
         body: body.as_deref(),
     });
-    let is_past = |condition: &Condition| found.is_some_and(|it| condition.is_past(&it.header));
-    conditions.iter().all(|condition| condition.holds(current)) || conditions.iter().any(is_past)
+    conditions.iter().all(|condition| condition.holds(current)) || is_past(conditions, found)
 }
 
 /// Removes the keys that the caller may not read from an error.

@@ -9,7 +9,7 @@ use super::budget::Permit;
 use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit};
 use super::seen::Seen;
-use super::strong::screen;
+use super::strong::{self, screen};
 use super::waiting::check_wait;
 use super::write::{Intent, WriteOptions};
 use crate::api::code::Code;
@@ -163,7 +163,7 @@ impl Ops {
             return Ok(store.txn_within(txn, wait).await?);
         }
         // Boxed to keep the future of an ordinary transaction small.
-        let done = Box::pin(self.txn_strong(&txn, caller.author.clone(), wait)).await;
+        let done = Box::pin(strong::txn(self, &txn, caller.author.clone(), wait)).await;
         done.map_err(|error| screen(error, caller))
     }
 }

@@ -5,20 +5,28 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::access::Caller;
+use super::Ops;
 use super::error::Error;
-use super::{Ops, Positioned};
 use crate::api::code::Code;
 use crate::model::member::SyncReport;
 use crate::model::{Header, Key, NodeId};
 use crate::peer::Stream;
 use crate::site::Site;
+use crate::store::feed::FeedPosition;
 use crate::store::{NodeMode, WriteError};
 
 /// How long a client waits for the session that it has asked for. The session itself continues.
 const SYNC_WAIT: Duration = Duration::from_secs(300);
 /// How long a request waits while all streams to the hub are in use.
 const STREAM_WAIT: Duration = Duration::from_secs(5);
+
+pub(crate) struct HubStream {
+    pub(crate) stream: Stream,
+    /// Cancelled when the connection ends.
+    pub(crate) ended: CancellationToken,
+    /// This site's position from before the request, so that a watch from it misses nothing.
+    pub(crate) position: FeedPosition,
+}
 
 impl Ops {
     pub(crate) fn is_site(&self) -> bool {
@@ -65,12 +73,8 @@ impl Ops {
         })
     }
 
-    /// Opens a stream for a request that the hub has to run. Its token is cancelled when the
-    /// connection ends.
-    pub(crate) async fn open_to_hub(
-        &self,
-        is_write: bool,
-    ) -> Result<Positioned<(Stream, CancellationToken)>, Error> {
+    /// Opens a stream for a request that the hub has to run.
+    pub(crate) async fn open_to_hub(&self, is_write: bool) -> Result<HubStream, Error> {
         self.check_running()?;
         if is_write && self.store().mode() == NodeMode::ReadOnly {
             return Err(WriteError::ReadOnly.into());
@@ -79,14 +83,7 @@ impl Ops {
         let position = self.store().feed_position();
         let opened = timeout(STREAM_WAIT, site.forward()).await;
         let opened = opened.unwrap_or_else(|_| Err("too many requests are in progress".to_owned()));
-        Ok(Positioned { position, value: opened.map_err(Error::cut_off)? })
-    }
-
-    /// Waits until a forwarded request should stop waiting, and returns the reason.
-    pub(crate) async fn abandoned(&self, caller: &Caller) -> Error {
-        self.stop
-            .run_until_cancelled(self.interrupted(caller))
-            .await
-            .unwrap_or(Error::SHUTTING_DOWN)
+        let (stream, ended) = opened.map_err(Error::cut_off)?;
+        Ok(HubStream { stream, ended, position })
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::select_all;
@@ -40,49 +41,119 @@ const SHARE_USED: Error = Error::fixed(
 const CLIENT_LEFT: &str = "the waiting request was cancelled because the client closed its side of \
                            the connection; keep it open until the response arrives";
 
-impl Ops {
-    /// Subscribes to changes if the read may wait. Call this before reading, so that none are
-    /// missed.
-    pub(super) fn wait_for_change<'a>(
-        &'a self,
-        caller: &'a Caller,
-        wait: Option<Duration>,
-        scope: impl FnOnce() -> Scope,
-    ) -> Result<Option<ChangeWaiter<'a>>, Error> {
-        Ok(check_wait(wait)?.map(|wait| self.change_waiter(caller, wait, scope())))
-    }
+/// What a waiting request has found when it looked at its data.
+pub(super) enum Look<T> {
+    Done(T),
+    /// Nothing that it waits for. The value is the result if the time runs out before the next look.
+    NotYet(T, Wake),
+}
 
-    /// Like [`Self::wait_for_change`], but the caller has to limit `wait`.
-    pub(super) fn change_waiter<'a>(
-        &'a self,
-        caller: &'a Caller,
-        wait: Duration,
-        scope: Scope,
-    ) -> ChangeWaiter<'a> {
-        ChangeWaiter {
-            ops: self,
-            caller,
-            until: self.clock().instant() + wait,
-            changes: self.store().changes(scope),
-            followed: BTreeMap::new(),
-            place: None,
+/// When to look again, besides after a change in the request's scope.
+#[derive(Default)]
+pub(super) struct Wake {
+    pub(super) after: Option<Duration>,
+    /// Other keys that the data depends on.
+    pub(super) keys: BTreeSet<Key>,
+}
+
+impl<T> Look<T> {
+    /// The result for a request that does not wait.
+    pub(super) fn now(self) -> T {
+        let (Self::Done(value) | Self::NotYet(value, _)) = self;
+        value
+    }
+}
+
+impl Wake {
+    pub(super) fn after(pause: Duration) -> Self {
+        Self { after: Some(pause), keys: BTreeSet::new() }
+    }
+}
+
+/// Repeats `look` whenever `scope` changes, until it is done or the time is up.
+///
+/// `abort` ends the waiting with its error. It is only polled between looks, so it never cuts off a
+/// write, and it does not start unless the request has to wait.
+pub(super) async fn keep_looking<T, E, F: Future<Output = Result<Look<T>, E>>>(
+    ops: &Ops,
+    scope: Scope,
+    until: Instant,
+    abort: impl Future<Output = E>,
+    mut look: impl FnMut() -> F,
+) -> Result<T, E> {
+    // Subscribe before the first look, or a change right after it would be missed.
+    let mut changes = ops.store().changes(scope);
+    let mut followed: BTreeMap<Key, Changes> = BTreeMap::new();
+    let mut abort = pin!(abort);
+    loop {
+        let (unchanged, wake) = match look().await? {
+            Look::Done(value) => return Ok(value),
+            Look::NotYet(value, wake) => (value, wake),
+        };
+        // Changes that leave the data as it is must not keep a request waiting beyond its time.
+        let now = ops.clock().instant();
+        if now >= until {
+            return Ok(unchanged);
+        }
+        followed.retain(|key, _| wake.keys.contains(key));
+        if followed.len() < wake.keys.len() {
+            for key in wake.keys {
+                followed.entry(key.clone()).or_insert_with(|| ops.store().changes(Scope::Key(key)));
+            }
+            // A key that was not followed yet may have changed since the look.
+            continue;
+        }
+        let mut changed = vec![Box::pin(changes.next())];
+        for subscription in followed.values_mut() {
+            changed.push(Box::pin(subscription.next()));
+        }
+        let wake_at = wake.after.map_or(until, |pause| until.min(now + pause));
+        tokio::select! {
+            biased;
+            why = &mut abort => return Err(why),
+            _ = select_all(changed) => {}
+            () = tokio::time::sleep_until(wake_at) => {
+                if wake_at == until {
+                    return Ok(unchanged);
+                }
+            }
+        }
+    }
+}
+
+impl Ops {
+    /// Occupies a place for a waiting read, and returns the error once it may wait no longer.
+    pub(super) async fn occupy_place(&self, caller: &Caller) -> Error {
+        match self.reserve_wait(caller, 0) {
+            Ok(_place) => self.abandoned(caller).await,
+            Err(overloaded) => overloaded,
         }
     }
 
+    /// Like [`Self::interrupted`], but also ends when the node stops.
+    pub(crate) async fn abandoned(&self, caller: &Caller) -> Error {
+        let interrupted = self.stop.run_until_cancelled(self.interrupted(caller));
+        interrupted.await.unwrap_or(Error::SHUTTING_DOWN)
+    }
+
     /// Reserves a place for a waiting request with a body of `bytes`, or fails with `overloaded`.
-    pub(super) fn reserve_wait(&self, caller: &Caller, bytes: usize) -> Result<Place, Error> {
+    pub(super) fn reserve_wait(
+        &self,
+        caller: &Caller,
+        bytes: usize,
+    ) -> Result<WaitingPlace, Error> {
         let bytes = Some(REQUEST_BYTES + bytes);
         let mut permits = self.waits.reserve(caller.address, caller.token_id(), bytes)?;
         if let Some(site) = caller.site() {
             permits.push(self.waits.reserve_for_site(site.id)?);
         }
-        Ok(Place::new(permits, &self.metrics().http_waiting))
+        Ok(WaitingPlace::new(permits, &self.metrics().http_waiting))
     }
 
     /// Reserves a place for a watch, or fails with `overloaded`.
-    pub(super) fn reserve_watch(&self, caller: &Caller) -> Result<Place, Error> {
+    pub(super) fn reserve_watch(&self, caller: &Caller) -> Result<WaitingPlace, Error> {
         let permits = self.waits.reserve(caller.address, caller.token_id(), None)?;
-        Ok(Place::new(permits, &self.metrics().watchers))
+        Ok(WaitingPlace::new(permits, &self.metrics().watchers))
     }
 
     /// Waits until the client disconnects or its token becomes invalid, and returns the error.
@@ -118,74 +189,20 @@ pub(super) fn check_wait(wait: Option<Duration>) -> Result<Option<Duration>, Err
     Ok(wait)
 }
 
-/// Delays the response to a read until the data changes.
-pub(super) struct ChangeWaiter<'a> {
-    ops: &'a Ops,
-    caller: &'a Caller,
-    until: Instant,
-    changes: Changes,
-    /// Keys outside of the scope that the data depends on.
-    followed: BTreeMap<Key, Changes>,
-    /// Reserved only once the read turns out to have to wait.
-    place: Option<Place>,
-}
-
-impl ChangeWaiter<'_> {
-    /// Also wakes for these keys from now on, and returns whether any of them is new.
-    pub(super) fn follow(&mut self, keys: BTreeSet<Key>) -> bool {
-        self.followed.retain(|key, _| keys.contains(key));
-        let known = self.followed.len();
-        for key in keys {
-            let subscribe = |key: &Key| self.ops.store().changes(Scope::Key(key.clone()));
-            self.followed.entry(key).or_insert_with_key(subscribe);
-        }
-        self.followed.len() > known
-    }
-
-    /// Returns `true` when the data may have changed or it is time to `look_again`, or `false` on
-    /// timeout.
-    ///
-    /// # Errors
-    /// `overloaded` if too many requests are waiting, `shutting_down`, or [`Ops::interrupted`].
-    pub(super) async fn changed(&mut self, look_again: Option<Duration>) -> Result<bool, Error> {
-        if self.place.is_none() {
-            self.place = Some(self.ops.reserve_wait(self.caller, 0)?);
-        }
-        // Changes that leave the data as it is must not keep a request waiting beyond its time.
-        if self.ops.clock().instant() >= self.until {
-            return Ok(false);
-        }
-        let look_at = look_again.map(|pause| self.ops.clock().instant() + pause);
-        let look_at = look_at.filter(|at| *at < self.until);
-        let mut changes = Vec::new();
-        for subscription in self.followed.values_mut().chain([&mut self.changes]) {
-            changes.push(Box::pin(subscription.next()));
-        }
-        tokio::select! {
-            biased;
-            () = self.ops.stop.cancelled() => Err(Error::SHUTTING_DOWN),
-            _ = select_all(changes) => Ok(true),
-            // Boxed to keep the future of an ordinary read small.
-            why = Box::pin(self.ops.interrupted(self.caller)) => Err(why),
-            () = tokio::time::sleep_until(look_at.unwrap_or(self.until)) => Ok(look_at.is_some()),
-        }
-    }
-}
-
 /// The capacity that one waiting request or watch uses. Released on drop.
-pub(super) struct Place {
+pub(super) struct WaitingPlace {
     _permits: Vec<Permit>,
     gauge: Gauge,
 }
 
-impl Place {
+impl WaitingPlace {
     fn new(permits: Vec<Permit>, gauge: &Gauge) -> Self {
         gauge.inc();
         Self { _permits: permits, gauge: gauge.clone() }
     }
 }
 
-impl Drop for Place {
+impl Drop for WaitingPlace {
     fn drop(&mut self) {
         self.gauge.dec();
     }

@@ -9,7 +9,7 @@ use super::Ops;
 use super::access::Caller;
 use super::error::Error;
 use super::memory::SHOWN_BYTES_MAX;
-use super::waiting::Place;
+use super::waiting::WaitingPlace;
 use crate::model::{Content, Header, Key, Prefix};
 use crate::store::feed::{Cause, FeedEntry, FeedPosition, Missed, WatchedChange, Watcher};
 use crate::store::{CURRENT_BYTES_MAX, Causal, Entry, StorageError, Superseded};
@@ -37,7 +37,7 @@ pub(crate) struct Watch {
     with_values: bool,
     /// The position that the watch began at.
     pub(crate) start: FeedPosition,
-    _place: Place,
+    _place: WaitingPlace,
 }
 
 impl Ops {

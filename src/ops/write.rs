@@ -7,17 +7,13 @@ use super::Ops;
 use super::access::Caller;
 use super::detached::run_to_completion;
 use super::error::Error;
-use super::list::range_changed;
 use super::memory::BodyPermit;
-use super::seen::Seen;
-use super::strong::screen;
+use super::strong::{self, Consistency, screen};
 use super::waiting::check_wait;
-use crate::api::code::Code;
-use crate::model::{Condition, Key, Prefix, Receipt, Tags};
+use crate::model::{Condition, Key, Prefix, Receipt};
 use crate::proto::quorum::STRONG_VALUE_BYTES_MAX;
 use crate::quorum::QuorumError;
-use crate::store::feed::Scope;
-use crate::store::{Change, Store, Wait, Write, WriteError};
+use crate::store::{Change, Store, Wait, Write};
 
 /// What is known about a write before its body has been read.
 #[derive(Clone, Copy)]
@@ -82,33 +78,15 @@ impl Ops {
         write: Write,
         mut options: WriteOptions,
     ) -> Result<Receipt, Error> {
-        let key = write.key.clone();
-        let has_test = if let Change::Patch(change) = &write.change {
-            self.admit(caller, Intent::Patch(&key, &write.conditions))?;
-            change.patch.has_test()
-        } else {
-            self.admit(caller, Intent::Write(&key, &write.conditions))?;
-            false
-        };
-        self.check_cas_enabled(has_test)?;
-        self.check_value_size(&key, &write.change)?;
-        let can_wait = has_test || !write.conditions.is_empty();
-        options.wait = check_wait(options.wait)?.filter(|_| can_wait);
-        let is_hidden = !caller.may_read(&key);
-        if key.is_strong() {
-            let _room = Box::pin(self.reserve_strong(caller, vec![(&key, &write.change)])).await?;
-            let ops = Arc::clone(self);
-            let author = caller.author.clone();
-            let written = self.commit(caller, options, move |_, wait| async move {
-                ops.write_strong(write, author, wait).await
-            });
+        if write.key.is_strong() {
             // Boxed to keep the future of an ordinary write small.
-            return Box::pin(written).await?.map_err(|error| match screen(error, caller) {
-                QuorumError::Rejected(error) => Error::of_write(error, &key, is_hidden),
-                error => error.into(),
-            });
+            let written = Box::pin(self.write_strong(caller, write, options)).await;
+            return written.map_err(|error| Error { by: Some(Consistency::Quorum), ..error });
         }
-        let turns = options.queue.then(|| Arc::clone(self));
+        self.check_write(caller, &write, &mut options)?;
+        let key = write.key.clone();
+        let is_hidden = !caller.may_read(&key);
+        let turns = if options.queue { Some(Arc::clone(self)) } else { None };
         let written = self.commit(caller, options, move |store, wait| async move {
             match turns {
                 Some(ops) if wait.is_none() => Box::pin(ops.turns.write(&store, write)).await,
@@ -118,69 +96,49 @@ impl Ops {
         written.await?.map(Receipt::from).map_err(|error| Error::of_write(error, &key, is_hidden))
     }
 
-    /// Deletes every key under a prefix and returns their number. With `tags`, it does so
-    /// atomically if the range has one of them. Otherwise it works in batches. Strong keys stay.
-    pub(crate) async fn delete_range(
-        &self,
+    async fn write_strong(
+        self: &Arc<Self>,
         caller: &Caller,
-        prefix: Prefix,
-        tags: Option<Tags>,
-    ) -> Result<(u64, Seen), Error> {
-        self.admit(caller, Intent::DeleteRange(&prefix))?;
-        self.check_cas_enabled(tags.is_some())?;
-        if prefix.is_strong() {
-            return Err(WriteError::StrongKey.into());
-        }
-        let deleted = match tags {
-            Some(tags) => self.delete_atomically(caller, prefix, tags).await?,
-            None => self.delete_in_steps(caller, Scope::Below(prefix)).await?,
-        };
-        Ok((deleted, Seen::so_far(self.store())))
-    }
-
-    /// Deletes the keys in `scope`, except strong ones. The caller checks the rights.
-    pub(super) async fn delete_in_steps(
-        &self,
-        caller: &Caller,
-        scope: Scope,
-    ) -> Result<u64, Error> {
-        let delete = |store: Store, _| async move { store.delete_in_steps(scope).await };
-        Ok(self.commit(caller, WriteOptions::default(), delete).await??)
-    }
-
-    async fn delete_atomically(
-        &self,
-        caller: &Caller,
-        prefix: Prefix,
-        tags: Tags,
-    ) -> Result<u64, Error> {
-        let keys_max = self.config().limits.range_operations_max;
-        let too_large = || {
-            let detail = format!(
-                "the prefix has more than {keys_max} keys (limits.range_operations_max); use a \
-                 narrower prefix, or omit If-Match to delete in batches"
-            );
-            Error::new(Code::TooManyOperations, detail)
-        };
-        // The writer goes through the whole range while all other writes wait. So it is given one
-        // such delete at a time, and none that the digest already shows to be in vain.
-        let turn = Arc::clone(&self.atomic_delete).lock_owned().await;
-        let tag = self.store().range_tag(&prefix).await?;
-        if self.store().count(Scope::Below(prefix.clone())).await? > keys_max {
-            return Err(too_large());
-        }
-        if matches!((&tags, tag), (Tags::These(tags), Some(tag)) if !tags.contains(&tag)) {
-            return Err(range_changed());
-        }
-        let deleted = self.commit(caller, WriteOptions::default(), move |store, _| async move {
-            let _turn = turn;
-            store.delete_range(prefix, tags, keys_max).await
+        write: Write,
+        mut options: WriteOptions,
+    ) -> Result<Receipt, Error> {
+        self.check_write(caller, &write, &mut options)?;
+        let key = write.key.clone();
+        let is_hidden = !caller.may_read(&key);
+        let _room = self.reserve_strong(caller, vec![(&key, &write.change)]).await?;
+        let ops = Arc::clone(self);
+        let author = caller.author.clone();
+        let written = self.commit(caller, options, move |_, wait| async move {
+            strong::write(&ops, write, author, wait).await
         });
-        deleted.await?.map_err(|error| match error {
-            WriteError::PreconditionFailed { .. } => range_changed(),
-            WriteError::RangeTooLarge => too_large(),
+        written.await?.map_err(|error| match screen(error, caller) {
+            QuorumError::Rejected(error) => Error::of_write(error, &key, is_hidden),
             error => error.into(),
         })
+    }
+
+    /// Checks the rights and limits, and removes `wait` if the write has nothing to wait for.
+    fn check_write(
+        &self,
+        caller: &Caller,
+        write: &Write,
+        options: &mut WriteOptions,
+    ) -> Result<(), Error> {
+        let key = &write.key;
+        let has_test = if let Change::Patch(change) = &write.change {
+            self.admit(caller, Intent::Patch(key, &write.conditions))?;
+            change.patch.has_test()
+        } else {
+            self.admit(caller, Intent::Write(key, &write.conditions))?;
+            false
+        };
+        self.check_cas_enabled(has_test)?;
+        self.check_value_size(key, &write.change)?;
+        check_wait(options.wait)?;
+        if !has_test && write.conditions.is_empty() {
+            options.wait = None;
+        }
+        Ok(())
     }
 
     /// Runs an admitted `write` on a handle that attributes its changes to the caller.

@@ -18,7 +18,7 @@ use crate::api::code::Code;
 use crate::api::request::parse_uuid;
 use crate::http::respond::{JSON, KVS_SEEN, NDJSON};
 use crate::model::{Condition, ContentType};
-use crate::ops::{Consistency, Error, Ops, RangeConditions, ReadConditions};
+use crate::ops::{Error, Ops, RangeConditions, ReadConditions};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -54,14 +54,13 @@ impl FromRequestParts<Arc<Ops>> for ReadHeaders {
 /// Returns the conditions of a listing or scan.
 pub(in crate::http) fn range_conditions(
     headers: &HeaderMap,
-    consistency: AskedConsistency,
+    AskedConsistency(consistency): AskedConsistency,
     wait: Option<Duration>,
 ) -> Result<RangeConditions, Error> {
     let differs = etag::if_none_match(headers)?;
     if wait.is_some() && differs.is_none() && !headers.contains_key(KVS_SEEN) {
         return Err(Error::bad("`wait` requires If-None-Match with the range's last ETag"));
     }
-    let consistency = consistency.0.unwrap_or(Consistency::Local);
     Ok(RangeConditions { consistency, matches: etag::if_match(headers)?, differs, wait })
 }
 

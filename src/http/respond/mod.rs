@@ -68,7 +68,7 @@ pub(super) fn written(status: StatusCode, body: &Written<'_>, dot: Dot) -> Resul
     let mut response = ok(JSON, text);
     *response.status_mut() = status;
     response.headers_mut().insert(header::ETAG, etag(body.uuid));
-    let scope = body.key.is_strong().then_some(Consistency::Quorum);
+    let scope = Consistency::of_writes(&body.key);
     Ok(with_scope(with_seen(response, &Seen::of(dot)), scope))
 }
 

@@ -11,7 +11,7 @@ use super::{ok, with_position, with_scope};
 use crate::api::code::Code;
 use crate::api::envelope::ContentForm;
 use crate::api::{Envelope, Problem};
-use crate::ops::{Consistency, Error, Extra, FailedCondition};
+use crate::ops::{Error, Extra, FailedCondition};
 
 pub(in crate::http) const PROBLEM_JSON: &str = "application/problem+json";
 
@@ -24,12 +24,11 @@ pub(in crate::http) struct Rejection {
     error: Error,
     form: ContentForm,
     is_swap: bool,
-    scope: Option<Consistency>,
 }
 
 impl From<Error> for Rejection {
     fn from(error: Error) -> Self {
-        Self { error, form: ContentForm::Readable, is_swap: false, scope: None }
+        Self { error, form: ContentForm::Readable, is_swap: false }
     }
 }
 
@@ -46,16 +45,11 @@ impl Rejection {
         {
             error.detail = WEAK_TAG.into();
         }
-        Self { error, form, is_swap: false, scope: None }
+        Self { error, form, is_swap: false }
     }
 
     pub(in crate::http) fn of_swap(error: Error, form: ContentForm) -> Self {
-        Self { error, form, is_swap: true, scope: None }
-    }
-
-    /// Says who has rejected a request for a strong key; see [`with_scope`].
-    pub(in crate::http) fn by(self, scope: Option<Consistency>) -> Self {
-        Self { scope, ..self }
+        Self { error, form, is_swap: true }
     }
 
     pub(in crate::http) fn body(&self) -> Vec<u8> {
@@ -101,7 +95,7 @@ impl Rejection {
 
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
-        let mut response = with_scope(ok(PROBLEM_JSON, self.body()), self.scope);
+        let mut response = with_scope(ok(PROBLEM_JSON, self.body()), self.error.by);
         let error = self.error;
         *response.status_mut() = StatusCode::from_u16(error.code.info().status)
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);

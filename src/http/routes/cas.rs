@@ -10,7 +10,7 @@ use super::kv::WriteQuery;
 use crate::api::{Previous, Written};
 use crate::http::extract::{Params, RequestBody, SwapKey, WriteHeaders};
 use crate::http::respond::{self, Rejection};
-use crate::ops::{Consistency, Ops};
+use crate::ops::Ops;
 use crate::store::Write;
 
 pub(in crate::http) async fn swap(
@@ -28,10 +28,8 @@ pub(in crate::http) async fn swap(
         conditions: vec![swap.condition],
         uuid: headers.uuid_or(swap.uuid)?,
     };
-    let scope = key.is_strong().then_some(Consistency::Quorum);
     let written = ops.write(&caller, write, query.options(permit)).await;
-    let written =
-        written.map_err(|error| Rejection::of_swap(error, query.exact.form()).by(scope))?;
+    let written = written.map_err(|error| Rejection::of_swap(error, query.exact.form()))?;
     let previous = written.previous.map(|(uuid, timestamp)| Previous { uuid, timestamp });
     let body = Written { swapped: true, previous: Some(previous), ..Written::of(key, &written) };
     Ok(respond::written(StatusCode::OK, &body, written.dot)?)

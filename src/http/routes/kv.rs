@@ -49,13 +49,9 @@ pub(in crate::http) async fn get(
         Some(_) => return Err(Error::bad("`format` must be `envelope` or omitted").into()),
     };
     let form = query.exact.form();
-    let default = if key.is_strong() { Consistency::Quorum } else { Consistency::Local };
-    let consistency = query.consistency.0.unwrap_or(default);
-    let scope = key.is_strong().then_some(consistency);
-    let read = Read { key, consistency, load, conditions, wait: query.wait.0 };
+    let read = Read { key, consistency: query.consistency.0, load, conditions, wait: query.wait.0 };
     let outcome = ops.get(&caller, &read).await;
-    let outcome =
-        outcome.map_err(|error| Rejection::of_conditional(error, form, &weak).by(scope))?;
+    let outcome = outcome.map_err(|error| Rejection::of_conditional(error, form, &weak))?;
     let response = match outcome.value {
         ReadOutcome::Unchanged(header) => {
             let mut headers = respond::value_headers(&header, ops.clock().now());
@@ -63,24 +59,25 @@ pub(in crate::http) async fn get(
             respond::response(StatusCode::NOT_MODIFIED, headers, ())
         }
         ReadOutcome::Found(found) if load == Load::Envelope => {
-            envelope_response(&ops, read, found, form).await?
+            envelope_response(&ops, read.key, outcome.by, found, form).await?
         }
         ReadOutcome::Found(found) => raw_response(&ops, found, load, request.headers()),
     };
-    Ok(respond::with_scope(respond::with_position(response, outcome.position), scope))
+    Ok(respond::with_scope(respond::with_position(response, outcome.position), outcome.by))
 }
 
 async fn envelope_response(
     ops: &Ops,
-    read: Read,
+    key: Key,
+    by: Option<Consistency>,
     found: Reserved<Entry>,
     form: ContentForm,
 ) -> Result<Response, Error> {
     let tag = respond::etag(found.value.header.version.uuid);
     let unsent = ops.is_unsent(&found.value.header);
     let text = ops.memory().render(found, move |entry, to| {
-        let scope = (read.consistency == Consistency::Quorum).then(|| "quorum".into());
-        respond::write_json(&Envelope { scope, unsent, ..Envelope::of(&read.key, entry, form) }, to)
+        let scope = if by == Some(Consistency::Quorum) { Some("quorum".into()) } else { None };
+        respond::write_json(&Envelope { scope, unsent, ..Envelope::of(&key, entry, form) }, to)
     });
     let mut response = respond::ok(JSON, text.await?);
     response.headers_mut().insert(ETAG, tag);
@@ -202,11 +199,10 @@ async fn write(
 ) -> Result<Response, Rejection> {
     let is_patch = matches!(change, Change::Patch(_));
     let deleted = matches!(change, Change::Delete);
-    let scope = key.is_strong().then_some(Consistency::Quorum);
     let write = Write { key: key.clone(), change, conditions, uuid };
     let written = ops.write(caller, write, query.options(permit)).await;
-    let written = written
-        .map_err(|error| Rejection::of_conditional(error, query.exact.form(), &weak).by(scope))?;
+    let written =
+        written.map_err(|error| Rejection::of_conditional(error, query.exact.form(), &weak))?;
     let data = envelope::patched(written.patched.as_ref());
     let omitted = is_patch && data.is_none();
     let is_new = !deleted && written.previous.is_none();

@@ -1,5 +1,6 @@
 //! `/ls/{prefix}` and `/scan/{prefix}`: all keys under a prefix.
 
+use std::future::ready;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -13,7 +14,6 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use uuid::Uuid;
 
 use crate::api::envelope::ContentForm;
 use crate::api::{self, Child, Children, EndLine, Envelope, Erased};
@@ -23,8 +23,7 @@ use crate::http::extract::{
 };
 use crate::http::respond::{self, JSON, NDJSON};
 use crate::model::{Condition, Key, Prefix};
-use crate::ops::{Error, Ops, Reserved, Scan, ScanStream};
-use crate::store::feed::FeedPosition;
+use crate::ops::{Answered, Error, Listing, Lists, Ops, Reserved, Scan, ScanStream};
 use crate::store::{ChildEntry, ChildPlace, Page};
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -44,18 +43,19 @@ pub(in crate::http) async fn list(
     headers: HeaderMap,
 ) -> Result<Response, Error> {
     let conditions = range_conditions(&headers, query.consistency, query.wait.0)?;
-    let scope = prefix.is_strong().then_some(conditions.consistency);
     let after = query.after.as_deref().map(parse_cursor).transpose()?;
-    let listed = ops.list(&caller, &prefix, after.as_ref(), query.limit.0, &conditions).await?;
-    let response = listed.value.content.map(|page| {
+    let listed = Lists::new(&ops, &caller)
+        .children(&prefix, after.as_ref(), query.limit.0, &conditions)
+        .await?;
+    range_response(listed, |page| {
         let body = Children {
             prefix: prefix.as_str().to_owned(),
             children: page.items.iter().map(|it| child(&ops, it)).collect(),
             next: page.next.as_ref().map(cursor),
         };
-        Json(body).into_response()
-    });
-    Ok(respond::with_scope(range_response(response, listed.value.tag, listed.position), scope))
+        ready(Ok(Json(body).into_response()))
+    })
+    .await
 }
 
 fn child(ops: &Ops, child: &ChildEntry) -> Child {
@@ -96,7 +96,6 @@ pub(in crate::http) async fn scan(
     headers: HeaderMap,
 ) -> Result<Response, Error> {
     let conditions = range_conditions(&headers, query.consistency, query.wait.0)?;
-    let scope = prefix.is_strong().then_some(conditions.consistency);
     let after = match query.after.as_deref().map(parse_cursor).transpose()? {
         Some(ChildPlace::Key(key)) => Some(key),
         Some(ChildPlace::Dir(_)) => return Err(Error::BAD_CURSOR),
@@ -104,6 +103,7 @@ pub(in crate::http) async fn scan(
     };
     let scan = Scan { prefix, after, limit: query.limit.0, with_values: query.values };
     let form = query.exact.form();
+    let lists = Lists::new(&ops, &caller);
     let mut response = if let Some(format) = &query.format {
         if format != "values" {
             return Err(Error::bad("`format` must be `values` or omitted"));
@@ -113,33 +113,22 @@ pub(in crate::http) async fn scan(
                 "`format=values` has no pages; omit `limit`, `after` and `end`",
             ));
         }
-        let listed = ops.json_values(&caller, &scan.prefix, &conditions).await?;
-        let response = match listed.value.content {
-            Some(values) => Some(array_response(&ops, values).await?),
-            None => None,
-        };
-        range_response(response, listed.value.tag, listed.position)
+        let listed = lists.json_values(&scan.prefix, &conditions).await?;
+        range_response(listed, |values| array_response(&ops, values)).await?
     } else if prefers_ndjson(&headers) {
-        let scanned = ops.scan_stream(&caller, &scan, &conditions).await?;
-        let response = match scanned.value.content {
-            Some(stream) => {
-                Some(Lines { ops, stream, form, items: 0, needs_end: query.end }.respond().await?)
-            }
-            None => None,
-        };
-        range_response(response, scanned.value.tag, scanned.position)
+        let scanned = lists.scan_stream(&scan, &conditions).await?;
+        range_response(scanned, |stream| {
+            Lines { ops, stream, form, items: 0, needs_end: query.end }.respond()
+        })
+        .await?
     } else if query.end {
         return Err(Error::bad("`end` requires `Accept: application/x-ndjson`"));
     } else {
-        let scanned = ops.scan(&caller, &scan, &conditions).await?;
-        let response = match scanned.value.content {
-            Some(page) => Some(page_response(&ops, scan.prefix, page, form).await?),
-            None => None,
-        };
-        range_response(response, scanned.value.tag, scanned.position)
+        let scanned = lists.scan(&scan, &conditions).await?;
+        range_response(scanned, |page| page_response(&ops, scan.prefix, page, form)).await?
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("accept"));
-    Ok(respond::with_scope(response, scope))
+    Ok(response)
 }
 
 async fn page_response(
@@ -228,15 +217,17 @@ impl Lines {
     }
 }
 
-/// Adds a range's headers to its content. Without content, the response is a 304.
-fn range_response(
-    content: Option<Response>,
-    tag: Option<Uuid>,
-    position: FeedPosition,
-) -> Response {
-    let mut response = content.unwrap_or_else(|| StatusCode::NOT_MODIFIED.into_response());
-    response.headers_mut().extend(tag.map(|tag| (ETAG, respond::etag(tag))));
-    respond::with_position(response, position)
+/// Renders a range's content and adds its headers. Without content, the response is a 304.
+async fn range_response<T, F: Future<Output = Result<Response, Error>>>(
+    answer: Answered<Listing<T>>,
+    render: impl FnOnce(T) -> F,
+) -> Result<Response, Error> {
+    let mut response = match answer.value.content {
+        Some(content) => render(content).await?,
+        None => StatusCode::NOT_MODIFIED.into_response(),
+    };
+    response.headers_mut().extend(answer.value.tag.map(|tag| (ETAG, respond::etag(tag))));
+    Ok(respond::with_scope(respond::with_position(response, answer.position), answer.by))
 }
 
 /// Encodes the last item of a page. Directories get a trailing `/`.
@@ -286,6 +277,6 @@ pub(in crate::http) async fn delete(
             "a prefix delete does not support Idempotency-Key; a retry deletes the remaining keys",
         ));
     }
-    let (deleted, seen) = ops.delete_range(&caller, prefix, tags).await?;
+    let (deleted, seen) = ops.delete_range(&caller, &(&prefix).into(), tags).await?;
     Ok(respond::with_seen(Json(Erased { deleted }).into_response(), &seen))
 }

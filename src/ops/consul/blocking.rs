@@ -4,14 +4,15 @@
 //! would be the same. A key's index is its timestamp. A list's is a digest of its versions, since a
 //! late merge or a delete changes a list without raising its newest timestamp.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::model::Key;
 use crate::ops::access::Caller;
 use crate::ops::error::Error;
 use crate::ops::memory::Reserved;
+use crate::ops::waiting::{Look, Wake, keep_looking};
 use crate::ops::{Consistency, Ops};
 use crate::store::feed::Scope;
 
@@ -82,27 +83,31 @@ pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>
     // answered at once.
     let has_timestamp = !matches!(scope, Scope::Key(_)) && TIMESTAMPS.contains(&options.index);
     let wait = if has_timestamp { options.wait.min(TIMESTAMP_WAIT_MAX) } else { options.wait };
-    let mut waiter = ops.change_waiter(caller, wait, scope);
-    let look_again = (consistency == Consistency::Quorum).then_some(LOOK_AGAIN);
-    let mut began = ops.clock().instant();
-    let mut current = read().await?;
-    let has_news = current.found.value.iter().any(|item| item.modify_index() > options.index);
-    let known = if has_timestamp && !has_news { current.index } else { options.index };
-    while current.index == known {
-        let followed = current.found.value.iter().filter_map(Held::depends_on);
-        let keys: BTreeSet<_> = followed.take(FOLLOWED_MAX).collect();
+    let after = if consistency == Consistency::Quorum { Some(LOOK_AGAIN) } else { None };
+    let known = OnceLock::new();
+    let look = || async {
+        let began = ops.clock().instant();
+        let current = read().await?;
+        let items = &current.found.value;
+        let known = known.get_or_init(|| {
+            let has_news = items.iter().any(|item| item.modify_index() > options.index);
+            if has_timestamp && !has_news { current.index } else { options.index }
+        });
+        if current.index != *known {
+            return Ok(Look::Done(Some(current)));
+        }
+        let keys = items.iter().filter_map(Held::depends_on).take(FOLLOWED_MAX).collect();
         // A waiting request must not keep the memory of a response.
         drop(current);
         // Changes that the client cannot see must not keep the node reading all the time.
         tokio::time::sleep(ops.clock().instant() - began).await;
-        // A key that was not followed yet may have changed since the read.
-        if !waiter.follow(keys) && !waiter.changed(look_again).await? {
-            return read().await;
-        }
-        began = ops.clock().instant();
-        current = read().await?;
+        Ok(Look::NotYet(None, Wake { after, keys }))
+    };
+    let until = ops.clock().instant() + wait;
+    match keep_looking(ops, scope, until, ops.occupy_place(caller), look).await? {
+        Some(changed) => Ok(changed),
+        None => read().await,
     }
-    Ok(current)
 }
 
 #[cfg(test)]

@@ -13,20 +13,17 @@ use crate::store::feed::Scope;
 use crate::store::{Change, Write};
 
 impl Consul<'_> {
-    /// As in the native API, a prefix that is not itself under `strong/` leaves strong keys alone.
     pub(crate) async fn delete_tree(
         self,
         caller: &Caller,
         prefix: &TextPrefix,
     ) -> Result<(), Error> {
+        if !prefix.is_strong() {
+            return self.ops.delete_range(caller, prefix, None).await.map(drop);
+        }
         self.ops.admit(caller, Intent::DeleteRange(&Prefix::parse(prefix.as_str())?))?;
-        // The prefix `app` also covers `apple`, which a token for `app` must not delete.
         for part in caller.writable_parts(prefix) {
-            if prefix.is_strong() {
-                self.delete_strong(caller, &part).await?;
-            } else {
-                self.ops.delete_in_steps(caller, part).await?;
-            }
+            self.delete_strong(caller, &part).await?;
         }
         Ok(())
     }

@@ -126,8 +126,13 @@ impl Consul<'_> {
             return nothing(1);
         }
         let conditions = ReadConditions::default();
-        let read =
-            Read { key: key.clone(), consistency, load: Load::Envelope, conditions, wait: None };
+        let read = Read {
+            key: key.clone(),
+            consistency: Some(consistency),
+            load: Load::Envelope,
+            conditions,
+            wait: None,
+        };
         let outcome = match consistency {
             Consistency::Local => self.ops.get(caller, &read).await,
             Consistency::Quorum => self.ops.promptly(self.ops.get(caller, &read)).await,
