@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use super::access::{Caller, ClientConnection, Rights};
+use super::access::{Caller, ClientConnection};
 use super::budget::{Permit, Shares};
 use super::error::Error;
 use super::{Ops, memory};
@@ -50,6 +50,13 @@ impl Visitors {
     pub(super) fn new() -> Self {
         Self { memory: Shares::new(MEMORY_BYTES_MAX), writing: Shares::new(STRONG_BYTES_MAX) }
     }
+
+    pub(super) fn begin(&self, site: Arc<SiteRecord>, body_bytes: usize) -> Result<Visit, Error> {
+        let memory = self.memory.of(site.id).try_take(body_bytes.saturating_add(REQUEST_BYTES));
+        let detail = "this site has too many requests in progress at its hub; retry with backoff";
+        let memory = memory.ok_or(Error::fixed(Code::Overloaded, detail))?;
+        Ok(Visit { site, _memory: memory })
+    }
 }
 
 /// Estimates how much a patch can add to a value. Only a copy adds more than the patch contains.
@@ -68,24 +75,6 @@ impl ClientConnection for CancellationToken {
 }
 
 impl Ops {
-    /// Admits a site's request before its body is read. Cancelling `left` ends any waiting.
-    pub(crate) fn admit_forwarded(
-        &self,
-        site: Arc<SiteRecord>,
-        rights: Rights,
-        body_bytes: usize,
-        left: CancellationToken,
-    ) -> Result<Caller, Error> {
-        let memory =
-            self.visitors.memory.of(site.id).try_take(body_bytes.saturating_add(REQUEST_BYTES));
-        let detail = "this site has too many requests in progress at its hub; retry with backoff";
-        let memory = memory.ok_or(Error::fixed(Code::Overloaded, detail))?;
-        let visit = Visit { site, _memory: memory };
-        let mut caller = self.access.admit_site(visit, rights)?;
-        caller.connection = Some(Arc::new(left));
-        Ok(caller)
-    }
-
     /// Reserves room for a site's strong writes until they are done. Deletes and touches always pass.
     /// The count is rough, since it comes from this node's copy.
     pub(super) async fn reserve_strong(

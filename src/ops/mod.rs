@@ -1,17 +1,22 @@
 //! What a client can do, without HTTP.
 //!
-//! Each operation is a method of [`Ops`] that takes a `Caller` and enforces every rule about it:
-//! rights, limits, waiting and the audit log. A front end only translates, and cannot reach the
-//! store in any other way.
+//! Each operation takes a `Caller` and enforces every rule about it: rights, limits, waiting and the
+//! audit log. A front end only translates, and cannot reach the store in any other way.
 //!
-//! - Reads: `read` (one key), `list` and `gather` (prefixes), `history` (revisions), `superseded`
-//!   (lost writes) and `watch`.
-//! - Writes: `write` and `txn`. Every one of them ends in `Ops::commit`.
+//! [`Ops`] has what all requests share, and the basic operations on keys:
+//! - Reads: `read` (one key), `history` (revisions) and `watch`.
+//! - Writes: `write`, `txn` and `delete` (prefixes). Every one of them ends in `Ops::commit`.
 //! - Other nodes: `strong` (keys that the quorum decides) and `seen` (reading your writes anywhere).
 //! - Sites: `uplink` (on a site) and `forwarded` (the requests that a hub runs for one).
-//! - Consul's API: `consul`, which builds on all of the above.
-//! - The node itself: `status`, `admin` and `sites`.
-//! - Shared rules: `access`, `memory`, `waiting`, `turns`, `detached` and `error`.
+//!
+//! Everything else has a handle of its own, which builds on an `Ops`:
+//! - `Gate` turns a token into a `Caller`.
+//! - `Lists` reads prefixes, and `LostWrites` the writes that were superseded.
+//! - `NodeStatus` describes the node, and `Admin` changes it.
+//! - [`Consul`] has the operations of Consul's API.
+//!
+//! The shared rules are in `access`, `budget`, `memory`, `gather`, `waiting`, `turns`, `detached`
+//! and `error`.
 
 mod access;
 mod admin;
@@ -21,6 +26,7 @@ mod delete;
 mod detached;
 mod error;
 mod forwarded;
+mod gate;
 mod gather;
 mod handles;
 mod history;
@@ -28,7 +34,6 @@ mod list;
 mod memory;
 mod read;
 mod seen;
-mod sites;
 mod status;
 mod strong;
 mod superseded;
@@ -40,7 +45,6 @@ mod watch;
 mod write;
 
 use std::fmt;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
@@ -48,21 +52,23 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub(crate) use crate::peer::{Tunnel, websocket_accept};
-use access::{AccessControl, Bounds, WritesInFlight};
-pub(crate) use access::{Admin, Caller, ClientConnection, Rights};
+use access::{AccessControl, WritesInFlight};
+pub(crate) use access::{Caller, ClientConnection, Rights};
 pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
+pub(crate) use admin::Admin;
 pub use consul::Consul;
 pub(crate) use error::{Error, Extra, FailedCondition};
 use forwarded::Visitors;
+pub(crate) use gate::Gate;
 pub use handles::{Handles, LeaveRequest};
 pub(crate) use list::{ITEMS_MAX, Listing, Lists, RangeConditions, Scan, ScanStream};
 use memory::RequestMemory;
 pub(crate) use memory::{BodyPermit, Reserved, json_body_bytes};
 pub(crate) use read::{Load, Read, ReadConditions, ReadOutcome};
 pub(crate) use seen::Seen;
-pub(crate) use status::MetricsFormat;
+pub(crate) use status::{MetricsFormat, NodeStatus};
 pub(crate) use strong::Consistency;
-pub(crate) use superseded::{Report, ReportCursor};
+pub(crate) use superseded::{LossReport, LostWrites, ReportCursor};
 use turns::Turns;
 pub(crate) use txn::check_list_length;
 pub(crate) use uplink::HubStream;
@@ -74,13 +80,9 @@ use crate::api::code::Code;
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::model::{Member, NodeId};
-use crate::store::audit::{Author, RejectedAccess};
 use crate::store::feed::FeedPosition;
 use crate::store::{SiteReports, Store};
 use crate::telemetry::Metrics;
-
-/// Longer paths are truncated in the audit log.
-const AUDITED_PATH_CHARS_MAX: usize = 256;
 
 /// The operations of one node, and the limits that all requests share.
 pub struct Ops {
@@ -151,6 +153,10 @@ impl Ops {
         &self.node.metrics
     }
 
+    pub(crate) fn gate(&self) -> Gate<'_> {
+        Gate::new(self)
+    }
+
     pub(crate) fn memory(&self) -> &RequestMemory {
         &self.memory
     }
@@ -161,70 +167,6 @@ impl Ops {
 
     pub(crate) fn member(&self) -> &Member {
         &self.node.me
-    }
-
-    /// Identifies the sender of a request. `author` has its address, method and route.
-    ///
-    /// # Errors
-    /// `rate_limited`, or `unauthenticated` if the token is invalid, or missing on a node without
-    /// anonymous access.
-    pub(crate) fn authenticate(
-        &self,
-        token: Option<&str>,
-        author: Author,
-        connection: Option<Arc<dyn ClientConnection>>,
-    ) -> Result<Caller, Error> {
-        let mut caller = self.access.authenticate(token, author.address)?;
-        caller.connection = connection;
-        if self.is_site() {
-            // In this order, a site that has finished syncing is certain to have its scope.
-            let syncing = self.check_serving().err();
-            let scope = self.store().site_scope().unwrap_or_default();
-            caller.bounds = Some(Arc::new(Bounds::Own { scope, syncing }));
-        }
-        Ok(self.attribute(caller, author))
-    }
-
-    /// Names the caller's writes in the audit log, if there is one.
-    pub(crate) fn attribute(&self, mut caller: Caller, author: Author) -> Caller {
-        if self.is_audited() {
-            caller.author = Some(Arc::new(with_claims(author, caller.claims())));
-        }
-        caller
-    }
-
-    /// Admits a request that needs no token, or fails with `rate_limited`.
-    pub(crate) fn admit_anyone(&self, address: Option<IpAddr>) -> Result<(), Error> {
-        self.access.admit_anyone(address)
-    }
-
-    pub(crate) fn asks_for_tokens(&self) -> bool {
-        self.node.keys.is_some()
-    }
-
-    pub(crate) fn is_audited(&self) -> bool {
-        self.node.store.is_audited()
-    }
-
-    /// Writes a request to the audit log if `error` denies it access.
-    pub(crate) fn audit_denial(&self, error: &Error, token: Option<&str>, by: Author, path: &str) {
-        if !error.code.is_denial() {
-            return;
-        }
-        // The closure only runs while the address is within its rate, as it checks a signature.
-        self.node.store.note_rejection(by.address, || {
-            let claims = token.and_then(|token| self.access.claims(token));
-            RejectedAccess {
-                status: error.code.info().status,
-                code: error.code.info().name,
-                missing_scope: match &error.extra {
-                    Extra::MissingScope(scope) => Some(scope.clone()),
-                    _ => None,
-                },
-                author: with_claims(by, claims.as_ref()),
-                path: path.chars().take(AUDITED_PATH_CHARS_MAX).collect(),
-            }
-        });
     }
 
     /// Counts received bytes against `limits.bytes_per_second`.
@@ -242,6 +184,10 @@ impl Ops {
         &self.node.store
     }
 
+    fn check_running(&self) -> Result<(), Error> {
+        if self.stop.is_cancelled() { Err(Error::SHUTTING_DOWN) } else { self.check_serving() }
+    }
+
     /// Fails with `syncing` until the initial sync completes.
     fn check_serving(&self) -> Result<(), Error> {
         if !*self.node.syncing.borrow() {
@@ -253,12 +199,6 @@ impl Ops {
         };
         Err(Error::new(Code::Syncing, detail))
     }
-}
-
-fn with_claims(mut author: Author, claims: Option<&Claims>) -> Author {
-    author.sub = claims.map(|claims| claims.sub.clone());
-    author.jti = claims.map(|claims| claims.jti.clone());
-    author
 }
 
 #[cfg(test)]

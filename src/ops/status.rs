@@ -11,13 +11,15 @@ use super::Ops;
 use super::access::Caller;
 use super::error::Error;
 use super::handles::Handles;
+use super::strong::NO_VOTERS_HERE;
 use crate::api::code::Code;
 use crate::api::{self, AuditHead, Cluster, Health, Node, Unready};
 use crate::model::member::{PeerStatus, Reach};
 use crate::model::{Member, MemberState, NodeId, Prefix, Timestamp};
+use crate::quorum::QuorumStatus;
 use crate::site::{Site, Uplink};
 use crate::store::{NodeMode, Obstacle, StorageRoom, Store, backup};
-use crate::telemetry::{NodeFigures, PeerFigures};
+use crate::telemetry::{NodeFigures, PeerFigures, SiteFigures};
 
 #[derive(Clone, Copy)]
 pub(crate) enum MetricsFormat {
@@ -25,33 +27,54 @@ pub(crate) enum MetricsFormat {
     OpenMetrics,
 }
 
-impl Ops {
+/// What a node says about itself and its cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct NodeStatus<'a> {
+    ops: &'a Ops,
+}
+
+impl<'a> NodeStatus<'a> {
+    pub(crate) fn new(ops: &'a Ops) -> Self {
+        Self { ops }
+    }
+
     /// Returns this node's view of the cluster.
-    pub(crate) async fn cluster(&self, caller: &Caller) -> Result<Cluster, Error> {
+    pub(crate) async fn cluster(self, caller: &Caller) -> Result<Cluster, Error> {
         caller.check_token()?;
-        let mut cluster = status(&self.node).await;
+        let mut cluster = status(&self.ops.node).await;
         if !caller.may_read_metrics() {
             // The growth of the disk would tell a write-only token about values.
             cluster.node.storage.free_bytes = None;
             cluster.node.storage.used_bytes = None;
         }
-        let head = self.store().audit_head().filter(|_| caller.is_admin());
+        let head = self.ops.store().audit_head().filter(|_| caller.is_admin());
         cluster.node.audit = head.map(|head| AuditHead { n: head.n, hash: head.hex() });
         Ok(cluster)
     }
 
+    pub(crate) fn mode(self, caller: &Caller) -> Result<NodeMode, Error> {
+        caller.check_token()?;
+        Ok(self.ops.store().mode())
+    }
+
+    pub(crate) async fn quorum(self, caller: &Caller) -> Result<QuorumStatus, Error> {
+        caller.check_token()?;
+        self.ops.check_not_site(NO_VOTERS_HERE)?;
+        Ok(self.ops.node.quorum.status().await?)
+    }
+
     /// Fails unless this node can serve reads and writes.
-    pub(crate) fn ready(&self) -> Result<Health, Error> {
-        self.check_running()?;
-        check_writable(&self.node, self.store().obstacle())?;
+    pub(crate) fn ready(self) -> Result<Health, Error> {
+        self.ops.check_running()?;
+        check_writable(&self.ops.node, self.ops.store().obstacle())?;
         Ok(self.health("ready", None))
     }
 
     /// Fails unless this node can serve reads.
-    pub(crate) fn readable(&self) -> Result<Health, Error> {
-        self.check_running()?;
-        let obstacle = self.store().obstacle();
-        let unready = match check_writable(&self.node, obstacle) {
+    pub(crate) fn readable(self) -> Result<Health, Error> {
+        self.ops.check_running()?;
+        let obstacle = self.ops.store().obstacle();
+        let unready = match check_writable(&self.ops.node, obstacle) {
             Ok(()) => None,
             Err(error) if obstacle == Some(Obstacle::Gone) => return Err(error),
             Err(Error { code, detail, .. }) => {
@@ -59,37 +82,45 @@ impl Ops {
             }
         };
         // Reads fail while storage is being reopened.
-        self.store().check_readable()?;
+        self.ops.store().check_readable()?;
         Ok(self.health("readable", unready))
     }
 
-    pub(super) fn check_running(&self) -> Result<(), Error> {
-        if self.stop.is_cancelled() { Err(Error::SHUTTING_DOWN) } else { self.check_serving() }
-    }
-
-    fn health(&self, status: &str, unready: Option<Unready>) -> Health {
-        let mode = Some(self.store().mode()).filter(|mode| *mode != NodeMode::Normal);
+    fn health(self, status: &str, unready: Option<Unready>) -> Health {
+        let mode = Some(self.ops.store().mode()).filter(|mode| *mode != NodeMode::Normal);
         Health { status: status.to_owned(), unready, mode }
     }
 
     pub(crate) async fn metrics_text(
-        &self,
+        self,
         caller: &Caller,
         format: MetricsFormat,
     ) -> Result<String, Error> {
         caller.check_metrics()?;
-        self.node.quorum.update_metrics();
+        self.ops.node.quorum.update_metrics();
         let figures = self.figures().await;
         Ok(match format {
-            MetricsFormat::Prometheus => self.metrics().plain_with(&figures),
-            MetricsFormat::OpenMetrics => self.metrics().text_with(&figures),
+            MetricsFormat::Prometheus => self.ops.metrics().plain_with(&figures),
+            MetricsFormat::OpenMetrics => self.ops.metrics().text_with(&figures),
+        })
+    }
+
+    /// Returns `None` unless this is a member that can read its storage.
+    async fn site_figures(self) -> Option<SiteFigures> {
+        let hub = self.ops.node.hub.as_ref()?;
+        let views = hub.sites().await.ok()?;
+        Some(SiteFigures {
+            all: views.len() as u64,
+            connected: hub.counts().1 as u64,
+            failing: views.iter().filter(|view| view.error.is_some()).count() as u64,
+            lost_writes: views.iter().map(|view| view.lost_writes).sum(),
         })
     }
 
     /// Gathers the metrics that are computed on demand.
-    async fn figures(&self) -> NodeFigures {
-        let backup_dir = self.config().backup.dir.clone();
-        let now = self.clock().now();
+    async fn figures(self) -> NodeFigures {
+        let backup_dir = self.ops.config().backup.dir.clone();
+        let now = self.ops.clock().now();
         let read_disk = move |store: &Store| {
             let latest = backup_dir.map(|dir| {
                 // A date in the future would silence alerts about the backup's age.
@@ -98,26 +129,26 @@ impl Ops {
             });
             (store.engine_figures(), latest)
         };
-        let (engine, backup_at) = self.store().blocking(read_disk).await;
-        if self.is_site() {
-            self.metrics().clock_skewed.set(clock_error(&self.node).is_some().into());
+        let (engine, backup_at) = self.ops.store().blocking(read_disk).await;
+        if self.ops.is_site() {
+            self.ops.metrics().clock_skewed.set(clock_error(&self.ops.node).is_some().into());
         }
         let sites = self.site_figures().await;
-        let cluster = status(&self.node).await;
+        let cluster = status(&self.ops.node).await;
         // Without this, a node that is cut off from all the others would look healthy.
         let any_down = cluster.members.iter().any(|member| member.state == MemberState::Down);
-        let others = cluster.members.into_iter().filter(|it| it.id != self.node_id().uuid());
+        let others = cluster.members.into_iter().filter(|it| it.id != self.ops.node_id().uuid());
         NodeFigures {
             is_ready: self.ready().is_ok(),
             unreplicated: cluster.unreplicated,
             has_converged: if any_down { Some(false) } else { cluster.converged },
-            peers: others.map(|member| peer_figures(&self.node, member)).collect(),
+            peers: others.map(|member| peer_figures(&self.ops.node, member)).collect(),
             used_bytes: cluster.node.storage.used_bytes,
             high_ahead: Duration::from_millis(cluster.node.high_ahead_ms.unwrap_or_default()),
-            feed: self.store().feed_size(),
-            uncopied_lines: self.store().uncopied_lines(),
+            feed: self.ops.store().feed_size(),
+            uncopied_lines: self.ops.store().uncopied_lines(),
             sites,
-            has_hub: self.node.site.as_ref().map(|site| site.status().is_connected),
+            has_hub: self.ops.node.site.as_ref().map(|site| site.status().is_connected),
             engine,
             backup_at,
         }

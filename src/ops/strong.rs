@@ -1,22 +1,18 @@
-//! Strong keys: their writes, which the quorum decides, and its voters. `read` and `list` ask the
-//! quorum themselves.
+//! Strong keys: who answers their reads, and how their writes wait.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::Ops;
-use super::access::{Admin, Caller};
-use super::detached::run_to_completion;
+use super::access::Caller;
 use super::error::Error;
 use super::waiting::{Look, Wake, keep_looking};
 use crate::api::code::Code;
-use crate::api::request::QuorumBody;
 use crate::model::condition::Current;
-use crate::model::{Condition, Header, Key, Member, MemberState, Prefix, Receipt};
-use crate::quorum::{QuorumError, QuorumStatus};
+use crate::model::{Condition, Header, Key, Prefix, Receipt};
+use crate::quorum::QuorumError;
 use crate::store::audit::Author;
 use crate::store::feed::Scope;
 use crate::store::{Entry, Txn, TxnDone, Wait, Write, WriteError};
@@ -25,14 +21,9 @@ use crate::store::{Entry, Txn, TxnDone, Wait, Write, WriteError};
 const READ_AGAIN_MIN: Duration = Duration::from_millis(5);
 /// A waiting transaction tries again this often, since a value may expire.
 const TXN_AGAIN_EVERY: Duration = Duration::from_millis(500);
-/// How long a recovery waits until every peer has either synced or been marked as down.
-const RECOVERY_SYNC_WAIT: Duration = Duration::from_secs(60);
-const RECOVERY_SYNC_PAUSE: Duration = Duration::from_secs(1);
 
-const NO_VOTERS_HERE: &str = ", and its hub asks the voters for it; run `kvs quorum` on a member";
-const IS_IN_MINORITY: &str = "this node sees no majority of the members, so a working quorum among \
-                              the others would be deposed; connect it, or add --force if they are \
-                              gone for good";
+pub(super) const NO_VOTERS_HERE: &str =
+    ", and its hub asks the voters for it; run `kvs quorum` on a member";
 
 /// Who answers a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,85 +76,6 @@ impl Ops {
                 "no majority of the voters answered in time (`kvs quorum` shows them); under /v1, \
                  `?stale` reads this node's copy",
             )),
-        }
-    }
-
-    pub(crate) async fn quorum(&self, caller: &Caller) -> Result<QuorumStatus, Error> {
-        caller.check_token()?;
-        self.check_not_site(NO_VOTERS_HERE)?;
-        Ok(self.node.quorum.status().await?)
-    }
-
-    /// Changes the voters and returns once all of them vote.
-    pub(crate) async fn set_voters(
-        self: &Arc<Self>,
-        _: &Admin,
-        QuorumBody { voters: names, init, recover, force }: QuorumBody,
-    ) -> Result<QuorumStatus, Error> {
-        self.check_not_site(NO_VOTERS_HERE)?;
-        Member::check_voters(&names).map_err(|why| Error::bad(why).at("voters"))?;
-        if init && recover {
-            return Err(Error::bad("`init` and `recover` exclude each other"));
-        }
-        self.check_serving()?;
-        let ops = Arc::clone(self);
-        let change = run_to_completion(&self.detached, async move {
-            let quorum = &ops.node.quorum;
-            let change = async {
-                let sync = || ops.sync_for_recovery();
-                if recover {
-                    // This waits until the dead peers are known to be down.
-                    sync().await.map_err(QuorumError::NoQuorum)?;
-                }
-                let founds = recover || init && !ops.store().standing().roster.is_founded();
-                if founds && !force && ops.is_in_minority() {
-                    return Err(QuorumError::Unsafe(IS_IN_MINORITY));
-                }
-                if recover {
-                    quorum.recover(&names, force, sync).await
-                } else if init {
-                    quorum.init(&names, force, sync).await
-                } else {
-                    quorum.set_voters(&names).await
-                }
-            };
-            ops.stop.run_until_cancelled(change).await.unwrap_or(Err(QuorumError::OutcomeUnknown))
-        });
-        change.await.map_err(|error| match error {
-            QuorumError::OutcomeUnknown => Error::new(
-                Code::OutcomeUnknown,
-                "the change has begun, but not all voters have confirmed it; follow it with `kvs \
-                 quorum`",
-            ),
-            error => error.into(),
-        })
-    }
-
-    /// Whether this node sees other members, but no majority of them.
-    fn is_in_minority(&self) -> bool {
-        let members = self.node.members.borrow();
-        let names = |is_in: fn(MemberState) -> bool| -> BTreeSet<_> {
-            members.iter().filter(|(_, state)| is_in(*state)).map(|(it, _)| &it.name).collect()
-        };
-        let (up, down) = (names(MemberState::is_up), names(|state| state == MemberState::Down));
-        up.len() > 1 && down.difference(&up).count() >= up.len()
-    }
-
-    /// A recovery overwrites the copies of all peers, so it must first have what they have. A peer
-    /// that has just died fails its sync until gossip marks it as down.
-    async fn sync_for_recovery(&self) -> Result<(), String> {
-        let deadline = self.clock().instant() + RECOVERY_SYNC_WAIT;
-        loop {
-            let reports = self.sync_with_peers().await.map_err(|_| "this node is stopping")?;
-            let failed = reports.iter().find_map(|it| Some((it.id, it.error.as_ref()?)));
-            let Some((id, error)) = failed else { return Ok(()) };
-            if self.clock().instant() >= deadline {
-                return Err(format!(
-                    "cannot fetch the strong keys of {id} ({error}); try again once that is fixed, \
-                     or once `kvs members` shows it as down"
-                ));
-            }
-            tokio::time::sleep(RECOVERY_SYNC_PAUSE).await;
         }
     }
 }

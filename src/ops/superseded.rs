@@ -38,7 +38,7 @@ impl fmt::Display for ReportCursor {
     }
 }
 
-pub(crate) struct Report {
+pub(crate) struct LossReport {
     pub(crate) writes: Superseded,
     /// `None` if the report is this node's own.
     pub(crate) site: Option<String>,
@@ -46,42 +46,53 @@ pub(crate) struct Report {
     pub(crate) is_unverified: bool,
 }
 
-pub(crate) struct Reports {
-    pub(crate) items: Vec<Report>,
+pub(crate) struct LossReports {
+    pub(crate) items: Vec<LossReport>,
     pub(crate) next: ReportCursor,
     pub(crate) truncated: bool,
 }
 
-impl Ops {
+/// The reports of lost writes that this node has.
+#[derive(Clone, Copy)]
+pub(crate) struct LostWrites<'a> {
+    ops: &'a Ops,
+}
+
+impl<'a> LostWrites<'a> {
+    pub(crate) fn new(ops: &'a Ops) -> Self {
+        Self { ops }
+    }
+
     /// Lists the lost writes under a prefix, oldest first, and this node's before the sites'.
-    pub(crate) async fn superseded(
-        &self,
+    pub(crate) async fn list(
+        self,
         caller: &Caller,
         prefix: &Prefix,
         since: Option<ReportCursor>,
         limit: Option<usize>,
-    ) -> Result<Reserved<Reports>, Error> {
+    ) -> Result<Reserved<LossReports>, Error> {
         caller.check_read_prefix(prefix)?;
-        self.check_serving()?;
+        self.ops.check_serving()?;
         let limit = limit.unwrap_or(ITEMS_MAX);
-        let limits = &self.config().limits;
+        let limits = &self.ops.config().limits;
         // A page always has room for one report, however large. Each report has two envelopes.
         let report_bytes_max = limits.value_bytes_max.saturating_add(SHOWN_BYTES_MAX);
         let page_bytes_max = limits.body_bytes_max.max(report_bytes_max);
         let values = page_bytes_max.min(limit.saturating_mul(report_bytes_max));
         let bytes = CONTENT_FACTOR * values + 2 * limit * ITEM_BYTES_MAX;
-        let permit = self.memory.responses.permit(caller.address, bytes).await?;
+        let permit = self.ops.memory.responses.permit(caller.address, bytes).await?;
         let own = self
+            .ops
             .store()
             .superseded(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)
             .await?;
-        let report = |writes| Report { writes, site: None, is_unverified: false };
-        let mut page = Reports {
+        let report = |writes| LossReport { writes, site: None, is_unverified: false };
+        let mut page = LossReports {
             items: own.items.into_iter().map(report).collect(),
             next: ReportCursor { own: own.next, sites: since.and_then(|it| it.sites) },
             truncated: own.truncated,
         };
-        if let Some(hub) = &self.node.hub {
+        if let Some(hub) = &self.ops.node.hub {
             let bytes_max = values.min(limits.body_bytes_max);
             page =
                 self.fill_from_sites(hub.clone(), page, prefix.clone(), limit, bytes_max).await?;
@@ -93,13 +104,13 @@ impl Ops {
     }
 
     async fn fill_from_sites(
-        &self,
+        self,
         hub: Hub,
-        mut page: Reports,
+        mut page: LossReports,
         prefix: Prefix,
         limit: usize,
         bytes_max: usize,
-    ) -> Result<Reports, StorageError> {
+    ) -> Result<LossReports, StorageError> {
         self.with_site_reports(move |store, index| {
             let mut bytes: usize = page.items.iter().map(|it| it.writes.content_bytes()).sum();
             for (at, found) in index.after(page.next.sites).filter(|it| prefix.covers(&it.1.key)) {
@@ -114,7 +125,7 @@ impl Ops {
                     hub.record(found.site).is_some_and(|it| it.scope.writes(&writes.key));
                 // A strong write cannot lose a merge.
                 let is_unverified = !may_write || writes.key.is_strong();
-                page.items.push(Report {
+                page.items.push(LossReport {
                     writes,
                     site: Some(name_of(&hub, found.site)),
                     is_unverified,
@@ -126,17 +137,17 @@ impl Ops {
     }
 
     /// Removes the reports of a lost write, or only those of one `site`, and returns their number.
-    pub(crate) async fn dismiss_superseded(
-        &self,
+    pub(crate) async fn dismiss(
+        self,
         caller: &Caller,
         key: Key,
         uuid: Uuid,
         site: Option<String>,
     ) -> Result<u64, Error> {
-        self.admit(caller, Intent::Write(&key, &[]))?;
+        self.ops.admit(caller, Intent::Write(&key, &[]))?;
         let includes_own = site.is_none();
         let mut deletes = Vec::new();
-        if let Some(hub) = self.node.hub.clone() {
+        if let Some(hub) = self.ops.node.hub.clone() {
             let key = key.clone();
             let found = self.with_site_reports(move |_, index| {
                 let is_meant = |number| site.as_ref().is_none_or(|it| *it == name_of(&hub, number));
@@ -146,25 +157,27 @@ impl Ops {
             });
             deletes = found.await?;
         }
-        let dismissed = self.commit(caller, WriteOptions::default(), move |store, _| async move {
-            let mut count = deletes.len() as u64;
-            if count > 0 {
-                store.put_internal(deletes).await?;
-            }
-            if includes_own {
-                count += store.dismiss_superseded(key, uuid).await?;
-            }
-            Ok::<_, WriteError>(count)
-        });
+        let dismissed =
+            self.ops.commit(caller, WriteOptions::default(), move |store, _| async move {
+                let mut count = deletes.len() as u64;
+                if count > 0 {
+                    store.put_internal(deletes).await?;
+                }
+                if includes_own {
+                    count += store.dismiss_superseded(key, uuid).await?;
+                }
+                Ok::<_, WriteError>(count)
+            });
         Ok(dismissed.await??)
     }
 
     async fn with_site_reports<T: Send + 'static>(
-        &self,
+        self,
         read: impl FnOnce(&Store, &SiteReports) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, StorageError> {
-        let mut index = Arc::clone(&self.site_reports).lock_owned().await;
-        self.store()
+        let mut index = Arc::clone(&self.ops.site_reports).lock_owned().await;
+        self.ops
+            .store()
             .blocking(move |store| index.update(store).and_then(|()| read(store, &index)))
             .await
     }

@@ -8,15 +8,11 @@ use tokio_util::sync::CancellationToken;
 use super::Ops;
 use super::error::Error;
 use crate::api::code::Code;
-use crate::model::member::SyncReport;
-use crate::model::{Header, Key, NodeId};
+use crate::model::{Header, Key};
 use crate::peer::Stream;
-use crate::site::Site;
 use crate::store::feed::FeedPosition;
 use crate::store::{NodeMode, WriteError};
 
-/// How long a client waits for the session that it has asked for. The session itself continues.
-const SYNC_WAIT: Duration = Duration::from_secs(300);
 /// How long a request waits while all streams to the hub are in use.
 const STREAM_WAIT: Duration = Duration::from_secs(5);
 
@@ -52,25 +48,6 @@ impl Ops {
         self.is_site()
             && store.unsent() > 0
             && matches!(store.dot_of(key), Ok(Some(dot)) if store.is_unsent(dot))
-    }
-
-    pub(super) async fn sync_with_hub(&self, site: &Site) -> Result<SyncReport, Error> {
-        let session = self.stop.run_until_cancelled(timeout(SYNC_WAIT, site.sync())).await;
-        let error = match session.ok_or(Error::SHUTTING_DOWN)? {
-            Ok(Ok(report)) => return Ok(report),
-            Ok(Err(why)) => why,
-            Err(_) => "the session is still running; follow it with `kvs status`".to_owned(),
-        };
-        Ok(SyncReport {
-            id: site.status().hub_id.unwrap_or(NodeId::from_u128(0)),
-            rounds: 0,
-            bytes_sent: 0,
-            bytes_received: 0,
-            records_sent: 0,
-            records_received: 0,
-            duration_ms: 0,
-            error: Some(error),
-        })
     }
 
     /// Opens a stream for a request that the hub has to run.

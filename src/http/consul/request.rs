@@ -32,7 +32,8 @@ impl FromRequestParts<Arc<Ops>> for Client {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Failure> {
-        let token = if ops.asks_for_tokens() { token(&parts.headers, &parts.uri)? } else { None };
+        let token =
+            if ops.gate().asks_for_tokens() { token(&parts.headers, &parts.uri)? } else { None };
         let client = Self { caller: authenticate_with(ops, parts, token)?, uri: parts.uri.clone() };
         match client.text("dc")?.as_deref() {
             None | Some("" | DATACENTER) => Ok(client),

@@ -29,7 +29,7 @@ impl FromRequestParts<Arc<Ops>> for Caller {
 /// Identifies the caller, and waits for the writes in its `Kvs-Seen`.
 pub(super) async fn authenticate(ops: &Ops, parts: &Parts) -> Result<Caller, Error> {
     // Without authentication, the header may be meant for a proxy.
-    let token = if ops.asks_for_tokens() { bearer_token(&parts.headers)? } else { None };
+    let token = if ops.gate().asks_for_tokens() { bearer_token(&parts.headers)? } else { None };
     let caller = authenticate_with(ops, parts, token)?;
     if parts.headers.contains_key(KVS_SEEN) {
         let lines = parts.headers.get_all(KVS_SEEN).iter();
@@ -48,9 +48,9 @@ pub(in crate::http) fn authenticate_with(
 ) -> Result<Caller, Error> {
     let author = author(ops, &parts.method, &parts.headers, &parts.extensions);
     if let Some(Forwarder { caller, .. }) = parts.extensions.get() {
-        return Ok(ops.attribute(caller.clone(), author));
+        return Ok(ops.gate().attribute(caller.clone(), author));
     }
-    ops.authenticate(token, author, parts.extensions.get().map(Client::connection))
+    ops.gate().authenticate(token, author, parts.extensions.get().map(Client::connection))
 }
 
 /// Admits a request without a token, within the rate limits of its address.
@@ -60,7 +60,8 @@ impl FromRequestParts<Arc<Ops>> for Anyone {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        ops.admit_anyone(author(ops, &parts.method, &parts.headers, &parts.extensions).address)?;
+        ops.gate()
+            .admit_anyone(author(ops, &parts.method, &parts.headers, &parts.extensions).address)?;
         Ok(Self)
     }
 }

@@ -24,8 +24,6 @@ pub(super) use query::{
     AskedConsistency, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, Wait,
 };
 pub(super) use range::byte_range;
-pub(super) use rights::{
-    AdminCaller, ReadKey, ReadPrefix, ReportPrefix, SwapKey, WriteKey, WritePrefix,
-};
+pub(super) use rights::{ReadKey, ReadPrefix, ReportPrefix, SwapKey, WriteKey, WritePrefix};
 #[cfg(test)]
 pub(super) use writes::parse_txn;

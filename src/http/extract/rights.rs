@@ -103,14 +103,11 @@ impl FromRequestParts<Arc<Ops>> for ReportPrefix {
     }
 }
 
-pub(in crate::http) struct AdminCaller(pub(in crate::http) Caller, pub(in crate::http) Admin);
-
-impl FromRequestParts<Arc<Ops>> for AdminCaller {
+impl FromRequestParts<Arc<Ops>> for Admin {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
         let caller = authenticate(ops, parts).await?;
-        let admin = caller.admin()?;
-        Ok(Self(caller, admin))
+        Self::new(Arc::clone(ops), caller)
     }
 }

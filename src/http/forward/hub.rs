@@ -65,7 +65,7 @@ async fn answer(ops: Arc<Ops>, router: Router, forwarded: Forwarded) -> Option<(
     let (method, uri): (Method, Uri) = (method.parse().ok()?, target.parse().ok()?);
     let left = ended.child_token();
     let admitted = if Need::of(&method, &uri).is_some() && body_bytes <= BODY_BYTES_MAX {
-        ops.admit_forwarded(site, rights, body_bytes, left.clone())
+        ops.gate().admit_forwarded(site, rights, body_bytes, left.clone())
     } else {
         Err(Error::fixed(Code::OutOfScope, "a hub only runs requests for strong keys and sessions"))
     };

@@ -40,7 +40,7 @@ async fn read_and_send(
 ) -> Result<Response, Error> {
     let (mut parts, body) = request.into_parts();
     let caller = if consul::serves(&parts.uri) {
-        let token = ops.asks_for_tokens().then(|| consul::token(&parts.headers, &parts.uri));
+        let token = ops.gate().asks_for_tokens().then(|| consul::token(&parts.headers, &parts.uri));
         authenticate_with(ops, &parts, token.transpose()?.flatten())?
     } else {
         Caller::from_request_parts(&mut parts, ops).await?

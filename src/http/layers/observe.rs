@@ -49,13 +49,13 @@ impl Observer {
         let matched = request.extensions().get::<MatchedPath>();
         let route = matched.and_then(|matched| label_index(matched.as_str()));
         let mut sender = None;
-        if ops.is_audited() {
+        if ops.gate().is_audited() {
             request.extensions_mut().insert(RouteName(route_label(route)));
             let author = author(ops, request.method(), request.headers(), request.extensions());
             let token = sent_token(request.headers(), request.uri()).map(str::to_owned);
             sender = Some(Box::new((author, token)));
         }
-        let needs_path = ops.is_audited() || tracing::enabled!(tracing::Level::DEBUG);
+        let needs_path = ops.gate().is_audited() || tracing::enabled!(tracing::Level::DEBUG);
         Observation {
             began: ops.clock().instant(),
             id: request_id(request.headers(), ops.clock()),
@@ -75,7 +75,7 @@ impl Observer {
                 tracing::error!(?id, %method, route, status, cause, "request failed");
             }
             if let Some((author, token)) = sender.map(|sender| *sender) {
-                self.ops.audit_denial(error, token.as_deref(), author, &path);
+                self.ops.gate().audit_denial(error, token.as_deref(), author, &path);
             }
         }
         let took = self.ops.clock().instant() - began;

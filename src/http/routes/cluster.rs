@@ -13,14 +13,14 @@ use axum::response::{Json, Response};
 use crate::api::{Cluster, Health};
 use crate::http::extract::{NoParams, Params};
 use crate::http::respond::{self, OPEN_METRICS, PROMETHEUS};
-use crate::ops::{Caller, Error, MetricsFormat, Ops};
+use crate::ops::{Caller, Error, MetricsFormat, NodeStatus, Ops};
 
 pub(in crate::http) async fn cluster(
     State(ops): State<Arc<Ops>>,
     caller: Caller,
     _: Params<NoParams>,
 ) -> Result<Json<Cluster>, Error> {
-    ops.cluster(&caller).await.map(Json)
+    NodeStatus::new(&ops).cluster(&caller).await.map(Json)
 }
 
 pub(in crate::http) async fn live() -> Json<Health> {
@@ -28,11 +28,11 @@ pub(in crate::http) async fn live() -> Json<Health> {
 }
 
 pub(in crate::http) async fn ready(State(ops): State<Arc<Ops>>) -> Result<Json<Health>, Error> {
-    ops.ready().map(Json)
+    NodeStatus::new(&ops).ready().map(Json)
 }
 
 pub(in crate::http) async fn readable(State(ops): State<Arc<Ops>>) -> Result<Json<Health>, Error> {
-    ops.readable().map(Json)
+    NodeStatus::new(&ops).readable().map(Json)
 }
 
 pub(in crate::http) async fn metrics(
@@ -46,5 +46,5 @@ pub(in crate::http) async fn metrics(
     } else {
         (MetricsFormat::Prometheus, PROMETHEUS)
     };
-    Ok(respond::ok(media_type, ops.metrics_text(&caller, format).await?))
+    Ok(respond::ok(media_type, NodeStatus::new(&ops).metrics_text(&caller, format).await?))
 }

@@ -7,23 +7,22 @@ use axum::response::Json;
 
 use crate::api::QuorumStatus;
 use crate::api::request::QuorumBody;
-use crate::http::extract::{AdminCaller, NoParams, Params, RequestBody};
-use crate::ops::{Caller, Error, Ops};
+use crate::http::extract::{NoParams, Params, RequestBody};
+use crate::ops::{Admin, Caller, Error, NodeStatus, Ops};
 
 pub(in crate::http) async fn status(
     State(ops): State<Arc<Ops>>,
     caller: Caller,
     _: Params<NoParams>,
 ) -> Result<Json<QuorumStatus>, Error> {
-    ops.quorum(&caller).await.map(Json)
+    NodeStatus::new(&ops).quorum(&caller).await.map(Json)
 }
 
 pub(in crate::http) async fn set(
-    State(ops): State<Arc<Ops>>,
-    AdminCaller(caller, admin): AdminCaller,
+    admin: Admin,
     _: Params<NoParams>,
     body: RequestBody,
 ) -> Result<Json<QuorumStatus>, Error> {
-    let change: QuorumBody = body.json(&caller).await?;
-    ops.set_voters(&admin, change).await.map(Json)
+    let change: QuorumBody = body.json(admin.caller()).await?;
+    admin.set_voters(change).await.map(Json)
 }

@@ -1,38 +1,30 @@
 //! `/sites`: adding, changing and removing sites.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
-use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Json;
 
 use crate::api::Erased;
 use crate::api::sites::{Site, Sites};
-use crate::http::extract::{AdminCaller, NoParams, Params, RequestBody, WriteHeaders, unescape};
+use crate::http::extract::{NoParams, Params, RequestBody, WriteHeaders, unescape};
 use crate::model::{Condition, Tags};
-use crate::ops::{Error, Ops};
+use crate::ops::{Admin, Error};
 
-pub(in crate::http) async fn list(
-    State(ops): State<Arc<Ops>>,
-    AdminCaller(_, admin): AdminCaller,
-    _: Params<NoParams>,
-) -> Result<Json<Sites>, Error> {
-    Ok(Json(Sites { sites: ops.sites(&admin).await? }))
+pub(in crate::http) async fn list(admin: Admin, _: Params<NoParams>) -> Result<Json<Sites>, Error> {
+    Ok(Json(Sites { sites: admin.sites().await? }))
 }
 
 pub(in crate::http) async fn get(
-    State(ops): State<Arc<Ops>>,
-    AdminCaller(_, admin): AdminCaller,
+    admin: Admin,
     _: Params<NoParams>,
     uri: Uri,
 ) -> Result<Json<Site>, Error> {
-    ops.site_named(&admin, &name(&uri)).await.map(Json)
+    admin.site_named(&name(&uri)).await.map(Json)
 }
 
 pub(in crate::http) async fn put(
-    State(ops): State<Arc<Ops>>,
-    AdminCaller(caller, _): AdminCaller,
+    admin: Admin,
     _: Params<NoParams>,
     uri: Uri,
     headers: WriteHeaders,
@@ -48,18 +40,17 @@ pub(in crate::http) async fn put(
             ));
         }
     };
-    let body = body.json(&caller).await?;
-    let (is_created, site) = ops.put_site(&caller, &name(&uri), is_new, body).await?;
+    let body = body.json(admin.caller()).await?;
+    let (is_created, site) = admin.put_site(&name(&uri), is_new, body).await?;
     Ok((if is_created { StatusCode::CREATED } else { StatusCode::OK }, Json(site)))
 }
 
 pub(in crate::http) async fn remove(
-    State(ops): State<Arc<Ops>>,
-    AdminCaller(caller, _): AdminCaller,
+    admin: Admin,
     _: Params<NoParams>,
     uri: Uri,
 ) -> Result<Json<Erased>, Error> {
-    ops.remove_site(&caller, &name(&uri)).await?;
+    admin.remove_site(&name(&uri)).await?;
     Ok(Json(Erased { deleted: 1 }))
 }
 

@@ -15,7 +15,7 @@ use crate::api::{Erased, SupersededItem, SupersededPage};
 use crate::http::extract::{Exact, Limit, Params, ReportPrefix};
 use crate::http::respond::{self, JSON};
 use crate::model::Key;
-use crate::ops::{Error, Ops, Report, ReportCursor};
+use crate::ops::{Error, LossReport, LostWrites, Ops, ReportCursor};
 use crate::store::feed::FeedPosition;
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -35,7 +35,7 @@ pub(in crate::http) async fn list(
     Params(query): Params<SupersededQuery>,
 ) -> Result<Response, Error> {
     let since = query.since.as_deref().map(ReportCursor::parse).transpose()?;
-    let page = ops.superseded(&caller, &prefix, since, query.limit.0).await?;
+    let page = LostWrites::new(&ops).list(&caller, &prefix, since, query.limit.0).await?;
     let form = query.exact.form();
     let text = ops.memory().render(page, move |page, to| {
         let body = SupersededPage {
@@ -48,7 +48,7 @@ pub(in crate::http) async fn list(
     Ok(respond::ok(JSON, text.await?))
 }
 
-fn describe(report: &Report, form: ContentForm) -> SupersededItem<'_> {
+fn describe(report: &LossReport, form: ContentForm) -> SupersededItem<'_> {
     let item = SupersededItem::of(&report.writes, form);
     SupersededItem { site: report.site.clone(), unverified: report.is_unverified, ..item }
 }
@@ -76,5 +76,6 @@ pub(in crate::http) async fn dismiss(
     let key = Key::parse(path.as_str())?;
     let invalid = Error::bad("`uuid` is missing or invalid; pass the uuid of the lost write");
     let uuid = query.uuid.as_deref().and_then(parse_uuid).ok_or(invalid)?;
-    Ok(Json(Erased { deleted: ops.dismiss_superseded(&caller, key, uuid, query.site).await? }))
+    let deleted = LostWrites::new(&ops).dismiss(&caller, key, uuid, query.site).await?;
+    Ok(Json(Erased { deleted }))
 }

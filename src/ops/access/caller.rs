@@ -22,8 +22,8 @@ pub(crate) trait ClientConnection: Send + Sync {
     fn closed(&self) -> BoxFuture<'_, ()>;
 }
 
-/// The authenticated sender of a request. Only [`Ops::authenticate`](crate::ops::Ops::authenticate)
-/// and, for sites, `Ops::admit_forwarded` can create one, and every operation needs one.
+/// The authenticated sender of a request. Only the [`Gate`](crate::ops::Gate) can create one, and
+/// every operation needs one.
 #[derive(Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a right of its own")]
 pub(crate) struct Caller {
@@ -45,9 +45,6 @@ pub(crate) struct Caller {
     /// Set if the request was sent to a site, whose scope then narrows all other rights.
     pub(in crate::ops) bounds: Option<Arc<Bounds>>,
 }
-
-/// Proof that the caller has the `admin` scope.
-pub(crate) struct Admin(());
 
 impl Caller {
     /// The node itself, which may do anything, even under the reserved prefix.
@@ -72,9 +69,8 @@ impl Caller {
     }
 
     /// Fails unless the caller has the `admin` scope.
-    pub(crate) fn admin(&self) -> Result<Admin, Error> {
-        self.require(self.is_admin() && self.site().is_none(), || "admin".to_owned())?;
-        Ok(Admin(()))
+    pub(in crate::ops) fn check_admin(&self) -> Result<(), Error> {
+        self.require(self.is_admin() && self.site().is_none(), || "admin".to_owned())
     }
 
     pub(in crate::ops) fn claims(&self) -> Option<&Claims> {

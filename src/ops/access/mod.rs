@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-pub(crate) use caller::{Admin, Caller, ClientConnection};
+pub(crate) use caller::{Caller, ClientConnection};
 pub(super) use in_flight::WritesInFlight;
 pub use keys::{PublicKeys, SigningKey};
 use rates::ClientRates;

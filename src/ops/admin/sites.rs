@@ -1,24 +1,22 @@
 //! Adding, changing and removing sites. Any member can do that, even in `read_only` mode.
 
-use super::access::{Admin, Caller};
-use super::error::Error;
-use super::{Ops, WriteOptions};
+use super::Admin;
 use crate::api::code::Code;
 use crate::api::sites::{Site, SiteBody};
 use crate::model::site::SiteKey;
 use crate::model::{Member, Timestamp};
+use crate::ops::{Error, WriteOptions};
 use crate::proto::site::Join;
 use crate::site::{Hub, SiteChange, SiteError, SiteState, SiteView};
-use crate::telemetry::SiteFigures;
 
-impl Ops {
-    pub(crate) async fn sites(&self, _: &Admin) -> Result<Vec<Site>, Error> {
+impl Admin {
+    pub(crate) async fn sites(&self) -> Result<Vec<Site>, Error> {
         let hub = self.serving_hub()?;
         let views = hub.sites().await.map_err(|error| explain(error, ""))?;
         Ok(views.into_iter().map(|view| describe(hub, view)).collect())
     }
 
-    pub(crate) async fn site_named(&self, _: &Admin, name: &str) -> Result<Site, Error> {
+    pub(crate) async fn site_named(&self, name: &str) -> Result<Site, Error> {
         check_name(name)?;
         let hub = self.serving_hub()?;
         Ok(describe(hub, hub.site(name).await.map_err(|error| explain(error, name))?))
@@ -27,20 +25,19 @@ impl Ops {
     /// Adds or changes a site, and returns whether it is new. `is_new` can demand one or the other.
     pub(crate) async fn put_site(
         &self,
-        caller: &Caller,
         name: &str,
         is_new: Option<bool>,
         body: SiteBody,
     ) -> Result<(bool, Site), Error> {
-        caller.admin()?;
         check_name(name)?;
         let SiteBody { public_key, read, write, hubs, quota_bytes } = body;
         let key = public_key.as_deref().map(str::parse::<SiteKey>).transpose();
         let key = key.map_err(|why| Error::bad(why.to_string()).at("public_key"))?;
         let change = SiteChange { is_new, key, read, write, hubs, quota_bytes };
         let hub = self.serving_hub()?;
-        let put = self.commit(caller, WriteOptions::default(), |store, _| {
-            let (hub, name) = (hub.clone(), name.to_owned());
+        let put = self.ops.commit(&self.caller, WriteOptions::default(), |store, _| {
+            let hub = hub.clone();
+            let name = name.to_owned();
             async move { Ok((hub.put(&store, &name, change).await?, hub.site(&name).await?)) }
         });
         let (is_created, view) = put.await?.map_err(|error| explain(error, name))?;
@@ -48,7 +45,7 @@ impl Ops {
         let join = Join {
             name: name.to_owned(),
             id: view.record.id,
-            cluster: self.node.cluster_id.unwrap_or_default(),
+            cluster: self.ops.node.cluster_id.unwrap_or_default(),
             // Only the client knows it, and it is no part of the prefix.
             secret: [0; 32],
             hubs: hub.hubs_for(&view.record),
@@ -58,12 +55,12 @@ impl Ops {
     }
 
     /// Locks a site out for good. What it has written stays.
-    pub(crate) async fn remove_site(&self, caller: &Caller, name: &str) -> Result<(), Error> {
-        caller.admin()?;
+    pub(crate) async fn remove_site(&self, name: &str) -> Result<(), Error> {
         check_name(name)?;
         let hub = self.serving_hub()?;
-        let removed = self.commit(caller, WriteOptions::default(), |store, _| {
-            let (hub, name) = (hub.clone(), name.to_owned());
+        let removed = self.ops.commit(&self.caller, WriteOptions::default(), |store, _| {
+            let hub = hub.clone();
+            let name = name.to_owned();
             async move { hub.remove(&store, &name).await }
         });
         removed.await?.map_err(|error| explain(error, name))?;
@@ -71,21 +68,9 @@ impl Ops {
         Ok(())
     }
 
-    /// Returns `None` unless this is a member that can read its storage.
-    pub(super) async fn site_figures(&self) -> Option<SiteFigures> {
-        let hub = self.node.hub.as_ref()?;
-        let views = hub.sites().await.ok()?;
-        Some(SiteFigures {
-            all: views.len() as u64,
-            connected: hub.counts().1 as u64,
-            failing: views.iter().filter(|view| view.error.is_some()).count() as u64,
-            lost_writes: views.iter().map(|view| view.lost_writes).sum(),
-        })
-    }
-
     fn serving_hub(&self) -> Result<&Hub, Error> {
-        let Some(hub) = &self.node.hub else {
-            let detail = if self.node.site.is_some() {
+        let Some(hub) = &self.ops.node.hub else {
+            let detail = if self.ops.node.site.is_some() {
                 "this node is a site, and only members manage sites; send the request to a member"
             } else {
                 "sites need a cluster, and this node runs without one (`--dev`, or \
@@ -94,7 +79,7 @@ impl Ops {
             };
             return Err(Error::fixed(Code::FeatureDisabled, detail));
         };
-        self.check_serving()?;
+        self.ops.check_serving()?;
         Ok(hub)
     }
 }

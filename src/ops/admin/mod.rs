@@ -1,59 +1,99 @@
-//! Administration: sync, mode, leaving, backups and token revocation.
+//! Administration: sync, mode, leaving, backups and token revocation here, `sites` and `voters` below.
+
+mod sites;
+mod voters;
 
 use std::io::ErrorKind;
 use std::path::{Component, Path};
+use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 
 use super::Ops;
-use super::access::{Admin, Caller};
+use super::access::Caller;
 use super::detached::run_to_completion;
 use super::error::Error;
 use super::handles::LeaveRequest;
 use crate::api::code::Code;
 use crate::api::{Backup, Left, Revocation};
-use crate::model::Timestamp;
 use crate::model::member::SyncReport;
+use crate::model::{NodeId, Timestamp};
 use crate::proto::system::TokenId;
 use crate::proto::system::revocations::kept_for;
+use crate::site::Site;
 use crate::store::backup::{self, BackupError};
 use crate::store::{NodeMode, StorageError};
 
+/// How long a client waits for the session that it has asked for. The session itself continues.
+const SYNC_WAIT: Duration = Duration::from_secs(300);
 const BACKUP_PATH_BYTES_MAX: usize = 255;
 const BACKUPS_LISTED_MAX: usize = 100;
 
-impl Ops {
+/// What only a caller with the `admin` scope can do. Having one proves that right.
+#[derive(Clone)]
+pub(crate) struct Admin {
+    ops: Arc<Ops>,
+    caller: Caller,
+}
+
+impl Admin {
+    /// Fails unless the caller has the `admin` scope.
+    pub(crate) fn new(ops: Arc<Ops>, caller: Caller) -> Result<Self, Error> {
+        caller.check_admin()?;
+        Ok(Self { ops, caller })
+    }
+
+    pub(crate) fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
     /// Runs a session with every alive peer, or with this site's hub.
-    pub(crate) async fn sync(&self, _: &Admin) -> Result<Vec<SyncReport>, Error> {
-        match &self.node.site {
+    pub(crate) async fn sync(&self) -> Result<Vec<SyncReport>, Error> {
+        match &self.ops.node.site {
             Some(site) => Ok(vec![self.sync_with_hub(site).await?]),
             None => self.sync_with_peers().await,
         }
     }
 
-    pub(super) async fn sync_with_peers(&self) -> Result<Vec<SyncReport>, Error> {
-        if !self.config().clustering_enabled {
+    async fn sync_with_hub(&self, site: &Site) -> Result<SyncReport, Error> {
+        let session = self.ops.stop.run_until_cancelled(timeout(SYNC_WAIT, site.sync())).await;
+        let error = match session.ok_or(Error::SHUTTING_DOWN)? {
+            Ok(Ok(report)) => return Ok(report),
+            Ok(Err(why)) => why,
+            Err(_) => "the session is still running; follow it with `kvs status`".to_owned(),
+        };
+        Ok(SyncReport {
+            id: site.status().hub_id.unwrap_or(NodeId::from_u128(0)),
+            rounds: 0,
+            bytes_sent: 0,
+            bytes_received: 0,
+            records_sent: 0,
+            records_received: 0,
+            duration_ms: 0,
+            error: Some(error),
+        })
+    }
+
+    async fn sync_with_peers(&self) -> Result<Vec<SyncReport>, Error> {
+        if !self.ops.config().clustering_enabled {
             return Ok(Vec::new());
         }
-        ask(&self.node.sync, |reply| reply).await
+        ask(&self.ops.node.sync, |reply| reply).await
     }
 
-    pub(crate) fn mode(&self, caller: &Caller) -> Result<NodeMode, Error> {
-        caller.check_token()?;
-        Ok(self.store().mode())
-    }
-
-    pub(crate) async fn set_mode(&self, _: &Admin, mode: NodeMode) -> Result<(), Error> {
-        Ok(self.store().set_mode(mode).await?)
+    pub(crate) async fn set_mode(&self, mode: NodeMode) -> Result<(), Error> {
+        Ok(self.ops.store().set_mode(mode).await?)
     }
 
     /// Takes this node out of its cluster. `name` must be its own, as a safeguard.
-    pub(crate) async fn leave(&self, _: &Admin, name: &str, force: bool) -> Result<Left, Error> {
-        self.check_not_site("; run `kvs sync` here, then `kvs site remove` on a member")?;
-        if !self.config().clustering_enabled {
+    pub(crate) async fn leave(&self, name: &str, force: bool) -> Result<Left, Error> {
+        self.ops.check_not_site("; run `kvs sync` here, then `kvs site remove` on a member")?;
+        if !self.ops.config().clustering_enabled {
             return Err(Error::feature_disabled("clustering_enabled = true"));
         }
-        let own_name = &self.node.me.name;
+        let own_name = &self.ops.node.me.name;
         if name != own_name {
             return Err(Error::bad(format!(
                 "this node is {own_name}, not the one you named; send the request to the node \
@@ -61,36 +101,39 @@ impl Ops {
                  a member that is down"
             )));
         }
-        self.check_serving()?;
-        if let Err(why) = ask(&self.node.leave, |reply| LeaveRequest { force, reply }).await?? {
+        self.ops.check_serving()?;
+        if let Err(why) = ask(&self.ops.node.leave, |reply| LeaveRequest { force, reply }).await?? {
             let detail =
                 format!("{why}, or override with `\"force\":true` or `kvs leave NAME --force`");
             return Err(Error::new(Code::NotReplicated, detail));
         }
-        Ok(Left { superseded: self.store().superseded_count().await })
+        Ok(Left { superseded: self.ops.store().superseded_count().await })
     }
 
     /// Lists the most recent backups, newest first.
-    pub(crate) async fn backups(&self, _: &Admin) -> Result<Vec<Backup>, Error> {
+    pub(crate) async fn backups(&self) -> Result<Vec<Backup>, Error> {
         let dir = self.backup_dir()?.to_owned();
-        let found = self.store().blocking(move |_| backup::list(&dir)).await;
+        let found = self.ops.store().blocking(move |_| backup::list(&dir)).await;
         let recent = found.into_iter().take(BACKUPS_LISTED_MAX);
         Ok(recent.map(|(path, backup)| describe_backup(path, &backup)).collect())
     }
 
     /// Makes and verifies a backup at `path` under `backup.dir`.
-    pub(crate) async fn back_up(&self, _: &Admin, path: Option<String>) -> Result<Backup, Error> {
+    pub(crate) async fn back_up(&self, path: Option<String>) -> Result<Backup, Error> {
         let dir = self.backup_dir()?;
-        let path = path.unwrap_or_else(|| backup::name_at(self.clock()));
+        let path = path.unwrap_or_else(|| backup::name_at(self.ops.clock()));
         if !is_backup_path(&path) {
             let detail = "`path` must be a new directory under backup.dir, such as \"monday\"";
             return Err(Error::bad(detail));
         }
-        let store = self.store().clone();
+        let store = self.ops.store().clone();
         let target = dir.join(&path);
-        let began = self.clock().instant();
+        let began = self.ops.clock().instant();
         let made =
-            run_to_completion(&self.detached, async move { store.back_up(target, false).await });
+            run_to_completion(
+                &self.ops.detached,
+                async move { store.back_up(target, false).await },
+            );
         let made = made.await.map_err(|error| match error {
             BackupError::Exists(_) => {
                 Error::bad("a backup already exists at `path`; choose another one")
@@ -101,39 +144,40 @@ impl Ops {
             }
             other => Error::internal(format!("backup failed: {other}")),
         })?;
-        let took = self.clock().instant() - began;
+        let took = self.ops.clock().instant() - began;
         tracing::info!(path, keys = made.keys, bytes = made.bytes(), ?took, "made a backup");
         let duration_ms = u64::try_from(took.as_millis()).ok();
         Ok(Backup { duration_ms, ..describe_backup(path, &made) })
     }
 
     fn backup_dir(&self) -> Result<&Path, Error> {
-        let dir = self.config().backup.dir.as_deref();
+        let dir = self.ops.config().backup.dir.as_deref();
         dir.ok_or_else(|| Error::feature_disabled("backup.dir = DIRECTORY"))
     }
 
-    pub(crate) fn revocations(&self, _: &Admin) -> Vec<Revocation> {
-        let system = self.store().system();
+    pub(crate) fn revocations(&self) -> Vec<Revocation> {
+        let system = self.ops.store().system();
         system.revoked().into_iter().map(|(id, at)| self.describe_revocation(id, at)).collect()
     }
 
     /// Revokes the token with the id `jti` on every node.
-    pub(crate) async fn revoke(&self, _: &Admin, jti: String) -> Result<Revocation, Error> {
-        self.check_not_site("; revoke the token on a member, which tells all sites")?;
+    pub(crate) async fn revoke(&self, jti: String) -> Result<Revocation, Error> {
+        self.ops.check_not_site("; revoke the token on a member, which tells all sites")?;
         let id = TokenId::try_from(jti).map_err(Error::bad)?;
-        if let Some(skew) = self.store().clock_error() {
+        if let Some(skew) = self.ops.store().clock_error() {
             // With a slow clock, the entry could be dropped before the token expires.
             return Err(Error::new(Code::Syncing, skew));
         }
-        let store = self.store().clone();
+        let store = self.ops.store().clone();
         let revoked = id.clone();
-        let revoked = run_to_completion(&self.detached, async move { store.revoke(revoked).await });
+        let revoked =
+            run_to_completion(&self.ops.detached, async move { store.revoke(revoked).await });
         let at = revoked.await?.map_err(|full| Error::new(Code::Overloaded, full))?;
         Ok(self.describe_revocation(&id, at))
     }
 
     fn describe_revocation(&self, id: &TokenId, at: Timestamp) -> Revocation {
-        let config = self.config();
+        let config = self.ops.config();
         let kept = kept_for(config.auth.token_lifetime_max, config.sync.clock_drift_max);
         Revocation {
             jti: id.as_str().to_owned(),
