@@ -23,8 +23,9 @@ use crate::ops::consul::key_of;
 enum Need {
     Key(Key),
     List(Prefix),
-    /// Consul's sessions, or its keys by prefix.
-    Consul,
+    /// Consul's keys by prefix.
+    Tree(TextPrefix),
+    Sessions,
     /// Only the body tells whether the keys are strong.
     Txn,
 }
@@ -39,7 +40,7 @@ impl Need {
         }
         let (route, rest) = path.strip_prefix('/')?.split_once('/')?;
         if is_consul && route == "session" {
-            return Some(Self::Consul);
+            return Some(Self::Sessions);
         }
         let rest = unescape(rest, false).ok()?;
         let is_read = method.is_safe();
@@ -49,7 +50,8 @@ impl Need {
         match (is_consul, route) {
             (true, "kv") if is_read && has("stale") => None,
             (true, "kv") if has("recurse") || has("keys") => {
-                TextPrefix::from(&*rest).is_strong().then_some(Self::Consul)
+                let prefix = TextPrefix::from(&*rest);
+                if prefix.is_strong() { Some(Self::Tree(prefix)) } else { None }
             }
             (true, "kv") => strong(key_of(&rest).ok()),
             (false, "kv") if is_read && asks("consistency=local") => None,

@@ -50,7 +50,8 @@ async fn read_and_send(
     match need {
         Need::Key(key) => caller.check_in_scope(&key, is_write)?,
         Need::List(prefix) => caller.check_read_prefix(&prefix)?,
-        Need::Consul | Need::Txn => {}
+        Need::Tree(prefix) if !is_write => caller.check_list_in_scope(&prefix)?,
+        Need::Tree(_) | Need::Sessions | Need::Txn => {}
     }
     let max = if parts.method == Method::PUT { STRONG_VALUE_BYTES_MAX } else { BODY_BYTES_MAX };
     let mut body = RequestBody::from_request(Request::from_parts(parts, body), ops).await?;

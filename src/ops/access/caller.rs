@@ -175,7 +175,7 @@ impl Caller {
         let allowed = self.anyone_may_read
             || self.has_scope(|it| matches!(it, TokenScope::Read(own) if covers_all(own, prefix)));
         self.require(allowed, || scope_name("read", prefix.as_str()))?;
-        self.check_prefix_in_scope(prefix, false)
+        self.check_list_in_scope(&prefix.into())
     }
 
     pub(in crate::ops) fn check_write_prefix(&self, prefix: &Prefix) -> Result<(), Error> {
@@ -183,7 +183,7 @@ impl Caller {
         let allowed = self.anyone_may_write
             || self.has_scope(|it| matches!(it, TokenScope::Write(own) if covers_all(own, prefix)));
         self.require(allowed, || scope_name("write", prefix.as_str()))?;
-        self.check_prefix_in_scope(prefix, true)
+        self.check_delete_in_scope(prefix)
     }
 
     /// Checks the least that any write to `key` needs.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::scope::{covers_all, overlap};
+use super::scope::{covered_parts, covers_all, overlap};
 use super::token::Token;
 use super::{AccessControl, Caller, Claims};
 use crate::api::code::Code;
-use crate::model::{Key, Prefix, SiteRecord, SiteScope};
+use crate::model::{Key, Prefix, SiteRecord, SiteScope, TextPrefix};
 use crate::ops::error::Error;
 use crate::ops::forwarded::Visit;
 
@@ -87,21 +87,21 @@ impl Caller {
         self.check_bounds(verb, key.as_str(), |bounds| bounds.allows(key, is_write))
     }
 
-    /// A read of a wider prefix shows what is inside the scope, but a delete must be wholly inside.
-    pub(super) fn check_prefix_in_scope(
-        &self,
-        prefix: &Prefix,
-        is_write: bool,
-    ) -> Result<(), Error> {
-        let verb = if is_write { "delete everything under" } else { "read anything under" };
-        self.check_bounds(verb, prefix.as_str(), |bounds| {
-            let mut own = bounds.prefixes(is_write);
-            let is_inside = if is_write {
-                own.any(|own| covers_all(own, prefix))
-            } else {
-                prefix.as_str().is_empty() || own.any(|own| overlap(own, prefix).is_some())
-            };
-            is_inside && (prefix.is_strong() || self.site().is_none())
+    /// A prefix delete must be wholly inside the scope.
+    pub(super) fn check_delete_in_scope(&self, prefix: &Prefix) -> Result<(), Error> {
+        self.check_bounds("delete everything under", prefix.as_str(), |bounds| {
+            bounds.prefixes(true).any(|own| covers_all(own, prefix))
+                && (prefix.is_strong() || self.site().is_none())
+        })
+    }
+
+    /// A list of a wider prefix shows what is inside the scope. One that is wholly outside fails,
+    /// because an empty list would tell the client that there are no such keys.
+    pub(crate) fn check_list_in_scope(&self, prefix: &TextPrefix) -> Result<(), Error> {
+        let path = prefix.as_str().trim_end_matches('/');
+        self.check_bounds("read anything under", path, |bounds| {
+            let inside = covered_parts(bounds.prefixes(false).collect(), prefix);
+            (path.is_empty() || !inside.is_empty()) && (prefix.is_strong() || self.site().is_none())
         })
     }
 

@@ -49,6 +49,7 @@ impl Consul<'_> {
         let (scope, is_strong) = match query {
             ConsulQuery::Key(key) => (Scope::Key(key.clone()), key.is_strong()),
             ConsulQuery::Tree(prefix) | ConsulQuery::Names(prefix, _) => {
+                caller.check_list_in_scope(prefix)?;
                 (enclosing(&caller.readable_parts(prefix)), prefix.is_strong())
             }
         };
