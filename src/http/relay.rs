@@ -32,12 +32,11 @@ pub(super) const HEARTBEAT: Duration = Duration::from_secs(3);
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// All other headers stay on the site, as does the client's token.
-pub(super) const REQUEST_HEADERS: [&str; 11] = [
+pub(super) const REQUEST_HEADERS: [&str; 10] = [
     "accept",
     "content-type",
     "idempotency-key",
     "if-match",
-    "if-modified-since",
     "if-none-match",
     "if-range",
     "if-unmodified-since",

@@ -44,26 +44,35 @@ impl Load {
     }
 }
 
-/// A read's preconditions. Dates are in seconds since 1970.
+/// A read's preconditions.
 #[derive(Default)]
 pub(crate) struct ReadConditions {
     /// The read fails unless the value has one of these versions.
     pub(crate) matches: Option<Tags>,
-    /// The read fails if the value may have changed since.
-    pub(crate) unmodified_since: Option<u64>,
     /// The caller already has these versions.
     pub(crate) differs: Option<Tags>,
-    /// The caller already has the value of this date.
-    pub(crate) modified_since: Option<u64>,
 }
 
 impl ReadConditions {
     fn is_empty(&self) -> bool {
-        !self.can_fail() && self.differs.is_none() && self.modified_since.is_none()
+        self.matches.is_none() && self.differs.is_none()
     }
 
-    fn can_fail(&self) -> bool {
-        self.matches.is_some() || self.unmodified_since.is_some()
+    /// Evaluates the conditions against the header of the live value.
+    fn check(&self, header: Option<&Header>) -> Verdict {
+        let current = header.map(|header| Current { header, displaced_twin: false, body: None });
+        if let Some(tags) = &self.matches
+            && !Condition::Match(tags.clone()).holds(current)
+        {
+            return Verdict::Failed;
+        }
+        if let Some(tags) = &self.differs
+            && let Some(header) = header
+            && !Condition::NoneMatch(tags.clone()).holds(current)
+        {
+            return Verdict::Unchanged(header.clone());
+        }
+        Verdict::Passed
     }
 }
 
@@ -146,7 +155,7 @@ impl Ops {
 
     async fn get_from_quorum(&self, caller: &Caller, read: &Read) -> Result<ReadOutcome, Error> {
         let found = self.node.quorum.read(&read.key).await?;
-        match self.check_conditions(read, found.as_ref().map(|entry| &entry.header)).await? {
+        match read.conditions.check(found.as_ref().map(|entry| &entry.header)) {
             Verdict::Failed => return Err(failed_read(&read.key, found)),
             Verdict::Unchanged(header) => return Ok(ReadOutcome::Unchanged(header)),
             Verdict::Passed => {}
@@ -162,8 +171,8 @@ impl Ops {
             let mut checked = None;
             if !conditions.is_empty() {
                 let header = self.store().head(key)?;
-                // Boxed because it is rare, and would double the size of every read's future.
-                match Box::pin(self.check_conditions(read, header.as_ref())).await? {
+                match conditions.check(header.as_ref()) {
+                    // Boxed because it is rare, and would enlarge every read's future.
                     Verdict::Failed => return Err(Box::pin(self.failed_local(key, header)).await?),
                     Verdict::Unchanged(header) => return Ok(ReadOutcome::Unchanged(header)),
                     Verdict::Passed => checked = header.map(|header| header.version.uuid),
@@ -173,7 +182,7 @@ impl Ops {
             // If the value changed after the check, check again. Otherwise a client could end up
             // joining byte ranges from different versions.
             let loaded = found.as_ref().map(|found| found.value.header.version.uuid);
-            if !conditions.can_fail() || loaded == checked {
+            if conditions.matches.is_none() || loaded == checked {
                 return found.map(ReadOutcome::Found).ok_or_else(|| Error::key_not_found(key));
             }
         }
@@ -196,50 +205,6 @@ impl Ops {
         let (found, permit) =
             Box::pin(self.memory.responses.read(caller.address, bytes, read, needs)).await?;
         Ok(found.map(|entry| Reserved::entry(entry, permit)))
-    }
-
-    /// Evaluates the conditions against the header of the live value.
-    async fn check_conditions(
-        &self,
-        read: &Read,
-        header: Option<&Header>,
-    ) -> Result<Verdict, Error> {
-        let conditions = &read.conditions;
-        let current = header.map(|header| Current { header, displaced_twin: false, body: None });
-        // Versions take precedence over dates (RFC 9110, section 13.2.2).
-        let holds = match (&conditions.matches, conditions.unmodified_since, header) {
-            (Some(tags), ..) => Condition::Match(tags.clone()).holds(current),
-            (None, Some(since), Some(header)) => self.is_unchanged(read, header, since).await?,
-            (None, ..) => true,
-        };
-        if !holds {
-            return Ok(Verdict::Failed);
-        }
-        let Some(header) = header else { return Ok(Verdict::Passed) };
-        let is_known = match (&conditions.differs, conditions.modified_since) {
-            (Some(tags), _) => !Condition::NoneMatch(tags.clone()).holds(current),
-            (None, Some(since)) => self.is_unchanged(read, header, since).await?,
-            (None, None) => false,
-        };
-        Ok(if is_known { Verdict::Unchanged(header.clone()) } else { Verdict::Passed })
-    }
-
-    /// Returns whether the value is definitely unchanged since the given second. If two versions
-    /// were written in that second, the client might have either, so this returns `false`.
-    async fn is_unchanged(&self, read: &Read, header: &Header, since: u64) -> Result<bool, Error> {
-        let written = header.version.timestamp.seconds();
-        // The history of a strong key may have skipped a version.
-        if written != since || read.consistency == Some(Consistency::Quorum) {
-            return Ok(written < since);
-        }
-        let revisions = self.store().history(&read.key, 2, 0).await?;
-        let is_current = revisions.first().is_some_and(|it| it.header.version == header.version);
-        let is_alone = match revisions.get(1) {
-            Some(earlier) => earlier.header.version.timestamp.seconds() < since,
-            // Without history, the parent might have been written in the same second.
-            None => header.parent.is_none(),
-        };
-        Ok(is_current && is_alone)
     }
 
     /// Like [`failed_read`], but first loads the current value if that is small.

@@ -1,12 +1,11 @@
 //! The headers of reads and writes: conditions, request ids and media types.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use axum::extract::FromRequestParts;
 use axum::http::header::{
-    ACCEPT, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, IF_MATCH, IF_MODIFIED_SINCE,
-    IF_UNMODIFIED_SINCE,
+    ACCEPT, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, IF_MATCH, IF_UNMODIFIED_SINCE,
 };
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName};
@@ -22,7 +21,8 @@ use crate::ops::{Error, Ops, RangeConditions, ReadConditions};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// The conditional headers of a read (RFC 9110, section 13.1).
+/// The conditional headers of a read (RFC 9110, section 13.1). Those with dates are ignored, because
+/// a date cannot tell apart two versions of the same second.
 #[derive(Default)]
 pub(in crate::http) struct ReadHeaders {
     pub(in crate::http) conditions: ReadConditions,
@@ -33,19 +33,15 @@ pub(in crate::http) struct ReadHeaders {
 impl FromRequestParts<Arc<Ops>> for ReadHeaders {
     type Rejection = Error;
 
-    async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
+    async fn from_request_parts(parts: &mut Parts, _: &Arc<Ops>) -> Result<Self, Error> {
         let headers = &parts.headers;
-        // Most reads are unconditional, and one pass is cheaper than four lookups.
+        // Most reads are unconditional, and one pass is cheaper than three lookups.
         if !headers.keys().any(|name| name.as_str().starts_with("if-")) {
             return Ok(Self::default());
         }
-        // This node never sends a future date, so such a date comes from a bad clock.
-        let now = ops.clock().now().seconds();
         let conditions = ReadConditions {
             matches: etag::if_match(headers)?,
-            unmodified_since: date(headers, &IF_UNMODIFIED_SINCE),
             differs: etag::if_none_match(headers)?,
-            modified_since: date(headers, &IF_MODIFIED_SINCE).filter(|date| *date <= now),
         };
         Ok(Self { conditions, weak: etag::weak_if_match(headers) })
     }
@@ -62,15 +58,6 @@ pub(in crate::http) fn range_conditions(
         return Err(Error::bad("`wait` requires If-None-Match with the range's last ETag"));
     }
     Ok(RangeConditions { consistency, matches: etag::if_match(headers)?, differs, wait })
-}
-
-/// Returns a date in seconds since 1970. Invalid or repeated fields are ignored, as the RFC requires.
-fn date(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
-    let mut values = headers.get_all(name).iter();
-    let (Some(value), None) = (values.next(), values.next()) else { return None };
-    let date = httpdate::parse_http_date(value.to_str().ok()?).ok()?;
-    // Dates before the epoch become 0, which precedes every version.
-    Some(date.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
 }
 
 /// The conditions and request id of a write.

@@ -110,8 +110,6 @@ static READ: Endpoint = Endpoint {
     headers: &[
         &IF_MATCH,
         &IF_NONE_MATCH,
-        &field("If-Modified-Since", "Returns 304 if unchanged. Ignored with `If-None-Match`."),
-        &field("If-Unmodified-Since", "Returns 412 if changed. Ignored with `If-Match`."),
         &field("Range", "Requests a single byte range of the value."),
         &field("If-Range", "Ignores `Range` unless the value has this ETag."),
         &AFTER_SEEN,
