@@ -471,19 +471,6 @@ pub struct Node {
     pub certificates: Vec<CertificateLife>,
     pub mode: NodeMode,
     pub storage: StorageRoom,
-    /// Present if the audit log is enabled and the token has the `admin` scope.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "AuditHead")]
-    pub audit: Option<AuditHead>,
-}
-
-/// The last line of the audit log. Save it elsewhere so you can detect truncation later.
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct AuditHead {
-    /// The line number.
-    pub n: u64,
-    #[schemars(with = "FingerprintSchema")]
-    pub hash: String,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -42,7 +42,7 @@ use self::data::{
     cas, edit, export, history, import, job, lock, superseded, txn, values, wait, watch,
 };
 use self::error::{CliError, Result};
-use self::offline::{audit, config, identity, repair, token, verify};
+use self::offline::{config, identity, repair, token, verify};
 use self::output::{Format, Output};
 use crate::clock::Clock;
 use crate::model::Key;
@@ -252,9 +252,6 @@ enum Command {
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
     },
-    /// Verify the audit log
-    #[command(subcommand)]
-    Audit(audit::Audit),
     /// Validate a configuration, or print the default or effective one
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -283,7 +280,7 @@ enum Command {
 /// Returns the definition of the command line.
 fn command() -> clap::Command {
     Arguments::command().mut_subcommands(|command| match command.get_name() {
-        "serve" | "cluster" | "cert" | "gossip-key" | "restore" | "verify" | "audit" | "config"
+        "serve" | "cluster" | "cert" | "gossip-key" | "restore" | "verify" | "config"
         | "completions" | "man" | "help" => offline(command),
         "token" => command.mut_subcommands(|inner| {
             if inner.get_name() == "revoke" { inner } else { offline(inner) }
@@ -439,7 +436,6 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
             verify::verify(&data_dir, key_file.as_deref(), out)
         }
         Command::Repair { data_dir } => repair::repair(&data_dir, out),
-        Command::Audit(command) => audit::audit(&command, out),
         Command::Config(command) => config::config(&command, out),
         Command::Completions { shell } => manual::completions(shell, out),
         Command::Man { topic } => manual::man(&topic, out),

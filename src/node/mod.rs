@@ -36,6 +36,7 @@ use crate::proto::site::Join;
 use crate::quorum::Quorum;
 use crate::replication::{Replication, SyncRequest};
 use crate::site::{Forwarded, Hub, HubParts, Site, SiteParts};
+use crate::store::audit::AuditSettings;
 use crate::store::identity::OpenError;
 use crate::store::repair::{check_commits, heal};
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
@@ -148,7 +149,7 @@ async fn serve(
         .map_err(|error| NodeError::Start(format!("http.tls: {error}")))?;
     let data_dir = pin_data_dir(&config.node.data_dir)?;
     let (store, writer) =
-        open_store(config, data_files_max, &clock, &metrics, sockets.as_ref(), join)?;
+        open_store(config, data_dir, data_files_max, &clock, &metrics, sockets.as_ref(), join)?;
     let outlived = store.outlived();
     let spare = listener.try_clone()?;
     let listener = TcpListener::from_std(listener)?;
@@ -157,7 +158,7 @@ async fn serve(
     let me = describe(config, &store, clock.now(), http_address, bound);
     let mut writer = spawn_writer(writer)?;
     store_initial_mode(config, &store).await?;
-    let mut parts = store_parts(config, data_dir, &store, &clock);
+    let mut parts = store_parts(config, &store, &clock);
     let mut certificates = Vec::from_iter(sockets.as_ref().and_then(|s| s.peer.certificates()));
     let https = https.map(|(https, renewal)| {
         certificates.push(renewal.view());
@@ -259,6 +260,7 @@ fn bad_data_dir(dir: &Path, why: &str) -> NodeError {
 
 fn open_store(
     config: &Config,
+    data_dir: Pinned,
     data_files_max: u32,
     clock: &Clock,
     metrics: &Arc<Metrics>,
@@ -274,6 +276,7 @@ fn open_store(
     let cache_bytes = config.storage.cache_bytes / 2;
     let rocks = RocksSettings { cache_bytes, data_files_max, sync };
     let database = database_dir(dir).map_err(|error| failed(error.to_string()))?;
+    let audit = AuditSettings { data_dir, bytes_max: config.audit.bytes_max };
     let open = || -> Result<_, OpenError> {
         let engine = Rocks::open_checked(&database, rocks, check_commits)?;
         let settings = store::Settings {
@@ -294,7 +297,7 @@ fn open_store(
             site: join.map(|join| join.id),
             history_depth: config.history_depth(),
             idempotency_bytes_max: config.limits.idempotency_bytes_max,
-            audit_bytes_max: config.audit.enabled.then_some(config.audit.bytes_max),
+            audit: if config.audit.enabled { Some(audit.clone()) } else { None },
             compared_bytes_max: config.limits.body_bytes_max,
             ..store::Settings::default()
         };
@@ -355,16 +358,9 @@ fn describe(
 }
 
 /// Starts the store's background tasks.
-fn store_parts(
-    config: &Arc<Config>,
-    data_dir: Pinned,
-    store: &Store,
-    clock: &Clock,
-) -> Vec<RunningPart> {
-    let (mut parts, audited) = (Vec::new(), store.clone());
-    start(&mut parts, "the audit log", |stop| async move {
-        audited.keep_audited(data_dir.join("audit"), stop).await;
-    });
+fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<RunningPart> {
+    let mut parts = Vec::new();
+    start(&mut parts, "the audit log", |stop| store.clone().keep_audited(stop));
     start(&mut parts, "the sweep", |stop| store.clone().keep_swept(stop));
     start(&mut parts, "the digest saver", |stop| store.clone().keep_digest_saved(stop));
     start(&mut parts, "the conflict log", |stop| store.clone().log_lost_writes(stop));

@@ -13,7 +13,7 @@ use super::error::Error;
 use super::handles::Handles;
 use super::strong::NO_VOTERS_HERE;
 use crate::api::code::Code;
-use crate::api::{self, AuditHead, Cluster, Health, Node, Unready};
+use crate::api::{self, Cluster, Health, Node, Unready};
 use crate::model::member::{PeerStatus, Reach};
 use crate::model::{Member, MemberState, NodeId, Prefix, Timestamp};
 use crate::quorum::QuorumStatus;
@@ -47,8 +47,6 @@ impl<'a> NodeStatus<'a> {
             cluster.node.storage.free_bytes = None;
             cluster.node.storage.used_bytes = None;
         }
-        let head = self.ops.store().audit_head().filter(|_| caller.is_admin());
-        cluster.node.audit = head.map(|head| AuditHead { n: head.n, hash: head.hex() });
         Ok(cluster)
     }
 
@@ -146,7 +144,6 @@ impl<'a> NodeStatus<'a> {
             used_bytes: cluster.node.storage.used_bytes,
             high_ahead: Duration::from_millis(cluster.node.high_ahead_ms.unwrap_or_default()),
             feed: self.ops.store().feed_size(),
-            uncopied_lines: self.ops.store().uncopied_lines(),
             sites,
             has_hub: self.ops.node.site.as_ref().map(|site| site.status().is_connected),
             engine,
@@ -282,7 +279,6 @@ fn node_body(node: &Handles, member: api::Member, storage: StorageRoom) -> Node 
         certificates: certificates.iter().map(|life| life.borrow().clone()).collect(),
         mode: node.store.mode(),
         storage,
-        audit: None,
     }
 }
 

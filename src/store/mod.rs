@@ -202,7 +202,7 @@ impl Store {
         let grant: meta::Grant = meta::get(engine.as_ref(), meta::GRANT)?.unwrap_or_default();
         let system = meta::get(engine.as_ref(), meta::SYSTEM)?.unwrap_or_default();
         let votes = Votes::load(engine.as_ref())?;
-        let (opened_at, lines_copied) = (clock.instant(), bookkeeping.audit.first - 1);
+        let opened_at = clock.instant();
         let shared = Arc::new(Shared {
             settings: settings.clone(),
             digest_key,
@@ -230,7 +230,7 @@ impl Store {
             commits_begun: 0.into(),
             commits_published: 0.into(),
             reopenings: 0.into(),
-            audit: settings.audit_bytes_max.map(|limit| AuditLog::new(limit, lines_copied)),
+            audit: settings.audit.as_ref().map(AuditLog::open),
             disk: DiskState::new(settings.free_bytes_min, metrics.clone()).into(),
             cooldown: Cooldown::new(opened_at),
             is_leaving: false.into(),
@@ -339,7 +339,6 @@ impl Store {
             let mut report = |found| problems.push(found);
             let mut check = Check::new(engine, &|_| {}, &mut report);
             families::reports::verify(&mut check).expect("the reports can be read");
-            families::audit::verify(&mut check).expect("the audit queue can be read");
             assert_eq!(problems, []);
             let stored = Knowledge::load(engine).expect("the context can be read");
             assert_eq!(stored.context, self.context(), "the cached context differs from the disk");

@@ -26,7 +26,7 @@ use super::families::context::{self, Knowledge, Totals};
 use super::families::identity::Identity;
 use super::families::meta::{self, NodeMode};
 use super::families::stored::{Body, Revisions, Stored};
-use super::families::{audit, expiry, history, records, reports, requests, scan_while, votes};
+use super::families::{expiry, history, records, reports, requests, scan_while, votes};
 use super::sites::quota::{Usage, payer};
 use super::{Counts, StorageError};
 use crate::clock::Clock;
@@ -79,7 +79,6 @@ impl Repaired {
                 Family::History => "the history of some keys",
                 Family::Superseded => "some reports of superseded writes",
                 Family::Requests => "the remembered requests",
-                Family::Audit => "the audit lines that were still queued",
                 _ => "some of the node's metadata",
             };
             format!("lost {what}")
@@ -363,40 +362,23 @@ impl<'a> NewDatabase<'a> {
         }
     }
 
-    /// Copies the reports, the remembered requests and the audit queue. Their extents go to `last`.
+    /// Copies the reports and the remembered requests. Their extents go to `last`.
     fn logs(&mut self, source: &dyn Engine, last: &mut Batch<'_>) -> Result<(), StorageError> {
         let (log, is_complete) = reports::copy(source, &mut self.batch)?;
         last.put(Family::Meta, meta::REPORTS.as_bytes(), &meta::encode(&log));
         if !is_complete {
             self.done.dropped.insert(Family::Superseded);
         }
-        if self.log(source, Family::Requests, requests::verify)? {
+        let mut is_sound = true;
+        let read = requests::verify(&mut Check::new(source, &|_| {}, &mut |_| is_sound = false));
+        if or_damage(read)?.is_ok() && is_sound {
+            self.family(source, Family::Requests)?;
             copy_meta(source, last, meta::REQUESTS)?;
         } else {
+            self.done.dropped.insert(Family::Requests);
             last.delete(Family::Meta, meta::REQUESTS.as_bytes());
         }
-        if self.log(source, Family::Audit, audit::verify)? {
-            copy_meta(source, last, meta::AUDIT)?;
-        } else {
-            last.put(Family::Meta, meta::AUDIT.as_bytes(), &audit::empty_queue(source));
-        }
         Ok(())
-    }
-
-    /// Copies a log if `verify` finds nothing wrong with it, and returns whether it did.
-    fn log(
-        &mut self,
-        source: &dyn Engine,
-        family: Family,
-        verify: fn(&mut Check<'_>) -> Result<(), StorageError>,
-    ) -> Result<bool, StorageError> {
-        let mut is_sound = true;
-        let read = verify(&mut Check::new(source, &|_| {}, &mut |_| is_sound = false));
-        if or_damage(read)?.is_err() || !is_sound {
-            self.done.dropped.insert(family);
-            return Ok(false);
-        }
-        self.family(source, family).map(|()| true)
     }
 
     /// Copies the metadata that does not depend on the context.

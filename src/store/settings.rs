@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use super::audit::AuditSettings;
 use crate::model::{NodeId, Timestamp};
 
 /// Store settings. Disk limits apply to uncompressed sizes.
@@ -45,8 +46,8 @@ pub struct Settings {
     pub idempotency_bytes_max: u64,
     /// The disk limit for reports of superseded writes.
     pub superseded_bytes_max: u64,
-    /// The disk limit for audit files, or `None` to disable auditing.
-    pub audit_bytes_max: Option<u64>,
+    /// `None` disables the audit log.
+    pub audit: Option<AuditSettings>,
     /// The limit on the total size of the values that one request compares. A single value may
     /// exceed it.
     pub compared_bytes_max: usize,
@@ -74,7 +75,7 @@ impl Default for Settings {
             history_depth: 8,
             idempotency_bytes_max: 256 << 20,
             superseded_bytes_max: 64 << 20,
-            audit_bytes_max: None,
+            audit: None,
             compared_bytes_max: 24 << 20,
         }
     }

@@ -8,19 +8,16 @@ use super::engine::{Engine, Family};
 use super::families::check::Check;
 pub use super::families::check::{Disagreement, REPAIR, Verified};
 use super::families::identity::{Identity, OpenError};
-use super::families::{
-    audit, context, digest, expiry, feed, meta, records, reports, requests, votes,
-};
+use super::families::{context, digest, expiry, feed, meta, records, reports, requests, votes};
 use crate::proto::digest::ElementKey;
 
 type Pass = fn(&mut Check<'_>) -> Result<(), StorageError>;
 
 /// The records pass also covers history and large values, and needs the context pass to run first.
-const PASSES: [(Family, Pass); 12] = [
+const PASSES: [(Family, Pass); 11] = [
     (Family::Meta, meta::verify),
     (Family::Meta, votes::verify),
     (Family::Context, context::verify),
-    (Family::Audit, audit::verify),
     (Family::Records, records::verify),
     (Family::Expiry, |check| expiry::verify(check, Family::Expiry)),
     (Family::Expired, |check| expiry::verify(check, Family::Expired)),

@@ -25,8 +25,6 @@ pub struct NodeFigures {
     pub high_ahead: Duration,
     /// The number of changes in the feed and their size in bytes.
     pub feed: (u64, u64),
-    /// Audit lines not yet written to the log files. `None` if auditing is off.
-    pub uncopied_lines: Option<u64>,
     /// Unix time of the latest backup, or 0 if there is none. `None` if `backup.dir` is unset.
     pub backup_at: Option<f64>,
     /// Storage engine statistics, if available.
@@ -132,10 +130,6 @@ impl NodeFigures {
         let (changes, bytes) = self.feed;
         gauge(registry, "feed_changes", "Changes retained for watches", number(changes));
         gauge(registry, "feed_bytes", "Disk space used by the feed", number(bytes));
-        if let Some(lines) = self.uncopied_lines {
-            let help = "Audit lines not yet written to the log files; grows if writing fails";
-            gauge(registry, "audit_uncopied_lines", help, number(lines));
-        }
         if let Some(at) = self.backup_at {
             let help = "Unix time of the latest backup, or 0 if there is none";
             gauge(registry, "backup_timestamp_seconds", help, at);

@@ -41,9 +41,6 @@ use crate::topology::{GOSSIP_PORT, PEER_PORT, Topology};
 /// Values of at least this size are stored as blobs.
 pub const BLOB_THRESHOLD_BYTES: usize = 64;
 
-/// Size limit of the audit queue. Nothing drains it here, so the oldest lines are dropped.
-const AUDIT_BYTES: u64 = 16 << 10;
-
 /// How long an empty node looks for others.
 pub const BOOTSTRAP_WAIT: Duration = Duration::from_secs(1);
 
@@ -302,7 +299,6 @@ impl Node {
             cluster: Some(common.secret.cluster_id()),
             history_depth: common.config.revision_history_depth,
             idempotency_bytes_max: common.config.limits.idempotency_bytes_max,
-            audit_bytes_max: Some(AUDIT_BYTES),
             compared_bytes_max: common.config.limits.body_bytes_max,
         };
         let clock = Clock::from_source(self.clock.clone());

@@ -507,7 +507,7 @@ impl Drop for Node {
     }
 }
 
-/// Reads the audit chain `name` of a stopped node.
+/// Reads the `writes` or the `refusals` in a stopped node's audit log.
 pub fn audited(data_dir: &Path, name: &str) -> Vec<Value> {
     let files = fs::read_dir(data_dir.join("audit")).expect("there is a log");
     let mut files: Vec<_> = files.map(|file| file.expect("an entry").path()).collect();

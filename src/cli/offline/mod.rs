@@ -1,6 +1,5 @@
 //! Commands that work on local files: a stopped node's data, configurations and credentials.
 
-pub mod audit;
 pub mod config;
 pub mod files;
 pub mod identity;

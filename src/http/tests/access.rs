@@ -240,7 +240,11 @@ async fn revoking_a_token_or_removing_its_key_ends_a_waiting_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn denied_requests_are_logged_with_a_reason() {
-    let node = Fixture::new(|config| config.audit.enabled = true);
+    let dir = tempfile::tempdir().unwrap();
+    let node = Fixture::new(|config| {
+        config.audit.enabled = true;
+        config.node.data_dir = dir.path().into();
+    });
     let token = node.token("cas:b");
     let mut rebound = rig::request("GET", "/kv/a", "");
     rebound.headers_mut().insert("host", "rebound.example".parse().unwrap());
@@ -249,11 +253,11 @@ async fn denied_requests_are_logged_with_a_reason() {
     node.get(&token).await;
     node.status(Some(&token), "PUT", "/kv/b", &[]).await;
     node.status(Some(&token), "GET", "/kv/a//b", &[]).await;
-    let dir = tempfile::tempdir().unwrap();
     let stopped = CancellationToken::new();
     stopped.cancel();
-    node.ops.handles().store.clone().keep_audited(dir.path().to_owned(), stopped).await;
-    let text = std::fs::read_to_string(dir.path().join("refusals-000000000001.ndjson")).unwrap();
+    node.ops.handles().store.clone().keep_audited(stopped).await;
+    let text =
+        std::fs::read_to_string(dir.path().join("audit/refusals-000000000001.ndjson")).unwrap();
     let logged = text.lines().map(|line| {
         let line: Value = serde_json::from_str(line).unwrap();
         json!([line["code"], line["missing_scope"], line["sub"], line["route"]])

@@ -21,10 +21,10 @@ use crate::model::{Member, Timestamp};
 use crate::ops::{Caller, Handles, LeaveRequest, Ops};
 use crate::quorum::Quorum;
 use crate::site::{Hub, HubParts};
-use crate::store::audit::Author;
+use crate::store::audit::{AuditSettings, Author};
 use crate::store::engine::Engine;
 use crate::store::memory::Memory;
-use crate::store::{Settings, Store};
+use crate::store::{Pinned, Settings, Store};
 use crate::telemetry::Metrics;
 
 /// Creates a node on `engine`, applying `change` to the default configuration.
@@ -39,6 +39,12 @@ pub(crate) fn handles(
 ) -> Handles {
     let mut config = Config::defaults().unwrap();
     change(&mut config);
+    let audit = if config.audit.enabled {
+        let data_dir = Pinned::open(&config.node.data_dir).unwrap();
+        Some(AuditSettings { data_dir, bytes_max: config.audit.bytes_max })
+    } else {
+        None
+    };
     let settings = Settings {
         blob_threshold_bytes: config.storage.blob_threshold_bytes,
         clock_drift_max: Duration::from_secs(60),
@@ -52,7 +58,7 @@ pub(crate) fn handles(
         cluster: None,
         history_depth: config.history_depth(),
         idempotency_bytes_max: config.limits.idempotency_bytes_max,
-        audit_bytes_max: config.audit.enabled.then_some(config.audit.bytes_max),
+        audit,
         compared_bytes_max: config.limits.body_bytes_max,
         ..Settings::default()
     };

@@ -1,197 +1,249 @@
-//! Audit log files, named `NAME-N.ndjson` after the chain and the number of their first line.
-//!
-//! After a crash, unsynced lines are rewritten at their original offsets, so a program that tails
-//! the files sees each line exactly once.
+//! Numbered JSON lines in a bounded series of files. Each file is named `NAME-N.ndjson`, where N is
+//! the number of its first line.
 
-use std::collections::VecDeque;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead, BufReader};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use super::chain::AuditHead;
+use serde::Serialize;
 
-/// The file name prefix for the chain of accepted writes.
-pub const WRITES: &str = "writes";
-/// The file name prefix for the chain of denied requests.
-pub const REFUSALS: &str = "refusals";
+use crate::store::pinned::{Pinned, unpin};
 
 /// A full log has about this many files. Space is reclaimed by deleting the oldest one.
 const FILES: u64 = 8;
+/// More lines are written in parts, so that one large delete cannot outgrow the size limit.
+const PART_LINES_MAX: usize = 64;
 
-pub(super) struct ChainFile {
-    /// The number of its first line.
-    pub first: u64,
-    pub path: PathBuf,
-    pub bytes: u64,
+#[derive(Serialize)]
+struct NumberedLine<'a, T> {
+    n: u64,
+    #[serde(flatten)]
+    event: &'a T,
 }
 
-/// Lists a chain's files, oldest first. A missing directory counts as empty.
-pub(super) fn list(dir: &Path, name: &str) -> io::Result<Vec<ChainFile>> {
-    let mut files = Vec::new();
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
-        entries => entries?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        if let Some(first) = entry.file_name().to_str().and_then(|file| first_of(file, name)) {
-            files.push(ChainFile { first, path: entry.path(), bytes: entry.metadata()?.len() });
-        }
-    }
-    files.sort_unstable_by_key(|file| file.first);
-    Ok(files)
-}
-
-/// Extracts the first line number from a file name.
-fn first_of(file: &str, name: &str) -> Option<u64> {
-    file.strip_prefix(name)?.strip_prefix('-')?.strip_suffix(".ndjson")?.parse().ok()
-}
-
-/// Calls `visit` with each complete line and its end offset until it returns `false`. Returns the
-/// incomplete last line, if one was reached.
-pub(super) fn visit_lines(
-    path: &Path,
-    mut visit: impl FnMut(&[u8], u64) -> bool,
-) -> io::Result<Vec<u8>> {
-    let mut lines = BufReader::new(File::open(path)?);
-    let mut line = Vec::new();
-    let mut end = 0;
-    loop {
-        line.clear();
-        end += lines.read_until(b'\n', &mut line)? as u64;
-        match line.strip_suffix(b"\n") {
-            Some(whole) if visit(whole, end) => {}
-            Some(_) => return Ok(Vec::new()),
-            None => return Ok(line),
-        }
-    }
-}
-
-/// Returns the head for the last complete line in a chain's files.
-pub(super) fn last_line(dir: &Path, name: &str) -> io::Result<Option<AuditHead>> {
-    for file in list(dir, name)?.iter().rev() {
-        let mut last = None;
-        visit_lines(&file.path, |line, _| {
-            last = AuditHead::begin(line).ok().or(last);
-            true
-        })?;
-        if last.is_some() {
-            return Ok(last);
-        }
-    }
-    Ok(None)
-}
-
-/// Appends to a chain's files and rotates them.
-pub(super) struct ChainFiles {
-    dir: PathBuf,
+pub(super) struct AuditFiles {
+    data_dir: Pinned,
     name: &'static str,
     bytes_max: u64,
-    /// Oldest first.
-    files: VecDeque<ChainFile>,
-    /// A handle to the last file, if lines can be appended to it.
-    active: Option<File>,
+    /// The number of the next line.
+    next: u64,
+    newest: Option<NewestFile>,
+    is_synced: bool,
+    /// How many lines were dropped since the last one that could be written.
+    lost: usize,
 }
 
-impl ChainFiles {
-    /// Opens the files to continue at line `next`, overwriting anything from that line onward.
-    pub fn open(dir: &Path, name: &'static str, bytes_max: u64, next: u64) -> io::Result<Self> {
-        fs::create_dir_all(dir)?;
-        let mut files = list(dir, name)?;
-        while let Some(file) = files.pop_if(|file| file.first > next) {
-            fs::remove_file(file.path)?;
-        }
-        let mut active = None;
-        if let Some(last) = files.last_mut() {
-            let mut end = (last.first == next).then_some(0);
-            if end.is_none() {
-                visit_lines(&last.path, |line, place| {
-                    end = AuditHead::begin(line).is_ok_and(|at| at.n + 1 == next).then_some(place);
-                    end.is_none()
-                })?;
-            }
-            // If the preceding line is missing, leave this file alone and start a new one.
-            if let Some(end) = end {
-                active = Some(OpenOptions::new().write(true).open(&last.path)?);
-                last.bytes = end;
-            }
-        }
-        Ok(Self { dir: dir.to_owned(), name, bytes_max, files: files.into(), active })
+struct NewestFile {
+    file: Arc<File>,
+    path: PathBuf,
+    inode: u64,
+}
+
+impl NewestFile {
+    fn open(path: PathBuf) -> io::Result<Self> {
+        let file = File::options().append(true).create(true).open(&path)?;
+        Ok(Self { inode: file.metadata()?.ino(), file: Arc::new(file), path })
     }
 
-    /// Whether the active file is still in place and has not been truncated. Editors replace a file
-    /// on save even if nothing changed.
-    pub fn is_intact(&self) -> bool {
-        let (Some(file), Some(last)) = (&self.active, self.files.back()) else {
-            return self.dir.exists();
+    /// Operators move or delete files, and an editor replaces the one that it saves.
+    fn is_in_place(&self) -> bool {
+        self.path.metadata().is_ok_and(|there| there.ino() == self.inode)
+    }
+}
+
+impl AuditFiles {
+    pub fn open(data_dir: Pinned, name: &'static str, bytes_max: u64) -> Self {
+        let mut files =
+            Self { data_dir, name, bytes_max, next: 1, newest: None, is_synced: true, lost: 0 };
+        // This reads a whole file, which the first write should not wait for. If it fails, that
+        // write tries again and reports the error.
+        files.newest = files.resume().ok();
+        files
+    }
+
+    /// Appends a line for each event. Lines that cannot be written are dropped and counted.
+    pub fn append(&mut self, events: &[impl Serialize]) {
+        for part in events.chunks(PART_LINES_MAX) {
+            if let Err(error) = self.write(part) {
+                if self.lost == 0 {
+                    let dir = unpin(&self.dir().display());
+                    tracing::error!(
+                        %error,
+                        "cannot write the audit log in {dir}: free up space or make the directory \
+                         writable; until then, requests are served but not logged"
+                    );
+                }
+                self.lost += part.len();
+            } else if self.lost > 0 {
+                tracing::warn!(lost_lines = self.lost, "the audit log is writable again");
+                self.lost = 0;
+            }
+        }
+    }
+
+    /// Returns the newest file if it has grown since the last call. The caller must sync it.
+    pub fn take_unsynced(&mut self) -> Option<Arc<File>> {
+        if self.is_synced {
+            return None;
+        }
+        self.is_synced = true;
+        self.newest.as_ref().map(|newest| newest.file.clone())
+    }
+
+    fn write(&mut self, events: &[impl Serialize]) -> io::Result<()> {
+        let newest = match self.newest.take() {
+            Some(newest) if newest.is_in_place() => newest,
+            _ => self.resume()?,
         };
-        let found = file.metadata().and_then(|open| Ok((open, fs::metadata(&last.path)?)));
-        found.is_ok_and(|(open, there)| {
-            (open.dev(), open.ino()) == (there.dev(), there.ino()) && there.len() >= last.bytes
-        })
+        let mut file = self.newest.insert(newest).file.clone();
+        let mut lines = Vec::new();
+        for (n, event) in (self.next..).zip(events) {
+            serde_json::to_writer(&mut lines, &NumberedLine { n, event })?;
+            lines.push(b'\n');
+        }
+        let mut length = file.metadata()?.len();
+        if length > 0 && length + lines.len() as u64 > self.bytes_max / FILES {
+            file.sync_data()?;
+            let started = self.start_file()?;
+            file = self.newest.insert(started).file.clone();
+            length = 0;
+        }
+        if let Err(error) = file.write_all(&lines) {
+            // Half a line would spoil the next one too.
+            file.set_len(length)?;
+            return Err(error);
+        }
+        self.next += events.len() as u64;
+        self.is_synced = false;
+        Ok(())
     }
 
-    /// Appends lines numbered from `first`. Returns whether a new file was started.
-    pub fn append(&mut self, first: u64, lines: &[u8]) -> io::Result<bool> {
-        assert!(lines.ends_with(b"\n"), "only complete lines can be appended");
-        let bytes = lines.len() as u64;
-        let file_bytes_max = self.bytes_max / FILES;
-        let is_full = |last: &ChainFile| last.bytes > 0 && last.bytes + bytes > file_bytes_max;
-        let rotates = self.active.is_none() || self.files.back().is_some_and(is_full);
-        if rotates {
-            self.rotate(first, bytes.max(file_bytes_max))?;
-        }
-        if let (Some(file), Some(last)) = (&self.active, self.files.back_mut()) {
-            file.write_all_at(lines, last.bytes)?;
-            last.bytes += bytes;
-        }
-        Ok(rotates)
-    }
-
-    fn rotate(&mut self, first: u64, bytes: u64) -> io::Result<()> {
-        self.sync()?;
-        self.active = None;
-        let mut taken: u64 = self.files.iter().map(|file| file.bytes).sum();
-        while taken + bytes > self.bytes_max
-            && let Some(oldest) = self.files.pop_front()
-        {
-            match fs::remove_file(oldest.path) {
-                // An operator may have deleted it already.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed?,
+    /// Continues the newest file, unless that would use a line number again.
+    fn resume(&mut self) -> io::Result<NewestFile> {
+        fs::create_dir_all(self.dir())?;
+        if let Some((first, path)) = self.list()?.pop() {
+            let next = first.saturating_add(keep_whole_lines(&path)?);
+            if next >= self.next {
+                self.next = next;
+                return NewestFile::open(path);
             }
-            taken -= oldest.bytes;
         }
-        let path = self.dir.join(format!("{}-{first:012}.ndjson", self.name));
-        self.active = Some(File::create(&path)?);
-        self.files.push_back(ChainFile { first, path, bytes: 0 });
-        File::open(&self.dir)?.sync_all()
+        self.start_file()
     }
 
-    /// Truncates any leftovers after the last line and syncs the file.
-    pub fn sync(&mut self) -> io::Result<()> {
-        let (Some(file), Some(last)) = (&self.active, self.files.back()) else { return Ok(()) };
-        if file.metadata()?.len() > last.bytes {
-            file.set_len(last.bytes)?;
+    /// Deletes as many of the oldest files as it takes to make room for a new one, and creates that.
+    fn start_file(&self) -> io::Result<NewestFile> {
+        let mut bytes = self.bytes_max / FILES;
+        for (_, path) in self.list()?.iter().rev() {
+            bytes += path.metadata()?.len();
+            if bytes > self.bytes_max {
+                fs::remove_file(path)?;
+            }
         }
-        file.sync_data()
+        let path = self.dir().join(format!("{}-{:012}.ndjson", self.name, self.next));
+        let started = NewestFile::open(path)?;
+        File::open(self.dir())?.sync_all()?;
+        Ok(started)
     }
+
+    /// Lists the files with the numbers of their first lines, oldest first.
+    fn list(&self) -> io::Result<Vec<(u64, PathBuf)>> {
+        let mut files = Vec::new();
+        for entry in fs::read_dir(self.dir())? {
+            let path = entry?.path();
+            if let Some(first) = self.first_line_of(&path) {
+                files.push((first, path));
+            }
+        }
+        files.sort_unstable();
+        Ok(files)
+    }
+
+    fn first_line_of(&self, path: &Path) -> Option<u64> {
+        let rest = path.file_name()?.to_str()?.strip_prefix(self.name)?;
+        rest.strip_prefix('-')?.strip_suffix(".ndjson")?.parse().ok()
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.data_dir.join("audit")
+    }
+}
+
+/// Cuts off the half line that a crash may have left, and returns the number of whole ones.
+fn keep_whole_lines(path: &Path) -> io::Result<u64> {
+    let mut file = BufReader::new(File::options().read(true).write(true).open(path)?);
+    let mut line = Vec::new();
+    let mut lines = 0;
+    let mut length = 0;
+    while file.read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n") {
+        lines += 1;
+        length += line.len() as u64;
+        line.clear();
+    }
+    file.get_ref().set_len(length)?;
+    Ok(lines)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
+    const BYTES_MAX: u64 = 8000;
+
+    fn open(home: &Path) -> AuditFiles {
+        AuditFiles::open(Pinned::open(home).unwrap(), "writes", BYTES_MAX)
+    }
+
+    fn text(files: &AuditFiles) -> String {
+        files.list().unwrap().iter().map(|(_, path)| fs::read_to_string(path).unwrap()).collect()
+    }
+
+    /// Appends `count` lines, and returns the numbers of all lines in the files.
+    fn append(files: &mut AuditFiles, count: usize) -> Vec<u64> {
+        files.append(&vec![json!({}); count]);
+        text(files)
+            .lines()
+            .map(|line| serde_json::from_str::<Value>(line).unwrap()["n"].as_u64().unwrap())
+            .collect()
+    }
+
     #[test]
-    fn making_room_tolerates_a_missing_oldest_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut files = ChainFiles::open(dir.path(), WRITES, 800, 1).unwrap();
-        for first in 1..=8 {
-            files.append(first, &[b'\n'; 100]).unwrap();
-        }
-        fs::remove_file(&list(dir.path(), WRITES).unwrap()[0].path).unwrap();
-        files.append(9, &[b'\n'; 100]).unwrap();
-        assert_eq!(list(dir.path(), WRITES).unwrap().len(), 8, "all but the first");
+    fn the_oldest_lines_make_room() {
+        let home = tempfile::tempdir().unwrap();
+        let mut files = open(home.path());
+        let numbers = append(&mut files, 5000);
+        assert_eq!(numbers, (numbers[0]..=5000).collect::<Vec<_>>());
+        assert!((BYTES_MAX * 3 / 4..=BYTES_MAX).contains(&(text(&files).len() as u64)));
+    }
+
+    #[test]
+    fn a_restart_continues_after_the_last_whole_line() {
+        let home = tempfile::tempdir().unwrap();
+        let mut files = open(home.path());
+        append(&mut files, 2);
+        files.take_unsynced().unwrap().write_all(b"{\"n\":").unwrap();
+        assert_eq!(append(&mut open(home.path()), 1), [1, 2, 3]);
+    }
+
+    #[test]
+    fn logging_continues_after_the_files_were_replaced_or_unwritable() {
+        let home = tempfile::tempdir().unwrap();
+        let mut files = open(home.path());
+        append(&mut files, 1);
+        let edited = home.path().join("edited");
+        fs::write(&edited, text(&files)).unwrap();
+        fs::rename(&edited, &files.list().unwrap()[0].1).unwrap();
+        assert_eq!(append(&mut files, 1), [1, 2]);
+
+        fs::remove_dir_all(files.dir()).unwrap();
+        fs::write(files.dir(), "in the way").unwrap();
+        files.append(&[json!({})]);
+        assert_eq!(files.lost, 1);
+        fs::remove_file(files.dir()).unwrap();
+        assert_eq!(append(&mut files, 1), [3]);
     }
 }

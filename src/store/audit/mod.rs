@@ -1,26 +1,40 @@
 //! The audit log: who wrote which key, and who was denied access.
 //!
-//! Each line contains the hash of the previous one ([`chain`]). Lines for accepted writes are
-//! queued in the database together with the write (`families::audit`), and `copy` appends them to
-//! `files` about once a second. Denied requests (`refusals`) have their own chain and go straight
-//! to files, since losing the last second of them in a power cut is acceptable.
+//! The writer appends a line for each write just before it commits. Denied requests (`refusals`)
+//! have `files` of their own, so that a flood of them cannot push out the writes. Both are synced
+//! about once a second.
 
-pub mod chain;
-mod copy;
 mod files;
 mod refusals;
-pub mod verify;
 
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use serde::Serialize;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
-use super::Store;
-use chain::AuditHead;
+use super::families::Group;
+use super::pinned::Pinned;
+use super::{Store, lock};
+use crate::model::{Key, Timestamp, Version};
+use files::AuditFiles;
 pub use refusals::RejectedAccess;
 use refusals::RejectionWindow;
+
+const FLUSH_EVERY: Duration = Duration::from_secs(1);
+/// The size limit for denied requests is that for writes divided by this.
+const REFUSALS_PART: u64 = 8;
+
+/// Where the audit log is kept, and how large it may grow.
+#[derive(Clone, Debug)]
+pub struct AuditSettings {
+    /// The log is in `audit` under this directory.
+    pub data_dir: Pinned,
+    /// The disk limit for the lines of writes.
+    pub bytes_max: u64,
+}
 
 /// The client behind a request. All fields are `null` for the node's own writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -40,22 +54,53 @@ pub struct Author {
     pub site: Option<String>,
 }
 
+/// The line for one write.
+#[derive(Serialize)]
+pub(in crate::store) struct AuditedWrite {
+    at: String,
+    kind: &'static str,
+    #[serde(flatten)]
+    author: Arc<Author>,
+    key: Key,
+    uuid: Uuid,
+    timestamp: Timestamp,
+}
+
 /// Audit state shared by all handles of a store.
 pub(in crate::store) struct AuditLog {
-    /// The size limit, which applies separately to the files and to the queue.
-    pub bytes_max: u64,
-    /// The last line that is known to be in the files.
-    copied: AtomicU64,
-    refusals: Mutex<RejectionWindow>,
+    writes: Mutex<AuditFiles>,
+    refusals: Mutex<AuditFiles>,
+    window: Mutex<RejectionWindow>,
 }
 
 impl AuditLog {
-    pub fn new(bytes_max: u64, copied: u64) -> Self {
-        Self { bytes_max, copied: copied.into(), refusals: Mutex::default() }
+    pub fn open(settings: &AuditSettings) -> Self {
+        let AuditSettings { data_dir, bytes_max } = settings;
+        let writes = AuditFiles::open(data_dir.clone(), "writes", *bytes_max);
+        let refusals = AuditFiles::open(data_dir.clone(), "refusals", bytes_max / REFUSALS_PART);
+        Self { writes: writes.into(), refusals: refusals.into(), window: Mutex::default() }
     }
 
-    pub fn copied(&self) -> u64 {
-        self.copied.load(Ordering::Relaxed)
+    pub fn append(&self, writes: &[AuditedWrite]) {
+        lock(&self.writes).append(writes);
+    }
+}
+
+impl Group<'_> {
+    /// Adds a line for an accepted write, if auditing is enabled.
+    pub fn audit(&mut self, kind: &'static str, key: &Key, version: Version) {
+        // The node's own bookkeeping would drown out the clients.
+        if self.shared.audit.is_none() || (key.is_internal() && self.author.is_none()) {
+            return;
+        }
+        self.audited.push(AuditedWrite {
+            at: self.now.rfc3339(),
+            kind,
+            author: self.author.clone().unwrap_or_default(),
+            key: key.clone(),
+            uuid: version.uuid,
+            timestamp: version.timestamp,
+        });
     }
 }
 
@@ -72,19 +117,6 @@ impl Store {
         self.shared.audit.is_some()
     }
 
-    /// The number and hash of the last line, if auditing is enabled.
-    #[must_use]
-    pub fn audit_head(&self) -> Option<AuditHead> {
-        self.is_audited().then(|| self.shared.bookkeeping().audit_head)
-    }
-
-    /// The number of lines that have not been copied to the files yet.
-    #[must_use]
-    pub fn uncopied_lines(&self) -> Option<u64> {
-        let log = self.shared.audit.as_ref()?;
-        Some(self.shared.bookkeeping().audit_head.n.saturating_sub(log.copied()))
-    }
-
     /// Records a denied request from `address`. `rejection` is only called if it gets its own line.
     pub fn note_rejection(
         &self,
@@ -92,8 +124,32 @@ impl Store {
         rejection: impl FnOnce() -> RejectedAccess,
     ) {
         if let Some(log) = &self.shared.audit {
-            let mut window = log.refusals.lock().unwrap_or_else(PoisonError::into_inner);
-            window.note(self.shared.clock.now(), address, rejection);
+            lock(&log.window).note(self.shared.clock.now(), address, rejection);
+        }
+    }
+
+    /// Flushes the audit log regularly, and once more when `stop` is cancelled.
+    pub async fn keep_audited(self, stop: CancellationToken) {
+        if !self.is_audited() {
+            return stop.cancelled().await;
+        }
+        while stop.run_until_cancelled(self.shared.clock.tick(FLUSH_EVERY)).await.is_some() {
+            self.blocking(flush).await;
+        }
+        self.blocking(flush).await;
+    }
+}
+
+/// Writes the requests that were denied since the last call, and syncs the files.
+fn flush(store: &Store) {
+    let Some(log) = &store.shared.audit else { return };
+    let window = std::mem::take(&mut *lock(&log.window));
+    lock(&log.refusals).append(&window.into_lines(store.shared.clock.now()));
+    for files in [&log.writes, &log.refusals] {
+        // The lock is released first, so that the writer does not wait for the sync.
+        let Some(file) = lock(files).take_unsynced() else { continue };
+        if let Err(error) = file.sync_data() {
+            tracing::error!(%error, "cannot sync the audit log; its latest lines may be lost");
         }
     }
 }

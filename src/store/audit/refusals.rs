@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use serde::Serialize;
 
 use super::Author;
-use super::chain::AuditHead;
 use crate::model::Timestamp;
 
 /// The maximum number of individual lines per address and flush.
@@ -35,20 +34,29 @@ pub struct RejectedAccess {
     pub path: String,
 }
 
-/// A summary line for requests that were only counted.
 #[derive(Serialize)]
-struct FurtherRejections {
-    further: u64,
-    /// `null` for the shared counter.
-    address: Option<IpAddr>,
+#[serde(untagged)]
+pub(super) enum RejectionLine {
+    One {
+        at: String,
+        #[serde(flatten)]
+        rejection: Box<RejectedAccess>,
+    },
+    /// The requests that were only counted. The shared counter has no address.
+    Further { at: String, further: u64, address: Option<IpAddr> },
 }
 
 /// The requests denied since the last flush.
 #[derive(Default)]
 pub(super) struct RejectionWindow {
-    lines: Vec<(Timestamp, RejectedAccess)>,
-    /// For each address, the total number of requests and the number not logged individually.
-    counts: HashMap<Option<IpAddr>, (u64, u64)>,
+    lines: Vec<RejectionLine>,
+    counts: HashMap<Option<IpAddr>, RejectionCounts>,
+}
+
+#[derive(Default)]
+struct RejectionCounts {
+    logged: u64,
+    further: u64,
 }
 
 impl RejectionWindow {
@@ -58,32 +66,24 @@ impl RejectionWindow {
         address: Option<IpAddr>,
         rejection: impl FnOnce() -> RejectedAccess,
     ) {
-        let is_known = self.counts.contains_key(&address) || self.counts.len() < ADDRESSES_MAX;
-        let (all, further) = self.counts.entry(address.filter(|_| is_known)).or_default();
-        *all += 1;
-        if *all <= ADDRESS_LINES_MAX && self.lines.len() < LINES_MAX {
-            self.lines.push((now, rejection()));
+        let has_room = self.counts.contains_key(&address) || self.counts.len() < ADDRESSES_MAX;
+        let counts = self.counts.entry(if has_room { address } else { None }).or_default();
+        if counts.logged < ADDRESS_LINES_MAX && self.lines.len() < LINES_MAX {
+            counts.logged += 1;
+            let rejection = Box::new(rejection());
+            self.lines.push(RejectionLine::One { at: now.rfc3339(), rejection });
         } else {
-            *further += 1;
+            counts.further += 1;
         }
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.counts.is_empty()
-    }
-
-    /// Serializes the buffer as log lines and advances `head`.
-    pub fn write(self, now: Timestamp, head: &mut AuditHead) -> Vec<u8> {
-        let mut text = Vec::new();
-        for (at, rejection) in &self.lines {
-            head.append(*at, rejection, &mut text);
-        }
-        for (address, (_, further)) in self.counts {
+    pub fn into_lines(mut self, now: Timestamp) -> Vec<RejectionLine> {
+        for (address, RejectionCounts { further, .. }) in self.counts {
             if further > 0 {
-                head.append(now, &FurtherRejections { further, address }, &mut text);
+                self.lines.push(RejectionLine::Further { at: now.rfc3339(), further, address });
             }
         }
-        text
+        self.lines
     }
 }
 
@@ -99,18 +99,15 @@ mod tests {
         for _ in 0..1000 {
             window.note(Timestamp::ZERO, address(1), rejection);
         }
-        assert_eq!((window.lines.len(), window.counts[&address(1)]), (10, (1000, 990)));
+        assert_eq!((window.lines.len(), window.counts[&address(1)].further), (10, 990));
         for n in 0..100_000 {
             window.note(Timestamp::ZERO, address(n), rejection);
         }
         assert!(window.lines.len() <= LINES_MAX && window.counts.len() <= ADDRESSES_MAX + 1);
-        let mut head = AuditHead::default();
-        let lines = window.lines.len() as u64;
-        let text = String::from_utf8(window.write(Timestamp::ZERO, &mut head)).unwrap();
-        let further = text.lines().filter_map(|line| {
-            serde_json::from_str::<serde_json::Value>(line).unwrap()["further"].as_u64()
+        let requests = window.into_lines(Timestamp::ZERO).into_iter().map(|line| match line {
+            RejectionLine::One { .. } => 1,
+            RejectionLine::Further { further, .. } => further,
         });
-        assert_eq!(lines + further.sum::<u64>(), 101_000, "each is logged or counted");
-        assert_eq!(text.lines().count() as u64, head.n);
+        assert_eq!(requests.sum::<u64>(), 101_000, "each is logged or counted");
     }
 }

@@ -36,8 +36,6 @@ pub enum Family {
     Feed,
     /// Reports of superseded writes, and their values.
     Superseded,
-    /// Audit lines that may not have reached the log files yet.
-    Audit,
     /// Saved parts of the digest, by their first key.
     Digest,
     /// The node's identity, member list and other metadata.
@@ -46,7 +44,7 @@ pub enum Family {
 
 impl Family {
     /// All families. The order determines their ids on disk, so add new ones at the end.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 12] = [
         Self::Records,
         Self::Values,
         Self::History,
@@ -57,7 +55,6 @@ impl Family {
         Self::Requests,
         Self::Feed,
         Self::Superseded,
-        Self::Audit,
         Self::Digest,
         Self::Meta,
     ];
@@ -76,7 +73,6 @@ impl Family {
             Self::Requests => "requests",
             Self::Feed => "feed",
             Self::Superseded => "superseded",
-            Self::Audit => "audit",
             Self::Digest => "digest",
             Self::Meta => "meta",
         }

@@ -1,4 +1,4 @@
-//! A numbered log with a size limit, shared by the feed, the audit queue, reports and requests.
+//! A numbered log with a size limit, shared by the feed, reports and requests.
 //!
 //! | key | value |
 //! |---|---|

@@ -39,10 +39,9 @@ pub const SYSTEM: &str = "system";
 pub const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
 pub const FEED_EPOCH: &str = "feed_epoch";
-// The extents of three logs.
+// The extents of two logs.
 pub const REQUESTS: &str = "requests";
 pub const REPORTS: &str = "superseded";
-pub const AUDIT: &str = "audit";
 
 /// The allocation limit for decoding the system set. It fits the maximum number of revocations and
 /// gossip keys.

@@ -10,16 +10,14 @@
 //! | [`requests`] | responses kept for retries |
 //! | [`reports`] | writes that lost a merge |
 //! | [`feed`] | recent changes, in commit order |
-//! | [`audit`] | audit lines waiting to be copied to files |
 //! | [`digest`] | saved parts of the digest, for a quick start |
 //! | [`commits`] | the marker that shows that no commit is missing |
 //! | [`votes`] | the roster of voters, and this node's votes |
 //! | [`meta`] | single values, including the node's [`identity`] |
 //!
-//! Requests, reports, the feed and the audit queue are all built on [`log`]. Every write goes
-//! through a [`Group`], to which each family adds its own methods.
+//! Requests, reports and the feed are all built on [`log`]. Every write goes through a [`Group`],
+//! to which each family adds its own methods.
 
-pub mod audit;
 pub mod batch;
 pub mod check;
 mod codec;
@@ -44,8 +42,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::audit::Author;
-use super::audit::chain::AuditHead;
+use super::audit::{AuditedWrite, Author};
 use super::engine::{Engine, Family};
 use super::read::digest::Summand;
 use super::{Causal, Shared, StorageError, lock};
@@ -83,7 +80,7 @@ pub struct Group<'a> {
     pub context: Arc<Context>,
     /// The client behind the current job, for the audit log.
     pub author: Option<Arc<Author>>,
-    audit_lines: Vec<u8>,
+    pub(super) audited: Vec<AuditedWrite>,
 }
 
 /// A group's changes to in-memory state. The writer publishes them after the commit.
@@ -128,9 +125,6 @@ pub struct Bookkeeping {
     pub reports: Log,
     /// No earlier report is of the kind `let_go`. Not stored.
     pub let_go_from: u64,
-    pub audit: Log,
-    /// The last audit line, even if it has already left the queue.
-    pub audit_head: AuditHead,
     pub mode: NodeMode,
     /// Not stored: after a restart the sweep starts from the beginning.
     pub due: Due,
@@ -138,21 +132,11 @@ pub struct Bookkeeping {
 
 impl Bookkeeping {
     pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
-        let (audit, audit_head): (Log, AuditHead) =
-            meta::get(engine, meta::AUDIT)?.unwrap_or_default();
-        if !(1..=audit.next).contains(&audit.first) || audit.next - 1 != audit_head.n {
-            return Err(StorageError::damaged(
-                meta::AUDIT,
-                "the queue does not end at the last line",
-            ));
-        }
         Ok(Self {
             marker: Marker::load(engine)?,
             requests: meta::get(engine, meta::REQUESTS)?.unwrap_or_default(),
             reports: meta::get(engine, meta::REPORTS)?.unwrap_or_default(),
             let_go_from: 0,
-            audit,
-            audit_head,
             mode: meta::get(engine, meta::MODE)?.unwrap_or_default(),
             due: Due::default(),
         })
@@ -208,7 +192,7 @@ impl<'a> Group<'a> {
             is_confirmed: stamps.peer_clock.is_some_and(|peer| shared.confirms(peer, clock)),
             context: knowledge.context.clone(),
             author: None,
-            audit_lines: Vec::new(),
+            audited: Vec::new(),
         }
     }
 
@@ -237,11 +221,14 @@ impl<'a> Group<'a> {
         }
         self.finish_records();
         self.finish_digest();
-        self.finish_audit(old.audit);
         self.finish_context();
         self.finish_feed();
         if let Some(error) = self.batch.failure {
             return Err(CommitError::Nothing(error));
+        }
+        // Before the commit, or a kill in between would leave a stored write without its line.
+        if let Some(log) = &self.shared.audit {
+            log.append(&self.audited);
         }
         if self.batch.has_changes() {
             self.finish_commit();

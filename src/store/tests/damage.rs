@@ -247,6 +247,11 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("db");
     let settings = filled(&dir).await;
+    let earlier = Opened::with(rocks(&dir), &Fixed::new(START, 3), &settings);
+    for n in 0..300 {
+        earlier.store.write(put(&format!("k/{n:04}"), b"again")).await.unwrap();
+    }
+    earlier.close();
     let opened = Opened::with(rocks(&dir), &Fixed::new(START, 2), &settings);
     let store = &opened.store;
     let stop = tokio_util::sync::CancellationToken::new();
@@ -258,12 +263,12 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
     let theirs = Arc::new(Context::from_iter([Run(Dot::new(1, 1), 9)]));
     let mut exchange = store.exchange(NodeId::from_u128(1), &own, theirs, own.high).await.unwrap();
 
-    // No cache has the audit queue, which nothing has read since the start.
-    flip(&dir, Family::Audit, 10);
+    // No cache has the history, which nothing has read since the start.
+    flip(&dir, Family::History, 10);
     let read = store
         .shared
         .engine
-        .scan(Family::Audit, &[], None, &mut |_, _| std::ops::ControlFlow::Continue(()));
+        .scan(Family::History, &[], None, &mut |_, _| std::ops::ControlFlow::Continue(()));
     assert!(read.unwrap_err().is_damage());
     store.sweep().await.unwrap();
     store.write(put("after", b"v")).await.unwrap();

@@ -48,7 +48,6 @@ pub(super) fn settings() -> Settings {
         cluster: None,
         history_depth: 3,
         idempotency_bytes_max: 1 << 20,
-        audit_bytes_max: Some(1 << 20),
         compared_bytes_max: 64 << 10,
         ..Settings::default()
     }

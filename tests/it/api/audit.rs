@@ -16,7 +16,7 @@ async fn the_audit_log_records_writes_and_rejected_requests() {
     let proxies = toml::Value::Array(vec!["127.0.0.1".into()]);
     let site = Site::alone().set("audit.enabled", true).set("http.trusted_proxies", proxies);
     let mut door = Guarded::at(site).await;
-    let (admin, writer) = (door.token(&["admin"], "1h"), door.token(&["write:app"], "1h"));
+    let writer = door.token(&["write:app"], "1h");
     let shown = kvs(["token", "show", &writer, "-o", "json"]).expect(0).json();
     let from = [("x-forwarded-for", "203.0.113.7")];
     let ask = async |token: &str, method: Method, path: &str, body: &Value| {
@@ -33,11 +33,6 @@ async fn the_audit_log_records_writes_and_rejected_requests() {
     ask(&writer, Method::DELETE, "/kv/app/a", &json!(null)).await.expect(404);
     ask(&writer, Method::GET, "/kv/app/a", &json!(null)).await.expect(403);
     door.node.client.get("/kv/app/a").await.expect(401);
-
-    let head = ask(&admin, Method::GET, "/cluster", &json!(null)).await.expect(200).json();
-    assert_eq!(head["node"]["audit"]["n"], 7);
-    let others = ask(&writer, Method::GET, "/cluster", &json!(null)).await.expect(200).json();
-    assert_eq!(others["node"].get("audit"), None, "for administrators alone");
     door.node.stop().await;
 
     let dir = door.node.place.data_dir();

@@ -1,7 +1,6 @@
 //! Black-box tests of the command line.
 
 mod absence;
-mod audit;
 pub mod commands;
 mod editing;
 mod export;

@@ -47,7 +47,7 @@ async fn fill(node: &Node) {
 
 #[tokio::test]
 async fn a_stopped_node_is_verified_and_each_planted_fault_is_named() {
-    let mut node = Site::alone().set("audit.enabled", true).node("n1", &[]).await;
+    let mut node = Site::alone().node("n1", &[]).await;
     fill(&node).await;
     let print = node.client.cluster().await["fingerprint"].clone();
     let dir = node.place.data_dir();
@@ -72,7 +72,6 @@ async fn a_stopped_node_is_verified_and_each_planted_fault_is_named() {
         (Family::Values, b"app/large\0", Some(b"?"), "values app/large\\u{0}: "),
         (Family::Expiry, b"\0\0\0\0\0\0\0\x07app/name", Some(b""), "expiry app/name: "),
         (Family::Meta, b"feed_epoch", Some(b"?"), "meta feed_epoch: "),
-        (Family::Audit, &[0xff; 8], Some(b"?"), "audit: "),
     ]
     .into_iter()
     .enumerate()

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::support::client::text;
-use crate::support::command::kvs;
 use crate::support::node::audited;
 use crate::support::{Client, Site, scale};
 
@@ -72,18 +71,15 @@ async fn after_a_kill_each_acknowledged_write_has_one_line_in_the_audit_log() {
     }
     let scanned = node.client.get("/scan/?limit=1000").await.expect(200).json();
     all.extend(scanned["items"].as_array().expect("items").iter().map(named));
-    let head = node.client.cluster().await["node"]["audit"].clone();
     node.stop().await;
 
     let mut lines = BTreeMap::<Named, usize>::new();
-    for line in audited(&node.place.data_dir(), "writes") {
+    for (n, line) in (1..).zip(audited(&node.place.data_dir(), "writes")) {
+        assert_eq!(line["n"], n);
         *lines.entry(named(&line)).or_default() += 1;
     }
     for write in &all {
         assert_eq!(lines.get(write), Some(&1), "{write:?}, one of {}", all.len());
     }
     assert!(lines.values().all(|count| *count == 1), "a write has two lines");
-    let head = format!("{}:{}", head["n"], text(&head["hash"]));
-    let dir = node.place.data_dir().join("audit").display().to_string();
-    kvs(["audit", "verify", &dir, "--head", &head]).expect(0);
 }

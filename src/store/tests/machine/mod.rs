@@ -46,9 +46,6 @@ const REQUESTS_BYTES: [u64; 4] = [1 << 24, 1 << 24, 12_000, 16_000];
 /// Size limits for reports of superseded writes. The small one forces evictions.
 const REPORTS_BYTES: [u64; 3] = [1 << 24, 1 << 24, 2_000];
 
-/// Size limits for the audit queue, which these tests never flush.
-const AUDIT_BYTES: [u64; 2] = [1 << 24, 3_000];
-
 /// Event counts by kind.
 type Tally = BTreeMap<&'static str, u64>;
 
@@ -57,13 +54,12 @@ type Tally = BTreeMap<&'static str, u64>;
 struct Bounds {
     requests: u64,
     reports: u64,
-    audit: u64,
 }
 
 impl Bounds {
     fn of_seed(seed: u64) -> Self {
         let of = |all: &[u64]| all[usize::try_from(seed % all.len() as u64).unwrap()];
-        Self { requests: of(&REQUESTS_BYTES), reports: of(&REPORTS_BYTES), audit: of(&AUDIT_BYTES) }
+        Self { requests: of(&REQUESTS_BYTES), reports: of(&REPORTS_BYTES) }
     }
 }
 
@@ -123,7 +119,6 @@ impl Node {
             cluster: None,
             history_depth: rules.map_or(HISTORY_DEPTH, |r| u32::try_from(r.history_depth).unwrap()),
             idempotency_bytes_max: bounds.requests,
-            audit_bytes_max: Some(bounds.audit),
             compared_bytes_max: 1 << 20,
             ..Settings::default()
         };
