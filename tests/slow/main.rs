@@ -13,3 +13,4 @@ mod chaos;
 mod cluster;
 mod crash;
 mod hostile;
+mod load;

@@ -10,7 +10,6 @@ pub mod guarded;
 #[allow(dead_code, reason = "tests/slow uses it")]
 pub mod history;
 pub mod impostor;
-pub mod load;
 pub mod netns;
 pub mod node;
 pub mod peer;

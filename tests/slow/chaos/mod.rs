@@ -7,7 +7,6 @@
 
 mod audit;
 mod clients;
-mod kills;
 mod linear;
 mod rig;
 mod rotation;

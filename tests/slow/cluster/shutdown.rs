@@ -6,7 +6,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::support::load::Load;
+use crate::load::Load;
 use crate::support::{SOON, Site, ensure, eventually, raw};
 
 #[tokio::test]
@@ -54,9 +54,9 @@ async fn requests_under_way_are_answered_and_new_ones_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_under_load_answers_every_accepted_request() {
     for signal in ["TERM", "INT"] {
-        let mut load = Load::new();
+        let mut load = Load::default();
         let mut node = Site::alone().node("n1", &[]).await;
-        let running = load.start_until_refused(&node.client);
+        let running = load.start(&node.client);
         running.reaches(200).await;
         node.signal(signal);
         assert_eq!(node.ended(SOON).await, 0);

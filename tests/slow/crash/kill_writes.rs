@@ -1,5 +1,4 @@
-//! After `kill -9`, no acknowledged write is lost and the digest matches the data. See
-//! [`kill_mixed`](super::kill_mixed) for a mixed workload on a single node.
+//! After `kill -9`, no acknowledged write is lost and the digest matches the data.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,8 +10,8 @@ use kvs::store::{Settings, Store};
 use kvs::telemetry::Metrics;
 use rand::RngExt;
 
-use crate::support::load::Load;
-use crate::support::{Client, Node, SOON, Site, cluster::converged, peer, scale};
+use crate::load::Load;
+use crate::support::{Node, SOON, Site, cluster::converged, peer, scale};
 
 const ROUNDS: usize = 5;
 const CLUSTER_ROUNDS: usize = 6;
@@ -35,7 +34,7 @@ pub fn recomputed(data_dir: &Path, digest_key: [u8; 32]) -> String {
     blake3::Hash::from_bytes(recomputed).to_hex().to_string()
 }
 
-/// Checks that stopped nodes have the same live records and correct digests.
+/// Checks that stopped nodes have the same lasting values and correct digests.
 pub async fn hold_the_same(nodes: &[Node], digest_key: [u8; 32]) {
     let mut all = Vec::new();
     for node in nodes {
@@ -44,7 +43,9 @@ pub async fn hold_the_same(nodes: &[Node], digest_key: [u8; 32]) {
         assert_eq!(recomputed, store.fingerprint(), "the digest of {}", node.place.name);
         let page = store.scan(&Prefix::all(), None, usize::MAX, None).await;
         let items = page.expect("every record is whole").items;
-        all.push(items.into_iter().map(|(key, entry)| (key, entry.header)).collect::<Vec<_>>());
+        // A value may expire between the looks at two nodes.
+        let lasting = items.into_iter().filter(|(_, entry)| entry.header.expires_at.is_none());
+        all.push(lasting.map(|(key, entry)| (key, entry.header)).collect::<Vec<_>>());
     }
     for (node, live) in nodes.iter().zip(&all) {
         assert!(*live == all[0], "{} holds other records", node.place.name);
@@ -59,25 +60,9 @@ pub(super) async fn reopened(node: Node, fingerprint: &str, context: &str) -> No
     node
 }
 
-/// Checks that the digest matches the data. Even rounds kill the node right after startup to check
-/// a rebuilt digest. Odd rounds stop it gracefully after `more` writes to check an incrementally
-/// updated one.
-pub(super) async fn reopened_by_turns(
-    mut node: Node,
-    round: usize,
-    more: impl AsyncFnOnce(&Client),
-) -> Node {
-    let fingerprint = if round.is_multiple_of(2) {
-        let fingerprint = node.client.fingerprint().await;
-        node.kill();
-        fingerprint
-    } else {
-        more(&node.client).await;
-        let fingerprint = node.client.fingerprint().await;
-        node.stop().await;
-        fingerprint
-    };
-    reopened(node, &fingerprint, &format!("round {round}")).await
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_kill_loses_no_write_tears_no_transaction_and_changes_no_answer() {
+    kill_again_and_again(&Site::alone(), 2 * ROUNDS * scale()).await;
 }
 
 /// Unsynced writes are in the page cache, which outlives the process.
@@ -89,7 +74,7 @@ async fn without_syncs_a_kill_loses_no_acknowledged_write() {
 
 async fn kill_again_and_again(site: &Site, rounds: usize) {
     let mut rng = Clock::system().rng();
-    let mut load = Load::new();
+    let mut load = Load::default();
     let mut node = site.node("n1", &[]).await;
     for round in 0..rounds {
         let running = load.start(&node.client);
@@ -98,22 +83,34 @@ async fn kill_again_and_again(site: &Site, rounds: usize) {
         load.take(running.end().await);
         node = node.restart().await;
         load.verify(&node.client).await;
-        let more = async |client: &Client| {
-            let running = load.start(client);
+        load.resolve(&node.client).await;
+        load.retry(&node.client).await;
+        // Even rounds check the digest that a start rebuilt, and odd ones a digest that has followed
+        // many writes.
+        let fingerprint;
+        if round.is_multiple_of(2) {
+            fingerprint = node.client.fingerprint().await;
+            node.kill();
+        } else {
+            let running = load.start(&node.client);
             running.reaches(ACKS_MAX / 4).await;
             load.take(running.stop().await);
-        };
-        node = reopened_by_turns(node, round, more).await;
+            fingerprint = node.client.fingerprint().await;
+            node.stop().await;
+        }
+        node = reopened(node, &fingerprint, &format!("round {round}")).await;
         load.verify(&node.client).await;
     }
-    assert!(load.writes() > rounds, "{} writes", load.writes());
+    let Load { writes, retries, resolved, .. } = load;
+    println!("{writes} writes, {retries} retries, {resolved} accepted only when sent again");
+    assert!(writes > 20 * rounds && retries > 0 && resolved > 0, "too little happened");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_killed_under_load_comes_back_with_every_acknowledged_write() {
     let site = Site::clustered();
     let key = peer::secret(&site).digest_key();
-    let mut load = Load::new();
+    let mut load = Load::default();
     let mut rng = Clock::system().rng();
     let mut cluster = site.cluster(2).await;
     for round in 0..CLUSTER_ROUNDS * scale() {
@@ -138,7 +135,7 @@ async fn a_member_killed_under_load_comes_back_with_every_acknowledged_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_whose_nodes_are_all_killed_comes_back_whole() {
     let site = Site::clustered();
-    let mut load = Load::new();
+    let mut load = Load::default();
     let mut cluster = site.cluster(3).await;
     let running = load.start(&cluster.nodes[1].client);
     running.reaches(ACKS_MAX).await;

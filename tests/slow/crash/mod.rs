@@ -1,11 +1,9 @@
-//! Acknowledged writes must survive crashes, power loss and disk errors. `support::load` and
-//! `mixed_load` generate the writes and track the expected state.
+//! Acknowledged writes must survive crashes, power loss and disk errors.
 
 pub mod damage;
 mod disk_faults;
 mod disk_room;
+mod ext4;
 mod kill_audited;
-mod kill_mixed;
 pub mod kill_writes;
-mod mixed_load;
 mod power_loss;

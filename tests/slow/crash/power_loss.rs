@@ -1,13 +1,18 @@
 //! With `durability = "sync"`, acknowledged writes survive the loss of all unsynced data.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
 use kvs::clock::Clock;
 use kvs::store::rocks::DATABASE_DIR;
 use rand::RngExt;
 
-use crate::support::load::Load;
+use super::ext4::{Ext4, write_back_some_pages};
+use crate::load::Load;
+use crate::support::command::kvs;
 use crate::support::node::Surroundings;
 use crate::support::power::Power;
-use crate::support::{Node, Site, scale};
+use crate::support::{Node, SOON, Site, ensure, eventually, scale, skip};
 
 const ROUNDS: usize = 6;
 /// Maximum number of acknowledgements before the power fails.
@@ -35,7 +40,7 @@ async fn lose_power(node: &mut Node, power: &Power, load: &mut Load) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_loss_of_power_loses_no_acknowledged_write() {
     let Some((mut node, power)) = noted(&Site::alone()).await else { return };
-    let mut load = Load::new();
+    let mut load = Load::default();
     for _ in 0..ROUNDS * scale() {
         lose_power(&mut node, &power, &mut load).await;
         node = node.restart().await;
@@ -49,9 +54,51 @@ async fn a_loss_of_power_loses_no_acknowledged_write() {
 async fn without_syncs_a_loss_of_power_loses_only_the_latest_writes() {
     let site = Site::alone().set("storage.durability", "os");
     let Some((mut node, power)) = noted(&site).await else { return };
-    let lost = lose_power(&mut node, &power, &mut Load::new()).await;
+    let lost = lose_power(&mut node, &power, &mut Load::default()).await;
     assert!(lost > 0, "everything had been synced");
     node = node.restart().await;
     let answer = node.client.put("/kv/k", "v").await;
     assert_eq!(answer.status, 201);
+}
+
+fn write_ahead_logs(node: &Node) -> impl Iterator<Item = PathBuf> {
+    let files = node.place.data_dir().join(DATABASE_DIR).read_dir().expect("a database");
+    let paths = files.map(|file| file.expect("an entry").path());
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_real_file_system_that_loses_power_keeps_every_acknowledged_write() {
+    let mut place = Site::alone().place("n1", &[]);
+    let disk = match Ext4::new(&place.dir) {
+        Ok(disk) => disk,
+        Err(reason) => return skip(&format!("cannot mount an ext4: {reason}")),
+    };
+    let data_dir = disk.root.join("data").display().to_string();
+    place.set("node.data_dir", data_dir.as_str());
+    // The original keeps the directory until the disk is unmounted.
+    let mut node = place.clone().start().await;
+    let mut load = Load::default();
+    for round in 0..2 * scale() {
+        let running = load.start(&node.client);
+        // The power fails in the first log, in the second, or once old logs have been retired.
+        let mut logs = BTreeSet::new();
+        eventually(5 * SOON, "the log rolls over", async || {
+            logs.extend(write_ahead_logs(&node).max());
+            ensure(logs.len() >= [1, 2, 6][round % 3], || format!("{logs:?}"))
+        })
+        .await;
+        let more = Clock::system().rng().random_range(1..ACKS_MAX);
+        running.reaches(running.answers() + more).await;
+        node.kill();
+        if round % 2 == 1 {
+            write_ahead_logs(&node).for_each(|log| write_back_some_pages(&log));
+        }
+        disk.lose_power().await;
+        load.take(running.end().await);
+        let verified = kvs(["verify", "-o", "json", "--data-dir", &data_dir]).expect(0).json();
+        node = node.restart().await;
+        assert_eq!(verified["fingerprint"], node.client.fingerprint().await);
+        load.verify(&node.client).await;
+    }
 }

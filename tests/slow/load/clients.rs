@@ -1,4 +1,4 @@
-//! Generates a mixed workload, including retries, and tracks the expected state.
+//! The clients of a [`Load`](super::Load), which write, swap, delete, run transactions and retry.
 //!
 //! A *spot* is either a single key or three keys that a transaction always sets to the same token.
 //! Each client has private spots, and a few are shared. A *named* request has an `Idempotency-Key`
@@ -125,16 +125,29 @@ pub fn token_of(found: &str) -> String {
 }
 
 impl Request {
-    pub async fn send(&self, client: &Client) -> Result<Answer, reqwest::Error> {
+    /// Returns `None` if the node is gone or shutting down.
+    pub async fn send(&self, client: &Client) -> Option<Answer> {
         let headers: Vec<_> = self.headers.iter().map(|(n, v)| (*n, v.as_str())).collect();
-        client.try_send(self.method.clone(), &self.path, &headers, self.body.clone()).await
+        let sent = client.try_send(self.method.clone(), &self.path, &headers, self.body.clone());
+        sent.await.ok().filter(|answer| answer.status != 503 || answer.code() != "shutting_down")
+    }
+
+    fn txn(body: String) -> Self {
+        Self {
+            method: Method::POST,
+            path: "/txn".to_owned(),
+            headers: Vec::new(),
+            body,
+            uuid: None,
+        }
     }
 }
 
-/// Retries a named request and checks that it gets the original response.
-pub async fn answered_alike(client: &Client, named: &Named) -> Result<(), reqwest::Error> {
-    let Some((status, body)) = &named.answer else { return Ok(()) };
-    let again = named.request.send(client).await?;
+/// Retries a named request and checks that it gets the original response. Returns `false` if it
+/// gets none.
+pub async fn answered_alike(client: &Client, named: &Named) -> bool {
+    let Some((status, body)) = &named.answer else { return true };
+    let Some(again) = named.request.send(client).await else { return false };
     let alike = again.status == *status && again.body == *body;
     let first = String::from_utf8_lossy(body);
     assert!(
@@ -144,7 +157,7 @@ pub async fn answered_alike(client: &Client, named: &Named) -> Result<(), reqwes
         again.status,
         again.text()
     );
-    Ok(())
+    true
 }
 
 /// Extracts the write from a successful response, or `None` if a transaction wrote nothing.
@@ -193,10 +206,14 @@ pub fn start(client: &Client, round: usize, book: &BTreeMap<String, Fate>) -> Ru
 }
 
 impl Running {
+    pub fn answers(&self) -> usize {
+        self.acked.load(SeqCst)
+    }
+
     /// Waits for `acks` responses.
     pub async fn reaches(&self, acks: usize) {
         eventually(SOON, "enough is answered", async || {
-            let acked = self.acked.load(SeqCst);
+            let acked = self.answers();
             ensure(acked >= acks, || format!("{acked} of {acks}"))
         })
         .await;
@@ -207,10 +224,23 @@ impl Running {
         self.clients.join_all().await
     }
 
+    /// Like [`end`](Self::end), but for a graceful shutdown, where unanswered writes must have no
+    /// effect.
+    pub async fn end_in_order(self) -> Vec<Learned> {
+        let mut ended = self.end().await;
+        for fate in ended.iter_mut().flat_map(|learned| learned.book.values_mut()) {
+            fate.under_way.clear();
+        }
+        ended
+    }
+
     /// Lets every client finish its request.
     pub async fn stop(self) -> Vec<Learned> {
         self.stop.store(true, SeqCst);
-        self.end().await
+        let ended = self.end().await;
+        let mut fates = ended.iter().flat_map(|learned| learned.book.values());
+        assert!(fates.all(|fate| fate.under_way.is_empty()), "a request was not answered");
+        ended
     }
 }
 
@@ -265,14 +295,14 @@ impl Worker {
         }
         let at = self.rng.random_range(0..self.learned.named.len());
         self.learned.retries += 1;
-        answered_alike(&self.client, &self.learned.named[at]).await.is_ok()
+        answered_alike(&self.client, &self.learned.named[at]).await
     }
 
     /// Reads three keys in a transaction and checks that they have the same token.
     async fn read(&mut self, spot: &str) -> bool {
         let gets: Vec<_> = keys(spot).iter().map(|key| json!({"get": {"key": key}})).collect();
         let body = json!({"compare": [], "success": gets, "failure": []}).to_string();
-        let Ok(answer) = self.client.try_send(Method::POST, "/txn", &[], body).await else {
+        let Some(answer) = Request::txn(body).send(&self.client).await else {
             return false;
         };
         let json = answer.expect(200).json();
@@ -302,7 +332,7 @@ impl Worker {
         let sent_at = now();
         let held = self.learned.book.get_mut(spot).expect("it was entered");
         held.under_way.push(UnderWay { made: made.clone(), sent_at });
-        let answer = request.send(&self.client).await.ok();
+        let answer = request.send(&self.client).await;
         let remembered = |answer| Named {
             request: request.clone(),
             answer,
@@ -435,8 +465,7 @@ impl Worker {
             compare.push(json!({"key": three[1], "expected": expected}));
         }
         let body = json!({"compare": compare, "success": success, "failure": []}).to_string();
-        let (method, path) = (Method::POST, "/txn".to_owned());
-        (Request { method, path, headers: Vec::new(), body, uuid: None }, made, false)
+        (Request::txn(body), made, false)
     }
 
     /// Checks that a rejection was justified. For a private spot, the value must be absent.

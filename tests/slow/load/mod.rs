@@ -1,38 +1,40 @@
-//! `kill -9` under a mixed workload. Acknowledged writes must survive, transactions must be atomic,
-//! and retries must get their original responses.
+//! Puts a node under a mixed load, and checks what is left after it was stopped, killed or lost
+//! power. Acknowledged writes must survive, transactions must be atomic, and retries must get their
+//! original responses.
+
+mod clients;
 
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use kvs::clock::Clock;
-use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 
-use super::kill_writes::reopened_by_turns;
-use super::mixed_load::{
-    self, Acked, Fate, Learned, Made, Named, accepted, answered_alike, keys, micros, now, token_of,
+use self::clients::{
+    Acked, Fate, Learned, Made, Named, Running, accepted, answered_alike, keys, micros, now,
+    token_of,
 };
-use crate::support::{Client, Site, scale};
+use crate::support::Client;
 
-const ROUNDS: usize = 10;
-/// Maximum number of responses before the node is killed.
-const ANSWERS_MAX: usize = 400;
 /// Number of requests from earlier rounds to retry after a kill.
 const OLD_RETRIES: usize = 100;
 
 /// The expected state, accumulated over all rounds.
 #[derive(Default)]
-struct Book {
+pub struct Load {
+    rounds: usize,
     fates: BTreeMap<String, Fate>,
     /// Named requests that got a response.
     answered: Vec<Named>,
+    /// How many of those came before the last round.
+    answered_earlier: usize,
     /// Named requests from the last round that got no response.
     open: Vec<Named>,
-    writes: usize,
-    retries: usize,
+    pub writes: usize,
+    pub retries: usize,
     /// Number of unanswered requests that succeeded on retry.
-    resolved: usize,
+    pub resolved: usize,
 }
 
 /// The content of a key, and the interval in which it was read.
@@ -64,8 +66,16 @@ async fn look(client: &Client, key: &str) -> Found {
     found
 }
 
-impl Book {
-    fn take(&mut self, learned: Vec<Learned>) {
+impl Load {
+    /// Starts a round of requests.
+    pub fn start(&mut self, client: &Client) -> Running {
+        self.rounds += 1;
+        self.answered_earlier = self.answered.len();
+        clients::start(client, self.rounds, &self.fates)
+    }
+
+    /// Adds a round's writes to the expected state.
+    pub fn take(&mut self, learned: Vec<Learned>) {
         self.open.clear();
         for learned in learned {
             self.writes += learned.writes;
@@ -87,7 +97,7 @@ impl Book {
 
     /// Checks that each spot contains its last acknowledged write or an unanswered one, unless it
     /// has expired. The result becomes the baseline for later checks.
-    async fn verify(&mut self, client: &Client) {
+    pub async fn verify(&mut self, client: &Client) {
         for (spot, fate) in &mut self.fates {
             let mut founds = Vec::new();
             for key in keys(spot) {
@@ -105,7 +115,7 @@ impl Book {
     }
 
     /// Resends the unanswered requests and checks that a further retry gets the same response.
-    async fn resolve(&mut self, client: &Client) {
+    pub async fn resolve(&mut self, client: &Client) {
         for mut named in std::mem::take(&mut self.open) {
             let answer = named.request.send(client).await.expect("an answer");
             let named_uuid = named.request.uuid.clone().expect("a name");
@@ -125,7 +135,7 @@ impl Book {
             }
             self.resolved += 1;
             named.answer = Some((answer.status, answer.body.clone()));
-            answered_alike(client, &named).await.expect("an answer");
+            assert!(answered_alike(client, &named).await, "no answer");
             let fate = self.fates.entry(named.spot.clone()).or_default();
             match accepted(&answer, &named.made) {
                 // No other client writes here. Transaction responses omit the version of a delete.
@@ -141,14 +151,14 @@ impl Book {
     }
 
     /// Retries answered requests and checks that they get their original responses.
-    async fn retry(&mut self, client: &Client, last_round: usize) {
-        let (old, new) = self.answered.split_at(last_round);
+    pub async fn retry(&mut self, client: &Client) {
+        let (old, new) = self.answered.split_at(self.answered_earlier);
         let mut rng = Clock::system().rng();
         let old = old.sample(&mut rng, OLD_RETRIES);
         let all: Vec<_> = old.chain(new).collect();
         for some in all.chunks(16) {
             let sent = some.iter().map(|named| answered_alike(client, named));
-            join_all(sent).await.into_iter().for_each(|sent| sent.expect("an answer"));
+            assert!(!join_all(sent).await.contains(&false), "no answer");
         }
         self.retries += all.len();
         // The retries must not have changed anything.
@@ -239,38 +249,4 @@ fn an_absence_is_later_than_the_answer_to_an_earlier_put() {
     // A put at 2 and a delete at 3 were committed but not answered. Now the put is retried.
     fate.newest(Some(acked(Some("0-0-0-10"), 2)));
     assert!(fate.allows(&absent(5)), "{fate:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kill_under_mixed_load_loses_no_write_tears_no_transaction_and_changes_no_answer() {
-    let site = Site::alone();
-    let mut rng = Clock::system().rng();
-    let mut book = Book::default();
-    let mut node = site.node("n1", &[]).await;
-    for round in 0..ROUNDS * scale() {
-        let last_round = book.answered.len();
-        let running = mixed_load::start(&node.client, 2 * round, &book.fates);
-        running.reaches(rng.random_range(1..ANSWERS_MAX)).await;
-        node.kill();
-        book.take(running.end().await);
-        node = node.restart().await;
-        book.verify(&node.client).await;
-        book.resolve(&node.client).await;
-        book.retry(&node.client, last_round).await;
-        let more = async |client: &Client| {
-            let running = mixed_load::start(client, 2 * round + 1, &book.fates);
-            running.reaches(ANSWERS_MAX / 4).await;
-            book.take(running.stop().await);
-        };
-        node = reopened_by_turns(node, round, more).await;
-        book.verify(&node.client).await;
-    }
-    println!(
-        "{} writes, {} retries, {} unanswered requests that were then accepted",
-        book.writes, book.retries, book.resolved
-    );
-    assert!(
-        book.writes > 20 * ROUNDS && book.retries > 0 && book.resolved > 0,
-        "too little happened"
-    );
 }
