@@ -7,6 +7,11 @@ pub const UUID_FORGOTTEN: &str = "the uuid is older than what the voters remembe
                                   try may or may not have written; read the key to find out, and \
                                   use a new uuid for a new write";
 
+/// The detail of `precondition_failed` if only the weakness of a tag kept it from matching.
+pub const WEAK_TAG: &str = "If-Match has the current version as a weak tag (`W/\"...\"`), which never \
+                            matches. A proxy is compressing responses and weakening their ETags. \
+                            Remove the `W/`, or make the proxy honor `Cache-Control: no-transform`";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CodeInfo {
     pub(crate) name: &'static str,

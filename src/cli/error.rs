@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::value::RawValue;
+use uuid::Uuid;
 
 use super::words::count;
 use crate::api::code::UUID_FORGOTTEN;
@@ -105,6 +106,31 @@ impl CliError {
     /// Returns the HTTP status if the node rejected the request.
     pub fn status(&self) -> Option<u16> {
         self.rejection().map(|rejection| rejection.status)
+    }
+
+    /// Whether a write that failed with this error may have happened all the same.
+    pub fn is_in_doubt(&self) -> bool {
+        match self {
+            Self::Unreachable { connected, .. } => *connected,
+            Self::Cut { .. } | Self::NotANode { status: 502..=504, .. } => true,
+            Self::Context { cause, .. } => cause.is_in_doubt(),
+            _ => self.code() == "outcome_unknown",
+        }
+    }
+
+    /// Advises the user to repeat a strong write, if that would settle its outcome.
+    pub fn with_uuid_to_repeat(self, uuid: Uuid) -> Self {
+        if !self.is_in_doubt() || self.is_uuid_forgotten() {
+            return self;
+        }
+        let what = match &self {
+            Self::Unreachable { url, reason, .. } => format!("cannot reach {url}: {reason}"),
+            Self::NotANode { url, response, .. } => {
+                format!("not a kvs node: {url} returned {response}")
+            }
+            _ => format!("{}: the write may or may not have happened", self.code()),
+        };
+        self.context(|_| format!("{what}; to settle it, repeat the write with the uuid {uuid}"))
     }
 
     /// Whether the outcome is unknown, and a retry with the same uuid cannot settle it.

@@ -3,32 +3,30 @@
 //! It enforces timeouts and size limits, and verifies that every response really comes from a kvs
 //! node. It ignores proxy settings and never follows redirects.
 
-pub mod failover;
+mod options;
+mod rejection;
+mod request;
 pub mod retry;
 mod trust;
 
 use std::error::Error as _;
-use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::{
-    AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
-    WWW_AUTHENTICATE,
+    CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER, TRANSFER_ENCODING, WWW_AUTHENTICATE,
 };
-use reqwest::{Method, Request, RequestBuilder, Response, Url};
+use reqwest::{Method, Response};
 use uuid::Uuid;
 
-use self::failover::{Failover, is_in_doubt};
-use super::error::{CliError, Rejection, Result};
+pub use self::options::Connection;
+use self::rejection::read_rejection;
+pub use self::request::NodeRequest;
+use super::error::{CliError, Result};
 use super::output::{self, Output};
-
-use crate::api::{Envelope, Problem};
-use crate::clock::Clock;
 use crate::model::{ContentType, Key, Prefix};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,20 +40,13 @@ pub const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// Large enough for an error that includes 64 KiB of the current value.
 const REJECTION_BYTES_MAX: usize = 1 << 20;
-/// How much of an error body to quote if it is not a problem document.
-const RAW_BODY_CHARS_MAX: usize = 200;
 /// Header values are truncated to this length in messages.
 const HEADER_CHARS_MAX: usize = 80;
-/// How much of the current value to show when a condition fails.
-const CURRENT_CHARS_MAX: usize = 60;
 
 /// Every response from a node carries the node's ID in this header.
 const KVS_NODE: HeaderName = HeaderName::from_static("kvs-node");
 /// How long a node may take to show that it is alive, if there is another one to try.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Requests are built for this address, and sent to whichever node is in use by then.
-const ANY_NODE: &str = "http://node";
 
 /// Escapes everything but the unreserved characters of RFC 3986 and the separator `/`.
 const PATH: &AsciiSet =
@@ -91,11 +82,7 @@ pub struct Client {
 impl Client {
     /// Validates the options and creates a client. Does not connect yet.
     pub fn open(connection: &Connection) -> Result<Self> {
-        let listed = connection.url.split(',').map(str::trim).filter(|url| !url.is_empty());
-        let mut urls = listed.map(check_url).collect::<Result<Vec<_>>>()?;
-        if urls.is_empty() {
-            urls.push(DEFAULT_URL.to_owned());
-        }
+        let urls = connection.urls()?;
         let token = connection.authorization()?;
         // treat an empty `KVS_CA` as unset
         let ca = connection.ca.clone().filter(|ca| !ca.as_os_str().is_empty());
@@ -121,65 +108,61 @@ impl Client {
         self.urls.len()
     }
 
-    /// Builds a request. `path` must already be encoded and may include a query string.
-    pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        self.http.request(method, format!("{ANY_NODE}{path}"))
-    }
-
     /// Sends a request and waits for the response headers. Any status other than 2xx is an error.
-    pub async fn send(&self, request: RequestBuilder) -> Result<Response> {
+    pub async fn send(&self, request: NodeRequest) -> Result<Response> {
         self.send_within(request, RESPONSE_TIMEOUT).await
     }
 
     /// Like [`Self::send`], but with a custom timeout for each node.
-    pub async fn send_within(
-        &self,
-        request: RequestBuilder,
-        wait_max: Duration,
-    ) -> Result<Response> {
-        let mut request = request.build().map_err(|error| self.unreachable(&error))?;
-        let path = request.url().as_str().strip_prefix(ANY_NODE).unwrap_or_default().to_owned();
-        let (failover, uuid) = Failover::prepare(&mut request, &path, Clock::system().uuid());
+    pub async fn send_within(&self, request: NodeRequest, wait_max: Duration) -> Result<Response> {
+        self.send_to_each(&request, wait_max).await.map_err(|error| match request.strong_uuid() {
+            Some(uuid) => error.with_uuid_to_repeat(uuid),
+            None => error,
+        })
+    }
+
+    /// Tries the nodes in turn, for as long as the request allows that.
+    async fn send_to_each(&self, request: &NodeRequest, wait_max: Duration) -> Result<Response> {
         let mut doubt = None;
         let mut nodes_left = self.urls.len();
         loop {
             let node = self.current.load(Relaxed);
-            let again = request.try_clone();
+            nodes_left -= 1;
             let send = async {
-                if failover != Failover::Never && nodes_left > 1 {
+                if !request.is_for_this_node() && nodes_left > 0 {
                     self.probe(wait_max.min(PROBE_TIMEOUT)).await?;
                 }
-                self.send_once(request, &path, wait_max).await
+                self.send_once(request, wait_max).await
             };
-            let error = match send.await {
+            let mut error = match send.await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            nodes_left -= 1;
-            let moves_on = failover.allows(&error);
+            let moves_on = request.may_move_on(&error);
             // A strong write in doubt is not sent again, but the next request avoids the node.
-            if moves_on || (uuid.is_some() && is_in_doubt(&error)) {
-                // Another request may have moved on already.
-                let next = (node + 1) % self.urls.len();
-                let _ = self.current.compare_exchange(node, next, Relaxed, Relaxed);
-                self.has_responded.store(false, Relaxed);
+            if moves_on || (request.strong_uuid().is_some() && error.is_in_doubt()) {
+                self.move_on_from(node);
             }
             // Only a decision of the voters says what became of an earlier attempt.
-            let is_decided = matches!(error.status(), Some(404 | 409 | 412));
-            let error = doubt.take().filter(|_| !is_decided).unwrap_or(error);
-            match (again.filter(|_| moves_on && nodes_left > 0), &uuid) {
-                (Some(again), _) => request = again,
-                (None, Some(uuid)) if is_in_doubt(&error) && !error.is_uuid_forgotten() => {
-                    return Err(error.context(|cause| {
-                        let cause = cause.to_string();
-                        let cause = cause.split(';').next().unwrap_or_default();
-                        format!("{cause}; to settle it, repeat the write with the uuid {uuid}")
-                    }));
-                }
-                (None, _) => return Err(error),
+            if let Some(earlier) = doubt.take()
+                && !matches!(error.status(), Some(404 | 409 | 412))
+            {
+                error = earlier;
             }
-            doubt = Some(error).filter(is_in_doubt);
+            if !moves_on || nodes_left == 0 {
+                return Err(error);
+            }
+            if error.is_in_doubt() {
+                doubt = Some(error);
+            }
         }
+    }
+
+    fn move_on_from(&self, node: usize) {
+        let next = (node + 1) % self.urls.len();
+        // Another request may have moved on already.
+        let _ = self.current.compare_exchange(node, next, Relaxed, Relaxed);
+        self.has_responded.store(false, Relaxed);
     }
 
     /// Checks once that the node in use responds. A frozen node still accepts connections, and a
@@ -200,15 +183,9 @@ impl Client {
         Err(CliError::Unreachable { url: self.url().to_owned(), reason, connected: false })
     }
 
-    async fn send_once(
-        &self,
-        mut request: Request,
-        path: &str,
-        wait_max: Duration,
-    ) -> Result<Response> {
-        *request.url_mut() =
-            Url::parse(&format!("{}{path}", self.url())).map_err(CliError::usage)?;
-        let sent = tokio::time::timeout(wait_max, self.http.execute(request)).await;
+    async fn send_once(&self, request: &NodeRequest, wait_max: Duration) -> Result<Response> {
+        let sent =
+            tokio::time::timeout(wait_max, request.build(&self.http, self.url()).send()).await;
         let response = match sent {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => return Err(self.unreachable(&error)),
@@ -227,12 +204,17 @@ impl Client {
     }
 
     /// Sends a request and returns the whole response body.
-    pub async fn fetch(&self, request: RequestBuilder, timeout: Duration) -> Result<Vec<u8>> {
+    pub async fn fetch(&self, request: NodeRequest, timeout: Duration) -> Result<Vec<u8>> {
         self.body(self.send_within(request, timeout).await?).await
     }
 
     pub async fn get(&self, path: &str) -> Result<Vec<u8>> {
-        self.fetch(self.request(Method::GET, path), RESPONSE_TIMEOUT).await
+        self.fetch(NodeRequest::get(path), RESPONSE_TIMEOUT).await
+    }
+
+    /// Like [`Self::get`], for what only the node in use can answer.
+    pub async fn get_from_this_node(&self, path: &str) -> Result<Vec<u8>> {
+        self.fetch(NodeRequest::for_this_node(Method::GET, path), RESPONSE_TIMEOUT).await
     }
 
     fn check_node(&self, response: &Response) -> Result {
@@ -375,14 +357,6 @@ pub fn header_text(response: &Response, name: HeaderName) -> Option<String> {
     Some(text.chars().take(HEADER_CHARS_MAX).collect())
 }
 
-/// Explains a `WWW-Authenticate` challenge. A HEAD response has no body to take the reason from.
-fn token_problem(challenge: &str) -> String {
-    match challenge.split_once("scope=\"").and_then(|(_, rest)| rest.split_once('"')) {
-        Some((scope, _)) => format!("the token lacks the scope `{scope}`"),
-        None => "a valid token is required; set KVS_TOKEN or pass --token".to_owned(),
-    }
-}
-
 fn silence(waited: Duration) -> String {
     format!("no response within {:.0} s", waited.as_secs_f64().ceil())
 }
@@ -390,61 +364,6 @@ fn silence(waited: Duration) -> String {
 fn retry_after(response: &Response) -> Option<Duration> {
     let seconds = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
     Some(Duration::from_secs(seconds))
-}
-
-/// Parses an error response. `challenge` is its `WWW-Authenticate` header.
-fn read_rejection(
-    status: u16,
-    retry_after: Option<Duration>,
-    challenge: Option<&str>,
-    body: Vec<u8>,
-) -> Rejection {
-    let problem: Option<Problem<'_>> = serde_json::from_slice(&body).ok();
-    let mut message = match (&problem, challenge) {
-        (Some(problem), _) => describe_problem(problem),
-        (None, Some(challenge)) => format!("HTTP status {status}: {}", token_problem(challenge)),
-        (None, None) if retry_after.is_some() && body.is_empty() => {
-            format!("HTTP status {status}: the node is busy or not ready")
-        }
-        (None, None) => {
-            let text = String::from_utf8_lossy(&body);
-            let start: String = text.trim().chars().take(RAW_BODY_CHARS_MAX).collect();
-            // quoting HTML or unknown JSON would not help the user
-            let no_reason = start.is_empty() || start.starts_with(['<', '{']);
-            let reason = if no_reason { "no reason given; is this a kvs node?" } else { &start };
-            format!("HTTP status {status}: {reason}")
-        }
-    };
-    if let Some(wait) = retry_after {
-        message = format!("{message}; try again in {} s", wait.as_secs());
-    }
-    Rejection {
-        status,
-        code: problem.map(|problem| problem.code.into()),
-        message,
-        retry_after,
-        body,
-    }
-}
-
-fn describe_problem(Problem { code, detail, current, swapped, .. }: &Problem<'_>) -> String {
-    let Some(current) = current else {
-        return if code == "key_not_found" {
-            detail.to_string()
-        } else {
-            format!("{code}: {detail}")
-        };
-    };
-    // the rest of the detail refers to the JSON response
-    let summary = detail.split(';').next().unwrap_or_default();
-    let summary = if swapped.is_some() { "not swapped" } else { summary };
-    let Some(current @ Envelope { uuid, timestamp, .. }) = current else {
-        return format!("{summary}: the key does not exist");
-    };
-    let is_text = current.bytes().is_some_and(|bytes| str::from_utf8(bytes).is_ok());
-    let quote = if is_text && current.data.is_none() { "\"" } else { "" };
-    let value = current.preview(CURRENT_CHARS_MAX);
-    format!("{summary}: the value is {quote}{value}{quote} (uuid={uuid} timestamp={timestamp})")
 }
 
 /// Returns the innermost error message, e.g. `Connection refused (os error 111)`.
@@ -458,91 +377,11 @@ fn root_cause(error: &reqwest::Error) -> String {
     text
 }
 
-/// Checks a node's URL and removes a trailing `/`.
-fn check_url(text: &str) -> Result<String> {
-    let fail = |problem: &str| {
-        let message =
-            format!("--url (or KVS_URL) `{text}` {problem}; use a URL like {DEFAULT_URL}");
-        Err(CliError::Usage(message))
-    };
-    let Ok(url) = Url::parse(text) else { return fail("is not a URL") };
-    if !matches!(url.scheme(), "http" | "https") || !url.has_host() {
-        return fail("is not an http:// or https:// URL");
-    }
-    if url.query().is_some() || url.fragment().is_some() {
-        return fail("must not have a query or fragment");
-    }
-    Ok(text.trim_end_matches('/').to_owned())
-}
-
-pub const DEFAULT_URL: &str = "http://127.0.0.1:8080";
-
-/// Global options for connecting and authenticating to a node.
-#[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "Client options")]
-pub struct Connection {
-    /// URL of the node, or several separated by commas. Reads and requests for strong keys move on
-    /// to the next if one fails, and other writes if one cannot be reached
-    #[arg(long, global = true, env = "KVS_URL", value_name = "URL", default_value = DEFAULT_URL)]
-    pub url: String,
-    /// CA certificates (PEM) for verifying an https:// node, usually the cluster's `ca.pem`.
-    /// Defaults to the system trust store
-    // treat an empty `KVS_CA` as unset
-    #[arg(
-        long,
-        global = true,
-        env = "KVS_CA",
-        value_name = "FILE",
-        value_parser = OsStringValueParser::new().map(PathBuf::from)
-    )]
-    pub ca: Option<PathBuf>,
-    /// Access token. Other users can see this in the process list, so prefer `KVS_TOKEN` or
-    /// --token-file
-    #[arg(long, global = true, value_name = "TOKEN")]
-    pub token: Option<String>,
-    /// Read the access token from a file. Can also be set with `KVS_TOKEN_FILE`
-    #[arg(long, global = true, value_name = "FILE", conflicts_with = "token")]
-    pub token_file: Option<PathBuf>,
-}
-
-impl Connection {
-    /// Builds the `Authorization` header. Options take precedence over environment variables.
-    fn authorization(&self) -> Result<Option<(HeaderName, HeaderValue)>> {
-        let token = match (&self.token, &self.token_file) {
-            (None, None) => match (variable("KVS_TOKEN"), variable("KVS_TOKEN_FILE")) {
-                (Some(token), _) => token.to_string_lossy().into_owned(),
-                (None, Some(path)) => read_token_file(Path::new(&path))?,
-                (None, None) => return Ok(None),
-            },
-            (Some(token), _) => token.clone(),
-            (None, Some(path)) => read_token_file(path)?,
-        };
-        if token.trim().is_empty() {
-            return Err(CliError::usage("the token is empty; create one with `kvs token new`"));
-        }
-        let bad = |_| CliError::usage("the token contains invalid characters");
-        let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim())).map_err(bad)?;
-        value.set_sensitive(true);
-        Ok(Some((AUTHORIZATION, value)))
-    }
-}
-
-/// Reads an environment variable, treating an empty one as unset.
-fn variable(name: &str) -> Option<OsString> {
-    std::env::var_os(name).filter(|value| !value.is_empty())
-}
-
-fn read_token_file(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).map_err(CliError::file("read", path))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::cli::output::Format;
-    use crate::cli::tests::canned::{
-        Canned, NODE, UUID, conflict, open, problem, response, run, stranger, version,
-    };
+    use crate::cli::tests::canned::{Canned, NODE, open, response, run, stranger};
 
     fn key(text: &str) -> String {
         key_path("kv", &Key::parse(text).unwrap())
@@ -574,24 +413,13 @@ mod tests {
         let text = "a b/%2e%2e/..%/\\//?#+ü\t".replace("//", "/");
         let (_, ended) = run(Format::Text, async |_| {
             let client = node.client();
-            client.send(client.request(Method::GET, &key(&text))).await.map(|_| ())
+            client.send(NodeRequest::get(&key(&text))).await.map(|_| ())
         });
         assert!(ended.is_ok(), "{ended:?}");
         let request = &node.requests()[0];
         let path = request.line.strip_prefix("GET /kv/").unwrap();
         let decoded = percent_encoding::percent_decode_str(path).decode_utf8().unwrap();
         assert_eq!(decoded, text);
-    }
-
-    #[test]
-    fn urls_are_checked_before_anything_is_sent() {
-        assert_eq!(check_url("http://h:1/").unwrap(), "http://h:1");
-        assert_eq!(check_url("http://[::1]:1/base/").unwrap(), "http://[::1]:1/base");
-        assert_eq!(check_url("https://h").unwrap(), "https://h");
-        for bad in ["h:1", "127.0.0.1:1", "ftp://h", "http://", "http://h/?q", "http://h#f"] {
-            let error = check_url(bad).expect_err(bad);
-            assert!(error.exit_code() == 2 && error.to_string().contains(DEFAULT_URL), "{error}");
-        }
     }
 
     #[test]
@@ -603,7 +431,7 @@ mod tests {
         };
         let client = open(&url);
         let (_, ended) = run(Format::Text, async |_| {
-            client.send(client.request(Method::GET, "/cluster")).await.map(|_| ())
+            client.send(NodeRequest::get("/cluster")).await.map(|_| ())
         });
         let error = ended.expect_err("port is closed");
         let text = error.to_string();
@@ -616,44 +444,15 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_rejection_is_read() {
-        let read = |status, body: &str| {
-            read_rejection(status, Some(Duration::from_secs(1)), None, body.as_bytes().to_vec())
-        };
-        let busy = read(503, &problem("syncing", "not yet", ""));
-        assert_eq!(busy.message, "syncing: not yet; try again in 1 s");
-        let current = read(412, &conflict(&version("k", r#","data":1"#))).message;
-        assert!(current.contains(&format!("the value is 1 (uuid={UUID} timestamp=7);")));
-        assert!(read(412, &conflict("null")).message.contains(": the key does not exist"));
-        assert_eq!(read(412, "no").message, "HTTP status 412: no; try again in 1 s");
-        let text = "x".repeat(5000);
-        assert!(read(502, &text).message.len() < 300);
-        for no_reason in ["", "<html><title>Bad gateway</title>"] {
-            let rejection = read_rejection(404, None, None, no_reason.into());
-            assert!(rejection.message.contains("is this a kvs node?"));
-        }
-    }
-
-    #[test]
     fn a_redirect_is_not_followed() {
         let node = Canned::new(|_| stranger("307 Temporary Redirect", "Location: /other\r\n", ""));
         let (_, ended) = run(Format::Text, async |_| {
             let client = node.client();
-            client.send(client.request(Method::PUT, "/kv/a")).await.map(|_| ())
+            client.send(NodeRequest::for_this_node(Method::PUT, "/kv/a")).await.map(|_| ())
         });
         let error = ended.expect_err("a redirect");
         assert!(error.to_string().contains("a redirect to /other") && error.exit_code() == 3);
         assert_eq!(node.requests().len(), 1);
-    }
-
-    #[test]
-    fn a_rejection_is_understood_with_any_current_value() {
-        for data in [r#"{"$serde_json::private::Number":"x"}"#, "1E400", r#"{"a":[null]}"#] {
-            let body = conflict(&version("k", &format!(r#","data":{data}"#)));
-            let rejection = read_rejection(412, None, None, body.into_bytes());
-            assert_eq!(rejection.code.as_deref(), Some("precondition_failed"), "{data}");
-            assert!(rejection.message.contains("timestamp=7"), "{data}");
-        }
     }
 
     #[test]
@@ -675,7 +474,7 @@ mod tests {
             let server = Canned::new(move |_| stranger(status, headers, &long));
             let client = server.client();
             let (_, ended) = run(Format::Text, async |_| {
-                client.send(client.request(Method::GET, "/cluster")).await.map(|_| ())
+                client.send(NodeRequest::get("/cluster")).await.map(|_| ())
             });
             let error = ended.expect_err(status);
             let text = error.to_string();
@@ -691,14 +490,14 @@ mod tests {
         let node = Canned::new(|_| format!("HTTP/1.0 200 OK\r\n{NODE}\r\nhalf").into_bytes());
         let client = node.client();
         let (text, ended) = run(Format::Text, async |out| {
-            let response = client.send(client.request(Method::GET, "/kv/a")).await?;
+            let response = client.send(NodeRequest::get("/kv/a")).await?;
             client.copy(response, out).await
         });
         let error = ended.expect_err("may be truncated");
         assert_eq!((text.as_str(), error.exit_code()), ("", 3));
         assert!(error.to_string().contains("HTTP/1.0"), "{error}");
         let (_, ended) = run(Format::Text, async |_| {
-            let response = client.send(client.request(Method::GET, "/kv/a")).await?;
+            let response = client.send(NodeRequest::get("/kv/a")).await?;
             client.value(response).await.map(|_| ())
         });
         assert!(ended.is_err());

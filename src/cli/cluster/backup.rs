@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::api;
-use crate::cli::client::{Client, LONG_TIMEOUT};
+use crate::cli::client::{Client, LONG_TIMEOUT, NodeRequest};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::offline::files;
@@ -59,7 +59,7 @@ pub async fn backup(
         (Some(path), false) => (Method::POST, json!({ "path": path }).to_string()),
         (None, false) => (Method::POST, "{}".to_owned()),
     };
-    let request = client.request(method, "/admin/backup").body(body);
+    let request = NodeRequest::for_this_node(method, "/admin/backup").body(body);
     let body = client.fetch(request, LONG_TIMEOUT).await?;
     if out.is_json() {
         return out.json(&body);

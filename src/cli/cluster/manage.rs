@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use super::{quorum, site};
 use crate::api::request::LeaveBody;
 use crate::api::{self, Cluster, Member, Sessions};
-use crate::cli::client::{Client, LONG_TIMEOUT, RESPONSE_TIMEOUT};
+use crate::cli::client::{Client, LONG_TIMEOUT, NodeRequest, RESPONSE_TIMEOUT};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::output::envelope::{or_dash, short_time};
@@ -63,7 +63,7 @@ impl Cluster {
 }
 
 pub async fn health(client: &Client, state: &str, out: &mut Output<'_>) -> Result {
-    out.json_or_text(client.get(&format!("/health/{state}")).await?, state)
+    out.json_or_text(client.get_from_this_node(&format!("/health/{state}")).await?, state)
 }
 
 /// Prints the state of the node and its cluster. Succeeds even if the cluster has not converged.
@@ -306,7 +306,7 @@ fn member_row(cluster: &Cluster, member: &Member, wide: bool) -> Vec<String> {
 }
 
 pub async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
-    let request = client.request(Method::POST, "/cluster/sync");
+    let request = NodeRequest::for_this_node(Method::POST, "/cluster/sync");
     let body = client.fetch(request, LONG_TIMEOUT).await?;
     let Sessions { peers } = client.parse(&body)?;
     if out.is_json() {
@@ -365,10 +365,9 @@ fn session_row(
 
 pub async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_>) -> Result {
     let request = match new {
-        None => client.request(Method::GET, "/cluster/mode"),
+        None => NodeRequest::for_this_node(Method::GET, "/cluster/mode"),
         // `read-only` is accepted as an alias
-        Some(mode) => client
-            .request(Method::PUT, "/cluster/mode")
+        Some(mode) => NodeRequest::for_this_node(Method::PUT, "/cluster/mode")
             .body(json!({ "mode": mode.replace('-', "_") }).to_string()),
     };
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
@@ -380,7 +379,7 @@ pub async fn leave(client: &Client, name: &str, force: bool, out: &mut Output<'_
     // afterwards the node no longer answers
     let warning = quorum::warning_without(client, name).await;
     let options = json!(LeaveBody { name: name.to_owned(), force }).to_string();
-    let request = client.request(Method::POST, "/cluster/leave").body(options);
+    let request = NodeRequest::for_this_node(Method::POST, "/cluster/leave").body(options);
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
     let api::Left { superseded } = client.parse(&body)?;
     out.json_or_text(

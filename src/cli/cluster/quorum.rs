@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::api::request::QuorumBody;
 use crate::api::{QuorumStatus, VoterState};
-use crate::cli::client::{Client, LONG_TIMEOUT};
+use crate::cli::client::{Client, LONG_TIMEOUT, NodeRequest};
 use crate::cli::error::Result;
 use crate::cli::output::{Grid, Output, printable};
 
@@ -74,7 +74,8 @@ pub async fn quorum(client: &Client, command: QuorumCommand, out: &mut Output<'_
     let body = match change {
         None => client.get("/quorum").await?,
         Some(change) => {
-            let request = client.request(Method::PUT, "/quorum").body(json!(change).to_string());
+            let request =
+                NodeRequest::write(Method::PUT, "/quorum").body(json!(change).to_string());
             client.fetch(request, LONG_TIMEOUT).await?
         }
     };

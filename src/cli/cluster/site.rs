@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::api::Cluster;
 use crate::api::sites::{Site, SiteBody, Sites};
-use crate::cli::client::{Client, RESPONSE_TIMEOUT};
+use crate::cli::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::output::envelope::{or_dash, short_time};
@@ -154,7 +154,7 @@ pub async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -
             Ok(())
         }
         SiteCommand::Remove(Name { name }) => {
-            let request = client.request(Method::DELETE, &format!("/sites/{name}"));
+            let request = NodeRequest::for_this_node(Method::DELETE, &format!("/sites/{name}"));
             let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
             if !out.is_json() {
                 warn_of_unreached(client).await;
@@ -173,7 +173,8 @@ async fn put(
     condition: HeaderName,
     body: &SiteBody,
 ) -> Result<Vec<u8>> {
-    let request = client.request(Method::PUT, &format!("/sites/{name}")).header(condition, "*");
+    let request =
+        NodeRequest::for_this_node(Method::PUT, &format!("/sites/{name}")).header(condition, "*");
     client.fetch(request.body(json!(body).to_string()), RESPONSE_TIMEOUT).await
 }
 

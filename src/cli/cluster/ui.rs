@@ -11,7 +11,7 @@ use crate::cli::output::Output;
 
 pub async fn ui(client: &Client, out: &mut Output<'_>) -> Result {
     // this also moves on to a node that responds
-    client.get("/health/live").await?;
+    client.get_from_this_node("/health/live").await?;
     let url = format!("{}/ui/", client.url());
     out.json_or_text(json!({ "url": url }).to_string(), &url)?;
     out.flush()?;

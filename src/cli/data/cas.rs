@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::write::{Life, Retry, Ttl, TypeOptions, WaitOption, parse_uuid, read_value, send_write};
 use crate::api::Base64;
 use crate::api::request::{ExpectedBody, SwapBody};
-use crate::cli::client::{Client, key_path};
+use crate::cli::client::{Client, NodeRequest, key_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::output::Output;
@@ -166,10 +166,13 @@ impl Swap {
         verb: &str,
         out: &mut Output<'_>,
     ) -> Result {
-        let request = client
-            .request(Method::POST, &wait.on(key_path("cas", key)))
+        let mut request = NodeRequest::write_key(Method::POST, &wait.on(key_path("cas", key)), key)
             .header(CONTENT_TYPE, ContentType::json().as_str())
+            .uuid(self.uuid)
             .body(self.body()?);
+        if self.expected.uuid.is_some() || self.expected.timestamp.is_some() {
+            request = request.replacing_one_version();
+        }
         send_write(client, request, wait, verb, out).await
     }
 }

@@ -8,10 +8,10 @@ use std::path::Path;
 use std::process::Command;
 
 use reqwest::Method;
-use reqwest::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
+use reqwest::header::{CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 
 use super::write::{WaitOption, send_write, type_of, with_charset};
-use crate::cli::client::{Client, content_type, header_text, key_path};
+use crate::cli::client::{Client, NodeRequest, content_type, header_text, key_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::output::{Output, printable};
 use crate::model::{ContentType, Key, json};
@@ -79,7 +79,7 @@ pub async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Result {
 }
 
 async fn open(client: &Client, key: &Key) -> Result<Opened> {
-    let request = client.request(Method::GET, &key_path("kv", key));
+    let request = NodeRequest::get(&key_path("kv", key));
     match client.send(request).await {
         Ok(response) => {
             let tag = header_text(&response, ETAG);
@@ -110,9 +110,9 @@ async fn write(
     let fallback = if checked.is_ok() { "application/json" } else { "text/plain" };
     let fallback = ContentType::parse(fallback).map_err(CliError::usage)?;
     let content_type = with_charset(opened.content_type.clone().unwrap_or(fallback), &edited);
-    let request = client.request(Method::PUT, &(key_path("kv", key) + "?ttl=keep"));
+    let request = NodeRequest::write_key(Method::PUT, &(key_path("kv", key) + "?ttl=keep"), key);
     let request = match &opened.tag {
-        Some(tag) => request.header(IF_MATCH, tag),
+        Some(tag) => request.if_match(tag),
         None => request.header(IF_NONE_MATCH, "*"),
     };
     let request = request.header(CONTENT_TYPE, content_type.as_str()).body(edited);

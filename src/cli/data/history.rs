@@ -4,14 +4,13 @@
 //! it never overwrites a later write.
 
 use clap::Args;
-use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
 use uuid::Uuid;
 
 use super::cas::{Swap, expect_version};
 use super::write::{WaitOption, parse_id};
 use crate::api::{self, Revision};
-use crate::cli::client::{Client, key_path};
+use crate::cli::client::{Client, NodeRequest, key_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::output::envelope::{or_dash, preview, preview_chars, short_time, value};
@@ -70,7 +69,7 @@ pub async fn history(client: &Client, args: &History, out: &mut Output<'_>) -> R
     let key = &args.key;
     if let Some(id) = &args.get {
         let uuid = expand(client, key, id).await?;
-        let response = client.send(client.request(Method::GET, &revision_path(key, uuid))).await?;
+        let response = client.send(NodeRequest::get(&revision_path(key, uuid))).await?;
         return client.copy(response, out).await;
     }
     let query = args.limit.map(|limit| format!("?limit={}", limit.min(LIMIT_MAX)));
@@ -160,7 +159,7 @@ async fn restore(
     let latest = revisions.first().filter(|revision| !revision.deleted);
     let current = latest.filter(|revision| revision.outcome == "current");
     let expected = expect_version(current.map(|revision| revision.uuid));
-    let response = client.send(client.request(Method::GET, &revision_path(key, uuid))).await?;
+    let response = client.send(NodeRequest::get(&revision_path(key, uuid))).await?;
     let content_type = match response.headers().get(CONTENT_TYPE) {
         Some(value) => value.to_str().ok().and_then(|text| ContentType::parse(text).ok()),
         None => Some(ContentType::octet_stream()),

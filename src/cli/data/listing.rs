@@ -3,14 +3,13 @@
 //! Results are streamed, so only one page or line is in memory at a time.
 
 use clap::Args;
-use reqwest::Method;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::lines::{LINE_BYTES_MAX, end_of_export};
 use crate::api::{Child, Envelope};
-use crate::cli::client::{Client, header_text, prefix_path, query_value};
+use crate::cli::client::{Client, NodeRequest, header_text, prefix_path, query_value};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::output::envelope::{or_dash, preview_chars, short_time};
@@ -188,8 +187,7 @@ pub async fn scan(client: &Client, args: &Scan, out: &mut Output<'_>) -> Result 
 pub async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
     // `exact` ensures that importing the output restores the same bytes
     let path = prefix_path("scan", prefix) + "?values=true&exact=true&end=true";
-    let mut response =
-        client.send(client.request(Method::GET, &path).header(ACCEPT, NDJSON)).await?;
+    let mut response = client.send(NodeRequest::get(&path).header(ACCEPT, NDJSON)).await?;
     if !header_text(&response, CONTENT_TYPE).is_some_and(|text| text.starts_with(NDJSON)) {
         return Err(client.bad_response("expected one record per line"));
     }

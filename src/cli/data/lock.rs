@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use uuid::Uuid;
 
 use super::job::{Job, die_of_interrupt};
-use super::write::{Retry, WAIT_MAX, WaitOption, with_uuids};
+use super::write::{WAIT_MAX, WaitOption};
 use crate::api::{Problem, Written};
 use crate::cli::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
-use crate::cli::client::{Client, key_path};
+use crate::cli::client::{Client, NodeRequest, key_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::output::Format;
@@ -230,8 +230,8 @@ impl<'a> Lease<'a> {
     async fn touch(&self) -> Result {
         let ttl = duration::format(self.args.ttl);
         let path = key_path("touch", &self.args.key) + "?ttl=" + &ttl;
-        let request = self.client.request(Method::POST, &path);
-        let request = with_uuids(request, Some(self.uuid), &Retry { uuid: Some(self.next) });
+        let request = NodeRequest::write_key(Method::POST, &path, &self.args.key);
+        let request = request.if_uuid(Some(self.uuid)).uuid(Some(self.next));
         // each node gets its share of the time, in case one of them hangs or is cut off
         let nodes = u32::try_from(self.client.nodes()).unwrap_or(u32::MAX);
         self.client.send_within(request, self.args.ttl / 3 / nodes).await.map(drop)
@@ -242,9 +242,11 @@ impl<'a> Lease<'a> {
         let ttl = duration::format(self.args.ttl);
         let holder = json!({ "pid": std::process::id() });
         let expected = json!({ "absent": true });
-        let body = json!({ "expected": expected, "data": holder, "ttl": ttl, "uuid": self.uuid });
+        let body = json!({ "expected": expected, "data": holder, "ttl": ttl });
         let path = wait.on(key_path("cas", &self.args.key));
-        let request = self.client.request(Method::POST, &path).body(body.to_string());
+        let request = NodeRequest::write_key(Method::POST, &path, &self.args.key)
+            .uuid(Some(self.uuid))
+            .body(body.to_string());
         let body = self.client.fetch(request, wait.timeout()).await?;
         Ok(self.client.parse::<Written<'_>>(&body)?.timestamp.micros())
     }
@@ -259,7 +261,9 @@ impl<'a> Lease<'a> {
         // a renewal may have been in flight when the command exited
         for uuid in [self.uuid, self.next] {
             let body = json!({ "expected": { "uuid": uuid }, "delete": true });
-            let request = self.client.request(Method::POST, &path).body(body.to_string());
+            let request = NodeRequest::write_key(Method::POST, &path, &self.args.key)
+                .replacing_one_version()
+                .body(body.to_string());
             match self.client.send(request).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.status() == Some(412) => why = explain_loss(&error),

@@ -7,14 +7,15 @@ use std::io;
 
 use clap::Args;
 use reqwest::Method;
-use reqwest::header::IF_MATCH;
 use uuid::Uuid;
 
 use super::cas::{Swap, expect_version};
 use super::listing::{PAGE_ITEMS_MAX, Page, Under};
 use super::write::{Life, Ttl, WaitOption, parse_uuid, read_value, with_charset};
 use crate::api::{Envelope, SupersededItem};
-use crate::cli::client::{Client, RESPONSE_TIMEOUT, key_path, prefix_path, query_value};
+use crate::cli::client::{
+    Client, NodeRequest, RESPONSE_TIMEOUT, key_path, prefix_path, query_value,
+};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::output::envelope::{or_dash, preview_chars, short_time};
@@ -144,8 +145,7 @@ impl SupersededItem<'_> {
             }
             // reports omit large winning values, so read it from the key
             (None, Side::Winner) => {
-                let request = client.request(Method::GET, &key_path("kv", key));
-                let request = request.header(IF_MATCH, format!("\"{}\"", write.uuid));
+                let request = NodeRequest::get(&key_path("kv", key)).if_uuid(Some(write.uuid));
                 let response = client.send(request).await;
                 client.value(response.map_err(|error| explain_conflict(key, error))?).await?
             }
@@ -205,7 +205,7 @@ fn distrust(report: &SupersededItem<'_>) -> String {
 async fn dismiss(client: &Client, report: &SupersededItem<'_>) -> Result<Vec<u8>> {
     let mut path = format!("{}?uuid={}", key_path("superseded", &report.key), report.lost.uuid);
     path.extend(report.site.as_ref().map(|site| format!("&site={}", query_value(site))));
-    client.fetch(client.request(Method::DELETE, &path), RESPONSE_TIMEOUT).await
+    client.fetch(NodeRequest::for_this_node(Method::DELETE, &path), RESPONSE_TIMEOUT).await
 }
 
 /// Calls `each` for every page of reports, up to `limit` reports. Returns how many there were.
@@ -221,7 +221,8 @@ async fn for_each_page(
     let mut since = String::new();
     while listed < limit {
         let size = (limit - listed).min(PAGE_ITEMS_MAX);
-        let body = client.get(&format!("{path}?exact=true&limit={size}{since}")).await?;
+        let body =
+            client.get_from_this_node(&format!("{path}?exact=true&limit={size}{since}")).await?;
         let page: Page<'_> = client.parse(&body)?;
         each(&page)?;
         listed += page.items.len() as u64;

@@ -8,7 +8,6 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use bytes::Bytes;
 use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
 use serde::Deserialize;
@@ -17,7 +16,7 @@ use uuid::Uuid;
 
 use super::write::{WaitOption, read_all};
 use crate::api::{TxnOutcome, TxnResult};
-use crate::cli::client::Client;
+use crate::cli::client::{Client, NodeRequest};
 use crate::cli::error::{CliError, Result};
 use crate::cli::output::envelope::{Keyed, or_dash, start};
 use crate::cli::output::{Grid, Output, printable};
@@ -55,23 +54,23 @@ nodes receive the writes individually and may briefly show only some of them.
 The exit status is 0 whichever branch runs. In scripts, use `-o json` and check `succeeded`."#;
 
 pub async fn txn(client: &Client, from: &Path, wait: WaitOption, out: &mut Output<'_>) -> Result {
-    let text = Bytes::from(read(from)?);
-    let request = client
-        .request(Method::POST, &wait.on("/txn".to_owned()))
+    let text = read(from)?;
+    // If this does not parse, the node rejects it and says why.
+    let file: TxnFile = serde_json::from_slice(&text).unwrap_or_default();
+    let request = NodeRequest::write(Method::POST, &wait.on("/txn".to_owned()))
         .header(CONTENT_TYPE, ContentType::json().as_str())
-        .body(text.clone());
+        .uuid(file.uuid)
+        .body(text);
     let body = client.fetch(request, wait.timeout()).await?;
     let outcome: TxnOutcome<'_> = client.parse(&body)?;
     if out.is_json() {
         return out.json(&body);
     }
-    // the node accepted the request, so it should parse
-    let request: Request = serde_json::from_slice(&text).unwrap_or_default();
-    out.line(&verdict(&request, &outcome))?;
+    out.line(&verdict(&file, &outcome))?;
     if outcome.results.is_empty() {
         return Ok(());
     }
-    let branch = if outcome.succeeded { &request.success } else { &request.failure };
+    let branch = if outcome.succeeded { &file.success } else { &file.failure };
     let requested_key = |index: usize| Some(branch.get(index)?.get("get")?.key.as_str());
     let results = outcome.results.iter().enumerate();
     let rows: Vec<_> = results.map(|(index, done)| row(done, requested_key(index))).collect();
@@ -101,18 +100,19 @@ fn read(from: &Path) -> Result<Vec<u8>> {
     Ok(text)
 }
 
-/// The keys from the request, which the response does not always include.
+/// The transaction's uuid, and its keys, which the response does not always include.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Request {
+struct TxnFile {
+    uuid: Option<Uuid>,
     compare: Vec<Keyed>,
     success: Vec<BTreeMap<String, Keyed>>,
     failure: Vec<BTreeMap<String, Keyed>>,
 }
 
 /// Describes which branch ran and why.
-fn verdict(request: &Request, outcome: &TxnOutcome<'_>) -> String {
-    let all = request.compare.len();
+fn verdict(file: &TxnFile, outcome: &TxnOutcome<'_>) -> String {
+    let all = file.compare.len();
     if outcome.succeeded {
         return match all {
             0 => "nothing to compare: ran `success`".to_owned(),
@@ -120,7 +120,7 @@ fn verdict(request: &Request, outcome: &TxnOutcome<'_>) -> String {
             all => format!("all {all} comparisons passed: ran `success`"),
         };
     }
-    let name = |&index: &u32| match request.compare.get(index as usize) {
+    let name = |&index: &u32| match file.compare.get(index as usize) {
         Some(Keyed { key }) => format!("{index} ({})", printable(key)),
         None => index.to_string(),
     };

@@ -13,10 +13,10 @@ use uuid::Uuid;
 use super::listing::ConsistencyOption;
 use super::write::{
     Life, Retry, Ttl, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
-    send_write, with_uuids,
+    send_write,
 };
 use crate::api::{Envelope, Erased, Written};
-use crate::cli::client::{Client, LONG_TIMEOUT, key_path, prefix_path};
+use crate::cli::client::{Client, LONG_TIMEOUT, NodeRequest, key_path, prefix_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::output::Output;
 use crate::cli::words::{count, parse_duration};
@@ -132,7 +132,7 @@ async fn get(
 ) -> Result {
     let query = if out.is_json() { "?format=envelope" } else { "" };
     let path = consistency.on(wait.on(key_path("kv", key) + query));
-    let request = client.request(Method::GET, &path);
+    let request = NodeRequest::get(&path);
     let response = client.send_within(request, wait.timeout()).await?;
     if !out.is_json() {
         return client.copy(response, out).await;
@@ -147,13 +147,12 @@ pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
     let (content_type, warning) =
         value.choose_type(args.types, client, &args.key, args.if_absent, &args.retry).await?;
     let path = key_path("kv", &args.key) + &args.life.ttl.map(Ttl::query).unwrap_or_default();
-    let mut request = client
-        .request(Method::PUT, &args.wait.on(path))
+    let mut request = NodeRequest::write_key(Method::PUT, &args.wait.on(path), &args.key)
         .header(CONTENT_TYPE, content_type.as_str());
     if args.if_absent {
         request = request.header(IF_NONE_MATCH, "*");
     }
-    let request = with_uuids(request, args.if_uuid, &args.retry);
+    let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
     send_write(client, request.body(value.bytes), args.wait, "put", out).await?;
     if let Some(warning) = warning {
         note(&warning);
@@ -169,8 +168,9 @@ pub async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
         return Err(CliError::usage("--if-uuid can only be used with a single key"));
     }
     for_each_key(&args.keys, out, async |key, out| {
-        let request = client.request(Method::DELETE, &args.wait.on(key_path("kv", key)));
-        let request = with_uuids(request, args.if_uuid, &args.retry);
+        let request =
+            NodeRequest::write_key(Method::DELETE, &args.wait.on(key_path("kv", key)), key);
+        let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
         send_write(client, request, args.wait, "deleted", out).await
     })
     .await
@@ -182,7 +182,7 @@ async fn del_below(client: &Client, args: &Del, out: &mut Output<'_>) -> Result 
         return Err(CliError::usage("this would delete every key; add --all to confirm"));
     }
     let all = if args.all { "?all=true" } else { "" };
-    let request = client.request(Method::DELETE, &format!("{path}{all}"));
+    let request = NodeRequest::write(Method::DELETE, &format!("{path}{all}"));
     let body = client.fetch(request, LONG_TIMEOUT).await?;
     let Erased { deleted } = client.parse(&body)?;
     out.json_or_text(&body, &format!("deleted {}", count(deleted, "key")))
@@ -225,10 +225,10 @@ pub async fn patch(client: &Client, args: Patch, out: &mut Output<'_>) -> Result
     let is_list = patch.trim_ascii_start().starts_with(b"[");
     let form = if is_list { "json-patch" } else { "merge-patch" };
     let at = key_path("kv", &args.key) + &args.ttl.map(Ttl::query).unwrap_or_default();
-    let request = client.request(Method::PATCH, &at);
+    let request = NodeRequest::write_key(Method::PATCH, &at, &args.key);
     let counters = incremented_paths(&patch);
     let request = request.header(CONTENT_TYPE, format!("application/{form}+json")).body(patch);
-    let request = with_uuids(request, args.if_uuid, &args.retry);
+    let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
     let describe = |written: &Written<'_>| {
         let numbers = counters.iter().filter_map(|path| {
             let number = select(written.data.as_deref()?, path)?;
@@ -296,8 +296,8 @@ fn parse_ttl(text: &str) -> Result<String, String> {
 
 pub async fn touch(client: &Client, args: &Touch, out: &mut Output<'_>) -> Result {
     let path = key_path("touch", &args.key) + "?ttl=" + &args.ttl;
-    let request = client.request(Method::POST, &args.wait.on(path));
-    let request = with_uuids(request, args.if_uuid, &args.retry);
+    let request = NodeRequest::write_key(Method::POST, &args.wait.on(path), &args.key);
+    let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
     send_write(client, request, args.wait, "touched", out).await
 }
 

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use reqwest::Method;
 use reqwest::header::IF_NONE_MATCH;
 use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::write::{WAIT_MAX, WaitOption, parse_uuid};
 use crate::cli::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
-use crate::cli::client::{Client, key_path};
+use crate::cli::client::{Client, NodeRequest, key_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::words::parse_duration;
 use crate::clock::Clock;
@@ -56,7 +55,7 @@ pub async fn wait(client: &Client, args: &WaitFor) -> Result {
     loop {
         // a node limits waiting requests, so only ask to wait if that is known to be necessary
         let wait = WaitOption { wait: std::mem::take(&mut unmet).then(|| left().min(WAIT_MAX)) };
-        let mut request = client.request(Method::HEAD, &wait.on(key_path("kv", &args.key)));
+        let mut request = NodeRequest::head(&wait.on(key_path("kv", &args.key)));
         if let Some(known) = &known {
             request = request.header(IF_NONE_MATCH, known);
         }

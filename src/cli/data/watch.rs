@@ -1,12 +1,12 @@
 //! The `watch` command, which streams changes as Server-Sent Events and reconnects automatically.
 
-use reqwest::Method;
+use reqwest::header::HeaderName;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use crate::api::Envelope;
 use crate::cli::client::retry::{RETRY_WAIT, RETRY_WAIT_MAX, retry_after};
-use crate::cli::client::{Client, prefix_path};
+use crate::cli::client::{Client, NodeRequest, prefix_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::output::envelope::{Keyed, preview_chars};
@@ -73,9 +73,9 @@ async fn follow(
     position: &mut Option<String>,
     out: &mut Output<'_>,
 ) -> Result {
-    let mut request = client.request(Method::GET, &prefix_path("watch", prefix));
+    let mut request = NodeRequest::get(&prefix_path("watch", prefix));
     if let Some(position) = position {
-        request = request.header("last-event-id", position.as_str());
+        request = request.header(HeaderName::from_static("last-event-id"), position.as_str());
     }
     let mut response = client.send(request).await?;
     let mut buffer = Vec::new();

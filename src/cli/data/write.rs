@@ -9,13 +9,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use reqwest::header::IF_MATCH;
-use reqwest::{Method, RequestBuilder};
 use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
 use crate::api::Written;
-use crate::cli::client::{Client, IDEMPOTENCY_KEY, RESPONSE_TIMEOUT, content_type, key_path};
+use crate::cli::client::{Client, NodeRequest, RESPONSE_TIMEOUT, content_type, key_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::output::{Output, SHORT_ID_CHARS};
 use crate::cli::words::parse_duration;
@@ -40,21 +38,6 @@ pub struct Retry {
     /// the same node (any node, under strong/) returns the original result without writing again
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     pub uuid: Option<Uuid>,
-}
-
-/// Adds the headers for `--if-uuid` and `--uuid` to a write.
-pub fn with_uuids(
-    mut request: RequestBuilder,
-    if_uuid: Option<Uuid>,
-    retry: &Retry,
-) -> RequestBuilder {
-    if let Some(uuid) = if_uuid {
-        request = request.header(IF_MATCH, format!("\"{uuid}\""));
-    }
-    if let Some(uuid) = retry.uuid {
-        request = request.header(IDEMPOTENCY_KEY, uuid.to_string());
-    }
-    request
 }
 
 pub fn parse_uuid(text: &str) -> Result<Uuid, String> {
@@ -205,10 +188,10 @@ pub fn with_charset(content_type: ContentType, value: &[u8]) -> ContentType {
 
 /// Returns the type of the value at `path`, or `None` if there is no value.
 async fn stored_type(client: &Client, path: &str) -> Result<Option<ContentType>> {
-    let mut response = client.send(client.request(Method::HEAD, path)).await;
+    let mut response = client.send(NodeRequest::head(path)).await;
     if response.as_ref().is_err_and(|e| !matches!(e.status(), None | Some(401 | 403 | 404))) {
         // a HEAD response has no body to explain the error
-        response = client.send(client.request(Method::GET, path)).await;
+        response = client.send(NodeRequest::get(path)).await;
     }
     match response {
         Err(error) if error.status() == Some(404) => Ok(None),
@@ -249,7 +232,7 @@ pub fn read_all(from: &mut dyn Read, path: &Path, what: &str, bytes_max: usize) 
 /// condition is also printed to standard output, because it includes the current record.
 pub async fn send_write(
     client: &Client,
-    request: RequestBuilder,
+    request: NodeRequest,
     wait: WaitOption,
     verb: &str,
     out: &mut Output<'_>,
@@ -260,7 +243,7 @@ pub async fn send_write(
 /// Like [`send_write`], but `describe` supplies the start of the line.
 pub async fn send_and_describe(
     client: &Client,
-    request: RequestBuilder,
+    request: NodeRequest,
     wait: WaitOption,
     describe: impl FnOnce(&Written<'_>) -> String,
     out: &mut Output<'_>,

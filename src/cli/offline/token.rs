@@ -11,7 +11,7 @@ use super::files;
 use crate::api::Revocation;
 use crate::api::request::RevokeBody;
 use crate::certificate::files::readable_by_others;
-use crate::cli::client::{Client, RESPONSE_TIMEOUT};
+use crate::cli::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::cli::error::{CliError, Result};
 use crate::cli::output::{Output, printable};
 use crate::cli::words::parse_duration;
@@ -171,7 +171,8 @@ fn show(token: &str, out: &mut Output<'_>) -> Result {
 
 async fn revoke(client: &Client, token: &str, out: &mut Output<'_>) -> Result {
     let body = json!(RevokeBody { jti: id_of(token)? });
-    let request = client.request(Method::POST, "/access/revocations").body(body.to_string());
+    let request =
+        NodeRequest::for_this_node(Method::POST, "/access/revocations").body(body.to_string());
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
     let Revocation { jti, kept_until, .. } = client.parse(&body)?;
     out.json_or_text(

@@ -8,16 +8,12 @@ use axum::response::{IntoResponse, Response};
 use uuid::Uuid;
 
 use super::{ok, with_position, with_scope};
-use crate::api::code::Code;
+use crate::api::code::{Code, WEAK_TAG};
 use crate::api::envelope::ContentForm;
 use crate::api::{Envelope, Problem};
 use crate::ops::{Error, Extra, FailedCondition};
 
 pub(in crate::http) const PROBLEM_JSON: &str = "application/problem+json";
-
-const WEAK_TAG: &str = "If-Match has the current version as a weak tag (`W/\"...\"`), which never \
-                        matches. A proxy is compressing responses and weakening their ETags. \
-                        Remove the `W/`, or make the proxy honor `Cache-Control: no-transform`";
 
 /// An error, and how to show it if it is a failed condition.
 pub(in crate::http) struct Rejection {

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use reqwest::header::{ETAG, HeaderName, IF_MATCH};
+use reqwest::header::{ETAG, HeaderName};
 use reqwest::{Method, Response};
 
-use crate::cli::client::{Client, RESPONSE_TIMEOUT, content_type, header_text, key_path};
+use crate::cli::client::{
+    Client, NodeRequest, RESPONSE_TIMEOUT, content_type, header_text, key_path,
+};
 use crate::cli::data::lines::{Lifetime, Line};
 use crate::cli::data::write::Ttl;
 use crate::cli::error::Result;
@@ -27,7 +29,7 @@ pub enum Difference {
 
 /// Reads the record's key and compares the two.
 pub async fn compare(client: &Client, record: &Line) -> Result<Difference> {
-    let request = client.request(Method::GET, &key_path("kv", &record.key));
+    let request = NodeRequest::get(&key_path("kv", &record.key));
     let response = match client.send(request).await {
         Err(error) if error.code() == "key_not_found" => return Ok(Difference::Value),
         // Writing anyway would push out the history that the user asked to keep.
@@ -77,7 +79,7 @@ async fn has_value(client: &Client, mut response: Response, record: &Line) -> Re
 pub async fn touch(client: &Client, record: &Line, etag: &str, ttl: Option<Ttl>) -> Result<bool> {
     let query = ttl.map_or_else(|| "?ttl=none".to_owned(), Ttl::query);
     let path = key_path("touch", &record.key) + &query;
-    let request = client.request(Method::POST, &path).header(IF_MATCH, etag);
+    let request = NodeRequest::write_key(Method::POST, &path, &record.key).if_match(etag);
     match client.fetch(request, RESPONSE_TIMEOUT).await {
         Ok(_) => Ok(true),
         // The value has changed since it was read, or the node has conditional writes turned off.

@@ -21,9 +21,8 @@ use self::source::{Found, Place};
 use super::lines::{Lifetime, Line};
 use super::write::Ttl;
 use crate::api::Written;
-use crate::cli::client::failover::is_in_doubt;
 use crate::cli::client::retry::with_retries;
-use crate::cli::client::{Client, RESPONSE_TIMEOUT, key_path};
+use crate::cli::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::output::{Counter, Output, size};
@@ -247,7 +246,7 @@ async fn store_all(
                 // A retry stores the same value. But under strong/, it could undo a swap that has
                 // built on the first write.
                 let attempt = async || match store(client, clock, args, &record).await {
-                    Err(error) if key.is_strong() && is_in_doubt(&error) => Ok(Err(error)),
+                    Err(error) if key.is_strong() && error.is_in_doubt() => Ok(Err(error)),
                     stored => stored.map(Ok),
                 };
                 let outcome = with_retries(reached, attempt).await.flatten();
@@ -291,8 +290,8 @@ async fn store(client: &Client, clock: &Clock, args: &Import, record: &Line) -> 
         Difference::Lifetime(_) | Difference::Value => {}
     }
     let path = key_path("kv", &record.key) + &ttl.map(Ttl::query).unwrap_or_default();
-    let mut request =
-        client.request(Method::PUT, &path).header(CONTENT_TYPE, record.content_type.as_str());
+    let mut request = NodeRequest::write_key(Method::PUT, &path, &record.key)
+        .header(CONTENT_TYPE, record.content_type.as_str());
     if args.if_absent {
         request = request.header(IF_NONE_MATCH, "*");
     }

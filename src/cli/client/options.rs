@@ -1,0 +1,114 @@
+//! The options that say which nodes to talk to, and with which token.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
+use reqwest::Url;
+use reqwest::header::{AUTHORIZATION, HeaderName, HeaderValue};
+
+use crate::cli::error::{CliError, Result};
+
+const DEFAULT_URL: &str = "http://127.0.0.1:8080";
+
+/// Global options for connecting and authenticating to a node.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Client options")]
+pub struct Connection {
+    /// URL of the node, or several separated by commas. Reads and requests for strong keys move on
+    /// to the next if one fails, and other writes if one cannot be reached
+    #[arg(long, global = true, env = "KVS_URL", value_name = "URL", default_value = DEFAULT_URL)]
+    pub url: String,
+    /// CA certificates (PEM) for verifying an https:// node, usually the cluster's `ca.pem`.
+    /// Defaults to the system trust store
+    // treat an empty `KVS_CA` as unset
+    #[arg(
+        long,
+        global = true,
+        env = "KVS_CA",
+        value_name = "FILE",
+        value_parser = OsStringValueParser::new().map(PathBuf::from)
+    )]
+    pub ca: Option<PathBuf>,
+    /// Access token. Other users can see this in the process list, so prefer `KVS_TOKEN` or
+    /// --token-file
+    #[arg(long, global = true, value_name = "TOKEN")]
+    pub token: Option<String>,
+    /// Read the access token from a file. Can also be set with `KVS_TOKEN_FILE`
+    #[arg(long, global = true, value_name = "FILE", conflicts_with = "token")]
+    pub token_file: Option<PathBuf>,
+}
+
+impl Connection {
+    /// Returns at least one URL.
+    pub(super) fn urls(&self) -> Result<Vec<String>> {
+        let listed = self.url.split(',').map(str::trim).filter(|url| !url.is_empty());
+        let mut urls = listed.map(check_url).collect::<Result<Vec<_>>>()?;
+        if urls.is_empty() {
+            urls.push(DEFAULT_URL.to_owned());
+        }
+        Ok(urls)
+    }
+
+    /// Builds the `Authorization` header. Options take precedence over environment variables.
+    pub(super) fn authorization(&self) -> Result<Option<(HeaderName, HeaderValue)>> {
+        let token = match (&self.token, &self.token_file) {
+            (None, None) => match (variable("KVS_TOKEN"), variable("KVS_TOKEN_FILE")) {
+                (Some(token), _) => token.to_string_lossy().into_owned(),
+                (None, Some(path)) => read_token_file(Path::new(&path))?,
+                (None, None) => return Ok(None),
+            },
+            (Some(token), _) => token.clone(),
+            (None, Some(path)) => read_token_file(path)?,
+        };
+        if token.trim().is_empty() {
+            return Err(CliError::usage("the token is empty; create one with `kvs token new`"));
+        }
+        let bad = |_| CliError::usage("the token contains invalid characters");
+        let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim())).map_err(bad)?;
+        value.set_sensitive(true);
+        Ok(Some((AUTHORIZATION, value)))
+    }
+}
+
+/// Reads an environment variable, treating an empty one as unset.
+fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
+fn read_token_file(path: &Path) -> Result<String> {
+    std::fs::read_to_string(path).map_err(CliError::file("read", path))
+}
+
+/// Checks a node's URL and removes a trailing `/`.
+fn check_url(text: &str) -> Result<String> {
+    let fail = |problem: &str| {
+        let message =
+            format!("--url (or KVS_URL) `{text}` {problem}; use a URL like {DEFAULT_URL}");
+        Err(CliError::Usage(message))
+    };
+    let Ok(url) = Url::parse(text) else { return fail("is not a URL") };
+    if !matches!(url.scheme(), "http" | "https") || !url.has_host() {
+        return fail("is not an http:// or https:// URL");
+    }
+    if url.query().is_some() || url.fragment().is_some() {
+        return fail("must not have a query or fragment");
+    }
+    Ok(text.trim_end_matches('/').to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_checked_before_anything_is_sent() {
+        assert_eq!(check_url("http://h:1/").unwrap(), "http://h:1");
+        assert_eq!(check_url("http://[::1]:1/base/").unwrap(), "http://[::1]:1/base");
+        assert_eq!(check_url("https://h").unwrap(), "https://h");
+        for bad in ["h:1", "127.0.0.1:1", "ftp://h", "http://", "http://h/?q", "http://h#f"] {
+            let error = check_url(bad).expect_err(bad);
+            assert!(error.exit_code() == 2 && error.to_string().contains(DEFAULT_URL), "{error}");
+        }
+    }
+}
