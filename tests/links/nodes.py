@@ -1,7 +1,5 @@
 """Real kvs processes on the hosts of network.py, and ways to wait for them."""
 
-import http.client
-import json
 import os
 import re
 import shutil
@@ -10,22 +8,14 @@ import subprocess
 import time
 from pathlib import Path
 
+from rig.nodes import PATIENCE, BaseCluster, BaseNode, Failure, eventually, expect
+
 from .network import Internet, Unavailable
 
 GOSSIP, PEER, HTTP = 7946, 7947, 8080
-PATIENCE = 90  # seconds; long enough for a busy machine, and to show by how much a target is missed
 DOWN = r"member .* is down"  # the case `killed` checks that nodes still log this
 CONNECTED = r"connected to the hub"  # and `hub-dies` checks this
 EVERYTHING = ("--write", "")
-
-
-class Failure(Exception):
-    """A case cannot continue."""
-
-
-def expect(condition, problem):
-    if not condition:
-        raise Failure(problem)
 
 
 def endpoint(address, port):
@@ -37,69 +27,35 @@ def values(prefix, count, size):
     return {f"{prefix}/{number}": os.urandom(size) for number in range(count)}
 
 
-class Node:
-    """A `kvs serve` with default settings, whose HTTP API is on its host's loopback interface."""
+class Node(BaseNode):
+    """A node with default settings on a host of its own."""
 
     def __init__(self, cluster, name, host, settings):
-        self.cluster, self.name, self.host, self.process = cluster, name, host, None
-        self.log, self.settings, self.environment = cluster.home / f"{name}.log", dict(settings), {}
-        self.tls = None  # the client's context, if the node serves HTTPS
+        super().__init__(cluster, name, HTTP, settings)
+        self.host = host
         cluster.nodes.append(self)
 
-    def start(self):
-        command = [self.cluster.binary, "serve", *self.arguments()]
-        if self.settings:
-            config = self.cluster.home / f"{self.name}.toml"
-            config.write_text("".join(f"{k} = {json.dumps(v)}\n" for k, v in self.settings.items()))
-            command += ["--config", config]
-        options = dict(self.cluster.options)
-        options["env"] = {**options["env"], **self.environment}
-        with self.host.entered(), open(self.log, "a") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, **options)
-        return self
-
-    def stop(self, kill=False):
-        process, self.process = self.process, None
-        process.kill() if kill else process.terminate()
-        process.wait(PATIENCE)
+    def entered(self):
+        return self.host.entered()
 
     def kvs(self, *arguments):
         with self.host.entered():
             return self.cluster.kvs(*arguments)
 
-    def request(self, method, path, body=None, headers=()):
-        """Returns the status and body. The status is None if the node is not listening yet."""
-        connection = http.client.HTTPConnection("127.0.0.1", HTTP, timeout=PATIENCE)
-        try:
-            with self.host.entered():
-                connection.connect()
-            if self.tls:
-                connection.sock = self.tls.wrap_socket(connection.sock, server_hostname=self.name)
-            connection.request(method, path, body, dict(headers))
-            response = connection.getresponse()
-            return response.status, response.read()
-        except ConnectionRefusedError:
-            return None, b""
-        finally:
-            connection.close()
-
-    def is_ready(self):
-        return self.request("GET", "/health/ready")[0] == 200
-
     def write(self, data, query=""):
         for key, value in data.items():
-            status, body = self.request("PUT", f"/kv/{key}{query}", value)
+            status, body, _ = self.request("PUT", f"/kv/{key}{query}", value)
             expect(status in (200, 201, 204), f"{self.name} refused a write: {status} {body}")
         return data
 
     def has(self, data):
         # Later keys tend to arrive last, so most polls end after one request.
         keys = reversed(list(data))
-        return all(self.request("GET", f"/kv/{key}") == (200, data[key]) for key in keys)
+        return all(self.request("GET", f"/kv/{key}")[:2] == (200, data[key]) for key in keys)
 
     def get(self, path):
-        status, body = self.request("GET", path)
-        return json.loads(body) if status == 200 else {}
+        response = self.request("GET", path)
+        return response.json() if response.status == 200 else {}
 
     def status(self):
         return self.get("/cluster")
@@ -113,22 +69,15 @@ class Member(Node):
         own = {
             "node.name": name,
             "node.data_dir": name,
-            "gossip.key_file": "gossip.key",
             "gossip.seeds": [endpoint(seed, GOSSIP) for seed in seeds],
-            "peer.ca": "ca.pem",
-            "peer.cert": f"{name}.pem",
-            "peer.key": f"{name}-key.pem",
+            **cluster.certify(name),
         }
         super().__init__(cluster, name, host, {**own, **settings})
         self.set_addresses("listen", listen)
-        cluster.kvs("cert", "node", "--dir", ".", name)
 
     def set_addresses(self, kind, address):
         self.settings[f"gossip.{kind}"] = endpoint(address, GOSSIP)
         self.settings[f"peer.{kind}"] = endpoint(address, PEER)
-
-    def arguments(self):
-        return []
 
     def is_joined(self):
         return self.sees(node for node in self.cluster.running() if isinstance(node, Member))
@@ -147,9 +96,7 @@ class Site(Node):
     def __init__(self, cluster, name, host, join, settings=()):
         super().__init__(cluster, name, host, settings)
         self.join = join
-
-    def arguments(self):
-        return ["--join", self.join, "--data-dir", self.name]
+        self.arguments = ["--join", join, "--data-dir", name]
 
     def uplink(self):
         return self.status().get("site", {})
@@ -161,23 +108,11 @@ class Site(Node):
         return re.search(pattern, self.uplink().get("error") or "")
 
 
-class Cluster:
+class Cluster(BaseCluster):
     def __init__(self, binary, home):
-        self.binary, self.home, self.nodes, self.internet = binary, home, [], Internet()
-        # Any other KVS_ variable could override a setting.
-        environment = {k: v for k, v in os.environ.items() if k[:4] != "KVS_" or k == "KVS_LOG"}
-        environment = {k: v for k, v in environment.items() if not k.lower().endswith("_proxy")}
-        self.options = {"cwd": home, "env": environment, "stdin": subprocess.DEVNULL}
+        super().__init__(binary, home)
+        self.internet = Internet()
         self.exchanges = 0
-        self.kvs("cert", "ca", "--dir", ".")
-        self.kvs("gossip-key", "new", "--file", "gossip.key")
-
-    def kvs(self, *arguments):
-        command = [self.binary, *arguments]
-        ended = subprocess.run(command, capture_output=True, timeout=PATIENCE, **self.options)
-        said = (ended.stdout + ended.stderr).decode().strip()
-        expect(ended.returncode == 0, f"{said}\n`kvs {arguments[0]}` failed")
-        return ended.stdout
 
     def start(self, name, seeds=(), listen=None, settings=(), **link):
         """Starts a member on a new host. It listens on the host's address by default."""
@@ -188,7 +123,7 @@ class Cluster:
         """Registers a site and gives it a new host, but does not start it."""
         join = self.home / f"{name}.join"
         join.touch(0o600)
-        join.write_bytes(member.kvs("site", "add", name, *scope, *(f"--hub={h}" for h in hubs)))
+        join.write_text(member.kvs("site", "add", name, *scope, *(f"--hub={h}" for h in hubs)))
         return Site(self, name, self.internet.host(**link), join, settings)
 
     def start_sites(self, count, member, **options):
@@ -231,12 +166,7 @@ class Cluster:
     def wait(self, what, condition, limit=PATIENCE):
         """Returns the seconds until `condition` holds."""
         began = time.monotonic()
-        while not condition():
-            self.check_running()
-            waited = time.monotonic() - began
-            expect(waited < limit, f"not within {limit:.0f} s: {what}")
-            # Polling less often as time passes spares the cores, and errs by about 2 %.
-            time.sleep(min(0.02 + waited / 50, 0.5))
+        eventually(what, lambda: condition() or self.check_running(), limit)
         return time.monotonic() - began
 
     def wait_each(self, what, items, condition, limit=PATIENCE):

@@ -13,10 +13,10 @@ expect.set_options(timeout=1000 * PATIENCE)
 
 
 @contextmanager
-def chromium():
+def chromium(*arguments):
     path = next(filter(None, map(shutil.which, ["chromium", "chromium-browser", "google-chrome"])))
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=path)
+        yield playwright.chromium.launch(executable_path=path, args=list(arguments))
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 //! descriptors and other local users.
 
 mod browsers;
-mod chromium;
 mod crowds;
 mod descriptors;
 mod floods;

@@ -1,37 +1,22 @@
-"""Real kvs nodes on loopback for the tests of the page and of Consul's API.
+"""Real kvs nodes on loopback for the tests of the page and of programs written for Consul.
 
 All UDP between the nodes passes through a relay, so a node can be cut off without root.
 """
 
-import http.client
 import json
 import os
 import selectors
 import signal
 import socket
-import subprocess
 import tempfile
 import threading
-import time
-from collections import namedtuple
 from pathlib import Path
 
-PATIENCE = 60  # seconds, for a busy machine
-# Any KVS_ variable could override a setting.
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("KVS_")}
+from .nodes import BaseCluster, BaseNode, eventually
 
 
 def binary():
     return os.path.abspath(os.environ["KVS_TEST_BIN"])
-
-
-def eventually(what, condition, limit=PATIENCE):
-    """Returns the first true result of `condition`."""
-    deadline = time.monotonic() + limit
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"not within {limit} s: {what}"
-        time.sleep(0.05)
-    return result
 
 
 def bound(kind):
@@ -50,26 +35,6 @@ def free_port(kind=socket.SOCK_STREAM):
                 return port
             except OSError:
                 continue
-
-
-class Response(namedtuple("Response", "status headers body")):
-    def json(self):
-        return json.loads(self.body)
-
-
-def request(port, method, path, body=None, headers=None):
-    """The status is None if nothing is listening."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
-    try:
-        connection.request(
-            method, path, body.encode() if isinstance(body, str) else body, headers or {}
-        )
-        response = connection.getresponse()
-        return Response(response.status, response.headers, response.read())
-    except ConnectionRefusedError:
-        return Response(None, {}, b"")
-    finally:
-        connection.close()
 
 
 class Relay:
@@ -105,38 +70,22 @@ class Relay:
         self.selector.close()
 
 
-class Node:
+class Node(BaseNode):
     def __init__(self, cluster, name, settings):
-        self.cluster = cluster
-        self.name = name
-        self.process = None
-        self.port = free_port()
-        self.address = f"127.0.0.1:{self.port}"
+        port = free_port()
+        self.address = f"127.0.0.1:{port}"
         self.url = f"http://{self.address}"
-        self.log = cluster.home / f"{name}.log"
         self.udp_ports = []
-        self.environment = {}
-        self.settings = {
-            "node.name": name,
-            "node.data_dir": name,
-            "http.listen": self.address,
-            **settings,
-        }
+        own = {"node.name": name, "node.data_dir": name, "http.listen": self.address}
+        super().__init__(cluster, name, port, {**own, **settings})
 
     def start(self):
-        config = self.cluster.home / f"{self.name}.toml"
-        config.write_text(
-            "".join(f"{name} = {json.dumps(it)}\n" for name, it in self.settings.items())
-        )
-        with open(self.log, "a") as log:
-            self.process = self.cluster.spawn(
-                [binary(), "serve", "--config", config], self.environment, stdout=log, stderr=log
-            )
+        super().start()
         eventually(f"{self.name} listens", lambda: self.get("/health/live").status == 200)
+        return self
 
     def kill(self):
-        self.process.kill()
-        self.process.wait()
+        self.stop(kill=True)
 
     def cut(self):
         self.cluster.relay.cut.update(self.udp_ports)
@@ -148,7 +97,7 @@ class Node:
         """Sends the cluster's admin token, if it has one, unless `token` is given."""
         token = self.cluster.admin if token is None else token
         credentials = {"authorization": f"Bearer {token}"} if token else {}
-        return request(self.port, method, path, body, {**credentials, **(headers or {})})
+        return super().request(method, path, body, {**credentials, **(headers or {})})
 
     def get(self, path, **options):
         return self.request("GET", path, **options)
@@ -182,14 +131,13 @@ class Uplink:
             self.socket.sendto(data, self.site if sender == self.hub else self.hub)
 
 
-class Cluster:
+class Cluster(BaseCluster):
     """A context manager for `names` that all vote. A single node runs without clustering."""
 
     def __init__(self, *names, settings=None, tokens=False):
         self.directory = tempfile.TemporaryDirectory()
-        self.home = Path(self.directory.name)
+        super().__init__(binary(), Path(self.directory.name))
         self.relay = Relay()
-        self.processes = []
         self.admin = ""
         settings = {"clustering_enabled": len(names) > 1, **(settings or {})}
         if tokens:
@@ -201,11 +149,8 @@ class Cluster:
             self.connect()
 
     def connect(self):
-        self.kvs("cert", "ca", "--dir", ".")
-        self.kvs("gossip-key", "new", "--file", "gossip.key")
         seeds = []
         for node in self.nodes:
-            self.kvs("cert", "node", "--dir", ".", node.name)
             for door in ["gossip", "peer"]:
                 port = free_port(socket.SOCK_DGRAM)
                 node.udp_ports.append(port)
@@ -213,12 +158,9 @@ class Cluster:
                 node.settings[f"{door}.advertise"] = self.relay.face(port)
             seeds.append(node.settings["gossip.advertise"])
             node.settings = {
-                "gossip.key_file": "gossip.key",
+                **self.certify(node.name),
                 "gossip.seeds": seeds,
                 "gossip.probe_period": "500ms",
-                "peer.ca": "ca.pem",
-                "peer.cert": f"{node.name}.pem",
-                "peer.key": f"{node.name}-key.pem",
                 "sync.interval": "2s",
                 "sync.bootstrap_wait": "2s",
                 **node.settings,
@@ -232,7 +174,7 @@ class Cluster:
         for node in self.nodes:
             node.start()
         for node in self.nodes:
-            eventually(f"{node.name} is ready", lambda: node.get("/health/ready").status == 200)
+            eventually(f"{node.name} is ready", node.is_ready)
         founding = {"voters": [node.name for node in self.nodes[:3]], "init": True, "force": True}
         assert self.nodes[0].put("/quorum", json.dumps(founding)).status == 200
         for node in self.nodes:
@@ -244,8 +186,7 @@ class Cluster:
         site = Node(self, name, {})
         del site.settings["node.name"]
         site.environment["KVS_JOIN"] = join
-        site.start()
-        return site
+        return site.start()
 
     def add_unused_sites(self, count):
         for number in range(count):
@@ -265,27 +206,6 @@ class Cluster:
             if failure:
                 print(f"--- {name}", *text.splitlines()[-8:], sep="\n")
             assert "panicked" not in text, text
-
-    def spawn(self, command, env=None, **options):
-        """Starts a program that ends with the cluster."""
-        options = {
-            "cwd": self.home,
-            "stdin": subprocess.DEVNULL,
-            "start_new_session": True,
-            **options,
-        }
-        self.processes.append(
-            subprocess.Popen(command, env={**ENVIRONMENT, **(env or {})}, **options)
-        )
-        return self.processes[-1]
-
-    def kvs(self, *arguments, **options):
-        command = [binary(), *arguments]
-        ended = subprocess.run(
-            command, cwd=self.home, env=ENVIRONMENT, capture_output=True, text=True, **options
-        )
-        assert ended.returncode == 0, ended
-        return ended.stdout.strip()
 
     def token(self, *scopes, sub="test", expires="1h"):
         options = [word for scope in scopes for word in ["--scope", scope]]
