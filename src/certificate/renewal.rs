@@ -42,12 +42,12 @@ pub(crate) struct Loaded<T> {
     pub(crate) authorities: Vec<String>,
 }
 
-type Load<T> = Arc<dyn Fn() -> Result<Loaded<T>, CertificateError> + Send + Sync>;
+type Loader<T> = Arc<dyn Fn() -> Result<Loaded<T>, CertificateError> + Send + Sync>;
 
 /// Watches one listener's certificate files.
 pub struct Renewal<T> {
     files: DoorFiles,
-    load: Load<T>,
+    load: Loader<T>,
     clock: Clock,
     /// The validity period of the current certificate.
     validity: (Timestamp, Timestamp),

@@ -31,7 +31,7 @@ pub enum CliError {
     File { verb: &'static str, path: PathBuf, error: io::Error },
     /// The node rejected the request.
     #[error("{}", .0.message)]
-    Rejected(Box<Rejection>),
+    Rejected(Box<ErrorResponse>),
     /// The command ran but did not succeed, for example because it timed out.
     #[error("{message}")]
     Failed { code: &'static str, message: String },
@@ -69,7 +69,7 @@ pub enum CliError {
 
 /// An error response from a node (RFC 9457).
 #[derive(Debug)]
-pub struct Rejection {
+pub struct ErrorResponse {
     pub status: u16,
     /// `None` if the body is not a problem document.
     pub code: Option<String>,
@@ -138,7 +138,7 @@ impl CliError {
         self.rejection().is_some_and(|rejection| rejection.message.contains(UUID_FORGOTTEN))
     }
 
-    fn rejection(&self) -> Option<&Rejection> {
+    fn rejection(&self) -> Option<&ErrorResponse> {
         match self {
             Self::Rejected(rejection) => Some(rejection),
             Self::Context { cause, .. } => cause.rejection(),
@@ -209,7 +209,7 @@ mod tests {
         let body = b"{\"code\":\"syncing\",\n\"status\":503}".to_vec();
         let code = Some("syncing".to_owned());
         let message = "no".to_owned();
-        CliError::Rejected(Box::new(Rejection {
+        CliError::Rejected(Box::new(ErrorResponse {
             status: 503,
             code,
             message,

@@ -33,7 +33,7 @@ use clap_complete::Shell;
 use rustix::fs::Mode;
 use rustix::process::umask;
 
-use self::client::{Client, Connection};
+use self::client::{Client, ClientOptions};
 use self::cluster::{backup, init, manage, quorum, site, ui};
 pub use self::data::lines;
 use self::data::listing::{self, ConsistencyOption, Under};
@@ -79,7 +79,7 @@ Run `kvs COMMAND --help` for details on a command.";
 #[command(disable_help_subcommand = true)]
 struct Arguments {
     #[command(flatten)]
-    connection: Connection,
+    connection: ClientOptions,
     /// Output format
     #[arg(
         short,
@@ -121,7 +121,7 @@ enum Command {
     #[command(visible_alias = "rm")]
     Del(values::Del),
     /// Update a JSON value atomically: set or remove fields, increment or append
-    Patch(values::Patch),
+    Patch(values::PatchArgs),
     /// Change a key's expiry without rewriting its value
     Touch(values::Touch),
     /// Edit a value in your text editor
@@ -134,9 +134,9 @@ enum Command {
     /// Compare and swap: write a key only if it is in the expected state
     Cas(cas::Cas),
     /// List, print or restore earlier values of a key
-    History(history::History),
+    History(history::HistoryArgs),
     /// List and resolve writes that lost a merge conflict
-    Superseded(superseded::Superseded),
+    Superseded(superseded::SupersededArgs),
     /// Check, write and read several keys in one atomic transaction
     #[command(after_help = txn::AFTER_HELP)]
     Txn {
@@ -155,7 +155,7 @@ enum Command {
     },
     /// List all keys under a prefix in sorted order
     #[command(visible_alias = "list")]
-    Scan(listing::Scan),
+    Scan(listing::ScanArgs),
     /// Stream changes under a prefix
     #[command(after_help = watch::AFTER_HELP)]
     Watch {
@@ -221,10 +221,10 @@ enum Command {
     Cert(identity::Cert),
     /// Create, inspect and revoke access tokens
     #[command(subcommand)]
-    Token(token::Token),
+    Token(token::TokenCommand),
     /// Create the cluster secret or rotate its gossip key
     #[command(subcommand)]
-    GossipKey(identity::GossipKey),
+    GossipKey(identity::GossipKeyCommand),
     /// Create a verified backup of a running node, stored on that node's machine
     Backup {
         /// Directory to create under the node's `backup.dir`. Defaults to a timestamped name

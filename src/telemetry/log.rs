@@ -31,7 +31,7 @@ const LEVEL_ALIASES: [(&str, &str); 4] =
     [("warning", "warn"), ("err", "error"), ("information", "info"), ("none", "off")];
 
 /// Set by [`start`].
-static QUEUE: OnceLock<Arc<Queue>> = OnceLock::new();
+static QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
 static LOST: OnceLock<Counter> = OnceLock::new();
 
 /// The format of log lines on stderr.
@@ -56,7 +56,7 @@ pub(super) fn lost_lines() -> Counter {
 /// Fails if `level` is invalid.
 pub fn start(format: LogFormat, level: Option<&str>) -> Result<(), String> {
     let filter = EnvFilter::new(directives(level.unwrap_or_default())?);
-    let queue = Arc::new(Queue::new(lost_lines()));
+    let queue = Arc::new(LogQueue::new(lost_lines()));
     if QUEUE.set(Arc::clone(&queue)).is_err() {
         return Ok(());
     }
@@ -90,7 +90,7 @@ fn subscriber(
     format: LogFormat,
     coloured: bool,
     filter: EnvFilter,
-    queue: Arc<Queue>,
+    queue: Arc<LogQueue>,
     repeats: Option<Repeats>,
 ) -> Dispatch {
     let base = tracing_subscriber::fmt().with_env_filter(filter).with_writer(queue);
@@ -219,7 +219,7 @@ fn is_path(text: &str) -> bool {
 /// Formats the warning about dropped lines.
 fn notice(format: LogFormat, coloured: bool, lost: u64) -> Vec<u8> {
     // The real queue may be full, so format the line into a temporary one.
-    let queue = Arc::new(Queue::new(Counter::default()));
+    let queue = Arc::new(LogQueue::new(Counter::default()));
     let subscriber = subscriber(format, coloured, EnvFilter::new("warn"), Arc::clone(&queue), None);
     tracing::dispatcher::with_default(&subscriber, || {
         tracing::warn!(lost, "log lines were lost because stderr was blocked or closed");
@@ -228,7 +228,7 @@ fn notice(format: LogFormat, coloured: bool, lost: u64) -> Vec<u8> {
 }
 
 /// Each call queues one complete line and never fails.
-impl Write for &Queue {
+impl Write for &LogQueue {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.push(bytes.to_vec());
         Ok(bytes.len())
@@ -239,7 +239,7 @@ impl Write for &Queue {
 }
 
 /// Lines waiting to be written. The lock is never held during I/O.
-struct Queue {
+struct LogQueue {
     state: Mutex<QueueState>,
     /// Signalled when a line is added.
     added: Condvar,
@@ -258,7 +258,7 @@ struct QueueState {
     writing: bool,
 }
 
-impl Queue {
+impl LogQueue {
     fn new(lost_total: Counter) -> Self {
         let state = Mutex::new(QueueState::default());
         Self { state, added: Condvar::new(), written: Condvar::new(), lost_total }
@@ -346,7 +346,7 @@ mod tests {
 
     #[test]
     fn a_repeated_message_is_suppressed_and_counted_until_the_window_ends() {
-        let (queue, repeats) = (Arc::new(Queue::new(Counter::default())), Repeats::default());
+        let (queue, repeats) = (Arc::new(LogQueue::new(Counter::default())), Repeats::default());
         let (filter, limit) = (EnvFilter::new("debug"), Some(repeats.clone()));
         let subscriber = subscriber(LogFormat::Text, false, filter, Arc::clone(&queue), limit);
         tracing::dispatcher::with_default(&subscriber, || {
@@ -390,7 +390,7 @@ mod tests {
 
     #[test]
     fn dropped_lines_are_counted_and_reported() {
-        let queue = Queue::new(Counter::default());
+        let queue = LogQueue::new(Counter::default());
         let mut reader = Reader::default();
         queue.push(b"1\n".to_vec());
         queue.write_next(&mut reader, &lost);
@@ -411,7 +411,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_loses_lines_and_never_waits() {
-        let queue = Queue::new(Counter::default());
+        let queue = LogQueue::new(Counter::default());
         let line = vec![b'x'; QUEUE_BYTES_MAX / 4];
         for _ in 0..6 {
             queue.push(line.clone());

@@ -22,7 +22,7 @@ use reqwest::header::{
 use reqwest::{Method, Response};
 use uuid::Uuid;
 
-pub use self::options::Connection;
+pub use self::options::ClientOptions;
 use self::rejection::read_rejection;
 pub use self::request::NodeRequest;
 use super::error::{CliError, Result};
@@ -81,7 +81,7 @@ pub struct Client {
 
 impl Client {
     /// Validates the options and creates a client. Does not connect yet.
-    pub fn open(connection: &Connection) -> Result<Self> {
+    pub fn open(connection: &ClientOptions) -> Result<Self> {
         let urls = connection.urls()?;
         let token = connection.authorization()?;
         // treat an empty `KVS_CA` as unset

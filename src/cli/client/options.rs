@@ -14,7 +14,7 @@ const DEFAULT_URL: &str = "http://127.0.0.1:8080";
 /// Global options for connecting and authenticating to a node.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Client options")]
-pub struct Connection {
+pub struct ClientOptions {
     /// URL of the node, or several separated by commas. Reads and requests for strong keys move on
     /// to the next if one fails, and other writes if one cannot be reached
     #[arg(long, global = true, env = "KVS_URL", value_name = "URL", default_value = DEFAULT_URL)]
@@ -39,7 +39,7 @@ pub struct Connection {
     pub token_file: Option<PathBuf>,
 }
 
-impl Connection {
+impl ClientOptions {
     /// Returns at least one URL.
     pub(super) fn urls(&self) -> Result<Vec<String>> {
         let listed = self.url.split(',').map(str::trim).filter(|url| !url.is_empty());

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::api::code::WEAK_TAG;
 use crate::api::{Envelope, Problem};
-use crate::cli::error::Rejection;
+use crate::cli::error::ErrorResponse;
 
 /// How much of an error body to quote if it is not a problem document.
 const RAW_BODY_CHARS_MAX: usize = 200;
@@ -17,7 +17,7 @@ pub(super) fn read_rejection(
     retry_after: Option<Duration>,
     challenge: Option<&str>,
     body: Vec<u8>,
-) -> Rejection {
+) -> ErrorResponse {
     let problem: Option<Problem<'_>> = serde_json::from_slice(&body).ok();
     let mut message = match (&problem, challenge) {
         (Some(problem), _) => describe_problem(problem),
@@ -37,7 +37,7 @@ pub(super) fn read_rejection(
     if let Some(wait) = retry_after {
         message = format!("{message}; try again in {} s", wait.as_secs());
     }
-    Rejection {
+    ErrorResponse {
         status,
         code: problem.map(|problem| problem.code.into()),
         message,

@@ -24,11 +24,11 @@ as the others have a majority.";
 #[command(after_help = AFTER_HELP)]
 pub struct QuorumCommand {
     #[command(subcommand)]
-    change: Option<Change>,
+    change: Option<VotersCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Change {
+enum VotersCommand {
     /// Change the voters, and wait until all of them vote
     ///
     /// All new voters and a majority of the old ones must be running.
@@ -64,10 +64,10 @@ struct Names {
 pub async fn quorum(client: &Client, command: QuorumCommand, out: &mut Output<'_>) -> Result {
     let change = command.change.map(|change| {
         let (init, recover) =
-            (matches!(change, Change::Init(_)), matches!(change, Change::Recover(_)));
+            (matches!(change, VotersCommand::Init(_)), matches!(change, VotersCommand::Recover(_)));
         let (Names { voters }, force) = match change {
-            Change::Set(names) => (names, false),
-            Change::Init(it) | Change::Recover(it) => (it.names, it.force),
+            VotersCommand::Set(names) => (names, false),
+            VotersCommand::Init(it) | VotersCommand::Recover(it) => (it.names, it.force),
         };
         QuorumBody { voters, init, recover, force }
     });

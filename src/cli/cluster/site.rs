@@ -43,7 +43,7 @@ pub enum SiteCommand {
         #[command(flatten)]
         site: Name,
         #[command(flatten)]
-        settings: Settings,
+        settings: SiteOptions,
     },
     /// List all sites, or show one in full
     #[command(visible_alias = "ls", alias = "show")]
@@ -60,7 +60,7 @@ pub enum SiteCommand {
         #[command(flatten)]
         site: Name,
         #[command(flatten)]
-        settings: Settings,
+        settings: SiteOptions,
         /// Let it read only what it may write
         #[arg(long, conflicts_with = "read")]
         no_read: bool,
@@ -88,7 +88,7 @@ pub struct Name {
 }
 
 #[derive(Debug, Args)]
-pub struct Settings {
+pub struct SiteOptions {
     /// A prefix that it may read; '' is every key (repeatable)
     #[arg(long, value_name = "PREFIX", value_parser = Prefix::parse)]
     read: Option<Vec<Prefix>>,
@@ -104,8 +104,8 @@ pub struct Settings {
     quota: Option<u64>,
 }
 
-impl From<Settings> for SiteBody {
-    fn from(Settings { read, write, hubs, quota }: Settings) -> Self {
+impl From<SiteOptions> for SiteBody {
+    fn from(SiteOptions { read, write, hubs, quota }: SiteOptions) -> Self {
         Self { public_key: None, read, write, hubs, quota_bytes: quota }
     }
 }

@@ -10,7 +10,9 @@ use reqwest::header::CONTENT_TYPE;
 use serde_json::value::to_raw_value;
 use uuid::Uuid;
 
-use super::write::{Life, Retry, Ttl, TypeOptions, WaitOption, parse_uuid, read_value, send_write};
+use super::write::{
+    Life, Retry, TtlOption, TypeOptions, WaitOption, parse_uuid, read_value, send_write,
+};
 use crate::api::Base64;
 use crate::api::request::{ExpectedBody, SwapBody};
 use crate::cli::client::{Client, NodeRequest, key_path};
@@ -94,7 +96,7 @@ pub async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result {
     let key = args.key.clone();
     let verb = if args.delete { "deleted" } else { "swapped" };
     let wait = args.wait;
-    let (swap, warning) = Swap::from_arguments(client, args, &mut io::stdin()).await?;
+    let (swap, warning) = OwnedSwap::from_arguments(client, args, &mut io::stdin()).await?;
     swap.send(client, &key, wait, verb, out).await?;
     if let Some(warning) = warning {
         note(&warning);
@@ -107,9 +109,9 @@ pub fn expect_version(uuid: Option<Uuid>) -> ExpectedBody<'static> {
     ExpectedBody { absent: uuid.is_none(), uuid, ..ExpectedBody::default() }
 }
 
-pub type Swap = SwapBody<'static>;
+pub type OwnedSwap = SwapBody<'static>;
 
-impl Swap {
+impl OwnedSwap {
     pub fn of_bytes(expected: ExpectedBody<'static>, value: &[u8], kind: &ContentType) -> Self {
         let data_base64 = Some(Base64(value.to_vec().into()));
         let content_type = Some(kind.as_str().to_owned());
@@ -120,7 +122,7 @@ impl Swap {
         Self { expected, delete: true, ..Self::default() }
     }
 
-    pub fn with_ttl(self, ttl: Option<Ttl>) -> Self {
+    pub fn with_ttl(self, ttl: Option<TtlOption>) -> Self {
         // Serializing a string cannot fail.
         Self { ttl: ttl.and_then(|ttl| to_raw_value(&ttl).ok()), ..self }
     }
@@ -209,7 +211,7 @@ mod tests {
             Canned::new(|_| response("200 OK", "Content-Type: application/octet-stream\r\n", ""));
         let (body, ended) = run(Format::Text, async |out| {
             let mut stdin: &[u8] = b"from stdin";
-            out.raw(&Swap::from_arguments(&node.client(), args, &mut stdin).await?.0.body()?)
+            out.raw(&OwnedSwap::from_arguments(&node.client(), args, &mut stdin).await?.0.body()?)
         });
         ended.map(|()| serde_json::from_str(&body).unwrap())
     }
@@ -240,7 +242,7 @@ mod tests {
         let new =
             json!({"expected": expected, "data_base64": "bmV3", "content_type": "text/plain"});
         assert_eq!(body(plain), new);
-        let life = Life { ttl: Ttl::parse("keep").ok() };
+        let life = Life { ttl: TtlOption::parse("keep").ok() };
         let exists = Cas { expect_exists: true, life, retry: Retry { uuid }, ..swap() };
         let expected = json!({"exists": true});
         let new = json!({"expected": expected, "data_base64": "bmV3", "content_type": octets,

@@ -7,7 +7,7 @@ use clap::Args;
 use reqwest::header::CONTENT_TYPE;
 use uuid::Uuid;
 
-use super::cas::{Swap, expect_version};
+use super::cas::{OwnedSwap, expect_version};
 use super::write::{WaitOption, parse_id};
 use crate::api::{self, Revision};
 use crate::cli::client::{Client, NodeRequest, key_path};
@@ -45,7 +45,7 @@ the key changes while the command is running.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub struct History {
+pub struct HistoryArgs {
     /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
@@ -65,7 +65,7 @@ pub struct History {
     restore: Option<String>,
 }
 
-pub async fn history(client: &Client, args: &History, out: &mut Output<'_>) -> Result {
+pub async fn history(client: &Client, args: &HistoryArgs, out: &mut Output<'_>) -> Result {
     let key = &args.key;
     if let Some(id) = &args.get {
         let uuid = expand(client, key, id).await?;
@@ -167,7 +167,7 @@ async fn restore(
     let content_type = content_type
         .ok_or_else(|| client.bad_response("the revision has an invalid content type"))?;
     let value = client.value(response).await?;
-    let swap = Swap::of_bytes(expected, &value, &content_type);
+    let swap = OwnedSwap::of_bytes(expected, &value, &content_type);
     match swap.send(client, key, WaitOption::default(), "restored", out).await {
         Err(error) if error.status() == Some(412) => Err(error.context(|error| {
             format!(
@@ -222,12 +222,12 @@ mod tests {
         })
     }
 
-    fn args() -> History {
-        History { key: Key::parse("a b").unwrap(), limit: None, get: None, restore: None }
+    fn args() -> HistoryArgs {
+        HistoryArgs { key: Key::parse("a b").unwrap(), limit: None, get: None, restore: None }
     }
 
     fn restoring(node: &Canned, uuid: &str, format: Format) -> (String, Result) {
-        let args = History { restore: uuid.parse().ok(), ..args() };
+        let args = HistoryArgs { restore: uuid.parse().ok(), ..args() };
         run(format, async |out| history(&node.client(), &args, out).await)
     }
 
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn a_history_is_a_table_for_people() {
         let node = node(&listing(), "", "");
-        let args = History { limit: Some(2), ..args() };
+        let args = HistoryArgs { limit: Some(2), ..args() };
         let (text, ended) =
             run(Format::Text, async |out| history(&node.client(), &args, out).await);
         assert!(ended.is_ok(), "{ended:?}");
@@ -284,7 +284,7 @@ mod tests {
     fn a_revision_is_printed_byte_for_byte() {
         let node = node(&listing(), "", "");
         let get = |uuid: &str| {
-            let args = History { get: uuid.parse().ok(), ..args() };
+            let args = HistoryArgs { get: uuid.parse().ok(), ..args() };
             run(Format::Json, async |out| history(&node.client(), &args, out).await)
         };
         let (text, ended) = get(OLD);

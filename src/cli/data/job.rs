@@ -60,7 +60,7 @@ const ABSORBED: [Signal; 4] = [Signal::CHILD, Signal::TSTP, Signal::TTIN, Signal
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running command and its descendants. Dropping it kills whatever is left of its group.
-pub struct Job {
+pub struct ChildJob {
     /// Also the command's process ID.
     group: Pid,
     /// `None` once the group is empty, because its ID may then be reused.
@@ -78,7 +78,7 @@ pub struct Job {
     status: Option<WaitStatus>,
 }
 
-impl Job {
+impl ChildJob {
     /// Sets up the command, which does not start until [`Self::wait`] is called. If it cannot be
     /// executed, it prints an error in `format` and exits with status 2.
     pub fn new(command: &[OsString], env: &[(&str, &str)], format: Format) -> io::Result<Self> {
@@ -259,7 +259,7 @@ impl Job {
     }
 }
 
-impl Drop for Job {
+impl Drop for ChildJob {
     fn drop(&mut self) {
         self.dismiss_guard();
     }
@@ -319,7 +319,7 @@ pub fn die_of_interrupt() {
     let _ = Command::new("/bin/sh").args(["-c", "kill -s INT $$; exit 130"]).exec();
 }
 
-/// Runs the step that a [`Job`] started this process for, and returns its result with the format
+/// Runs the step that a [`ChildJob`] started this process for, and returns its result with the format
 /// for errors. Returns `None` for ordinary arguments.
 pub fn run_internal_step(arguments: &[OsString]) -> Option<(Result, Format)> {
     let pid = |text: &OsString| parse_pid(text.to_str()?);

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use super::write::Ttl;
+use super::write::TtlOption;
 use crate::api::{EndLine, present};
 use crate::cli::error::Result;
 use crate::model::{ContentType, Key, Timestamp, nearest_name};
@@ -24,7 +24,7 @@ const END_BYTES_MAX: usize = 64;
 
 /// A record to import.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct ImportLine {
     /// The key to write.
     pub key: Key,
     /// Defaults to JSON for `data`, plain text for `text` and raw bytes otherwise.
@@ -32,25 +32,25 @@ pub struct Line {
     /// The exact bytes to store.
     pub value: Bytes,
     /// When the record expires.
-    pub life: Lifetime,
+    pub life: ImportedLifetime,
 }
 
 /// When an imported record expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lifetime {
+pub enum ImportedLifetime {
     /// It never expires.
     Endless,
     /// It expires at the time given in `expires_at`.
     Until(Timestamp),
     /// It has a `ttl`, measured from the time of the import.
-    Ttl(Ttl),
+    Ttl(TtlOption),
 }
 
 /// The fields allowed in a line. Version fields are accepted but ignored, since an import creates
 /// new versions.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Fields<'a> {
+struct LineFields<'a> {
     key: Key,
     #[serde(borrow, default, deserialize_with = "present")]
     data: Option<&'a RawValue>,
@@ -96,7 +96,7 @@ pub(super) fn end_of_export(line: &[u8]) -> Option<u64> {
     end.end.then_some(end.items)
 }
 
-impl Line {
+impl ImportLine {
     /// Parses one line, excluding the newline.
     ///
     /// # Errors
@@ -107,7 +107,7 @@ impl Line {
                 "expected one JSON object per line, e.g. {\"key\":\"a\",\"data\":1}".to_owned()
             );
         }
-        let envelope: Fields<'_> = serde_json::from_slice(line).map_err(|e| explain(&e))?;
+        let envelope: LineFields<'_> = serde_json::from_slice(line).map_err(|e| explain(&e))?;
         let (value, default_type) = match (envelope.data, envelope.text, envelope.data_base64) {
             (Some(json), None, None) => (json.get().as_bytes().to_vec(), ContentType::json()),
             (None, Some(text), None) => (text.into_bytes(), ContentType::text()),
@@ -127,19 +127,19 @@ impl Line {
     }
 }
 
-fn lifetime(expires_at: Option<&str>, ttl: Option<&RawValue>) -> Result<Lifetime, String> {
+fn lifetime(expires_at: Option<&str>, ttl: Option<&RawValue>) -> Result<ImportedLifetime, String> {
     let ttl = ttl.map(RawValue::get).filter(|text| *text != "null");
     match (expires_at, ttl) {
-        (None, None) => Ok(Lifetime::Endless),
+        (None, None) => Ok(ImportedLifetime::Endless),
         (Some(_), Some(_)) => Err("both expires_at and ttl are set; remove one".to_owned()),
         (Some(text), None) => Timestamp::from_rfc3339(text)
-            .map(Lifetime::Until)
+            .map(ImportedLifetime::Until)
             .ok_or("bad expires_at; expected a time like 2026-11-25T23:00:00.000000Z".to_owned()),
         (None, Some(json)) => {
             // either a number of seconds or a duration string
             let text = serde_json::from_str::<String>(json);
-            let ttl = Ttl::parse(text.as_deref().unwrap_or(json));
-            ttl.map(Lifetime::Ttl).map_err(|e| format!("bad ttl: {e}"))
+            let ttl = TtlOption::parse(text.as_deref().unwrap_or(json));
+            ttl.map(ImportedLifetime::Ttl).map_err(|e| format!("bad ttl: {e}"))
         }
     }
 }
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     fn value(line: &str) -> Result<(String, String), String> {
-        let line = Line::parse(line.as_bytes())?;
+        let line = ImportLine::parse(line.as_bytes())?;
         let text = String::from_utf8(line.value.to_vec()).map_err(|e| e.to_string())?;
         Ok((line.content_type.to_string(), text))
     }
@@ -207,12 +207,12 @@ mod tests {
         let line = r#"{"key":"a/ü","uuid":"u","timestamp":1,"origin":"o","origin_joined_at":1,
             "parent":null,"expires_at":null,"content_type":"text/plain","size":2,
             "data_base64":"aGk="}"#;
-        let line = Line::parse(line.as_bytes()).unwrap();
+        let line = ImportLine::parse(line.as_bytes()).unwrap();
         assert_eq!((line.key.as_str(), line.content_type.as_str()), ("a/ü", "text/plain"));
-        assert_eq!((&*line.value, line.life), (b"hi".as_slice(), Lifetime::Endless));
+        assert_eq!((&*line.value, line.life), (b"hi".as_slice(), ImportedLifetime::Endless));
         let expiring = br#"{"key":"k","data":1,"expires_at":"2023-11-14T22:13:20.000001Z"}"#;
-        let until = Timestamp::new(1_700_000_000_000_001).map(Lifetime::Until).unwrap();
-        assert_eq!(Line::parse(expiring).unwrap().life, until);
+        let until = Timestamp::new(1_700_000_000_000_001).map(ImportedLifetime::Until).unwrap();
+        assert_eq!(ImportLine::parse(expiring).unwrap().life, until);
     }
 
     #[test]
@@ -221,13 +221,14 @@ mod tests {
             [(r#""1s""#, "1s"), ("90", "90s"), (r#""keep""#, "keep"), (r#""250ms""#, "250ms")]
         {
             let line = format!(r#"{{"key":"k","data":1,"ttl":{ttl}}}"#);
-            let Lifetime::Ttl(found) = Line::parse(line.as_bytes()).unwrap().life else {
+            let ImportedLifetime::Ttl(found) = ImportLine::parse(line.as_bytes()).unwrap().life
+            else {
                 panic!("{ttl} is a ttl");
             };
             assert_eq!(found.to_string(), expected);
         }
         let none = br#"{"key":"k","data":1,"ttl":null}"#;
-        assert_eq!(Line::parse(none).unwrap().life, Lifetime::Endless);
+        assert_eq!(ImportLine::parse(none).unwrap().life, ImportedLifetime::Endless);
     }
 
     #[test]
@@ -235,7 +236,7 @@ mod tests {
         assert_eq!(end_of_export(br#"{"end":true,"items":7}"#), Some(7));
         for other in [r#"{"end":true}"#, r#"{"end":false,"items":7}"#, r#"{"items":7}"#] {
             assert_eq!(end_of_export(other.as_bytes()), None);
-            let error = Line::parse(other.as_bytes()).expect_err(other);
+            let error = ImportLine::parse(other.as_bytes()).expect_err(other);
             assert!(error.contains("unknown field"), "{other}: {error}");
         }
     }
@@ -267,7 +268,7 @@ mod tests {
             (r#"{"key":"k","size":9,"omitted":true}"#, "was left out"),
             (r#"{"key":"k","data":1} x"#, "trailing characters"),
         ] {
-            let error = Line::parse(line.as_bytes()).expect_err(line);
+            let error = ImportLine::parse(line.as_bytes()).expect_err(line);
             assert!(error.contains(words) && !error.contains(" at line "), "{line}: {error}");
         }
     }

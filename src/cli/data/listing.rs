@@ -51,7 +51,7 @@ impl ConsistencyOption {
 }
 
 #[derive(Debug, Args)]
-pub struct Scan {
+pub struct ScanArgs {
     #[command(flatten)]
     under: Under,
     #[command(flatten)]
@@ -66,7 +66,7 @@ pub struct Scan {
 
 /// One page of a listing. Items stay unparsed so that `-o json` can print them unchanged.
 #[derive(Deserialize)]
-pub struct Page<'a> {
+pub struct RawPage<'a> {
     #[serde(borrow, alias = "children")]
     pub items: Vec<&'a RawValue>,
     pub next: Option<String>,
@@ -74,7 +74,7 @@ pub struct Page<'a> {
     pub truncated: bool,
 }
 
-impl<'a> Page<'a> {
+impl<'a> RawPage<'a> {
     pub fn parse<T: Deserialize<'a>>(&self, client: &Client) -> Result<Vec<T>> {
         self.items.iter().map(|item| client.parse(item.get().as_bytes())).collect()
     }
@@ -91,14 +91,14 @@ async fn list(
     path: impl Fn(u64) -> String,
     limit: Option<u64>,
     out: &mut Output<'_>,
-    mut print_text: impl FnMut(&Page<'_>, &mut Output<'_>) -> Result,
+    mut print_text: impl FnMut(&RawPage<'_>, &mut Output<'_>) -> Result,
 ) -> Result {
     let limit = limit.unwrap_or(u64::MAX);
     let mut listed = 0;
     let mut after = String::new();
     let remark = loop {
         let body = client.get(&(path((limit - listed).min(PAGE_ITEMS_MAX)) + &after)).await?;
-        let page: Page<'_> = client.parse(&body)?;
+        let page: RawPage<'_> = client.parse(&body)?;
         listed += page.items.len() as u64;
         if out.is_json() {
             page.print_json(out)?;
@@ -145,7 +145,7 @@ pub async fn ls(
     .await
 }
 
-pub async fn scan(client: &Client, args: &Scan, out: &mut Output<'_>) -> Result {
+pub async fn scan(client: &Client, args: &ScanArgs, out: &mut Output<'_>) -> Result {
     let values = if args.values { "&values=true" } else { "" };
     let base = prefix_path("scan", &args.under.prefix);
     let path = |limit| args.consistency.on(format!("{base}?limit={limit}{values}"));
@@ -274,8 +274,8 @@ mod tests {
         response("200 OK", "", &page)
     }
 
-    fn args(limit: Option<u64>) -> Scan {
-        Scan {
+    fn args(limit: Option<u64>) -> ScanArgs {
+        ScanArgs {
             under: Under { prefix: Prefix::parse("app").unwrap() },
             values: true,
             limit,
@@ -327,7 +327,7 @@ mod tests {
             };
             response("200 OK", "", &page)
         });
-        let args = Scan { values: false, ..args(None) };
+        let args = ScanArgs { values: false, ..args(None) };
         let (text, ended) = run(Format::Text, async |out| scan(&node.client(), &args, out).await);
         assert!(ended.is_ok(), "{ended:?}");
         let lines: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();

@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use uuid::Uuid;
 
-use super::job::{Job, die_of_interrupt};
+use super::job::{ChildJob, die_of_interrupt};
 use super::write::{WAIT_MAX, WaitOption};
 use crate::api::{Problem, Written};
 use crate::cli::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
@@ -104,7 +104,7 @@ pub async fn lock(client: &Client, args: &Lock, format: Format) -> Result {
     }
     let timestamp = timestamp.to_string();
     let env = [("KVS_LOCK_KEY", key), ("KVS_LOCK_TIMESTAMP", &timestamp)];
-    let mut job = match Job::new(&args.command, &env, format) {
+    let mut job = match ChildJob::new(&args.command, &env, format) {
         Ok(job) => job,
         Err(error) => {
             let _ = lease.release().await;

@@ -9,9 +9,9 @@ use clap::Args;
 use reqwest::Method;
 use uuid::Uuid;
 
-use super::cas::{Swap, expect_version};
-use super::listing::{PAGE_ITEMS_MAX, Page, Under};
-use super::write::{Life, Ttl, WaitOption, parse_uuid, read_value, with_charset};
+use super::cas::{OwnedSwap, expect_version};
+use super::listing::{PAGE_ITEMS_MAX, RawPage, Under};
+use super::write::{Life, TtlOption, WaitOption, parse_uuid, read_value, with_charset};
 use crate::api::{Envelope, SupersededItem};
 use crate::cli::client::{
     Client, NodeRequest, RESPONSE_TIMEOUT, key_path, prefix_path, query_value,
@@ -54,7 +54,7 @@ oldest reports are dropped once they exceed `storage.superseded_bytes_max`.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub struct Superseded {
+pub struct SupersededArgs {
     #[command(flatten)]
     under: Under,
     /// List at most N writes
@@ -74,7 +74,7 @@ pub struct Superseded {
     lost: Option<Uuid>,
     /// Print the lost or the winning value, byte for byte
     #[arg(long, value_name = "WHICH", requires = "resolve", conflicts_with = "keep")]
-    get: Option<Side>,
+    get: Option<ConflictSide>,
     /// Value to store: `lost`, `winner`, `@FILE` to read a file, or `-` to read standard input
     #[arg(long, value_name = "lost|winner|@FILE|-", requires = "resolve", value_parser = keep)]
     keep: Option<Keep>,
@@ -92,22 +92,22 @@ pub struct Superseded {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Side {
+enum ConflictSide {
     Lost,
     Winner,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Keep {
-    Side(Side),
+    Side(ConflictSide),
     /// `@FILE` or `-`, as for `kvs put`.
     Value(OsString),
 }
 
 fn keep(text: &str) -> Result<Keep, String> {
     match text {
-        "lost" => Ok(Keep::Side(Side::Lost)),
-        "winner" => Ok(Keep::Side(Side::Winner)),
+        "lost" => Ok(Keep::Side(ConflictSide::Lost)),
+        "winner" => Ok(Keep::Side(ConflictSide::Winner)),
         "-" => Ok(Keep::Value(text.into())),
         _ if text.starts_with('@') => Ok(Keep::Value(text.into())),
         _ => Err("expected `lost`, `winner`, `@FILE` or `-`".to_owned()),
@@ -115,10 +115,10 @@ fn keep(text: &str) -> Result<Keep, String> {
 }
 
 impl SupersededItem<'_> {
-    fn side(&self, side: Side) -> Result<&Envelope<'_>> {
+    fn side(&self, side: ConflictSide) -> Result<&Envelope<'_>> {
         let write = match side {
-            Side::Lost => Some(&self.lost),
-            Side::Winner => self.winner.as_ref(),
+            ConflictSide::Lost => Some(&self.lost),
+            ConflictSide::Winner => self.winner.as_ref(),
         };
         write.ok_or_else(|| CliError::usage("the node does not know which write won"))
     }
@@ -132,7 +132,7 @@ impl SupersededItem<'_> {
         &self,
         client: &Client,
         key: &Key,
-        side: Side,
+        side: ConflictSide,
     ) -> Result<(Vec<u8>, ContentType)> {
         let write = self.side(side)?;
         let bytes = match (write.bytes(), side) {
@@ -140,11 +140,11 @@ impl SupersededItem<'_> {
                 return Err(CliError::usage("this write is a delete and has no value"));
             }
             (Some(bytes), _) => bytes.to_vec(),
-            (None, Side::Lost) => {
+            (None, ConflictSide::Lost) => {
                 return Err(CliError::usage("this value was corrupted on disk and cannot be read"));
             }
             // reports omit large winning values, so read it from the key
-            (None, Side::Winner) => {
+            (None, ConflictSide::Winner) => {
                 let request = NodeRequest::get(&key_path("kv", key)).if_uuid(Some(write.uuid));
                 let response = client.send(request).await;
                 client.value(response.map_err(|error| explain_conflict(key, error))?).await?
@@ -154,7 +154,7 @@ impl SupersededItem<'_> {
     }
 }
 
-pub async fn superseded(client: &Client, args: Superseded, out: &mut Output<'_>) -> Result {
+pub async fn superseded(client: &Client, args: SupersededArgs, out: &mut Output<'_>) -> Result {
     let Some(key) = &args.resolve else { return list(client, &args, out).await };
     if args.life.ttl.is_some() && args.keep.is_none() {
         return Err(CliError::usage("--ttl requires --keep"));
@@ -213,7 +213,7 @@ async fn for_each_page(
     client: &Client,
     prefix: &Prefix,
     limit: Option<u64>,
-    mut each: impl FnMut(&Page<'_>) -> Result,
+    mut each: impl FnMut(&RawPage<'_>) -> Result,
 ) -> Result<u64> {
     let path = prefix_path("superseded", prefix);
     let limit = limit.unwrap_or(u64::MAX);
@@ -223,7 +223,7 @@ async fn for_each_page(
         let size = (limit - listed).min(PAGE_ITEMS_MAX);
         let body =
             client.get_from_this_node(&format!("{path}?exact=true&limit={size}{since}")).await?;
-        let page: Page<'_> = client.parse(&body)?;
+        let page: RawPage<'_> = client.parse(&body)?;
         each(&page)?;
         listed += page.items.len() as u64;
         // this log always returns a cursor, so an empty page marks the end
@@ -237,7 +237,7 @@ async fn for_each_page(
     Ok(listed)
 }
 
-async fn list(client: &Client, args: &Superseded, out: &mut Output<'_>) -> Result {
+async fn list(client: &Client, args: &SupersededArgs, out: &mut Output<'_>) -> Result {
     let wide = out.is_wide();
     let columns =
         ["KEY", "SITE", "LOST", "MERGED", "CAUSAL", "SIZE", "TXN", "WINNER", "WON BY", "VALUE"];
@@ -387,8 +387,8 @@ async fn resolution(
     key: &Key,
     report: &SupersededItem<'_>,
     keep: &Keep,
-    args: &Superseded,
-) -> Result<Swap> {
+    args: &SupersededArgs,
+) -> Result<OwnedSwap> {
     let expects_winner = args.expect_uuid.is_none() && !args.expect_absent;
     let uuid = if expects_winner { report.winning_uuid() } else { args.expect_uuid };
     let expected = expect_version(uuid);
@@ -400,14 +400,14 @@ async fn resolution(
             } else if ttl.is_some() {
                 Err(CliError::usage("--ttl cannot be used when the write to keep is a delete"))
             } else {
-                Ok(Swap::of_delete(expected))
+                Ok(OwnedSwap::of_delete(expected))
             }
         }
         Keep::Side(side) => {
             let (bytes, content_type) = report.value(client, key, *side).await?;
             // rewriting the current value should not clear its expiry
-            let same = (*side == Side::Winner && expects_winner).then_some(Ttl::Keep);
-            Ok(Swap::of_bytes(expected, &bytes, &content_type).with_ttl(ttl.or(same)))
+            let same = (*side == ConflictSide::Winner && expects_winner).then_some(TtlOption::Keep);
+            Ok(OwnedSwap::of_bytes(expected, &bytes, &content_type).with_ttl(ttl.or(same)))
         }
         Keep::Value(value) => {
             let value = read_value(Some(value.clone()), &mut io::stdin().lock())?;
@@ -417,7 +417,7 @@ async fn resolution(
                 inputs.filter_map(Envelope::media_type).find(|input| value.can_keep(input));
             let content_type =
                 inherited.map_or_else(|| value.own_type(), |kept| with_charset(kept, &value.bytes));
-            Ok(Swap::of_bytes(expected, &value.bytes, &content_type).with_ttl(ttl))
+            Ok(OwnedSwap::of_bytes(expected, &value.bytes, &content_type).with_ttl(ttl))
         }
     }
 }
@@ -514,8 +514,8 @@ mod tests {
         })
     }
 
-    fn args() -> Superseded {
-        Superseded {
+    fn args() -> SupersededArgs {
+        SupersededArgs {
             under: Under { prefix: Prefix::parse("a").unwrap() },
             limit: None,
             resolve: None,
@@ -529,16 +529,16 @@ mod tests {
         }
     }
 
-    fn resolving() -> Superseded {
-        Superseded { resolve: Key::parse("a/b c").ok(), ..args() }
+    fn resolving() -> SupersededArgs {
+        SupersededArgs { resolve: Key::parse("a/b c").ok(), ..args() }
     }
 
-    fn ran(node: &Canned, args: Superseded, format: Format) -> (String, Result) {
+    fn ran(node: &Canned, args: SupersededArgs, format: Format) -> (String, Result) {
         run(format, async |out| superseded(&node.client(), args, out).await)
     }
 
     fn kept(node: &Canned, what: &str) -> (String, Result) {
-        ran(node, Superseded { keep: keep(what).ok(), ..resolving() }, Format::Text)
+        ran(node, SupersededArgs { keep: keep(what).ok(), ..resolving() }, Format::Text)
     }
 
     fn swaps(node: &Canned) -> Vec<Value> {
@@ -567,7 +567,7 @@ mod tests {
         assert!(ended.is_ok());
         let lines: Vec<Value> = text.lines().map(|l| serde_json::from_str(l).unwrap()).collect();
         assert_eq!((lines.len(), &lines[0]["txn"]), (2, &json!(UUID)));
-        let (text, _) = ran(&node, Superseded { limit: Some(1), ..args() }, Format::Json);
+        let (text, _) = ran(&node, SupersededArgs { limit: Some(1), ..args() }, Format::Json);
         assert_eq!(text.lines().count(), 1);
     }
 
@@ -584,10 +584,14 @@ mod tests {
         assert_eq!((rows[3][0], rows[3][1], *rows[3].last().unwrap()), ("now", LATER, "9"));
         let (text, _) = ran(&node, resolving(), Format::Json);
         assert_eq!(serde_json::from_str::<Value>(&text).unwrap()["lost"]["uuid"], LOST);
-        let get = |side| ran(&node, Superseded { get: Some(side), ..resolving() }, Format::Text).0;
-        assert_eq!((get(Side::Lost).as_str(), get(Side::Winner).as_str()), ("mine", "2"));
+        let get =
+            |side| ran(&node, SupersededArgs { get: Some(side), ..resolving() }, Format::Text).0;
+        assert_eq!(
+            (get(ConflictSide::Lost).as_str(), get(ConflictSide::Winner).as_str()),
+            ("mine", "2")
+        );
         assert!(swaps(&node).is_empty());
-        let other = Superseded { resolve: Key::parse("a/none").ok(), ..args() };
+        let other = SupersededArgs { resolve: Key::parse("a/none").ok(), ..args() };
         let error = ran(&node, other, Format::Text).1.expect_err("no such report");
         assert!(error.exit_code() == 1 && error.to_string().contains("--url"), "{error}");
     }
@@ -609,10 +613,10 @@ mod tests {
         let file = dir.path().join("merged.json");
         std::fs::write(&file, "[1,2]").unwrap();
         assert!(kept(&node, &format!("@{}", file.display())).1.is_ok());
-        let later = Superseded {
+        let later = SupersededArgs {
             keep: keep("lost").ok(),
             expect_uuid: LATER.parse().ok(),
-            life: Life { ttl: Ttl::parse("1h").ok() },
+            life: Life { ttl: TtlOption::parse("1h").ok() },
             ..resolving()
         };
         assert!(ran(&node, later, Format::Text).1.is_ok());
@@ -647,7 +651,7 @@ mod tests {
         assert_eq!(swaps(&won), [swap]);
         let error = kept(&won, "winner").1.expect_err("nothing to write");
         assert_eq!(error.exit_code(), 2);
-        let get = Superseded { get: Some(Side::Winner), ..resolving() };
+        let get = SupersededArgs { get: Some(ConflictSide::Winner), ..resolving() };
         assert!(ran(&won, get, Format::Text).1.is_err());
     }
 
@@ -661,7 +665,7 @@ mod tests {
             ("", 1, "precondition_failed")
         );
         assert!(error.to_string().contains("--expect-uuid"), "{error}");
-        let ttl = Superseded { life: Life { ttl: Ttl::parse("1h").ok() }, ..resolving() };
+        let ttl = SupersededArgs { life: Life { ttl: TtlOption::parse("1h").ok() }, ..resolving() };
         assert_eq!(ran(&node, ttl, Format::Text).1.map_err(|e| e.exit_code()), Err(2));
     }
 

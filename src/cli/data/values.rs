@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::listing::ConsistencyOption;
 use super::write::{
-    Life, Retry, Ttl, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
+    Life, Retry, TtlOption, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
     send_write,
 };
 use crate::api::{Envelope, Erased, Written};
@@ -146,7 +146,7 @@ pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
     let value = read_value(args.value, &mut io::stdin().lock())?;
     let (content_type, warning) =
         value.choose_type(args.types, client, &args.key, args.if_absent, &args.retry).await?;
-    let path = key_path("kv", &args.key) + &args.life.ttl.map(Ttl::query).unwrap_or_default();
+    let path = key_path("kv", &args.key) + &args.life.ttl.map(TtlOption::query).unwrap_or_default();
     let mut request = NodeRequest::write_key(Method::PUT, &args.wait.on(path), &args.key)
         .header(CONTENT_TYPE, content_type.as_str());
     if args.if_absent {
@@ -201,7 +201,7 @@ patch the same key through different nodes, in which case `kvs superseded` repor
 
 #[derive(Debug, Args)]
 #[command(after_help = PATCH_HELP)]
-pub struct Patch {
+pub struct PatchArgs {
     /// Key, e.g. `app/name`. A missing key is treated as `{}`
     #[arg(value_parser = Key::parse)]
     key: Key,
@@ -212,19 +212,19 @@ pub struct Patch {
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     if_uuid: Option<Uuid>,
     /// Expire the value after this long, e.g. `90s` or `12h`. By default the expiry is unchanged
-    #[arg(long, value_name = "DURATION", value_parser = Ttl::parse)]
-    ttl: Option<Ttl>,
+    #[arg(long, value_name = "DURATION", value_parser = TtlOption::parse)]
+    ttl: Option<TtlOption>,
     #[command(flatten)]
     retry: Retry,
 }
 
-pub async fn patch(client: &Client, args: Patch, out: &mut Output<'_>) -> Result {
+pub async fn patch(client: &Client, args: PatchArgs, out: &mut Output<'_>) -> Result {
     let patch = read_value(args.json, &mut io::stdin().lock())?.bytes;
     json::check(&patch)
         .map_err(|error| CliError::Usage(format!("the patch is not JSON: {error}")))?;
     let is_list = patch.trim_ascii_start().starts_with(b"[");
     let form = if is_list { "json-patch" } else { "merge-patch" };
-    let at = key_path("kv", &args.key) + &args.ttl.map(Ttl::query).unwrap_or_default();
+    let at = key_path("kv", &args.key) + &args.ttl.map(TtlOption::query).unwrap_or_default();
     let request = NodeRequest::write_key(Method::PATCH, &at, &args.key);
     let counters = incremented_paths(&patch);
     let request = request.header(CONTENT_TYPE, format!("application/{form}+json")).body(patch);
@@ -362,7 +362,7 @@ mod tests {
             if_uuid: None,
             if_absent: false,
             types: TypeOptions::default(),
-            life: Life { ttl: Ttl::parse("15m").ok() },
+            life: Life { ttl: TtlOption::parse("15m").ok() },
             retry: retry(),
             wait: WaitOption::default(),
         };

@@ -122,14 +122,14 @@ const EVENT_BYTES_MAX: usize = 1 << 20;
 
 /// One Server-Sent Events message (HTML standard, section 9.2).
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Block {
+struct EventBlock {
     /// The position to resume from.
     id: Option<String>,
     /// The event name and its JSON data.
     event: Option<(String, String)>,
 }
 
-fn read(text: &str) -> Block {
+fn read(text: &str) -> EventBlock {
     let mut id = None;
     let mut name = None;
     let mut data = None;
@@ -142,7 +142,7 @@ fn read(text: &str) -> Block {
             _ => {}
         }
     }
-    Block { id, event: name.zip(data) }
+    EventBlock { id, event: name.zip(data) }
 }
 
 #[cfg(test)]
@@ -152,9 +152,12 @@ mod tests {
     #[test]
     fn a_block_has_an_id_and_may_have_an_event() {
         let id = Some("e-1".to_owned());
-        assert_eq!(read("id: e-1\n\n"), Block { id: id.clone(), event: None });
-        assert_eq!(read("retry: 1000\n\n"), Block::default());
+        assert_eq!(read("id: e-1\n\n"), EventBlock { id: id.clone(), event: None });
+        assert_eq!(read("retry: 1000\n\n"), EventBlock::default());
         let event = Some(("put".to_owned(), r#"{"a": ": "}"#.to_owned()));
-        assert_eq!(read("event: put\nid: e-1\ndata: {\"a\": \": \"}\n\n"), Block { id, event });
+        assert_eq!(
+            read("event: put\nid: e-1\ndata: {\"a\": \": \"}\n\n"),
+            EventBlock { id, event }
+        );
     }
 }

@@ -27,8 +27,8 @@ pub const VALUE_BYTES_MAX: usize = 16 << 20;
 pub struct Life {
     /// Expire the value after this long, e.g. `250ms`, `90s`, `1h30m` or `30d` (plain numbers
     /// are seconds). Use `keep` to retain the current expiry. By default the value never expires
-    #[arg(long, value_name = "DURATION|keep", value_parser = Ttl::parse)]
-    pub ttl: Option<Ttl>,
+    #[arg(long, value_name = "DURATION|keep", value_parser = TtlOption::parse)]
+    pub ttl: Option<TtlOption>,
 }
 
 /// The `--uuid` option, which makes a write idempotent.
@@ -271,14 +271,14 @@ pub async fn send_and_describe(
 
 /// The time to live for a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ttl {
+pub enum TtlOption {
     /// Retain the current value's expiry.
     Keep,
     /// Expire this long after the write.
     For(Duration),
 }
 
-impl Ttl {
+impl TtlOption {
     /// Parses `keep` or a duration.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text == "keep" {
@@ -293,7 +293,7 @@ impl Ttl {
     }
 }
 
-impl fmt::Display for Ttl {
+impl fmt::Display for TtlOption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Keep => f.write_str("keep"),
@@ -302,7 +302,7 @@ impl fmt::Display for Ttl {
     }
 }
 
-impl Serialize for Ttl {
+impl Serialize for TtlOption {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(self)
     }
@@ -411,11 +411,11 @@ mod tests {
 
     #[test]
     fn a_time_to_live_is_keep_or_a_duration() {
-        let sent = |text| Ttl::parse(text).map(|ttl| ttl.to_string());
+        let sent = |text| TtlOption::parse(text).map(|ttl| ttl.to_string());
         for (text, form) in [("keep", "keep"), ("90", "90s"), ("1500ms", "1500ms"), ("24h", "1d")] {
             assert_eq!(sent(text).as_deref(), Ok(form));
         }
-        assert_eq!(serde_json::to_string(&Ttl::parse("90").unwrap()).unwrap(), r#""90s""#);
+        assert_eq!(serde_json::to_string(&TtlOption::parse("90").unwrap()).unwrap(), r#""90s""#);
         for bad in ["", "Keep", "0", "1w", "-1s", "1.5h", "36501d"] {
             let error = sent(bad).expect_err(bad);
             assert!(error.contains("from 1ms to 36500d") && error.ends_with("`keep`"), "{error}");

@@ -49,7 +49,7 @@ pub enum Cert {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum GossipKey {
+pub enum GossipKeyCommand {
     /// Create the secret for a new cluster
     New {
         /// Output file. Missing directories are created
@@ -87,14 +87,14 @@ pub fn cert(command: Cert, out: &mut Output<'_>) -> Result {
     }
 }
 
-pub fn gossip_key(command: &GossipKey, out: &mut Output<'_>) -> Result {
+pub fn gossip_key(command: &GossipKeyCommand, out: &mut Output<'_>) -> Result {
     let (file, next) = match command {
-        GossipKey::New { file, force } => {
+        GossipKeyCommand::New { file, force } => {
             file.parent().map_or(Ok(()), files::make_dir)?;
             files::write(file, &new_secret(), *force)?;
             (file, "copy it to every node and point gossip.key_file at it; keep it secret")
         }
-        GossipKey::Rotate { file } => {
+        GossipKeyCommand::Rotate { file } => {
             let key = system::GossipKey(Clock::system().random());
             files::write(file, &read_secret(file)?.with_gossip_key(key).to_text(), true)?;
             (file, "once the node logs that all members have switched keys, copy the file to them")
@@ -255,7 +255,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let make = |name: &str| {
             let file = dir.path().join("keys").join(name);
-            let command = GossipKey::New { file: file.clone(), force: false };
+            let command = GossipKeyCommand::New { file: file.clone(), force: false };
             gossip_key(&command, &mut Output::new(&mut Vec::new(), Format::Text)).unwrap();
             fs::read_to_string(file).unwrap()
         };
@@ -263,7 +263,7 @@ mod tests {
         let other = make("b");
         assert_ne!(first, other);
         let file = dir.path().join("keys/a");
-        let command = GossipKey::Rotate { file: file.clone() };
+        let command = GossipKeyCommand::Rotate { file: file.clone() };
         gossip_key(&command, &mut Output::new(&mut Vec::new(), Format::Text)).unwrap();
         let (before, after) = [first, fs::read_to_string(file).unwrap()]
             .map(|text| Secret::parse(&text).unwrap())

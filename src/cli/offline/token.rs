@@ -39,7 +39,7 @@ The prefix `app` covers the key `app` and every key under it. An empty prefix (`
 all keys. Nodes reject tokens with a lifetime above auth.token_lifetime_max (30 days by default).";
 
 #[derive(Debug, Subcommand)]
-pub enum Token {
+pub enum TokenCommand {
     /// Create a key pair for signing and verifying tokens
     Key {
         /// Private key file, e.g. `ops.key`. The public key is written next to it as `ops.pub.pem`
@@ -87,12 +87,16 @@ pub struct New {
     subject: Option<String>,
 }
 
-pub fn token(command: &Token, open: impl Fn() -> Result<Client>, out: &mut Output<'_>) -> Result {
+pub fn token(
+    command: &TokenCommand,
+    open: impl Fn() -> Result<Client>,
+    out: &mut Output<'_>,
+) -> Result {
     match command {
-        Token::Key { file, force } => key(file, *force, out),
-        Token::New(args) => new(args, &Clock::system(), out),
-        Token::Show { shown } => show(shown, out),
-        Token::Revoke { revoked } => block_on(revoke(&open()?, revoked, out)),
+        TokenCommand::Key { file, force } => key(file, *force, out),
+        TokenCommand::New(args) => new(args, &Clock::system(), out),
+        TokenCommand::Show { shown } => show(shown, out),
+        TokenCommand::Revoke { revoked } => block_on(revoke(&open()?, revoked, out)),
     }
 }
 

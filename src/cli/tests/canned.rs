@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use crate::cli::client::{Client, Connection};
+use crate::cli::client::{Client, ClientOptions};
 use crate::cli::error::Result;
 use crate::cli::output::{Format, Output};
 
@@ -68,7 +68,7 @@ pub fn open(url: &str) -> Client {
     let ca = None;
     let token = None;
     let token_file = None;
-    Client::open(&Connection { url, ca, token, token_file }).unwrap()
+    Client::open(&ClientOptions { url, ca, token, token_file }).unwrap()
 }
 
 fn read(stream: &TcpStream) -> Option<Request> {

@@ -4,7 +4,7 @@ use std::io::BufReader;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use kvs::cli::lines::{Lifetime, Line, numbered_lines};
+use kvs::cli::lines::{ImportLine, ImportedLifetime, numbered_lines};
 use kvs::model::{ContentType, Key, Timestamp};
 use serde_json::Value;
 
@@ -31,9 +31,9 @@ fn read(text: &[u8], piece: usize) -> Vec<(u64, Vec<u8>)> {
 }
 
 fn parse(bytes: &[u8]) {
-    let (line, taken) = peak(|| Line::parse(bytes));
+    let (line, taken) = peak(|| ImportLine::parse(bytes));
     assert!(taken <= 8 * bytes.len() + 4096, "{taken} bytes taken for {}", bytes.len());
-    assert_eq!(Line::parse(bytes), line, "one line, one answer");
+    assert_eq!(ImportLine::parse(bytes), line, "one line, one answer");
     let line = match line {
         Ok(line) => line,
         Err(problem) => {
@@ -62,8 +62,8 @@ fn parse(bytes: &[u8]) {
         assert!(type_given.is_none_or(|given| given == line.content_type.as_str()));
         let expires_at = members.get("expires_at").and_then(Value::as_str);
         let until = match line.life {
-            Lifetime::Until(at) => Some(at),
-            Lifetime::Endless | Lifetime::Ttl(_) => None,
+            ImportedLifetime::Until(at) => Some(at),
+            ImportedLifetime::Endless | ImportedLifetime::Ttl(_) => None,
         };
         assert_eq!(expires_at.and_then(Timestamp::from_rfc3339), until);
     }
@@ -75,11 +75,11 @@ fn parse(bytes: &[u8]) {
         "parent": null,
     });
     match line.life {
-        Lifetime::Endless => {}
-        Lifetime::Until(at) => envelope["expires_at"] = at.rfc3339().into(),
-        Lifetime::Ttl(ttl) => envelope["ttl"] = ttl.to_string().into(),
+        ImportedLifetime::Endless => {}
+        ImportedLifetime::Until(at) => envelope["expires_at"] = at.rfc3339().into(),
+        ImportedLifetime::Ttl(ttl) => envelope["ttl"] = ttl.to_string().into(),
     }
-    assert_eq!(Line::parse(envelope.to_string().as_bytes()), Ok(line));
+    assert_eq!(ImportLine::parse(envelope.to_string().as_bytes()), Ok(line));
 }
 
 /// Returns whether the reference parser accepts the line.

@@ -8,8 +8,8 @@ use reqwest::{Method, Response};
 use crate::cli::client::{
     Client, NodeRequest, RESPONSE_TIMEOUT, content_type, header_text, key_path,
 };
-use crate::cli::data::lines::{Lifetime, Line};
-use crate::cli::data::write::Ttl;
+use crate::cli::data::lines::{ImportLine, ImportedLifetime};
+use crate::cli::data::write::TtlOption;
 use crate::cli::error::Result;
 use crate::cli::output::size;
 use crate::model::Timestamp;
@@ -19,7 +19,7 @@ const KVS_EXPIRES_AT: HeaderName = HeaderName::from_static("kvs-expires-at");
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// How a record differs from the node's value.
-pub enum Difference {
+pub enum Mismatch {
     None,
     /// Only the lifetime differs from that of the version with this `ETag`.
     Lifetime(String),
@@ -28,10 +28,10 @@ pub enum Difference {
 }
 
 /// Reads the record's key and compares the two.
-pub async fn compare(client: &Client, record: &Line) -> Result<Difference> {
+pub async fn compare(client: &Client, record: &ImportLine) -> Result<Mismatch> {
     let request = NodeRequest::get(&key_path("kv", &record.key));
     let response = match client.send(request).await {
-        Err(error) if error.code() == "key_not_found" => return Ok(Difference::Value),
+        Err(error) if error.code() == "key_not_found" => return Ok(Mismatch::Value),
         // Writing anyway would push out the history that the user asked to keep.
         Err(error) if error.status() == Some(403) => {
             return Err(error.context(|cause| format!("--changed has to read the key: {cause}")));
@@ -42,22 +42,22 @@ pub async fn compare(client: &Client, record: &Line) -> Result<Difference> {
     let expires_at =
         header_text(&response, KVS_EXPIRES_AT).and_then(|text| Timestamp::from_rfc3339(&text));
     if !has_value(client, response, record).await? {
-        return Ok(Difference::Value);
+        return Ok(Mismatch::Value);
     }
     let has_lifetime = match record.life {
-        Lifetime::Endless => expires_at.is_none(),
-        Lifetime::Until(wanted) => {
+        ImportedLifetime::Endless => expires_at.is_none(),
+        ImportedLifetime::Until(wanted) => {
             expires_at.is_some_and(|at| at.distance(wanted) <= EXPIRY_TOLERANCE)
         }
-        Lifetime::Ttl(Ttl::Keep) => true,
+        ImportedLifetime::Ttl(TtlOption::Keep) => true,
         // A TTL counts from each import, or a value that never changes would expire.
-        Lifetime::Ttl(Ttl::For(_)) => false,
+        ImportedLifetime::Ttl(TtlOption::For(_)) => false,
     };
-    Ok(if has_lifetime { Difference::None } else { Difference::Lifetime(etag) })
+    Ok(if has_lifetime { Mismatch::None } else { Mismatch::Lifetime(etag) })
 }
 
 /// Compares a response with the record chunk by chunk, and stops at the first difference.
-async fn has_value(client: &Client, mut response: Response, record: &Line) -> Result<bool> {
+async fn has_value(client: &Client, mut response: Response, record: &ImportLine) -> Result<bool> {
     if content_type(&response).as_ref() != Some(&record.content_type) {
         return Ok(false);
     }
@@ -76,8 +76,13 @@ async fn has_value(client: &Client, mut response: Response, record: &Line) -> Re
 
 /// Gives the version `etag` a new lifetime, which adds no revision to its history. Returns `false`
 /// if the record has to be written instead.
-pub async fn touch(client: &Client, record: &Line, etag: &str, ttl: Option<Ttl>) -> Result<bool> {
-    let query = ttl.map_or_else(|| "?ttl=none".to_owned(), Ttl::query);
+pub async fn touch(
+    client: &Client,
+    record: &ImportLine,
+    etag: &str,
+    ttl: Option<TtlOption>,
+) -> Result<bool> {
+    let query = ttl.map_or_else(|| "?ttl=none".to_owned(), TtlOption::query);
     let path = key_path("touch", &record.key) + &query;
     let request = NodeRequest::write_key(Method::POST, &path, &record.key).if_match(etag);
     match client.fetch(request, RESPONSE_TIMEOUT).await {

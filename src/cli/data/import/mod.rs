@@ -16,10 +16,10 @@ use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
 use tokio::sync::mpsc;
 
-use self::changed::Difference;
-use self::source::{Found, Place};
-use super::lines::{Lifetime, Line};
-use super::write::Ttl;
+use self::changed::Mismatch;
+use self::source::{InputPosition, SourceEvent};
+use super::lines::{ImportLine, ImportedLifetime};
+use super::write::TtlOption;
 use crate::api::Written;
 use crate::cli::client::retry::with_retries;
 use crate::cli::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path};
@@ -101,7 +101,7 @@ pub async fn import(client: &Client, args: &Import, clock: &Clock, out: &mut Out
     } else {
         store_all(client, clock, args, found).await
     };
-    let Tally { stored, kept, skipped, reasons, failure } = tally;
+    let ImportTally { stored, kept, skipped, reasons, failure } = tally;
     for reason in &reasons {
         note(&format!("skipped {reason}"));
     }
@@ -110,7 +110,7 @@ pub async fn import(client: &Client, args: &Import, clock: &Clock, out: &mut Out
     }
     match failure {
         Some((place, cause)) if args.dry_run => {
-            return Err(Place { line: None, ..place }.stopped(0, cause));
+            return Err(InputPosition { line: None, ..place }.stopped(0, cause));
         }
         Some((place, cause)) => return Err(place.stopped(stored, cause)),
         None => {}
@@ -130,7 +130,7 @@ pub async fn import(client: &Client, args: &Import, clock: &Clock, out: &mut Out
     out.json_or_text(format!("{{{fields}}}"), &text)
 }
 
-enum Outcome {
+enum ImportOutcome {
     Stored,
     /// The key was left alone because of `--if-absent` or `--changed`.
     Kept,
@@ -139,21 +139,21 @@ enum Outcome {
 
 /// Running totals for an import.
 #[derive(Default)]
-struct Tally {
+struct ImportTally {
     stored: u64,
     kept: u64,
     skipped: usize,
     /// Explanations for the first few skipped entries.
     reasons: Vec<String>,
-    failure: Option<(Place, CliError)>,
+    failure: Option<(InputPosition, CliError)>,
 }
 
-impl Tally {
-    fn add(&mut self, place: Place, outcome: Result<Outcome>) {
+impl ImportTally {
+    fn add(&mut self, place: InputPosition, outcome: Result<ImportOutcome>) {
         match outcome {
-            Ok(Outcome::Stored) => self.stored += 1,
-            Ok(Outcome::Kept) => self.kept += 1,
-            Ok(Outcome::Expired(at)) => {
+            Ok(ImportOutcome::Stored) => self.stored += 1,
+            Ok(ImportOutcome::Kept) => self.kept += 1,
+            Ok(ImportOutcome::Expired(at)) => {
                 self.skip(format!("{}: expired at {}", place.name, at.rfc3339()));
             }
             // writes finish out of order, and the import must resume at the earliest failure
@@ -178,11 +178,11 @@ impl Tally {
     }
 
     /// Returns the record to store, or counts the entry as skipped or failed.
-    fn accept(&mut self, found: Found) -> Option<(Place, Line)> {
+    fn accept(&mut self, found: SourceEvent) -> Option<(InputPosition, ImportLine)> {
         match found {
-            Found::Record(place, record) => return Some((place, record)),
-            Found::Skipped(reason) => self.skip(reason),
-            Found::Failed(place, cause) => self.add(place, Err(cause)),
+            SourceEvent::Record(place, record) => return Some((place, record)),
+            SourceEvent::Skipped(reason) => self.skip(reason),
+            SourceEvent::Failed(place, cause) => self.add(place, Err(cause)),
         }
         None
     }
@@ -192,24 +192,24 @@ async fn dry_run(
     client: &Client,
     clock: &Clock,
     args: &Import,
-    mut found: mpsc::Receiver<Found>,
+    mut found: mpsc::Receiver<SourceEvent>,
     out: &mut Output<'_>,
-) -> Result<Tally> {
-    let mut tally = Tally::default();
+) -> Result<ImportTally> {
+    let mut tally = ImportTally::default();
     while tally.failure.is_none()
         && let Some(entry) = found.recv().await
     {
         let Some((place, record)) = tally.accept(entry) else { continue };
         if let Err(at) = remaining_ttl(record.life, clock) {
-            tally.add(place, Ok(Outcome::Expired(at)));
+            tally.add(place, Ok(ImportOutcome::Expired(at)));
             continue;
         }
         if args.changed {
             let compare = async || changed::compare(client, &record).await;
             match with_retries(tally.has_reached_node(), compare).await {
-                Ok(Difference::Lifetime(_) | Difference::Value) => {}
+                Ok(Mismatch::Lifetime(_) | Mismatch::Value) => {}
                 result => {
-                    tally.add(place, result.map(|_| Outcome::Kept));
+                    tally.add(place, result.map(|_| ImportOutcome::Kept));
                     continue;
                 }
             }
@@ -226,14 +226,14 @@ async fn store_all(
     client: &Client,
     clock: &Clock,
     args: &Import,
-    mut found: mpsc::Receiver<Found>,
-) -> Tally {
-    let mut tally = Tally::default();
+    mut found: mpsc::Receiver<SourceEvent>,
+) -> ImportTally {
+    let mut tally = ImportTally::default();
     let counter = Counter::new("processed");
     let mut writes = FuturesUnordered::new();
     // the key and value size of each write in flight
     let mut in_flight = BTreeMap::new();
-    let mut next: Option<(Place, Line)> = None;
+    let mut next: Option<(InputPosition, ImportLine)> = None;
     loop {
         let running = tally.failure.is_none();
         if running
@@ -266,7 +266,7 @@ async fn store_all(
     }
 }
 
-fn has_room(in_flight: &BTreeMap<Key, usize>, record: &Line) -> bool {
+fn has_room(in_flight: &BTreeMap<Key, usize>, record: &ImportLine) -> bool {
     in_flight.is_empty()
         || (in_flight.len() < WRITES_MAX
             && in_flight.values().sum::<usize>() + record.value.len() <= WRITE_BYTES_MAX
@@ -274,46 +274,53 @@ fn has_room(in_flight: &BTreeMap<Key, usize>, record: &Line) -> bool {
 }
 
 /// Writes one record, unless it has expired or the options say to keep the current value.
-async fn store(client: &Client, clock: &Clock, args: &Import, record: &Line) -> Result<Outcome> {
+async fn store(
+    client: &Client,
+    clock: &Clock,
+    args: &Import,
+    record: &ImportLine,
+) -> Result<ImportOutcome> {
     let difference =
-        if args.changed { changed::compare(client, record).await? } else { Difference::Value };
+        if args.changed { changed::compare(client, record).await? } else { Mismatch::Value };
     // The time that the comparison took must not be added to the lifetime.
     let ttl = match remaining_ttl(record.life, clock) {
         Ok(ttl) => ttl,
-        Err(at) => return Ok(Outcome::Expired(at)),
+        Err(at) => return Ok(ImportOutcome::Expired(at)),
     };
     match difference {
-        Difference::None => return Ok(Outcome::Kept),
-        Difference::Lifetime(etag) if changed::touch(client, record, &etag, ttl).await? => {
-            return Ok(Outcome::Stored);
+        Mismatch::None => return Ok(ImportOutcome::Kept),
+        Mismatch::Lifetime(etag) if changed::touch(client, record, &etag, ttl).await? => {
+            return Ok(ImportOutcome::Stored);
         }
-        Difference::Lifetime(_) | Difference::Value => {}
+        Mismatch::Lifetime(_) | Mismatch::Value => {}
     }
-    let path = key_path("kv", &record.key) + &ttl.map(Ttl::query).unwrap_or_default();
+    let path = key_path("kv", &record.key) + &ttl.map(TtlOption::query).unwrap_or_default();
     let mut request = NodeRequest::write_key(Method::PUT, &path, &record.key)
         .header(CONTENT_TYPE, record.content_type.as_str());
     if args.if_absent {
         request = request.header(IF_NONE_MATCH, "*");
     }
     let body = match client.fetch(request.body(record.value.clone()), RESPONSE_TIMEOUT).await {
-        Err(error) if args.if_absent && error.status() == Some(412) => return Ok(Outcome::Kept),
+        Err(error) if args.if_absent && error.status() == Some(412) => {
+            return Ok(ImportOutcome::Kept);
+        }
         body => body?,
     };
     if client.parse::<Written<'_>>(&body)?.key != record.key {
         return Err(client.bad_response("it acknowledges a different key"));
     }
-    Ok(Outcome::Stored)
+    Ok(ImportOutcome::Stored)
 }
 
 /// Returns a record's remaining TTL, if it has one, or the time at which it expired.
-fn remaining_ttl(life: Lifetime, clock: &Clock) -> Result<Option<Ttl>, Timestamp> {
+fn remaining_ttl(life: ImportedLifetime, clock: &Clock) -> Result<Option<TtlOption>, Timestamp> {
     match life {
-        Lifetime::Endless => Ok(None),
-        Lifetime::Ttl(ttl) => Ok(Some(ttl)),
+        ImportedLifetime::Endless => Ok(None),
+        ImportedLifetime::Ttl(ttl) => Ok(Some(ttl)),
         // Nodes only accept a TTL between these two limits.
-        Lifetime::Until(at) => match at.since(clock.now()) {
+        ImportedLifetime::Until(at) => match at.since(clock.now()) {
             left if left < DURATION_MIN => Err(at),
-            left => Ok(Some(Ttl::For(left.min(DURATION_MAX)))),
+            left => Ok(Some(TtlOption::For(left.min(DURATION_MAX)))),
         },
     }
 }

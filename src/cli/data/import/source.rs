@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::Import;
 use super::tree::walk;
-use crate::cli::data::lines::{Line, end_of_export, numbered_lines};
+use crate::cli::data::lines::{ImportLine, end_of_export, numbered_lines};
 use crate::cli::error::{CliError, Result};
 use crate::cli::words::count;
 use crate::model::{Key, Prefix};
@@ -20,14 +20,14 @@ use crate::ops::consul::is_reserved;
 const READ_AHEAD_MAX: usize = 4;
 
 /// A location in the input.
-pub struct Place {
+pub struct InputPosition {
     /// For messages, e.g. "line 7".
     pub name: String,
     /// `None` when importing a directory.
     pub line: Option<u64>,
 }
 
-impl Place {
+impl InputPosition {
     fn line(line: u64) -> Self {
         Self { name: format!("line {line}"), line: Some(line) }
     }
@@ -43,10 +43,10 @@ impl Place {
 }
 
 /// A message from the reader thread.
-pub enum Found {
-    Record(Place, Line),
+pub enum SourceEvent {
+    Record(InputPosition, ImportLine),
     Skipped(String),
-    Failed(Place, CliError),
+    Failed(InputPosition, CliError),
 }
 
 /// Opens a file, or standard input for `-`. Returns `None` for a directory.
@@ -61,7 +61,7 @@ fn open(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
 }
 
 /// Starts the reader thread.
-pub fn start(args: &Import) -> Result<mpsc::Receiver<Found>> {
+pub fn start(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
     let (to, found) = mpsc::channel(READ_AHEAD_MAX);
     let Import { from, prefix, private, first_line, .. } = args.clone();
     match open(&from)? {
@@ -74,32 +74,36 @@ pub fn start(args: &Import) -> Result<mpsc::Receiver<Found>> {
     Ok(found)
 }
 
-fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<Found>) {
+fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<SourceEvent>) {
     walk(root, private, |entry| {
         let found = match entry.and_then(|record| with_prefix(prefix, record)) {
-            Ok(record) => {
-                Found::Record(Place { name: format!("key {}", record.key), line: None }, record)
-            }
-            Err(reason) => Found::Skipped(reason),
+            Ok(record) => SourceEvent::Record(
+                InputPosition { name: format!("key {}", record.key), line: None },
+                record,
+            ),
+            Err(reason) => SourceEvent::Skipped(reason),
         };
         to.blocking_send(found).is_ok()
     });
 }
 
-fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<Found>) {
+fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<SourceEvent>) {
     let read = for_each_record(input, first, |line, text| {
-        let record = with_prefix(prefix, Line::parse(text)?)?;
+        let record = with_prefix(prefix, ImportLine::parse(text)?)?;
         let name = format!("line {line} (key {})", record.key);
         let found = if is_reserved(&record.key) {
-            Found::Skipped(format!("{name}: Consul sessions cannot be imported"))
+            SourceEvent::Skipped(format!("{name}: Consul sessions cannot be imported"))
         } else {
-            Found::Record(Place { name, line: Some(line) }, record)
+            SourceEvent::Record(InputPosition { name, line: Some(line) }, record)
         };
         to.blocking_send(found).map_err(|closed| closed.to_string())
     });
     if let Err((line, problem)) = read {
         // this only fails if the import has already stopped
-        let _ = to.blocking_send(Found::Failed(Place::line(line), CliError::Usage(problem)));
+        let _ = to.blocking_send(SourceEvent::Failed(
+            InputPosition::line(line),
+            CliError::Usage(problem),
+        ));
     }
 }
 
@@ -131,7 +135,7 @@ fn for_each_record(
     Ok(())
 }
 
-fn with_prefix(prefix: &Prefix, mut record: Line) -> Result<Line, String> {
+fn with_prefix(prefix: &Prefix, mut record: ImportLine) -> Result<ImportLine, String> {
     if !prefix.as_str().is_empty() {
         let key = &record.key;
         record.key = Key::parse(&format!("{prefix}/{key}")).map_err(|e| format!("{key}: {e}"))?;

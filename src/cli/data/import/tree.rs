@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use walkdir::{DirEntry, WalkDir};
 
-use crate::cli::data::lines::{Lifetime, Line};
+use crate::cli::data::lines::{ImportLine, ImportedLifetime};
 use crate::cli::data::write::{VALUE_BYTES_MAX, type_of};
 use crate::cli::error::Result;
 use crate::model::{ContentType, Key};
@@ -22,7 +22,7 @@ const USE_PRIVATE: &str = "use --private to include it";
 
 /// Visits the entries under `root` in name order, passing `each` either a record or the reason the
 /// entry was skipped. Stops when `each` returns false.
-pub fn walk(root: &Path, private: bool, mut each: impl FnMut(Result<Line, String>) -> bool) {
+pub fn walk(root: &Path, private: bool, mut each: impl FnMut(Result<ImportLine, String>) -> bool) {
     let mut entries = WalkDir::new(root).follow_links(false).sort_by_file_name().into_iter();
     while let Some(entry) = entries.next() {
         let item = match entry {
@@ -68,7 +68,7 @@ fn is_open(dir: &Path) -> bool {
     found.is_ok_and(|found| found.permissions().mode() & OTHERS_MAY_ENTER != 0)
 }
 
-fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<Line, String> {
+fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<ImportLine, String> {
     let key = key(root, entry.path())?;
     let path = if entry.file_type().is_symlink() {
         followed(root, entry.path(), private)?
@@ -94,7 +94,7 @@ fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<Line, String> {
         return Err("larger than 16 MiB".to_owned());
     }
     let content_type = type_of(entry.path()).unwrap_or_else(ContentType::octet_stream);
-    Ok(Line { key, content_type, value: value.into(), life: Lifetime::Endless })
+    Ok(ImportLine { key, content_type, value: value.into(), life: ImportedLifetime::Endless })
 }
 
 /// Resolves a symlink, failing unless its target is a file inside the tree.
