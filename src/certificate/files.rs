@@ -90,7 +90,8 @@ impl CertifiedFiles<'_> {
     /// Checks that `own` is valid now.
     pub(crate) fn check_time(&self, own: &[u8], clock: &Clock) -> Result<(), CertificateError> {
         let (from, until) = self.validity(own)?;
-        let (now, make_node) = (clock.now(), self.make_node());
+        let now = clock.now();
+        let make_node = self.make_node();
         let problem = if now > until {
             format!("expired at {}; {make_node}", until.rfc3339())
         } else if now < from {
@@ -178,7 +179,8 @@ impl FileFindings {
     pub(crate) fn check_end(&mut self, file: &Path, der: &[u8], advice: &str, clock: &Clock) {
         let Ok((_, end)) = validity(der) else { return };
         if end > clock.now() && end.since(clock.now()) < RENEW_BEFORE {
-            let (file, end) = (file.display(), end.rfc3339());
+            let file = file.display();
+            let end = end.rfc3339();
             self.warnings.push(format!("{file}: expires at {end}; {advice} before then"));
         }
     }

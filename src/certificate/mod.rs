@@ -195,13 +195,7 @@ fn check_node_name(name: &str) -> Result<(), CertificateError> {
 
 /// Checks that TLS can verify `name`: rustls rejects a name whose last label is a number.
 fn check_dns(name: &str) -> Result<(), CertificateError> {
-    let label_ok = |label: &str| {
-        (1..=63).contains(&label.len())
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
-    };
-    if name.len() > HOST_BYTES_MAX || !name.split('.').all(label_ok) {
+    if name.len() > HOST_BYTES_MAX || !name.split('.').all(is_label) {
         let problem = "it is neither a DNS name nor an IP address; use parts of 1 to 63 letters, \
                        digits or `-`, joined by `.`";
         return Err(CertificateError::name(name, problem));
@@ -214,6 +208,13 @@ fn check_dns(name: &str) -> Result<(), CertificateError> {
         return Err(CertificateError::name(name, problem));
     }
     Ok(())
+}
+
+fn is_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && !label.starts_with('-')
+        && !label.ends_with('-')
+        && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
 }
 
 /// A summary of a certificate, as printed by `kvs cert show`.
@@ -310,7 +311,8 @@ pub(crate) fn is_ca(der: &[u8]) -> Result<bool, CertificateError> {
 }
 
 fn alternative_names(certificate: &X509Certificate<'_>) -> (Vec<String>, Vec<String>) {
-    let (mut names, mut addresses) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut addresses = Vec::new();
     let Ok(Some(extension)) = certificate.subject_alternative_name() else {
         return (names, addresses);
     };

@@ -91,7 +91,8 @@ impl<T: Send + 'static> Renewal<T> {
     ) -> Result<(T, Self), CertificateError> {
         let hash = files.hash();
         let Loaded { tls, validity, authorities } = load()?;
-        let (door, expires_at) = (files.door.to_owned(), validity.1.rfc3339());
+        let door = files.door.to_owned();
+        let expires_at = validity.1.rfc3339();
         let life = CertificateLife { door, expires_at, authorities, error: None };
         let (status, life) = watch::channel(life);
         let view = DoorView { life, reload: Arc::default() };
@@ -123,13 +124,15 @@ impl<T: Send + 'static> Renewal<T> {
                 () = self.view.reload.notified() => true,
                 () = self.clock.tick(POLL_INTERVAL) => false,
             };
-            let (files, load) = (self.files.clone(), Arc::clone(&self.load));
-            let (attempted, seen) = (self.attempted, self.seen);
+            let files = self.files.clone();
+            let load = Arc::clone(&self.load);
+            let attempted = self.attempted;
+            let seen = self.seen;
             let read = move || {
                 let hash = files.hash();
                 // Wait for the files to settle, or we might pair a new certificate with an old key.
                 let is_due = asked || (hash != attempted && hash == seen);
-                (hash, is_due.then(|| load()))
+                (hash, if is_due { Some(load()) } else { None })
             };
             // Fails only during runtime shutdown.
             let Ok((hash, loaded)) = tokio::task::spawn_blocking(read).await else { continue };
@@ -152,13 +155,16 @@ impl<T: Send + 'static> Renewal<T> {
     /// Accepts the new files unless they would replace a valid certificate with an invalid one.
     fn accept(&mut self, loaded: Result<Loaded<T>, CertificateError>) -> Result<T, String> {
         let Loaded { tls, validity, authorities } = loaded.map_err(|error| error.to_string())?;
-        let (from, until) = (validity.0.rfc3339(), validity.1.rfc3339());
+        let from = validity.0.rfc3339();
+        let until = validity.1.rfc3339();
         if !self.is_valid(validity) && self.is_valid(self.validity) {
             let file = self.files.cert.display();
             return Err(format!("{file}: is only valid from {from} to {until}"));
         }
-        (self.validity, self.warned_at) = (validity, None);
-        let (door, expires_at) = (self.files.door.to_owned(), validity.1.rfc3339());
+        self.validity = validity;
+        self.warned_at = None;
+        let door = self.files.door.to_owned();
+        let expires_at = validity.1.rfc3339();
         let life = CertificateLife { door, expires_at, authorities, error: None };
         self.status.send_replace(life);
         tracing::info!(
@@ -256,7 +262,9 @@ mod tests {
 
         fn open(&self) -> Renewal<()> {
             let path = |name| self.dir.path().join(name);
-            let (cert, key, name) = (path("n1.pem"), path("n1-key.pem"), "n1".to_owned());
+            let cert = path("n1.pem");
+            let key = path("n1-key.pem");
+            let name = "n1".to_owned();
             let others = vec![key.clone()];
             let files = DoorFiles { door: DOOR, cert: cert.clone(), others, harm: "no harm", name };
             let load = move || {
@@ -280,12 +288,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn valid_files_are_reloaded_and_invalid_ones_reported() {
-        let (files, metrics) = (Files::new(), Metrics::new());
+        let files = Files::new();
+        let metrics = Metrics::new();
         let mut certificates = files.open();
         let DoorView { life, reload } = certificates.view();
         let refused = || metrics.certificate_files_refused.get_or_create(&[("door", DOOR)]).get();
         assert!(!renewed(&mut certificates, &metrics).await, "nothing has changed");
-        let (before, good) = (life.borrow().clone(), files.read("n1.pem"));
+        let before = life.borrow().clone();
+        let good = files.read("n1.pem");
         files.write("n1.pem", "no certificate");
         assert!(!renewed(&mut certificates, &metrics).await, "a bad file");
         let told = life.borrow().clone();
@@ -305,7 +315,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_half_written_pair_is_ignored() {
-        let (files, metrics) = (Files::new(), Metrics::new());
+        let files = Files::new();
+        let metrics = Metrics::new();
         let mut certificates = files.open();
         let old_key = files.read("n1-key.pem");
         files.make_node();
@@ -320,7 +331,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn expiry_is_reported_until_renewal() {
-        let (files, metrics) = (Files::new(), Metrics::new());
+        let files = Files::new();
+        let metrics = Metrics::new();
         files.source.set(NOW + 732 * DAY);
         let mut certificates = files.open();
         assert!(!certificates.is_valid(certificates.validity));

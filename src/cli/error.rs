@@ -157,7 +157,7 @@ impl CliError {
 
     fn exit_status_and_code(&self) -> (u8, &str) {
         match self {
-            // a reader like `head` may close the pipe early, which is not an error
+            // A reader like `head` may close the pipe early, which is not an error.
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => (0, "output"),
             Self::Rejected(rejection) => (1, rejection.code.as_deref().unwrap_or("refused")),
             Self::Failed { code, .. } => (1, code),
@@ -182,7 +182,7 @@ impl CliError {
         let problem =
             self.rejection().and_then(|rejection| serde_json::from_slice(&rejection.body).ok());
         let json = JsonError { code, detail: self.to_string(), exit_status, problem };
-        // JSON strings escape their newlines, so any that remain are just whitespace
+        // JSON strings escape their newlines, so any that remain are just whitespace.
         serde_json::to_string(&json).unwrap_or_default().replace(['\n', '\r'], " ")
     }
 

@@ -34,7 +34,7 @@ pub fn with_hint(mut error: clap::Error) -> clap::Error {
     if error.kind() != ErrorKind::InvalidSubcommand {
         return error;
     }
-    // never steer a typo toward removing a node from its cluster
+    // Never steer a typo toward removing a node from its cluster.
     if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand)
     {
         similar.retain(|command| command != "leave");

@@ -306,7 +306,7 @@ pub fn main() -> ExitCode {
     }
     match command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches)) {
         Ok(arguments) => {
-            // keep our files private, but do not pass this umask on to the program that we start
+            // Keep our files private, but do not pass this umask on to the program that we start.
             if !matches!(arguments.command, Command::Lock(_) | Command::Ui) {
                 umask(Mode::RWXG | Mode::RWXO);
             }
@@ -324,7 +324,7 @@ fn usage(error: &clap::Error) -> ExitCode {
         let error = CliError::Usage(text.trim_start_matches("error: ").trim_end().to_owned());
         report(&error, Format::Json);
     } else {
-        // the reader may have closed the pipe
+        // The reader may have closed the pipe.
         let _ = error.print();
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
@@ -332,13 +332,13 @@ fn usage(error: &clap::Error) -> ExitCode {
 
 /// Runs the command, reports a failure on standard error, and returns the exit status.
 fn run(arguments: Arguments) -> ExitCode {
-    // stdout must stay unlocked, because a node prints its ready line from another thread
+    // Standard output must stay unlocked, because a node prints its ready line from another thread.
     let mut stdout = BufWriter::new(io::stdout());
     let format = arguments.output;
     let mut out = Output::new(&mut stdout, format);
     out.set_screen(output::terminal_width(), arguments.wide);
     let done = dispatch(arguments, &mut out).and_then(|()| out.flush());
-    // print any partial output before the error
+    // Print any partial output before the error.
     let _ = out.flush();
     exit_status(done, format)
 }

@@ -76,7 +76,9 @@ pub fn environment() -> BTreeMap<String, String> {
 /// Runs a node until SIGTERM or SIGINT.
 pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
     let temporary = if args.dev { Some(dev_dir()?) } else { None };
-    let (mut file, mut sets, mut env) = (args.config.as_deref(), args.set, environment());
+    let mut file = args.config.as_deref();
+    let mut sets = args.set;
+    let mut env = environment();
     sets.extend(args.data_dir.map(|dir| ("node.data_dir".to_owned(), dir)));
     let join = args.join.as_deref().map(read_join).transpose()?;
     if let Some(join) = &join {
@@ -103,7 +105,7 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
             dir.path().display()
         ));
     }
-    // the node writes to stdout directly from here on
+    // The node writes to stdout directly from here on.
     out.flush()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()

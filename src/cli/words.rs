@@ -34,14 +34,18 @@ pub fn relative_time(text: &str, now: Timestamp) -> Option<String> {
 
 /// Parses a duration in the API's format, or a sum such as `1h30m`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let sum = || {
-        let parts = text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() || !b.is_ascii_digit());
-        let parse = |part| duration::parse(str::from_utf8(part).ok()?).ok();
-        let total = parts.map(parse).sum::<Option<Duration>>()?;
-        // `1h30` is ambiguous
-        (text.ends_with(char::is_alphabetic) && total <= DURATION_MAX).then_some(total)
-    };
-    duration::parse(text).or_else(|error| sum().ok_or_else(|| error.to_string()))
+    duration::parse(text).or_else(|error| parse_sum(text).ok_or_else(|| error.to_string()))
+}
+
+fn parse_sum(text: &str) -> Option<Duration> {
+    // `1h30` is ambiguous.
+    if !text.ends_with(char::is_alphabetic) {
+        return None;
+    }
+    let parts = text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() || !b.is_ascii_digit());
+    let total: Option<Duration> =
+        parts.map(|part| duration::parse(str::from_utf8(part).ok()?).ok()).sum();
+    total.filter(|total| *total <= DURATION_MAX)
 }
 
 #[cfg(test)]

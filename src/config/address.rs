@@ -112,22 +112,25 @@ fn check_host(text: &str, host: &str) -> Result<(), String> {
             "`{host}` in `{text}` is not an IPv4 address (four numbers, 0 to 255)"
         ));
     }
-    let label_ok = |label: &str| {
-        !label.is_empty()
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
-    };
     // A fully qualified name may end with a dot.
     let name = host.strip_suffix('.').unwrap_or(host);
-    if host.len() > HOST_BYTES_MAX || !name.split('.').all(label_ok) {
+    if host.len() > HOST_BYTES_MAX || !name.split('.').all(is_label) {
         return Err(format!("`{host}` in `{text}` is not a host name; use HOST:PORT"));
     }
     Ok(())
 }
 
+fn is_label(label: &str) -> bool {
+    !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+}
+
 fn parse_port(text: &str, port: &str) -> Result<u16, String> {
+    // `parse` alone would accept a sign.
     let digits = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
-    let parsed = port.parse().ok().filter(|_| digits);
-    parsed.ok_or_else(|| format!("`{port}` in `{text}` is not a port; use a number up to 65535"))
+    match port.parse() {
+        Ok(port) if digits => Ok(port),
+        _ => Err(format!("`{port}` in `{text}` is not a port; use a number up to 65535")),
+    }
 }
 
 /// The networks whose `X-Forwarded-For` headers are trusted.
@@ -148,7 +151,7 @@ impl TrustedProxies {
     pub fn limited_network(&self, client: IpAddr) -> Option<IpAddr> {
         let client = client.to_canonical();
         let is_exempt = client.is_loopback() || self.contains(client);
-        (!is_exempt).then(|| crate::model::client_network(client))
+        if is_exempt { None } else { Some(crate::model::client_network(client)) }
     }
 }
 

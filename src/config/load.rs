@@ -131,9 +131,14 @@ pub(super) fn examine(
     faults.extend(messages.into_iter().map(ConfigError::Invalid));
 
     let mut values: BTreeMap<_, _> = flatten(&table).into_iter().collect();
-    let in_force =
-        |key| KeyInForce { value: values.remove(&key).cloned(), place: places.remove(&key), key };
-    let keys = known.into_keys().map(in_force).collect();
+    let keys = known
+        .into_keys()
+        .map(|key| KeyInForce {
+            value: values.remove(&key).cloned(),
+            place: places.remove(&key),
+            key,
+        })
+        .collect();
     let config = deserialize(table).map_err(ConfigError::Invalid)?;
     // A value that could not be parsed was skipped, so checks that depend on it would mislead.
     faults.extend(config.faults().into_iter().filter(|fault| match fault {
@@ -185,7 +190,7 @@ fn env_key(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
     if name.contains("__") {
         return Some(name.replace("__", "."));
     }
-    known.contains_key(&name).then_some(name)
+    if known.contains_key(&name) { Some(name) } else { None }
 }
 
 /// If `name` looks like a typo, returns the variable that was probably intended.
@@ -297,9 +302,13 @@ fn is_list_of_texts(value: &Value) -> bool {
 /// Strips optional TOML quotes.
 fn unquoted(text: &str) -> String {
     let quoted = text.len() > 1 && text.starts_with('"') && text.ends_with('"');
-    let parsed = quoted.then(|| format!("x = {text}").parse::<Table>().ok()).flatten();
-    let inner = parsed.and_then(|table| Some(table.get("x")?.as_str()?.to_owned()));
-    inner.unwrap_or_else(|| text.to_owned())
+    if quoted
+        && let Ok(table) = format!("x = {text}").parse::<Table>()
+        && let Some(Value::String(inner)) = table.get("x")
+    {
+        return inner.clone();
+    }
+    text.to_owned()
 }
 
 /// Lists all values by dotted name, sorted. An empty table counts as a value.

@@ -19,14 +19,18 @@ impl WebHost {
         let (name, port) = if let Some(rest) = text.strip_prefix('[') {
             let (address, rest) = rest.split_once(']')?;
             let address: Ipv6Addr = address.parse().ok()?;
-            (address.to_canonical().to_string(), rest.strip_prefix(':').or(empty(rest))?)
+            let port = if rest.is_empty() { rest } else { rest.strip_prefix(':')? };
+            (address.to_canonical().to_string(), port)
         } else {
             let (name, port) = text.split_once(':').unwrap_or((text, ""));
             (plain_name(name)?, port)
         };
-        let digits = port.bytes().all(|b| b.is_ascii_digit());
+        // `parse` alone would accept a sign.
+        if !port.bytes().all(|b| b.is_ascii_digit()) {
+            return None;
+        }
         let port = if port.is_empty() { None } else { Some(port.parse().ok()?) };
-        digits.then_some(Self { name, port })
+        Some(Self { name, port })
     }
 
     /// Whether this is `localhost`, a subdomain of it, or a loopback address.
@@ -38,15 +42,17 @@ impl WebHost {
     }
 }
 
-fn empty(text: &str) -> Option<&str> {
-    text.is_empty().then_some(text)
-}
-
 /// Validates and normalises a host name (RFC 3986, section 3.2.2).
 fn plain_name(name: &str) -> Option<String> {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=%".contains(&b);
     let name = name.strip_suffix('.').unwrap_or(name);
-    (!name.is_empty() && name.bytes().all(plain)).then(|| name.to_ascii_lowercase())
+    if name.is_empty() || !name.bytes().all(may_be_in_name) {
+        return None;
+    }
+    Some(name.to_ascii_lowercase())
+}
+
+fn may_be_in_name(b: u8) -> bool {
+    b.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=%".contains(&b)
 }
 
 /// The scheme, host and port of a web page.
@@ -61,9 +67,8 @@ impl WebOrigin {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (scheme, host) = text.split_once("://")?;
-        let plain = |b: u8| b.is_ascii_alphanumeric() || b"+-.".contains(&b);
         let formed = scheme.starts_with(|c: char| c.is_ascii_alphabetic());
-        if !formed || !scheme.bytes().all(plain) {
+        if !formed || !scheme.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b)) {
             return None;
         }
         let origin = Self { scheme: scheme.to_ascii_lowercase(), host: WebHost::parse(host)? };

@@ -94,33 +94,34 @@ mod tests {
     use crate::model::record::tests::any_header;
 
     proptest! {
-        #[test]
-        fn kinship_is_exact_unless_the_ancestry_is_full(
-            template in any_header(),
-            writers in proptest::collection::vec(0..24_u64, 1..80),
-        ) {
-            let write = |replaced: Option<&Header>, dot| {
-                Header { dot, ancestry: Ancestry::after(replaced, dot), ..template.clone() }
-            };
-            let (mut line, mut forks) = (Vec::new(), Vec::new());
-            for (counter, actor) in (1..).zip(writers) {
-                line.push(write(line.last(), Dot::new(actor, counter)));
-                forks.push(write(line.last(), Dot::new(100 + counter, 1)));
+            #[test]
+            fn kinship_is_exact_unless_the_ancestry_is_full(
+                template in any_header(),
+                writers in proptest::collection::vec(0..24_u64, 1..80),
+            ) {
+                let write = |replaced: Option<&Header>, dot| {
+                    Header { dot, ancestry: Ancestry::after(replaced, dot), ..template.clone() }
+                };
+    let mut line = Vec::new();
+    let mut forks = Vec::new();
+                for (counter, actor) in (1..).zip(writers) {
+                    line.push(write(line.last(), Dot::new(actor, counter)));
+                    forks.push(write(line.last(), Dot::new(100 + counter, 1)));
+                }
+                let last = line.pop().unwrap();
+                for ancestor in &line {
+                    let kinship = last.kinship(ancestor);
+                    let is_left_out = kinship == Kinship::Unrelated && last.ancestry.is_full();
+                    prop_assert!(kinship == Kinship::Descends || is_left_out, "{kinship:?}");
+                    prop_assert_ne!(ancestor.kinship(&last), Kinship::Descends);
+                }
+                for fork in &forks {
+                    prop_assert_ne!(last.kinship(fork), Kinship::Descends);
+                }
+                let sibling = write(line.last(), Dot::new(99, 1));
+                prop_assert_eq!(last.kinship(&sibling) == Kinship::Forked, !line.is_empty());
             }
-            let last = line.pop().unwrap();
-            for ancestor in &line {
-                let kinship = last.kinship(ancestor);
-                let is_left_out = kinship == Kinship::Unrelated && last.ancestry.is_full();
-                prop_assert!(kinship == Kinship::Descends || is_left_out, "{kinship:?}");
-                prop_assert_ne!(ancestor.kinship(&last), Kinship::Descends);
-            }
-            for fork in &forks {
-                prop_assert_ne!(last.kinship(fork), Kinship::Descends);
-            }
-            let sibling = write(line.last(), Dot::new(99, 1));
-            prop_assert_eq!(last.kinship(&sibling) == Kinship::Forked, !line.is_empty());
         }
-    }
 
     #[test]
     fn a_list_from_outside_is_checked() {

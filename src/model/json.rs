@@ -46,11 +46,12 @@ pub fn member_names(text: &str) -> impl Iterator<Item = Cow<'_, str>> {
     let mut cursor = Cursor::new(text);
     let is_object = cursor.take(b'{');
     std::iter::from_fn(move || {
-        (is_object && cursor.more(b'}')).then(|| {
-            let name = decoded(cursor.name());
-            cursor.skip(&[]);
-            name
-        })
+        if !is_object || !cursor.more(b'}') {
+            return None;
+        }
+        let name = decoded(cursor.name());
+        cursor.skip(&[]);
+        Some(name)
     })
 }
 
@@ -173,9 +174,10 @@ impl<'a> Cursor<'a> {
         let mut depth = 0_usize;
         loop {
             let next = self.peek();
-            let known = matches!(next, b'[' | b'{')
-                .then(|| long.binary_search_by_key(&offset(self.at), |known| known.start).ok());
-            if let Some(known) = known.flatten().and_then(|at| long.get(at)) {
+            if matches!(next, b'[' | b'{')
+                && let Ok(at) = long.binary_search_by_key(&offset(self.at), |known| known.start)
+                && let Some(known) = long.get(at)
+            {
                 self.at = known.end as usize;
                 if depth == 0 {
                     return;
@@ -286,7 +288,8 @@ fn offset(at: usize) -> u32 {
 /// rescanned once per enclosing level.
 fn long_containers(text: &str) -> Vec<Range<u32>> {
     let mut cursor = Cursor::new(text);
-    let (mut open, mut found) = (Vec::new(), Vec::new());
+    let mut open = Vec::new();
+    let mut found = Vec::new();
     loop {
         match cursor.peek() {
             0 => break,
@@ -328,11 +331,13 @@ type Long<'a> = (&'a [Range<u32>], &'a [Range<u32>]);
 
 /// Compares and consumes two values. If they differ, the cursor positions are unspecified.
 fn equal(a: &mut Cursor<'_>, b: &mut Cursor<'_>, long: Long<'_>) -> bool {
-    let (kind_a, kind_b) = (a.peek(), b.peek());
+    let kind_a = a.peek();
+    let kind_b = b.peek();
     let number = |kind: u8| kind == b'-' || kind.is_ascii_digit();
     match (kind_a, kind_b) {
         (b'[', b'[') => {
-            (a.at, b.at) = (a.at + 1, b.at + 1);
+            a.at += 1;
+            b.at += 1;
             loop {
                 match (a.more(b']'), b.more(b']')) {
                     (true, true) if equal(a, b, long) => {}
@@ -342,12 +347,14 @@ fn equal(a: &mut Cursor<'_>, b: &mut Cursor<'_>, long: Long<'_>) -> bool {
             }
         }
         (b'{', b'{') => {
-            (a.at, b.at) = (a.at + 1, b.at + 1);
+            a.at += 1;
+            b.at += 1;
             equal_objects(a, b, long)
         }
         (b'"', b'"') => decoded(a.scalar()) == decoded(b.scalar()),
         _ if number(kind_a) && number(kind_b) => {
-            let (a, b) = (a.scalar(), b.scalar());
+            let a = a.scalar();
+            let b = b.scalar();
             a == b || normalize(a) == normalize(b)
         }
         _ => kind_a == kind_b && a.scalar() == b.scalar(),
@@ -361,21 +368,25 @@ fn equal_objects(a: &mut Cursor<'_>, b: &mut Cursor<'_>, long: Long<'_>) -> bool
             (true, true) => {}
             (more_a, more_b) => return more_a == more_b,
         }
-        let (from_a, from_b) = (a.at, b.at);
+        let from_a = a.at;
+        let from_b = b.at;
         if decoded(a.name()) != decoded(b.name()) {
-            (a.at, b.at) = (from_a, from_b);
+            a.at = from_a;
+            b.at = from_b;
             break;
         }
         if !equal(a, b, long) {
             return false;
         }
     }
-    let (members_a, members_b) = (a.members(long.0), b.members(long.1));
+    let members_a = a.members(long.0);
+    let members_b = b.members(long.1);
     let mut pairs = members_a.iter().zip(&members_b);
     members_a.len() == members_b.len()
         && pairs.all(|(at_a, at_b)| {
             let at = |name: &Range<u32>| name.start as usize;
-            let (mut a, mut b) = (Cursor { at: at(at_a), ..*a }, Cursor { at: at(at_b), ..*b });
+            let mut a = Cursor { at: at(at_a), ..*a };
+            let mut b = Cursor { at: at(at_b), ..*b };
             decoded(a.name()) == decoded(b.name()) && equal(&mut a, &mut b, long)
         })
 }

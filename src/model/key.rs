@@ -221,7 +221,10 @@ impl Prefix {
     /// The exclusive upper bound of the key range, or `None` if it is unbounded.
     #[must_use]
     pub fn end(&self) -> Option<Vec<u8>> {
-        (!self.0.is_empty()).then(|| [self.0.as_bytes(), &[b'/' + 1]].concat())
+        if self.0.is_empty() {
+            return None;
+        }
+        Some([self.0.as_bytes(), &[b'/' + 1]].concat())
     }
 }
 
@@ -333,7 +336,8 @@ mod tests {
     #[test]
     fn a_key_is_in_at_most_one_directory_under_a_prefix() {
         let directory = |p: &str, k: &str| {
-            let (prefix, key) = (Prefix::parse(p).unwrap(), Key::parse(k).unwrap());
+            let prefix = Prefix::parse(p).unwrap();
+            let key = Key::parse(k).unwrap();
             prefix.directory(&key).map(String::from)
         };
         assert_eq!(directory("", "app"), None);

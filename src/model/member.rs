@@ -280,8 +280,10 @@ impl PeerStatus {
     /// the peer is unreachable.
     #[must_use]
     pub fn lag(&self, now: Instant) -> Option<Duration> {
-        let age = |since: Instant| now.saturating_duration_since(since);
-        (self.reach == Reach::Reached).then(|| self.unconfirmed_since.map_or(Duration::ZERO, age))
+        if self.reach != Reach::Reached {
+            return None;
+        }
+        Some(now.saturating_duration_since(self.unconfirmed_since.unwrap_or(now)))
     }
 }
 

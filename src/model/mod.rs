@@ -52,7 +52,7 @@ pub(crate) fn nearest_name<'a>(
         strsim::jaro_winkler(name, given).max(if is_typo { SIMILARITY_MIN } else { 0.0 })
     };
     let nearest = known.into_iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
-    (similarity(nearest) >= SIMILARITY_MIN).then_some(nearest)
+    if similarity(nearest) >= SIMILARITY_MIN { Some(nearest) } else { None }
 }
 
 /// Attaches `guard` to `bytes`, so that it is dropped along with their last clone.

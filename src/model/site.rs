@@ -50,7 +50,7 @@ impl SiteNumber {
     /// The site that has this id, or `None` for a member.
     #[must_use]
     pub fn of_node(id: NodeId) -> Option<Self> {
-        (id.uuid().get_version_num() == 8).then(|| Self::within(id))
+        if id.uuid().get_version_num() == 8 { Some(Self::within(id)) } else { None }
     }
 
     /// The site that writes under this actor, or `None` for a member or a register.
@@ -154,7 +154,7 @@ fn has_port(text: &str) -> Option<bool> {
         Some(rest) => rest.strip_suffix(']')?.parse::<Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.chars().all(is_plain),
     };
-    is_host.then_some(has_port)
+    if is_host { Some(has_port) } else { None }
 }
 
 fn is_plain(c: char) -> bool {

@@ -28,8 +28,10 @@ impl Timestamp {
     /// # Errors
     /// Fails if `micros` is 2^53 or more.
     pub fn new(micros: u64) -> Result<Self, Invalid> {
-        let rule = Invalid("a timestamp must be a whole number of microseconds below 2^53");
-        (micros <= Self::MAX.0).then_some(Self(micros)).ok_or(rule)
+        if micros > Self::MAX.0 {
+            return Err(Invalid("a timestamp must be a whole number of microseconds below 2^53"));
+        }
+        Ok(Self(micros))
     }
 
     /// Returns the whole seconds since the epoch.

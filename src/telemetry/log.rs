@@ -79,7 +79,7 @@ pub fn start(format: LogFormat, level: Option<&str>) -> Result<(), String> {
             }
         });
     // Without that thread, a message would be suppressed forever.
-    let repeats = reporter.is_ok().then_some(repeats);
+    let repeats = if reporter.is_ok() { Some(repeats) } else { None };
     // Fails only if a test has already installed a subscriber.
     let _ = subscriber(format, coloured, filter, queue, repeats).try_init();
     std::panic::set_hook(Box::new(log_panic));
@@ -117,7 +117,8 @@ impl Repeats {
     fn end_window(&self) {
         let counts = std::mem::take(&mut *self.counts());
         for (place, count) in counts.into_values().filter(|(_, count)| *count > REPEATS_MAX) {
-            let (suppressed, module) = (count - REPEATS_MAX, place.target());
+            let suppressed = count - REPEATS_MAX;
+            let module = place.target();
             tracing::warn!(
                 suppressed,
                 module,
@@ -212,8 +213,7 @@ fn known_level(text: &str) -> Option<String> {
 }
 
 fn is_path(text: &str) -> bool {
-    let in_path = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
-    !text.is_empty() && text.chars().all(in_path)
+    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == ':')
 }
 
 /// Formats the warning about dropped lines.
@@ -314,9 +314,10 @@ impl LogQueue {
 
     /// Waits up to `wait` for the queue to drain.
     fn flush(&self, wait: Duration) {
-        let waits = |state: &mut QueueState| state.writing || !state.lines.is_empty();
         // A timeout means nothing is reading stderr.
-        let _ = self.written.wait_timeout_while(self.state(), wait, waits);
+        let _ = self.written.wait_timeout_while(self.state(), wait, |state| {
+            state.writing || !state.lines.is_empty()
+        });
     }
 }
 
@@ -346,8 +347,10 @@ mod tests {
 
     #[test]
     fn a_repeated_message_is_suppressed_and_counted_until_the_window_ends() {
-        let (queue, repeats) = (Arc::new(LogQueue::new(Counter::default())), Repeats::default());
-        let (filter, limit) = (EnvFilter::new("debug"), Some(repeats.clone()));
+        let queue = Arc::new(LogQueue::new(Counter::default()));
+        let repeats = Repeats::default();
+        let filter = EnvFilter::new("debug");
+        let limit = Some(repeats.clone());
         let subscriber = subscriber(LogFormat::Text, false, filter, Arc::clone(&queue), limit);
         tracing::dispatcher::with_default(&subscriber, || {
             for _ in 0..2 {

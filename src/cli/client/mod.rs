@@ -84,7 +84,7 @@ impl Client {
     pub fn open(connection: &ClientOptions) -> Result<Self> {
         let urls = connection.urls()?;
         let token = connection.authorization()?;
-        // treat an empty `KVS_CA` as unset
+        // Treat an empty `KVS_CA` as unset.
         let ca = connection.ca.clone().filter(|ca| !ca.as_os_str().is_empty());
         let http = reqwest::Client::builder()
             .default_headers(token.into_iter().collect())
@@ -319,7 +319,7 @@ impl Client {
         let retry_after = retry_after(&response);
         let challenge = response.headers().get(WWW_AUTHENTICATE).cloned();
         let mut body = Vec::new();
-        // report the error status even if the body is truncated or oversized
+        // Report the error status even if the body is truncated or oversized.
         while let Ok(Some(chunk)) = self.chunk(&mut response, String::new).await {
             body.extend_from_slice(&chunk);
             if body.len() > REJECTION_BYTES_MAX {
@@ -424,7 +424,7 @@ mod tests {
 
     #[test]
     fn an_unreachable_node_gives_status_3_and_its_url() {
-        // dropping the listener leaves a port that refuses connections
+        // Dropping the listener leaves a port that refuses connections.
         let url = {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             format!("http://{}", listener.local_addr().unwrap())
@@ -486,7 +486,7 @@ mod tests {
 
     #[test]
     fn a_value_without_a_length_is_rejected() {
-        // with an HTTP/1.0 proxy, a truncated body looks the same as a complete one
+        // With an HTTP/1.0 proxy, a truncated body looks the same as a complete one.
         let node = Canned::new(|_| format!("HTTP/1.0 200 OK\r\n{NODE}\r\nhalf").into_bytes());
         let client = node.client();
         let (text, ended) = run(Format::Text, async |out| {

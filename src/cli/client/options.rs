@@ -21,7 +21,7 @@ pub struct ClientOptions {
     pub url: String,
     /// CA certificates (PEM) for verifying an https:// node, usually the cluster's `ca.pem`.
     /// Defaults to the system trust store
-    // treat an empty `KVS_CA` as unset
+    // Treat an empty `KVS_CA` as unset.
     #[arg(
         long,
         global = true,
@@ -64,8 +64,8 @@ impl ClientOptions {
         if token.trim().is_empty() {
             return Err(CliError::usage("the token is empty; create one with `kvs token new`"));
         }
-        let bad = |_| CliError::usage("the token contains invalid characters");
-        let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim())).map_err(bad)?;
+        let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
+            .map_err(|_| CliError::usage("the token contains invalid characters"))?;
         value.set_sensitive(true);
         Ok(Some((AUTHORIZATION, value)))
     }

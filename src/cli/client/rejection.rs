@@ -28,7 +28,7 @@ pub(super) fn read_rejection(
         (None, None) => {
             let text = String::from_utf8_lossy(&body);
             let start: String = text.trim().chars().take(RAW_BODY_CHARS_MAX).collect();
-            // quoting HTML or unknown JSON would not help the user
+            // Quoting HTML or unknown JSON would not help the user.
             let no_reason = start.is_empty() || start.starts_with(['<', '{']);
             let reason = if no_reason { "no reason given; is this a kvs node?" } else { &start };
             format!("HTTP status {status}: {reason}")

@@ -23,7 +23,7 @@ pub fn retry_after(error: &CliError, reached: bool, wait: Duration) -> Option<Du
             rejection.retry_after
         }
         CliError::Unreachable { connected, .. } if *connected || reached => Some(wait),
-        // a proxy is reporting that the node is temporarily down
+        // A proxy is reporting that the node is temporarily down.
         CliError::NotANode { status: 502..=504, .. } if reached => Some(wait),
         CliError::Cut { .. } => Some(wait),
         CliError::Rejected(_) if error.code() == "outcome_unknown" => Some(wait),

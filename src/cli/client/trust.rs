@@ -18,7 +18,7 @@ pub fn client(urls: &[String], ca: Option<&Path>) -> Result<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| usage(e.to_string()))?;
-    // loading the system's CAs is slow, so skip it for plain HTTP
+    // Loading the system's CAs is slow, so skip it for plain HTTP.
     let is_secure = urls.iter().any(|url| url.starts_with("https:"));
     if ca.is_none() && is_secure {
         let builder = builder.with_platform_verifier().map_err(|e| {
@@ -44,7 +44,7 @@ pub fn explain(error: &reqwest::Error, ca: Option<&Path>) -> Option<String> {
         if let Some(found) = cause.downcast_ref::<Error>() {
             return Some(problem(found, ca));
         }
-        // `io::Error::source` skips the wrapped error, so unwrap it explicitly
+        // `io::Error::source` skips the wrapped error, so unwrap it explicitly.
         next = match cause.downcast_ref::<io::Error>() {
             Some(outer) => outer.get_ref().map(|held| held as &(dyn StdError + 'static)),
             None => cause.source(),
@@ -100,12 +100,13 @@ fn shown(time: UnixTime) -> String {
 
 /// Formats certificate names, which rustls reports as `DnsName("n1")` or `IpAddress(127.0.0.1)`.
 fn names(presented: &[String]) -> String {
-    let plain = |name: &String| {
-        let inner = name.split_once('(').map_or(name.as_str(), |(_, inner)| inner);
-        inner.trim_matches(['(', ')', '"']).to_owned()
-    };
-    let names: Vec<_> = presented.iter().map(plain).collect();
+    let names: Vec<_> = presented.iter().map(|name| bare_name(name)).collect();
     if names.is_empty() { "no name".to_owned() } else { names.join(", ") }
+}
+
+fn bare_name(name: &str) -> String {
+    let inner = name.split_once('(').map_or(name, |(_, inner)| inner);
+    inner.trim_matches(['(', ')', '"']).to_owned()
 }
 
 #[cfg(test)]

@@ -123,7 +123,7 @@ fn make_keys(dir: &Path) -> Result {
         files::write(&gossip, &new_secret(), false)?;
     }
     if !ops.exists() {
-        // overwrite any leftover public key, which is useless without its private key
+        // Overwrite any leftover public key, which is useless without its private key.
         token::write_keys(&ops, true)?;
     }
     Ok(())
@@ -170,12 +170,14 @@ fn write_host(dir: &Path, node: &NodeAt, hosts: &[String], configuration: &str) 
     ] {
         files::write(&host.join(to), &files::read(&from)?, true)?;
     }
-    let public = |path: &PathBuf| path.to_string_lossy().ends_with(".pub.pem");
     let listed = |dir: &Path| -> Vec<PathBuf> {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        entries.map(|entry| entry.path()).filter(public).collect()
+        entries
+            .map(|entry| entry.path())
+            .filter(|path| path.to_string_lossy().ends_with(".pub.pem"))
+            .collect()
     };
-    // clear out old public keys, so that a deleted key no longer grants access
+    // Clear out old public keys, so that a deleted key no longer grants access.
     for old in listed(&keys) {
         let _ = fs::remove_file(old);
     }

@@ -58,7 +58,7 @@ impl Cluster {
     /// change, so its fingerprint is current however rare its heartbeats are.
     fn stale_for(&self, member: &Member) -> Option<Duration> {
         let age = self.now()?.since(Timestamp::from_rfc3339(member.fingerprint_at.as_ref()?)?);
-        (!member.connected).then_some(age)
+        if member.connected { None } else { Some(age) }
     }
 }
 
@@ -103,7 +103,7 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
         let names: Vec<_> = members.map(|member| member.name.as_str()).collect();
         if !names.is_empty() {
             counts.push(format!("{} {name}", names.len()));
-            // convergence only covers alive members, so list the rest next to it
+            // Convergence only covers alive members, so list the rest next to it.
             if state != MemberState::Alive {
                 converged = format!("{converged}; {name}: {}", names.join(", "));
             }
@@ -119,7 +119,7 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
         ("converged", converged),
     ];
     if let Some(site) = &cluster.site {
-        // a site knows no members, and its fingerprint matches no other node's
+        // A site knows no members, and its fingerprint matches no other node's.
         lines.retain(|(label, _)| !["members", "fingerprint", "converged"].contains(label));
         lines.extend(site_lines(cluster, site));
     } else if cluster.cluster_id.is_some() {
@@ -137,7 +137,9 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
     let mut storage = Vec::new();
     storage.extend(node.storage.used_bytes.map(|bytes| size(bytes) + " used"));
     storage.extend(node.storage.free_bytes.map(|bytes| size(bytes) + " free"));
-    storage.extend((!node.storage.writable).then(|| "not accepting writes".to_owned()));
+    if !node.storage.writable {
+        storage.push("not accepting writes".to_owned());
+    }
     lines.push(("storage", storage.join(", ")));
     lines.extend(warnings(cluster));
     lines.retain(|(_, text)| !text.is_empty());
@@ -149,7 +151,8 @@ fn site_lines(cluster: &Cluster, site: &api::OwnSite) -> Vec<(&'static str, Stri
         let names = prefixes.iter().map(|it| if it.is_empty() { "(everything)" } else { it });
         names.collect::<Vec<_>>().join(", ")
     };
-    let (name, address) = (or_dash(site.hub.as_ref()), or_dash(site.address.as_ref()));
+    let name = or_dash(site.hub.as_ref());
+    let address = or_dash(site.address.as_ref());
     let hub = match &site.last_contact_at {
         _ if site.connected => format!("connected to {name} at {address}"),
         Some(at) => format!("not connected; last contact at {}", short_time(at, false)),
@@ -179,7 +182,7 @@ fn convergence(cluster: &Cluster) -> String {
     let compared: Vec<_> = alive.collect();
     let (verdict, separator) = match cluster.converged {
         Some(true) if compared.is_empty() => {
-            // members that did not shut down may be accepting writes on the other side of a cut
+            // Members that did not shut down may be accepting writes on the other side of a cut.
             let is_cut_off = cluster.peers().any(|member| member.state != MemberState::Stopped);
             let verdict = if is_cut_off { "unknown," } else { "yes, but" };
             return format!("{verdict} no other member is alive");
@@ -188,18 +191,24 @@ fn convergence(cluster: &Cluster) -> String {
         Some(false) => ("no", ": "),
         None => ("unknown", ", "),
     };
-    let reason = |member: &Member| {
-        let name = printable(&member.name);
-        match (&member.fingerprint, cluster.converged) {
-            (None, _) => Some(format!("{name} has not reported yet")),
-            (Some(_), None) => {
-                cluster.stale_for(member).map(|age| format!("{name} reported {} ago", span(age)))
-            }
-            (Some(theirs), _) => (*theirs != cluster.fingerprint).then(|| name + " differs"),
-        }
-    };
-    let reasons = compared.into_iter().filter_map(reason).collect::<Vec<_>>().join(", ");
+    let reasons = compared
+        .into_iter()
+        .filter_map(|member| why_not_converged(cluster, member))
+        .collect::<Vec<_>>()
+        .join(", ");
     if reasons.is_empty() { verdict.to_owned() } else { format!("{verdict}{separator}{reasons}") }
+}
+
+fn why_not_converged(cluster: &Cluster, member: &Member) -> Option<String> {
+    let name = printable(&member.name);
+    match (&member.fingerprint, cluster.converged) {
+        (None, _) => Some(format!("{name} has not reported yet")),
+        (Some(_), None) => {
+            cluster.stale_for(member).map(|age| format!("{name} reported {} ago", span(age)))
+        }
+        (Some(theirs), _) if *theirs == cluster.fingerprint => None,
+        (Some(_), _) => Some(name + " differs"),
+    }
 }
 
 /// Returns a status line for each condition that may need an operator's attention.
@@ -230,7 +239,7 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
     }
     lines.push(("gossip key", node.gossip_key.clone()));
     for CertificateLife { door, expires_at, authorities, error } in &node.certificates {
-        // during a CA rotation, operators wait for the new CA to show up here on every node
+        // During a CA rotation, operators wait for the new CA to show up here on every node.
         if authorities.len() > 1 {
             lines.push(("authorities", authorities.join(", ")));
         }
@@ -252,7 +261,7 @@ pub async fn members(client: &Client, out: &mut Output<'_>) -> Result {
     let body = client.get("/cluster").await?;
     let cluster: Cluster = client.parse(&body)?;
     if out.is_json() {
-        // print the node's own JSON, including any fields this version does not know about
+        // Print the node's own JSON, including any fields this version does not know about.
         let fields: BTreeMap<&str, &RawValue> = client.parse(&body)?;
         return out.json(fields.get("members").map_or("[]", |json| json.get()).as_bytes());
     }
@@ -314,7 +323,7 @@ pub async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
     } else if peers.is_empty() {
         note("there are no alive peers to sync with");
     } else {
-        // the sync has already happened, so fall back to IDs if the names cannot be fetched
+        // The sync has already happened, so fall back to IDs if the names cannot be fetched.
         let cluster = client.get("/cluster").await.and_then(|body| client.parse::<Cluster>(&body));
         let (members, site) = cluster.map(|it| (it.members, it.site)).unwrap_or_default();
         let hub = site.map(|site| or_dash(site.hub));
@@ -366,7 +375,7 @@ fn session_row(
 pub async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_>) -> Result {
     let request = match new {
         None => NodeRequest::for_this_node(Method::GET, "/cluster/mode"),
-        // `read-only` is accepted as an alias
+        // `read-only` is accepted as an alias.
         Some(mode) => NodeRequest::for_this_node(Method::PUT, "/cluster/mode")
             .body(json!({ "mode": mode.replace('-', "_") }).to_string()),
     };
@@ -376,7 +385,7 @@ pub async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_>) -> R
 }
 
 pub async fn leave(client: &Client, name: &str, force: bool, out: &mut Output<'_>) -> Result {
-    // afterwards the node no longer answers
+    // Afterwards the node no longer answers.
     let warning = quorum::warning_without(client, name).await;
     let options = json!(LeaveBody { name: name.to_owned(), force }).to_string();
     let request = NodeRequest::for_this_node(Method::POST, "/cluster/leave").body(options);

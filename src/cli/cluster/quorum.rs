@@ -63,8 +63,8 @@ struct Names {
 
 pub async fn quorum(client: &Client, command: QuorumCommand, out: &mut Output<'_>) -> Result {
     let change = command.change.map(|change| {
-        let (init, recover) =
-            (matches!(change, VotersCommand::Init(_)), matches!(change, VotersCommand::Recover(_)));
+        let init = matches!(change, VotersCommand::Init(_));
+        let recover = matches!(change, VotersCommand::Recover(_));
         let (Names { voters }, force) = match change {
             VotersCommand::Set(names) => (names, false),
             VotersCommand::Init(it) | VotersCommand::Recover(it) => (it.names, it.force),
@@ -93,7 +93,8 @@ pub async fn quorum(client: &Client, command: QuorumCommand, out: &mut Output<'_
     });
     out.table(&mut Grid::new(&["VOTER", "STATE"]), &rows.collect::<Vec<_>>())?;
     let QuorumStatus { generation, epoch, .. } = status;
-    let (verdict, counts) = (verdict(&status), counts(&status));
+    let verdict = verdict(&status);
+    let counts = counts(&status);
     let line = format!("{verdict} ({counts}, generation {generation}, epoch {epoch})");
     out.red_if(!is_available(&status), &line)
 }

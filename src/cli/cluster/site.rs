@@ -138,9 +138,15 @@ pub async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -
         }
         SiteCommand::Set { site: Name { name }, settings, no_read, no_write, default_hubs } => {
             let mut change = SiteBody::from(settings);
-            change.read = change.read.or(no_read.then(Vec::new));
-            change.write = change.write.or(no_write.then(Vec::new));
-            change.hubs = change.hubs.or(default_hubs.then(Vec::new));
+            if no_read {
+                change.read.get_or_insert_default();
+            }
+            if no_write {
+                change.write.get_or_insert_default();
+            }
+            if default_hubs {
+                change.hubs.get_or_insert_default();
+            }
             set(client, &name, &change, out).await
         }
         SiteCommand::Rekey(Name { name }) => {
@@ -208,12 +214,13 @@ async fn issue(
 
 fn welcome(site: &Site) {
     let Site { name, read, write, hubs, .. } = site;
-    let (read, write) = (prefixes(read), prefixes(write));
+    let read = prefixes(read);
+    let write = prefixes(write);
     note(&format!("added {name} (read: {read}; write: {write}; hubs: {})", hubs.join(", ")));
     warn_of_patterns(site);
-    let is_loopback =
-        |hub: &String| hub.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_loopback());
-    if site.default_hubs && hubs.iter().all(is_loopback) {
+    if site.default_hubs
+        && hubs.iter().all(|hub| hub.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_loopback()))
+    {
         note("these hubs are loopback addresses, so a site on another machine cannot reach them");
     }
     note("keep the join string secret. On the site, run: kvs serve --join FILE --data-dir DIR");
@@ -284,7 +291,10 @@ fn setting_lines(site: &Site) -> [(&'static str, String); 4] {
 }
 
 fn synced(site: &Site) -> String {
-    or_dash((site.state != "never").then_some(if site.up_to_date { "yes" } else { "no" }))
+    if site.state == "never" {
+        return "-".to_owned();
+    }
+    String::from(if site.up_to_date { "yes" } else { "no" })
 }
 
 fn show(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
@@ -320,7 +330,7 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result {
         return Ok(());
     }
     let wide = out.is_wide();
-    // a terminal would cut the errors short, so there they follow the table
+    // A terminal would cut the errors short, so there they follow the table.
     let errors_follow = out.is_terminal() && !wide;
     let usual = ["NAME", "STATE", "HUB", "CONTACT", "SYNCED", "VERSION", "LOST"];
     let more = ["ID", "USED", "QUOTA", "READ", "WRITE"];
@@ -329,30 +339,31 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result {
         .only_if(!errors_follow, &["ERROR"])
         .right(&["LOST", "USED", "QUOTA"])
         .whole(&["NAME", "STATE", "CONTACT"]);
-    let row = |site: &Site| {
-        vec![
-            site.name.clone(),
-            site.state.clone(),
-            or_dash(site.hub.as_ref()),
-            short_time(&or_dash(site.last_contact_at.as_ref()), wide),
-            synced(site),
-            or_dash(site.software.as_ref().map(|it| it.trim_start_matches("kvs "))),
-            site.lost_writes.to_string(),
-            site.id.to_string(),
-            size(site.used_bytes),
-            size(site.quota_bytes),
-            prefixes(&site.read),
-            prefixes(&site.write),
-            or_dash(site.error.as_ref()),
-        ]
-    };
-    out.table(&mut grid, &sites.iter().map(row).collect::<Vec<_>>())?;
+    out.table(&mut grid, &sites.iter().map(|site| row(site, wide)).collect::<Vec<_>>())?;
     for Site { name, error, .. } in &sites {
         if errors_follow && let Some(error) = error {
             out.red_if(true, &printable(&format!("{name}: {error}")))?;
         }
     }
     Ok(())
+}
+
+fn row(site: &Site, wide: bool) -> Vec<String> {
+    vec![
+        site.name.clone(),
+        site.state.clone(),
+        or_dash(site.hub.as_ref()),
+        short_time(&or_dash(site.last_contact_at.as_ref()), wide),
+        synced(site),
+        or_dash(site.software.as_ref().map(|it| it.trim_start_matches("kvs "))),
+        site.lost_writes.to_string(),
+        site.id.to_string(),
+        size(site.used_bytes),
+        size(site.quota_bytes),
+        prefixes(&site.read),
+        prefixes(&site.write),
+        or_dash(site.error.as_ref()),
+    ]
 }
 
 /// Returns the line for `kvs status`, if there are sites and the token may list them.
@@ -371,5 +382,5 @@ pub async fn summary(client: &Client) -> Option<String> {
     if let number @ 1.. = sites.iter().map(|site| site.lost_writes).sum::<u64>() {
         parts.push(format!("{} (`kvs superseded`)", count(number, "lost write")));
     }
-    (!sites.is_empty()).then(|| parts.join("; "))
+    if sites.is_empty() { None } else { Some(parts.join("; ")) }
 }

@@ -10,15 +10,18 @@ use crate::cli::note;
 use crate::cli::output::Output;
 
 pub async fn ui(client: &Client, out: &mut Output<'_>) -> Result {
-    // this also moves on to a node that responds
+    // This also moves on to a node that responds.
     client.get_from_this_node("/health/live").await?;
     let url = format!("{}/ui/", client.url());
     out.json_or_text(json!({ "url": url }).to_string(), &url)?;
     out.flush()?;
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-    // without a display, xdg-open would start a text browser, which cannot show the page
+    // Without a display, xdg-open would start a text browser, which cannot show the page.
     let has_display = variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).is_some();
-    let browser = variable("BROWSER").or_else(|| has_display.then(|| "xdg-open".into()));
+    let browser = match variable("BROWSER") {
+        None if has_display => Some("xdg-open".into()),
+        chosen => chosen,
+    };
     let start = |program| {
         let mut command = Command::new(program);
         command.arg(&url).env_remove("KVS_TOKEN");

@@ -148,7 +148,7 @@ impl OwnedSwap {
             let (content_type, warning) = value
                 .choose_type(args.types, client, &args.key, expected.absent, &args.retry)
                 .await?;
-            // JSON is sent as base64 too, because `data` would lose surrounding whitespace
+            // JSON is sent as base64 too, because `data` would lose surrounding whitespace.
             (Self::of_bytes(expected, &value.bytes, &content_type), warning)
         };
         Ok((Self { uuid: args.retry.uuid, ..swap.with_ttl(args.life.ttl) }, warning))

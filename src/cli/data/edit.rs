@@ -54,7 +54,7 @@ pub async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Result {
     run_editor(&file)?;
     let mut edited = fs::read(&file).map_err(CliError::file("read", &file))?;
     if !opened.value.ends_with(b"\n") && edited.ends_with(b"\n") {
-        // most editors add a trailing newline
+        // Most editors add a trailing newline.
         edited.pop();
     }
     if edited == opened.value {
@@ -123,7 +123,7 @@ fn run_editor(file: &Path) -> Result {
     let mut named = ["VISUAL", "EDITOR"].into_iter().filter_map(|name| std::env::var(name).ok());
     let editor = named.find(|editor| !editor.trim().is_empty());
     let editor = editor.unwrap_or_else(|| "vi".to_owned());
-    // use a shell, because the variable may include arguments
+    // Use a shell, because the variable may include arguments.
     let run = Command::new("sh").args(["-c", &format!("{editor} \"$1\""), "sh"]).arg(file).status();
     match run {
         Ok(status) if status.success() => Ok(()),

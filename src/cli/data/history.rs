@@ -118,29 +118,27 @@ fn table(revisions: &[Revision<'_>], out: &mut Output<'_>) -> Result {
             .right(&["SIZE"])
             .ids(&["UUID"])
             .whole(&["UUID", "TIME", "EXPIRES"]);
-    let row = |revision: &Revision<'_>| {
-        let touched = match revision.touched {
-            None => String::new(),
-            Some(1) => ", touched once".to_owned(),
-            Some(times) => format!(", touched {times} times"),
-        };
-        let bytes = value(
-            revision.data.as_deref(),
-            revision.text.as_deref(),
-            revision.data_base64.as_ref(),
-        );
-        vec![
-            revision.uuid.to_string(),
-            short_time(&revision.timestamp.rfc3339(), wide),
-            format!("{}{touched}", revision.outcome),
-            or_dash(revision.size.map(size)),
-            revision.origin.to_string(),
-            or_dash(revision.by),
-            short_time(&or_dash(revision.expires_at.as_ref()), wide),
-            preview(bytes, revision.deleted, preview_chars(wide, PREVIEW_CHARS_MAX)),
-        ]
+    out.table(&mut grid, &revisions.iter().map(|revision| row(revision, wide)).collect::<Vec<_>>())
+}
+
+fn row(revision: &Revision<'_>, wide: bool) -> Vec<String> {
+    let touched = match revision.touched {
+        None => String::new(),
+        Some(1) => ", touched once".to_owned(),
+        Some(times) => format!(", touched {times} times"),
     };
-    out.table(&mut grid, &revisions.iter().map(row).collect::<Vec<_>>())
+    let bytes =
+        value(revision.data.as_deref(), revision.text.as_deref(), revision.data_base64.as_ref());
+    vec![
+        revision.uuid.to_string(),
+        short_time(&revision.timestamp.rfc3339(), wide),
+        format!("{}{touched}", revision.outcome),
+        or_dash(revision.size.map(size)),
+        revision.origin.to_string(),
+        or_dash(revision.by),
+        short_time(&or_dash(revision.expires_at.as_ref()), wide),
+        preview(bytes, revision.deleted, preview_chars(wide, PREVIEW_CHARS_MAX)),
+    ]
 }
 
 /// Restores revision `uuid`. `revisions` must be ordered newest first.

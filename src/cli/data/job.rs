@@ -84,7 +84,7 @@ impl ChildJob {
     pub fn new(command: &[OsString], env: &[(&str, &str)], format: Format) -> io::Result<Self> {
         let number = |pid: Pid| pid.as_raw_nonzero().to_string();
         let inherited = descendants(&[]).iter().map(|process| process.id).collect();
-        // adopt orphans, so that we can find and reap them
+        // Adopt orphans, so that we can find and reap them.
         set_child_subreaper(Some(getpid()))?;
         let format = if format == Format::Json { "json" } else { "text" };
         let mut launcher = Command::new("/proc/self/exe");
@@ -93,7 +93,7 @@ impl ChildJob {
         if !waitpid(Some(group), WaitOptions::UNTRACED)?.is_some_and(|(_, state)| state.stopped()) {
             return Err(io::Error::other("its process exited prematurely"));
         }
-        // install handlers after spawning, so the command inherits ignored signals, as with `nohup`
+        // Install handlers after spawning, so the command inherits ignored signals (`nohup`).
         let mut signals = Vec::new();
         for signal in FORWARDED.into_iter().chain(ABSORBED) {
             signals.push((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
@@ -103,13 +103,13 @@ impl ChildJob {
         guard.args(["-c", GUARD, "guard", &number(group)]).process_group(0);
         guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         if terminal.is_some() {
-            // pass the binary as a descriptor, since an upgrade may have replaced the file
+            // Pass the binary as a descriptor, since an upgrade may have replaced the file.
             let flags = OFlags::PATH | OFlags::CLOEXEC;
             guard.stdout(rustix::fs::open("/proc/self/exe", flags, Mode::empty())?);
             guard.args(["/proc/self/fd/1", RETURN_TERMINAL, &number(group), &number(getpgrp())]);
         }
         let guard = Some(guard.spawn()?);
-        // in a pipeline, leave the terminal to the other commands until this one tries to use it
+        // In a pipeline, leave the terminal to the other commands until this one tries to use it.
         let wants_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         Ok(Self {
             group,
@@ -150,20 +150,22 @@ impl ChildJob {
             }
             self.offer_terminal();
             let next = poll_fn(|context| {
-                let received = self.signals.iter_mut().find_map(|(signal, stream)| {
-                    stream.poll_recv(context).is_ready().then_some(*signal)
-                });
-                received.map_or(Poll::Pending, Poll::Ready)
+                for (signal, stream) in &mut self.signals {
+                    if stream.poll_recv(context).is_ready() {
+                        return Poll::Ready(*signal);
+                    }
+                }
+                Poll::Pending
             });
             let received = timeout(POLL_INTERVAL, next).await.ok();
             if received == Some(Signal::TSTP) {
-                // Ctrl-Z has stopped the other commands in our pipeline
+                // Ctrl-Z has stopped the other commands in our pipeline.
                 self.resume_in_foreground(getpgrp());
             } else if let Some(signal) = received.filter(|signal| FORWARDED.contains(signal)) {
                 self.interrupted |= signal == Signal::INT;
                 self.signal(signal);
                 if signal != Signal::WINCH {
-                    // a stopped process cannot act on the signal
+                    // A stopped process cannot act on the signal.
                     self.signal(Signal::CONT);
                 }
             }
@@ -173,7 +175,7 @@ impl ChildJob {
     /// Kills the command and its descendants, and waits for them to disappear.
     pub async fn kill(&mut self) {
         self.signal(Signal::KILL);
-        // a stray may have forked just before the signal reached it
+        // A stray may have forked just before the signal reached it.
         while timeout(POLL_INTERVAL, self.wait()).await.is_err() {
             self.signal(Signal::KILL);
         }
@@ -181,7 +183,7 @@ impl ChildJob {
 
     /// Sends a signal to the command and its descendants.
     pub fn signal(&self, signal: Signal) {
-        // any of them may have exited already
+        // Any of them may have exited already.
         if self.guard.is_some() {
             let _ = kill_process_group(self.group, signal);
         }
@@ -201,7 +203,7 @@ impl ChildJob {
         unrelated.extend(self.guard.as_ref().map(Pid::from_child));
         let mut found = descendants(&unrelated);
         found.retain(|process| process.group != Some(self.group));
-        // we also adopt the orphans of inherited processes, and only the environment tells them apart
+        // We also adopt the orphans of inherited processes. Only the environment tells them apart.
         found.retain(|process| self.inherited.is_empty() || process.has_env(&self.env));
         found
     }
@@ -284,7 +286,7 @@ impl Process {
     fn read(dir: &Path) -> Option<Self> {
         let stat = fs::read(dir.join("stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
-        // the format is `id (name) state parent group ...`, and the name may contain anything
+        // The format is `id (name) state parent group ...`, and the name may contain anything.
         let mut ids = stat.rsplit_once(") ")?.1.split(' ').skip(1).map(parse_pid);
         let id = parse_pid(dir.file_name()?.to_str()?)?;
         Some(Self { id, parent: ids.next()??, group: ids.next()? })
@@ -297,7 +299,7 @@ fn parse_pid(text: &str) -> Option<Pid> {
 
 /// Lists this process's descendants, including zombies, but not `skipped` or their descendants.
 fn descendants(skipped: &[Pid]) -> Vec<Process> {
-    // the IDs are meaningless if `/proc` belongs to another PID namespace
+    // The IDs are meaningless if `/proc` belongs to another PID namespace.
     let own = fs::read_link("/proc/self").ok().and_then(|id| parse_pid(id.to_str()?));
     let mut parents = Vec::from_iter(own.filter(|own| *own == getpid()));
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -315,7 +317,7 @@ fn descendants(skipped: &[Pid]) -> Vec<Process> {
 /// Ends this process with SIGINT, and only returns if that fails. If it exited normally, bash would
 /// assume that Ctrl-C had been handled and continue the calling script.
 pub fn die_of_interrupt() {
-    // `exec` is the only safe way to remove our signal handler
+    // `exec` is the only safe way to remove our signal handler.
     let _ = Command::new("/bin/sh").args(["-c", "kill -s INT $$; exit 130"]).exec();
 }
 
@@ -350,7 +352,7 @@ fn return_terminal(from: Pid, to: Pid) -> io::Result<()> {
     let terminal = File::open("/dev/tty")?;
     if tcgetpgrp(&terminal)? == from {
         tcsetpgrp(&terminal, to)?;
-        // resume any process that tried to use the terminal in the meantime
+        // Resume any process that tried to use the terminal in the meantime.
         kill_process_group(to, Signal::CONT)?;
     }
     Ok(())

@@ -90,10 +90,12 @@ const MEMBERS: [(&str, &[&str]); 7] = [
 
 /// Returns the record count if `line` is an export's end marker.
 pub(super) fn end_of_export(line: &[u8]) -> Option<u64> {
-    // this runs on every line, so avoid parsing where possible
-    let may_be = line.trim_ascii_start().starts_with(b"{") && line.len() <= END_BYTES_MAX;
-    let end: EndLine = may_be.then(|| serde_json::from_slice(line).ok()).flatten()?;
-    end.end.then_some(end.items)
+    // This runs on every line, so avoid parsing where possible.
+    if !line.trim_ascii_start().starts_with(b"{") || line.len() > END_BYTES_MAX {
+        return None;
+    }
+    let end: EndLine = serde_json::from_slice(line).ok()?;
+    if end.end { Some(end.items) } else { None }
 }
 
 impl ImportLine {
@@ -136,7 +138,7 @@ fn lifetime(expires_at: Option<&str>, ttl: Option<&RawValue>) -> Result<Imported
             .map(ImportedLifetime::Until)
             .ok_or("bad expires_at; expected a time like 2026-11-25T23:00:00.000000Z".to_owned()),
         (None, Some(json)) => {
-            // either a number of seconds or a duration string
+            // Either a number of seconds or a duration string.
             let text = serde_json::from_str::<String>(json);
             let ttl = TtlOption::parse(text.as_deref().unwrap_or(json));
             ttl.map(ImportedLifetime::Ttl).map_err(|e| format!("bad ttl: {e}"))
@@ -159,7 +161,7 @@ fn explain(error: &serde_json::Error) -> String {
         };
         return format!("unknown field `{name}`; {advice}");
     }
-    // the parser only sees one line, so its line number would be misleading
+    // The parser only sees one line, so its line number would be misleading.
     let words = text.rsplit_once(" at line ").map_or(text.as_str(), |(words, _)| words);
     format!("{words} at column {}", error.column())
 }

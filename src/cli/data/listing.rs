@@ -158,34 +158,36 @@ pub async fn scan(client: &Client, args: &ScanArgs, out: &mut Output<'_>) -> Res
             .right(&["SIZE"])
             .whole(&["SIZE", "TIME"])
     };
-    let row = |item: &Envelope<'_>| {
-        vec![
-            item.key.to_string(),
-            or_dash(item.size.map(size)),
-            or_dash(item.content_type.as_ref()),
-            short_time(&item.timestamp.rfc3339(), wide),
-            item.origin.to_string(),
-            short_time(&or_dash(item.expiry()), wide),
-            item.preview(preview_chars(wide, PREVIEW_CHARS_MAX)),
-        ]
-    };
     let mut grid = new_grid(false);
     let mut expiring = false;
     list(client, path, args.limit, out, |page, out| {
         let items: Vec<Envelope<'_>> = page.parse(client)?;
-        // earlier pages are already printed, so adding the column means starting a new table
+        // Earlier pages are already printed, so adding the column means starting a new table.
         if !expiring && items.iter().any(|item| item.expiry().is_some()) {
-            (grid, expiring) = (new_grid(true), true);
+            grid = new_grid(true);
+            expiring = true;
         }
-        out.table(&mut grid, &items.iter().map(row).collect::<Vec<_>>())
+        out.table(&mut grid, &items.iter().map(|item| scan_row(item, wide)).collect::<Vec<_>>())
     })
     .await
+}
+
+fn scan_row(item: &Envelope<'_>, wide: bool) -> Vec<String> {
+    vec![
+        item.key.to_string(),
+        or_dash(item.size.map(size)),
+        or_dash(item.content_type.as_ref()),
+        short_time(&item.timestamp.rfc3339(), wide),
+        item.origin.to_string(),
+        short_time(&or_dash(item.expiry()), wide),
+        item.preview(preview_chars(wide, PREVIEW_CHARS_MAX)),
+    ]
 }
 
 /// Prints one envelope per line, followed by an end marker with the record count. A proxy can hide
 /// a dropped connection, so only the marker proves that the export is complete.
 pub async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
-    // `exact` ensures that importing the output restores the same bytes
+    // `exact` ensures that importing the output restores the same bytes.
     let path = prefix_path("scan", prefix) + "?values=true&exact=true&end=true";
     let mut response = client.send(NodeRequest::get(&path).header(ACCEPT, NDJSON)).await?;
     if !header_text(&response, CONTENT_TYPE).is_some_and(|text| text.starts_with(NDJSON)) {
@@ -390,7 +392,7 @@ mod tests {
 
     #[test]
     fn a_truncated_export_is_an_error_even_if_the_connection_ends_cleanly() {
-        // an HTTP/1.0 proxy ends its response cleanly even if the node's was truncated
+        // An HTTP/1.0 proxy ends its response cleanly even if the node's was truncated.
         for chunked in [true, false] {
             for (cut, words) in [
                 (&["{ }\n"][..], "the end marker is missing"),

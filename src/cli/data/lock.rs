@@ -148,21 +148,23 @@ impl<'a> Lease<'a> {
         let mut held = false;
         let mut noted = Vec::new();
         loop {
-            // a node limits waiting requests, so only ask to wait if the lock is known to be held
-            let wait = std::mem::take(&mut held).then(|| left().min(WAIT_MAX));
-            // the voters turn away an old UUID, so keep one only while it may stand for a lease
+            // A node limits waiting requests, so only ask to wait if the lock is known to be held.
+            let wait = if held { Some(left().min(WAIT_MAX)) } else { None };
+            held = false;
+            // The voters turn away an old UUID, so keep one only while it may stand for a lease.
             if wait.is_some() || clock.instant() >= lease.began + args.ttl {
-                (lease.uuid, lease.began) = (clock.uuid(), clock.instant());
+                lease.uuid = clock.uuid();
+                lease.began = clock.instant();
             }
             let (why, pause, error) = match lease.swap(WaitOption { wait }).await {
                 Ok(timestamp) if !retried && clock.instant() < asked + args.ttl / 3 => {
                     return Ok((lease, timestamp));
                 }
                 Ok(timestamp) => {
-                    // the response may be late or a replay, so the age of the lease is unknown
+                    // The response may be late or a replay, so the age of the lease is unknown.
                     lease.began = clock.instant();
                     let Err(why) = lease.renew().await else { return Ok((lease, timestamp)) };
-                    // reusing the UUID would only replay these requests
+                    // Reusing the UUID would only replay these requests.
                     lease.uuid = clock.uuid();
                     (why, RETRY_WAIT, timed_out())
                 }
@@ -175,7 +177,7 @@ impl<'a> Lease<'a> {
                     lease.uuid = clock.uuid();
                     ("the voters have been recovered".to_owned(), RETRY_WAIT, error)
                 }
-                // the node may be busy or restarting
+                // The node may be busy or restarting.
                 Err(error) => match retry_after(&error, retried, RETRY_WAIT) {
                     Some(pause) => (error.to_string(), pause.clamp(RETRY_WAIT, PAUSE_MAX), error),
                     None => return Err(error),
@@ -206,14 +208,15 @@ impl<'a> Lease<'a> {
     /// Renews the lease, retrying until the deadline. The error says why the lock was lost.
     async fn renew(&mut self) -> Result<(), String> {
         let mut why = "it could not be renewed in time".to_owned();
-        // a retry may only replay the first attempt, so the new lease counts from that one
+        // A retry may only replay the first attempt, so the new lease counts from that one.
         let sent = self.clock.instant();
         self.next = self.clock.uuid();
         let end = self.began + self.args.ttl * 2 / 3;
         while let Ok(touched) = timeout_at(end, self.touch()).await {
             match touched {
                 Ok(()) => {
-                    (self.uuid, self.began) = (self.next, sent);
+                    self.uuid = self.next;
+                    self.began = sent;
                     return Ok(());
                 }
                 Err(error) if matches!(error.status(), Some(404 | 412)) => {
@@ -232,7 +235,7 @@ impl<'a> Lease<'a> {
         let path = key_path("touch", &self.args.key) + "?ttl=" + &ttl;
         let request = NodeRequest::write_key(Method::POST, &path, &self.args.key);
         let request = request.if_uuid(Some(self.uuid)).uuid(Some(self.next));
-        // each node gets its share of the time, in case one of them hangs or is cut off
+        // Each node gets its share of the time, in case one of them hangs or is cut off.
         let nodes = u32::try_from(self.client.nodes()).unwrap_or(u32::MAX);
         self.client.send_within(request, self.args.ttl / 3 / nodes).await.map(drop)
     }
@@ -258,7 +261,7 @@ impl<'a> Lease<'a> {
         let expiry = self.began + self.args.ttl;
         let finished_in_time = self.clock.instant() < expiry;
         let mut why = String::new();
-        // a renewal may have been in flight when the command exited
+        // A renewal may have been in flight when the command exited.
         for uuid in [self.uuid, self.next] {
             let body = json!({ "expected": { "uuid": uuid }, "delete": true });
             let request = NodeRequest::write_key(Method::POST, &path, &self.args.key)
@@ -274,7 +277,7 @@ impl<'a> Lease<'a> {
                 }
             }
         }
-        // it does no harm if the lease ran out while we were releasing it
+        // It does no harm if the lease ran out while we were releasing it.
         if finished_in_time && self.clock.instant() >= expiry { Ok(()) } else { Err(why) }
     }
 }

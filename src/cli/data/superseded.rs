@@ -143,7 +143,7 @@ impl SupersededItem<'_> {
             (None, ConflictSide::Lost) => {
                 return Err(CliError::usage("this value was corrupted on disk and cannot be read"));
             }
-            // reports omit large winning values, so read it from the key
+            // Reports omit large winning values, so read it from the key.
             (None, ConflictSide::Winner) => {
                 let request = NodeRequest::get(&key_path("kv", key)).if_uuid(Some(write.uuid));
                 let response = client.send(request).await;
@@ -226,8 +226,11 @@ async fn for_each_page(
         let page: RawPage<'_> = client.parse(&body)?;
         each(&page)?;
         listed += page.items.len() as u64;
-        // this log always returns a cursor, so an empty page marks the end
-        let Some(next) = page.next.filter(|_| !page.items.is_empty()) else { break };
+        // This log always returns a cursor, so an empty page marks the end.
+        if page.items.is_empty() {
+            break;
+        }
+        let Some(next) = page.next else { break };
         let next = format!("&since={}", query_value(&next));
         if next == since {
             return Err(client.bad_response("received the same page twice"));
@@ -248,26 +251,13 @@ async fn list(client: &Client, args: &SupersededArgs, out: &mut Output<'_>) -> R
             .right(&["SIZE"])
             .whole(&["LOST", "MERGED"])
     };
-    let (mut grid, mut has_sites) = (new_grid(false), false);
-    let row = |item: SupersededItem<'_>| {
-        let SupersededItem { key, lost, winner, causal, txn, at, site, unverified } = item;
-        vec![
-            key.to_string(),
-            or_dash(site) + if unverified { " (unverified)" } else { "" },
-            lost.uuid.to_string(),
-            short_time(&at, wide),
-            causal.into(),
-            or_dash(lost.size.map(size)),
-            or_dash(txn),
-            or_dash(winner.as_ref().map(|winner| winner.uuid)),
-            or_dash(winner.as_ref().map(|winner| winner.origin)),
-            lost.preview(preview_chars(wide, PREVIEW_CHARS_MAX)),
-        ]
-    };
+    let mut grid = new_grid(false);
+    let mut has_sites = false;
     let listed = for_each_page(client, &args.under.prefix, args.limit, |page| {
         let items: Vec<SupersededItem<'_>> = page.parse(client)?;
         if !has_sites && items.iter().any(|item| item.site.is_some()) {
-            (grid, has_sites) = (new_grid(true), true);
+            grid = new_grid(true);
+            has_sites = true;
         }
         if page.truncated {
             out.flush()?;
@@ -284,7 +274,7 @@ async fn list(client: &Client, args: &SupersededArgs, out: &mut Output<'_>) -> R
         } else if out.is_json() {
             page.print_json(out)
         } else {
-            out.table(&mut grid, &items.into_iter().map(row).collect::<Vec<_>>())
+            out.table(&mut grid, &items.into_iter().map(|item| row(item, wide)).collect::<Vec<_>>())
         }
     });
     if listed.await? == 0 && !out.is_json() {
@@ -293,9 +283,25 @@ async fn list(client: &Client, args: &SupersededArgs, out: &mut Output<'_>) -> R
     Ok(())
 }
 
+fn row(item: SupersededItem<'_>, wide: bool) -> Vec<String> {
+    let SupersededItem { key, lost, winner, causal, txn, at, site, unverified } = item;
+    vec![
+        key.to_string(),
+        or_dash(site) + if unverified { " (unverified)" } else { "" },
+        lost.uuid.to_string(),
+        short_time(&at, wide),
+        causal.into(),
+        or_dash(lost.size.map(size)),
+        or_dash(txn),
+        or_dash(winner.as_ref().map(|winner| winner.uuid)),
+        or_dash(winner.as_ref().map(|winner| winner.origin)),
+        lost.preview(preview_chars(wide, PREVIEW_CHARS_MAX)),
+    ]
+}
+
 /// Returns the JSON of the report for the lost write `uuid`, or of the latest report for `key`.
 async fn find(client: &Client, key: &Key, uuid: Option<Uuid>) -> Result<Vec<u8>> {
-    // the prefix `a/b` does not match the key `a/b`, so search its parent
+    // The prefix `a/b` does not match the key `a/b`, so search its parent.
     let parent = key.as_str().rsplit_once('/').map_or("", |(parent, _)| parent);
     let prefix = Prefix::parse(parent).unwrap_or_else(|_| Prefix::all());
     let mut found = None;
@@ -303,7 +309,7 @@ async fn find(client: &Client, key: &Key, uuid: Option<Uuid>) -> Result<Vec<u8>>
     for_each_page(client, &prefix, None, |page| {
         for (report, json) in page.parse::<SupersededItem<'_>>(client)?.iter().zip(&page.items) {
             let is_wanted = uuid.is_none_or(|uuid| uuid == report.lost.uuid);
-            // a forged report must not hide a real one
+            // A forged report must not hide a real one.
             if report.key == *key && is_wanted && !(has_verified && report.unverified) {
                 has_verified = !report.unverified;
                 found = Some(json.get().as_bytes().to_vec());
@@ -375,7 +381,7 @@ async fn show(
     note(&format!(
         "to resolve, run: kvs superseded --resolve '{}' --keep lost{expect} (or keep `winner` \
          or `@FILE`, or --dismiss); use --get lost or --get winner to see a full value",
-        // a site chooses the key, and the operator pastes this into a shell
+        // A site chooses the key, and the operator pastes this into a shell.
         key.as_str().replace('\'', r"'\''")
     ));
     Ok(())
@@ -405,13 +411,17 @@ async fn resolution(
         }
         Keep::Side(side) => {
             let (bytes, content_type) = report.value(client, key, *side).await?;
-            // rewriting the current value should not clear its expiry
-            let same = (*side == ConflictSide::Winner && expects_winner).then_some(TtlOption::Keep);
+            // Rewriting the current value should not clear its expiry.
+            let same = if *side == ConflictSide::Winner && expects_winner {
+                Some(TtlOption::Keep)
+            } else {
+                None
+            };
             Ok(OwnedSwap::of_bytes(expected, &bytes, &content_type).with_ttl(ttl.or(same)))
         }
         Keep::Value(value) => {
             let value = read_value(Some(value.clone()), &mut io::stdin().lock())?;
-            // a manual merge most likely has the same type as its inputs
+            // A manual merge most likely has the same type as its inputs.
             let inputs = [&report.lost].into_iter().chain(&report.winner);
             let inherited =
                 inputs.filter_map(Envelope::media_type).find(|input| value.can_keep(input));

@@ -74,15 +74,18 @@ pub async fn txn(client: &Client, from: &Path, wait: WaitOption, out: &mut Outpu
     let requested_key = |index: usize| Some(branch.get(index)?.get("get")?.key.as_str());
     let results = outcome.results.iter().enumerate();
     let rows: Vec<_> = results.map(|(index, done)| row(done, requested_key(index))).collect();
-    let expires = |done: &TxnResult<'_>| match done {
-        TxnResult::Get(Some(read)) => read.expiry().is_some(),
-        _ => false,
-    };
     let mut grid = Grid::new(&["OPERATION", "KEY", "UUID", "TIMESTAMP", "EXPIRES", "RESULT"])
         .only_if(outcome.results.iter().any(expires), &["EXPIRES"])
         .right(&["TIMESTAMP"])
         .whole(&["UUID", "TIMESTAMP"]);
     out.table(&mut grid, &rows)
+}
+
+fn expires(done: &TxnResult<'_>) -> bool {
+    match done {
+        TxnResult::Get(Some(read)) => read.expiry().is_some(),
+        _ => false,
+    }
 }
 
 fn read(from: &Path) -> Result<Vec<u8>> {
@@ -120,11 +123,14 @@ fn verdict(file: &TxnFile, outcome: &TxnOutcome<'_>) -> String {
             all => format!("all {all} comparisons passed: ran `success`"),
         };
     }
-    let name = |&index: &u32| match file.compare.get(index as usize) {
-        Some(Keyed { key }) => format!("{index} ({})", printable(key)),
-        None => index.to_string(),
-    };
-    let failed: Vec<_> = outcome.failed.iter().map(name).collect();
+    let failed: Vec<_> = outcome
+        .failed
+        .iter()
+        .map(|&index| match file.compare.get(index as usize) {
+            Some(Keyed { key }) => format!("{index} ({})", printable(key)),
+            None => index.to_string(),
+        })
+        .collect();
     format!("{} of {all} comparisons failed: {}; ran `failure`", failed.len(), failed.join(", "))
 }
 
@@ -136,7 +142,7 @@ fn row(done: &TxnResult<'_>, requested_key: Option<&str>) -> Vec<String> {
         |operation, key: &Key, uuid: &Uuid, at: &Timestamp, expires: &str, result: &str| {
             cells([operation, key.as_str(), &uuid.to_string(), &at.to_string(), expires, result])
         };
-    // only reads report an expiry, so writes leave that column blank
+    // Only reads report an expiry, so writes leave that column blank.
     match done {
         TxnResult::Put { key, uuid, timestamp } => {
             versioned("put", key, uuid, timestamp, "", "written")

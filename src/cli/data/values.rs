@@ -241,11 +241,12 @@ pub async fn patch(client: &Client, args: PatchArgs, out: &mut Output<'_>) -> Re
 
 fn incremented_paths(body: &[u8]) -> Vec<String> {
     let operations: Vec<&RawValue> = serde_json::from_slice(body).unwrap_or_default();
-    let path = |operation| {
-        let field = |name| serde_json::from_str::<String>(select(operation, name)?.get()).ok();
-        if field("/op")? == "increment" { field("/path") } else { None }
-    };
-    operations.into_iter().filter_map(path).collect()
+    operations.into_iter().filter_map(incremented_path).collect()
+}
+
+fn incremented_path(operation: &RawValue) -> Option<String> {
+    let field = |name| serde_json::from_str::<String>(select(operation, name)?.get()).ok();
+    if field("/op")? == "increment" { field("/path") } else { None }
 }
 
 /// Follows a JSON Pointer without parsing numbers, which can be of any size.
@@ -387,7 +388,8 @@ mod tests {
 
     /// Runs `kvs get KEY`, on a terminal if that has a `width`.
     fn get_from(node: &Canned, key: &str, width: Option<u16>) -> (String, Result) {
-        let (key, consistency) = (Key::parse(key).unwrap(), ConsistencyOption::default());
+        let key = Key::parse(key).unwrap();
+        let consistency = ConsistencyOption::default();
         run(Format::Text, async |out| {
             out.set_screen(width, false);
             get(&node.client(), &key, WaitOption::default(), &consistency, out).await

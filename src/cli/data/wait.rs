@@ -53,8 +53,9 @@ pub async fn wait(client: &Client, args: &WaitFor) -> Result {
     let left = || args.most.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - began));
     let mut unmet = false;
     loop {
-        // a node limits waiting requests, so only ask to wait if that is known to be necessary
-        let wait = WaitOption { wait: std::mem::take(&mut unmet).then(|| left().min(WAIT_MAX)) };
+        // A node limits waiting requests, so only ask to wait if that is known to be necessary.
+        let wait = WaitOption { wait: if unmet { Some(left().min(WAIT_MAX)) } else { None } };
+        unmet = false;
         let mut request = NodeRequest::head(&wait.on(key_path("kv", &args.key)));
         if let Some(known) = &known {
             request = request.header(IF_NONE_MATCH, known);
@@ -66,7 +67,7 @@ pub async fn wait(client: &Client, args: &WaitFor) -> Result {
                 let pause = if wait.wait.is_some() { RETRY_WAIT } else { Duration::ZERO };
                 (pause, CliError::timed_out(&format!("key {} to {goal}", args.key)))
             }
-            // the node may be busy or restarting
+            // The node may be busy or restarting.
             Err(error) => match retry_after(&error, reached, RETRY_WAIT) {
                 Some(pause) => (pause.clamp(RETRY_WAIT, PAUSE_MAX), error),
                 None => return Err(error),

@@ -46,12 +46,13 @@ pub async fn watch(
         let before = position.clone();
         let ended = follow(client, prefix, &mut position, out).await;
         if position != before {
-            (reached, wait) = (true, RETRY_WAIT);
+            reached = true;
+            wait = RETRY_WAIT;
         }
-        // a watch resumed with --since can be connected without its position moving
+        // A watch resumed with --since can be connected without its position moving.
         reached |= matches!(ended, Ok(()) | Err(CliError::Cut { .. }));
         let (reason, pause) = match ended {
-            // the node is shutting down and may be restarted
+            // The node is shutting down and may be restarted.
             Ok(()) => ("the node closed the stream".to_owned(), wait),
             Err(error) if reached => {
                 (error.to_string(), retry_after(&error, true, wait).ok_or(error)?)
@@ -138,7 +139,7 @@ fn read(text: &str) -> EventBlock {
             Some(("id", text)) => id = Some(text.to_owned()),
             Some(("event", text)) => name = Some(text.to_owned()),
             Some(("data", text)) => data = Some(text.to_owned()),
-            // ignore comments and other fields
+            // Ignore comments and other fields.
             _ => {}
         }
     }

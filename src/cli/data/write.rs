@@ -139,10 +139,13 @@ impl GivenValue {
             })?;
             return Ok((ContentType::json(), None));
         }
-        if let Some(chosen) = options.content_type.or_else(|| is_new.then(|| self.own_type())) {
+        if let Some(chosen) = options.content_type {
             return Ok((chosen, None));
         }
-        // a retry must repeat the original request, even if the key has changed since
+        if is_new {
+            return Ok((self.own_type(), None));
+        }
+        // A retry must repeat the original request, even if the key has changed since.
         if let Some(uuid) = retry.uuid {
             let path = format!("{}?uuid={uuid}", key_path("history", key));
             if let Ok(Some(original)) = stored_type(client, &path).await {
@@ -150,7 +153,7 @@ impl GivenValue {
             }
         }
         let own = self.own_type();
-        // the type is only a default, so it is not worth asking the voters
+        // The type is only a default, so it is not worth asking the voters.
         let query = if key.is_strong() { "?consistency=local" } else { "" };
         let why = match stored_type(client, &(key_path("kv", key) + query)).await {
             Ok(Some(current)) if self.can_keep(&current) => {
@@ -160,7 +163,7 @@ impl GivenValue {
                 format!("the value does not fit its previous type, {current}")
             }
             Ok(_) => return Ok((own, None)),
-            // a write-only token or a corrupt value must not prevent the write
+            // A write-only token or a corrupt value must not prevent the write.
             Err(error) if matches!(error.status(), Some(401 | 403 | 500)) => {
                 "its previous type could not be read".to_owned()
             }
@@ -172,10 +175,12 @@ impl GivenValue {
 
     /// Only JSON can be verified, so a file extension overrules any other type.
     pub fn can_keep(&self, current: &ContentType) -> bool {
-        let agrees =
-            |guess: &ContentType| current.as_str().split(';').next() == Some(guess.as_str());
         fits(&self.bytes, current)
-            && (current.is_json() || self.content_type.as_ref().is_none_or(agrees))
+            && (current.is_json()
+                || self
+                    .content_type
+                    .as_ref()
+                    .is_none_or(|guess| current.as_str().split(';').next() == Some(guess.as_str())))
     }
 }
 
@@ -190,7 +195,7 @@ pub fn with_charset(content_type: ContentType, value: &[u8]) -> ContentType {
 async fn stored_type(client: &Client, path: &str) -> Result<Option<ContentType>> {
     let mut response = client.send(NodeRequest::head(path)).await;
     if response.as_ref().is_err_and(|e| !matches!(e.status(), None | Some(401 | 403 | 404))) {
-        // a HEAD response has no body to explain the error
+        // A HEAD response has no body to explain the error.
         response = client.send(NodeRequest::get(path)).await;
     }
     match response {
@@ -209,7 +214,7 @@ fn fits(value: &[u8], content_type: &ContentType) -> bool {
     } else if mentions(&["text/", "/xml", "+xml", "yaml", "toml", "ndjson"]) {
         is_text || (name.contains("charset=") && !name.contains("utf-8"))
     } else if name == "application/x-www-form-urlencoded" {
-        // `curl -d` uses this type for any value
+        // `curl -d` uses this type for any value.
         value.contains(&b'=')
     } else {
         !is_text || !mentions(&["image/", "audio/", "video/", "font/", "zip"])
@@ -327,7 +332,7 @@ impl WaitOption {
             assert!(wait <= WAIT_MAX, "the wait exceeds the API's limit");
             path.push(if path.contains('?') { '&' } else { '?' });
             path.push_str("wait=");
-            // the API requires a positive whole number of milliseconds
+            // The API requires a positive whole number of milliseconds.
             let millis = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX).max(1);
             path.push_str(&duration::format(Duration::from_millis(millis)));
         }

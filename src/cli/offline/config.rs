@@ -104,7 +104,7 @@ fn findings(examined: &Examined, clock: &Clock) -> (Vec<String>, Vec<String>) {
                 Err(error) => faults.push(error.to_string()),
             }
         }
-        // an invalid node name would cause a second, misleading certificate error
+        // An invalid node name would cause a second, misleading certificate error.
         if !bad_name {
             let found = peer::check_files(&config.peer, &config.node.name, clock);
             faults.extend(found.faults);
@@ -141,9 +141,9 @@ fn show(file: Option<&Path>, sets: &[(String, String)], out: &mut Output<'_>) ->
     } else {
         show_lines(&examined.keys).iter().try_for_each(|line| out.line(&printable(line)))?;
     }
-    // out-of-range values can still be displayed, so they are only warnings here
-    let shown = |fault: &&ConfigError| matches!(fault, ConfigError::Range { .. });
-    let (ranges, faults): (Vec<_>, Vec<_>) = examined.faults.iter().partition(shown);
+    // Out-of-range values can still be displayed, so they are only warnings here.
+    let (ranges, faults): (Vec<_>, Vec<_>) =
+        examined.faults.iter().partition(|fault| matches!(fault, ConfigError::Range { .. }));
     warn(&ranges.iter().map(ToString::to_string).collect::<Vec<_>>());
     let faults: Vec<_> = faults.iter().map(ToString::to_string).collect();
     if faults.is_empty() { Ok(()) } else { Err(CliError::Faults(faults)) }
@@ -168,7 +168,7 @@ fn show_lines(keys: &[KeyInForce]) -> Vec<String> {
     let mut current = "";
     let places = keys.iter().map(|key| key.key.rsplit_once('.').unwrap_or(("", &key.key)));
     let mut keys: Vec<_> = places.zip(keys).collect();
-    // group by table, because TOML does not allow a table header to repeat
+    // Group by table, because TOML does not allow a table header to repeat.
     keys.sort_by_key(|(place, _)| *place);
     for ((table, name), key) in keys {
         if table != current {
@@ -238,9 +238,9 @@ mod tests {
         assert_eq!(line("name ="), ("name = \"n7\"", file.to_str().unwrap()));
         assert_eq!(line("seeds ="), ("seeds = [\"a:1\", \"b:2\"]", "--set"));
         assert_eq!(line("# ca ="), ("# ca =", "not set"));
-        // the output must be usable as a configuration file
+        // The output must be usable as a configuration file.
         assert!(text.parse::<toml::Table>().is_ok(), "{text}");
-        // missing cluster settings are only a warning for `show`
+        // Missing cluster settings are only a warning for `show`.
         let command = ConfigCommand::Show { file: None, set: Vec::new() };
         assert!(run(&command, Format::Text).1.is_ok());
         let command = ConfigCommand::Show { file: None, set: sets(&[("sync.push", "no")]) };

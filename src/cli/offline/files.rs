@@ -21,14 +21,14 @@ pub fn write_pair(
     (private, private_pem): (&Path, &str),
     force: bool,
 ) -> Result {
-    // check both first, so that a new file is never paired with an old one
+    // Check both first, so that a new file is never paired with an old one.
     for path in [public, private] {
         if !force && fs::symlink_metadata(path).is_ok() {
             return Err(exists(path));
         }
     }
     private.parent().map_or(Ok(()), make_dir)?;
-    // the private key comes first, so a crash cannot leave a certificate without its key
+    // The private key comes first, so a crash cannot leave a certificate without its key.
     write(private, private_pem, force)?;
     write(public, public_pem, force)?;
     fs::set_permissions(public, Permissions::from_mode(0o644))
@@ -48,7 +48,7 @@ pub fn write(path: &Path, text: &str, force: bool) -> Result {
             written => written.map_err(fail),
         };
     }
-    // replace by renaming, so the old file's permissions and open handles cannot expose the new key
+    // Replace by renaming, so the old file's mode and open handles cannot expose the new key.
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
     let new: PathBuf = path.with_file_name(name);

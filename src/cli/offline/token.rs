@@ -55,7 +55,7 @@ pub enum TokenCommand {
     /// Show a token's claims without verifying its signature
     Show {
         /// Token to inspect
-        // naming this field `token` would clash with the global `--token` option
+        // Naming this field `token` would clash with the global `--token` option.
         #[arg(value_name = "TOKEN")]
         shown: String,
     },

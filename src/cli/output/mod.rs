@@ -38,8 +38,11 @@ const TERMINAL_COLUMNS: u16 = 80;
 
 /// Returns the terminal width, or `None` if standard output is not a terminal.
 pub fn terminal_width() -> Option<u16> {
-    let known = || terminal_size::terminal_size_of(io::stdout()).map(|(width, _)| width.0);
-    io::stdout().is_terminal().then(|| known().unwrap_or(TERMINAL_COLUMNS))
+    if !io::stdout().is_terminal() {
+        return None;
+    }
+    let size = terminal_size::terminal_size_of(io::stdout());
+    Some(size.map_or(TERMINAL_COLUMNS, |(width, _)| width.0))
 }
 
 /// The destination and format for a command's results.
@@ -58,7 +61,8 @@ impl<'a> Output<'a> {
     }
 
     pub fn set_screen(&mut self, terminal: Option<u16>, wide: bool) {
-        (self.terminal, self.wide) = (terminal, wide);
+        self.terminal = terminal;
+        self.wide = wide;
     }
 
     pub fn is_terminal(&self) -> bool {
@@ -71,7 +75,7 @@ impl<'a> Output<'a> {
 
     /// Prints the next rows of a table.
     pub fn table(&mut self, grid: &mut Grid, rows: &[Vec<String>]) -> Result {
-        let room = self.terminal.filter(|_| !self.wide);
+        let room = if self.wide { None } else { self.terminal };
         let mut rows = rows.to_vec();
         for (cell, name) in rows.iter_mut().flat_map(|row| row.iter_mut().zip(&grid.columns)) {
             if room.is_some() && grid.ids.contains(name) {
@@ -83,14 +87,12 @@ impl<'a> Output<'a> {
             }
         }
         let state = grid.columns.iter().position(|name| *name == "STATE");
-        let is_down = |row: &Vec<String>| {
-            state.and_then(|at| row.get(at)).is_some_and(|state| state.starts_with("down"))
-        };
-        let header = grid.widths.is_empty().then_some(false);
-        let mut alarms = header.into_iter().chain(rows.iter().map(is_down));
-        grid.page(&rows, room)
-            .lines()
-            .try_for_each(|line| self.red_if(alarms.next() == Some(true), line))
+        let header_lines = usize::from(grid.widths.is_empty());
+        for (number, line) in grid.page(&rows, room).lines().enumerate() {
+            let state = number.checked_sub(header_lines).and_then(|row| rows.get(row)?.get(state?));
+            self.red_if(state.is_some_and(|state| state.starts_with("down")), line)?;
+        }
+        Ok(())
     }
 
     /// Prints a line, in red if `alarming` is set and the output supports color.
@@ -161,8 +163,7 @@ impl<'a> Output<'a> {
 
     /// Prints a value to a terminal, adding a final newline if needed. Rejects binary data.
     pub fn text_value(&mut self, value: &[u8], content_type: &str) -> Result {
-        let shows = |c: char| !c.is_control() || matches!(c, '\n' | '\r' | '\t');
-        if !std::str::from_utf8(value).is_ok_and(|text| text.chars().all(shows)) {
+        if !std::str::from_utf8(value).is_ok_and(|text| text.chars().all(is_shown)) {
             let size = size(value.len() as u64);
             return Err(CliError::Usage(format!(
                 "the value is not text ({content_type}, {size}); redirect it to a file with \
@@ -176,6 +177,10 @@ impl<'a> Output<'a> {
     pub fn flush(&mut self) -> Result {
         self.to.flush().map_err(CliError::Output)
     }
+}
+
+fn is_shown(c: char) -> bool {
+    !c.is_control() || matches!(c, '\n' | '\r' | '\t')
 }
 
 /// Returns whether `c` can hide or reorder text, or control a terminal, and yet is allowed
@@ -288,8 +293,9 @@ impl Grid {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        let absolute = |&width: &u16| ColumnConstraint::Absolute(Width::Fixed(width + GAP));
-        table.set_constraints(self.widths.iter().map(absolute));
+        table.set_constraints(
+            self.widths.iter().map(|&width| ColumnConstraint::Absolute(Width::Fixed(width + GAP))),
+        );
         table.trim_fmt()
     }
 
@@ -375,12 +381,12 @@ impl Counter {
 
     /// Like [`Self::new`], but with a custom unit.
     pub fn of(done: &'static str, noun: &'static str) -> Self {
-        // indicatif hides it unless standard error is a terminal
+        // indicatif hides it unless standard error is a terminal.
         let bar = ProgressBar::no_length();
         let template = format!("{done} {{human_pos}} {noun} ({{rate}}/s)");
         if let Ok(style) = ProgressStyle::with_template(&template) {
             let rate = |state: &ProgressState, to: &mut dyn fmt::Write| {
-                // progress output is best effort
+                // Progress output is best effort.
                 let _ = write!(to, "{:.0}", state.per_sec());
             };
             bar.set_style(style.with_key("rate", rate));
@@ -449,7 +455,7 @@ mod tests {
             assert!(line.width() <= 60, "{} columns: {line}", line.width());
         }
         assert!(text.contains(&key) && text.contains("日本...") && text.contains("SIZE"), "{text}");
-        // later pages fit too, and protected columns overflow instead of being truncated
+        // Later pages fit too, and protected columns overflow instead of being truncated.
         assert!(grid.page(&rows(&[["b", "2 B", &value]]), Some(60)).width() <= 60);
         let mut grid = Grid::new(&["KEY", "SIZE", "VALUE"]).right(&["SIZE"]).whole(&["KEY"]);
         assert!(grid.page(&rows(&[[&key, "1 B", "long value"]]), Some(10)).contains(&key));

@@ -30,14 +30,16 @@ fn parts(text: &str, at: usize) -> impl Iterator<Item = Part<'_>> {
     let end = if cursor.peek() == b'{' { b'}' } else { b']' };
     cursor.at += 1;
     std::iter::from_fn(move || {
-        cursor.more(end).then(|| {
-            let start = cursor.at;
-            let name = decoded(if end == b'}' { cursor.name() } else { "" });
-            cursor.peek();
-            let value_start = cursor.at;
-            cursor.skip(&[]);
-            Part { name, start, value: value_start..cursor.at }
-        })
+        if !cursor.more(end) {
+            return None;
+        }
+        let start = cursor.at;
+        let name = decoded(if end == b'}' { cursor.name() } else { "" });
+        // This skips the whitespace, which is not part of the value.
+        cursor.peek();
+        let value_start = cursor.at;
+        cursor.skip(&[]);
+        Some(Part { name, start, value: value_start..cursor.at })
     })
 }
 
@@ -125,7 +127,9 @@ pub(super) fn merge(
     let mut out = String::with_capacity(text.len());
     out.push('{');
     // The separator is held back until another member follows, to avoid a trailing comma.
-    let (mut separator, mut end, mut is_empty) = (None, 1, true);
+    let mut separator = None;
+    let mut end = 1;
+    let mut is_empty = true;
     for part in parts(text, 0) {
         separator.get_or_insert(slice(text, end..part.start));
         end = part.value.end;
@@ -139,7 +143,9 @@ pub(super) fn merge(
         out.extend([slice(text, part.start..part.value.start), &value]);
         is_empty = false;
     }
-    out.extend(separator.filter(|_| is_empty));
+    if is_empty {
+        out.extend(separator);
+    }
     // The remaining changes are new members. Append them in patch order.
     for Part { name, .. } in parts(patch, 0) {
         if let Some(value) = changes.remove(&name).filter(|value| *value != "null") {

@@ -176,8 +176,10 @@ impl PatchOperation {
 fn increment(text: &mut String, at: &Pointer, by: &str, absent: bool) -> Result<(), String> {
     let added = integer(by, "`by`")?;
     let is_new_counter = absent && at.segments().is_empty() && text == "{}";
-    let existing = find(text, at).ok().filter(|_| !is_new_counter);
-    let Some(range) = existing else { return add(text, at, by) };
+    if is_new_counter {
+        return add(text, at, by);
+    }
+    let Ok(range) = find(text, at) else { return add(text, at, by) };
     let place = if at.segments().is_empty() { "the value".to_owned() } else { format!("`{at}`") };
     let old = integer(slice(text, range.clone()), &place)?;
     let sum = (old + added).to_string();

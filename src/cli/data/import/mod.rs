@@ -156,7 +156,7 @@ impl ImportTally {
             Ok(ImportOutcome::Expired(at)) => {
                 self.skip(format!("{}: expired at {}", place.name, at.rfc3339()));
             }
-            // writes finish out of order, and the import must resume at the earliest failure
+            // Writes finish out of order, and the import must resume at the earliest failure.
             Err(cause) => {
                 if self.failure.as_ref().is_none_or(|(first, _)| place.line < first.line) {
                     self.failure = Some((place, cause));
@@ -231,7 +231,7 @@ async fn store_all(
     let mut tally = ImportTally::default();
     let counter = Counter::new("processed");
     let mut writes = FuturesUnordered::new();
-    // the key and value size of each write in flight
+    // The key and value size of each write in flight.
     let mut in_flight = BTreeMap::new();
     let mut next: Option<(InputPosition, ImportLine)> = None;
     loop {

@@ -99,7 +99,7 @@ fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<S
         to.blocking_send(found).map_err(|closed| closed.to_string())
     });
     if let Err((line, problem)) = read {
-        // this only fails if the import has already stopped
+        // This only fails if the import has already stopped.
         let _ = to.blocking_send(SourceEvent::Failed(
             InputPosition::line(line),
             CliError::Usage(problem),
@@ -118,7 +118,7 @@ fn for_each_record(
     for (line, text) in numbered_lines(BufReader::new(input)) {
         let text = text.map_err(|error| (line, error.to_string()))?;
         match end_of_export(&text) {
-            // several exports may be concatenated
+            // Several exports may be concatenated.
             Some(items) if items == records => records = 0,
             Some(items) => {
                 let problem = format!("the export should have {items} records but has {records}");

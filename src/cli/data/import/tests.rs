@@ -113,7 +113,7 @@ fn a_retry_sends_the_time_to_live_that_is_left() {
     assert_eq!(text, "imported 1 record, 0 skipped\n");
     let requests: Vec<_> = node.requests().into_iter().map(|request| request.line).collect();
     assert_eq!(requests, ["PUT /kv/a?ttl=3s", "PUT /kv/a?ttl=2s"]);
-    // a record with no time left counts as expired
+    // A record with no time left counts as expired.
     let (text, ended) = import_at(&node, &line("2023-11-14T22:13:21Z"), "", &clock);
     assert!(ended.is_ok(), "{ended:?}");
     assert_eq!((text.as_str(), node.requests().len()), ("imported 0 records, 1 skipped\n", 2));
@@ -240,7 +240,7 @@ fn a_200_from_another_server_does_not_count_as_stored() {
     assert_eq!((text.as_str(), error.exit_code()), ("", 3));
     let shown = error.to_string();
     assert!(shown.contains("0 records stored: not a kvs node: ") && !shown.contains("Log in"));
-    // a response only counts as success if it acknowledges the right key
+    // A response only counts as success if it acknowledges the right key.
     for body in ["{}", "", &version("b", "")] {
         let response = response("200 OK", "", body);
         let odd = Canned::new(move |_| response.clone());

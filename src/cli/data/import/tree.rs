@@ -75,12 +75,12 @@ fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<ImportLine, Stri
     } else {
         entry.path().to_owned()
     };
-    // opening a device or a pipe could block
+    // Opening a device or a pipe could block.
     if !fs::metadata(&path).map_err(|e| e.to_string())?.is_file() {
         return Err("not a regular file".to_owned());
     }
     let file = File::open(&path).map_err(|e| e.to_string())?;
-    // check the open file again, in case the path was replaced in between
+    // Check the open file again, in case the path was replaced in between.
     let metadata = file.metadata().map_err(|e| e.to_string())?;
     if !metadata.is_file() {
         return Err("not a regular file".to_owned());
