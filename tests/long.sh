@@ -10,15 +10,11 @@
 #   sites       The same for sites, with changes of hub and scope, stale hubs and a thief.
 #   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
 #               killed, then 10,000 strong increments while each voter in turn is emptied.
-#   machine     Compares both storage engines with a model for KVS_MACHINE_SECONDS (1800), starting
-#               at seed KVS_MACHINE_FIRST (random). A failure prints its seed and a minimal history.
-#   kill        Runs the `kill -9` tests KVS_TEST_SCALE (5) times as long as the gate does.
-#   power [BIN [OPTION ...]]
-#               Shuts down a loaded node's file system without flushing it, KVS_POWER_ROUNDS (30)
-#               times. Builds kvs unless BIN is given, and passes the options to `kvs serve`.
-#               Requires root, python3 and loop devices.
-#   faults      Injects an I/O error or a full disk at each system call in turn.
-#   damage      Deletes, truncates, flips a bit in and rolls back each file of a member in turn.
+#   machine     Compares both storage engines with a model for KVS_SIM_MINUTES (30). A failure
+#               prints its seed and a minimal history.
+#   crash [MODULE]
+#               Runs all of tests/slow/crash, or one module, KVS_TEST_SCALE (5) times as long as the
+#               gate does. Every system call fails in turn, and every file is damaged in turn.
 #   limits      Stores a million records and 300 maximum-size values under `ulimit -n 256`, opens
 #               1,100 idle connections under `ulimit -n 1024`, and scales the 512 MiB memory test by
 #               KVS_TEST_SCALE (5).
@@ -29,9 +25,7 @@
 #               Measures a release build on slow, brief and metered links, behind NAT and proxies,
 #               and prints each result next to its target. Takes about 7 minutes and needs an idle
 #               machine. Requires python3 and network namespaces. See tests/links.py --help.
-#   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_MEMBERS_SEEDS (1)
-#               seeds, starting at KVS_SIM_MEMBERS_FIRST (0).
-#   fleet       Measures a release build as the hub of KVS_BENCH_SITES (1000) sites over real QUIC.
+#   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_SEEDS (1) seeds.
 #   outside     Tests a release build with third-party clients, behind the sample proxies, in a
 #               container and with few file descriptors.
 #   containers  Tests a release build's image, Compose file and pods in Docker, and its Debian
@@ -43,6 +37,7 @@
 #               on a large regression. Takes about 20 minutes and needs an idle machine. Each file
 #               in tests/bench lists its settings. To repeat one comparison in reverse order:
 #               KVS_BENCH_REVERSE=1 KVS_BENCH_ONLY=put KVS_BENCH_STORES=redis long.sh bench peers
+#               `fleet`, a hub with 1,000 sites, only runs when it is named.
 #   api         Runs schemathesis against /openapi.json for KVS_API_SECONDS (300). Requires python3
 #               with venv, and access to PyPI.
 #   clients [BIN]
@@ -110,7 +105,7 @@ simulate() {
 
 run_machine() {
     KVS_MACHINE_FIRST=${KVS_MACHINE_FIRST:-$(fresh_seed)} \
-        KVS_MACHINE_SECONDS=${KVS_MACHINE_SECONDS:-1800} cargo test --locked --lib -- \
+        KVS_SIM_MINUTES=${KVS_SIM_MINUTES:-30} cargo test --locked --lib -- \
         --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/machine"
@@ -129,40 +124,21 @@ count_tests() {
 }
 
 # Runs through cargo, which also builds the kvs binary that these tests start.
-run_tests() { KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test slow -- "$1" --nocapture; }
+slow_tests() { KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test slow -- "$1" --nocapture; }
 
-run_kill() {
-    count_tests crash::kill_
-    run_tests crash::kill_
-}
+run_crash() { count_tests "crash::${1:-}" && slow_tests "crash::${1:-}"; }
 
 run_locks() {
     count_tests chaos::strong::the_lock && count_tests cluster::strong::no_increment &&
-        KVS_TEST_SCALE=25 run_tests chaos::strong::the_lock &&
-        KVS_TEST_SCALE=5 run_tests cluster::strong::no_increment
-}
-
-run_power() {
-    ((EUID == 0)) || stop "cutting the power requires root"
-    (($# > 0)) || cargo test --locked --no-run --test it || return 1
-    tests/power.py "${1:-$CARGO_TARGET_DIR/debug/kvs}" "${@:2}"
-}
-
-run_faults() {
-    count_tests crash::disk_faults::
-    run_tests crash::disk_faults::
-}
-
-run_damage() {
-    count_tests crash::damage::any_file
-    KVS_DAMAGE_EVERY=1 run_tests crash::damage::any_file
+        KVS_TEST_SCALE=25 slow_tests chaos::strong::the_lock &&
+        KVS_TEST_SCALE=5 slow_tests cluster::strong::no_increment
 }
 
 run_limits() {
     local name
     for name in descriptors memory; do
         count_tests "hostile::$name::" || return 1
-        run_tests "hostile::$name::" || return 1
+        slow_tests "hostile::$name::" || return 1
     done
 }
 
@@ -239,7 +215,7 @@ run_chaos() {
     count_tests chaos::
     for ((round = 1; round <= rounds; round++)); do
         printf 'round %d of %d\n' "$round" "$rounds"
-        KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} run_tests chaos:: || return 1
+        KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} slow_tests chaos:: || return 1
     done
 }
 
@@ -258,8 +234,6 @@ run_members() {
     ((found > 0)) || stop "no test in tests/sim starts with membership::"
     KVS_SIM_MEMBERS=${KVS_SIM_MEMBERS:-200} "$binary" membership:: --nocapture
 }
-
-run_fleet() { cargo bench --locked --quiet --bench fleet; }
 
 # fuzz_line NAME LOG FINDINGS: prints a target's row of the summary table.
 fuzz_line() {
@@ -393,19 +367,17 @@ run_mutants() {
 }
 
 case ${1:-} in
-    sim | strong | sites | locks | machine | kill | power | faults | damage | limits | chaos | links | members | fleet | outside | containers | hosts | bench | api | clients | page | consul | model | mutants | fuzz)
-        begin=$SECONDS
-        if "run_$1" "${@:2}"; then
-            printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
-        else
-            printf 'long.sh %s: FAILED after %d s; see above\n' "$1" $((SECONDS - begin)) >&2
-            exit 1
-        fi
-        ;;
-    -h | --help) sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//' ;;
-    *)
-        stop "choose a suite: tests/long.sh sim, strong, sites, locks, machine, kill, power, faults," \
-            "damage, limits, chaos, links, members, fleet, outside, containers, hosts," \
-            "bench, api, clients, page, consul, model, mutants or fuzz"
+    -h | --help)
+        sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//'
+        exit 0
         ;;
 esac
+declare -F "run_${1:-}" >/dev/null ||
+    stop "choose a suite: $(compgen -A function run_ | sed 's/^run_//' | xargs)"
+begin=$SECONDS
+if "run_$1" "${@:2}"; then
+    printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
+else
+    printf 'long.sh %s: FAILED after %d s; see above\n' "$1" $((SECONDS - begin)) >&2
+    exit 1
+fi

@@ -1,7 +1,8 @@
 //! Measures one hub with a large fleet.
 //!
 //! The hub is a process. The sites run in this one, each with a store in memory and its own QUIC
-//! socket. `tests/long.sh fleet` runs a release build, and `cargo test --bench fleet` a debug build.
+//! socket. `tests/long.sh bench fleet` runs a release build, and `cargo test --bench fleet` a debug
+//! build.
 //! Either fails if a figure misses its target.
 //!
 //! - `KVS_BENCH_SITES` (1000): number of sites

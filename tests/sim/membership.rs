@@ -3,7 +3,6 @@
 //! - `KVS_SIM_MEMBERS`: overrides the default cluster sizes (`tests/long.sh members` uses 200)
 //! - `KVS_SIM_MEMBERS_FIRST` (0): first seed
 //! - `KVS_SIM_MEMBERS_SEEDS` (1): seeds per test
-//! - `KVS_SIM_MEMBERS_LOSS` (20): packet loss in percent
 
 mod net;
 
@@ -31,11 +30,7 @@ fn until_alone(nodes: u16) -> u64 {
 }
 
 /// The fraction of datagrams to drop.
-fn loss() -> f64 {
-    let percent =
-        u32::try_from(number("KVS_SIM_MEMBERS_LOSS").unwrap_or(20)).expect("a percentage");
-    f64::from(percent) / 100.0
-}
+const LOSS: f64 = 0.2;
 
 /// Returns every past and present member, like the list a node saves for its next start.
 fn all_of(net: &Net) -> Vec<Member> {
@@ -45,7 +40,7 @@ fn all_of(net: &Net) -> Vec<Member> {
 #[test]
 fn slow_presets_two_hundred_nodes_know_each_other_in_15_seconds() {
     for seed in seeds() {
-        let mut net = Net::new(seed, loss());
+        let mut net = Net::new(seed, LOSS);
         for port in 1..=200 {
             net.start(port, port, &[1, 2, 3], &[]);
         }
@@ -57,7 +52,7 @@ fn slow_presets_two_hundred_nodes_know_each_other_in_15_seconds() {
 #[test]
 fn no_healthy_node_is_declared_down_in_ten_minutes() {
     for seed in seeds() {
-        let mut net = Net::cluster(nodes(40), seed, loss());
+        let mut net = Net::cluster(nodes(40), seed, LOSS);
         net.all_must_stay();
         net.run(600);
     }
@@ -65,7 +60,7 @@ fn no_healthy_node_is_declared_down_in_ten_minutes() {
 
 #[test]
 fn slow_presets_a_killed_node_is_down_to_all_in_20_probe_periods() {
-    for (seed, loss) in seeds().flat_map(|seed| [(seed, 0.0), (seed, loss())]) {
+    for (seed, loss) in seeds().flat_map(|seed| [(seed, 0.0), (seed, LOSS)]) {
         let mut net = Net::cluster(nodes(50), seed, loss);
         net.all_must_stay();
         net.kill(7);
@@ -80,7 +75,7 @@ fn slow_presets_a_killed_node_is_down_to_all_in_20_probe_periods() {
 fn slow_presets_halves_find_together_in_30_seconds() {
     for seed in seeds() {
         let count = nodes(30);
-        let mut net = Net::cluster(count, seed, loss());
+        let mut net = Net::cluster(count, seed, LOSS);
         let half: Vec<u16> = (1..=count / 2).collect();
         net.part(&half);
         net.run(60);
@@ -95,7 +90,7 @@ fn slow_presets_halves_find_together_in_30_seconds() {
 fn total_isolation_and_return_of_one_node() {
     let long = until_alone(nodes(20));
     for (seed, cut) in seeds().flat_map(|seed| [(seed, 10), (seed, long)]) {
-        let mut net = Net::cluster(nodes(20), seed, loss());
+        let mut net = Net::cluster(nodes(20), seed, LOSS);
         net.part(&[9]);
         net.run(cut);
         assert!(cut < long || net.active_at(9).len() == 1, "it is alone");
@@ -108,7 +103,7 @@ fn total_isolation_and_return_of_one_node() {
 #[test]
 fn total_isolation_and_return_of_all_nodes() {
     for seed in seeds() {
-        let mut net = Net::cluster(nodes(30), seed, loss());
+        let mut net = Net::cluster(nodes(30), seed, LOSS);
         for port in net.ports() {
             net.part(&[port]);
         }
@@ -124,7 +119,7 @@ fn total_isolation_and_return_of_all_nodes() {
 #[test]
 fn a_one_way_cut_between_two_nodes_kills_neither() {
     for seed in seeds() {
-        let mut net = Net::cluster(nodes(20), seed, loss());
+        let mut net = Net::cluster(nodes(20), seed, LOSS);
         net.all_must_stay();
         net.cut(1, 2);
         net.cut(4, 3);
@@ -135,7 +130,7 @@ fn a_one_way_cut_between_two_nodes_kills_neither() {
 #[test]
 fn a_node_that_hears_nobody_or_that_nobody_hears_comes_back() {
     for (seed, deaf) in seeds().flat_map(|seed| [(seed, true), (seed, false)]) {
-        let mut net = Net::cluster(nodes(20), seed, loss());
+        let mut net = Net::cluster(nodes(20), seed, LOSS);
         for other in net.ports().into_iter().filter(|port| *port != 5) {
             if deaf { net.cut(other, 5) } else { net.cut(5, other) }
         }
@@ -158,7 +153,7 @@ fn a_node_that_hears_nobody_or_that_nobody_hears_comes_back() {
 #[test]
 fn rolling_partitions_heal_in_30_seconds() {
     for seed in seeds() {
-        let mut net = Net::cluster(nodes(20), seed, loss());
+        let mut net = Net::cluster(nodes(20), seed, LOSS);
         let ports = net.ports();
         for away in ports.chunks(ports.len().div_ceil(6)) {
             net.heal();
@@ -175,7 +170,7 @@ fn rolling_partitions_heal_in_30_seconds() {
 #[test]
 fn a_mass_restart_of_all_nodes_at_once() {
     for (seed, back) in seeds().flat_map(|seed| [(seed, false), (seed, true)]) {
-        let mut net = Net::cluster(nodes(50), seed, loss());
+        let mut net = Net::cluster(nodes(50), seed, LOSS);
         let (ports, known) = (net.ports(), all_of(&net));
         ports.iter().for_each(|port| net.kill(*port));
         for port in ports {
@@ -198,7 +193,7 @@ fn a_mass_restart_of_all_nodes_at_once() {
 fn members_do_not_grow_and_no_stale_identity_stays() {
     for seed in seeds() {
         let count = nodes(20);
-        let mut net = Net::cluster(count, seed, loss());
+        let mut net = Net::cluster(count, seed, LOSS);
         for round in 0..10 {
             for port in 4..=count {
                 if (port + round) % 3 == 0 {
@@ -225,7 +220,7 @@ fn members_do_not_grow_and_no_stale_identity_stays() {
 #[test]
 fn a_replaced_node_with_the_old_address() {
     for seed in seeds() {
-        let mut net = Net::cluster(nodes(30), seed, loss());
+        let mut net = Net::cluster(nodes(30), seed, LOSS);
         net.kill(7);
         net.all_must_stay();
         net.start(1007, 7, &[1, 2, 3], &[]);
@@ -242,7 +237,7 @@ fn a_replaced_node_with_the_old_address() {
 fn all_nodes_swap_their_addresses_and_know_the_old_ones() {
     for seed in seeds() {
         let count = nodes(20);
-        let mut net = Net::cluster(count, seed, loss());
+        let mut net = Net::cluster(count, seed, LOSS);
         let (ports, known) = (net.ports(), all_of(&net));
         ports.iter().for_each(|port| net.kill(*port));
         for port in ports {
@@ -262,7 +257,7 @@ fn two_clusters_with_old_peer_lists_become_one() {
     for seed in seeds() {
         let count = nodes(30);
         let half: Vec<u16> = (1..=count / 2).collect();
-        let mut net = Net::new(seed, loss());
+        let mut net = Net::new(seed, LOSS);
         for port in 1..=count {
             // One node in the second half remembers a node in the first.
             let known = if port == count { vec![member(2, 2, net.now)] } else { Vec::new() };
@@ -282,7 +277,7 @@ fn two_clusters_with_old_peer_lists_become_one() {
 #[test]
 fn the_traffic_of_a_node_is_bounded() {
     for count in [3, nodes(50)] {
-        for (loss, bytes_max) in [(0.0, 2_000), (loss(), 15_000)] {
+        for (loss, bytes_max) in [(0.0, 2_000), (LOSS, 15_000)] {
             let mut net = Net::cluster(count, 0, loss);
             let before = net.sent;
             net.run(60);

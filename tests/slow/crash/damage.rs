@@ -1,7 +1,5 @@
 //! Damages the files of real nodes. The damage must be noticed, must never cost another node a
 //! value, and must go away by itself or with the command that the node names.
-//!
-//! `KVS_DAMAGE_EVERY=N` runs every Nth case of [`any_file_of_a_member_can_be_damaged`] (19).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -455,7 +453,8 @@ async fn recovers(cluster: &mut Cluster, values: &str) -> &'static str {
 
 #[tokio::test]
 async fn any_file_of_a_member_can_be_damaged() {
-    let every = std::env::var("KVS_DAMAGE_EVERY").map_or(19, |n| n.parse().expect("a number"));
+    // The gate only has time for a sample of the cases.
+    let every = if scale() == 1 { 19 } else { 1 };
     let mut cluster = Site::clustered().cluster(3).await;
     expect_damage(&mut cluster.nodes[2]);
     let dir = database(&cluster.nodes[2]);

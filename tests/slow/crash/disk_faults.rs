@@ -23,7 +23,7 @@ use crate::support::{
     Answer, Client, Node, SOON, Site, cluster, ensure, eventually, peer, scale, skip,
 };
 
-/// How long the gate samples calls for. `long.sh faults` tries them all.
+/// How long the gate samples calls for. `long.sh crash` tries them all.
 const SAMPLE_LASTS: Duration = Duration::from_secs(50);
 /// Value sizes for inline and blob storage.
 const SMALL: usize = 100;
