@@ -70,7 +70,7 @@ async fn make_backup(
     // prevent the backup, and is reported by the second call.
     let _ = prune(dir.to_owned()).await;
     let name = backup::name_at(clock);
-    let made = store.back_up(dir.join(&name), true).await?;
+    let made = store.disk().back_up(dir.join(&name), true).await?;
     tracing::info!(path = name, keys = made.keys, bytes = made.bytes(), "made a backup");
     prune(dir.to_owned()).await
 }
@@ -80,8 +80,10 @@ pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: 
     let kept = kept_for(config.auth.token_lifetime_max, config.sync.clock_drift_max);
     while stop.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
         // Otherwise a clock that was ahead for a while would make revoked tokens valid again.
-        let now = store.believed_time();
-        if let Err(error) = store.change_system(|set, _| set.forget_revocations(now, kept)).await {
+        let now = store.clocks().believed_time();
+        if let Err(error) =
+            store.system_set().change(|set, _| set.forget_revocations(now, kept)).await
+        {
             tracing::warn!(%error, "cannot remove expired revocations; retrying in an hour");
         }
     }

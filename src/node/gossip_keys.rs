@@ -80,7 +80,7 @@ impl KeyRotation {
 
     /// Watches the file and the connections until `stop`.
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        let mut system = self.store.watch_system();
+        let mut system = self.store.system_set().watch();
         loop {
             let keys = self.turn();
             if let Err(error) = self.keep(keys).await {
@@ -99,7 +99,7 @@ impl KeyRotation {
 
     /// Advances the rotation if possible and returns the updated keys.
     fn turn(&mut self) -> GossipKeys {
-        let mut keys = self.store.system().gossip_keys.clone();
+        let mut keys = self.store.system_set().current().gossip_keys.clone();
         keys.introduce(self.file, self.clock.now());
         keys.forget(self.file);
         let all = self.members_now();
@@ -109,7 +109,7 @@ impl KeyRotation {
         }
         // A new node may learn of a rotation before it has any connections, and must not complete it
         // alone.
-        if all.len() > 1 || self.store.is_filled() {
+        if all.len() > 1 || self.store.sessions().is_filled() {
             // Confirm only after publishing the keyring, so that gossip already accepts the key.
             keys.confirm(self.me, &self.in_use, &all);
         }
@@ -119,11 +119,11 @@ impl KeyRotation {
     }
 
     async fn keep(&self, keys: GossipKeys) -> Result<(), WriteError> {
-        if keys == self.store.system().gossip_keys {
+        if keys == self.store.system_set().current().gossip_keys {
             return Ok(());
         }
         let members = self.members_now();
-        let change = self.store.change_system(|set, _| {
+        let change = self.store.system_set().change(|set, _| {
             set.gossip_keys.unite(&keys, Timestamp::MAX, &members);
             set.gossip_keys.forget(self.file);
         });

@@ -116,7 +116,7 @@ pub(super) fn log_changes(
             others.retain(|(member, _)| member.id != me);
             logged.members.retain(|id, _| others.iter().any(|(member, _)| member.id == *id));
 
-            let off = store.clock_error();
+            let off = store.clocks().error();
             metrics.clock_skewed.set(i64::from(off.is_some()));
             let mut lines = Vec::from_iter(logged.disagrees(off));
             for (member, state) in &others {

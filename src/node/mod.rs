@@ -174,8 +174,9 @@ async fn serve(
     let members = watch::Sender::new(vec![(me.clone(), MemberState::Alive)]);
     let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
     let left = Arc::new(Notify::new());
-    let has_sources = !config.gossip.seeds.is_empty() || store.must_sync();
-    let syncing = watch::Sender::new(sockets.is_some() && has_sources && !store.is_filled());
+    let has_sources = !config.gossip.seeds.is_empty() || store.sessions().must_sync();
+    let syncing =
+        watch::Sender::new(sockets.is_some() && has_sources && !store.sessions().is_filled());
     let (quorum, runner) = Quorum::new(&store, &me, config, &clock, &metrics, syncing.subscribe());
     // A site drops the runner here, or its handle would keep the store open at shutdown.
     if let Some(runner) = join.is_none().then_some(runner) {
@@ -361,13 +362,13 @@ fn describe(
 fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<RunningPart> {
     let mut parts = Vec::new();
     start(&mut parts, "the audit log", |stop| store.clone().keep_audited(stop));
-    start(&mut parts, "the sweep", |stop| store.clone().keep_swept(stop));
-    start(&mut parts, "the digest saver", |stop| store.clone().keep_digest_saved(stop));
-    start(&mut parts, "the conflict log", |stop| store.clone().log_lost_writes(stop));
-    start(&mut parts, "the watchers", |stop| store.clone().keep_watched(stop));
-    start(&mut parts, "the space reclaimer", |stop| store.clone().keep_reclaimed(stop));
-    start(&mut parts, "the scrub", |stop| store.clone().keep_scrubbed(stop));
-    start(&mut parts, "the disk monitor", |stop| store.clone().watch_disk(stop));
+    start(&mut parts, "the sweep", |stop| store.maintenance().keep_swept(stop));
+    start(&mut parts, "the digest saver", |stop| store.maintenance().keep_digest_saved(stop));
+    start(&mut parts, "the conflict log", |stop| store.maintenance().log_lost_writes(stop));
+    start(&mut parts, "the watchers", |stop| store.maintenance().keep_watched(stop));
+    start(&mut parts, "the space reclaimer", |stop| store.maintenance().keep_reclaimed(stop));
+    start(&mut parts, "the scrub", |stop| store.maintenance().keep_scrubbed(stop));
+    start(&mut parts, "the disk monitor", |stop| store.maintenance().watch_disk(stop));
     start(&mut parts, "the revocation cleanup", |stop| {
         chores::forget_revocations(config.clone(), store.clone(), stop)
     });
@@ -524,7 +525,7 @@ fn start_site(
         metrics: metrics.clone(),
         settings: config.sync.clone(),
         software: me.software.clone(),
-        syncing: watch::Sender::new(!store.is_filled()),
+        syncing: watch::Sender::new(!store.sessions().is_filled()),
         waits_for: watch::Sender::default(),
     };
     state.cluster_id = Some(join.cluster);
@@ -579,13 +580,13 @@ fn cannot_listen(key: &str, address: SocketAddr, error: &std::io::Error) -> Node
 /// does not prevent startup.
 async fn store_initial_mode(config: &Config, store: &Store) -> Result<(), NodeError> {
     let mode = if config.read_only { NodeMode::ReadOnly } else { NodeMode::Normal };
-    let mut done = store.start_in(mode).await;
-    let is_standalone = !config.clustering_enabled && store.site_scope().is_none();
-    if done.is_ok() && is_standalone && !store.is_filled() {
-        done = store.set_filled().await;
+    let mut done = store.admission().start_in(mode).await;
+    let is_standalone = !config.clustering_enabled && store.site().scope().is_none();
+    if done.is_ok() && is_standalone && !store.sessions().is_filled() {
+        done = store.sessions().set_filled().await;
     }
     match done {
-        Err(_) if store.obstacle().is_some() => Ok(()),
+        Err(_) if store.disk().obstacle().is_some() => Ok(()),
         done => done.map_err(|error| {
             NodeError::Start(format!("node.data_dir: the first write failed: {error}"))
         }),

@@ -210,7 +210,7 @@ impl<'a> Lists<'a> {
     ) -> Result<Look<Answered<Listing<PageSource>>>, Error> {
         // Take the position and the tag before the values. An older one only costs the client an
         // extra read, but a newer one would hide a change.
-        let position = self.ops.store().feed_position();
+        let position = self.ops.store().feed().position();
         let mut wake = Wake::default();
         let (source, tag) = if by == Some(Consistency::Quorum) {
             let range = self.reader(prefix, Consistency::Quorum, with_values).whole().await?;

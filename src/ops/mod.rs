@@ -123,7 +123,7 @@ impl Ops {
     pub fn new(node: Handles, stop: CancellationToken) -> Arc<Self> {
         let Handles { config, clock, store, keys, .. } = &node;
         Arc::new(Self {
-            access: AccessControl::new(keys.clone(), store.watch_system(), config, clock),
+            access: AccessControl::new(keys.clone(), store.system_set().watch(), config, clock),
             memory: RequestMemory::new(store.clone(), &config.limits),
             waits: WaitLimits::new(&config.limits),
             in_flight: WritesInFlight::default(),

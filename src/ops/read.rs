@@ -144,7 +144,7 @@ impl Ops {
         by: Option<Consistency>,
     ) -> Result<Answered<ReadOutcome>, Error> {
         // Take the position first, so that a watch from it cannot miss a change.
-        let position = self.store().feed_position();
+        let position = self.store().feed().position();
         let outcome = match by {
             // Boxed to keep the future of an ordinary read small.
             Some(Consistency::Quorum) => Box::pin(self.get_from_quorum(caller, read)).await,

@@ -61,7 +61,7 @@ impl Seen {
 
     /// Names every write that this process has made.
     pub(super) fn so_far(store: &Store) -> Self {
-        Self(store.writes_so_far().into_iter().collect())
+        Self(store.sessions().writes_so_far().into_iter().collect())
     }
 
     /// Parses a list of tokens into one.
@@ -105,7 +105,7 @@ impl Ops {
             if let Some(site) = &self.node.site {
                 return site.has_seen(&seen.0);
             }
-            let context = self.store().context();
+            let context = self.store().sessions().context();
             seen.0.iter().all(|run| context.covers(*run))
         };
         if has_seen() {

@@ -52,7 +52,7 @@ impl<'a> NodeStatus<'a> {
 
     pub(crate) fn mode(self, caller: &Caller) -> Result<NodeMode, Error> {
         caller.check_token()?;
-        Ok(self.ops.store().mode())
+        Ok(self.ops.store().admission().mode())
     }
 
     pub(crate) async fn quorum(self, caller: &Caller) -> Result<QuorumStatus, Error> {
@@ -64,14 +64,14 @@ impl<'a> NodeStatus<'a> {
     /// Fails unless this node can serve reads and writes.
     pub(crate) fn ready(self) -> Result<Health, Error> {
         self.ops.check_running()?;
-        check_writable(&self.ops.node, self.ops.store().obstacle())?;
+        check_writable(&self.ops.node, self.ops.store().disk().obstacle())?;
         Ok(self.health("ready", None))
     }
 
     /// Fails unless this node can serve reads.
     pub(crate) fn readable(self) -> Result<Health, Error> {
         self.ops.check_running()?;
-        let obstacle = self.ops.store().obstacle();
+        let obstacle = self.ops.store().disk().obstacle();
         let unready = match check_writable(&self.ops.node, obstacle) {
             Ok(()) => None,
             Err(error) if obstacle == Some(Obstacle::Gone) => return Err(error),
@@ -80,12 +80,13 @@ impl<'a> NodeStatus<'a> {
             }
         };
         // Reads fail while storage is being reopened.
-        self.ops.store().check_readable()?;
+        self.ops.store().disk().check_readable()?;
         Ok(self.health("readable", unready))
     }
 
     fn health(self, status: &str, unready: Option<Unready>) -> Health {
-        let mode = Some(self.ops.store().mode()).filter(|mode| *mode != NodeMode::Normal);
+        let mode =
+            Some(self.ops.store().admission().mode()).filter(|mode| *mode != NodeMode::Normal);
         Health { status: status.to_owned(), unready, mode }
     }
 
@@ -125,7 +126,7 @@ impl<'a> NodeStatus<'a> {
                 let mut dates = backup::list(&dir).into_iter().map(|(_, backup)| backup.made_at);
                 dates.find(|at| *at <= now).map_or(0.0, seconds)
             });
-            (store.engine_figures(), latest)
+            (store.disk().engine_figures(), latest)
         };
         let (engine, backup_at) = self.ops.store().blocking(read_disk).await;
         if self.ops.is_site() {
@@ -143,7 +144,7 @@ impl<'a> NodeStatus<'a> {
             peers: others.map(|member| peer_figures(&self.ops.node, member)).collect(),
             used_bytes: cluster.node.storage.used_bytes,
             high_ahead: Duration::from_millis(cluster.node.high_ahead_ms.unwrap_or_default()),
-            feed: self.ops.store().feed_size(),
+            feed: self.ops.store().feed().size(),
             sites,
             has_hub: self.ops.node.site.as_ref().map(|site| site.status().is_connected),
             engine,
@@ -155,7 +156,7 @@ impl<'a> NodeStatus<'a> {
 /// Takes the snapshot that both `/cluster` and `/metrics` report.
 async fn status(node: &Handles) -> Cluster {
     let Handles { store, me, clock, .. } = node;
-    let room = store.blocking(Store::room).await;
+    let room = store.blocking(|store| store.disk().room()).await;
     let members = all_members(&node.members.borrow(), me);
     let peers = node.peers.borrow().clone();
     let fingerprint = store.fingerprint();
@@ -172,7 +173,7 @@ async fn status(node: &Handles) -> Cluster {
         }
         let since = node.since.borrow().get(&member.id).copied().unwrap_or(now);
         let body = member_body(member, member_state, since, peers.get(&member.id));
-        api::Member { unseen: store.unseen(member.id), ..body }
+        api::Member { unseen: store.sessions().unseen(member.id), ..body }
     };
     let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
     let cluster = Cluster {
@@ -183,7 +184,7 @@ async fn status(node: &Handles) -> Cluster {
         keys: counts.keys,
         tombstones: counts.tombstones,
         converged: converged(&others, &peers, fingerprint),
-        unreplicated: store.unreplicated(others.iter().map(|(member, _)| member.id)),
+        unreplicated: store.sessions().unreplicated(others.iter().map(|(member, _)| member.id)),
         site: None,
     };
     match &node.site {
@@ -198,9 +199,9 @@ fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster 
         member.gossip.clear();
         member.peer.clear();
     }
-    let scope = node.store.site_scope().unwrap_or_default();
+    let scope = node.store.site().scope().unwrap_or_default();
     let texts = |prefixes: &[Prefix]| prefixes.iter().map(|it| it.as_str().to_owned()).collect();
-    let unsent = node.store.unsent();
+    let unsent = node.store.site().unsent();
     Cluster {
         converged: Some(uplink.is_connected && uplink.is_up_to_date && unsent == 0),
         unreplicated: Some(unsent),
@@ -223,7 +224,7 @@ fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster 
 fn clock_error(node: &Handles) -> Option<String> {
     let uplink = node.site.as_ref().map(Site::status).filter(|uplink| uplink.has_wrong_clock);
     let advice = "this site's clock disagrees with its hub's; correct it (check NTP)";
-    node.store.clock_error().or(uplink.map(|_| advice.to_owned()))
+    node.store.clocks().error().or(uplink.map(|_| advice.to_owned()))
 }
 
 /// Returns the members sorted by name, adding this node if gossip does not list it yet.
@@ -267,7 +268,7 @@ fn node_body(node: &Handles, member: api::Member, storage: StorageRoom) -> Node 
     let syncing = *node.syncing.borrow();
     let clock_error = clock_error(node);
     // A wrong clock says nothing about the timestamps.
-    let high_ahead = node.store.high_ahead().filter(|_| clock_error.is_none());
+    let high_ahead = node.store.clocks().high_ahead().filter(|_| clock_error.is_none());
     Node {
         member,
         syncing,
@@ -277,7 +278,7 @@ fn node_body(node: &Handles, member: api::Member, storage: StorageRoom) -> Node 
         seeds,
         gossip_key: gossip_key.borrow().clone(),
         certificates: certificates.iter().map(|life| life.borrow().clone()).collect(),
-        mode: node.store.mode(),
+        mode: node.store.admission().mode(),
         storage,
     }
 }

@@ -84,7 +84,8 @@ impl<'a> LostWrites<'a> {
         let own = self
             .ops
             .store()
-            .superseded(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)
+            .reports()
+            .page(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)
             .await?;
         let report = |writes| LossReport { writes, site: None, is_unverified: false };
         let mut page = LossReports {
@@ -161,10 +162,10 @@ impl<'a> LostWrites<'a> {
             self.ops.commit(caller, WriteOptions::default(), move |store, _| async move {
                 let mut count = deletes.len() as u64;
                 if count > 0 {
-                    store.put_internal(deletes).await?;
+                    store.hub().put_internal(deletes).await?;
                 }
                 if includes_own {
-                    count += store.dismiss_superseded(key, uuid).await?;
+                    count += store.reports().dismiss(key, uuid).await?;
                 }
                 Ok::<_, WriteError>(count)
             });

@@ -39,25 +39,25 @@ impl Ops {
 
     /// Whether this is a write of this site that no hub has yet.
     pub(crate) fn is_unsent(&self, header: &Header) -> bool {
-        self.is_site() && self.store().is_unsent(header.dot)
+        self.is_site() && self.store().site().is_unsent(header.dot)
     }
 
     /// Like [`Self::is_unsent`], for the current record of a key that the caller has listed.
     pub(crate) fn is_key_unsent(&self, key: &Key) -> bool {
         let store = self.store();
         self.is_site()
-            && store.unsent() > 0
-            && matches!(store.dot_of(key), Ok(Some(dot)) if store.is_unsent(dot))
+            && store.site().unsent() > 0
+            && matches!(store.dot_of(key), Ok(Some(dot)) if store.site().is_unsent(dot))
     }
 
     /// Opens a stream for a request that the hub has to run.
     pub(crate) async fn open_to_hub(&self, is_write: bool) -> Result<HubStream, Error> {
         self.check_running()?;
-        if is_write && self.store().mode() == NodeMode::ReadOnly {
+        if is_write && self.store().admission().mode() == NodeMode::ReadOnly {
             return Err(WriteError::ReadOnly.into());
         }
         let site = self.node.site.as_ref().ok_or_else(|| Error::internal("this is not a site"))?;
-        let position = self.store().feed_position();
+        let position = self.store().feed().position();
         let opened = timeout(STREAM_WAIT, site.forward()).await;
         let opened = opened.unwrap_or_else(|_| Err("too many requests are in progress".to_owned()));
         let (stream, ended) = opened.map_err(Error::cut_off)?;

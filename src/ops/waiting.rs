@@ -82,7 +82,7 @@ pub(super) async fn keep_looking<T, E, F: Future<Output = Result<Look<T>, E>>>(
     mut look: impl FnMut() -> F,
 ) -> Result<T, E> {
     // Subscribe before the first look, or a change right after it would be missed.
-    let mut changes = ops.store().changes(scope);
+    let mut changes = ops.store().feed().changes(scope);
     let mut followed: BTreeMap<Key, Changes> = BTreeMap::new();
     let mut abort = pin!(abort);
     loop {
@@ -98,7 +98,9 @@ pub(super) async fn keep_looking<T, E, F: Future<Output = Result<Look<T>, E>>>(
         followed.retain(|key, _| wake.keys.contains(key));
         if followed.len() < wake.keys.len() {
             for key in wake.keys {
-                followed.entry(key.clone()).or_insert_with(|| ops.store().changes(Scope::Key(key)));
+                followed
+                    .entry(key.clone())
+                    .or_insert_with(|| ops.store().feed().changes(Scope::Key(key)));
             }
             // A key that was not followed yet may have changed since the look.
             continue;

@@ -52,8 +52,8 @@ impl Ops {
         caller.check_read_prefix(&prefix)?;
         self.check_serving()?;
         let place = self.reserve_watch(&caller)?;
-        let start = since.unwrap_or_else(|| self.store().feed_position());
-        let watcher = self.store().watch(prefix, Some(start));
+        let start = since.unwrap_or_else(|| self.store().feed().position());
+        let watcher = self.store().feed().watch(prefix, Some(start));
         Ok(Watch { ops: Arc::clone(self), caller, watcher, with_values, start, _place: place })
     }
 }
@@ -140,8 +140,8 @@ impl Watch {
 
     async fn report(&self, number: u64) -> Option<Superseded> {
         let store = self.ops.store();
-        let before = FeedPosition { position: number.saturating_sub(1), ..store.feed_position() };
-        let page = store.superseded(&Prefix::all(), Some(before), 1, SHOWN_BYTES_MAX).await;
+        let before = FeedPosition { position: number.saturating_sub(1), ..store.feed().position() };
+        let page = store.reports().page(&Prefix::all(), Some(before), 1, SHOWN_BYTES_MAX).await;
         let page = page.inspect_err(log_unreadable).ok()?;
         if page.next.position == number { page.items.into_iter().next() } else { None }
     }

@@ -227,13 +227,13 @@ impl Shared {
             tokio::select! {
                 biased;
                 () = backlog.ready() => {}
-                _ = self.store.await_standing(|standing| summary(standing) != told) => {}
+                _ = self.store.votes().await_standing(|standing| summary(standing) != told) => {}
             }
             self.add_whole_states(backlog).await?;
             let questions = backlog.frame();
             let is_empty = questions.is_empty();
             // Taken after the questions, so that it is at least as new as theirs.
-            let now = self.store.standing();
+            let now = self.store.votes().standing();
             let is_news = std::mem::replace(&mut told, summary(&now)) != summary(&now);
             if is_empty && !is_news {
                 continue;
@@ -263,7 +263,7 @@ impl Shared {
         while bytes < FRAME_BYTES
             && let Some((register, roster)) = backlog.behind.pop_first()
         {
-            let Some(state) = self.store.accepted(register).await? else { continue };
+            let Some(state) = self.store.votes().accepted(register).await? else { continue };
             let question = Question { roster, topic: Topic::Accept(register, Box::new(state)) };
             bytes += question.size();
             backlog.next.push_front(Asked { question, reply: None, _room: None });
@@ -279,14 +279,14 @@ impl Shared {
         while let Some(frame) = stream.receive().await? {
             let Questions { standing, questions } = wire::decode(&frame)?;
             if let Some((roster, ready)) = standing {
-                self.store.learn_roster(roster.clone()).await?;
-                let is_foreign = roster.is_foreign_to(&self.store.standing().roster);
+                self.store.votes().learn_roster(roster.clone()).await?;
+                let is_foreign = roster.is_foreign_to(&self.store.votes().standing().roster);
                 channel.standing.send_replace(Some(Standing::new(roster, ready)));
                 if is_foreign {
                     tracing::warn!("{}", self.explain_foreign(channel));
                 }
             }
-            let replies = self.store.answer(questions).await;
+            let replies = self.store.votes().answer(questions).await;
             let replies = Replies { clock: self.clock.now(), uptime: self.uptime(), replies };
             stream.send(&wire::encode(&replies)).await?;
         }
@@ -296,7 +296,7 @@ impl Shared {
     /// Asks a node once, which may be this one.
     pub(super) async fn ask(&self, node: NodeId, question: Question) -> Reply {
         if node == self.id {
-            return self.store.answer(vec![question]).await.pop().unwrap_or(Reply::Unable);
+            return self.store.votes().answer(vec![question]).await.pop().unwrap_or(Reply::Unable);
         }
         match self.peer(node) {
             Some(peer) => peer.channel.ask(question).await,

@@ -165,7 +165,7 @@ impl Shared {
         let their_deadline = deadline - self.timeout / MARGIN_DIVISOR;
         let (mut declined, mut pause) = (Vec::new(), ASK_AGAIN_MIN);
         let mut patience = self.patience(&standing.roster);
-        while self.store.standing().roster_id == standing.roster_id {
+        while self.store.votes().standing().roster_id == standing.roster_id {
             if self.is_too_late(their_deadline) {
                 return Err(self.no_quorum());
             }
@@ -300,7 +300,7 @@ impl Shared {
         errand: Errand,
         deadline: Instant,
     ) -> Report {
-        let standing = self.store.standing();
+        let standing = self.store.votes().standing();
         let has_roster = standing.roster_id == roster;
         let may_propose = has_roster && self.may_propose(&standing);
         // Another voter may be better connected.

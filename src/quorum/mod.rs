@@ -96,10 +96,9 @@ struct Shared {
     id: NodeId,
     name: String,
     is_standalone: bool,
-    /// `quorum.timeout`, `sync.interval` and `sync.clock_drift_max`.
+    /// `quorum.timeout` and `sync.interval`.
     timeout: Duration,
     interval: Duration,
-    clock_drift_max: Duration,
     syncing: watch::Receiver<bool>,
     work: mpsc::Sender<(Register, Work)>,
     /// In the order of connecting.
@@ -160,12 +159,14 @@ impl QuorumLink {
     /// Returns the explanation for an operator.
     pub async fn unless_foreign<T>(&self, exchange: impl Future<Output = T>) -> Result<T, String> {
         let (store, mut told) = (&self.shared.store, self.peer.channel.standing.subscribe());
-        if store.standing().roster.exists() {
+        if store.votes().standing().roster.exists() {
             // Its roster is on the way. This handle keeps the sender alive.
             let _ = told.wait_for(Option::is_some).await;
         }
         let is_foreign = |theirs: &Option<Standing>| {
-            theirs.as_ref().is_some_and(|it| it.roster.is_foreign_to(&store.standing().roster))
+            theirs
+                .as_ref()
+                .is_some_and(|it| it.roster.is_foreign_to(&store.votes().standing().roster))
         };
         let foreign = async { drop(told.wait_for(is_foreign).await) };
         tokio::select! {
@@ -195,10 +196,9 @@ impl Quorum {
             metrics: metrics.clone(),
             id: me.id,
             name: me.name.clone(),
-            is_standalone: !config.clustering_enabled && store.site_scope().is_none(),
+            is_standalone: !config.clustering_enabled && store.site().scope().is_none(),
             timeout: config.quorum.timeout,
             interval: config.sync.interval,
-            clock_drift_max: config.sync.clock_drift_max,
             syncing,
             work,
             peers: Mutex::default(),
@@ -289,7 +289,7 @@ impl Quorum {
             return Err(WriteError::ContentTooLarge.into());
         }
         // A retry changes nothing, so it succeeds even while new writes are rejected.
-        let admitted = store.admit_strong(&task);
+        let admitted = store.votes().admit(&task);
         let request = StrongRequest { task, origin: *id, is_admitted: admitted.is_ok() };
         let change = async {
             if admitted.is_err() && !request.task.has_uuid() {
@@ -297,7 +297,7 @@ impl Quorum {
             }
             let answer = self.0.decide(|roster| roster.register(&key), &request).await?;
             let store = author.map_or_else(|| store.clone(), |author| store.by(author));
-            if let Err(error) = store.audit_strong(&request.task, &answer).await {
+            if let Err(error) = store.votes().audit(&request.task, &answer).await {
                 tracing::warn!(%error, "cannot add a strong write to the audit log");
             }
             Ok(answer.verdict.into_result()?)
@@ -335,7 +335,7 @@ impl Shared {
     fn explain_foreign(&self, peer: &Channel) -> String {
         let is_newcomer = |roster: &Roster| roster.is_standalone || roster.voters.is_empty();
         let theirs = peer.standing.borrow().as_ref().is_some_and(|it| is_newcomer(&it.roster));
-        let newcomer = match (is_newcomer(&self.store.standing().roster), theirs) {
+        let newcomer = match (is_newcomer(&self.store.votes().standing().roster), theirs) {
             (true, false) => &self.name,
             (false, true) => &peer.name,
             _ => "the newcomer",
@@ -358,7 +358,7 @@ impl Shared {
 
     /// Whether this node's storage takes votes. It does so below its reserve, too.
     fn can_store(&self) -> bool {
-        matches!(self.store.obstacle(), None | Some(Obstacle::Low { .. }))
+        matches!(self.store.disk().obstacle(), None | Some(Obstacle::Low { .. }))
     }
 
     fn may_propose(&self, standing: &Standing) -> bool {
@@ -387,14 +387,15 @@ impl Shared {
 
     /// Waits until the quorum has been founded, unless nobody is known to be founding it.
     async fn founded(&self, deadline: Instant) -> Result<Standing, QuorumError> {
-        let is_unknown = || self.store.standing().roster.voters.is_empty() && !self.is_standalone;
+        let is_unknown =
+            || self.store.votes().standing().roster.voters.is_empty() && !self.is_standalone;
         if is_unknown() {
             let _ = timeout_at(deadline, self.hear_rosters()).await;
             if is_unknown() {
                 return Err(QuorumError::Disabled);
             }
         }
-        let founded = self.store.await_standing(|standing| standing.roster.is_founded());
+        let founded = self.store.votes().await_standing(|standing| standing.roster.is_founded());
         timeout_at(deadline, founded).await.map_err(|_| self.no_quorum())
     }
 
@@ -493,8 +494,8 @@ impl Shared {
         selection: &Selection,
     ) -> Option<Vec<(Key, Record)>> {
         let roster = &standing.roster;
-        let (vote, seen) = self.store.vote(roster, register);
-        let values = self.store.read_strong(register, vote, selection).await.ok()??;
+        let (vote, seen) = self.store.votes().vote(roster, register);
+        let values = self.store.votes().read(register, vote, selection).await.ok()??;
         let mut showings = vec![vote.show(seen)];
         for reply in self.ask_others(standing, Topic::Read(register)).await? {
             let Reply::Shown(showing, _) = reply else { return None };
@@ -515,7 +516,7 @@ impl Shared {
             others.map(|voter| self.call(voter.id, &question)).collect();
         tokio::select! {
             biased;
-            _ = self.store.await_standing(|now| now != standing) => None,
+            _ = self.store.votes().await_standing(|now| now != standing) => None,
             replies = calls.take(standing.roster.needed() - 1).collect() => Some(replies),
         }
     }
@@ -564,7 +565,7 @@ impl Shared {
 
     /// Explains why the voters did not answer in time.
     fn no_quorum(&self) -> QuorumError {
-        let roster = self.store.standing().roster;
+        let roster = self.store.votes().standing().roster;
         let names: Vec<_> = roster.voters.iter().map(|voter| voter.name.as_str()).collect();
         let names = names.join(", ");
         let has_new_id = |name: &str, id| {

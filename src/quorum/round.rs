@@ -77,7 +77,7 @@ impl Round {
         guests: Vec<Guest>,
         kept: Option<Ballot>,
     ) -> Option<Ballot> {
-        let standing = shared.store.standing();
+        let standing = shared.store.votes().standing();
         let (requests, waiting): (Vec<_>, Vec<_>) =
             own.into_iter().map(|it| (it.request, (it.deadline, it.respond))).unzip();
         let effects: Vec<_> = requests.iter().map(|it| it.task.has_effect()).collect();
@@ -113,7 +113,7 @@ impl Round {
                 // Nothing may be proposed after the deadline, so that comes first.
                 () = sleep_until(deadline) => return None,
                 outcome = self.reach_consensus(&standing) => outcome,
-                _ = shared.store.await_standing(|now| *now != standing) => None,
+                _ = shared.store.votes().await_standing(|now| *now != standing) => None,
             };
             match outcome {
                 Some(Outcome::Chosen(decision)) => return Some(self.finish(*decision).await),
@@ -123,7 +123,7 @@ impl Round {
                 }
                 None => self.guests.clear(),
             }
-            standing = shared.store.standing();
+            standing = shared.store.votes().standing();
             let (batch, _) = self.own.as_ref().filter(|_| self.is_in_doubt)?;
             if !batch.is_valid_under(&standing.roster) {
                 // Until then, a copy may still be proposed under the old roster.
@@ -165,7 +165,7 @@ impl Round {
                     None
                 }
                 Step::Prepare(ballot) => {
-                    let known = shared.store.vote(roster, self.register).0.accepted;
+                    let known = shared.store.votes().vote(roster, self.register).0.accepted;
                     let topic = Topic::Prepare { register: self.register, ballot, known };
                     let step = self.ask(standing, topic, &mut proposer).await;
                     time = shared.voter_time(roster, self.register);
@@ -197,7 +197,7 @@ impl Round {
     }
 
     fn situation(&self, roster: &Roster, time: Option<&VoterTime>) -> Situation {
-        let (vote, seen) = self.shared.store.vote(roster, self.register);
+        let (vote, seen) = self.shared.store.votes().vote(roster, self.register);
         let may_expire = |time: &VoterTime| vote.head.ends.is_some_and(|at| at <= time.earliest);
         Situation {
             vote,
@@ -255,7 +255,7 @@ impl Round {
             let step = proposer.hear(seat, reply);
             if proposer.has_missed_writes() {
                 self.obstacle = Some(VOTES_LOST.to_owned());
-                if shared.store.note_lost(self.register, true) {
+                if shared.store.votes().note_lost(self.register, true) {
                     tracing::error!(register = self.register.number(), "{VOTES_LOST}");
                 }
             }
@@ -281,7 +281,7 @@ impl Round {
                 let (roster, batches) =
                     (standing.roster.clone(), self.batches().cloned().collect());
                 let what = StrongAttempt { roster, register, ballot, base, batches, time };
-                shared.store.decide_strong(what).await.map_err(|error| error.to_string())
+                shared.store.votes().decide(what).await.map_err(|error| error.to_string())
             }
             Err(why) => Err(why),
         };
@@ -311,10 +311,12 @@ impl Round {
     async fn finish(&mut self, decision: Decision) -> Answers {
         let Decision { proposal, mut answers, made, next_roster } = decision;
         let store = &self.shared.store;
-        let _ = store.note_lost(self.register, false);
+        let _ = store.votes().note_lost(self.register, false);
         let published = match next_roster {
-            Some(next) => store.learn_roster(next).await.map(|()| true),
-            None => store.publish(self.register, proposal.ballot, proposal.head, made).await,
+            Some(next) => store.votes().learn_roster(next).await.map(|()| true),
+            None => {
+                store.votes().publish(self.register, proposal.ballot, proposal.head, made).await
+            }
         };
         if !matches!(published, Ok(true)) {
             // No copy may have a record that its publisher lacks.
@@ -351,7 +353,8 @@ impl Shared {
         if requests.is_empty() || !roster.is_founded() || roster.seat(self.id).is_none() {
             return None;
         }
-        let Ok(start) = self.start.get_or_try_init(|| self.store.count_start()).await else {
+        let Ok(start) = self.start.get_or_try_init(|| self.store.votes().count_start()).await
+        else {
             sleep(ASK_AGAIN_MAX).await;
             return None;
         };
@@ -363,7 +366,7 @@ impl Shared {
     pub(super) async fn take_records(&self, answers: impl Iterator<Item = &mut Answer>) {
         let records = answers.flat_map(|answer| answer.records.clone()).collect();
         // If this fails, replication brings them.
-        let _ = self.store.take_published(records).await;
+        let _ = self.store.votes().take_published(records).await;
     }
 
     fn count_attempt(&self, outcome: &'static str) {
@@ -401,7 +404,6 @@ impl Shared {
     }
 
     /// Returns the time by the voters whose clocks agree with this node's, if they are a majority.
-    /// One wrong clock can then neither date a write far ahead nor cut a lifetime short.
     pub(super) fn voter_time(
         &self,
         roster: &Roster,
@@ -411,23 +413,6 @@ impl Shared {
             // The voters can be changed whatever the clocks show.
             return Ok(VoterTime::default());
         }
-        if let Some(error) = self.store.clock_error() {
-            return Err(error);
-        }
-        let now = self.clock.now();
-        let mut clocks = self.voter_clocks(roster);
-        clocks.retain(|clock| clock.distance(now) <= self.clock_drift_max);
-        clocks.push(now);
-        if clocks.len() < roster.needed() {
-            return Err(
-                "no majority of the voters has a clock within sync.clock_drift_max of this \
-                        node's; check NTP"
-                    .to_owned(),
-            );
-        }
-        let earliest = clocks.iter().copied().fold(now, Ord::min);
-        let latest = clocks.iter().copied().fold(now, Ord::max);
-        let date = if clocks.len() > 1 { latest } else { self.store.lone_date()? };
-        Ok(VoterTime { earliest, latest, date })
+        self.store.clocks().voter_time(self.voter_clocks(roster), roster.needed())
     }
 }

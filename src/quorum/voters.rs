@@ -89,7 +89,7 @@ impl Quorum {
     /// # Errors
     /// Fails if there are no voters.
     pub async fn status(&self) -> Result<QuorumStatus, QuorumError> {
-        let Standing { roster, roster_id, .. } = self.0.store.standing();
+        let Standing { roster, roster_id, .. } = self.0.store.votes().standing();
         if roster.voters.is_empty() {
             return Err(QuorumError::Disabled);
         }
@@ -114,8 +114,8 @@ impl Quorum {
 
     /// Returns whether strong keys are in use and would lose their majority without this node.
     pub async fn depends_on_this_node(&self) -> bool {
-        let standing = self.0.store.standing();
-        let ballots = self.0.store.accepted_ballots();
+        let standing = self.0.store.votes().standing();
+        let ballots = self.0.store.votes().accepted_ballots();
         let is_in_use = ballots.keys().any(|register| *register != Register::ROSTER);
         if !is_in_use || !standing.votes(self.0.id) {
             return false;
@@ -133,7 +133,7 @@ impl Quorum {
     /// Updates the gauges from what the voters have last told. This sends nothing.
     pub fn update_metrics(&self) {
         let Shared { store, metrics, .. } = &*self.0;
-        let standing = store.standing();
+        let standing = store.votes().standing();
         let votes = |voter: &&Voter| {
             let Some(peer) = self.0.peer(voter.id) else {
                 return voter.id == self.0.id && self.0.may_propose(&standing);
@@ -145,7 +145,7 @@ impl Quorum {
         let all = &standing.roster.voters;
         metrics.quorum_voters.set(gauge(all.len()));
         metrics.quorum_voters_voting.set(gauge(all.iter().filter(votes).count()));
-        metrics.quorum_registers_lost.set(gauge(store.lost_registers()));
+        metrics.quorum_registers_lost.set(gauge(store.votes().lost_registers()));
     }
 
     /// Makes the named nodes the voters, and returns once all of them vote. The names must pass
@@ -175,10 +175,10 @@ impl Quorum {
             // It founds its quorum by itself, and may have just started.
             self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
         }
-        let is_founded = self.0.store.standing().roster.is_founded();
+        let is_founded = self.0.store.votes().standing().roster.is_founded();
         let voters = if is_founded { Vec::new() } else { self.0.identify(names).await? };
         let _ = timeout(self.0.timeout, self.0.hear_rosters()).await;
-        let standing = self.0.store.standing();
+        let standing = self.0.store.votes().standing();
         if !is_founded && !standing.roster.is_founded() {
             self.0.check_company(is_forced)?;
             return self.found(&standing, voters, sync).await;
@@ -204,11 +204,11 @@ impl Quorum {
         is_forced: bool,
         sync: impl Fn() -> F,
     ) -> Result<QuorumStatus, QuorumError> {
-        if !self.0.store.standing().roster.exists() {
+        if !self.0.store.votes().standing().roster.exists() {
             return Err(QuorumError::Disabled);
         }
         self.0.check_company(is_forced)?;
-        let standing = self.0.store.standing();
+        let standing = self.0.store.votes().standing();
         if !is_forced
             && standing.roster.is_founded()
             && self.0.settle(Register::ROSTER).await.is_ok()
@@ -290,7 +290,8 @@ impl Shared {
         within: Duration,
         failure: &str,
     ) -> Result<(), QuorumError> {
-        let (roster, deadline) = (self.store.standing().roster_id, self.clock.instant() + within);
+        let (roster, deadline) =
+            (self.store.votes().standing().roster_id, self.clock.instant() + within);
         let run = async |node: &Voter| {
             let report = match self.peer(node.id) {
                 Some(peer) => {
@@ -364,10 +365,10 @@ impl Shared {
         let task = Task::Elect(current.roster_id, Box::new(next.clone()));
         let elected = self.perform(|_| Register::ROSTER, task).await;
         let is_over = |standing: &Standing| standing.roster_id != current.roster_id;
-        if !is_over(&self.store.standing()) {
+        if !is_over(&self.store.votes().standing()) {
             elected?;
         }
-        let learned = timeout(self.timeout, self.store.await_standing(is_over)).await;
+        let learned = timeout(self.timeout, self.store.votes().await_standing(is_over)).await;
         let chosen = learned.map_err(|_| QuorumError::OutcomeUnknown)?.roster;
         if chosen.voters == next.voters { Ok(()) } else { Err(overtaken()) }
     }
@@ -379,10 +380,10 @@ impl Shared {
         sync: impl Fn() -> F,
     ) -> Result<Standing, QuorumError> {
         let Self { store, clock, .. } = self;
-        let now = match store.clock_error() {
+        let now = match store.clocks().error() {
             Some(error) if !self.is_standalone => return Err(QuorumError::NoQuorum(error)),
-            Some(_) => store.high(),
-            None => store.lone_date().map_err(QuorumError::NoQuorum)?,
+            Some(_) => store.clocks().high(),
+            None => store.clocks().lone_date().map_err(QuorumError::NoQuorum)?,
         };
         let me = Voter { name: self.name.clone(), id: self.id };
         let seed = u64::from_le_bytes(clock.random());
@@ -405,10 +406,10 @@ impl Shared {
             founding.lineage = founding.lineage.and(Some(seed));
         }
         let check = |roster: &Roster| {
-            let standing = store.standing();
+            let standing = store.votes().standing();
             if *standing.roster == *roster { Ok(standing) } else { Err(overtaken()) }
         };
-        store.begin_founding(&before.roster, founding.clone()).await?;
+        store.votes().begin_founding(&before.roster, founding.clone()).await?;
         let standing = check(&founding)?;
 
         // Each node that has stored the roster has stopped voting, so what it hands over is final.
@@ -421,19 +422,20 @@ impl Shared {
         timeout(FETCH_WAIT, gathered).await.map_err(|_| self.no_quorum())??;
         sync().await.map_err(QuorumError::NoQuorum)?;
 
-        let (mut registers, latest) = store.survey_copy().await.map_err(WriteError::Failed)?;
-        registers.extend(store.accepted_ballots().into_keys());
+        let (mut registers, latest) =
+            store.votes().survey_copy().await.map_err(WriteError::Failed)?;
+        registers.extend(store.votes().accepted_ballots().into_keys());
         let first = Arc::new(Roster {
             floor: latest.max(before.roster.floor),
             is_standalone: self.is_standalone,
             ..founding.followed_by(founding.voters.clone())
         });
         let time = VoterTime { earliest: now, latest: now, date: now };
-        let restart = |register| store.restart_register(Arc::clone(&first), register, time);
+        let restart = |register| store.votes().restart_register(Arc::clone(&first), register, time);
         let restarts = stream::iter(registers).map(restart).buffer_unordered(REGISTERS_AT_ONCE);
         restarts.try_collect::<()>().await?;
         check(&founding)?;
-        store.learn_roster(Roster::clone(&first)).await?;
+        store.votes().learn_roster(Roster::clone(&first)).await?;
         check(&first)
     }
 
@@ -441,15 +443,17 @@ impl Shared {
     pub(super) async fn keep_vote(&self) -> Infallible {
         // A former member keeps the voters of its cluster.
         let has_voters = |roster: &Roster| roster.exists() && !roster.voters.is_empty();
-        while self.is_standalone && !has_voters(&self.store.standing().roster) {
-            if let Err(error) = self.found(&self.store.standing(), || async { Ok(()) }).await {
+        while self.is_standalone && !has_voters(&self.store.votes().standing().roster) {
+            if let Err(error) =
+                self.found(&self.store.votes().standing(), || async { Ok(()) }).await
+            {
                 tracing::debug!(%error, "cannot found the quorum; trying again");
                 sleep(RETRY_DELAY).await;
             }
         }
         let mut may_regain_at = self.clock.instant();
         loop {
-            let standing = self.store.standing();
+            let standing = self.store.votes().standing();
             self.log_standing(&standing);
             let chores = async {
                 loop {
@@ -461,7 +465,7 @@ impl Shared {
             };
             let next = tokio::select! {
                 biased;
-                next = self.store.await_standing(|now| *now != standing) => next,
+                next = self.store.votes().await_standing(|now| *now != standing) => next,
                 never = chores => never,
             };
             if standing.votes(self.id) && next.roster.seed != standing.roster.seed {
@@ -542,7 +546,7 @@ impl Shared {
         while let Some((source, has_everything)) = fetches.try_next().await? {
             finished += 1;
             if has_everything || 2 * finished > roster.previous.len() {
-                return self.store.start_voting(standing.roster_id).await;
+                return self.store.votes().start_voting(standing.roster_id).await;
             }
             // It may yet fetch from previous voters that are gone before this node reaches them.
             fetches.push(fetch(source, false));
@@ -578,11 +582,12 @@ impl Shared {
         let roster = standing.roster_id;
         let mut next = Some(Register::FIRST);
         while let Some(from) = next {
-            let known = self.store.accepted_ballots().split_off(&from).into_iter().collect();
+            let known =
+                self.store.votes().accepted_ballots().split_off(&from).into_iter().collect();
             let question = Question { roster, topic: Topic::Fetch { from, known } };
             if let Reply::Page(page) = self.call(source, &question).await {
                 next = page.next;
-                self.store.take_page(roster, page).await?;
+                self.store.votes().take_page(roster, page).await?;
             }
         }
         Ok(())
@@ -594,18 +599,18 @@ impl Shared {
         let (mut unsettled_before, mut strays_before) = (BTreeMap::new(), BTreeMap::new());
         loop {
             self.clock.tick(self.interval).await;
-            if *self.syncing.borrow() || self.store.obstacle().is_some() {
+            if *self.syncing.borrow() || self.store.disk().obstacle().is_some() {
                 continue;
             }
-            let mut unsettled = self.store.unsettled();
-            if self.store.has_accepted_roster().map_err(WriteError::Failed)? {
+            let mut unsettled = self.store.votes().unsettled();
+            if self.store.votes().has_accepted_roster().map_err(WriteError::Failed)? {
                 unsettled.insert(Register::ROSTER, None);
             }
-            let strays = self.store.strays(STRAYS_MAX).await?;
+            let strays = self.store.votes().strays(STRAYS_MAX).await?;
             // Whatever has changed since the last look is being taken care of.
             unsettled_before.retain(|register, ballot| unsettled.get(register) == Some(ballot));
             strays_before.retain(|key, timestamp| strays.get(key) == Some(timestamp));
-            let roster = self.store.standing().roster;
+            let roster = self.store.votes().standing().roster;
             let mut tasks: Vec<_> =
                 unsettled_before.into_keys().map(|it| (it, Task::Settle)).collect();
             for (key, timestamp) in strays_before {
@@ -614,7 +619,7 @@ impl Shared {
             // One register that fails must not hold up the others.
             let perform = async |(register, task)| {
                 if self.perform(move |_| register, task).await.is_ok() {
-                    let _ = self.store.note_lost(register, false);
+                    let _ = self.store.votes().note_lost(register, false);
                 }
             };
             stream::iter(tasks).for_each_concurrent(REGISTERS_AT_ONCE, perform).await;

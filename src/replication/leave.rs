@@ -55,7 +55,7 @@ pub async fn leave(
     if !force && quorum.depends_on_this_node().await {
         return Err(LeaveError::Needed);
     }
-    if !store.stop_writes() {
+    if !store.admission().stop_writes() {
         // Another leave request is already in progress.
         return Err(WriteError::ShuttingDown.into());
     }
@@ -64,7 +64,7 @@ pub async fn leave(
         Ok(()) if quorum.depends_on_this_node().await => Err(LeaveError::Needed),
         done => done,
     };
-    done.inspect_err(|_| store.resume_writes())
+    done.inspect_err(|_| store.admission().resume_writes())
 }
 
 async fn hand_over(
@@ -90,7 +90,7 @@ async fn hand_over(
             error.unwrap_or("no other member is up")
         } else if staying.is_empty() {
             "the other members are leaving too"
-        } else if store.unreplicated(staying) == Some(0) {
+        } else if store.sessions().unreplicated(staying) == Some(0) {
             return Ok(());
         } else if clock.instant() >= deadline {
             "timed out although sessions are succeeding"

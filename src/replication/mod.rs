@@ -23,7 +23,7 @@ mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -128,7 +128,7 @@ impl Replication {
             metrics: self.metrics.clone(),
             peers: self.peers.clone(),
             syncing: self.syncing.clone(),
-            has_absent_member: self.store.must_sync().into(),
+            has_absent_member: self.store.sessions().must_sync().into(),
             connections: Mutex::default(),
             connections_changed: Notify::new(),
             connected: self.connected.clone(),
@@ -139,7 +139,6 @@ impl Replication {
             partials: Partials::default(),
             runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             members: self.members.clone(),
-            first_opened: OnceLock::new(),
         }
     }
 
@@ -150,7 +149,7 @@ impl Replication {
         peers.tasks.spawn(publish_connected(shared.clone()));
         let mut waits = shared.is_syncing();
         self.metrics.syncing.set(i64::from(waits));
-        if !waits && !self.store.is_filled() {
+        if !waits && !self.store.sessions().is_filled() {
             peers.start_serving();
         }
         let config::SyncConfig { interval, bootstrap_wait, serve_alone, .. } = self.settings;
@@ -401,11 +400,13 @@ impl Peers {
         };
         let candidates: Vec<_> = self.up.values().map(candidate).collect();
         let store = &self.shared.store;
-        if !store.must_sync() && (own.records > 0 || candidates.iter().any(|it| !it.syncing)) {
+        if !store.sessions().must_sync()
+            && (own.records > 0 || candidates.iter().any(|it| !it.syncing))
+        {
             // If this fails, the records that follow still show it after a restart.
-            self.tasks.spawn(store.require_sync().map(drop));
+            self.tasks.spawn(store.sessions().require_sync().map(drop));
         }
-        let absent = store.must_sync().then(|| self.absent());
+        let absent = store.sessions().must_sync().then(|| self.absent());
         let has_absent_member = absent.as_ref().is_some_and(|absent| !absent.is_empty())
             || candidates.iter().any(|it| !it.syncing && it.reach != Reach::Reached);
         self.shared.has_absent_member.store(has_absent_member, Ordering::Relaxed);

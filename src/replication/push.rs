@@ -95,7 +95,7 @@ impl<'a> Pusher<'a> {
             connection,
             id,
             stream: connection.link.open(StreamKind::Push).await?,
-            feed: shared.store.read_feed_from_now(),
+            feed: shared.store.feed().read_from_now(),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             window_bytes: WINDOW_BYTES_MIN,
@@ -152,7 +152,7 @@ impl<'a> Pusher<'a> {
         let is_taken = answer == PushAnswer::Durable;
         self.shared.lags(self.id, |lag, _| lag.answered(is_taken));
         if is_taken {
-            self.shared.store.note_seen(self.id, &frame.writes);
+            self.shared.store.sessions().note_seen(self.id, &frame.writes);
         }
         let took = self.shared.clock.instant() - frame.sent_at;
         // A trickle of small writes says nothing about how much the link can take.
@@ -184,7 +184,8 @@ impl<'a> Pusher<'a> {
         if records.is_empty() {
             return Ok(());
         }
-        if store.clock_error().is_some() || self.shared.check_name(self.connection.peer()).is_err()
+        if store.clocks().error().is_some()
+            || self.shared.check_name(self.connection.peer()).is_err()
         {
             self.leave_to_session();
             return Ok(());
@@ -363,7 +364,7 @@ async fn take_pushed(
 ) -> Result<bool, StreamError> {
     let count = records.len() as u64;
     shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
-    if !shared.store.accepts_push(now) || shared.check_name(from).is_err() {
+    if !shared.store.clocks().accepts_push(now) || shared.check_name(from).is_err() {
         shared.metrics.pushes_untaken.inc_by(count);
         shared.session_due(from.id);
         return Ok(false);
@@ -371,7 +372,7 @@ async fn take_pushed(
     shared.check_time(records.iter().map(|record| &record.header))?;
     let is_taken = match merge(shared, records).await {
         Ok(is_complete) => is_complete,
-        Err(StreamError::Write(_)) if shared.store.merge_pause().is_some() => {
+        Err(StreamError::Write(_)) if shared.store.disk().merge_pause().is_some() => {
             // A session will deliver these once there is disk space.
             shared.metrics.merges_paused.inc_by(count);
             return Ok(false);
@@ -396,5 +397,5 @@ async fn merge(shared: &Shared, records: Vec<Pushed>) -> Result<bool, StreamErro
         }
     }
     let whole = shared.checked(whole).await?;
-    Ok(shared.store.apply_pushed(whole, outlines, replaced).await?.is_complete())
+    Ok(shared.store.sessions().apply_pushed(whole, outlines, replaced).await?.is_complete())
 }

@@ -78,7 +78,7 @@ pub(super) async fn keep_synced(shared: Arc<Shared>, connection: Arc<Connection>
                 retry = (retry * 2).min(RETRY_MAX);
                 retry.mul_f64(rng.random_range(0.5..1.0))
             }
-            SessionEnd::Paused if shared.store.merge_pause().is_none() => PEER_STOPPED_WAIT,
+            SessionEnd::Paused if shared.store.disk().merge_pause().is_none() => PEER_STOPPED_WAIT,
             SessionEnd::Paused | SessionEnd::WrongClock => STOPPED_WAIT,
         };
         // An operator does not have to wait, unless it is for another session.

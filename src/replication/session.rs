@@ -138,7 +138,7 @@ impl Attempt<'_> {
         shared.compared_clocks(id, clock, arrived - began);
         // We could store little of what we received. Sessions that peers start still fetch our
         // records and deliver their deletes, which is why we need the peer's clock regardless.
-        if let Some(why) = shared.store.merge_pause() {
+        if let Some(why) = shared.store.disk().merge_pause() {
             return Err(StreamError::Paused(why));
         }
         if !shared.await_clocks(clock).await {
@@ -282,7 +282,7 @@ async fn serve(
     let requests = connection.state().requests;
     // A node that doubts its clock confirms nobody's. So the responder withholds its time, and the
     // initiator's only counts once that has gone on to the next request.
-    if shared.store.clock_error().is_some() {
+    if shared.store.clocks().error().is_some() {
         return Err(shared.refuse_clocks());
     }
     send(stream, &Response::Opened(shared.clock.now())).await?;
@@ -371,7 +371,7 @@ async fn accept(
 
 /// Checks the peer's `clock` and takes a snapshot of the local context.
 async fn open(shared: &Shared, clock: Timestamp) -> Result<(Opening, Sums), StreamError> {
-    let opened = shared.store.open_session(clock).await;
+    let opened = shared.store.sessions().open(clock).await;
     let Some(own) = opened.map_err(|error| shared.merge_error(error.into()))? else {
         return Err(shared.refuse_clocks());
     };
@@ -405,7 +405,7 @@ async fn exchange(
         }
         theirs = Arc::new(context);
     }
-    Ok((shared.store.exchange(peer, &own, theirs, high).await?, room))
+    Ok((shared.store.sessions().exchange(peer, &own, theirs, high).await?, room))
 }
 
 /// Trades one batch of context runs with the peer. The responder sends first, right after its sums,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
@@ -14,7 +14,7 @@ use super::lock;
 use super::outage::Outages;
 use super::partial::Partials;
 use super::stream::StreamError;
-use crate::clock::{Clock, EARLIEST};
+use crate::clock::Clock;
 use crate::config;
 use crate::model::member::{Connected, HeldReport, PeerStatus, Reach, Report, SyncReport};
 use crate::model::{Header, Key, Member, MemberState, NodeId, Record, Timestamp};
@@ -24,19 +24,13 @@ use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::reconcile::{Replica, SessionLimits};
 use crate::proto::wire::{WireError, WireRecord};
 use crate::quorum::Quorum;
-use crate::store::{ExchangeError, Store, WriteError};
+use crate::store::{ClockVote, ExchangeError, Store, WriteError};
 use crate::telemetry::Metrics;
 
 /// Above this many peers, entries for those that were never dialed are evicted.
 const PEERS_MAX: usize = 2 * MEMBERS_MAX;
 /// The maximum reordering expected between reports on different streams.
 const REPORTS_APART_MAX: Duration = Duration::from_secs(60);
-/// Skew samples from slower round trips are discarded, since they can be off by half the round
-/// trip.
-const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
-/// How long the first sessions after a start wait for the clocks of the other members.
-const CLOCKS_WAIT: Duration = Duration::from_secs(3);
-const CLOCKS_POLL: Duration = Duration::from_millis(5);
 /// The most bytes that a task hashes itself.
 const HASHED_INLINE_MAX: usize = 512 << 10;
 /// The budget for peers' context runs across all sessions. Each run takes about 100 bytes.
@@ -77,8 +71,6 @@ pub(super) struct Shared {
     pub(super) runs: Arc<Semaphore>,
     /// All members and their states, from gossip.
     pub(super) members: watch::Receiver<Vec<(Member, MemberState)>>,
-    /// When the first session of this process was opened.
-    pub(super) first_opened: OnceLock<tokio::time::Instant>,
 }
 
 impl Shared {
@@ -109,7 +101,7 @@ impl Shared {
 
     /// Permanently marks the initial sync as complete.
     pub(super) async fn serve(&self) -> Result<(), WriteError> {
-        self.store.set_filled().await?;
+        self.store.sessions().set_filled().await?;
         self.metrics.syncing.set(0);
         if self.syncing.send_if_modified(std::mem::take) {
             // Peers in their own initial sync are waiting for this report.
@@ -162,7 +154,11 @@ impl Shared {
 
     /// Rejects a peer's timestamp if it is so late that new writes could run out of timestamps.
     pub(super) fn check_timestamp(&self, at: Timestamp) -> Result<(), StreamError> {
-        if at < ceiling(self.clock.now()) { Ok(()) } else { Err(StreamError::OutOfRange(at)) }
+        if self.store.clocks().accepts_timestamp(at) {
+            Ok(())
+        } else {
+            Err(StreamError::OutOfRange(at))
+        }
     }
 
     /// Applies [`Self::check_timestamp`] to records.
@@ -184,56 +180,19 @@ impl Shared {
         if is_large { self.store.blocking(check).await } else { check(&self.store) }
     }
 
-    /// Waits briefly after a start, until enough clocks agree that this one cannot be outnumbered.
-    /// Otherwise two nodes with the same wrong clock could sync before they hear from the rest.
-    ///
-    /// Returns `false` if the `peer`'s clock disagrees, or the session has to make way for those
-    /// that measure the missing clocks.
+    /// Returns whether the clocks allow a session with a peer whose clock shows `peer`.
     pub(super) async fn await_clocks(&self, peer: Timestamp) -> bool {
-        if peer.distance(self.clock.now()) > self.settings.clock_drift_max {
-            return false;
-        }
-        let deadline = *self.first_opened.get_or_init(|| self.clock.instant()) + CLOCKS_WAIT;
-        let high = self.store.high();
-        let may_have_jumped =
-            high != Timestamp::ZERO && self.clock.now().since(high) > self.settings.clock_drift_max;
-        // `None` until the peer's clock has been measured.
-        let agrees = |status: &PeerStatus| {
-            let skew = Duration::from_millis(status.clock_skew_ms?.unsigned_abs());
-            Some(skew <= self.settings.clock_drift_max)
-        };
-        let is_settled = |peers: &BTreeMap<NodeId, PeerStatus>| {
-            let agreeing = 1 + peers.values().filter(|status| agrees(status) == Some(true)).count();
-            2 * agreeing >= self.members.borrow().len()
-        };
-        // A watch channel wakes its waiters in random order, which the simulator could not replay.
-        while self.clock.instant() < deadline && !is_settled(&self.peers.borrow()) {
-            tokio::time::sleep(CLOCKS_POLL).await;
-        }
-        let peers = self.peers.borrow();
-        let is_unmeasured = |(member, state): &(Member, MemberState)| {
-            state.is_up()
-                && member.id != self.me.id
-                && peers.get(&member.id).and_then(agrees).is_none()
-        };
-        let has_disagreement = peers.values().any(|status| agrees(status) == Some(false));
-        let is_undecided = may_have_jumped
-            && !is_settled(&peers)
-            && self.members.borrow().iter().any(is_unmeasured);
-        // On a very slow link, a clock is never measured, so this must end.
-        let makes_way =
-            is_undecided && has_disagreement && self.clock.instant() < deadline + 3 * CLOCKS_WAIT;
-        drop(peers);
-        if makes_way {
+        let vote = self.store.clocks().await_vote(peer, &self.members).await;
+        if vote == ClockVote::Undecided {
             self.recheck_clocks();
         }
-        !makes_way
+        vote == ClockVote::Passed
     }
 
     /// Returns the error for a session that a clock has stopped.
     pub(super) fn refuse_clocks(&self) -> StreamError {
         // If several clocks were corrected at once, only old readings outnumber this one.
-        if self.store.clock_error().is_some() {
+        if self.store.clocks().error().is_some() {
             self.recheck_clocks();
         }
         StreamError::Clocks
@@ -249,7 +208,7 @@ impl Shared {
 
     /// Converts a merge error. While the disk is full, that is reported as the cause.
     pub(super) fn merge_error(&self, error: ExchangeError) -> StreamError {
-        self.store.merge_pause().map_or(error.into(), StreamError::Paused)
+        self.store.disk().merge_pause().map_or(error.into(), StreamError::Paused)
     }
 
     /// Returns the older member that has the name of `member`, if it is this node or is connected.
@@ -324,7 +283,7 @@ impl Shared {
 
     /// Forgets what was only true of the last connection to a peer, or of the attempts to make one.
     pub(super) fn disconnected(&self, id: NodeId) {
-        self.store.set_peer_clock(id, None);
+        self.store.clocks().forget(id);
         lock(&self.outages).forget(id);
         self.change(id, |status| {
             status.reach = Reach::Untried;
@@ -378,11 +337,7 @@ impl Shared {
 
     /// Records that a peer's clock read `theirs` half a `round_trip` ago.
     pub(super) fn compared_clocks(&self, id: NodeId, theirs: Timestamp, round_trip: Duration) {
-        if round_trip > ROUND_TRIP_MAX {
-            return;
-        }
-        let theirs = theirs.plus(round_trip / 2);
-        self.store.set_peer_clock(id, Some(theirs));
+        let Some(theirs) = self.store.clocks().measure(id, theirs, round_trip) else { return };
         let millis = |t: Timestamp| i64::try_from(t.micros() / 1000).unwrap_or(i64::MAX);
         let skew_ms = millis(theirs) - millis(self.clock.now());
         self.change(id, |status| status.clock_skew_ms = Some(skew_ms));
@@ -399,15 +354,6 @@ impl Shared {
             status.synced_from = Some(began);
         });
     }
-}
-
-/// The first timestamp that is too late to accept from a peer while the clock shows `now`.
-///
-/// A peer can raise *high* to just below any limit, and this node's next writes would then exceed
-/// a fixed one. This limit rises by 250,000 timestamps a second, which is faster than a cluster
-/// writes, and slow enough to stay below [`Timestamp::MAX`] for any plausible clock.
-fn ceiling(now: Timestamp) -> Timestamp {
-    Timestamp::YEAR_2201.plus(now.since(EARLIEST) / 4)
 }
 
 /// Replaces `latest` unless `report` arrived out of order. A backward jump of [`REPORTS_APART_MAX`]

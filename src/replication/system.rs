@@ -32,12 +32,12 @@ pub(super) async fn keep_telling(shared: Arc<Shared>, connection: Arc<Connection
 }
 
 async fn tell(shared: &Shared, connection: &Connection) -> Result<Infallible, StreamError> {
-    let mut changes = shared.store.watch_system();
+    let mut changes = shared.store.system_set().watch();
     let mut stream = connection.link.open(StreamKind::System).await?;
     let mut sent = Arc::<SystemSet>::default();
     loop {
         changes.mark_unchanged();
-        let current = shared.store.system();
+        let current = shared.store.system_set().current();
         send(&mut stream, &current.since(&sent)).await?;
         sent = current;
         receive(&mut stream).await?;
@@ -61,7 +61,7 @@ pub(super) async fn learn(
         if let Ok(received) = timeout(settings.interval, stream.receive()).await {
             let Some(frame) = received? else { return Ok(()) };
             let members = shared.members.borrow().iter().map(|(member, _)| member.id).collect();
-            store.learn_system(&wire::decode(&frame)?, &from.name, &members).await?;
+            store.system_set().learn(&wire::decode(&frame)?, &from.name, &members).await?;
             send(stream, &()).await?;
         }
         // A slow clock caps dates too early. Once it is corrected, a new stream brings them again.

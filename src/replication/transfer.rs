@@ -190,7 +190,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     fn arrived(&mut self, record: WireRecord) {
         self.unmerged.push(record);
         // While merging is paused, only the complete message can say what to do.
-        if self.merge_at.is_none() && self.shared.store.merge_pause().is_none() {
+        if self.merge_at.is_none() && self.shared.store.disk().merge_pause().is_none() {
             self.merge_at = Some(self.shared.clock.instant() + MERGE_AFTER);
         }
     }

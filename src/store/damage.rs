@@ -15,7 +15,7 @@ use super::engine::{Engine, Family};
 use super::families::commits::Marker;
 use super::families::records::read_value;
 use super::families::stored::Stored;
-use super::{Entry, StorageError, Store, checked_key};
+use super::{Entry, Maintenance, StorageError, checked_key};
 use crate::model::key::KEY_BYTES_MAX;
 use crate::model::{Key, Prefix, Timestamp};
 
@@ -163,7 +163,7 @@ fn end_of_damage(engine: &dyn Engine, last: &[u8]) -> Vec<u8> {
     end
 }
 
-impl Store {
+impl Maintenance {
     /// Slowly reads all data at the start and then once a week, until `stop` is cancelled. Damage
     /// is then found while the peers still have their copies, not when a client needs the value.
     pub async fn keep_scrubbed(self, stop: CancellationToken) {
@@ -172,7 +172,10 @@ impl Store {
                 for family in Family::ALL {
                     let mut next = Some(Vec::new());
                     while let Some(from) = next {
-                        next = self.blocking(move |store| store.scrub(family, &from)).await;
+                        next = self
+                            .store
+                            .blocking(move |store| store.maintenance().scrub(family, &from))
+                            .await;
                         if next.is_some() {
                             tokio::time::sleep(SCRUB_PAUSE).await;
                         }
@@ -188,7 +191,7 @@ impl Store {
     fn scrub(&self, family: Family, from: &[u8]) -> Option<Vec<u8>> {
         let mut bytes = 0;
         let mut next = None;
-        let read = self.shared.engine.scan(family, from, None, &mut |key, value| {
+        let read = self.store.shared.engine.scan(family, from, None, &mut |key, value| {
             bytes += key.len() + value.len();
             if bytes < SCRUB_STEP_BYTES {
                 return ControlFlow::Continue(());

@@ -2,29 +2,45 @@
 //!
 //! Reads go straight to the [`engine`] (`read`). Every change, whether from a client, a peer or
 //! expiry, goes through a single writer (`write`) and becomes visible only once it is durable.
-//! `families` defines what is stored, one file per kind of data. `ask` has the request and response
-//! types, and `session` is the store's part in syncing with a peer. `damage` and [`repair`] deal with
-//! a disk that has lost data, and `clocks` with a clock that is wrong. `sites` has the rules between a
-//! site and its hub.
+//! `families` defines what is stored, one file per kind of data, and `ask` has the request and
+//! response types. `damage` and [`repair`] deal with a disk that has lost data.
+//!
+//! [`Store`] itself has what clients ask for: reads, writes and transactions. Everything else has a
+//! handle of its own:
+//!
+//! | handle | for |
+//! |---|---|
+//! | [`SyncSessions`] | replication between members |
+//! | [`Votes`] | the quorum and its strong keys |
+//! | [`HubSide`], [`SiteSide`], [`SharedRanges`] | the exchange between a site and its hub |
+//! | [`Clocks`] | clocks that may be wrong |
+//! | [`Feed`] | watching changes |
+//! | [`LossReports`] | writes that have lost a merge |
+//! | [`StoredSystemSet`] | revocations and gossip keys |
+//! | [`WriteAdmission`], [`Disk`] | whether the node takes writes, and whether it can |
+//! | [`Maintenance`] | background tasks |
 
+mod admission;
 mod ask;
 pub mod audit;
 pub mod backup;
 mod clocks;
 mod damage;
+mod disk;
 pub mod engine;
 mod error;
 mod families;
 pub mod feed;
+mod maintenance;
 mod pinned;
 mod read;
-mod reclaim;
 pub mod repair;
 mod session;
 mod settings;
 mod sites;
-mod state;
+mod system;
 pub mod verify;
+mod votes;
 mod write;
 
 #[cfg(test)]
@@ -38,63 +54,67 @@ pub mod layout {
     pub use super::families::stored::{Body, Marks, Revisions, Stored, Touched, decode_summary};
 }
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
-use tokio::sync::{Notify, Semaphore, broadcast, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
-use crate::model::{Key, NodeId, SiteScope};
+use crate::model::{Key, NodeId};
 use crate::proto::digest::ElementKey;
-use crate::proto::system::SystemSet;
 use crate::telemetry::Metrics;
+use admission::AdmissionState;
+pub use admission::WriteAdmission;
 pub use ask::{
     Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
     OperationResult, Outcome, Page, PatchChange, Revision, Superseded, SupersededPage, Txn,
     TxnDone, Write, Written,
 };
 use audit::{AuditLog, Author};
-pub use clocks::ClockReading;
-use clocks::PeerClocks;
+use clocks::ClockState;
+pub use clocks::{ClockReading, ClockVote, Clocks, VoterTime};
 pub use damage::{Damage, visit_values};
-use engine::{Engine, Family};
+use disk::DiskState;
+pub use disk::{Disk, Obstacle, StorageRoom};
+use engine::Engine;
 pub use engine::{StorageError, memory, rocks};
 pub use error::WriteError;
 use families::check::Check;
 use families::context::Knowledge;
 use families::digest::SavedDigest;
 pub use families::expiry::Swept;
-use families::feed::{FeedEntry, Window};
+use families::feed::Window;
 pub use families::identity;
 pub use families::meta::NodeMode;
+pub use families::reports::LossReports;
 pub use families::votes::Standing;
-use families::votes::Votes;
 use families::{Bookkeeping, meta};
-use feed::Watchers;
+use feed::{Feed, FeedState};
 use identity::{Identity, OpenError};
+pub use maintenance::Maintenance;
 pub use pinned::Pinned;
 pub use read::children::{ChildEntry, ChildPlace};
 use read::digest::Tree;
 use read::large::LargeReads;
 use read::recent::Recent;
 pub use read::site_reports::{SiteReport, SiteReports};
-use read::strong::StrongKeys;
-use session::Witnesses;
-pub use session::{Exchange, ExchangeError, Opening};
+use session::SyncState;
+pub use session::{Exchange, ExchangeError, Opening, SyncSessions};
 pub use settings::Settings;
+use sites::SitesState;
 pub use sites::lost::LostWrite;
 pub use sites::on_site::Followed;
-use sites::sums::PublicSums;
-use state::DiskState;
-pub use state::{Obstacle, StorageRoom};
-use write::crowding::Cooldown;
+pub use sites::{HubSide, SharedRanges, SiteSide};
+pub use system::StoredSystemSet;
+use system::SystemState;
+use votes::VoteState;
+pub use votes::{
+    Answer, Decision, Made, Refusal, Selection, StrongAttempt, StrongBatch, StrongRequest, Task,
+    Verdict, Votes,
+};
 pub(crate) use write::crowding::Overrun;
 use write::job::Job;
-pub use write::strong::{
-    Answer, Decision, Made, Refusal, Selection, StrongAttempt, StrongBatch, StrongRequest, Task,
-    Verdict, VoterTime,
-};
 pub use write::waiting::Wait;
 pub use write::writer;
 use writer::Writer;
@@ -112,40 +132,30 @@ struct Shared {
     identity: Identity,
     /// See [`meta::FORMER_IDS`].
     former_ids: Vec<NodeId>,
-    opened_at: tokio::time::Instant,
 
     // These mirror the disk and are updated after each commit.
     tree: RwLock<Tree>,
     saved_digest: Mutex<SavedDigest>,
     knowledge: Mutex<Knowledge>,
     bookkeeping: Mutex<Bookkeeping>,
-    window: Mutex<Window>,
     recent: Recent,
-    system: tokio::sync::watch::Sender<Arc<SystemSet>>,
-    votes: Mutex<Votes>,
-    standing_changed: Notify,
-    strong_keys: StrongKeys,
-    is_filled: AtomicBool,
-    must_sync: AtomicBool,
-    /// `None` on a member.
-    site_scope: Option<Mutex<Arc<SiteScope>>>,
-    /// Created when it is first needed, since most members have no sites.
-    public_sums: OnceLock<PublicSums>,
-
-    /// The feed's in-memory ring.
-    feed: broadcast::Sender<Arc<FeedEntry>>,
-    watchers: Mutex<Watchers>,
-    witnesses: Mutex<Witnesses>,
-    peer_clocks: Mutex<PeerClocks>,
     /// The two differ from the start of a commit until the digest shows it.
     commits_begun: AtomicU64,
     commits_published: AtomicU64,
     /// The number of reopenings. Each one ends all sessions.
     reopenings: AtomicU64,
+
+    // Each of these belongs to the module that defines it.
+    admission: AdmissionState,
     audit: Option<AuditLog>,
+    clocks: ClockState,
     disk: Mutex<DiskState>,
-    cooldown: Cooldown,
-    is_leaving: AtomicBool,
+    feed: FeedState,
+    sites: SitesState,
+    sync: SyncState,
+    system: SystemState,
+    votes: VoteState,
+
     /// Cancelled once a repair has given the data a new id.
     outlived: CancellationToken,
     /// Wakes the sweep when a new value expires sooner than any it knew about.
@@ -153,7 +163,6 @@ struct Shared {
 
     // These limit how many operations of each kind run at once.
     backups: Mutex<()>,
-    system_turn: tokio::sync::Mutex<()>,
     comparisons: Semaphore,
     large_reads: LargeReads,
 }
@@ -195,49 +204,33 @@ impl Store {
         let mut bookkeeping = Bookkeeping::load(engine.as_ref())?;
         bookkeeping.marker =
             bookkeeping.marker.vouch(settings.digest_key, tree.digest.root().all)?;
-        let must_sync = meta::get::<()>(engine.as_ref(), meta::MUST_SYNC)?.is_some();
         let knowledge = Knowledge::load(engine.as_ref())?;
-        let has_served = meta::get::<()>(engine.as_ref(), meta::FILLED)?.is_some();
         let has_written = settings.site.is_none() && !knowledge.actors.is_empty();
-        let grant: meta::Grant = meta::get(engine.as_ref(), meta::GRANT)?.unwrap_or_default();
-        let system = meta::get(engine.as_ref(), meta::SYSTEM)?.unwrap_or_default();
-        let votes = Votes::load(engine.as_ref())?;
-        let opened_at = clock.instant();
         let shared = Arc::new(Shared {
             settings: settings.clone(),
             digest_key,
             identity,
             former_ids: meta::get(engine.as_ref(), meta::FORMER_IDS)?.unwrap_or_default(),
-            opened_at,
             tree: tree.into(),
             saved_digest: saved_digest.into(),
-            is_filled: (has_served || has_written).into(),
-            site_scope: settings.site.map(|_| Arc::new(grant.terms.scope).into()),
-            public_sums: OnceLock::new(),
-            must_sync: must_sync.into(),
             knowledge: knowledge.into(),
             bookkeeping: Mutex::default(),
-            watchers: Mutex::new(Watchers::new(window.latest())),
-            window: window.into(),
             recent: Recent::new(settings.recent_bytes_max, &clock),
-            system: tokio::sync::watch::Sender::new(Arc::new(system)),
-            strong_keys: StrongKeys::load(engine.as_ref(), &votes.standing.roster)?,
-            votes: votes.into(),
-            standing_changed: Notify::new(),
-            feed: broadcast::Sender::new(settings.feed_entries_max),
-            witnesses: Mutex::default(),
-            peer_clocks: Mutex::default(),
             commits_begun: 0.into(),
             commits_published: 0.into(),
             reopenings: 0.into(),
             audit: settings.audit.as_ref().map(AuditLog::open),
             disk: DiskState::new(settings.free_bytes_min, metrics.clone()).into(),
-            cooldown: Cooldown::new(opened_at),
-            is_leaving: false.into(),
+            admission: AdmissionState::new(clock.instant()),
+            clocks: ClockState::new(&clock, settings),
+            feed: FeedState::new(window, settings.feed_entries_max),
+            sites: SitesState::load(engine.as_ref(), settings)?,
+            sync: SyncState::load(engine.as_ref(), has_written)?,
+            system: SystemState::load(engine.as_ref())?,
+            votes: VoteState::load(engine.as_ref())?,
             outlived: CancellationToken::new(),
             due_earlier: Notify::new(),
             backups: Mutex::default(),
-            system_turn: tokio::sync::Mutex::default(),
             comparisons: Semaphore::new(write::COMPARISONS_MAX),
             large_reads: LargeReads::default(),
             engine,
@@ -257,36 +250,10 @@ impl Store {
         self.shared.identity
     }
 
-    /// Whether the store is shedding load ([`WriteError::Crowded`]). Check this before reading a
-    /// request body to avoid wasted work.
-    #[must_use]
-    pub fn is_crowded(&self) -> bool {
-        self.shared.cooldown.is_active(self.shared.clock.instant())
-    }
-
     /// Returns a handle whose writes never fail with [`WriteError::Crowded`].
     #[must_use]
     pub fn never_shed(self) -> Self {
         Self { may_be_shed: false, ..self }
-    }
-
-    /// Rejects further client writes, and returns `false` if they were already stopped. A write
-    /// that is being decided may still succeed, but it commits no later than any job submitted
-    /// after this call.
-    #[must_use]
-    pub fn stop_writes(&self) -> bool {
-        !self.shared.is_leaving.swap(true, Ordering::Relaxed)
-    }
-
-    /// Undoes [`Self::stop_writes`].
-    pub fn resume_writes(&self) {
-        self.shared.is_leaving.store(false, Ordering::Relaxed);
-    }
-
-    /// Whether the writer has stopped, so that nothing can be written.
-    #[must_use]
-    pub fn is_stopped(&self) -> bool {
-        self.jobs.is_closed()
     }
 
     /// Waits until a repair has given the data a new id. This store then stays closed, and the node
@@ -325,7 +292,10 @@ impl Store {
             let scanned = Tree::build(engine, &tree.element_key()).expect("the store can be read");
             tree.digest.check_against(&scanned.digest);
             assert_eq!(tree.counts, scanned.counts, "the counts do not match the records");
-            assert_eq!(Window::load(engine).expect("the feed can be read"), *self.shared.window());
+            assert_eq!(
+                Window::load(engine).expect("the feed can be read"),
+                *self.shared.feed.window()
+            );
             let saved = lock(&self.shared.saved_digest).check_invariants(engine, &tree);
             saved.expect("the saved digest can be read");
             let cached = self.shared.bookkeeping();
@@ -341,18 +311,13 @@ impl Store {
             families::reports::verify(&mut check).expect("the reports can be read");
             assert_eq!(problems, []);
             let stored = Knowledge::load(engine).expect("the context can be read");
-            assert_eq!(stored.context, self.context(), "the cached context differs from the disk");
+            assert_eq!(
+                stored.context,
+                self.sessions().context(),
+                "the cached context differs from the disk"
+            );
             self.shared.recent.check_invariants(engine).expect("the records can be read");
         }
-    }
-
-    /// Checks that storage is readable.
-    ///
-    /// # Errors
-    /// Fails on a storage error or while storage is being reopened.
-    pub fn check_readable(&self) -> Result<(), StorageError> {
-        self.shared.engine.get(Family::Meta, meta::IDENTITY.as_bytes())?;
-        Ok(())
     }
 
     /// Recomputes [`Self::fingerprint`] from all records. No write may be in progress.
@@ -384,6 +349,80 @@ impl Store {
                 Err(_) => std::future::pending().await,
             },
         }
+    }
+}
+
+impl Store {
+    /// The handle for replication.
+    #[must_use]
+    pub fn sessions(&self) -> SyncSessions<'_> {
+        SyncSessions { store: self }
+    }
+
+    /// The handle for the quorum.
+    #[must_use]
+    pub fn votes(&self) -> Votes<'_> {
+        Votes { store: self }
+    }
+
+    /// The handle for a hub.
+    #[must_use]
+    pub fn hub(&self) -> HubSide<'_> {
+        HubSide { store: self }
+    }
+
+    /// The handle for a site.
+    #[must_use]
+    pub fn site(&self) -> SiteSide<'_> {
+        SiteSide { store: self }
+    }
+
+    /// The handle for the reads that a hub and a site have in common.
+    #[must_use]
+    pub fn shared_ranges(&self) -> SharedRanges<'_> {
+        SharedRanges { store: self }
+    }
+
+    /// The handle for the clock rules.
+    #[must_use]
+    pub fn clocks(&self) -> Clocks<'_> {
+        Clocks { store: self }
+    }
+
+    /// The handle for the feed.
+    #[must_use]
+    pub fn feed(&self) -> Feed<'_> {
+        Feed { store: self }
+    }
+
+    /// The handle for reports of lost writes.
+    #[must_use]
+    pub fn reports(&self) -> LossReports<'_> {
+        LossReports { store: self }
+    }
+
+    /// The handle for the system set.
+    #[must_use]
+    pub fn system_set(&self) -> StoredSystemSet<'_> {
+        StoredSystemSet { store: self }
+    }
+
+    /// The handle for stopping clients' writes.
+    #[must_use]
+    pub fn admission(&self) -> WriteAdmission<'_> {
+        WriteAdmission { store: self }
+    }
+
+    /// The handle for the disk.
+    #[must_use]
+    pub fn disk(&self) -> Disk<'_> {
+        Disk { store: self }
+    }
+
+    /// The handle for background tasks.
+    #[must_use]
+    pub fn maintenance(&self) -> Maintenance {
+        Maintenance { store: self.clone() }
     }
 }
 

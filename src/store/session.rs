@@ -1,31 +1,30 @@
 //! The store's part in a sync session, which is the same on both sides.
 //!
-//! 1. [`Store::open_session`] checks the clocks and copies the context for the peer.
-//! 2. [`Store::exchange`] receives the peer's copy, and [`Exchange::apply`] merges the differences.
+//! 1. [`SyncSessions::open`] checks the clocks and copies the context for the peer.
+//! 2. [`SyncSessions::exchange`] receives the peer's copy, and [`Exchange::apply`] merges the
+//!    differences.
 //! 3. [`Exchange::finish`] unites the contexts. This is only safe after a complete session, because
 //!    a write that is in the context but never arrived would look deleted.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
-use super::families::Group;
+use super::engine::Engine;
+use super::families::{Group, meta};
 use super::write::merge::Via;
-use super::{Applied, Shared, Store, WriteError, lock};
-use crate::model::{Dot, Key, NodeId, Record, Timestamp};
+use super::{Applied, Shared, StorageError, Store, WriteError, lock};
+use crate::model::{Dot, Header, Key, NodeId, Record, Timestamp};
 use crate::proto::context::{Context, Run};
 use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::wire::Outline;
-
-/// Which of this node's writes each peer is known to have seen.
-pub(super) type Witnesses = BTreeMap<NodeId, Context>;
 
 /// The state that each side sends before comparing records.
 #[derive(Clone, Debug)]
 pub struct Opening {
     /// A copy of its context.
     pub context: Arc<Context>,
-    /// See [`Store::high`].
+    /// See [`Clocks::high`](crate::store::Clocks::high).
     pub high: Timestamp,
     /// The actor at the time of the copy.
     actor: Option<u64>,
@@ -59,33 +58,43 @@ pub struct Exchange {
     let_go: u64,
 }
 
-impl Store {
+/// What [`SyncSessions`] keeps in memory.
+pub(super) struct SyncState {
+    /// Which of this node's writes each peer is known to have seen.
+    witnesses: Mutex<BTreeMap<NodeId, Context>>,
+    is_filled: AtomicBool,
+    must_sync: AtomicBool,
+}
+
+impl SyncState {
+    /// A member that `has_written` has served, even if it never got to record that.
+    pub fn load(engine: &dyn Engine, has_written: bool) -> Result<Self, StorageError> {
+        let has_served = meta::get::<()>(engine, meta::FILLED)?.is_some();
+        Ok(Self {
+            witnesses: Mutex::default(),
+            is_filled: (has_served || has_written).into(),
+            must_sync: meta::get::<()>(engine, meta::MUST_SYNC)?.is_some().into(),
+        })
+    }
+}
+
+/// Replication's view of the store: sessions, pushes, and who has seen which writes.
+#[derive(Clone, Copy, Debug)]
+pub struct SyncSessions<'a> {
+    pub(super) store: &'a Store,
+}
+
+impl SyncSessions<'_> {
     /// Opens a session with a peer whose clock reads `peer_clock`, or returns `None` if the clocks
     /// disagree. On success, *high* covers every record, so all of them can be sent.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn open_session(&self, peer_clock: Timestamp) -> Result<Option<Opening>, WriteError> {
-        let reading = (peer_clock, self.shared.clock.instant());
-        while self.shared.confirms(reading, self.shared.clock.now()) {
-            let reopenings = self.shared.reopenings.load(Ordering::SeqCst);
-            let is_open = self.run(None, move |group| {
-                if !group.shared.confirms(reading, group.clock) {
-                    return Ok(false);
-                }
-                (group.pending.stamps.peer_clock, group.is_confirmed) = (Some(reading), true);
-                let started_at = group.started_at();
-                group.pending.stamps.confirmed_start.get_or_insert(started_at);
-                let belief = &mut group.totals().belief;
-                group.pending.stores_totals |= !std::mem::replace(&mut belief.has_had_peer, true);
-                if !group.restamp_misdated()? {
-                    return Ok(false);
-                }
-                let (latest, clock) = (group.totals().latest, group.now.min(peer_clock));
-                group.totals().raise(latest.max(clock));
-                group.pending.stores_totals |= latest > group.shared.knowledge().stored.high;
-                Ok(true)
-            });
+    pub async fn open(self, peer_clock: Timestamp) -> Result<Option<Opening>, WriteError> {
+        let reading = (peer_clock, self.store.shared.clock.instant());
+        while self.store.shared.clocks.confirms(reading, self.store.shared.clock.now()) {
+            let reopenings = self.store.shared.reopenings.load(Ordering::SeqCst);
+            let is_open = self.store.run(None, move |group| Ok(group.confirm_clock(reading)?));
             if is_open.await? {
                 return Ok(Some(self.opening(reopenings)));
             }
@@ -93,8 +102,8 @@ impl Store {
         Ok(None)
     }
 
-    fn opening(&self, reopenings: u64) -> Opening {
-        let knowledge = self.shared.knowledge();
+    fn opening(self, reopenings: u64) -> Opening {
+        let knowledge = self.store.shared.knowledge();
         let (stamps, context) = (knowledge.stamps, knowledge.context.clone());
         let actor = stamps.last.map(|dot| dot.actor);
         Opening { context, high: stamps.totals.high, actor, reopenings }
@@ -105,7 +114,7 @@ impl Store {
     /// # Errors
     /// See [`ExchangeError`].
     pub async fn exchange(
-        &self,
+        self,
         peer: NodeId,
         own: &Opening,
         theirs: Arc<Context>,
@@ -117,7 +126,7 @@ impl Store {
             return Err(ExchangeError::NewActor);
         }
         let (written, seen) = (self.written(&own.context), self.written(&theirs));
-        let mut witnesses = self.witnesses();
+        let mut witnesses = lock(&self.store.shared.sync.witnesses);
         if witnesses.len() > MEMBERS_MAX {
             witnesses.pop_first();
         }
@@ -127,7 +136,14 @@ impl Store {
         known.remove(&written);
         known.unite(&seen);
         drop(witnesses);
-        Ok(Exchange { store: self.clone(), peer, own: own.clone(), theirs, their_high, let_go: 0 })
+        Ok(Exchange {
+            store: self.store.clone(),
+            peer,
+            own: own.clone(),
+            theirs,
+            their_high,
+            let_go: 0,
+        })
     }
 
     /// Returns whether this process can keep `actor`. If a peer has `seen` more writes than this
@@ -135,8 +151,8 @@ impl Store {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn check_actor(&self, actor: u64, seen: Context) -> Result<bool, WriteError> {
-        self.run(None, move |group| {
+    pub async fn check_actor(self, actor: u64, seen: Context) -> Result<bool, WriteError> {
+        let job = self.store.run(None, move |group| {
             let stamps = &mut group.pending.stamps;
             let Some(last) = stamps.last.filter(|last| last.actor == actor) else {
                 return Ok(false);
@@ -149,14 +165,14 @@ impl Store {
             let unsure = Run(sure.map_or(Dot::new(actor, 1), Dot::next), last.counter.get());
             group.restamp_unsure(Context::from_iter([unsure]))?;
             Ok(false)
-        })
-        .await
+        });
+        job.await
     }
 
     /// Records that `peer` has seen these writes.
-    pub fn note_seen(&self, peer: NodeId, seen: &Context) {
+    pub fn note_seen(self, peer: NodeId, seen: &Context) {
         let seen = &self.written(seen);
-        if let Some(witnessed) = self.witnesses().get_mut(&peer) {
+        if let Some(witnessed) = lock(&self.store.shared.sync.witnesses).get_mut(&peer) {
             witnessed.unite(seen);
         }
     }
@@ -164,29 +180,100 @@ impl Store {
     /// Counts the local writes that `peer` has not seen. Returns `None` before the first session
     /// with it.
     #[must_use]
-    pub fn unseen(&self, peer: NodeId) -> Option<u64> {
+    pub fn unseen(self, peer: NodeId) -> Option<u64> {
         let written = self.written(&self.context());
-        Some(written.without(self.witnesses().get(&peer)?).count())
+        Some(written.without(lock(&self.store.shared.sync.witnesses).get(&peer)?).count())
     }
 
     /// Counts the local writes that none of `peers` has seen. Returns `None` if that cannot be
     /// known until a session has taken place.
-    pub fn unreplicated(&self, peers: impl IntoIterator<Item = NodeId>) -> Option<u64> {
+    pub fn unreplicated(self, peers: impl IntoIterator<Item = NodeId>) -> Option<u64> {
         let mut written = self.written(&self.context());
-        let witnesses = self.witnesses();
+        let witnesses = lock(&self.store.shared.sync.witnesses);
         let seen: Vec<_> = peers.into_iter().map(|peer| witnesses.get(&peer)).collect();
         seen.iter().flatten().for_each(|seen| written.remove(seen));
         let is_known = seen.is_empty() || seen.iter().any(Option::is_some);
         Some(written.count()).filter(|count| is_known || *count == 0)
     }
 
-    /// This node's writes in `context`.
-    fn written(&self, context: &Context) -> Context {
-        context.of(self.shared.knowledge().actors.iter().copied())
+    /// Merges complete records ([`Record::is_whole`]) as if a peer had pushed them.
+    ///
+    /// # Errors
+    /// See [`Self::apply_pushed`].
+    pub async fn apply(self, records: Vec<(Key, Record)>) -> Result<Applied, WriteError> {
+        self.apply_pushed(records, Vec::new(), Vec::new()).await
     }
 
-    fn witnesses(&self) -> MutexGuard<'_, Witnesses> {
-        lock(&self.shared.witnesses)
+    /// Merges a push: first complete records, then touches, which carry no values. These writes and
+    /// the ones they `replaced` are added to the context.
+    ///
+    /// # Errors
+    /// Fails on shutdown, low disk space or a storage error. Some records may have been merged.
+    pub async fn apply_pushed(
+        self,
+        records: Vec<(Key, Record)>,
+        touches: Vec<(Key, Header)>,
+        replaced: Vec<Dot>,
+    ) -> Result<Applied, WriteError> {
+        let outlines = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
+        let via = Via::Push { replaced };
+        self.store
+            .run(Some("merge"), move |group| group.merge(records, outlines, &via))
+            .await?
+            .require_all()
+    }
+
+    /// The writes this node has seen. Records that it still stores may not be listed yet.
+    #[must_use]
+    pub fn context(self) -> Arc<Context> {
+        self.store.shared.knowledge().context.clone()
+    }
+
+    /// All writes that this process has made.
+    #[must_use]
+    pub fn writes_so_far(self) -> Option<Run> {
+        let last = self.store.shared.knowledge().stamps.last?;
+        Some(Run(Dot::new(last.actor, 1), last.counter.get()))
+    }
+
+    /// Whether the node has ever served from this data directory.
+    #[must_use]
+    pub fn is_filled(self) -> bool {
+        self.store.shared.sync.is_filled.load(Ordering::Relaxed)
+    }
+
+    /// Records on disk that the node has started serving.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn set_filled(self) -> Result<(), WriteError> {
+        if !self.is_filled() {
+            self.store.put_meta(meta::FILLED, meta::encode(&())).await?;
+            self.store.shared.sync.is_filled.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Whether the cluster is known to have data that this node may lack. Only meaningful before
+    /// [`Self::is_filled`].
+    #[must_use]
+    pub fn must_sync(self) -> bool {
+        self.store.shared.sync.must_sync.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Self::must_sync`] at once, and then on disk.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub fn require_sync(self) -> impl Future<Output = Result<(), WriteError>> + use<> {
+        self.store.shared.sync.must_sync.store(true, Ordering::Relaxed);
+        let store = self.store.clone();
+        async move { store.put_meta(meta::MUST_SYNC, meta::encode(&())).await }
+    }
+
+    /// This node's writes in `context`.
+    fn written(self, context: &Context) -> Context {
+        context.of(self.store.shared.knowledge().actors.iter().copied())
     }
 }
 
@@ -267,7 +354,7 @@ impl Exchange {
             Ok(Ok(()))
         });
         unite.await??;
-        self.store.note_seen(self.peer, &self.own.context);
+        self.store.sessions().note_seen(self.peer, &self.own.context);
         Ok(())
     }
 }

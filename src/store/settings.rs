@@ -1,4 +1,4 @@
-//! Store settings, and the clock rules that depend on them.
+//! Store settings.
 
 use std::time::Duration;
 
@@ -78,16 +78,5 @@ impl Default for Settings {
             audit: None,
             compared_bytes_max: 24 << 20,
         }
-    }
-}
-
-impl Settings {
-    /// Whether `now` could be the correct time.
-    pub(super) fn is_plausible(&self, now: Timestamp) -> bool {
-        (self.clock_min..Timestamp::YEAR_2201).contains(&now)
-    }
-
-    pub(super) fn clocks_agree(&self, local: Timestamp, peer: Timestamp) -> bool {
-        self.is_plausible(local) && local.distance(peer) <= self.clock_drift_max
     }
 }

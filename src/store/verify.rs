@@ -115,9 +115,9 @@ pub(super) mod tests {
         store.write(once).await.unwrap();
         store.write(put("lost", &[9; 900])).await.unwrap();
         let winner = foreign(START + 50 * SECOND, 9, Some(b"won"));
-        store.apply(vec![(key("lost"), winner)]).await.unwrap();
+        store.sessions().apply(vec![(key("lost"), winner)]).await.unwrap();
         clock.pass(std::time::Duration::from_secs(2));
-        assert_eq!(store.sweep().await.unwrap().expired, 1);
+        assert_eq!(store.maintenance().sweep().await.unwrap().expired, 1);
         let print = store.fingerprint();
         opened.close();
         (engine, print)

@@ -79,7 +79,7 @@ async fn fill(store: &Store, dead: u64, now: Timestamp) {
                 Timestamp::saturating(micros)
             };
             let records = numbers.clone().map(|n| (key(n), record(at(n), body))).collect();
-            store.apply(records).await.expect("merged");
+            store.sessions().apply(records).await.expect("merged");
         }
     }
     for n in 0..1000 {
@@ -105,7 +105,7 @@ async fn collection(dead: u64) {
     let writer = std::thread::spawn(move || writer.run_blocking());
     let now = clock.now();
     fill(&store, dead, now.minus(2 * Settings::default().tombstones_kept)).await;
-    store.open_session(clock.now()).await.expect("a store").expect("a peer confirms the clock");
+    store.sessions().open(clock.now()).await.expect("a store").expect("a peer confirms the clock");
     row("dead records", store.counts().tombstones);
     row("  bytes of the directory", bytes(dir.path()));
     row("  a page behind the dead, ms", page(&store).await);
@@ -119,7 +119,7 @@ async fn collection(dead: u64) {
     let began = Instant::now();
     let puts = tokio::spawn(putting(store.clone(), stop.clone()));
     let end = CancellationToken::new();
-    let sweeping = tokio::spawn(store.clone().keep_swept(end.clone()));
+    let sweeping = tokio::spawn(store.maintenance().keep_swept(end.clone()));
     while store.counts().tombstones > 0 {
         assert!(began.elapsed() < Duration::from_secs(300), "the collection does not finish");
         tokio::time::sleep(Duration::from_millis(50)).await;

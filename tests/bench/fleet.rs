@@ -77,7 +77,7 @@ impl Shop {
 
     fn is_up_to_date(&self) -> bool {
         let status = self.site.status();
-        status.is_connected && status.is_up_to_date && self.store.unsent() == 0
+        status.is_connected && status.is_up_to_date && self.store.site().unsent() == 0
     }
 }
 

@@ -283,6 +283,10 @@ fn a_node_that_doubts_its_clock_confirms_no_other() {
         tokio::time::sleep(Duration::from_secs(15)).await;
         world.end_faults().await;
         world.agree().await;
-        assert!(world.up().all(|up| up.store.high_ahead().is_none()), "{}", world.describe());
+        assert!(
+            world.up().all(|up| up.store.clocks().high_ahead().is_none()),
+            "{}",
+            world.describe()
+        );
     });
 }

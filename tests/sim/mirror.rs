@@ -50,7 +50,7 @@ impl Mirror {
     /// Follows the node's changes forever.
     pub async fn follow(self, store: Store) {
         let since = self.copy().position;
-        let mut watcher = store.watch(Prefix::all(), since);
+        let mut watcher = store.feed().watch(Prefix::all(), since);
         loop {
             if self.copy().position.is_none() && !self.read_anew(&store, &mut watcher).await {
                 tokio::time::sleep(PAUSE).await;

@@ -218,7 +218,7 @@ impl Node {
         let Views { quorum, syncing, waits_for, members, full, peers, sync } =
             parts.spawn(common, &stop, &mut tasks);
         if let Some(mirror) = self.mirror.clone() {
-            tasks.spawn(store.clone().keep_watched(stop.clone()));
+            tasks.spawn(store.maintenance().keep_watched(stop.clone()));
             let (store, stop) = (store.clone(), stop.clone());
             tasks.spawn(async move {
                 stop.run_until_cancelled(mirror.follow(store)).await;
@@ -411,7 +411,7 @@ impl Parts<'_> {
         let (peers, peers_seen) = watch::channel(BTreeMap::new());
         // The list may include this node.
         let seeds = common.topology.seeds();
-        let (syncing_sender, syncing) = watch::channel(!store.is_filled());
+        let (syncing_sender, syncing) = watch::channel(!store.sessions().is_filled());
         let known = store.members().expect("the disk can be read");
         let (members_sender, members) = watch::channel(members::at_start(&me, &known));
         let (syncing_members_sender, syncing_members) = watch::channel(BTreeSet::new());
@@ -460,8 +460,8 @@ impl Parts<'_> {
             waits_for: waits_for_sender,
         };
         tasks.spawn(gossip.run(stop.clone()));
-        tasks.spawn(store.clone().keep_swept(stop.clone()));
-        tasks.spawn(store.clone().keep_digest_saved(stop.clone()));
+        tasks.spawn(store.maintenance().keep_swept(stop.clone()));
+        tasks.spawn(store.maintenance().keep_digest_saved(stop.clone()));
         tasks.spawn(members::persist(store.clone(), to_store, stop.clone()));
         tasks.spawn(replication.run(stop.clone()));
         let full = Arc::default();

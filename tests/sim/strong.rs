@@ -148,7 +148,7 @@ impl Run {
     }
 
     fn violated(&self, key: Option<&Key>, what: &str) -> ! {
-        let standings = self.world.up().map(|up| (up.identity.node, up.store.standing()));
+        let standings = self.world.up().map(|up| (up.identity.node, up.store.votes().standing()));
         let standings: Vec<_> = standings.map(|standing| format!("{standing:?}")).collect();
         let what = format!("{what}\n{}\n{}", standings.join("\n"), self.world.describe());
         lock(&self.world.audit).violated(key, &what)
@@ -194,7 +194,7 @@ impl Run {
     fn found(&mut self) {
         let up = self.world.nodes[self.keeper].up.as_ref();
         if Arc::strong_count(&self.founding) > 1
-            || up.is_none_or(|up| up.store.standing().roster.exists())
+            || up.is_none_or(|up| up.store.votes().standing().roster.exists())
         {
             return;
         }
@@ -253,7 +253,7 @@ impl Run {
 
     /// Returns the roster, once all nodes have the same one.
     fn common_standing(&self) -> Option<Standing> {
-        let standings: Vec<_> = self.world.up().map(|up| up.store.standing()).collect();
+        let standings: Vec<_> = self.world.up().map(|up| up.store.votes().standing()).collect();
         let is_common = standings.iter().all(|it| it.roster == standings[0].roster);
         standings.into_iter().next().filter(|_| is_common)
     }
@@ -262,7 +262,7 @@ impl Run {
     fn is_lost(&self, Standing { roster, .. }: &Standing) -> bool {
         let ready = |voter: &Voter| {
             let up = self.world.up().find(|up| up.identity.node == voter.id)?;
-            Some(up.store.standing().ready)
+            Some(up.store.votes().standing().ready)
         };
         let left: Vec<_> = roster.voters.iter().filter_map(ready).collect();
         let sources = roster.previous.iter().filter_map(ready);
@@ -288,7 +288,7 @@ impl Run {
                 self.world
                     .up()
                     .find(is_it)
-                    .is_some_and(|up| up.store.standing().votes(up.identity.node))
+                    .is_some_and(|up| up.store.votes().standing().votes(up.identity.node))
             };
             if standing.as_ref().is_some_and(|it| it.roster.voters.iter().all(votes)) {
                 continue;

@@ -470,7 +470,7 @@ impl World {
                 return None;
             }
             // Future-dated records may be restamped.
-            let lasts = |header: &Header| header.version.timestamp <= up.store.high();
+            let lasts = |header: &Header| header.version.timestamp <= up.store.clocks().high();
             let version =
                 |key: &Key| Some((key.clone(), self.held_by(node, key).filter(lasts)?.version));
             let held = keys.iter().filter_map(version).collect();
@@ -578,7 +578,7 @@ impl World {
                      errors {errors:?}, high {:?}",
                     node.slot,
                     up.waits_for.borrow(),
-                    up.store.high()
+                    up.store.clocks().high()
                 )
             }
             None => format!("node {} is down", node.slot),

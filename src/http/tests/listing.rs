@@ -94,7 +94,7 @@ pub(super) async fn lose(ops: &Ops, key: &str, value: &str, body: Option<&'stati
     let store = &ops.handles().store;
     let write = Write { key: key.clone(), change: put, conditions: Vec::new(), uuid: None };
     let lost = store.write(write).await.unwrap().header;
-    store.apply(vec![(key, winner(&lost, body))]).await.unwrap();
+    store.sessions().apply(vec![(key, winner(&lost, body))]).await.unwrap();
 }
 
 async fn get(ops: &Arc<Ops>, path: &str) -> Value {

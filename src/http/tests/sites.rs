@@ -87,18 +87,19 @@ async fn a_site_cannot_hide_reports_or_pass_off_forged_ones() {
     let garbage = entry(&format!("{place}/b"), "garbage");
     let stored =
         vec![garbage, report("c", ".kvs/sites/van"), report("d", "config/a"), report("e", "van/1")];
-    store.put_internal(stored).await.unwrap();
+    store.hub().put_internal(stored).await.unwrap();
     let after = |page: &Value| format!("/superseded?since={}", page["next"].as_str().unwrap());
     let page = send(&ops, "GET", &after(&real), "").await;
     assert_eq!(keys(&page), ["config/a", "van/1"]);
     assert_eq!([0, 1].map(|n| page["items"][n]["unverified"] == true), [true, false]);
     assert_eq!(keys(&send(&ops, "GET", "/superseded/van", "").await), ["van/1"]);
 
-    store.put_internal(vec![report("a", "van/0")]).await.unwrap();
+    store.hub().put_internal(vec![report("a", "van/0")]).await.unwrap();
     let page = send(&ops, "GET", &after(&page), "").await;
     assert_eq!(keys(&page), ["van/0"], "a late report is found, although it sorts first");
 
     store
+        .hub()
         .put_internal((0..1500).map(|n| report(&format!("f{n}"), "van/many")).collect())
         .await
         .unwrap();
@@ -125,7 +126,7 @@ async fn ranges_skip_the_internal_keys_and_none_of_their_neighbours() {
     }
     let tag = rig::send(&ops, rig::request("GET", "/ls", "")).await.headers()["etag"].clone();
     let internal = (0..300).map(|n| entry(&format!(".kvs/{n}"), "1")).chain([entry(".kvs", "1")]);
-    store.put_internal(internal.collect()).await.unwrap();
+    store.hub().put_internal(internal.collect()).await.unwrap();
     assert_eq!(keys(&send(&ops, "GET", "/scan", "").await), neighbours);
     // This cursor is `.kvs/1`.
     assert_eq!(keys(&send(&ops, "GET", "/scan?after=Lmt2cy8x", "").await), neighbours[2..]);

@@ -84,7 +84,7 @@ impl Admin {
     }
 
     pub(crate) async fn set_mode(&self, mode: NodeMode) -> Result<(), Error> {
-        Ok(self.ops.store().set_mode(mode).await?)
+        Ok(self.ops.store().admission().set_mode(mode).await?)
     }
 
     /// Takes this node out of its cluster. `name` must be its own, as a safeguard.
@@ -107,7 +107,7 @@ impl Admin {
                 format!("{why}, or override with `\"force\":true` or `kvs leave NAME --force`");
             return Err(Error::new(Code::NotReplicated, detail));
         }
-        Ok(Left { superseded: self.ops.store().superseded_count().await })
+        Ok(Left { superseded: self.ops.store().reports().count().await })
     }
 
     /// Lists the most recent backups, newest first.
@@ -129,11 +129,9 @@ impl Admin {
         let store = self.ops.store().clone();
         let target = dir.join(&path);
         let began = self.ops.clock().instant();
-        let made =
-            run_to_completion(
-                &self.ops.detached,
-                async move { store.back_up(target, false).await },
-            );
+        let made = run_to_completion(&self.ops.detached, async move {
+            store.disk().back_up(target, false).await
+        });
         let made = made.await.map_err(|error| match error {
             BackupError::Exists(_) => {
                 Error::bad("a backup already exists at `path`; choose another one")
@@ -156,7 +154,7 @@ impl Admin {
     }
 
     pub(crate) fn revocations(&self) -> Vec<Revocation> {
-        let system = self.ops.store().system();
+        let system = self.ops.store().system_set().current();
         system.revoked().into_iter().map(|(id, at)| self.describe_revocation(id, at)).collect()
     }
 
@@ -164,14 +162,15 @@ impl Admin {
     pub(crate) async fn revoke(&self, jti: String) -> Result<Revocation, Error> {
         self.ops.check_not_site("; revoke the token on a member, which tells all sites")?;
         let id = TokenId::try_from(jti).map_err(Error::bad)?;
-        if let Some(skew) = self.ops.store().clock_error() {
+        if let Some(skew) = self.ops.store().clocks().error() {
             // With a slow clock, the entry could be dropped before the token expires.
             return Err(Error::new(Code::Syncing, skew));
         }
         let store = self.ops.store().clone();
         let revoked = id.clone();
-        let revoked =
-            run_to_completion(&self.ops.detached, async move { store.revoke(revoked).await });
+        let revoked = run_to_completion(&self.ops.detached, async move {
+            store.system_set().revoke(revoked).await
+        });
         let at = revoked.await?.map_err(|full| Error::new(Code::Overloaded, full))?;
         Ok(self.describe_revocation(&id, at))
     }

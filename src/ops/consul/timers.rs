@@ -46,7 +46,7 @@ pub(super) async fn time_sessions(ops: &Arc<Ops>) -> Infallible {
     let node = Caller::node();
     let mut timers = Timers::new();
     let mut endings = FuturesUnordered::new();
-    let mut watcher = ops.store().watch(sessions(), None);
+    let mut watcher = ops.store().feed().watch(sessions(), None);
     // After a missed change or a failed read, a session may lack its timer and would never end.
     let mut has_all = false;
     let mut tick = ops.clock().instant();
@@ -115,7 +115,7 @@ fn local_session(ops: &Ops, key: &Key) -> Result<Option<ConsulSessionInfo>, Stor
 }
 
 pub(super) async fn keep_sweeping(ops: &Arc<Ops>) -> Infallible {
-    let mut changes = ops.store().changes(Scope::Below(sessions()));
+    let mut changes = ops.store().feed().changes(Scope::Below(sessions()));
     loop {
         // Every node sweeps. If they begin at different times, the first leaves nothing to do.
         let [chance] = ops.clock().random();

@@ -89,7 +89,8 @@ impl Directory {
     pub fn load(store: &Store) -> Self {
         let mut all = Self::default();
         let loaded = [SITES, REMOVED, RETIRED].into_iter().try_for_each(|folder| {
-            let keys = store.find(&below(folder), usize::MAX, |key, _| Some(key))?;
+            let keys =
+                store.shared_ranges().find(&below(folder), usize::MAX, |key, _| Some(key))?;
             keys.iter().try_for_each(|key| all.read(store, key).map(drop))
         });
         Self { is_stale: loaded.is_err(), ..all }
@@ -262,7 +263,7 @@ impl Hub {
         store: &Store,
         values: Vec<(Key, Option<Bytes>)>,
     ) -> Result<(), WriteError> {
-        store.put_internal(values.clone()).await?;
+        store.hub().put_internal(values.clone()).await?;
         // The feed does this too, but maybe only after the operator's next request.
         for (key, _) in &values {
             self.update_directory(key);

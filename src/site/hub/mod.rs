@@ -122,7 +122,7 @@ impl Hub {
     #[must_use]
     pub fn new(node: HubParts) -> (Self, HubRunner) {
         let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
-        let feed = node.store.read_feed_from_now();
+        let feed = node.store.feed().read_from_now();
         let hub = Self(Arc::new(Shared {
             directory: Directory::load(&node.store).into(),
             node,
@@ -192,7 +192,7 @@ impl Hub {
         } else if self.directory().is_stale {
             Some("its storage has failed")
         } else {
-            self.store().unfit_for_sites()
+            self.store().hub().unfit_for_sites()
         };
         why.map_or(Ok(()), |why| {
             Err(Farewell::Refused(format!("it serves no sites, because {why}")))
@@ -221,7 +221,11 @@ impl Hub {
     fn is_caught_up(&self, since: Instant) -> bool {
         let synced = self.for_other_members(|peer| peer.synced_from >= Some(since.into_std()));
         // A member that has forgotten the others may have been cut off for weeks.
-        if synced.is_empty() { !self.store().has_had_peer() } else { !synced.contains(&false) }
+        if synced.is_empty() {
+            !self.store().clocks().has_had_peer()
+        } else {
+            !synced.contains(&false)
+        }
     }
 
     /// Asks for a session with every member, at most once in `sync.interval`.
@@ -275,7 +279,7 @@ impl Hub {
                 continue;
             }
             let (fit, authorities) = (self.check_fit(), self.authorities());
-            let (is_cut_off, system) = (self.is_cut_off(), self.store().system());
+            let (is_cut_off, system) = (self.is_cut_off(), self.store().system_set().current());
             for visit in visits {
                 visit.outbox.show(is_cut_off, &system);
                 if let Err(unfit) = &fit {

@@ -117,7 +117,7 @@ impl Outbox {
                 let offers = self.take_frame(store)?;
                 if let Some(latest) = offers.iter().map(|it| it.header.version.timestamp).max() {
                     let site_clock = *lock(site_clock);
-                    store.release(latest, site_clock).await?;
+                    store.hub().release(latest, site_clock).await?;
                     in_flight.push_back(offers.iter().map(Offer::size).sum());
                     send(stream, &News::Records(offers)).await?;
                 }
@@ -144,7 +144,9 @@ impl Outbox {
         while bytes < PART_BYTES
             && let Some((is_touch, key)) = take()
         {
-            if let Some(offer) = store.offer(key, if is_touch { 0 } else { PART_BYTES })? {
+            if let Some(offer) =
+                store.shared_ranges().offer(key, if is_touch { 0 } else { PART_BYTES })?
+            {
                 bytes += offer.size();
                 offers.push(offer);
             }

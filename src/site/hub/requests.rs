@@ -73,7 +73,7 @@ impl Responder<'_> {
                 HubResponse::Fetched(self.fetch(key, holding, progress).await?.map(Box::new))
             }
             SiteRequest::HasSeen(mut runs) => {
-                let context = self.hub.store().context();
+                let context = self.hub.store().sessions().context();
                 runs.truncate(SITE_RUNS_MAX);
                 runs.retain(|run| context.covers(*run));
                 HubResponse::Seen(runs)
@@ -84,7 +84,7 @@ impl Responder<'_> {
             }
             SiteRequest::High => {
                 // An earlier time than now would tell the site when some other key was written.
-                let high = || self.hub.store().high().max(self.hub.clock().now());
+                let high = || self.hub.store().clocks().high().max(self.hub.clock().now());
                 HubResponse::High(self.hub.is_caught_up(self.visit.began).then(high))
             }
         };
@@ -162,6 +162,7 @@ impl Responder<'_> {
         rest(&mut busy, Duration::ZERO).await;
         let began = hub.clock().instant();
         let uptakes = store
+            .hub()
             .take_from_site(share.clone(), site.quota_bytes, visit.site_clock(), offers)
             .await?;
         *busy += WRITE_COST_MAX.min(hub.clock().instant() - began);
@@ -203,7 +204,7 @@ impl Responder<'_> {
     async fn release(&mut self, differences: &[Difference]) -> Result<(), LinkError> {
         let held = differences.iter().filter_map(|difference| difference.held.as_ref());
         let latest = held.map(|(header, _)| header.version.timestamp).max().unwrap_or_default();
-        Ok(self.hub.store().release(latest, self.visit.site_clock()).await?)
+        Ok(self.hub.store().hub().release(latest, self.visit.site_clock()).await?)
     }
 
     async fn fetch(
@@ -221,7 +222,12 @@ impl Responder<'_> {
         loop {
             let (range, holding) = (only(key.as_bytes()), holding.clone());
             let read = self.in_turn(move |store, share| {
-                store.differences(share, is_caught_up, (&range, holding.as_slice()), usize::MAX)
+                store.hub().differences(
+                    share,
+                    is_caught_up,
+                    (&range, holding.as_slice()),
+                    usize::MAX,
+                )
             });
             let (mut found, _) = read.await?;
             let held = found.first_mut().and_then(|it| it.held.as_mut());
@@ -257,7 +263,7 @@ async fn finish(
     claim.truncate(SITE_RUNS_MAX);
     let mut busy = visit.busy.lock().await;
     *busy += REQUEST_COST * u32::try_from(claim.len()).unwrap_or_default();
-    hub.store().believe(&visit.share, claim).await?;
+    hub.store().hub().believe(&visit.share, claim).await?;
     if !is_whole && !hub.is_caught_up(visit.began) {
         hub.catch_up();
     }
@@ -278,10 +284,12 @@ fn compare_some(
         && let Some((range, inventory)) = ranges.front_mut()
     {
         let differs = match inventory {
-            Inventory::Fingerprint(theirs) => store.public_fingerprint(range)? != *theirs,
+            Inventory::Fingerprint(theirs) => {
+                store.shared_ranges().public_fingerprint(range)? != *theirs
+            }
             Inventory::Records(holdings) => {
                 let (found, reached) =
-                    store.differences(share, is_caught_up, (range, holdings), PART_BYTES)?;
+                    store.hub().differences(share, is_caught_up, (range, holdings), PART_BYTES)?;
                 compared.differences.extend(found);
                 if let Some(reached) = reached {
                     range.start = reached.clone();

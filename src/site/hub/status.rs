@@ -159,8 +159,8 @@ impl Hub {
             last_contact_at: presence.map(|_| now).or(latest.and_then(|it| it.heard_at)),
             is_up_to_date: latest.is_some_and(|it| it.is_up_to_date),
             software: latest.and_then(|it| it.software.clone()),
-            lost_writes: self.store().lost_writes(number).map_err(WriteError::from)?,
-            used_bytes: self.store().used_bytes(number).map_err(WriteError::from)?,
+            lost_writes: self.store().hub().lost_writes(number).map_err(WriteError::from)?,
+            used_bytes: self.store().hub().used_bytes(number).map_err(WriteError::from)?,
             error: if is_cloned { Some(Farewell::Replaced.to_string()) } else { error },
         })
     }
@@ -186,7 +186,7 @@ impl Hub {
     }
 
     pub(super) fn status_keys(&self, site: SiteNumber) -> Result<Vec<Key>, StorageError> {
-        self.store().find(&below(&folder(site)), usize::MAX, |key, _| Some(key))
+        self.store().shared_ranges().find(&below(&folder(site)), usize::MAX, |key, _| Some(key))
     }
 
     fn status_key(&self, site: &SiteRecord) -> Key {
@@ -274,7 +274,7 @@ impl Hub {
             let json = serde_json::to_vec(&self.guests().of(site).status).ok();
             (self.status_key(site), json.map(Into::into))
         });
-        let written = self.store().put_internal(values.collect()).await;
+        let written = self.store().hub().put_internal(values.collect()).await;
         written.inspect_err(|_| self.guests().unwritten.append(&mut sites))
     }
 }

@@ -104,10 +104,10 @@ async fn serve(
             authorities: visit.authorities.clone(),
             changed_at,
         },
-        last_seen: actor.map_or(0, |actor| store.context().last(actor)),
+        last_seen: actor.map_or(0, |actor| store.sessions().context().last(actor)),
         progress: hub.guests().of(site).arriving.progress(),
     };
-    outbox.show(hub.is_cut_off(), &store.system());
+    outbox.show(hub.is_cut_off(), &store.system_set().current());
     let tell = async {
         send(stream, &News::Welcome(welcome)).await?;
         outbox.keep_sending(store, stream, site_clock, hello.revocations).await

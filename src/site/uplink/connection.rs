@@ -113,13 +113,13 @@ impl Connection {
     pub async fn open(self: &Arc<Self>) -> Result<(), LinkError> {
         let (site, store) = (&self.site, self.site.store());
         let Welcome { name, id, terms, last_seen, .. } = &self.welcome;
-        store.open_session(self.hub_time()).await?.ok_or_else(clocks_disagree)?;
-        if let Some(Run(Dot { actor, .. }, _)) = store.writes_so_far() {
+        store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_disagree)?;
+        if let Some(Run(Dot { actor, .. }, _)) = store.sessions().writes_so_far() {
             let seen = Context::from_iter([Run(Dot::new(actor, 1), *last_seen)]);
-            store.check_actor(actor, seen).await?;
+            store.sessions().check_actor(actor, seen).await?;
         }
-        store.accept_terms(site.0.join_hash, terms.clone()).await?;
-        store.drop_unshared(&self.share).await?;
+        store.site().accept_terms(site.0.join_hash, terms.clone()).await?;
+        store.site().drop_unshared(&self.share).await?;
         let (name, address) = (printable(name), &self.link.peer().address);
         tracing::info!("connected to the hub {name} at {address}");
         site.set_error(None);
@@ -172,7 +172,7 @@ impl Connection {
         work.is_whole
             && !(work.is_session_due || work.has_missed)
             && work.downloads.lacking.is_idle()
-            && self.site.store().unsent() == 0
+            && self.site.store().site().unsent() == 0
     }
 
     pub fn expect_answer(&self) {
@@ -186,7 +186,7 @@ impl Connection {
         let (mut received, mut silence, mut owed) = (0, Duration::ZERO, Duration::ZERO);
         loop {
             clock.tick(TICK).await;
-            if !self.site.store().accepts_push(self.hub_time()) {
+            if !self.site.store().clocks().accepts_push(self.hub_time()) {
                 return Err(clocks_disagree());
             }
             if std::mem::replace(&mut received, self.link.received()) != received {
@@ -222,7 +222,7 @@ impl Connection {
             store.blocking(|_| differences.iter().all(Difference::is_sound).then_some(differences));
         let differences =
             checked.await.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
-        let followed = store.follow_hub(&self.share, differences).await?;
+        let followed = store.site().follow_hub(&self.share, differences).await?;
         self.count_records("received", count);
         self.change(|work| {
             work.tally.records_received += count;

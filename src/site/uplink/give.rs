@@ -39,7 +39,7 @@ impl Size {
 
 /// Queues the unsent writes, oldest first. They need no comparison, so they leave at once.
 pub async fn queue_unsent(connection: &Connection) -> Result<(), StorageError> {
-    let (share, unsent) = (connection.share.clone(), connection.site.store().context());
+    let (share, unsent) = (connection.share.clone(), connection.site.store().sessions().context());
     if unsent.len() == 0 {
         return Ok(());
     }
@@ -48,7 +48,7 @@ pub async fn queue_unsent(connection: &Connection) -> Result<(), StorageError> {
         let mut found = Vec::new();
         for prefix in share.scope.write().iter().chain([&share.number().lost_prefix()]) {
             for range in [only(prefix.as_str().as_bytes()), below(prefix.as_str())] {
-                found.extend(store.find(&range, usize::MAX, |key, it| {
+                found.extend(store.shared_ranges().find(&range, usize::MAX, |key, it| {
                     let is_begun = begun.offset > 0 && pieces::hash_of(it) == begun.hash;
                     unsent.contains(it.dot).then_some((it.version.timestamp, it.dot, is_begun, key))
                 })?);
@@ -116,7 +116,7 @@ fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, S
     if *is_touch || body.is_some() {
         return Ok(Some(Offer { key: key.clone(), header: header.clone(), body }));
     }
-    let offer = site.store().offer(key.clone(), PART_BYTES)?;
+    let offer = site.store().shared_ranges().offer(key.clone(), PART_BYTES)?;
     Ok(offer.filter(|offer| share.may_give(key, &offer.header)))
 }
 
@@ -161,8 +161,10 @@ async fn next_offer(connection: &Connection, size: Size) -> Result<Option<Offer>
     while let Some(key) = connection.change(|work| size.queue(work).take()) {
         let wanted = key.clone();
         let offer = match size {
-            Size::Small => store.offer(wanted, PART_BYTES)?,
-            Size::Large => store.blocking(|store| store.offer(wanted, usize::MAX)).await?,
+            Size::Small => store.shared_ranges().offer(wanted, PART_BYTES)?,
+            Size::Large => {
+                store.blocking(|store| store.shared_ranges().offer(wanted, usize::MAX)).await?
+            }
         };
         if let Some(offer) = offer
             && connection.share.may_give(&key, &offer.header)
@@ -232,7 +234,7 @@ impl<'a> Giver<'a> {
                 held.insert(header.dot);
             }
         }
-        connection.site.store().mark_sent(held).await?;
+        connection.site.store().site().mark_sent(held).await?;
         connection.count_records("sent", sent.count());
         connection.change(|work| {
             work.given.unite(&sent);

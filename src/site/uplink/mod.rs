@@ -117,7 +117,7 @@ impl Site {
     pub fn new(node: SiteParts) -> (Self, SiteRunner) {
         let join_hash = blake3::hash(node.join.to_text().as_bytes()).into();
         // A new join string is the way back for a site that has missed a change of the CA.
-        let terms = node.store.terms(join_hash).unwrap_or_default();
+        let terms = node.store.site().terms(join_hash).unwrap_or_default();
         let first = || Terms { authorities: node.join.authorities.clone(), ..Terms::default() };
         let state = State { terms: terms.unwrap_or_else(first), ..State::default() };
         let process = node.clock.actor(node.clock.instant());
@@ -153,8 +153,9 @@ impl Site {
     /// Whether the site is known to show these writes, or what has replaced them.
     #[must_use]
     pub fn has_seen(&self, runs: &[Run]) -> bool {
-        runs.iter()
-            .all(|run| self.store().has_written_as(run.0.actor) || self.state().shown.covers(*run))
+        runs.iter().all(|run| {
+            self.store().site().has_written_as(run.0.actor) || self.state().shown.covers(*run)
+        })
     }
 
     /// Waits until the hub has seen these writes and a later session has ended.
@@ -231,7 +232,7 @@ impl Site {
             drop(closing);
             downloads = std::mem::take(&mut connection.work().downloads);
             // If storage has failed, reopening it has the same effect.
-            let _ = self.store().lose_hub().await;
+            let _ = self.store().site().lose_hub().await;
         }
     }
 }
@@ -251,7 +252,7 @@ async fn sync_over(
 ) -> Result<Infallible, LinkError> {
     connection.open().await?;
     // The feed begins before the search for unsent writes, so none is missed by both.
-    let feed = connection.site.store().read_feed_from_now();
+    let feed = connection.site.store().feed().read_from_now();
     give::queue_unsent(connection).await?;
     let requests = Box::pin(try_join5(
         give::keep_pushing(connection, feed),

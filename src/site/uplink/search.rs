@@ -166,7 +166,7 @@ impl<'a> Search<'a> {
         let hello = Hello {
             now: site.clock().now(),
             process: site.0.process,
-            actor: site.store().writes_so_far().map(|run| run.0.actor),
+            actor: site.store().sessions().writes_so_far().map(|run| run.0.actor),
             terms_changed_at,
             revocations: site.state().revocations,
             is_metered: site.settings().metered,

@@ -83,9 +83,9 @@ impl Session<'_> {
             (work.tally, work.bytes_sent, work.bytes_received) = (Tally::default(), 0, 0);
             std::mem::take(&mut work.orders)
         });
-        let (written, mut claim) = store.begin_claim().await?;
+        let (written, mut claim) = store.site().begin_claim().await?;
         // A client may have written outside the scope just as that changed.
-        store.drop_unshared(share).await?;
+        store.site().drop_unshared(share).await?;
         let seen = self.ask_seen().await?;
         self.compare_all().await?;
         // A record can move from the first queue to the second, so the order matters.
@@ -108,9 +108,9 @@ impl Session<'_> {
         };
         *lock(&connection.hub_clock) = (hub_time, site.clock().instant());
         if is_whole {
-            store.mark_sent(written).await?;
+            store.site().mark_sent(written).await?;
             site.state().uplink.last_sync_at = Some(now);
-        } else if store.high_ahead().is_some() {
+        } else if store.clocks().high_ahead().is_some() {
             self.adopt_high().await?;
         }
         site.set_error(setback.clone());
@@ -161,7 +161,7 @@ impl Session<'_> {
         self.ask(&SiteRequest::High).await?;
         match self.requests.receive().await? {
             HubResponse::High(Some(high)) => {
-                Ok(self.connection.site.store().lower_high(high).await?)
+                Ok(self.connection.site.store().site().lower_high(high).await?)
             }
             HubResponse::High(None) => Ok(()),
             _ => Err(LinkError::unexpected()),
@@ -171,7 +171,7 @@ impl Session<'_> {
     /// Lets clients rely on all that the hub had when the session began, such as the `seen` writes.
     async fn show(&mut self, seen: Vec<Run>) -> Result<(), LinkError> {
         let site = &self.connection.site;
-        site.store().set_filled().await?;
+        site.store().sessions().set_filled().await?;
         if site.0.node.syncing.send_if_modified(std::mem::take) {
             site.0.node.metrics.syncing.set(0);
             site.0.node.waits_for.send_replace(String::new());
@@ -286,9 +286,12 @@ fn describe(
         let range = start.clone()..end.clone();
         // Listing an empty range costs less than its fingerprint, and saves a round trip.
         let inventory = if *differs || store.sum(start, Some(end))?.count == 0 {
-            let list = store.find(&range, LISTED_MAX + 1, |key, it| Some(Holding::of(key, it)))?;
+            let list = store
+                .shared_ranges()
+                .find(&range, LISTED_MAX + 1, |key, it| Some(Holding::of(key, it)))?;
             if let Some(surplus) = list.get(LISTED_MAX) {
-                let mut parts: Vec<_> = store.split(&range)?.into_iter().map(|it| it.0).collect();
+                let mut parts: Vec<_> =
+                    store.shared_ranges().split(&range)?.into_iter().map(|it| it.0).collect();
                 // Part of a single leaf is not worth another round trip.
                 let is_leaf = parts.len() < 2;
                 if is_leaf {
@@ -301,7 +304,7 @@ fn describe(
             bytes += list.iter().map(|it| it.key.as_bytes().len() + ENTRY_BYTES).sum::<usize>();
             Inventory::Records(list)
         } else {
-            Inventory::Fingerprint(store.public_fingerprint(&range)?)
+            Inventory::Fingerprint(store.shared_ranges().public_fingerprint(&range)?)
         };
         bytes += range.start.len() + range.end.len() + ENTRY_BYTES;
         from = range.end.clone();

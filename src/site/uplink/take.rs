@@ -34,7 +34,7 @@ pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infa
             News::SessionDue => connection.change(|work| work.is_session_due = true),
             News::CutOff(is_cut_off) => connection.change(|work| work.is_hub_cut_off = is_cut_off),
             News::Revoked(revoked, tag) => {
-                site.store().change_system(|set, _| set.learn_revoked(&revoked)).await?;
+                site.store().system_set().change(|set, _| set.learn_revoked(&revoked)).await?;
                 site.state().revocations = tag;
             }
             News::Farewell(farewell) => return Err(farewell.into()),
@@ -54,7 +54,7 @@ pub async fn keep_fetching(connection: &Connection) -> Result<Infallible, LinkEr
             biased;
             () = is_ready, if asked.len() < FETCHES_MAX => {
                 let Some(key) = connection.work().downloads.lacking.take() else { continue };
-                let held = connection.site.store().offer(key.clone(), 0)?;
+                let held = connection.site.store().shared_ranges().offer(key.clone(), 0)?;
                 let holding = held.map(|it| Holding::of(it.key, &it.header));
                 asked.push_back(key.clone());
                 let has = std::mem::take(&mut progress);

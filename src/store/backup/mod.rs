@@ -21,13 +21,13 @@ use uuid::Uuid;
 
 pub use restore::restore;
 
-use super::Store;
 use super::engine::StorageError;
 use super::identity::OpenError;
 use super::rocks::{DATABASE_DIR, Rocks, RocksSettings};
 use super::verify::verify;
 use crate::clock::Clock;
 use crate::model::Timestamp;
+use crate::store::Disk;
 
 const MANIFEST: &str = "backup.json";
 /// The manifest's format version.
@@ -203,20 +203,20 @@ fn remove(path: &Path, how: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> 
     }
 }
 
-impl Store {
+impl Disk<'_> {
     /// Creates and verifies a backup in the new directory `dir`. This reads all the data but does
     /// not block reads or writes. Concurrent backups run one after another.
     ///
     /// # Errors
     /// See [`BackupError`].
-    pub async fn back_up(&self, dir: PathBuf, scheduled: bool) -> Result<Backup, BackupError> {
-        self.blocking(move |store| store.make_backup(&dir, scheduled)).await
+    pub async fn back_up(self, dir: PathBuf, scheduled: bool) -> Result<Backup, BackupError> {
+        self.store.blocking(move |store| store.disk().make_backup(&dir, scheduled)).await
     }
 
-    fn make_backup(&self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
-        let _one_at_a_time = self.shared.backups.lock();
+    fn make_backup(self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
+        let _one_at_a_time = self.store.shared.backups.lock();
         // `dir` may now be on another node's disk, whose backups this one would push out.
-        self.shared.check_disk()?;
+        self.store.shared.check_disk()?;
         if fs::symlink_metadata(dir).is_ok() {
             return Err(BackupError::Exists(dir.to_owned()));
         }
@@ -237,12 +237,12 @@ impl Store {
     }
 
     /// Copies the database into `dir`, verifies the copy and writes the manifest.
-    fn fill(&self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
+    fn fill(self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
         fs::create_dir_all(dir).map_err(at(dir))?;
-        let (database, made_at) = (dir.join(DATABASE_DIR), self.shared.clock.now());
-        self.shared.engine.copy_to(&database)?;
+        let (database, made_at) = (dir.join(DATABASE_DIR), self.store.shared.clock.now());
+        self.store.shared.engine.copy_to(&database)?;
         let keys = verified(&database)?;
-        let identity = self.identity();
+        let identity = self.store.identity();
         let earlier = dir.parent().map(list).unwrap_or_default();
         let backup = Backup {
             format: FORMAT,

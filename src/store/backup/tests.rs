@@ -31,10 +31,10 @@ async fn a_restored_backup_has_the_same_data_and_a_new_node_id() {
     let opened = filled(&home, &source).await;
     let store = &opened.store;
     let dir = home.path().join("backups/first");
-    let backup = store.back_up(dir.clone(), false).await.unwrap();
+    let backup = store.disk().back_up(dir.clone(), false).await.unwrap();
     assert_eq!((backup.keys, backup.cluster), (1, None));
     store.write(put("b", b"later")).await.unwrap();
-    let again = store.back_up(dir.clone(), false).await;
+    let again = store.disk().back_up(dir.clone(), false).await;
     assert!(matches!(again, Err(BackupError::Exists(_))), "{again:?}");
     assert_eq!(list(&home.path().join("backups")), [("first".to_owned(), backup.clone())]);
 
@@ -61,7 +61,7 @@ async fn a_damaged_truncated_or_missing_backup_is_rejected() {
     let opened = filled(&home, &source).await;
     let store = &opened.store;
     let (good, clock) = (home.path().join("good"), Clock::from_source(source.clone()));
-    let backup = store.back_up(good.clone(), false).await.unwrap();
+    let backup = store.disk().back_up(good.clone(), false).await.unwrap();
     let table = backup.files.keys().find(|name| name.contains(".sst")).unwrap();
     let data = home.path().join("restored");
     let refused = |harm: &dyn Fn(&Path), words: &str| {
@@ -102,7 +102,7 @@ async fn only_the_oldest_scheduled_backups_are_deleted() {
     let store = &opened.store;
     let dir = home.path().join("backups");
     for (name, scheduled) in [("asked", false), ("1", true), ("2", true), ("3", true)] {
-        store.back_up(dir.join(name), scheduled).await.unwrap();
+        store.disk().back_up(dir.join(name), scheduled).await.unwrap();
         source.pass(HOUR);
     }
     delete_old(&dir, 2).unwrap();

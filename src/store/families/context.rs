@@ -20,13 +20,14 @@ use super::{Group, Pending, meta, scan_while};
 use crate::model::site::SITE_ACTOR;
 use crate::model::{Dot, Key, SiteNumber, Timestamp};
 use crate::proto::context::{Context, RUNS_STORED_MAX, Run, SITE_RUNS_MAX};
-use crate::store::clocks::{Belief, ClockReading};
+use crate::store::StorageError;
+use crate::store::clocks::belief::Belief;
+use crate::store::clocks::trust::ClockReading;
 use crate::store::engine::{Engine, Family};
-use crate::store::{Settings, StorageError, Store};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// See [`Store::high`].
+    /// See [`Clocks::high`](crate::store::Clocks::high).
     pub high: Timestamp,
     /// An upper bound on the timestamps of all records.
     pub latest: Timestamp,
@@ -44,11 +45,6 @@ impl Totals {
     /// The latest time that this node knows of without reading its clock.
     pub fn known_time(&self) -> Timestamp {
         self.high.max(self.latest).max(self.clock)
-    }
-
-    /// A later timestamp comes from a clock that was ahead, and was never sent to a peer.
-    pub fn present_until(&self, now: Timestamp, settings: &Settings) -> Timestamp {
-        self.high.next().max(now.plus(settings.clock_drift_max))
     }
 
     pub fn add(&mut self, key: &Key, stored: &Stored) {
@@ -79,15 +75,6 @@ pub struct Stamps {
     pub watched_at: Option<Duration>,
     /// While *high* is far ahead: the greatest timestamp to take from a site, until this uptime.
     pub site_limit: Option<(Timestamp, Duration)>,
-}
-
-impl Stamps {
-    /// Whether some records may have to be restamped: they lie in the future, or the clock has been
-    /// set back since it dated them.
-    pub fn has_misdated(&self, now: Timestamp, uptime: Duration, settings: &Settings) -> bool {
-        self.totals.latest > self.totals.present_until(now, settings)
-            || self.fastest_start.plus(uptime).since(now) > settings.clock_drift_max
-    }
 }
 
 /// The in-memory copy of this family, as of the last commit.
@@ -173,7 +160,7 @@ impl Group<'_> {
     /// The dot for the next local write. It stays available until that write is stored.
     pub fn next_dot(&self) -> Dot {
         let first = || {
-            let random = self.shared.clock.actor(self.shared.opened_at);
+            let random = self.shared.clock.actor(self.shared.clocks.opened_at);
             let site = self.shared.settings.site.map(SiteNumber::within);
             Dot::new(site.map_or(random & !SITE_ACTOR, |site| site.actor(random)), 1)
         };
@@ -273,35 +260,6 @@ impl Group<'_> {
             "a faulty peer has made the context too large; forgetting its shortest runs"
         );
         self.pending.forgotten.unite(&short);
-    }
-}
-
-impl Store {
-    /// The writes this node has seen. Records that it still stores may not be listed yet.
-    #[must_use]
-    pub fn context(&self) -> Arc<Context> {
-        self.shared.knowledge().context.clone()
-    }
-
-    /// All writes that this process has made.
-    #[must_use]
-    pub fn writes_so_far(&self) -> Option<Run> {
-        let last = self.shared.knowledge().stamps.last?;
-        Some(Run(Dot::new(last.actor, 1), last.counter.get()))
-    }
-
-    /// The dot of the record of `key`, live or dead.
-    ///
-    /// # Errors
-    /// Fails on a storage error or damaged data.
-    pub fn dot_of(&self, key: &Key) -> Result<Option<Dot>, StorageError> {
-        Ok(self.shared.stored(key)?.map(|stored| stored.header.dot))
-    }
-
-    /// The greatest timestamp this node has received from a peer or may have sent to one.
-    #[must_use]
-    pub fn high(&self) -> Timestamp {
-        self.shared.knowledge().stamps.totals.high
     }
 }
 

@@ -20,7 +20,7 @@ use super::{Group, scan_while};
 use crate::proto::digest::{ElementKey, Piece, ShortId, Sum};
 use crate::store::engine::{Engine, Family};
 use crate::store::read::digest::{KeyRange, RangeSums, Tree, read_leaves};
-use crate::store::{Shared, StorageError, Store, WriteError, lock};
+use crate::store::{Maintenance, Shared, StorageError, Store, WriteError, lock};
 
 /// About 64 records. Longer spans need less memory, but each write discards more.
 const SPAN_LEAVES: usize = 4;
@@ -267,11 +267,12 @@ impl Shared {
     }
 }
 
-impl Store {
+impl Maintenance {
     /// Saves part of the digest whenever a start would be slow, until `stop` is cancelled.
     pub async fn keep_digest_saved(self, stop: CancellationToken) {
-        while stop.run_until_cancelled(self.shared.clock.tick(SAVE_EVERY)).await.is_some() {
-            if self.shared.should_save_digest(self.shared.settings.unsaved_records_max) {
+        while stop.run_until_cancelled(self.store.shared.clock.tick(SAVE_EVERY)).await.is_some() {
+            if self.store.shared.should_save_digest(self.store.shared.settings.unsaved_records_max)
+            {
                 // The writer reports storage failures.
                 stop.run_until_cancelled(self.save_digest()).await;
             }
@@ -279,11 +280,11 @@ impl Store {
     }
 
     async fn save_digest(&self) -> Result<(), WriteError> {
-        self.run(None, |group| {
+        let job = self.store.run(None, |group| {
             group.save_spans();
             Ok(())
-        })
-        .await
+        });
+        job.await
     }
 }
 
@@ -321,7 +322,7 @@ mod tests {
         let opened =
             Opened::with(engine, clock, &Settings { unsaved_records_max: 0, ..settings() });
         let records = (0..KEYS).map(|n| (key(&n.to_string()), foreign(START, 1, Some(b"x"))));
-        opened.store.apply(records.collect()).await.unwrap();
+        opened.store.sessions().apply(records.collect()).await.unwrap();
         opened.close();
     }
 
@@ -342,7 +343,7 @@ mod tests {
         let opened = Opened::new(engine.clone(), &clock);
         opened.store.write(put("150", b"y")).await.unwrap();
         assert!((KEYS / 2..KEYS).contains(&restart(engine.clone(), &clock)));
-        opened.store.save_digest().await.unwrap();
+        opened.store.maintenance().save_digest().await.unwrap();
         assert_eq!(restart(engine.clone(), &clock), KEYS);
         assert_eq!(verified(engine.as_ref()).1, []);
         opened.close();
@@ -373,9 +374,9 @@ mod tests {
                 });
                 remove.await.unwrap();
             } else {
-                store.save_digest().await.unwrap();
+                store.maintenance().save_digest().await.unwrap();
                 let record = foreign(START + round, 1, is_live.then_some(b"y"));
-                store.apply(vec![(key, record)]).await.unwrap();
+                store.sessions().apply(vec![(key, record)]).await.unwrap();
             }
             restart(engine.clone(), &clock);
         }

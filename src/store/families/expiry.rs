@@ -9,7 +9,7 @@
 //! Whether a value has expired depends only on its header and the clock. The sweep marks it for the
 //! feed, the counts and range tags, and clears the mark if the clock goes back. A fast clock
 //! therefore hides values but never loses them. Dropping a record is permanent, so it goes by the
-//! time that has lasted ([`Store::believed_time`]) instead.
+//! time that has lasted ([`Clocks::believed_time`](crate::store::Clocks::believed_time)) instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::stored::Stored;
 use super::{Group, scan_while};
 use crate::model::{Content, Key, Timestamp};
 use crate::store::engine::Family;
-use crate::store::{Causal, Shared, StorageError, Store, WriteError};
+use crate::store::{Causal, Maintenance, Shared, StorageError, WriteError};
 
 /// The most values that one sweep marks, and roughly the most records and revisions it drops.
 pub const SWEEP_MAX: usize = 256;
@@ -33,8 +33,6 @@ const PAUSE_FAILED: Duration = Duration::from_secs(5);
 /// The longest interval between sweeps.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 const DUE_COUNTED_MAX: usize = 10_000;
-/// The age cutoff advances in steps of this length, so that all nodes drop the same records.
-const DROP_STEP: Duration = Duration::from_secs(60);
 
 /// Returns the key of an entry in any of the three indexes.
 #[must_use]
@@ -110,13 +108,13 @@ pub struct Swept {
     pub more: bool,
 }
 
-impl Store {
+impl Maintenance {
     /// Runs one bounded step of the sweep.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn sweep(&self) -> Result<Swept, WriteError> {
-        self.run(Some("sweep"), |group| {
+        let job = self.store.run(Some("sweep"), |group| {
             let mut swept = Swept::default();
             group.watch_clock();
             // This must precede the marking, or values that expired by a fast clock would be revived.
@@ -126,8 +124,8 @@ impl Store {
             group.mark_expired(&mut swept)?;
             group.drop_dead(&mut swept)?;
             Ok(swept)
-        })
-        .await
+        });
+        job.await
     }
 
     /// Drops the earlier revisions of all dead records, and returns how many keys had any.
@@ -136,8 +134,9 @@ impl Store {
         for family in [Family::Tombstones, Family::Expired] {
             let mut next = Some(Vec::new());
             while let Some(from) = next {
-                let step =
-                    self.run(Some("sweep"), move |group| Ok(group.drop_histories(family, &from)?));
+                let step = self
+                    .store
+                    .run(Some("sweep"), move |group| Ok(group.drop_histories(family, &from)?));
                 let (keys, rest) = step.await?;
                 (dropped, next) = (dropped + keys, rest);
             }
@@ -153,13 +152,19 @@ impl Store {
                 match self.sweep().await {
                     Ok(Swept { more: true, .. }) => tokio::time::sleep(PAUSE).await,
                     Ok(_) => {
-                        let wait = self.shared.bookkeeping().due.expiry.since(self.shared.now());
+                        let wait = self
+                            .store
+                            .shared
+                            .bookkeeping()
+                            .due
+                            .expiry
+                            .since(self.store.shared.now());
                         let due = async {
-                            let earlier = self.shared.due_earlier.notified();
+                            let earlier = self.store.shared.due_earlier.notified();
                             let _ = tokio::time::timeout(wait, earlier).await;
                             tokio::time::sleep(PAUSE).await;
                         };
-                        let tick = self.shared.clock.until_tick(SWEEP_EVERY);
+                        let tick = self.store.shared.clock.until_tick(SWEEP_EVERY);
                         let _ = tokio::time::timeout(tick, due).await;
                     }
                     Err(WriteError::ShuttingDown) => return,
@@ -236,7 +241,7 @@ impl Group<'_> {
 
     /// Announces an expiry, and reports the write as lost if a clock correction cut it short.
     fn announce_expiry(&mut self, key: &Key, stored: &Stored) {
-        if self.was_cut_short(stored) {
+        if self.dating().was_cut_short(stored) {
             self.report(key, stored, None, Causal::Unknown);
         }
         self.announce(key, &stored.header, Cause::Expiry);
@@ -289,15 +294,13 @@ impl Group<'_> {
     /// Drops the oldest dead records if they are old enough or use too much space.
     fn drop_dead(&mut self, swept: &mut Swept) -> Result<(), StorageError> {
         let settings = &self.shared.settings;
-        if self.shared.clock_error(self.clock).is_some() {
+        if self.shared.clocks.error(self.clock).is_some() {
             return Ok(());
         }
-        let believed = self.totals().belief.time;
-        let kept = settings.tombstones_kept;
-        let step = Timestamp::ZERO.plus(kept.min(DROP_STEP)).micros().max(1);
-        let cutoff = Timestamp::saturating(believed.minus(kept).micros() / step * step);
+        let belief = self.totals().belief;
+        let cutoff = belief.cutoff(settings.tombstones_kept);
         // A value that expired more recently may still be live by a peer's clock.
-        let expired_everywhere = believed.minus(settings.clock_drift_max);
+        let expired_everywhere = self.shared.clocks.rules.slowest(belief.time);
         let (mut to, mut work) = (cutoff, 0);
         if self.is_over_limit() || self.is_in_the_way() {
             to = Timestamp::MAX;
@@ -333,8 +336,8 @@ impl Group<'_> {
     /// Makes room with the values that expired at `from` or later, as far as this process saw their
     /// lifetime pass. The others are left to their origin. Returns the work done.
     fn drop_outlived(&mut self, from: Timestamp, swept: &mut Swept) -> Result<usize, StorageError> {
-        let drift = self.shared.settings.clock_drift_max;
-        let to = if self.is_in_the_way() { self.now } else { self.now.minus(drift) };
+        let rules = self.shared.clocks.rules;
+        let to = if self.is_in_the_way() { self.now } else { rules.slowest(self.now) };
         let from = from.max(self.due().outlived);
         let found = self.shared.read_index(Family::Expired, from, to, SWEEP_MAX)?;
         swept.more |= found.len() == SWEEP_MAX;
@@ -346,7 +349,7 @@ impl Group<'_> {
                 break;
             }
             if let Some(stored) = self.listed(entry)?
-                && self.has_had_its_lifetime(&stored)
+                && self.dating().has_had_its_lifetime(&stored)
             {
                 work += self.drop_record(key, &stored, swept)?;
             }

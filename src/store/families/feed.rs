@@ -7,7 +7,6 @@
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
 
@@ -20,7 +19,7 @@ use super::{Group, Pending, header, meta};
 use crate::clock::Clock;
 use crate::model::{Content, Dot, Header, Key};
 use crate::store::engine::{Engine, Family};
-use crate::store::{Shared, StorageError, Store, lock};
+use crate::store::{Shared, StorageError};
 
 /// The most changes in one block, which bounds the cost of decoding it. This is part of the disk
 /// format.
@@ -274,7 +273,7 @@ impl Group<'_> {
             feed_blocks.push(Block { first: log.next, size: block.len() as u64 });
             log.append(&mut self.batch, Family::Feed, entries.len() as u64, &block);
         }
-        let window = self.shared.window();
+        let window = self.shared.feed.window();
         let successors = window.blocks.iter().chain(&*feed_blocks).skip(1);
         for (block, next) in window.blocks.iter().zip(successors) {
             if log.bytes <= self.shared.settings.feed_bytes_max {
@@ -285,55 +284,13 @@ impl Group<'_> {
     }
 }
 
-impl Store {
-    /// The number of changes in the window and their size in bytes.
-    #[must_use]
-    pub fn feed_size(&self) -> (u64, u64) {
-        let log = self.shared.window().log;
-        (log.len(), log.bytes)
-    }
-
-    /// The position of the latest change. All changes up to it are visible to reads.
-    #[must_use]
-    pub fn feed_position(&self) -> FeedPosition {
-        self.shared.window().latest()
-    }
-
-    /// Reads the changes that follow `after`, up to `entries_max` rounded up to a whole block. May
-    /// block.
-    ///
-    /// Returns `None` if `after` is outside the window or from another epoch. The caller must then
-    /// reread the records and continue from [`Self::feed_position`].
-    ///
-    /// # Errors
-    /// Fails on a storage error or damaged data.
-    pub fn read_feed(
-        &self,
-        after: FeedPosition,
-        entries_max: usize,
-    ) -> Result<Option<Vec<FeedEntry>>, StorageError> {
-        self.shared.read_feed(after, entries_max)
-    }
-}
-
 impl Shared {
-    pub fn window(&self) -> MutexGuard<'_, Window> {
-        lock(&self.window)
-    }
-
-    pub fn broadcast(&self, entries: Vec<FeedEntry>) {
-        for entry in entries {
-            // Sending only fails if there are no subscribers.
-            let _ = self.feed.send(Arc::new(entry));
-        }
-    }
-
     pub fn read_feed(
         &self,
         after: FeedPosition,
         entries_max: usize,
     ) -> Result<Option<Vec<FeedEntry>>, StorageError> {
-        let Some(from) = self.window().block_after(after) else { return Ok(None) };
+        let Some(from) = self.feed.window().block_after(after) else { return Ok(None) };
         let mut found = Vec::new();
         log::read(self.engine.as_ref(), Family::Feed, from, |first, block| {
             found.extend(decode(first, block)?.into_iter().filter(|e| e.position > after.position));

@@ -2,21 +2,18 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 
 use super::Group;
 use super::check::{Check, REPAIR};
 pub use super::codec::encode;
 use super::codec::{self, DECODE_BYTES_MAX};
+use crate::model::NodeId;
 use crate::model::member::KnownMember;
-use crate::model::{NodeId, Timestamp};
 use crate::proto::site::Terms;
-use crate::proto::system::{MEMBER_REVOCATIONS_MAX, SystemSet, TokenId};
+use crate::proto::system::SystemSet;
 use crate::store::engine::{Engine, Family};
 use crate::store::{StorageError, Store, WriteError};
 use crate::telemetry::Metrics;
@@ -141,136 +138,6 @@ impl Store {
     /// Fails on a storage error or damaged data.
     pub fn members(&self) -> Result<Vec<KnownMember>, StorageError> {
         Ok(get(self.shared.engine.as_ref(), MEMBERS)?.unwrap_or_default())
-    }
-
-    /// Whether the node has ever served from this data directory.
-    #[must_use]
-    pub fn is_filled(&self) -> bool {
-        self.shared.is_filled.load(Ordering::Relaxed)
-    }
-
-    /// Records on disk that the node has started serving.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn set_filled(&self) -> Result<(), WriteError> {
-        if !self.is_filled() {
-            self.put_meta(FILLED, encode(&())).await?;
-            self.shared.is_filled.store(true, Ordering::Relaxed);
-        }
-        Ok(())
-    }
-
-    /// Whether the cluster is known to have data that this node may lack. Only meaningful before
-    /// [`Self::is_filled`].
-    #[must_use]
-    pub fn must_sync(&self) -> bool {
-        self.shared.must_sync.load(Ordering::Relaxed)
-    }
-
-    /// Sets [`Self::must_sync`] at once, and then on disk.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub fn require_sync(&self) -> impl Future<Output = Result<(), WriteError>> + use<> {
-        self.shared.must_sync.store(true, Ordering::Relaxed);
-        let store = self.clone();
-        async move { store.put_meta(MUST_SYNC, encode(&())).await }
-    }
-
-    /// The mode as of the last commit.
-    #[must_use]
-    pub fn mode(&self) -> NodeMode {
-        self.shared.bookkeeping().mode
-    }
-
-    /// Changes the mode durably. It applies to all later writes.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn set_mode(&self, mode: NodeMode) -> Result<(), WriteError> {
-        self.run(None, move |group| {
-            group.pending.bookkeeping.mode = mode;
-            group.put_meta(MODE, &mode);
-            Ok(())
-        })
-        .await
-    }
-
-    /// Applies the configured mode on the first start. After that, the stored mode takes
-    /// precedence.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn start_in(&self, configured: NodeMode) -> Result<(), WriteError> {
-        match get::<NodeMode>(self.shared.engine.as_ref(), MODE)? {
-            Some(_) => Ok(()),
-            None => self.set_mode(configured).await,
-        }
-    }
-
-    /// The system set as of the last commit.
-    #[must_use]
-    pub fn system(&self) -> Arc<SystemSet> {
-        self.shared.system.borrow().clone()
-    }
-
-    /// Subscribes to committed changes of the system set.
-    #[must_use]
-    pub fn watch_system(&self) -> watch::Receiver<Arc<SystemSet>> {
-        self.shared.system.subscribe()
-    }
-
-    /// Calls `change` with the system set and the current time, and returns its result once the new
-    /// set is durable. Dropping the future may lose the change.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn change_system<T>(
-        &self,
-        change: impl FnOnce(&mut SystemSet, Timestamp) -> T,
-    ) -> Result<T, WriteError> {
-        let _turn = self.shared.system_turn.lock().await;
-        let old = self.system();
-        let mut set = (*old).clone();
-        let result = change(&mut set, self.shared.now());
-        if set != *old {
-            let value = encode(&set);
-            // Peers contribute to the set, so make sure the next start can read it.
-            decode::<SystemSet>(SYSTEM, &value)?;
-            self.put_meta(SYSTEM, value).await?;
-            self.shared.system.send_replace(Arc::new(set));
-        }
-        Ok(result)
-    }
-
-    /// Revokes a token unless this node has revoked too many. Returns the time of revocation.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn revoke(&self, id: TokenId) -> Result<Result<Timestamp, String>, WriteError> {
-        self.change_system(|set, now| set.revoke(id, now, MEMBER_REVOCATIONS_MAX)).await
-    }
-
-    /// Merges the part of the system set that the member called `peer` has sent.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn learn_system(
-        &self,
-        theirs: &SystemSet,
-        peer: &str,
-        members: &BTreeSet<NodeId>,
-    ) -> Result<(), WriteError> {
-        let settings = &self.shared.settings;
-        let now = self.shared.clock.now();
-        // A clock that shows 1970 would make real revocations expire.
-        let latest = if settings.is_plausible(now) {
-            now.plus(settings.clock_drift_max)
-        } else {
-            Timestamp::MAX
-        };
-        self.change_system(|set, _| set.learn(theirs, peer, latest, members)).await
     }
 }
 

@@ -171,12 +171,12 @@ pub enum CommitError {
 
 impl<'a> Group<'a> {
     pub fn new(shared: &'a Shared) -> Self {
-        let (clock, uptime) = (shared.clock.now(), shared.uptime());
+        let (clock, uptime) = (shared.clock.now(), shared.clocks.uptime());
         let bookkeeping = shared.bookkeeping();
-        let feed_log = shared.window().log;
+        let feed_log = shared.feed.window().log;
         let knowledge = shared.knowledge();
         let mut stamps = knowledge.stamps;
-        let now = if shared.settings.is_plausible(clock) {
+        let now = if shared.clocks.rules.is_plausible(clock) {
             stamps.totals.clock = stamps.totals.clock.max(clock);
             clock
         } else {
@@ -189,20 +189,11 @@ impl<'a> Group<'a> {
             clock,
             now,
             uptime,
-            is_confirmed: stamps.peer_clock.is_some_and(|peer| shared.confirms(peer, clock)),
+            is_confirmed: stamps.peer_clock.is_some_and(|peer| shared.clocks.confirms(peer, clock)),
             context: knowledge.context.clone(),
             author: None,
             audited: Vec::new(),
         }
-    }
-
-    /// Whether *high* may rise: the clock is confirmed, and no write is waiting to be restamped.
-    pub fn may_share(&self) -> bool {
-        self.is_confirmed && !self.has_misdated()
-    }
-
-    pub fn has_misdated(&self) -> bool {
-        self.pending.stamps.has_misdated(self.now, self.uptime, &self.shared.settings)
     }
 
     pub fn has_changes(&self) -> bool {

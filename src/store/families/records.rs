@@ -193,7 +193,7 @@ impl Group<'_> {
         if key.is_strong()
             && let Some(new) = &new
         {
-            self.shared.strong_keys.insert(key, &new.header);
+            self.shared.votes.index(key, &new.header);
         }
         self.update_context(key, old.as_deref(), new.as_deref());
         self.update_indexes(key, old.as_deref(), new.as_deref());

@@ -22,8 +22,8 @@ use crate::model::{Content, Header, Key, Prefix, Record, Timestamp};
 use crate::store::LostWrite;
 use crate::store::engine::{Engine, Family, or_damage};
 use crate::store::{
-    CURRENT_BYTES_MAX, Causal, Entry, Shared, StorageError, Store, Superseded, SupersededPage,
-    WriteError,
+    CURRENT_BYTES_MAX, Causal, Entry, Maintenance, Shared, StorageError, Store, Superseded,
+    SupersededPage, WriteError,
 };
 
 const FAMILY: Family = Family::Superseded;
@@ -199,7 +199,13 @@ impl Group<'_> {
     }
 }
 
-impl Store {
+/// The reports of acknowledged writes that have lost a merge.
+#[derive(Clone, Copy, Debug)]
+pub struct LossReports<'a> {
+    pub(in crate::store) store: &'a Store,
+}
+
+impl LossReports<'_> {
     /// Returns up to `limit` reports for keys under `prefix`, starting after `since`. A position
     /// from another epoch starts at the oldest report.
     ///
@@ -208,72 +214,55 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub async fn superseded(
-        &self,
+    pub async fn page(
+        self,
         prefix: &Prefix,
         since: Option<FeedPosition>,
         limit: usize,
         content_bytes_max: usize,
     ) -> Result<SupersededPage, StorageError> {
         let prefix = prefix.clone();
-        self.blocking(move |store| store.superseded_now(&prefix, since, limit, content_bytes_max))
-            .await
+        let job = self.store.blocking(move |store| {
+            store.reports().page_now(&prefix, since, limit, content_bytes_max)
+        });
+        job.await
     }
 
     /// Counts the stored reports. If storage fails, the count may include removed ones.
-    pub async fn superseded_count(&self) -> u64 {
-        let all = self.blocking(|store| store.shared.find_reports(|_| true)).await;
-        all.map_or_else(|_| self.shared.bookkeeping().reports.len(), |all| all.len() as u64)
+    pub async fn count(self) -> u64 {
+        let all = self.store.blocking(|store| store.shared.find_reports(|_| true)).await;
+        all.map_or_else(|_| self.store.shared.bookkeeping().reports.len(), |all| all.len() as u64)
     }
 
     /// Removes the report of the lost write `uuid` to `key`. Returns how many were removed.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn dismiss_superseded(&self, key: Key, uuid: Uuid) -> Result<u64, WriteError> {
+    pub async fn dismiss(self, key: Key, uuid: Uuid) -> Result<u64, WriteError> {
         let matches =
             move |report: &StoredReport| report.key == key && report.lost.version.uuid == uuid;
-        let numbers = self.blocking(move |store| store.shared.find_reports(matches)).await?;
-        self.run(Some("dismiss"), move |group| {
+        let numbers = self.store.blocking(move |store| store.shared.find_reports(matches)).await?;
+        let job = self.store.run(Some("dismiss"), move |group| {
             numbers
                 .into_iter()
                 .try_fold(0, |sum, number| Ok(sum + u64::from(group.dismiss(number, uuid)?)))
-        })
-        .await
+        });
+        job.await
     }
 
-    /// Warns about lost writes, at most once a minute, until `stop` is cancelled.
-    pub async fn log_lost_writes(self, stop: CancellationToken) {
-        // This also exports the counters at zero. Otherwise Prometheus would miss their first
-        // increase.
-        let [concurrent, unknown, refused, _] =
-            [Causal::Concurrent, Causal::Unknown, Causal::Refused, Causal::LetGo].map(|causal| {
-                self.shared.metrics.superseded.get_or_create_owned(&[("causal", causal.name())])
-            });
-        let mut logged = 0;
-        while stop.run_until_cancelled(self.shared.clock.tick(CHECK_EVERY)).await.is_some() {
-            let writes = concurrent.get() + unknown.get() + refused.get() - logged;
-            if writes > 0 {
-                tracing::warn!(writes, "acknowledged writes lost a merge; see `kvs superseded`");
-                stop.run_until_cancelled(tokio::time::sleep(WARN_EVERY)).await;
-            }
-            logged += writes;
-        }
-    }
-
-    /// The blocking version of [`Self::superseded`].
+    /// The blocking version of [`Self::page`].
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn superseded_now(
-        &self,
+    pub fn page_now(
+        self,
         prefix: &Prefix,
         since: Option<FeedPosition>,
         limit: usize,
         content_bytes_max: usize,
     ) -> Result<SupersededPage, StorageError> {
-        let epoch = self.feed_position().epoch;
-        let Log { first, next, .. } = self.shared.bookkeeping().reports;
+        let epoch = self.store.feed().position().epoch;
+        let Log { first, next, .. } = self.store.shared.bookkeeping().reports;
         // Numbers from another epoch may have been reused.
         let valid = since.filter(|since| since.epoch == epoch && since.position < next);
         let mut position = valid.map_or(0, |at| at.position);
@@ -283,7 +272,7 @@ impl Store {
         let mut has_more = false;
         // Starting before the first report would step over a deletion marker for each evicted one.
         let from = first.max(position + 1);
-        log::read(self.shared.engine.as_ref(), FAMILY, from, |number, raw| {
+        log::read(self.store.shared.engine.as_ref(), FAMILY, from, |number, raw| {
             has_more = true;
             let report = (!raw.is_empty()).then(|| StoredReport::decode(raw)).transpose()?;
             // Watches load a single report and identify it by the position where the page ends.
@@ -307,15 +296,41 @@ impl Store {
         }
         let mut items = Vec::with_capacity(reports.len());
         for (number, report) in reports {
-            match self.shared.load_report(number, report)? {
+            match self.store.shared.load_report(number, report)? {
                 Some(item) => items.push(item),
                 // A dismissed report leaves an entry behind, unlike an evicted one.
                 None => {
-                    truncated |= self.shared.engine.get(FAMILY, &log::entry_key(number))?.is_none();
+                    truncated |=
+                        self.store.shared.engine.get(FAMILY, &log::entry_key(number))?.is_none();
                 }
             }
         }
         Ok(SupersededPage { items, next: FeedPosition { epoch, position }, truncated })
+    }
+}
+
+impl Maintenance {
+    /// Warns about lost writes, at most once a minute, until `stop` is cancelled.
+    pub async fn log_lost_writes(self, stop: CancellationToken) {
+        // This also exports the counters at zero. Otherwise Prometheus would miss their first
+        // increase.
+        let [concurrent, unknown, refused, _] =
+            [Causal::Concurrent, Causal::Unknown, Causal::Refused, Causal::LetGo].map(|causal| {
+                self.store
+                    .shared
+                    .metrics
+                    .superseded
+                    .get_or_create_owned(&[("causal", causal.name())])
+            });
+        let mut logged = 0;
+        while stop.run_until_cancelled(self.store.shared.clock.tick(CHECK_EVERY)).await.is_some() {
+            let writes = concurrent.get() + unknown.get() + refused.get() - logged;
+            if writes > 0 {
+                tracing::warn!(writes, "acknowledged writes lost a merge; see `kvs superseded`");
+                stop.run_until_cancelled(tokio::time::sleep(WARN_EVERY)).await;
+            }
+            logged += writes;
+        }
     }
 }
 

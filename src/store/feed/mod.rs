@@ -7,7 +7,78 @@
 mod reader;
 mod watchers;
 
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use tokio::sync::broadcast;
+
+use super::families::feed::Window;
 pub use super::families::feed::{Cause, FeedEntry, FeedPosition};
+use super::{StorageError, Store, lock};
 pub use reader::{FeedReader, Missed};
-pub(super) use watchers::Watchers;
+use watchers::Watchers;
 pub use watchers::{Changes, Scope, WatchedChange, Watcher};
+
+/// What [`Feed`] keeps in memory.
+pub(super) struct FeedState {
+    window: Mutex<Window>,
+    ring: broadcast::Sender<Arc<FeedEntry>>,
+    watchers: Mutex<Watchers>,
+}
+
+impl FeedState {
+    pub fn new(window: Window, ring_entries: usize) -> Self {
+        Self {
+            watchers: Watchers::new(window.latest()).into(),
+            window: window.into(),
+            ring: broadcast::Sender::new(ring_entries),
+        }
+    }
+
+    pub fn window(&self) -> MutexGuard<'_, Window> {
+        lock(&self.window)
+    }
+
+    pub fn broadcast(&self, entries: Vec<FeedEntry>) {
+        for entry in entries {
+            // Sending only fails if there are no subscribers.
+            let _ = self.ring.send(Arc::new(entry));
+        }
+    }
+}
+
+/// Reads and watches the changes on this node.
+#[derive(Clone, Copy, Debug)]
+pub struct Feed<'a> {
+    pub(super) store: &'a Store,
+}
+
+impl Feed<'_> {
+    /// The number of changes in the window and their size in bytes.
+    #[must_use]
+    pub fn size(self) -> (u64, u64) {
+        let log = self.store.shared.feed.window().log;
+        (log.len(), log.bytes)
+    }
+
+    /// The position of the latest change. All changes up to it are visible to reads.
+    #[must_use]
+    pub fn position(self) -> FeedPosition {
+        self.store.shared.feed.window().latest()
+    }
+
+    /// Reads the changes that follow `after`, up to `entries_max` rounded up to a whole block. May
+    /// block.
+    ///
+    /// Returns `None` if `after` is outside the window or from another epoch. The caller must then
+    /// reread the records and continue from [`Self::position`].
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn read(
+        self,
+        after: FeedPosition,
+        entries_max: usize,
+    ) -> Result<Option<Vec<FeedEntry>>, StorageError> {
+        self.store.shared.read_feed(after, entries_max)
+    }
+}

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 
-use super::{FeedEntry, FeedPosition};
+use super::{Feed, FeedEntry, FeedPosition};
 use crate::store::Store;
 
 /// The number of changes per disk read.
@@ -33,38 +33,38 @@ pub struct FeedReader {
     is_behind: bool,
 }
 
-impl Store {
+impl Feed<'_> {
     /// Returns a reader that starts at the end of the feed.
     #[must_use]
-    pub fn read_feed_from_now(&self) -> FeedReader {
+    pub fn read_from_now(self) -> FeedReader {
         // Subscribe before taking the position, so that no change is missed.
-        let ring = self.shared.feed.subscribe();
-        let position = self.feed_position();
-        let (store, backlog) = (self.clone(), VecDeque::new());
+        let ring = self.store.shared.feed.ring.subscribe();
+        let position = self.position();
+        let (store, backlog) = (self.store.clone(), VecDeque::new());
         FeedReader { store, ring, position, backlog, is_behind: false }
     }
 
     /// Reads up to `limit` changes after `position` from disk. If they are unavailable, moves
     /// `position` to the end of the feed and returns [`Missed`].
     pub(super) async fn read_or_skip(
-        &self,
+        self,
         position: &mut FeedPosition,
         limit: usize,
     ) -> Result<Vec<FeedEntry>, Missed> {
         let after = *position;
-        match self.blocking(move |store| store.read_feed(after, limit)).await {
+        match self.store.blocking(move |store| store.feed().read(after, limit)).await {
             Ok(Some(entries)) => return Ok(entries),
             Ok(None) => {}
             Err(error) => tracing::warn!(%error, "cannot read the feed; resetting the reader"),
         }
-        *position = self.feed_position();
+        *position = self.position();
         Err(Missed { entries: position.position.saturating_sub(after.position) })
     }
 }
 
 impl FeedReader {
     pub(super) fn after(store: &Store, position: FeedPosition) -> Self {
-        let ring = store.shared.feed.subscribe();
+        let ring = store.shared.feed.ring.subscribe();
         Self { store: store.clone(), ring, position, backlog: VecDeque::new(), is_behind: true }
     }
 
@@ -83,7 +83,8 @@ impl FeedReader {
                 return Ok(entry);
             }
             if self.is_behind {
-                let entries = self.store.read_or_skip(&mut self.position, READ_ENTRIES).await;
+                let entries =
+                    self.store.feed().read_or_skip(&mut self.position, READ_ENTRIES).await;
                 self.is_behind = false;
                 self.backlog.extend(entries?.into_iter().map(Arc::new));
                 continue;

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{FeedEntry, FeedPosition, FeedReader, Missed};
 use crate::model::{Key, Prefix, TextPrefix};
-use crate::store::{Store, lock};
+use crate::store::{Feed, Maintenance, Store, lock};
 
 /// The capacity of a watcher's queue.
 const QUEUE_CHANGES_MAX: usize = 256;
@@ -69,7 +69,7 @@ impl Scope {
 
 /// The current subscribers.
 #[derive(Debug)]
-pub(in crate::store) struct Watchers {
+pub(super) struct Watchers {
     of_key: HashMap<Arc<str>, Vec<Queue>>,
     /// Indexed by prefix.
     below: HashMap<Arc<str>, Vec<Queue>>,
@@ -166,7 +166,7 @@ pub struct Changes {
 impl Changes {
     fn subscribe(store: &Store, scope: Scope, capacity: usize) -> Self {
         let (sender, queue) = mpsc::channel(capacity);
-        let mut registry = lock(&store.shared.watchers);
+        let mut registry = lock(&store.shared.feed.watchers);
         let (queues, name) = registry.at(&scope);
         queues.entry(Arc::from(name)).or_default().push(sender);
         Self { store: store.clone(), scope, queue, after: registry.dispatched.position }
@@ -176,7 +176,7 @@ impl Changes {
     pub async fn next(&mut self) {
         // An overflow also means that something changed.
         if self.queue.recv().await.is_none() {
-            *self = self.store.changes(self.scope.clone());
+            *self = self.store.feed().changes(self.scope.clone());
         }
     }
 }
@@ -188,7 +188,7 @@ impl Drop for Changes {
             return;
         }
         self.queue.close();
-        let mut registry = lock(&self.store.shared.watchers);
+        let mut registry = lock(&self.store.shared.feed.watchers);
         let (queues, name) = registry.at(&self.scope);
         retain(queues, name, |queue| !queue.is_closed());
     }
@@ -206,24 +206,26 @@ pub struct Watcher {
     live: Option<Changes>,
 }
 
-impl Store {
+impl Feed<'_> {
     /// Watches `prefix` for changes after `since`, which defaults to the current position.
     #[must_use]
-    pub fn watch(&self, prefix: Prefix, since: Option<FeedPosition>) -> Watcher {
-        let read = since.unwrap_or_else(|| self.feed_position());
-        Watcher { store: self.clone(), prefix, read, backlog: VecDeque::new(), live: None }
+    pub fn watch(self, prefix: Prefix, since: Option<FeedPosition>) -> Watcher {
+        let read = since.unwrap_or_else(|| self.position());
+        Watcher { store: self.store.clone(), prefix, read, backlog: VecDeque::new(), live: None }
     }
 
     /// Subscribes to changes in `scope`. Subscribe before reading, so that no change is missed.
     #[must_use]
-    pub fn changes(&self, scope: Scope) -> Changes {
-        Changes::subscribe(self, scope, 1)
+    pub fn changes(self, scope: Scope) -> Changes {
+        Changes::subscribe(self.store, scope, 1)
     }
+}
 
+impl Maintenance {
     /// Runs the dispatcher until `stop` is cancelled.
     pub async fn keep_watched(self, stop: CancellationToken) {
-        let watchers = &self.shared.watchers;
-        let mut reader = FeedReader::after(&self, lock(watchers).dispatched);
+        let watchers = &self.store.shared.feed.watchers;
+        let mut reader = FeedReader::after(&self.store, lock(watchers).dispatched);
         while let Some(next) = stop.run_until_cancelled(reader.next()).await {
             match next {
                 Ok(entry) => lock(watchers).dispatch(entry),
@@ -267,7 +269,7 @@ impl Watcher {
     /// The position to resume from. It advances with the feed even if nothing changes under the
     /// prefix.
     pub fn position(&mut self) -> FeedPosition {
-        let dispatched = lock(&self.store.shared.watchers).dispatched;
+        let dispatched = lock(&self.store.shared.feed.watchers).dispatched;
         // A closed queue may have missed changes, even if it is empty.
         let is_drained = |live: &Changes| {
             live.after <= self.read.position && live.queue.is_empty() && !live.queue.is_closed()
@@ -286,7 +288,7 @@ impl Watcher {
         let live = self.live.take().unwrap_or_else(|| {
             Changes::subscribe(&self.store, Scope::Below(self.prefix.clone()), QUEUE_CHANGES_MAX)
         });
-        let entries = self.store.read_or_skip(&mut self.read, READ_ENTRIES).await?;
+        let entries = self.store.feed().read_or_skip(&mut self.read, READ_ENTRIES).await?;
         if entries.is_empty() {
             self.read.position = self.read.position.max(live.after);
         }

@@ -1,5 +1,5 @@
-//! The read path: single keys here, and ranges in [`scan`] and [`children`]. The [`digest`], the
-//! cache of [`recent`] records and the index of [`strong`] keys live in memory.
+//! The read path: single keys here, and ranges in [`scan`] and [`children`]. The [`digest`] and
+//! the cache of [`recent`] records live in memory.
 //!
 //! Reads go straight to the engine and never wait for the writer.
 
@@ -9,7 +9,6 @@ pub(super) mod large;
 pub(super) mod recent;
 mod scan;
 pub(super) mod site_reports;
-pub(super) mod strong;
 
 use bytes::Bytes;
 
@@ -17,7 +16,7 @@ use super::engine::Family;
 use super::families::records::blob_key;
 use super::families::stored::{Body, Stored};
 use super::{Entry, Shared, StorageError, Store, missing_value};
-use crate::model::{Header, Key, Record, Timestamp};
+use crate::model::{Dot, Header, Key, Record, Timestamp};
 
 impl Store {
     /// Returns the live value of `key`. Large values are read on a blocking thread.
@@ -70,6 +69,14 @@ impl Store {
             }
             stored.header.expires_at.unwrap_or(written)
         }))
+    }
+
+    /// The dot of the record of `key`, live or dead.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn dot_of(&self, key: &Key) -> Result<Option<Dot>, StorageError> {
+        Ok(self.shared.stored(key)?.map(|stored| stored.header.dot))
     }
 
     /// Returns the header of the key's live value.

@@ -171,7 +171,7 @@ impl Store {
         // The empty job is a barrier: once it completes, all earlier commits have been published.
         self.run(None, |_| Ok(())).await?;
         while self.shared.is_due() {
-            if !self.sweep().await?.more {
+            if !self.maintenance().sweep().await?.more {
                 break;
             }
         }
@@ -263,7 +263,7 @@ impl Store {
 /// An unconfirmed record above the stored `high` may still be restamped, so it must not be sent.
 /// This has to be an error, because the peer would interpret a missing record as a delete.
 fn sendable(stored: Stored, high: Timestamp) -> Result<Header, StorageError> {
-    if stored.marks.unconfirmed && stored.header.version.timestamp > high {
+    if stored.may_be_restamped(high) {
         return Err(StorageError::Unconfirmed);
     }
     Ok(stored.header)

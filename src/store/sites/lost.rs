@@ -11,7 +11,7 @@ use crate::model::site::below;
 use crate::model::{Header, Key, Record, SiteNumber, Timestamp};
 use crate::proto::wire;
 use crate::store::families::Group;
-use crate::store::{Causal, Entry, StorageError, Store, Superseded};
+use crate::store::{Causal, Entry, HubSide, StorageError, Superseded};
 
 /// The value of such a record.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -83,13 +83,13 @@ impl Group<'_> {
     }
 }
 
-impl Store {
+impl HubSide<'_> {
     /// Counts the reports that a site has sent. May block.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn lost_writes(&self, site: SiteNumber) -> Result<u64, StorageError> {
+    pub fn lost_writes(self, site: SiteNumber) -> Result<u64, StorageError> {
         let range = below(site.lost_prefix().as_str());
-        Ok(self.sums(&range.start, Some(&range.end))?.live.count)
+        Ok(self.store.sums(&range.start, Some(&range.end))?.live.count)
     }
 }

@@ -9,57 +9,94 @@ pub(super) mod lost;
 mod on_hub;
 pub(super) mod on_site;
 pub(super) mod quota;
-pub(super) mod sums;
+mod sums;
 
 use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 
-use super::families::Group;
+use super::engine::Engine;
 use super::families::records::NewValue;
 use super::families::stored::Stored;
+use super::families::{Group, meta};
 use super::read::digest::visit_headers;
-use super::{StorageError, Store, WriteError};
+use super::{Settings, StorageError, Store, WriteError};
 use crate::model::site::KeyRange;
-use crate::model::{Content, ContentType, Header, Key};
+use crate::model::{Content, ContentType, Header, Key, SiteScope};
 use crate::proto::site::Offer;
 
-impl Store {
+/// What the three handles of this module keep in memory.
+pub(super) struct SitesState {
+    /// `None` on a member.
+    scope: Option<Mutex<Arc<SiteScope>>>,
+    /// Created when it is first needed, since most members have no sites.
+    public_sums: OnceLock<sums::PublicSums>,
+}
+
+impl SitesState {
+    pub fn load(engine: &dyn Engine, settings: &Settings) -> Result<Self, StorageError> {
+        let grant: meta::Grant = meta::get(engine, meta::GRANT)?.unwrap_or_default();
+        let scope = settings.site.map(|_| Arc::new(grant.terms.scope).into());
+        Ok(Self { scope, public_sums: OnceLock::new() })
+    }
+}
+
+/// A hub's view of the store: what it takes from its sites, and what it tells them.
+#[derive(Clone, Copy, Debug)]
+pub struct HubSide<'a> {
+    pub(super) store: &'a Store,
+}
+
+/// A site's view of the store: its scope, its unsent writes, and how it follows its hub.
+#[derive(Clone, Copy, Debug)]
+pub struct SiteSide<'a> {
+    pub(super) store: &'a Store,
+}
+
+/// The reads with which both a site and its hub compare and send records.
+#[derive(Clone, Copy, Debug)]
+pub struct SharedRanges<'a> {
+    pub(super) store: &'a Store,
+}
+
+impl HubSide<'_> {
     /// Writes [internal](Key::is_internal) keys atomically. `None` deletes a key. This works in any
     /// mode and on a low disk, so that a stolen site can always be removed.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn put_internal(&self, values: Vec<(Key, Option<Bytes>)>) -> Result<(), WriteError> {
-        self.run(None, move |group| {
+    pub async fn put_internal(self, values: Vec<(Key, Option<Bytes>)>) -> Result<(), WriteError> {
+        let job = self.store.run(None, move |group| {
             for (key, value) in values {
                 group.put_internal(&key, value);
             }
             Ok(())
-        })
-        .await
+        });
+        job.await
     }
+}
 
+impl SharedRanges<'_> {
     /// Reads the record of `key` in order to send it. A value above `value_bytes_max` is left out.
     /// May block.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data, and on a site if the record may yet be restamped.
-    pub fn offer(&self, key: Key, value_bytes_max: usize) -> Result<Option<Offer>, StorageError> {
-        let Some(stored) = self.shared.stored(&key)? else { return Ok(None) };
+    pub fn offer(self, key: Key, value_bytes_max: usize) -> Result<Option<Offer>, StorageError> {
+        let Some(stored) = self.store.shared.stored(&key)? else { return Ok(None) };
         // A hub uses `release` instead, because it may have no peer to confirm its clock.
-        if self.shared.is_site()
-            && stored.marks.unconfirmed
-            && stored.header.version.timestamp > self.shared.knowledge().stored.high
+        if self.store.shared.is_site()
+            && stored.may_be_restamped(self.store.shared.knowledge().stored.high)
         {
             return Err(StorageError::Unconfirmed);
         }
         self.offer_of(key, stored, value_bytes_max).map(Some)
     }
 
-    fn offer_of(&self, key: Key, stored: Stored, bytes_max: usize) -> Result<Offer, StorageError> {
+    fn offer_of(self, key: Key, stored: Stored, bytes_max: usize) -> Result<Offer, StorageError> {
         let is_sent = stored.header.content.size() <= bytes_max as u64;
-        let body = if is_sent { self.shared.value(&key, &stored)? } else { None };
+        let body = if is_sent { self.store.shared.value(&key, &stored)? } else { None };
         Ok(Offer { key, header: stored.header, body })
     }
 
@@ -69,14 +106,14 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn find<T>(
-        &self,
+        self,
         range: &KeyRange,
         limit: usize,
         mut wanted: impl FnMut(Key, &Header) -> Option<T>,
     ) -> Result<Vec<T>, StorageError> {
         let mut found = Vec::new();
         visit_headers(
-            self.shared.engine.as_ref(),
+            self.store.shared.engine.as_ref(),
             &range.start,
             Some(&range.end),
             |key, record| {

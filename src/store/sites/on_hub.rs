@@ -22,7 +22,7 @@ use crate::store::families::feed::Cause;
 use crate::store::families::records::has_value;
 use crate::store::families::stored::Stored;
 use crate::store::read::digest::try_scan;
-use crate::store::{StorageError, Store, WriteError, checked_key};
+use crate::store::{HubSide, StorageError, WriteError, checked_key};
 
 /// The largest `limits.value_bytes_max`. Only a report, which contains a value, may be larger.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
@@ -32,27 +32,21 @@ const LEEWAY_EVERY: Duration = Duration::from_secs(10);
 /// Once a commit has this much, no more values are copied for records that came without one.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
-impl Store {
+impl HubSide<'_> {
     /// Returns why this member cannot serve sites, in words that a site may see.
     #[must_use]
-    pub fn unfit_for_sites(&self) -> Option<&'static str> {
-        if self.merge_pause().is_some() {
+    pub fn unfit_for_sites(self) -> Option<&'static str> {
+        if self.store.disk().merge_pause().is_some() {
             Some("its disk is full")
-        } else if self.obstacle().is_some() {
+        } else if self.store.disk().obstacle().is_some() {
             Some("its storage has failed")
-        } else if self.shared.is_leaving.load(Ordering::Relaxed) {
+        } else if self.store.shared.admission.is_leaving() {
             Some("it is leaving the cluster")
-        } else if self.shared.is_contradicted() {
+        } else if self.store.shared.clocks.is_contradicted() {
             Some("its clock is in doubt")
         } else {
             None
         }
-    }
-
-    /// Whether this node has ever had a session with another member.
-    #[must_use]
-    pub fn has_had_peer(&self) -> bool {
-        self.shared.knowledge().stamps.totals.belief.has_had_peer
     }
 
     /// Lets records up to the timestamp `latest` go to the site whose clock gave `site_clock`. Call
@@ -61,14 +55,14 @@ impl Store {
     /// # Errors
     /// Fails if the clocks disagree or the records had to be restamped, and on a storage error.
     pub async fn release(
-        &self,
+        self,
         latest: Timestamp,
         site_clock: ClockReading,
     ) -> Result<(), WriteError> {
-        if latest <= self.shared.knowledge().stored.high {
+        if latest <= self.store.shared.knowledge().stored.high {
             return Ok(());
         }
-        self.run(None, move |group| {
+        let job = self.store.run(None, move |group| {
             group.check_site_clock(site_clock)?;
             let all = group.totals().latest;
             if latest > all {
@@ -77,8 +71,8 @@ impl Store {
             group.totals().raise(all);
             group.pending.stores_totals = true;
             Ok(())
-        })
-        .await
+        });
+        job.await
     }
 
     /// Merges a site's records, which must be [sound](Offer::is_sound). They are pushed to the other
@@ -87,40 +81,40 @@ impl Store {
     /// # Errors
     /// Fails if the clocks disagree, on shutdown or on a storage error.
     pub async fn take_from_site(
-        &self,
+        self,
         share: Arc<Share>,
         quota_bytes: u64,
         site_clock: ClockReading,
         offers: Vec<Offer>,
     ) -> Result<Vec<Uptake>, WriteError> {
-        self.run(Some("merge"), move |group| {
-            if group.shared.is_leaving.load(Ordering::Relaxed) {
+        let job = self.store.run(Some("merge"), move |group| {
+            if group.shared.admission.is_leaving() {
                 return Err(WriteError::ShuttingDown);
             }
             group.check_site_clock(site_clock)?;
             let latest = group.latest_from_site();
             let take = |offer| Ok(group.take_offer(&share, quota_bytes, latest, offer)?);
             offers.into_iter().map(take).collect()
-        })
-        .await
+        });
+        job.await
     }
 
     /// Adds the writes that a site claims after a whole session to the context.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn believe(&self, share: &Share, mut claim: Vec<Run>) -> Result<(), WriteError> {
+    pub async fn believe(self, share: &Share, mut claim: Vec<Run>) -> Result<(), WriteError> {
         // Otherwise a thief could make the members let go of any write.
         claim.retain(|Run(first, _)| share.owns(first.actor));
-        let news = Context::from_iter(claim).without(&self.context());
+        let news = Context::from_iter(claim).without(&self.store.sessions().context());
         if news.len() == 0 {
             return Ok(());
         }
-        self.run(None, move |group| {
+        let job = self.store.run(None, move |group| {
             group.pending.seen.unite(&news);
             Ok(())
-        })
-        .await
+        });
+        job.await
     }
 
     /// Decides each key of `range` in which the site's `holdings` differ, until a frame is full.
@@ -130,16 +124,16 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn differences(
-        &self,
+        self,
         share: &Share,
         is_caught_up: bool,
         (range, holdings): (&KeyRange, &[Holding]),
         value_bytes_max: usize,
     ) -> Result<(Vec<Difference>, Option<Bytes>), StorageError> {
-        let reopenings = self.shared.reopenings.load(Ordering::SeqCst);
+        let reopenings = self.store.shared.reopenings.load(Ordering::SeqCst);
         // The context is read first. A write that arrived between the two reads would otherwise look
         // as if it had been let go.
-        let context = self.context();
+        let context = self.store.sessions().context();
         let goes = |theirs: &Holding, held: Option<&Header>| {
             // A restamped write keeps its dot, and the versions then decide.
             let is_twin = held.is_some_and(|held| held.dot == theirs.dot);
@@ -150,7 +144,7 @@ impl Store {
         let mut theirs: BTreeMap<_, _> =
             holdings.iter().map(|it| (it.key.as_bytes(), it)).collect();
         let (mut found, mut bytes, mut reached) = (Vec::new(), 0, None);
-        try_scan(self.shared.engine.as_ref(), &range.start, Some(&range.end), |key, raw| {
+        try_scan(self.store.shared.engine.as_ref(), &range.start, Some(&range.end), |key, raw| {
             if bytes >= PART_BYTES as u64 {
                 reached = Some(Bytes::copy_from_slice(key));
                 return Ok(ControlFlow::Break(()));
@@ -165,7 +159,7 @@ impl Store {
         })?;
         let mut differences = Vec::new();
         for (key, goes, stored) in found {
-            let offer = self.offer_of(key, stored, value_bytes_max)?;
+            let offer = self.store.shared_ranges().offer_of(key, stored, value_bytes_max)?;
             differences.push(Difference { goes, ..offer.into() });
         }
         let compared = &*range.start..&**reached.as_ref().unwrap_or(&range.end);
@@ -173,7 +167,7 @@ impl Store {
             let key = absent.key.clone();
             differences.push(Difference { key, goes: goes(absent, None), held: None });
         }
-        if self.shared.reopenings.load(Ordering::SeqCst) != reopenings {
+        if self.store.shared.reopenings.load(Ordering::SeqCst) != reopenings {
             return Err(StorageError::Reopening);
         }
         Ok((differences, reached))
@@ -184,7 +178,9 @@ impl Group<'_> {
     /// Fails unless records may be exchanged with a site. Unlike a member's clock, the site's is not
     /// remembered, so it has no say in anything else.
     fn check_site_clock(&mut self, site_clock: ClockReading) -> Result<(), StorageError> {
-        if !self.shared.confirms(site_clock, self.clock) || self.shared.is_contradicted() {
+        if !self.shared.clocks.confirms(site_clock, self.clock)
+            || self.shared.clocks.is_contradicted()
+        {
             return Err(StorageError::Unconfirmed);
         }
         if self.has_misdated() {

@@ -15,7 +15,7 @@ use crate::store::families::feed::Cause;
 use crate::store::families::meta::Grant;
 use crate::store::families::stored::Stored;
 use crate::store::families::{Group, meta};
-use crate::store::{Causal, StorageError, Store, WriteError, lock};
+use crate::store::{Causal, SiteSide, StorageError, WriteError, lock};
 
 /// The most records that one job drops.
 const DROPPED_MAX: usize = 256;
@@ -35,37 +35,37 @@ pub struct Followed {
     pub is_full: bool,
 }
 
-impl Store {
+impl SiteSide<'_> {
     /// The scope of this site, which is empty until a hub has given one. `None` on a member.
     #[must_use]
-    pub fn site_scope(&self) -> Option<Arc<SiteScope>> {
-        self.shared.site_scope.as_ref().map(|scope| lock(scope).clone())
+    pub fn scope(self) -> Option<Arc<SiteScope>> {
+        self.store.shared.sites.scope.as_ref().map(|scope| lock(scope).clone())
     }
 
     /// Whether this is a site, and no hub has acknowledged this write of its own.
     #[must_use]
-    pub fn is_unsent(&self, dot: Dot) -> bool {
-        self.shared.is_site() && self.shared.knowledge().context.contains(dot)
+    pub fn is_unsent(self, dot: Dot) -> bool {
+        self.store.shared.is_site() && self.store.shared.knowledge().context.contains(dot)
     }
 
     /// Counts the writes that [`Self::is_unsent`] is true of.
     #[must_use]
-    pub fn unsent(&self) -> u64 {
-        if self.shared.is_site() { self.context().count() } else { 0 }
+    pub fn unsent(self) -> u64 {
+        if self.store.shared.is_site() { self.store.sessions().context().count() } else { 0 }
     }
 
     /// Whether this data directory has written under `actor`.
     #[must_use]
-    pub fn has_written_as(&self, actor: u64) -> bool {
-        self.shared.knowledge().actors.contains(&actor)
+    pub fn has_written_as(self, actor: u64) -> bool {
+        self.store.shared.knowledge().actors.contains(&actor)
     }
 
     /// The terms that a hub last gave for the join string with this hash.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn terms(&self, join: [u8; 32]) -> Result<Option<Terms>, StorageError> {
-        let grant: Option<Grant> = meta::get(self.shared.engine.as_ref(), meta::GRANT)?;
+    pub fn terms(self, join: [u8; 32]) -> Result<Option<Terms>, StorageError> {
+        let grant: Option<Grant> = meta::get(self.store.shared.engine.as_ref(), meta::GRANT)?;
         Ok(grant.filter(|grant| grant.join == join).map(|grant| grant.terms))
     }
 
@@ -73,9 +73,9 @@ impl Store {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn accept_terms(&self, join: [u8; 32], terms: Terms) -> Result<(), WriteError> {
+    pub async fn accept_terms(self, join: [u8; 32], terms: Terms) -> Result<(), WriteError> {
         let scope = Arc::new(terms.scope.clone());
-        let store = self.run(None, move |group| {
+        let store = self.store.run(None, move |group| {
             let old: Grant = group.meta(meta::GRANT)?.unwrap_or_default();
             let mut new = Grant { join, terms, unclaimed: old.unclaimed.clone() };
             if new.terms.scope != old.terms.scope {
@@ -89,7 +89,7 @@ impl Store {
             Ok(())
         });
         store.await?;
-        if let Some(shown) = &self.shared.site_scope {
+        if let Some(shown) = &self.store.shared.sites.scope {
             *lock(shown) = scope;
         }
         Ok(())
@@ -99,12 +99,12 @@ impl Store {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn lose_hub(&self) -> Result<(), WriteError> {
-        self.run(None, |group| {
+    pub async fn lose_hub(self) -> Result<(), WriteError> {
+        let job = self.store.run(None, |group| {
             (group.pending.stamps.peer_clock, group.is_confirmed) = (None, false);
             Ok(())
-        })
-        .await
+        });
+        job.await
     }
 
     /// Goes back to the members' `high` if the site is too far beyond it for a hub to take its
@@ -112,8 +112,8 @@ impl Store {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn lower_high(&self, mut high: Timestamp) -> Result<(), WriteError> {
-        self.run(None, move |group| {
+    pub async fn lower_high(self, mut high: Timestamp) -> Result<(), WriteError> {
+        let job = self.store.run(None, move |group| {
             let (own, me) = (group.totals().high, group.shared.identity.node);
             if own <= high.plus(LEEWAY) || !group.may_share() {
                 return Ok(());
@@ -134,8 +134,8 @@ impl Store {
                 }
             }
             Ok(())
-        })
-        .await
+        });
+        job.await
     }
 
     /// Returns the writes that a whole session accounts for if it begins now, and those of them that
@@ -143,9 +143,9 @@ impl Store {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn begin_claim(&self) -> Result<(Context, Vec<Run>), WriteError> {
+    pub async fn begin_claim(self) -> Result<(Context, Vec<Run>), WriteError> {
         // As a job, this returns only once the digest shows all of these writes.
-        self.run(None, |group| {
+        let job = self.store.run(None, |group| {
             let Grant { unclaimed, .. } = group.meta(meta::GRANT)?.unwrap_or_default();
             let last = group.pending.stamps.last.map(|dot| Run(dot, dot.counter.get()));
             let from_start = |Run(first, last)| Run(Dot::new(first.actor, 1), last);
@@ -153,16 +153,16 @@ impl Store {
             let claim = written.runs().filter(|Run(first, _)| !unclaimed.contains(&first.actor));
             let claim = claim.take(SITE_RUNS_MAX).collect();
             Ok((written, claim))
-        })
-        .await
+        });
+        job.await
     }
 
     /// Records that a hub has these writes, or what has replaced them.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn mark_sent(&self, writes: Context) -> Result<(), WriteError> {
-        self.run(None, move |group| {
+    pub async fn mark_sent(self, writes: Context) -> Result<(), WriteError> {
+        let job = self.store.run(None, move |group| {
             // A snapshot that has this acknowledgement will not give these dots out again.
             if let Some(Dot { actor, .. }) = group.pending.stamps.last
                 && let counter @ 1.. = writes.last(actor)
@@ -173,23 +173,25 @@ impl Store {
             let sent_before = writes.without(&group.context);
             group.pending.forgotten.unite(&writes.without(&sent_before));
             Ok(())
-        })
-        .await
+        });
+        job.await
     }
 
     /// Drops the records that the site may no longer read.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn drop_unshared(&self, share: &Arc<Share>) -> Result<(), WriteError> {
+    pub async fn drop_unshared(self, share: &Arc<Share>) -> Result<(), WriteError> {
         let gaps: Vec<_> = share.ranges.gaps(&ALL_KEYS).collect();
         for mut gap in gaps {
             loop {
                 let range = gap.clone();
                 let goes =
                     |key, it: &Header| Some(Difference { key, goes: Some(it.dot), held: None });
-                let found =
-                    self.blocking(move |store| store.find(&range, DROPPED_MAX, goes)).await?;
+                let found = self
+                    .store
+                    .blocking(move |store| store.shared_ranges().find(&range, DROPPED_MAX, goes))
+                    .await?;
                 let Some(last) = found.last() else { break };
                 gap.start = [last.key.as_bytes(), &[0]].concat().into();
                 self.follow_hub(share, found).await?;
@@ -203,14 +205,14 @@ impl Store {
     /// # Errors
     /// Fails if the clock has changed since the hub confirmed it, on shutdown or on a storage error.
     pub async fn follow_hub(
-        &self,
+        self,
         share: &Arc<Share>,
         differences: Vec<Difference>,
     ) -> Result<Followed, WriteError> {
         let (mut rest, mut followed) = (differences.into_iter(), Followed::default());
         while rest.len() > 0 {
             let share = share.clone();
-            let step = self.run(Some("merge"), move |group| {
+            let step = self.store.run(Some("merge"), move |group| {
                 if !group.may_share() {
                     return Err(StorageError::Unconfirmed.into());
                 }
@@ -295,7 +297,7 @@ impl Group<'_> {
             return Ok(false);
         }
         let high = self.totals().high;
-        let is_private = |it: &Stored| it.marks.unconfirmed && it.header.version.timestamp > high;
+        let is_private = |it: &Stored| it.may_be_restamped(high);
         let first =
             self.find_version(key, dead, |it| !is_private(it) || it.header.parent.is_none())?;
         Ok(!first.is_some_and(|first| is_private(&first)))

@@ -11,7 +11,7 @@ use crate::model::{Header, Key, SiteNumber};
 use crate::proto::wire::record_bytes;
 use crate::store::families::stored::Stored;
 use crate::store::families::{Group, meta};
-use crate::store::{StorageError, Store};
+use crate::store::{HubSide, StorageError};
 
 /// The bytes of one site's live and dead records.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -97,13 +97,14 @@ impl Group<'_> {
     }
 }
 
-impl Store {
+impl HubSide<'_> {
     /// The bytes of a site's live values and their history.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn used_bytes(&self, site: SiteNumber) -> Result<u64, StorageError> {
-        let usage: Option<Usage> = meta::get(self.shared.engine.as_ref(), &Usage::meta_name(site))?;
+    pub fn used_bytes(self, site: SiteNumber) -> Result<u64, StorageError> {
+        let usage: Option<Usage> =
+            meta::get(self.store.shared.engine.as_ref(), &Usage::meta_name(site))?;
         Ok(usage.unwrap_or_default().live)
     }
 }

@@ -16,7 +16,7 @@ use crate::proto::digest::{ElementKey, Sum};
 use crate::proto::reconcile::Replica;
 use crate::proto::site::Holding;
 use crate::store::read::digest::visit_headers;
-use crate::store::{StorageError, Store};
+use crate::store::{SharedRanges, StorageError};
 
 /// Up to this many records are read instead of divided further.
 const SCANNED_MAX: u64 = 256;
@@ -47,21 +47,21 @@ impl Holding {
     }
 }
 
-impl Store {
+impl SharedRanges<'_> {
     /// Returns a hash of the records in `range` that is the same on every node. May block.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn public_fingerprint(&self, range: &KeyRange) -> Result<[u8; 16], StorageError> {
-        let own = self.sum(&range.start, Some(&range.end))?;
+    pub fn public_fingerprint(self, range: &KeyRange) -> Result<[u8; 16], StorageError> {
+        let own = self.store.sum(&range.start, Some(&range.end))?;
         let (_, public) = self.both_sums(range, own)?;
         Ok(public.fingerprint().first_chunk().copied().unwrap_or_default())
     }
 
     /// Returns the own and the public sum of a range whose own sum was `known` a moment ago. Both
     /// describe the same records, even if some are written meanwhile.
-    fn both_sums(&self, range: &KeyRange, known: Sum) -> Result<(Sum, Sum), StorageError> {
-        let sums = self.shared.public_sums.get_or_init(PublicSums::new);
+    fn both_sums(self, range: &KeyRange, known: Sum) -> Result<(Sum, Sum), StorageError> {
+        let sums = self.store.shared.sites.public_sums.get_or_init(PublicSums::new);
         let (mut own, mut public) = (Sum::default(), Sum::default());
         if known.count == 0 {
             return Ok((own, public));
@@ -78,12 +78,12 @@ impl Store {
             }
         } else {
             visit_headers(
-                self.shared.engine.as_ref(),
+                self.store.shared.engine.as_ref(),
                 &range.start,
                 Some(&range.end),
                 |key, it| {
                     let hash = it.header.hash();
-                    own.add(&self.shared.digest_key.element(key, &hash));
+                    own.add(&self.store.shared.digest_key.element(key, &hash));
                     public.add(&sums.key.element(key, &hash));
                     ControlFlow::Continue(())
                 },
@@ -100,14 +100,14 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn split(&self, range: &KeyRange) -> Result<Vec<(KeyRange, Sum)>, StorageError> {
+    pub fn split(self, range: &KeyRange) -> Result<Vec<(KeyRange, Sum)>, StorageError> {
         let (from, to) = (&*range.start, Some(&*range.end));
         let has_enough =
-            |level: &u8| self.boundaries(*level, from, to, BOUNDARIES_MIN) == BOUNDARIES_MIN;
-        let level = (1..=self.height()).rfind(has_enough).unwrap_or(1);
+            |level: &u8| self.store.boundaries(*level, from, to, BOUNDARIES_MIN) == BOUNDARIES_MIN;
+        let level = (1..=self.store.height()).rfind(has_enough).unwrap_or(1);
         let mut end = range.end.clone();
         let mut parts = Vec::new();
-        for (start, sum) in self.pieces(level, from, to)?.into_iter().rev() {
+        for (start, sum) in self.store.pieces(level, from, to)?.into_iter().rev() {
             let start = Bytes::from(start);
             parts.push((start.clone()..std::mem::replace(&mut end, start), sum));
         }

@@ -42,7 +42,7 @@ impl Rig {
     }
 
     async fn session(&self) {
-        self.store().open_session(at(self.real)).await.unwrap().unwrap();
+        self.store().sessions().open(at(self.real)).await.unwrap().unwrap();
     }
 
     async fn write(&self, write: Write) -> Header {
@@ -52,7 +52,7 @@ impl Rig {
     async fn pass(&mut self, seconds: u64) {
         self.clock.pass(Duration::from_secs(seconds));
         self.real += seconds * SECOND;
-        self.store().sweep().await.unwrap();
+        self.store().maintenance().sweep().await.unwrap();
     }
 
     fn set_clock(self, now: u64, restarts: bool) -> Self {
@@ -74,7 +74,7 @@ impl Rig {
     }
 
     fn reported(&self) -> Vec<Key> {
-        let page = self.store().superseded_now(&Prefix::all(), None, 99, 1 << 20).unwrap();
+        let page = self.store().reports().page_now(&Prefix::all(), None, 99, 1 << 20).unwrap();
         page.items.into_iter().map(|report| report.key).collect()
     }
 }
@@ -92,14 +92,14 @@ async fn after_a_restart_writes_still_beat_all_that_a_peer_may_have() {
         let store = &opened.store;
         match way {
             "taken" => {
-                store.apply(vec![(key("a"), foreign(later, 1, None))]).await.unwrap();
+                store.sessions().apply(vec![(key("a"), foreign(later, 1, None))]).await.unwrap();
             }
             "written before a session" => {
                 store.write(put("a", b"1")).await.unwrap();
-                store.open_session(at(START)).await.unwrap().unwrap();
+                store.sessions().open(at(START)).await.unwrap().unwrap();
             }
             _ => {
-                store.open_session(at(START)).await.unwrap().unwrap();
+                store.sessions().open(at(START)).await.unwrap().unwrap();
                 store.write(put("a", b"1")).await.unwrap();
             }
         }
@@ -107,7 +107,11 @@ async fn after_a_restart_writes_still_beat_all_that_a_peer_may_have() {
         clock.set(START - YEAR);
         let opened = Opened::new(rocks(dir.path()), &clock);
         assert_eq!(stamp(&opened.store, put("b", b"1")).await, later + 1, "{way}");
-        assert_eq!(opened.store.context().runs().count(), 2, "each process is a new actor");
+        assert_eq!(
+            opened.store.sessions().context().runs().count(),
+            2,
+            "each process is a new actor"
+        );
         opened.close();
     }
 }
@@ -116,26 +120,26 @@ async fn after_a_restart_writes_still_beat_all_that_a_peer_may_have() {
 async fn a_future_dated_write_is_not_sent_until_it_is_restamped() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
-        store.open_session(at(START)).await.unwrap().unwrap();
+        store.sessions().open(at(START)).await.unwrap().unwrap();
         let right = store.write(put("right", b"1")).await.unwrap().header;
         clock.set(START + YEAR);
         let wrong = store.write(lasting("a", &[7; 100], seconds(10))).await.unwrap().header;
         store.write(put("b", b"1")).await.unwrap();
-        assert!(store.open_session(at(START)).await.unwrap().is_none());
+        assert!(store.sessions().open(at(START)).await.unwrap().is_none());
         let now = START + SECOND;
         clock.set(now);
         assert!(matches!(Replica::record(store, &key("a")), Err(StorageError::Unconfirmed)));
         assert!(matches!(store.outline(&key("a"), 1), Err(StorageError::Unconfirmed)));
         assert_eq!(stamp(store, delete("b")).await, now, "the future does not count");
 
-        let opening = store.open_session(at(now)).await.unwrap().unwrap();
+        let opening = store.sessions().open(at(now)).await.unwrap().unwrap();
         let Record { header, body } = Replica::record(store, &key("a")).unwrap().unwrap();
         let timestamp = header.version.timestamp;
         assert!(right.version.timestamp < timestamp && timestamp <= at(now));
         assert_eq!(header.version, Version { timestamp, ..wrong.version });
         assert!(header.is_live(at(now)) && !header.is_live(at(now + 10 * SECOND)));
         assert_eq!((&body[..], opening.high), (&[7; 100][..], at(now)));
-        assert!(header.dot == wrong.dot && store.context().contains(header.dot));
+        assert!(header.dot == wrong.dot && store.sessions().context().contains(header.dot));
         assert_eq!(store.history(&key("a"), 9, 0).await.unwrap().len(), 1, "it is one write");
         assert_eq!(store.head(&key("right")).unwrap(), Some(right));
         assert_eq!(verified(store.shared.engine.as_ref()).1, []);
@@ -155,10 +159,13 @@ async fn with_an_implausible_clock_writes_continue_from_the_records_and_no_sessi
         clock.set(wrong);
         let opened = Opened::with(engine, &clock, &settings);
         let store = &opened.store;
-        assert!(store.open_session(at(wrong)).await.unwrap().is_none(), "even if the peer agrees");
+        assert!(
+            store.sessions().open(at(wrong)).await.unwrap().is_none(),
+            "even if the peer agrees"
+        );
         assert_eq!(stamp(store, put("a", b"2")).await, START + 1);
         assert_eq!(stamp(store, lasting("b", b"1", seconds(10))).await, START + 2);
-        store.sweep().await.unwrap();
+        store.maintenance().sweep().await.unwrap();
         for (second, is_live) in [(9, true), (11, false)] {
             clock.set(START + second * SECOND);
             assert_eq!(value(store, "b").await.is_some(), is_live, "{wrong}, after {second} s");
@@ -180,7 +187,7 @@ async fn restamped_writes_go_back_by_the_known_error_or_else_to_just_above_high(
         rig.pass(15).await;
         let rig = rig.correct_clock(restarts);
         // Neither of these may raise *high* before the old writes have their new timestamps.
-        assert!(!rig.store().accepts_push(at(rig.real)));
+        assert!(!rig.store().clocks().accepts_push(at(rig.real)));
         rig.write(put("later", b"1")).await;
         rig.session().await;
 
@@ -190,7 +197,7 @@ async fn restamped_writes_go_back_by_the_known_error_or_else_to_just_above_high(
         }
         assert_eq!(rig.header("running").expires_at, Some(at(START + 65 * SECOND)));
         assert!(!rig.header("expired").is_live(at(rig.real - 5 * SECOND)));
-        assert!(rig.store().accepts_push(at(rig.real)));
+        assert!(rig.store().clocks().accepts_push(at(rig.real)));
         assert_eq!(verified(rig.engine.as_ref()).1, []);
     }
 }
@@ -221,7 +228,7 @@ async fn a_known_error_also_corrects_writes_that_no_longer_lie_in_the_future() {
     rig.write(lasting("kept", b"1", seconds(1000))).await;
     rig.pass(220).await;
     let rig = rig.correct_clock(false);
-    assert!(!rig.store().accepts_push(at(rig.real)));
+    assert!(!rig.store().clocks().accepts_push(at(rig.real)));
     rig.write(lasting("kept", b"2", Lifetime::Keep)).await;
     for _ in 0..2 {
         rig.session().await;
@@ -229,7 +236,7 @@ async fn a_known_error_also_corrects_writes_that_no_longer_lie_in_the_future() {
         assert_eq!(value(rig.store(), "lock").await, None);
         assert_eq!(rig.header("kept").expires_at, Some(at(START + 1080 * SECOND)));
     }
-    assert!(rig.store().accepts_push(at(rig.real)));
+    assert!(rig.store().clocks().accepts_push(at(rig.real)));
 }
 
 #[tokio::test]
@@ -303,7 +310,7 @@ async fn with_an_implausible_clock_expired_values_stay_expired_and_live_ones_liv
         rig.pass(15).await;
         let mut rig = rig.set_clock(wrong, restarts);
         rig.pass(1).await;
-        assert!(rig.store().clock_error().unwrap().contains("impossible date"));
+        assert!(rig.store().clocks().error().unwrap().contains("impossible date"));
         let page = rig.store().scan(&Prefix::all(), None, 9, None).await.unwrap();
         let keys: Vec<_> = page.items.into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, [key("live")]);
@@ -339,17 +346,17 @@ async fn an_outnumbered_node_exchanges_and_drops_nothing() {
     let wrong = START + YEAR;
     let peers = [wrong, START, START, START];
     for (n, clock) in (1..).zip(peers) {
-        rig.store().set_peer_clock(NodeId::from_u128(n), Some(at(clock)));
+        rig.store().clocks().measure(NodeId::from_u128(n), at(clock), Duration::ZERO).unwrap();
     }
-    assert_eq!(rig.store().clock_error(), None);
+    assert_eq!(rig.store().clocks().error(), None);
     rig.clock.set(wrong);
-    assert!(rig.store().clock_error().unwrap().contains("3 of its 4"));
-    assert!(rig.store().open_session(at(wrong)).await.unwrap().is_none());
-    assert!(!rig.store().accepts_push(at(wrong)));
+    assert!(rig.store().clocks().error().unwrap().contains("3 of its 4"));
+    assert!(rig.store().sessions().open(at(wrong)).await.unwrap().is_none());
+    assert!(!rig.store().clocks().accepts_push(at(wrong)));
     for _ in 0..3 {
         rig.pass(300).await;
     }
     assert_eq!(rig.store().counts().tombstones, 1);
-    rig.store().set_peer_clock(NodeId::from_u128(4), None);
-    assert_eq!(rig.store().clock_error(), None, "two against two");
+    rig.store().clocks().forget(NodeId::from_u128(4));
+    assert_eq!(rig.store().clocks().error(), None, "two against two");
 }

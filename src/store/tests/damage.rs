@@ -65,7 +65,7 @@ async fn every_run_of_missing_commits_is_noticed_and_can_be_repaired() {
     for (at, size) in [("a", 1), ("b", 100), ("a", 100), ("c", 1), ("b", 1)] {
         opened.store.write(put(at, &vec![7; size])).await.unwrap();
         // Some commits change no record.
-        opened.store.set_mode(NodeMode::Normal).await.unwrap();
+        opened.store.admission().set_mode(NodeMode::Normal).await.unwrap();
     }
     let identity = opened.store.identity();
     opened.close();
@@ -83,8 +83,8 @@ async fn every_run_of_missing_commits_is_noticed_and_can_be_repaired() {
             repair(damaged.as_ref(), &Clock::from_source(clock.clone())).unwrap();
             assert_eq!(problems(damaged.as_ref()), [""; 0], "{first}..{end}");
             let store = try_open(damaged).unwrap();
-            assert!(store.must_sync() && !store.is_filled());
-            assert_eq!(*store.context(), Context::default());
+            assert!(store.sessions().must_sync() && !store.sessions().is_filled());
+            assert_eq!(*store.sessions().context(), Context::default());
             assert_ne!(store.identity().node, identity.node);
         }
     }
@@ -219,7 +219,7 @@ async fn a_repair_keeps_what_it_can_prove() {
         for (seed, at) in [(1, "a"), (2, "b")] {
             let opened = Opened::with(rocks(&dir), &Fixed::new(START, seed), &settings);
             opened.store.write(put(at, &[7; 100])).await.unwrap();
-            before = Some((opened.store.identity(), opened.store.context()));
+            before = Some((opened.store.identity(), opened.store.sessions().context()));
             opened.close();
         }
         damage(&dir);
@@ -235,9 +235,9 @@ async fn a_repair_keeps_what_it_can_prove() {
         let (opened, (identity, context)) =
             (Opened::with(engine, &clock, &settings), before.unwrap());
         let context = if kept == Kept::Records { Arc::default() } else { context };
-        assert_eq!(opened.store.context(), context, "{what}");
+        assert_eq!(opened.store.sessions().context(), context, "{what}");
         assert_eq!(opened.store.identity() == identity, kept == Kept::Everything, "{what}");
-        assert_eq!(opened.store.is_filled(), kept == Kept::Everything, "{what}");
+        assert_eq!(opened.store.sessions().is_filled(), kept == Kept::Everything, "{what}");
         opened.close();
     }
 }
@@ -255,13 +255,14 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
     let opened = Opened::with(rocks(&dir), &Fixed::new(START, 2), &settings);
     let store = &opened.store;
     let stop = tokio_util::sync::CancellationToken::new();
-    tokio::spawn(store.clone().keep_watched(stop.clone()));
-    let mut watcher = store.watch(Prefix::all(), None);
+    tokio::spawn(store.maintenance().keep_watched(stop.clone()));
+    let mut watcher = store.feed().watch(Prefix::all(), None);
     store.write(put("before", b"v")).await.unwrap();
     watcher.next().await.unwrap();
-    let own = store.open_session(store.shared.now()).await.unwrap().unwrap();
+    let own = store.sessions().open(store.shared.now()).await.unwrap().unwrap();
     let theirs = Arc::new(Context::from_iter([Run(Dot::new(1, 1), 9)]));
-    let mut exchange = store.exchange(NodeId::from_u128(1), &own, theirs, own.high).await.unwrap();
+    let mut exchange =
+        store.sessions().exchange(NodeId::from_u128(1), &own, theirs, own.high).await.unwrap();
 
     // No cache has the history, which nothing has read since the start.
     flip(&dir, Family::History, 10);
@@ -270,14 +271,14 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
         .engine
         .scan(Family::History, &[], None, &mut |_, _| std::ops::ControlFlow::Continue(()));
     assert!(read.unwrap_err().is_damage());
-    store.sweep().await.unwrap();
+    store.maintenance().sweep().await.unwrap();
     store.write(put("after", b"v")).await.unwrap();
 
     assert!(matches!(exchange.check(), Err(ExchangeError::Reopened)));
     assert!(matches!(exchange.finish().await, Err(ExchangeError::Reopened)));
-    assert!(!store.context().contains(Dot::new(1, 1)));
+    assert!(!store.sessions().context().contains(Dot::new(1, 1)));
     assert!(watcher.next().await.is_err(), "it is told to read its keys again");
-    assert!(store.obstacle().is_none() && store.counts().keys == 3002);
+    assert!(store.disk().obstacle().is_none() && store.counts().keys == 3002);
     stop.cancel();
 }
 
@@ -291,11 +292,14 @@ async fn a_peer_cannot_make_the_context_too_large_for_a_new_node() {
     for actor in [8, 9] {
         let scattered = (1..=300_000).map(|n| Run(Dot::new(actor, 2 * n), 2 * n));
         let theirs = Arc::new(scattered.chain([honest]).collect::<Context>());
-        let own = store.open_session(store.shared.now()).await.unwrap().unwrap();
-        let exchange = store.exchange(NodeId::from_u128(1), &own, theirs, own.high);
+        let own = store.sessions().open(store.shared.now()).await.unwrap().unwrap();
+        let exchange = store.sessions().exchange(NodeId::from_u128(1), &own, theirs, own.high);
         exchange.await.unwrap().finish().await.unwrap();
-        assert!(store.context().len() <= RUNS_STORED_MAX);
+        assert!(store.sessions().context().len() <= RUNS_STORED_MAX);
     }
-    assert!(store.context().contains(written) && store.context().contains(honest.0));
+    assert!(
+        store.sessions().context().contains(written)
+            && store.sessions().context().contains(honest.0)
+    );
     store.check_invariants(true);
 }

@@ -12,7 +12,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 async fn dropped(store: &Store) -> u64 {
     let mut dropped = 0;
     loop {
-        let swept = store.sweep().await.unwrap();
+        let swept = store.maintenance().sweep().await.unwrap();
         if swept == Swept::default() {
             assert_eq!(verified(store.shared.engine.as_ref()).1, []);
             return dropped;
@@ -23,7 +23,7 @@ async fn dropped(store: &Store) -> u64 {
 
 /// Has a peer confirm whatever the clock shows.
 async fn meet(store: &Store) {
-    store.open_session(store.shared.now()).await.unwrap().unwrap();
+    store.sessions().open(store.shared.now()).await.unwrap().unwrap();
 }
 
 /// Runs the sweep before and after `span`. Returns how many records were dropped.
@@ -48,7 +48,7 @@ async fn dead_records_are_dropped_after_a_day_and_never_return() {
         store.write(put("live", b"1")).await.unwrap();
         let live = store.fingerprint();
         let old = vec![(key("a"), foreign(START, 1, Some(&[1; 100])))];
-        store.apply(old.clone()).await.unwrap();
+        store.sessions().apply(old.clone()).await.unwrap();
         store.write(delete("a")).await.unwrap();
         store.write(lasting("b", &[2; 100], seconds(90))).await.unwrap();
         // `START` is on a minute boundary.
@@ -56,7 +56,7 @@ async fn dead_records_are_dropped_after_a_day_and_never_return() {
         for (seconds, count) in [(59, 0), (1, 1), (59, 0), (1, 1)] {
             assert_eq!(run_for(store, &clock, Duration::from_secs(seconds)).await, count);
         }
-        assert_eq!(store.apply(old).await.unwrap().absent, [key("a")]);
+        assert_eq!(store.sessions().apply(old).await.unwrap().absent, [key("a")]);
         assert_eq!(store.fingerprint(), live);
         for family in [Family::Values, Family::History, Family::Expired, Family::Tombstones] {
             assert_eq!(entries(store, family), 0, "{family:?}");
@@ -72,9 +72,12 @@ async fn excess_tombstones_are_dropped_oldest_first_in_bounded_steps() {
     let opened = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);
     let store = &opened.store;
     let tombstone = |n| (key(&format!("{n:03}")), foreign(START - n, 1, None));
-    store.apply((0..700).map(tombstone).collect()).await.unwrap();
+    store.sessions().apply((0..700).map(tombstone).collect()).await.unwrap();
     let step = families::expiry::SWEEP_MAX as u64;
-    assert_eq!(store.sweep().await.unwrap(), Swept { expired: 0, dropped: step, more: true });
+    assert_eq!(
+        store.maintenance().sweep().await.unwrap(),
+        Swept { expired: 0, dropped: step, more: true }
+    );
     assert_eq!(dropped(store).await, 600 - step);
     for n in 0..100 {
         assert!(store.record_now(&tombstone(n).0).unwrap().is_some(), "{n} is among the newest");
@@ -174,7 +177,7 @@ async fn on_a_full_disk_ten_minutes_are_enough() {
     let store = &opened.store;
     let mut record = foreign(START - 3600 * SECOND, 1, Some(b"1"));
     record.header.expires_at = Some(Timestamp::saturating(START - SECOND));
-    store.apply(vec![(key("a"), record)]).await.unwrap();
+    store.sessions().apply(vec![(key("a"), record)]).await.unwrap();
     store.shared.disk().headroom = 0;
     assert_eq!(run_for(store, &clock, 9 * MINUTE).await, 0);
     assert_eq!(run_for(store, &clock, MINUTE).await, 1);

@@ -24,28 +24,31 @@ async fn a_reader_resumes_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let node = open(&rocks(dir.path()), 1 << 20, None);
     node.store.write(put("before", b"1")).await.unwrap();
-    let read = node.store.feed_position();
+    let read = node.store.feed().position();
     for at in ["b", "a", "c"] {
         node.store.write(put(at, b"2")).await.unwrap();
     }
     let (memory, record) = (Arc::new(Memory::default()), node.store.record(&key("a")).await);
     let peer = open(&(memory as Arc<dyn Engine>), 1 << 20, None);
-    peer.store.apply(vec![(key("a"), record.unwrap().unwrap())]).await.unwrap();
+    peer.store.sessions().apply(vec![(key("a"), record.unwrap().unwrap())]).await.unwrap();
     node.close();
 
     let node = open(&rocks(dir.path()), 1 << 20, None);
     node.store.write(put("d", b"3")).await.unwrap();
-    let entries = node.store.read_feed(read, 100).unwrap().unwrap();
+    let entries = node.store.feed().read(read, 100).unwrap().unwrap();
     assert_eq!(keys(&entries), ["b", "a", "c", "d"]);
     assert!(entries.iter().all(|entry| entry.cause == Cause::Client));
     assert_eq!(entries.iter().map(|e| e.position).collect::<Vec<_>>(), [2, 3, 4, 5]);
-    assert_eq!(node.store.read_feed(node.store.feed_position(), 100).unwrap(), Some(Vec::new()));
+    assert_eq!(
+        node.store.feed().read(node.store.feed().position(), 100).unwrap(),
+        Some(Vec::new())
+    );
     // Positions from another node are invalid here.
-    let begin = FeedPosition { position: 0, ..peer.store.feed_position() };
-    assert_eq!(peer.store.read_feed(begin, 9).unwrap().unwrap()[0].cause, Cause::Peer);
-    assert_eq!(node.store.read_feed(begin, 100).unwrap(), None);
-    let future = FeedPosition { position: 100, ..node.store.feed_position() };
-    assert_eq!(node.store.read_feed(future, 100).unwrap(), None);
+    let begin = FeedPosition { position: 0, ..peer.store.feed().position() };
+    assert_eq!(peer.store.feed().read(begin, 9).unwrap().unwrap()[0].cause, Cause::Peer);
+    assert_eq!(node.store.feed().read(begin, 100).unwrap(), None);
+    let future = FeedPosition { position: 100, ..node.store.feed().position() };
+    assert_eq!(node.store.feed().read(future, 100).unwrap(), None);
     node.close();
     peer.close();
 }
@@ -56,8 +59,8 @@ async fn the_feed_is_bounded_and_a_reader_that_falls_behind_is_told() {
     let memory: Arc<dyn Engine> = Arc::new(Memory::default());
     for engine in [memory, rocks(dir.path())] {
         let node = open(&engine, 4096, None);
-        let begin = node.store.feed_position();
-        let mut reader = node.store.read_feed_from_now();
+        let begin = node.store.feed().position();
+        let mut reader = node.store.feed().read_from_now();
         for n in 0..200 {
             node.store.write(put(&format!("key/{n}"), b"value")).await.unwrap();
         }
@@ -68,9 +71,9 @@ async fn the_feed_is_bounded_and_a_reader_that_falls_behind_is_told() {
         };
         engine.scan(engine::Family::Feed, &[], None, count).unwrap();
         assert!((2048..=4096).contains(&bytes), "{bytes} bytes on the disk");
-        assert_eq!(node.store.read_feed(begin, 1000).unwrap(), None);
+        assert_eq!(node.store.feed().read(begin, 1000).unwrap(), None);
         let late = FeedPosition { position: 195, ..begin };
-        let kept = node.store.read_feed(late, 1000).unwrap().unwrap();
+        let kept = node.store.feed().read(late, 1000).unwrap().unwrap();
         assert_eq!(keys(&kept), ["key/195", "key/196", "key/197", "key/198", "key/199"]);
         // The ring fits 16 changes and the window about 20.
         assert_eq!(reader.next().await, Err(Missed { entries: 200 }));
@@ -87,7 +90,7 @@ async fn a_reader_that_fell_behind_the_ring_reads_the_disk() {
     // More than one batch.
     const CHANGES: u32 = 1100;
     let node = open(&(Arc::new(Memory::default()) as Arc<dyn Engine>), 1 << 20, None);
-    let mut reader = node.store.read_feed_from_now();
+    let mut reader = node.store.feed().read_from_now();
     for n in 0..CHANGES {
         node.store.write(put(&format!("key/{n}"), b"value")).await.unwrap();
     }
@@ -110,11 +113,11 @@ async fn one_group_of_many_changes_is_read_piece_by_piece() {
     }
     origin.close();
     let node = open(&(Arc::new(Memory::default()) as Arc<dyn Engine>), 1 << 20, None);
-    let mut read = node.store.feed_position();
-    node.store.apply(records).await.unwrap();
+    let mut read = node.store.feed().position();
+    node.store.sessions().apply(records).await.unwrap();
     let mut found = 0;
-    while read != node.store.feed_position() {
-        let entries = node.store.read_feed(read, 100).unwrap().unwrap();
+    while read != node.store.feed().position() {
+        let entries = node.store.feed().read(read, 100).unwrap().unwrap();
         assert!((1..356).contains(&entries.len()), "{} at once", entries.len());
         assert_eq!(entries[0].position, read.position + 1);
         (found, read.position) = (found + entries.len(), read.position + entries.len() as u64);
@@ -131,11 +134,12 @@ async fn another_boot_ends_the_epoch_where_commits_do_not_wait_for_the_disk() {
     for boot in [None, None, Some("1"), Some("1"), Some("2"), None] {
         let node = open(&rocks(dir.path()), 1 << 20, boot);
         node.store.write(put("key", b"value")).await.unwrap();
-        positions.push(node.store.feed_position());
+        positions.push(node.store.feed().position());
         for (before, now) in positions.iter().zip(positions.iter().skip(1)) {
             assert!(before.position < now.position, "positions are never reused");
         }
-        let whole = node.store.read_feed(FeedPosition { position: 0, ..positions[0] }, 9).unwrap();
+        let whole =
+            node.store.feed().read(FeedPosition { position: 0, ..positions[0] }, 9).unwrap();
         let is_first_epoch = positions.last().unwrap().epoch == positions[0].epoch;
         assert_eq!(whole.map(|entries| entries.len()), is_first_epoch.then_some(positions.len()));
         node.close();

@@ -49,13 +49,13 @@ async fn a_value_expires_on_time_without_a_sweep() {
         assert_eq!(written.header.expires_at, Some(at));
         clock.set(at.micros() - 1);
         assert!(value(store, "a").await.is_some());
-        assert_eq!(store.sweep().await.unwrap().expired, 0);
+        assert_eq!(store.maintenance().sweep().await.unwrap().expired, 0);
         clock.set(at.micros());
         assert!(value(store, "a").await.is_none());
         assert_eq!(store.counts(), Counts { keys: 0, tombstones: 1 }, "not swept yet");
         let fingerprint = store.fingerprint();
         let swept = Swept { expired: 1, dropped: 0, more: false };
-        assert_eq!(store.sweep().await.unwrap(), swept);
+        assert_eq!(store.maintenance().sweep().await.unwrap(), swept);
         assert_eq!(store.counts(), Counts { keys: 0, tombstones: 1 });
         assert_eq!(store.fingerprint(), fingerprint, "a sweep keeps the fingerprint");
         assert_eq!(store.recomputed_fingerprint().unwrap(), fingerprint);
@@ -97,18 +97,18 @@ async fn a_sweep_does_bounded_work_and_resumes() {
         }
         store.write(lasting("later", b"x", seconds(60))).await.unwrap();
         clock.set(START + 5 * SECOND);
-        let first = store.sweep().await.unwrap();
+        let first = store.maintenance().sweep().await.unwrap();
         assert_eq!((first.expired, first.more), (many - 10, true));
         // This record arrives late, with an expiry time that the sweep has already passed.
         let mut late = foreign(START, 1, Some(b"late"));
         late.header.expires_at = Some(Timestamp::saturating(START + SECOND / 2));
-        store.apply(vec![(key("late"), late)]).await.unwrap();
-        let second = store.sweep().await.unwrap();
+        store.sessions().apply(vec![(key("late"), late)]).await.unwrap();
+        let second = store.maintenance().sweep().await.unwrap();
         assert_eq!((second.expired, second.more), (11, false));
         assert_eq!(store.counts(), Counts { keys: 1, tombstones: many + 1 });
         clock.set(START);
-        assert!(store.sweep().await.unwrap().more, "unmarking is batched too");
-        assert!(!store.sweep().await.unwrap().more);
+        assert!(store.maintenance().sweep().await.unwrap().more, "unmarking is batched too");
+        assert!(!store.maintenance().sweep().await.unwrap().more);
         assert_eq!(store.counts(), Counts { keys: many + 2, tombstones: 0 });
         opened.close();
     })
@@ -206,9 +206,9 @@ async fn duplicate_requests_in_one_group_are_applied_once() {
 
 /// Whether request `n` is remembered, so that retrying it writes nothing.
 async fn remembers(store: &Store, n: u64) -> bool {
-    let before = store.feed_position();
+    let before = store.feed().position();
     store.write(named(put("a", b"1"), n.into())).await.unwrap();
-    store.feed_position() == before
+    store.feed().position() == before
 }
 
 /// Checks that the remembered requests are within their limit and match their index and total.
@@ -338,12 +338,12 @@ async fn a_clock_jump_does_not_evict_a_request() {
         let first = opened.store.write(ask()).await.unwrap();
         opened.store.write(put("a", b"2")).await.unwrap();
         move_clock(&clock, 1);
-        opened.store.sweep().await.unwrap();
+        opened.store.maintenance().sweep().await.unwrap();
         assert_eq!(opened.store.write(ask()).await.unwrap(), first);
         opened.close();
         move_clock(&clock, 2);
         let opened = Opened::new(engine, &clock);
-        opened.store.sweep().await.unwrap();
+        opened.store.maintenance().sweep().await.unwrap();
         assert_eq!(opened.store.write(ask()).await.unwrap(), first, "after a restart");
         assert_eq!(value(&opened.store, "a").await.unwrap(), b"2");
         opened.close();
@@ -415,12 +415,12 @@ async fn a_failed_transaction_changes_nothing() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         store.write(put("long", b"too long")).await.unwrap();
-        let before = (store.fingerprint(), store.context());
+        let before = (store.fingerprint(), store.sessions().context());
         let mut much = txn(vec![], vec![puts("a", b"1"), gets("long")], vec![]);
         much.content_bytes_max = 3;
         let much = store.txn(much).await;
         assert!(matches!(much, Err(WriteError::ContentTooLarge)), "{much:?}");
-        assert_eq!((store.fingerprint(), store.context()), before);
+        assert_eq!((store.fingerprint(), store.sessions().context()), before);
         assert!(value(store, "a").await.is_none());
         opened.close();
     })
@@ -466,7 +466,7 @@ async fn requests_expiry_marks_and_history_survive_a_restart() {
     opened.store.write(lasting("b", b"1", seconds(1))).await.unwrap();
     opened.store.write(lasting("c", b"1", seconds(40))).await.unwrap();
     clock.set(START + 50 * SECOND);
-    opened.store.sweep().await.unwrap();
+    opened.store.maintenance().sweep().await.unwrap();
     let (requests, fingerprint) =
         (opened.store.shared.bookkeeping().requests, opened.store.fingerprint());
     assert!(requests.bytes > 0);
@@ -477,7 +477,7 @@ async fn requests_expiry_marks_and_history_survive_a_restart() {
     assert_eq!(store.shared.bookkeeping().requests, requests);
     assert_eq!(store.write(named(put("a", &[1; 100]), 5)).await.unwrap(), first);
     assert!(value(store, "b").await.is_none() && value(store, "c").await.is_none());
-    assert_eq!(store.sweep().await.unwrap().expired, 0, "both are marked already");
+    assert_eq!(store.maintenance().sweep().await.unwrap().expired, 0, "both are marked already");
     assert_eq!(store.history(&key("a"), 9, 999).await.unwrap().len(), 2);
     opened.close();
 }
@@ -509,10 +509,10 @@ async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
             let opened = Opened::new(engine.clone(), &clock);
             let store = &opened.store;
             if has_peer {
-                store.open_session(store.shared.now()).await.unwrap().unwrap();
+                store.sessions().open(store.shared.now()).await.unwrap().unwrap();
             }
             store.write(lasting("a", &[1; 9000], seconds(10))).await.unwrap();
-            let position = store.feed_position();
+            let position = store.feed().position();
             clock.set(START + ahead);
             for way in WAYS {
                 assert!(!lives(store, way).await, "{way}");
@@ -520,7 +520,7 @@ async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
             // A write with a wrong clock must not raise `high`.
             store.write(put("b", b"1")).await.unwrap();
             for _ in 0..5 {
-                store.sweep().await.unwrap();
+                store.maintenance().sweep().await.unwrap();
                 clock.pass(Duration::from_secs(1));
             }
             opened.close();
@@ -529,8 +529,8 @@ async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
             let opened = Opened::new(engine, &clock);
             let store = &opened.store;
             assert_eq!(value(store, "a").await.unwrap(), [1; 9000], "even before a sweep");
-            store.sweep().await.unwrap();
-            let changes = store.read_feed(position, 9).unwrap().unwrap();
+            store.maintenance().sweep().await.unwrap();
+            let changes = store.feed().read(position, 9).unwrap().unwrap();
             let causes: Vec<_> = changes.iter().map(|change| change.cause).collect();
             let mut expected = vec![Cause::Client, Cause::Expiry, Cause::Revival];
             if !has_peer {
@@ -601,7 +601,7 @@ async fn a_generated_uuid_cannot_be_reused_for_the_same_key() {
         assert_eq!(store.write(again(b"x", first)).await.unwrap().header.version.uuid, first);
         // Reusing a remote write's uuid is allowed, since the client may be retrying here.
         let other = foreign(START + 9 * SECOND, 5, Some(b"theirs"));
-        store.apply(vec![(key("c"), other.clone())]).await.unwrap();
+        store.sessions().apply(vec![(key("c"), other.clone())]).await.unwrap();
         let uuid = other.header.version.uuid;
         store.write(named(put("c", b"ours"), uuid.as_u128())).await.unwrap();
         opened.close();
@@ -614,7 +614,7 @@ async fn a_request_does_not_expect_its_own_uuid() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let other = foreign(START, 5, Some(b"theirs"));
-        store.apply(vec![(key("a"), other.clone())]).await.unwrap();
+        store.sessions().apply(vec![(key("a"), other.clone())]).await.unwrap();
         let (uuid, timestamp) = (other.header.version.uuid, other.header.version.timestamp);
         let n = uuid.as_u128();
         for expected in [Expected::Uuid(uuid), Expected::Version { uuid, timestamp }] {

@@ -16,12 +16,13 @@ mod waiting;
 mod watch;
 
 use std::path::Path;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use uuid::Uuid;
 
+use super::engine::Family;
 use super::engine::memory::Memory;
 use super::engine::rocks::Rocks;
 use super::families::stored::{Marks, Stored, Touched};
@@ -239,8 +240,8 @@ async fn a_timestamp_alone_is_rejected_after_a_twin_was_displaced() {
         let greater = foreign(START + 5, 2, Some(b"greater"));
         let timestamp = lesser.header.version.timestamp;
         let swap = || expecting(put("a", b"x"), Expected::Timestamp(timestamp));
-        store.apply(vec![(key("a"), lesser)]).await.unwrap();
-        let displaced = store.apply(vec![(key("a"), greater.clone())]).await.unwrap();
+        store.sessions().apply(vec![(key("a"), lesser)]).await.unwrap();
+        let displaced = store.sessions().apply(vec![(key("a"), greater.clone())]).await.unwrap();
         assert_eq!(displaced, Applied { replaced: 1, ..Applied::default() });
         let refused = store.write(swap()).await;
         assert!(matches!(refused, Err(WriteError::PreconditionFailed { .. })));

@@ -40,7 +40,7 @@ async fn a_range_tag_changes_exactly_when_the_live_values_do() {
                 3 => clock.pass(Duration::from_millis(900)),
                 5 => clock.set(store.shared.now().micros() - 700_000),
                 4 => {
-                    store.sweep().await.unwrap();
+                    store.maintenance().sweep().await.unwrap();
                 }
                 _ => {
                     store.write(put(at, &[7; 100])).await.unwrap();
@@ -139,7 +139,7 @@ async fn reads_skip_long_runs_of_dead_records_and_miss_no_live_one() {
         store.write(put(at, b"x")).await.unwrap();
     }
     clock.pass(Duration::from_secs(2));
-    while store.sweep().await.unwrap().more {}
+    while store.maintenance().sweep().await.unwrap().more {}
 
     let prefix = Prefix::parse("d").unwrap();
     engine.visited.store(0, Ordering::Relaxed);

@@ -53,7 +53,8 @@ impl Node {
 
     fn reports(&self) -> Vec<Superseded> {
         self.store
-            .superseded_now(&Prefix::parse("").unwrap(), None, usize::MAX, usize::MAX)
+            .reports()
+            .page_now(&Prefix::parse("").unwrap(), None, usize::MAX, usize::MAX)
             .unwrap()
             .items
     }
@@ -173,21 +174,22 @@ impl World {
                 self.write(n, plain(KEYS[k], Change::put(ContentType::json(), body, life))).await
             }
             Event::Delete(n, k) => self.write(n, delete(KEYS[k])).await,
-            Event::Sweep(n) => self.nodes[n].store.sweep().await.unwrap().dropped > 0,
+            Event::Sweep(n) => self.nodes[n].store.maintenance().sweep().await.unwrap().dropped > 0,
             Event::Push(at) => {
                 let Some((to, now, record, replaced)) = self.pushes.get(at).cloned() else {
                     return false;
                 };
                 let node = &self.nodes[to];
-                let before = node.store.context();
-                if node.store.accepts_push(now) {
+                let before = node.store.sessions().context();
+                if node.store.clocks().accepts_push(now) {
                     self.shared_wrong_clock |= node.is_far_off();
                     node.store
+                        .sessions()
                         .apply_pushed(vec![record], Vec::new(), Vec::from_iter(replaced))
                         .await
                         .unwrap();
                 }
-                before != node.store.context()
+                before != node.store.sessions().context()
             }
             Event::Open(a, b) => {
                 if a == b || self.sessions.len() >= self.nodes.len() {
@@ -249,7 +251,10 @@ impl World {
     }
 
     fn state(&self) -> impl PartialEq + use<> {
-        self.nodes.iter().map(|n| (n.store.root(), n.store.context())).collect::<Vec<_>>()
+        self.nodes
+            .iter()
+            .map(|n| (n.store.root(), n.store.sessions().context()))
+            .collect::<Vec<_>>()
     }
 
     /// Records new and restamped writes, along with the versions their origin had seen.
@@ -261,7 +266,7 @@ impl World {
                 if self.writes.get(&header.dot).is_some_and(|made| made.header == header) {
                     continue;
                 }
-                let (context, mut saw) = (node.store.context(), BTreeSet::new());
+                let (context, mut saw) = (node.store.sessions().context(), BTreeSet::new());
                 for (dot, write) in self.writes.iter().filter(|(_, write)| write.key == key) {
                     if context.contains(*dot) || node.held.contains(dot) {
                         saw.extend(write.saw.iter().chain([dot]));
@@ -291,15 +296,19 @@ impl World {
     /// Opens a session and compares the roots.
     async fn open(&mut self, a: usize, b: usize) -> Fallible<Session> {
         let [x, y] = [&self.nodes[a], &self.nodes[b]];
-        let of_y = y.store.open_session(x.now()).await?.ok_or("clocks")?;
-        let of_x = x.store.open_session(y.now()).await?.ok_or("clocks")?;
+        let of_y = y.store.sessions().open(x.now()).await?.ok_or("clocks")?;
+        let of_x = x.store.sessions().open(y.now()).await?.ok_or("clocks")?;
         self.shared_wrong_clock |= x.is_far_off() || y.is_far_off();
         let at_x = x
             .store
+            .sessions()
             .exchange(y.store.identity().node, &of_x, of_y.context.clone(), of_y.high)
             .await?;
-        let at_y =
-            y.store.exchange(x.store.identity().node, &of_y, of_x.context, of_x.high).await?;
+        let at_y = y
+            .store
+            .sessions()
+            .exchange(x.store.identity().node, &of_y, of_x.context, of_x.high)
+            .await?;
         let initiator = Initiator::new(self.limits, at_x.theirs());
         let mut session = Session {
             ends: [a, b],
@@ -534,7 +543,7 @@ async fn half_gone(count: u64) -> World {
     for n in (0..count).step_by(2) {
         store.write(delete(&format!("k/{n}"))).await.unwrap();
     }
-    while store.sweep().await.unwrap().more {}
+    while store.maintenance().sweep().await.unwrap().more {}
     world
 }
 
@@ -609,7 +618,7 @@ async fn a_record_that_cannot_be_read_ends_the_session() {
     for (a, b) in [(0, 1), (1, 0)] {
         assert!(world.sync(a, b).await.unwrap_err().to_string().contains("damaged"));
     }
-    assert_eq!(world.nodes[1].store.context().count(), 0);
+    assert_eq!(world.nodes[1].store.sessions().context().count(), 0);
 }
 
 #[tokio::test]
@@ -628,7 +637,7 @@ async fn removed_large_values_do_not_evict_the_report_of_a_lost_write() {
     for at in keys {
         store.write(delete(at)).await.unwrap();
     }
-    store.sweep().await.unwrap();
+    store.maintenance().sweep().await.unwrap();
     world.sync(0, 1).await.unwrap();
     let reports: Vec<_> = world.nodes[1].reports().iter().map(|report| report.causal).collect();
     assert_eq!(reports, [Causal::Concurrent, Causal::LetGo]);
@@ -643,6 +652,7 @@ async fn a_touch_without_its_value_is_not_seen() {
         world.nodes[0].store.write(plain("a", Change::Touch(Lifetime::Unbounded))).await.unwrap();
     world.nodes[1]
         .store
+        .sessions()
         .apply_pushed(Vec::new(), vec![(key("a"), touch.header.clone())], vec![put.dot])
         .await
         .unwrap();

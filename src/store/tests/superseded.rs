@@ -10,7 +10,7 @@ use crate::store::memory::Memory;
 const SECOND: u64 = 1_000_000;
 
 async fn reports(store: &Store) -> SupersededPage {
-    store.superseded(&Prefix::all(), None, 1000, 1 << 30).await.unwrap()
+    store.reports().page(&Prefix::all(), None, 1000, 1 << 30).await.unwrap()
 }
 
 /// A concurrent write from node 9, one second newer than `than`.
@@ -19,7 +19,7 @@ fn winner(than: &Header, body: Option<&[u8]>) -> Record {
 }
 
 async fn merge(store: &Store, at: &str, record: Record) {
-    assert_eq!(store.apply(vec![(key(at), record)]).await.unwrap().replaced, 1);
+    assert_eq!(store.sessions().apply(vec![(key(at), record)]).await.unwrap().replaced, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -31,7 +31,7 @@ async fn a_write_that_loses_a_merge_is_reported_whole_and_once() {
             store.write(put(at, b"first")).await.unwrap();
             let write = value.map_or_else(|| delete(at), |value| put(at, value));
             let lost = store.write(write).await.unwrap().header;
-            let mut feed = store.read_feed_from_now();
+            let mut feed = store.feed().read_from_now();
             let record = winner(&lost, Some(b"won"));
             merge(store, at, record.clone()).await;
             let page = reports(store).await;
@@ -49,8 +49,8 @@ async fn a_write_that_loses_a_merge_is_reported_whole_and_once() {
             let cause = Cause::Superseded { report: number };
             assert_eq!((told.cause, &told.header), (cause, &lost));
             assert_eq!(feed.next().await.unwrap().header, record.header);
-            let read = FeedPosition { position: told.position - 1, ..store.feed_position() };
-            assert_eq!(store.read_feed(read, 1).unwrap().unwrap()[0].cause, cause, "on the disk");
+            let read = FeedPosition { position: told.position - 1, ..store.feed().position() };
+            assert_eq!(store.feed().read(read, 1).unwrap().unwrap()[0].cause, cause, "on the disk");
             drop(feed);
             let history = store.history(&key(at), 9, 9).await.unwrap();
             let outcomes: Vec<_> = history.iter().map(|revision| revision.outcome).collect();
@@ -59,7 +59,7 @@ async fn a_write_that_loses_a_merge_is_reported_whole_and_once() {
             // Neither a duplicate nor an older record displaces anything.
             let old = foreign(lost.version.timestamp.micros() - 1, 8, Some(b"old"));
             let again = vec![(key(at), record), (key(at), old)];
-            assert_eq!(store.apply(again).await.unwrap().kept, 2);
+            assert_eq!(store.sessions().apply(again).await.unwrap().kept, 2);
             assert_eq!(reports(store).await.items.len() as u64, number);
         }
         store.check_invariants(true);
@@ -161,12 +161,12 @@ async fn reports_survive_a_restart_and_reading_resumes() {
         let node = Opened::new(rocks(dir.path()), &clock);
         let lost = node.store.write(put("app/a", &[round; 9000])).await.unwrap().header;
         merge(&node.store, "app/a", winner(&lost, Some(b"won"))).await;
-        let page = node.store.superseded(&Prefix::all(), since, 9, 1 << 20).await.unwrap();
+        let page = node.store.reports().page(&Prefix::all(), since, 9, 1 << 20).await.unwrap();
         assert_eq!(page.items.len(), 1, "round {round}");
         assert_eq!(page.items[0].lost.body.as_deref(), Some(&[round; 9000][..]));
         assert!(!page.truncated);
         let other = Prefix::parse("app/a").unwrap();
-        let rest = node.store.superseded(&other, None, 9, 1 << 20).await.unwrap();
+        let rest = node.store.reports().page(&other, None, 9, 1 << 20).await.unwrap();
         assert!(rest.items.is_empty() && rest.next == page.next, "a key is not under itself");
         since = Some(page.next);
         node.store.check_invariants(true);
@@ -192,7 +192,7 @@ async fn a_full_list_evicts_the_oldest_reports_and_is_marked_truncated() {
         assert_eq!(page.items.last().unwrap().key, key("key/29"));
         assert_eq!(page.next.position, 30);
         let seen = FeedPosition { position: 29, ..page.next };
-        let late = node.store.superseded(&Prefix::all(), Some(seen), 9, 99).await.unwrap();
+        let late = node.store.reports().page(&Prefix::all(), Some(seen), 9, 99).await.unwrap();
         assert!(late.items.len() == 1 && !late.truncated, "nothing after it was dropped");
         node.store.check_invariants(true);
         // This value alone exceeds the size limit.
@@ -247,15 +247,15 @@ async fn a_dismissed_report_leaves_no_gap_and_frees_its_space() {
     };
     let (first, second, other) = (lose("a").await, lose("a").await, lose("a/b").await);
     for (uuid, removed) in [(other, 0), (second, 1), (second, 0)] {
-        assert_eq!(store.dismiss_superseded(key("a"), uuid).await.unwrap(), removed);
+        assert_eq!(store.reports().dismiss(key("a"), uuid).await.unwrap(), removed);
     }
     let last = lose("c").await;
     let page = reports(store).await;
     let listed: Vec<_> = page.items.iter().map(|item| item.lost.header.version.uuid).collect();
     assert_eq!((listed, page.truncated), (vec![first, other, last], false));
-    assert_eq!(store.superseded(&Prefix::all(), None, 1, 0).await.unwrap().next.position, 1);
-    assert_eq!(store.dismiss_superseded(key("a"), first).await.unwrap(), 1);
-    assert_eq!(store.superseded_count().await, 2);
+    assert_eq!(store.reports().page(&Prefix::all(), None, 1, 0).await.unwrap().next.position, 1);
+    assert_eq!(store.reports().dismiss(key("a"), first).await.unwrap(), 1);
+    assert_eq!(store.reports().count().await, 2);
     // These evict the empty entries.
     for at in ["d", "e", "f"] {
         lose(at).await;

@@ -68,12 +68,12 @@ async fn a_touch_from_a_peer_reuses_the_local_value() {
         let replaced = first.header.dot;
         let push = async |touched: &Header| {
             let touches = vec![(key("a"), touched.clone())];
-            store.apply_pushed(Vec::new(), touches, vec![replaced]).await
+            store.sessions().apply_pushed(Vec::new(), touches, vec![replaced]).await
         };
         let lacks = || Applied { lacking: vec![key("a")], ..Applied::default() };
         assert_eq!(push(&header).await.unwrap(), lacks());
-        assert_eq!(store.context().count(), 0, "must not count as seen");
-        store.apply(vec![(key("a"), first)]).await.unwrap();
+        assert_eq!(store.sessions().context().count(), 0, "must not count as seen");
+        store.sessions().apply(vec![(key("a"), first)]).await.unwrap();
         for replaced in [1, 0] {
             let kept = 1 - replaced;
             let applied = push(&header).await.unwrap();
@@ -84,7 +84,7 @@ async fn a_touch_from_a_peer_reuses_the_local_value() {
         // It is still a touch if a session delivers the full record.
         let mut again = foreign(START + 9, 1, Some(&[7; 1000]));
         again.header.parent = Some(header.version.uuid);
-        store.apply(vec![(key("a"), again)]).await.unwrap();
+        store.sessions().apply(vec![(key("a"), again)]).await.unwrap();
         assert_eq!((entries(store, Family::Values), entries(store, Family::History)), (1, 0));
         assert_eq!(store.history(&key("a"), 9, 0).await.unwrap()[0].touched, 2);
         // A different value is never a touch, however it is delivered.
@@ -92,7 +92,7 @@ async fn a_touch_from_a_peer_reuses_the_local_value() {
         let mut other = foreign(START + 20, 1, Some(b"other"));
         other.header.parent = Some(before);
         assert_eq!(push(&other.header).await.unwrap(), lacks());
-        store.apply(vec![(key("a"), other)]).await.unwrap();
+        store.sessions().apply(vec![(key("a"), other)]).await.unwrap();
         assert_eq!(store.get(&key("a")).await.unwrap().unwrap().body.unwrap(), "other");
         // A local write replaces the value and then loses the merge.
         store.write(put("a", b"own")).await.unwrap();

@@ -6,16 +6,17 @@ use crate::proto::quorum::{Base, Head, Proposal, Question, Register, Reply, Rost
 
 /// Makes the store the only voter of the next generation.
 async fn found(store: &Store) -> Roster {
-    let (me, old) = (Voter { name: "n1".to_owned(), id: store.identity().node }, store.standing());
+    let (me, old) =
+        (Voter { name: "n1".to_owned(), id: store.identity().node }, store.votes().standing());
     let founding = old.roster.founding(me, [1; 32], old.roster.seed + 1, Timestamp::ZERO);
     let first = founding.followed_by(founding.voters.clone());
-    store.learn_roster(founding).await.unwrap();
-    store.learn_roster(first.clone()).await.unwrap();
+    store.votes().learn_roster(founding).await.unwrap();
+    store.votes().learn_roster(first.clone()).await.unwrap();
     first
 }
 
 async fn ask(store: &Store, roster: &Roster, topic: Topic) -> Reply {
-    store.answer(vec![Question { roster: roster.id(), topic }]).await.remove(0)
+    store.votes().answer(vec![Question { roster: roster.id(), topic }]).await.remove(0)
 }
 
 fn accept(roster: &Roster) -> Topic {
@@ -35,8 +36,8 @@ pub(super) async fn write_strong(store: &Store, write: Write, now: Timestamp) {
     let time = VoterTime { earliest: now, latest: now, date: now };
     let (base, batches) = (Base::Own(None), vec![Arc::new(batch)]);
     let attempt = StrongAttempt { roster, register, ballot, base, batches, time };
-    let decision = store.decide_strong(attempt).await.unwrap().unwrap();
-    store.publish(register, ballot, decision.proposal.head, decision.made).await.unwrap();
+    let decision = store.votes().decide(attempt).await.unwrap().unwrap();
+    store.votes().publish(register, ballot, decision.proposal.head, decision.made).await.unwrap();
 }
 
 #[tokio::test]
@@ -44,9 +45,9 @@ async fn a_voter_serves_only_its_latest_roster() {
     let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
     let old = found(&opened.store).await;
     let new = old.followed_by(old.voters.clone());
-    opened.store.learn_roster(new.clone()).await.unwrap();
+    opened.store.votes().learn_roster(new.clone()).await.unwrap();
     assert_eq!(ask(&opened.store, &new, accept(&new)).await, Reply::Unable, "it has not fetched");
-    opened.store.start_voting(new.id()).await.unwrap();
+    opened.store.votes().start_voting(new.id()).await.unwrap();
     assert_eq!(ask(&opened.store, &old, accept(&new)).await, Reply::Unable);
     assert_eq!(ask(&opened.store, &new, accept(&new)).await, Reply::Accepted);
 }
@@ -58,8 +59,8 @@ async fn votes_last_until_the_founder_of_the_next_generation_has_had_them() {
     assert_eq!(ask(store, &old, accept(&old)).await, Reply::Accepted);
     let founder = Voter { name: "n2".to_owned(), id: NodeId::from_u128(2) };
     let founding = old.founding(founder, [2; 32], 9, Timestamp::ZERO);
-    store.learn_roster(founding.clone()).await.unwrap();
-    assert_eq!(store.accepted_ballots().len(), 1);
-    store.learn_roster(founding.followed_by(old.voters)).await.unwrap();
-    assert_eq!(store.accepted_ballots().len(), 0);
+    store.votes().learn_roster(founding.clone()).await.unwrap();
+    assert_eq!(store.votes().accepted_ballots().len(), 1);
+    store.votes().learn_roster(founding.followed_by(old.voters)).await.unwrap();
+    assert_eq!(store.votes().accepted_ballots().len(), 0);
 }

@@ -13,12 +13,12 @@ fn open(engine: &Arc<dyn Engine>, feed_bytes_max: u64) -> (Opened, DropGuard) {
     let settings = Settings { feed_bytes_max, ..settings() };
     let opened = Opened::with(engine.clone(), &Fixed::new(START, seed), &settings);
     let stop = CancellationToken::new();
-    tokio::spawn(opened.store.clone().keep_watched(stop.clone()));
+    tokio::spawn(opened.store.maintenance().keep_watched(stop.clone()));
     (opened, stop.drop_guard())
 }
 
 fn watch(opened: &Opened, prefix: &str, since: Option<FeedPosition>) -> Watcher {
-    opened.store.watch(Prefix::parse(prefix).unwrap(), since)
+    opened.store.feed().watch(Prefix::parse(prefix).unwrap(), since)
 }
 
 async fn next(watcher: &mut Watcher) -> String {
@@ -50,7 +50,7 @@ async fn a_watcher_sees_only_its_prefix_and_resumes_after_a_restart() {
         }
     }
     let position = watchers[2].position();
-    assert_eq!(position, node.0.store.feed_position());
+    assert_eq!(position, node.0.store.feed().position());
     drop(watchers);
     node.0.store.write(put("a/b/6", b"x")).await.unwrap();
     close(node).await;
@@ -83,7 +83,7 @@ async fn the_position_of_a_quiet_watcher_moves_on_with_the_feed() {
     drop(loud);
     // The watcher's starting position has left the window by now.
     waits(&mut watcher).await;
-    assert_eq!(watcher.position(), node.0.store.feed_position());
+    assert_eq!(watcher.position(), node.0.store.feed().position());
     node.0.store.write(put("quiet/1", b"x")).await.unwrap();
     assert_eq!(next(&mut watcher).await, "quiet/1");
     drop(watcher);
@@ -129,7 +129,7 @@ async fn a_slow_watcher_reads_the_stored_feed_or_gets_a_reset() {
         futures_util::future::try_join_all(puts).await.unwrap();
     }
     let missed = soon(late.next()).await.unwrap_err();
-    assert_eq!(missed, Missed { entries: node.0.store.feed_position().position });
+    assert_eq!(missed, Missed { entries: node.0.store.feed().position().position });
     node.0.store.write(put("after", b"x")).await.unwrap();
     assert_eq!(next(&mut late).await, "after");
     drop((slow, late));
@@ -140,7 +140,7 @@ async fn a_slow_watcher_reads_the_stored_feed_or_gets_a_reset() {
 async fn watchers_lose_nothing_while_clients_write_and_others_come_and_go() {
     let engine: Arc<dyn Engine> = Arc::new(Memory::default());
     let node = open(&engine, 16 << 20);
-    let begin = node.0.store.feed_position();
+    let begin = node.0.store.feed().position();
     let store = node.0.store.clone();
     let writes = tokio::spawn(async move {
         for n in 0..3000 {
@@ -157,7 +157,7 @@ async fn watchers_lose_nothing_while_clients_write_and_others_come_and_go() {
                     // Resume from the same position.
                     let since = watcher.position();
                     let prefix = Prefix::parse(&format!("{}", number % 3)).unwrap();
-                    watcher = store.watch(prefix, Some(since));
+                    watcher = store.feed().watch(prefix, Some(since));
                 }
             }
         })

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,8 +16,8 @@ use crate::store::families::records::{Draft, NewValue};
 use crate::store::families::requests::RequestId;
 use crate::store::families::stored::{Body, Marks, Stored};
 use crate::store::{
-    Change, Entry, NodeMode, Operation, OperationResult, Shared, StorageError, Txn, TxnDone, Write,
-    WriteError, Written,
+    Change, Entry, Operation, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
+    Written,
 };
 
 impl Group<'_> {
@@ -172,7 +171,7 @@ impl Group<'_> {
         Ok(Some(Entry { header, body }))
     }
 
-    /// Calls [`Shared::admit`] with the mode as of this group.
+    /// Calls `Shared::admit` with the mode as of this group.
     pub(super) fn admit<'c>(
         &self,
         changes: impl IntoIterator<Item = &'c Change>,
@@ -182,19 +181,14 @@ impl Group<'_> {
 
     /// Returns the stamp for the next local write, generating a uuid if the client supplied none.
     pub(in crate::store) fn stamp(&self, uuid: Option<Uuid>, in_txn: bool) -> Stamp {
-        let settings = &self.shared.settings;
-        let high = self.pending.stamps.totals.high;
-        let is_plausible = settings.is_plausible(self.clock);
-        // If a peer confirms a clock that is far behind *high*, it is *high* that is wrong.
-        let is_behind = !self.is_confirmed && high.since(self.now) > settings.clock_drift_max;
         Stamp {
             now: self.now,
-            write_time: if is_plausible { self.now } else { self.now.next() },
+            write_time: self.write_time(),
             uptime: self.uptime,
-            high,
-            clock_drift_max: settings.clock_drift_max,
+            high: self.pending.stamps.totals.high,
+            rules: self.shared.clocks.rules,
             may_share: self.may_share(),
-            is_behind: is_behind || !is_plausible,
+            is_behind: self.is_clock_behind(),
             identity: self.shared.identity,
             uuid: uuid.unwrap_or_else(|| self.shared.clock.uuid()),
             dot: self.next_dot(),
@@ -262,29 +256,6 @@ impl Group<'_> {
     }
 }
 
-impl Shared {
-    /// Rejects changes while the node is leaving or read-only. When disk space is low, only deletes
-    /// are allowed.
-    pub(super) fn admit<'c>(
-        &self,
-        mode: NodeMode,
-        changes: impl IntoIterator<Item = &'c Change>,
-    ) -> Result<(), WriteError> {
-        for change in changes {
-            if self.is_leaving.load(Ordering::Relaxed) {
-                return Err(WriteError::ShuttingDown);
-            }
-            if mode == NodeMode::ReadOnly {
-                return Err(WriteError::ReadOnly);
-            }
-            if !matches!(change, Change::Delete) {
-                return self.require_space();
-            }
-        }
-        Ok(())
-    }
-}
-
 fn patched_value(change: &Change, draft: &Draft) -> Option<Bytes> {
     match (change, &draft.value) {
         (Change::Patch(_), NewValue::Bytes(body)) => Some(body.clone()),
@@ -306,7 +277,7 @@ impl Change {
 
 impl Txn {
     /// Returns the keys that it has written, each with its name in the audit log.
-    pub(super) fn written(&self, done: &TxnDone) -> Vec<(&'static str, Key)> {
+    pub(in crate::store) fn written(&self, done: &TxnDone) -> Vec<(&'static str, Key)> {
         let operations = if done.failed.is_empty() { &self.success } else { &self.failure };
         let written = operations.iter().zip(&done.results).filter_map(|step| match step {
             (Operation::Get(_), _) | (_, OperationResult::Deleted(false)) => None,
@@ -318,7 +289,7 @@ impl Txn {
 
 impl Write {
     /// Its name in the audit log.
-    pub(super) fn kind(&self) -> &'static str {
+    pub(in crate::store) fn kind(&self) -> &'static str {
         let is_swap = self.conditions.iter().any(|c| matches!(c, Condition::Expect(_)));
         if is_swap && !matches!(self.change, Change::Delete) { "swap" } else { self.change.kind() }
     }

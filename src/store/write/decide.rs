@@ -10,6 +10,7 @@ use crate::model::condition::Current;
 use crate::model::patch::{Allowance, Patch, PatchError};
 use crate::model::record::RecordHash;
 use crate::model::{Ancestry, Condition, Content, ContentType, Dot, Header, Timestamp, Version};
+use crate::store::clocks::trust::ClockRules;
 use crate::store::families::identity::Identity;
 use crate::store::families::records::{Draft, NewValue};
 use crate::store::families::stored::{Marks, Stored};
@@ -29,7 +30,7 @@ pub struct Stamp {
     /// How long the process has been running, by the steady clock.
     pub uptime: Duration,
     pub high: Timestamp,
-    pub clock_drift_max: Duration,
+    pub rules: ClockRules,
     /// Whether the write may be sent to peers as it is.
     pub may_share: bool,
     /// Whether the clock is known to be behind.
@@ -41,8 +42,7 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// Builds the header of a write that replaces `current`. Its version is greater than any that
-    /// this node has seen and another node may have.
+    /// Builds the header of a write that replaces `current`.
     pub fn header(
         &self,
         current: Option<&Stored>,
@@ -51,11 +51,8 @@ impl Stamp {
     ) -> Header {
         let Identity { node, joined_at, .. } = self.identity;
         let old = current.map(|stored| &stored.header);
-        // A timestamp further ahead is either covered by *high* or was never sent to a peer.
-        let replaced = old
-            .map(|old| old.version.timestamp)
-            .filter(|at| at.since(self.write_time) <= self.clock_drift_max);
-        let timestamp = self.write_time.max(replaced.unwrap_or_default().max(self.high).next());
+        let replaced = old.map(|old| old.version.timestamp);
+        let timestamp = self.rules.date(self.write_time, replaced, self.high);
         Header {
             version: Version { timestamp, origin_joined_at: joined_at, uuid: self.uuid },
             dot: self.dot,

@@ -19,7 +19,7 @@ use crate::store::families::Group;
 use crate::store::families::feed::Cause;
 use crate::store::families::records::{Draft, NewValue, has_value};
 use crate::store::families::stored::{Marks, Stored};
-use crate::store::{Applied, Causal, StorageError, Store, WriteError};
+use crate::store::{Applied, Causal, StorageError, WriteError};
 
 /// Removed values are copied into reports. Once a group is this large, it leaves further removals
 /// to the next one.
@@ -62,34 +62,6 @@ enum Reception {
 
 /// A peer's header, and its value if that was sent too.
 type Sent = (Header, Option<Bytes>);
-
-impl Store {
-    /// Merges complete records ([`Record::is_whole`]) as if a peer had pushed them.
-    ///
-    /// # Errors
-    /// See [`Self::apply_pushed`].
-    pub async fn apply(&self, records: Vec<(Key, Record)>) -> Result<Applied, WriteError> {
-        self.apply_pushed(records, Vec::new(), Vec::new()).await
-    }
-
-    /// Merges a push: first complete records, then touches, which carry no values. These writes and
-    /// the ones they `replaced` are added to the context.
-    ///
-    /// # Errors
-    /// Fails on shutdown, low disk space or a storage error. Some records may have been merged.
-    pub async fn apply_pushed(
-        &self,
-        records: Vec<(Key, Record)>,
-        touches: Vec<(Key, Header)>,
-        replaced: Vec<Dot>,
-    ) -> Result<Applied, WriteError> {
-        let outlines = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
-        let via = Via::Push { replaced };
-        self.run(Some("merge"), move |group| group.merge(records, outlines, &via))
-            .await?
-            .require_all()
-    }
-}
 
 impl Group<'_> {
     pub fn merge(

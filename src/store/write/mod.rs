@@ -3,7 +3,7 @@
 //! [`Store::write`] sends a [`job`] to the single [`writer`], which collects jobs into a group and
 //! commits them together. For each request, [`client`] reads the current record, calls the pure
 //! function in [`decide`], and stores the result. Records from peers go through [`merge`] instead;
-//! [`range`] and [`restamp`] write many keys at once. Only [`strong`] writes under `strong/`.
+//! [`range`] and [`restamp`] write many keys at once. Strong keys are left to `store::votes`.
 //!
 //! [`waiting`] parks requests until their conditions hold, [`crowding`] sheds load, and
 //! [`recovery`] reopens storage after a failure.
@@ -13,13 +13,12 @@
 
 mod client;
 pub mod crowding;
-mod decide;
+pub mod decide;
 pub mod job;
 pub mod merge;
 pub mod range;
 mod recovery;
 mod restamp;
-pub mod strong;
 pub mod waiting;
 pub mod writer;
 

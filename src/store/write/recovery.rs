@@ -139,7 +139,7 @@ impl Writer {
     /// written.
     pub(super) fn resolve(&self, error: CommitError) -> CommitError {
         let CommitError::NoDescriptor { error, at } = error else { return error };
-        if self.reopen().is_ok() && self.shared.window().log.next <= at {
+        if self.reopen().is_ok() && self.shared.feed.window().log.next <= at {
             tracing::warn!(%error, "rejected a group of writes; nothing was written");
             return CommitError::Nothing(error);
         }
@@ -162,23 +162,23 @@ impl Writer {
         let tree = Tree::build(engine, key)?;
         *lock(&shared.saved_digest) = SavedDigest::load(engine, key)?.0;
         // If the feed was dropped, skipping a position tells its readers that they missed something.
-        let begin_min = shared.window().log.next + 1;
+        let begin_min = shared.feed.window().log.next + 1;
         let window =
             Window::open(engine, &shared.clock, shared.settings.boot.as_deref(), begin_min)?;
         let mut bookkeeping = Bookkeeping::load(engine)?;
         let sum = tree.digest.root().all;
         bookkeeping.marker = bookkeeping.marker.vouch(shared.settings.digest_key, sum)?;
         shared.publish_bookkeeping(&bookkeeping);
-        shared.reload_votes()?;
+        shared.votes.reload(engine)?;
         let knowledge = Knowledge::load(engine)?;
-        let published = std::mem::replace(&mut *shared.window(), window).latest();
+        let published = std::mem::replace(&mut *shared.feed.window(), window).latest();
         // Without a broadcast, readers would not notice these changes until the next write.
         let recovered = shared.read_feed(published, BROADCAST_MAX)?;
         *shared.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
         // The digest must never be older than the context, so it goes first.
         *shared.knowledge() = knowledge;
         self.count_records();
-        shared.broadcast(recovered.unwrap_or_default());
+        shared.feed.broadcast(recovered.unwrap_or_default());
         Ok(())
     }
 
@@ -347,7 +347,7 @@ mod tests {
         for applied in [false, true] {
             let (engine, store, writer) = open();
             put(&store, "before").await.unwrap();
-            let mut feed = store.read_feed_from_now();
+            let mut feed = store.feed().read_from_now();
             engine.set(&[Fault::Commit { applied }]);
             let unknown = put(&store, "unknown").await.unwrap_err();
             assert!(matches!(unknown, WriteError::OutcomeUnknown(_)), "{unknown}");
@@ -355,7 +355,11 @@ mod tests {
             assert_eq!(engine.times_opened(), 1);
             assert_eq!(is_there(&store, "unknown").await, applied);
             assert_eq!(store.counts().keys, 2 + u64::from(applied));
-            assert_eq!(store.context().count(), store.counts().keys, "one dot for each write");
+            assert_eq!(
+                store.sessions().context().count(),
+                store.counts().keys,
+                "one dot for each write"
+            );
             assert_eq!(store.fingerprint(), store.recomputed_fingerprint().unwrap());
             if applied {
                 // The write reached the disk even though its commit failed.
@@ -456,7 +460,7 @@ mod tests {
         assert!(matches!(failed, Err(WriteError::Failed(_))), "{failed:?}");
         next.unwrap();
         engine.set(&[]);
-        assert_eq!((store.context().count(), store.feed_position().position), (5, 5));
+        assert_eq!((store.sessions().context().count(), store.feed().position().position), (5, 5));
         assert_eq!(crate::store::verify::tests::verified(engine.as_ref()).1, []);
         store.check_invariants(true);
     }
@@ -477,7 +481,7 @@ mod tests {
     async fn a_recovered_change_is_broadcast_without_another_write() {
         let (engine, store, writer) = open();
         put(&store, "a").await.unwrap();
-        let mut reader = store.read_feed_from_now();
+        let mut reader = store.feed().read_from_now();
         engine.set(&[Fault::Commit { applied: true }]);
         assert!(put(&store, "b").await.is_err(), "the outcome is unknown");
         let change = tokio::time::timeout(std::time::Duration::from_secs(30), reader.next()).await;

@@ -19,11 +19,10 @@ use super::crowding::Crowding;
 use super::job::{Job, Response};
 use super::waiting::Parked;
 use crate::proto::digest::Delta;
+use crate::store::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
 use crate::store::engine::Engine;
-use crate::store::families::records::has_value;
 use crate::store::families::{CommitError, Group, Pending};
 use crate::store::read::digest::{Summand, Tree};
-use crate::store::state::{CHECK_AFTER_BYTES, CHECK_EVERY};
 use crate::store::{Obstacle, Shared, StorageError, WriteError, lock};
 
 /// A group stops taking jobs once it has read and written this many bytes.
@@ -175,7 +174,7 @@ impl Writer {
             metrics.store_commit_seconds.observe((ended - began).as_secs_f64());
         }
         if self.crowding.end_group((taken, left), now, ended) {
-            shared.cooldown.begin(ended);
+            shared.admission.cooldown.begin(ended);
         }
         result
     }
@@ -208,12 +207,7 @@ impl Writer {
         };
         let shared = Arc::clone(&self.shared);
         shared.publish_bookkeeping(&group.bookkeeping);
-        let indexed = shared.publish_votes(&mut group);
-        for (key, slot) in &group.records {
-            if key.is_strong() && !has_value(slot.now.as_deref()) {
-                shared.strong_keys.remove(key);
-            }
-        }
+        let indexed = shared.votes.publish(shared.engine.as_ref(), &mut group);
         for causal in &group.reported {
             shared.metrics.superseded.get_or_create(&[("causal", causal.name())]).inc();
         }
@@ -227,9 +221,9 @@ impl Writer {
         // copy of the context.
         shared.knowledge().publish(&group);
         shared.commits_published.store(shared.commits_begun.load(SeqCst), SeqCst);
-        shared.window().publish(&group);
+        shared.feed.window().publish(&group);
         lock(&shared.saved_digest).publish(&mut group.spans);
-        shared.broadcast(group.feed);
+        shared.feed.broadcast(group.feed);
         self.respond(None);
         let updated = update_digest(&mut tree, shared.engine.as_ref(), &group.deltas);
         drop(tree);

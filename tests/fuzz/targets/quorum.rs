@@ -44,9 +44,9 @@ async fn propose(store: &Store, base: Base, batch: StrongBatch) -> Option<Propos
     let (register, ballot) = (roster.register(&key()), roster.first_ballot());
     let (batches, time) = (vec![batch.into()], VoterTime { earliest: now, latest: now, date: now });
     let attempt = StrongAttempt { roster, register, ballot, base, batches, time };
-    let decision = store.decide_strong(attempt).await.ok()??;
+    let decision = store.votes().decide(attempt).await.ok()??;
     // The store may refuse it, for example if it is dated far ahead.
-    let _ = store.publish(register, ballot, decision.proposal.head, decision.made).await;
+    let _ = store.votes().publish(register, ballot, decision.proposal.head, decision.made).await;
     Some(decision.proposal)
 }
 
@@ -57,7 +57,7 @@ pub fn run(data: &[u8]) {
     super::block_on(async {
         let side = Side::new(1);
         let store = &side.store;
-        store.learn_roster(roster(store)).await.expect("a good disk");
+        store.votes().learn_roster(roster(store)).await.expect("a good disk");
         if kind % 3 == STATE {
             if let Ok(state) = wire::decode(bytes) {
                 propose(store, Base::Sent(state), batch(store)).await;
@@ -68,10 +68,10 @@ pub fn run(data: &[u8]) {
             }
         } else if let Ok(Questions { standing, questions }) = wire::decode(bytes) {
             if let Some((roster, _)) = standing {
-                store.learn_roster(roster).await.expect("a good disk");
+                store.votes().learn_roster(roster).await.expect("a good disk");
             }
             let count = questions.len();
-            assert!(store.answer(questions).await.len() <= count);
+            assert!(store.votes().answer(questions).await.len() <= count);
         }
         side.check();
     });

@@ -95,17 +95,17 @@ impl Side {
     }
 
     async fn apply(&self, records: Vec<(Key, Record)>) {
-        self.store.apply(records).await.expect("memory does not fail");
+        self.store.sessions().apply(records).await.expect("memory does not fail");
     }
 
     async fn open(&self) -> Opening {
-        let opening = self.store.open_session(still()).await;
+        let opening = self.store.sessions().open(still()).await;
         opening.expect("memory does not fail").expect("the clocks agree")
     }
 
     async fn exchange(&self, own: &Opening, theirs: &Opening) -> Merging {
         let (peer, context) = (NodeId::from_u128(9), theirs.context.clone());
-        let exchange = self.store.exchange(peer, own, context, theirs.high).await;
+        let exchange = self.store.sessions().exchange(peer, own, context, theirs.high).await;
         Merging { exchange: exchange.expect("memory does not fail"), lacking: Vec::new() }
     }
 
@@ -223,7 +223,11 @@ async fn fill(script: &mut Script<'_>, a: &Side, b: &Side) {
         if version & 0x70 == 0x10 {
             // One side has seen the record and dropped it.
             let side = if version & 1 == 0 { a } else { b };
-            let seen = side.store.apply_pushed(Vec::new(), Vec::new(), vec![record(2).header.dot]);
+            let seen = side.store.sessions().apply_pushed(
+                Vec::new(),
+                Vec::new(),
+                vec![record(2).header.dot],
+            );
             seen.await.expect("memory does not fail");
         }
         if version & 4 == 0 {
@@ -595,7 +599,7 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
 fn survivor(a: &Side, b: &Side, number: usize) -> Option<Header> {
     let stays = |header: &Header| {
         [a, b].iter().all(|side| {
-            !side.store.context().contains(header.dot)
+            !side.store.sessions().context().contains(header.dot)
                 || side.header(number).as_ref() == Some(header)
         })
     };

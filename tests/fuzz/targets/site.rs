@@ -177,8 +177,11 @@ impl World {
         let (store, number) = (&self.side.store, self.thief.number());
         let own = ["w/".to_owned(), format!(".kvs/lost/{number}/")];
         let status = key(&format!(".kvs/status/{number}/n1"));
-        let mut context = store.context().without(&store.context().runs_of(number).collect());
-        let records = store.find(&ALL_KEYS, usize::MAX, |key, header| {
+        let mut context = store
+            .sessions()
+            .context()
+            .without(&store.sessions().context().runs_of(number).collect());
+        let records = store.shared_ranges().find(&ALL_KEYS, usize::MAX, |key, header| {
             if header.origin == store.identity().node {
                 context.remove(&Context::from_iter([Run(
                     Dot::new(header.dot.actor, 1),
@@ -238,7 +241,7 @@ async fn play(data: &[u8], secret: &'static [u8]) -> Vec<Vec<u8>> {
     }
     assert_eq!(world.protected(), before);
     assert!(
-        world.side.store.high().since(now()) < Duration::from_secs(61),
+        world.side.store.clocks().high().since(now()) < Duration::from_secs(61),
         "the clock was dragged"
     );
     assert!(world.hub.sites().await.is_ok());

@@ -47,7 +47,7 @@ impl Client {
 
     /// Makes the checks of the HTTP layer.
     fn may_write(&self, key: &Key) -> bool {
-        !*self.syncing.borrow() && self.store.site_scope().is_none_or(|scope| scope.writes(key))
+        !*self.syncing.borrow() && self.store.site().scope().is_none_or(|scope| scope.writes(key))
     }
 
     async fn write_many(&mut self) {

@@ -251,7 +251,7 @@ fn act(
                 keys.filter(|key| SiteNumber::of_report(key).is_some()).choose(&mut fleet.rng);
             if let Some((up, key)) = fleet.nodes[member].up.as_mut().zip(report) {
                 let store = up.store.clone();
-                up.spawn(async move { drop(store.put_internal(vec![(key, None)]).await) });
+                up.spawn(async move { drop(store.hub().put_internal(vec![(key, None)]).await) });
             }
         }
     }

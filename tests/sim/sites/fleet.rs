@@ -204,7 +204,7 @@ impl Fleet {
         let started = node.start_store(&self.common, Some(&join), &metrics, &mut self.rng);
         let (store, between, writer) = started.expect("the disk is good");
         let (network, key) = (self.common.network.clone(), SiteKey(join.secret));
-        let (syncing_sender, syncing) = watch::channel(!store.is_filled());
+        let (syncing_sender, syncing) = watch::channel(!store.sessions().is_filled());
         let (site, runner) = Site::new(SiteParts {
             store: store.clone(),
             join,
@@ -218,8 +218,8 @@ impl Fleet {
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(runner.run(ended.clone()));
-        tasks.spawn(store.clone().keep_swept(ended.clone()));
-        tasks.spawn(store.clone().keep_digest_saved(ended.clone()));
+        tasks.spawn(store.maintenance().keep_swept(ended.clone()));
+        tasks.spawn(store.maintenance().keep_digest_saved(ended.clone()));
         let (_ended, writer) = (ended.drop_guard(), AbortOnDropHandle::new(writer));
         let up = SiteUp { _ended, site, store, syncing, between, last_hub: None, writer, tasks };
         self.sites.insert(slot, up);
@@ -277,7 +277,7 @@ impl Fleet {
     /// Shows the auditor what has happened.
     fn look(&mut self) {
         for (slot, up) in &mut self.sites {
-            let scope = up.store.site_scope().expect("it is a site");
+            let scope = up.store.site().scope().expect("it is a site");
             let [before, now] = &mut self.audit.seats.get_mut(slot).expect("it has a seat").scopes;
             *before = std::mem::replace(now, scope.clone());
             if *before != scope {
@@ -388,7 +388,7 @@ impl Fleet {
     fn flaw(&self, slot: usize) -> Option<(Option<Key>, String)> {
         let site = self.installs.get(&slot).map(|it| SiteNumber::within(it.join.id));
         let scope = site.and_then(|site| self.hubs[&0].record(site)).map(|it| it.scope.clone());
-        if self.store(slot)?.site_scope().as_deref() != scope.as_ref() {
+        if self.store(slot)?.site().scope().as_deref() != scope.as_ref() {
             return Some((None, format!("a scope is out of date on node {slot}")));
         }
         for ((key, due), (_, held)) in self.audit.held(0).zip(self.audit.held(slot)) {
@@ -405,7 +405,7 @@ impl Fleet {
             }
         }
         let up = self.sites.get(&slot)?;
-        let (unsent, is_syncing) = (up.store.unsent(), *up.syncing.borrow());
+        let (unsent, is_syncing) = (up.store.site().unsent(), *up.syncing.borrow());
         let what =
             format!("not done: node {slot} has {unsent} unsent writes, syncing: {is_syncing}");
         (unsent > 0 || is_syncing).then_some((None, what))

@@ -132,7 +132,7 @@ fn a_write_beyond_the_quota_waits() {
         script.leave().await;
         script.put(SITE, value.clone()).await;
         script.visit(1).await;
-        assert_eq!(script.fleet.store(SITE).expect("it is up").unsent(), 1);
+        assert_eq!(script.fleet.store(SITE).expect("it is up").site().unsent(), 1);
         script.end_with(Some(&value)).await;
     });
 }

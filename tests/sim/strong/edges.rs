@@ -82,8 +82,8 @@ impl Cluster {
     /// Returns how many writes a voter's vote for a key has.
     fn voted(&self, slot: usize, name: &str) -> u64 {
         let store = &self.node(slot).store;
-        let roster = store.standing().roster;
-        store.vote(&roster, roster.register(&key(name))).0.head.count()
+        let roster = store.votes().standing().roster;
+        store.votes().vote(&roster, roster.register(&key(name))).0.head.count()
     }
 }
 
@@ -131,12 +131,12 @@ fn a_far_client_keeps_its_lock_among_busy_near_ones() {
 fn nodes_that_reach_one_old_voter_do_not_become_the_voters() {
     with_quorum(3, calm(), async |cluster| {
         cluster.put(0, "strong/a", 1).await.expect("all are up");
-        let before = cluster.node(0).store.standing();
+        let before = cluster.node(0).store.votes().standing();
         cluster.cut(|a, b| a == 3 && b != 0);
         sleep(30 * SECOND).await;
         let refused = cluster.node(0).quorum.set_voters(&names([3])).await.expect_err("cut off");
         assert!(refused.to_string().contains("n3 is not connected to a majority"), "{refused}");
-        assert_eq!(cluster.node(0).store.standing(), before);
+        assert_eq!(cluster.node(0).store.votes().standing(), before);
         cluster.put(3, "strong/a", 1).await.expect("one voter is enough to ask");
     });
 }
@@ -169,7 +169,7 @@ fn a_single_voter_that_is_a_day_ahead_gives_no_lock_away() {
         cluster.0.network().uncut(cut);
         sleep(20 * SECOND).await;
         assert!(is_held(&cluster.write(1, lock()).await));
-        assert!(cluster.0.up().all(|up| up.store.high_ahead().is_none()));
+        assert!(cluster.0.up().all(|up| up.store.clocks().high_ahead().is_none()));
     });
 }
 
@@ -212,7 +212,7 @@ fn a_recovery_keeps_a_write_that_is_only_in_a_survivors_vote() {
 #[test]
 fn a_full_register_names_its_large_keys_and_still_takes_a_lock() {
     with_quorum(3, calm(), async |cluster| {
-        let roster = cluster.node(0).store.standing().roster;
+        let roster = cluster.node(0).store.votes().standing().roster;
         let register = roster.register(&key("strong/b/lock"));
         let all = (0..).map(|n| format!("strong/a/{n}"));
         let aimed: Vec<_> =

@@ -28,7 +28,8 @@ impl World {
             }
             let held = self.audit_node(node.slot, up);
             if is_thorough {
-                let page = up.store.superseded_now(&Prefix::all(), None, usize::MAX, usize::MAX);
+                let page =
+                    up.store.reports().page_now(&Prefix::all(), None, usize::MAX, usize::MAX);
                 lock(&self.audit).reports(node.slot, &page.expect("the disk can be read"));
             }
             lock(&self.audit).shows_whole(node.slot, &held);

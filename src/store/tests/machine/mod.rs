@@ -125,7 +125,7 @@ impl Node {
         let clock = Clock::from_source(self.clock.clone());
         let opened = Store::open((self.engine)(), clock, Metrics::new(), &settings);
         let (store, writer) = opened.map_err(text)?;
-        let feed = store.read_feed_from_now();
+        let feed = store.feed().read_from_now();
         let writer = std::thread::spawn(move || writer.run_blocking());
         self.running = Some(Running { store, feed, writer });
         Ok(())
@@ -160,7 +160,7 @@ impl Asked {
         match self {
             Self::Request(request) => ask(store, request).await.map(Reply::Answer),
             Self::Apply(records) => {
-                store.apply(records.clone()).await.map(Reply::Applied).map_err(text)
+                store.sessions().apply(records.clone()).await.map(Reply::Applied).map_err(text)
             }
         }
     }
@@ -287,8 +287,11 @@ impl Machine {
                     node.open(self.bounds, Some(&self.model.rules))?;
                 }
                 // A restart may lose the part of `high` that came from clock readings alone.
-                self.model.high =
-                    self.nodes[0].store().high().clamp(self.model.shared_to, self.model.high);
+                self.model.high = self.nodes[0]
+                    .store()
+                    .clocks()
+                    .high()
+                    .clamp(self.model.shared_to, self.model.high);
                 self.count("reopened");
             }
             Step::Write { .. } | Step::Txn(_) | Step::Retry { .. } | Step::Remote(_) => {}
@@ -315,12 +318,12 @@ impl Machine {
             });
             watch.await.map_err(text)?;
         }
-        let believed = self.nodes[0].store().believed_time();
+        let believed = self.nodes[0].store().clocks().believed_time();
         let [expired, revived, dropped] = self.model.sweep(believed);
         for node in &self.nodes {
             // One sweep marks a record and the next one drops it.
-            let first = node.store().sweep().await.map_err(text)?;
-            let second = node.store().sweep().await.map_err(text)?;
+            let first = node.store().maintenance().sweep().await.map_err(text)?;
+            let second = node.store().maintenance().sweep().await.map_err(text)?;
             let both = Swept { dropped: first.dropped + second.dropped, ..first };
             same(&format!("{}: swept", node.name), both, Swept { expired, dropped, more: false })?;
         }
@@ -335,7 +338,7 @@ impl Machine {
     async fn session(&mut self, skew: i64, gone: Option<Key>) -> Result<(), String> {
         let (clock, mut openings) = (shifted(self.model.now, skew), Vec::new());
         for node in &self.nodes {
-            openings.extend(node.store().open_session(clock).await.map_err(text)?);
+            openings.extend(node.store().sessions().open(clock).await.map_err(text)?);
         }
         self.learn_actor();
         let restamped = self.model.open(clock, &self.headers()?);
@@ -351,8 +354,12 @@ impl Machine {
         }
         let theirs = context(self.model.records.get(&key).map(|held| held.record.header.dot));
         for (node, own) in self.nodes.iter().zip(openings) {
-            let exchange =
-                node.store().exchange(NodeId::from_u128(1), &own, theirs.clone(), own.high);
+            let exchange = node.store().sessions().exchange(
+                NodeId::from_u128(1),
+                &own,
+                theirs.clone(),
+                own.high,
+            );
             let mut exchange = exchange.await.map_err(text)?;
             // The peer is empty, so only the records it has seen may be removed.
             let nothing = (0..KEYS.len()).map(|index| (key_at(index), None)).collect();
@@ -534,8 +541,8 @@ fn told(entry: &FeedEntry) -> Told {
 
 /// Checks that the on-disk feed is complete, even across restarts.
 fn compare_feed(store: &Store, model: &Model) -> Result<(), String> {
-    let begin = FeedPosition { position: 0, ..store.feed_position() };
-    let found = store.read_feed(begin, usize::MAX).map_err(text)?;
+    let begin = FeedPosition { position: 0, ..store.feed().position() };
+    let found = store.feed().read(begin, usize::MAX).map_err(text)?;
     let found = found.ok_or_else(|| "the feed is missing its first change".to_owned())?;
     let ascend = (1..).zip(&found).all(|(position, entry)| entry.position == position);
     same("consecutive positions", ascend, true)?;
@@ -546,7 +553,7 @@ fn compare_feed(store: &Store, model: &Model) -> Result<(), String> {
 /// dropped.
 fn compare_superseded(store: &Store, model: &Model, bytes_max: u64) -> Result<bool, String> {
     let read = |prefix: &Prefix, since, limit, bytes| {
-        store.superseded_now(prefix, since, limit, bytes).map_err(text)
+        store.reports().page_now(prefix, since, limit, bytes).map_err(text)
     };
     let expected = model.superseded();
     let whole = read(&Prefix::all(), None, usize::MAX, usize::MAX)?;
@@ -607,8 +614,8 @@ async fn compare_reads(store: &Store, model: &Model) -> Result<(), String> {
         same(&format!("get {key}"), store.get(&key).await.map_err(text)?, expected)?;
         same(&format!("head {key}"), store.head(&key).map_err(text)?, header)?;
     }
-    same("high", store.high(), model.high)?;
-    same("context", store.context(), context(model.context.iter().copied()))?;
+    same("high", store.clocks().high(), model.high)?;
+    same("context", store.sessions().context(), context(model.context.iter().copied()))?;
     same("counts", store.counts(), model.counts())?;
     let page = store.scan(&Prefix::all(), None, 100, Some(1 << 30)).await.map_err(text)?;
     same("scan", page.items, model.scan())?;

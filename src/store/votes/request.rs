@@ -57,7 +57,7 @@ pub struct StrongRequest {
 pub struct StrongBatch {
     /// The voter.
     pub voter: NodeId,
-    /// The [start](crate::store::Store::count_start) of its process, and a counter.
+    /// The [start](crate::store::Votes::count_start) of its process, and a counter.
     pub number: (u64, u64),
     /// The seed and epoch of its roster at the time.
     pub made_in: (u64, u64),

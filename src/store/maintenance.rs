@@ -1,31 +1,38 @@
-//! Frees the space of deleted values when the disk is almost full.
-//!
-//! A delete alone frees nothing: the value moves to the key's history, and the engine keeps even
-//! removed entries until later writes cause a compaction. A node that rejects writes for lack of
-//! space would therefore never recover. The sweep drops the dead records themselves.
+//! The work that a store does in the background. The sweep, the scrub and the other tasks are
+//! defined beside the data that they look after; this file reclaims space.
 
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::state::CHECK_EVERY;
+use super::disk::CHECK_EVERY;
 use super::{Obstacle, Store, WriteError};
 
 /// The limit of the exponential backoff after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-impl Store {
+/// The store's background tasks. Unlike the other handles it owns its store, so they can be spawned.
+#[derive(Debug)]
+pub struct Maintenance {
+    pub(super) store: Store,
+}
+
+impl Maintenance {
     /// Reclaims space whenever it is short and records have changed, until `stop` is cancelled.
+    ///
+    /// A delete alone frees nothing: the value moves to the key's history, and the engine keeps even
+    /// removed entries until later writes cause a compaction. A node that rejects writes for lack of
+    /// space would therefore never recover. The sweep drops the dead records themselves.
     pub async fn keep_reclaimed(self, stop: CancellationToken) {
         let work = async {
             let (mut reclaimed, mut pause) = (None, CHECK_EVERY);
             loop {
-                self.shared.clock.tick(pause).await;
-                let is_low = matches!(self.obstacle(), Some(Obstacle::Low { .. }));
-                let has_garbage = std::mem::take(&mut self.shared.disk().has_garbage);
+                self.store.shared.clock.tick(pause).await;
+                let is_low = matches!(self.store.disk().obstacle(), Some(Obstacle::Low { .. }));
+                let has_garbage = std::mem::take(&mut self.store.shared.disk().has_garbage);
                 // Expiry only changes the feed, and dropping a dead record only the fingerprint.
-                let state = Some((self.feed_position(), self.fingerprint()));
-                let began = self.shared.clock.instant();
+                let state = Some((self.store.feed().position(), self.store.fingerprint()));
+                let began = self.store.shared.clock.instant();
                 if !(is_low || has_garbage) || state == reclaimed {
                     pause = CHECK_EVERY;
                 } else if let Err(error) = self.reclaim(stop.clone()).await {
@@ -34,7 +41,8 @@ impl Store {
                 } else {
                     (reclaimed, pause) = (state, CHECK_EVERY);
                     // Steady deletes must not keep the node compacting all the time.
-                    tokio::time::sleep(PAUSE_MAX.min(self.shared.clock.instant() - began)).await;
+                    tokio::time::sleep(PAUSE_MAX.min(self.store.shared.clock.instant() - began))
+                        .await;
                 }
             }
         };
@@ -46,7 +54,7 @@ impl Store {
         if keys > 0 {
             tracing::warn!(keys, "dropped the history of deleted and expired keys to free space");
         }
-        let compact = move |store: &Self| store.shared.engine.compact(&|| stop.is_cancelled());
-        Ok(self.blocking(compact).await?)
+        let compact = move |store: &Store| store.shared.engine.compact(&|| stop.is_cancelled());
+        Ok(self.store.blocking(compact).await?)
     }
 }

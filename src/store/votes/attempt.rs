@@ -12,6 +12,7 @@ use crate::model::patch::Allowance;
 use crate::model::{Condition, Content, Dot, Key, NodeId, Receipt, Record, Timestamp};
 use crate::proto::quorum::{Register, Roster, STRONG_VALUE_BYTES_MAX};
 use crate::store::ask::charge;
+use crate::store::clocks::VoterTime;
 use crate::store::families::identity::Identity;
 use crate::store::families::records::NewValue;
 use crate::store::families::requests::RequestId;
@@ -36,17 +37,6 @@ const PATCH_WORK_BYTES: usize = 64 << 20;
 const RETURNED_BYTES_MAX: usize = 4 << 20;
 /// An attempt leaves further requests to the next one once its answers have this size.
 const ATTEMPT_BYTES_MAX: usize = 2 << 20;
-
-/// The present by the voters' clocks. Each bound errs on the side of a longer lifetime.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct VoterTime {
-    /// Values have expired if they ended by this time.
-    pub earliest: Timestamp,
-    /// New lifetimes begin at this time.
-    pub latest: Timestamp,
-    /// The date of new versions. It is `latest`, unless no second clock confirms that.
-    pub date: Timestamp,
-}
 
 /// The records that an attempt has made, including those that it has already replaced again.
 #[derive(Debug, Default)]
@@ -239,7 +229,7 @@ impl<'a> Attempt<'a> {
             }
             return Ok(self.refill(&request.task, first.verdict)?);
         }
-        let horizon = self.time.latest.plus(self.shared.settings.clock_drift_max);
+        let horizon = self.shared.clocks.rules.fastest(self.time.latest);
         let forgotten = &mut self.state.head.forgotten;
         if *forgotten > horizon {
             // The clocks were ahead. Every uuid would be turned away until they have caught up.
@@ -470,14 +460,14 @@ impl<'a> Attempt<'a> {
     }
 
     fn stamp(&self, uuid: Option<Uuid>, origin: NodeId) -> Stamp {
-        let Shared { identity, settings, clock, .. } = self.shared;
+        let Shared { identity, clocks, clock, .. } = self.shared;
         let count = self.state.head.count();
         Stamp {
             now: self.time.earliest,
             write_time: self.time.latest,
             uptime: Duration::ZERO,
             high: self.state.head.latest,
-            clock_drift_max: settings.clock_drift_max,
+            rules: clocks.rules,
             may_share: true,
             is_behind: false,
             identity: Identity { node: origin, ..*identity },

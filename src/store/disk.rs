@@ -12,7 +12,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::{Shared, StorageError, Store, WriteError, lock};
+use super::engine::Family;
+use super::families::meta;
+use super::{Maintenance, Shared, StorageError, Store, WriteError, lock};
 use crate::telemetry::{EngineFigures, Metrics};
 
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -184,18 +186,25 @@ impl Shared {
     }
 }
 
-impl Store {
+/// The health and size of storage, and backups of it.
+#[derive(Clone, Copy, Debug)]
+pub struct Disk<'a> {
+    pub(super) store: &'a Store,
+}
+
+impl Disk<'_> {
     /// Returns the reason if storage is not accepting writes.
     #[must_use]
-    pub fn obstacle(&self) -> Option<Obstacle> {
-        self.shared.disk().obstacle()
+    pub fn obstacle(self) -> Option<Obstacle> {
+        self.store.shared.disk().obstacle()
     }
 
     /// Returns the reason if merges are paused for lack of space. A later session catches up on the
     /// missed records.
     #[must_use]
-    pub fn merge_pause(&self) -> Option<Obstacle> {
-        self.shared
+    pub fn merge_pause(self) -> Option<Obstacle> {
+        self.store
+            .shared
             .disk()
             .obstacle()
             .filter(|why| matches!(why, Obstacle::Low { .. } | Obstacle::Full))
@@ -203,8 +212,8 @@ impl Store {
 
     /// Measures disk usage by listing the data directory.
     #[must_use]
-    pub fn room(&self) -> StorageRoom {
-        let engine = self.shared.engine.as_ref();
+    pub fn room(self) -> StorageRoom {
+        let engine = self.store.shared.engine.as_ref();
         let (free_bytes, used_bytes) = (engine.free_bytes(), engine.used_bytes());
         StorageRoom {
             writable: self.obstacle().is_none(),
@@ -213,22 +222,33 @@ impl Store {
         }
     }
 
-    /// Statistics from the storage engine.
-    #[must_use]
-    pub fn engine_figures(&self) -> Option<EngineFigures> {
-        self.shared.engine.figures()
+    /// Checks that storage is readable.
+    ///
+    /// # Errors
+    /// Fails on a storage error or while storage is being reopened.
+    pub fn check_readable(self) -> Result<(), StorageError> {
+        self.store.shared.engine.get(Family::Meta, meta::IDENTITY.as_bytes())?;
+        Ok(())
     }
 
+    /// Statistics from the storage engine.
+    #[must_use]
+    pub fn engine_figures(self) -> Option<EngineFigures> {
+        self.store.shared.engine.figures()
+    }
+}
+
+impl Maintenance {
     /// Checks the disk periodically until `stop` is cancelled.
     pub async fn watch_disk(self, stop: CancellationToken) {
-        while stop.run_until_cancelled(self.shared.clock.tick(CHECK_EVERY)).await.is_some() {
-            let check = |store: &Self| {
+        while stop.run_until_cancelled(self.store.shared.clock.tick(CHECK_EVERY)).await.is_some() {
+            let check = |store: &Store| {
                 store.shared.engine.fit_to_disk();
                 store.shared.check_disk()
             };
-            let checked = self.blocking(check).await;
-            let has_problem = checked.is_err() || self.shared.engine.damage().is_some();
-            if has_problem && self.shared.disk().recovering.is_none() {
+            let checked = self.store.blocking(check).await;
+            let has_problem = checked.is_err() || self.store.shared.engine.damage().is_some();
+            if has_problem && self.store.shared.disk().recovering.is_none() {
                 // Any job makes the writer notice the problem and start recovery.
                 if let Err(WriteError::ShuttingDown) = self.sweep().await {
                     return;

@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::{Arc, Mutex};
 
-use super::digest::visit_headers;
+use super::Votes;
 use crate::model::{Content, Header, Key, Prefix, TextPrefix, Timestamp};
 use crate::proto::quorum::{Register, Roster};
 use crate::store::engine::Engine;
-use crate::store::{StorageError, Store, WriteError, lock};
+use crate::store::read::digest::visit_headers;
+use crate::store::{StorageError, WriteError, lock};
 
 #[derive(Default)]
 pub struct StrongKeys(Mutex<Index>);
@@ -104,45 +105,45 @@ impl StrongKeys {
     }
 }
 
-impl Store {
+impl Votes<'_> {
     /// Returns the registers that have a key in this node's copy, and a timestamp that no record of
     /// this node or its peers is known to exceed.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub async fn survey_copy(&self) -> Result<(BTreeSet<Register>, Timestamp), StorageError> {
-        self.blocking(|store| {
-            let mut latest = store.high();
+    pub async fn survey_copy(self) -> Result<(BTreeSet<Register>, Timestamp), StorageError> {
+        let job = self.store.blocking(|store| {
+            let mut latest = store.clocks().high();
             let note = |_: &Key, header: &Header| latest = latest.max(header.version.timestamp);
             visit_strong(&*store.shared.engine, note)?;
-            Ok((store.shared.strong_keys.registers(&(&Prefix::strong()).into()), latest))
-        })
-        .await
+            Ok((store.shared.votes.keys.registers(&(&Prefix::strong()).into()), latest))
+        });
+        job.await
     }
 
     /// Returns up to `count` strays in this node's copy, with their timestamps.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub async fn strays(&self, count: usize) -> Result<BTreeMap<Key, Timestamp>, WriteError> {
+    pub async fn strays(self, count: usize) -> Result<BTreeMap<Key, Timestamp>, WriteError> {
         let suspects: Vec<_> =
-            lock(&self.shared.strong_keys.0).suspects.iter().take(count).cloned().collect();
+            lock(&self.store.shared.votes.keys.0).suspects.iter().take(count).cloned().collect();
         if suspects.is_empty() {
             return Ok(BTreeMap::new());
         }
         // Only the writer can tell that no stray is about to be committed.
-        self.run(None, move |group| {
+        let job = self.store.run(None, move |group| {
             let (roster, mut strays) = (group.standing().roster, BTreeMap::new());
             for key in suspects {
                 match group.current(&key)? {
                     Some(it) if is_stray(&roster, &key, &it.header) => {
                         strays.insert(key, it.header.version.timestamp);
                     }
-                    _ => drop(lock(&group.shared.strong_keys.0).suspects.remove(&key)),
+                    _ => drop(lock(&group.shared.votes.keys.0).suspects.remove(&key)),
                 }
             }
             Ok(strays)
-        })
-        .await
+        });
+        job.await
     }
 }

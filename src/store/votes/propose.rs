@@ -1,26 +1,23 @@
-//! The store's part in a strong request. [`Store::decide_strong`] applies batches to a register's
-//! state. Once a majority has accepted the result, [`Store::publish`] merges it into this node's
+//! The store's part in a strong request. [`Votes::decide`] applies batches to a register's
+//! state. Once a majority has accepted the result, [`Votes::publish`] merges it into this node's
 //! copy, and replication takes it from there.
-
-mod attempt;
-mod request;
-mod state;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::merge::Via;
+use super::Votes;
+use super::attempt::{Attempt, Made};
+use super::index::is_stray;
+use super::request::{Answer, Selection, StrongBatch, Task, Verdict};
+use super::state::State;
 use crate::model::{Content, Key, Record, Timestamp};
 use crate::proto::context::Context;
 use crate::proto::quorum::{Ballot, Base, Head, Proposal, Register, Roster, Vote};
+use crate::store::clocks::VoterTime;
 use crate::store::families::Group;
 use crate::store::families::feed::Cause;
-use crate::store::read::strong::is_stray;
+use crate::store::write::merge::Via;
 use crate::store::{Causal, Change, StorageError, Store, WriteError};
-use attempt::Attempt;
-pub use attempt::{Made, VoterTime};
-pub use request::{Answer, Refusal, Selection, StrongBatch, StrongRequest, Task, Verdict};
-use state::State;
 
 /// A register with more values is worked on outside the runtime's threads.
 const INLINE_BYTES_MAX: u64 = 64 << 10;
@@ -55,16 +52,13 @@ pub struct StrongAttempt {
     pub time: VoterTime,
 }
 
-impl Store {
+impl Votes<'_> {
     /// Applies batches to a state, without storing anything. Returns `None` if the base is this
     /// node's vote, and another proposer has replaced that.
     ///
     /// # Errors
     /// Fails if the state cannot be read, or if it or a request is invalid.
-    pub async fn decide_strong(
-        &self,
-        what: StrongAttempt,
-    ) -> Result<Option<Decision>, StorageError> {
+    pub async fn decide(self, what: StrongAttempt) -> Result<Option<Decision>, StorageError> {
         let (vote, _) = self.vote(&what.roster, what.register);
         let mut changes = what.batches.iter().flat_map(|batch| batch.changes());
         let is_heavy = vote.head.bytes > INLINE_BYTES_MAX
@@ -78,20 +72,22 @@ impl Store {
             });
         drop(changes);
         if is_heavy {
-            self.blocking(move |store| store.attempt(what, vote)).await
+            self.store.blocking(move |store| store.votes().attempt(what, vote)).await
         } else {
             self.attempt(what, vote)
         }
     }
 
-    fn attempt(&self, what: StrongAttempt, vote: Vote) -> Result<Option<Decision>, StorageError> {
+    fn attempt(self, what: StrongAttempt, vote: Vote) -> Result<Option<Decision>, StorageError> {
         let StrongAttempt { roster, register, ballot, base, batches, time } = what;
         let (base_ballot, state) = match base {
             Base::Own(base) if base != vote.accepted => return Ok(None),
-            Base::Own(base) => (base, State::own(&self.shared, register, base, vote.head)),
-            Base::Sent(sent) => (Some(sent.ballot), State::whole(&self.shared, register, *sent)),
+            Base::Own(base) => (base, State::own(&self.store.shared, register, base, vote.head)),
+            Base::Sent(sent) => {
+                (Some(sent.ballot), State::whole(&self.store.shared, register, *sent))
+            }
         };
-        let mut attempt = Attempt::new(&self.shared, &roster, register, state, time)?;
+        let mut attempt = Attempt::new(&self.store.shared, &roster, register, state, time)?;
         let mut decide = || {
             if base_ballot.is_some_and(|base| !roster.has_made(base)) {
                 attempt.state.drop_marks(&roster)?;
@@ -117,32 +113,32 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub async fn read_strong(
-        &self,
+    pub async fn read(
+        self,
         register: Register,
         vote: Vote,
         selection: &Selection,
     ) -> Result<Option<Vec<(Key, Record)>>, StorageError> {
-        let read = move |store: &Self, selection: &Selection| {
+        let read = move |store: &Store, selection: &Selection| {
             let state = State::own(&store.shared, register, vote.accepted, vote.head);
             let values = state.select(selection);
             if state.is_intact()? { values.map(Some) } else { Ok(None) }
         };
         if vote.head.bytes <= INLINE_BYTES_MAX {
-            return read(self, selection);
+            return read(self.store, selection);
         }
         let selection = selection.clone();
-        self.blocking(move |store| read(store, &selection)).await
+        self.store.blocking(move |store| read(store, &selection)).await
     }
 
     /// Whether this node has accepted a roster that it has not stored.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn has_accepted_roster(&self) -> Result<bool, StorageError> {
+    pub fn has_accepted_roster(self) -> Result<bool, StorageError> {
         let roster = self.standing().roster;
         let (vote, _) = self.vote(&roster, Register::ROSTER);
-        let state = State::own(&self.shared, Register::ROSTER, vote.accepted, vote.head);
+        let state = State::own(&self.store.shared, Register::ROSTER, vote.accepted, vote.head);
         Ok(state.next_roster()?.is_some_and(|next| next.epoch > roster.epoch))
     }
 
@@ -152,25 +148,28 @@ impl Store {
     /// # Errors
     /// Fails on shutdown, low disk space or a storage error.
     pub async fn publish(
-        &self,
+        self,
         register: Register,
         ballot: Ballot,
         head: Head,
         made: Made,
     ) -> Result<bool, WriteError> {
-        if head.writes().is_none_or(|writes| self.context().covers(writes)) {
+        if head.writes().is_none_or(|writes| self.store.sessions().context().covers(writes)) {
             return Ok(true);
         }
-        self.run(Some("publish"), move |group| group.publish(register, ballot, head, made)).await
+        let job = self
+            .store
+            .run(Some("publish"), move |group| group.publish(register, ballot, head, made));
+        job.await
     }
 
     /// Fails if this node would not accept the changes of `task` from a client.
     ///
     /// # Errors
     /// Fails if it is leaving, read-only or short of disk space.
-    pub fn admit_strong(&self, task: &Task) -> Result<(), WriteError> {
+    pub fn admit(self, task: &Task) -> Result<(), WriteError> {
         let changes = task.changes().into_iter().map(|(_, change)| change);
-        self.shared.admit(self.shared.bookkeeping().mode, changes)
+        self.store.shared.admit(self.store.shared.bookkeeping().mode, changes)
     }
 
     /// Merges records that another voter has published, so that the client who wrote them finds them
@@ -178,8 +177,8 @@ impl Store {
     ///
     /// # Errors
     /// Fails on shutdown, low disk space or a storage error.
-    pub async fn take_published(&self, records: Vec<(Key, Record)>) -> Result<(), WriteError> {
-        let context = self.context();
+    pub async fn take_published(self, records: Vec<(Key, Record)>) -> Result<(), WriteError> {
+        let context = self.store.sessions().context();
         let is_news = |(_, record): &(Key, Record)| !context.contains(record.header.dot);
         let is_valid = |(key, record): &(Key, Record)| {
             key.is_strong()
@@ -192,28 +191,30 @@ impl Store {
             return Ok(());
         }
         let via = Via::Push { replaced: Vec::new() };
-        self.run(Some("merge"), move |group| group.merge_chosen(records, &via)).await
+        self.store.run(Some("merge"), move |group| group.merge_chosen(records, &via)).await
     }
 
     /// Adds the writes of an answered `task` to the audit log.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn audit_strong(&self, task: &Task, answer: &Answer) -> Result<(), WriteError> {
-        let (Some(version), Some(_)) = (answer.version, &self.shared.audit) else { return Ok(()) };
+    pub async fn audit(self, task: &Task, answer: &Answer) -> Result<(), WriteError> {
+        let (Some(version), Some(_)) = (answer.version, &self.store.shared.audit) else {
+            return Ok(());
+        };
         let mut lines = Vec::new();
         match (task, &answer.verdict) {
             (Task::Write(write), _) => lines.push((write.kind(), write.key.clone())),
             (Task::Txn { txn, .. }, Verdict::Ran(done)) => lines.extend(txn.written(done)),
             _ => return Ok(()),
         }
-        self.run(None, move |group| {
+        let job = self.store.run(None, move |group| {
             for (kind, key) in &lines {
                 group.audit(kind, key, version);
             }
             Ok(())
-        })
-        .await
+        });
+        job.await
     }
 
     /// Starts a register of the generation that this node is founding. `roster` is that of epoch 1.
@@ -224,12 +225,12 @@ impl Store {
     /// # Errors
     /// Fails on shutdown, low disk space or a storage error.
     pub async fn restart_register(
-        &self,
+        self,
         roster: Arc<Roster>,
         register: Register,
         time: VoterTime,
     ) -> Result<(), WriteError> {
-        self.run(Some("publish"), move |group| {
+        let job = self.store.run(Some("publish"), move |group| {
             let founding = group.standing().roster;
             if founding.seed != roster.seed || founding.is_founded() {
                 return Ok(());
@@ -255,8 +256,8 @@ impl Store {
                 Err(WriteError::StorageFull(_)) => Ok(()),
                 published => published.map(drop),
             }
-        })
-        .await
+        });
+        job.await
     }
 }
 
@@ -302,7 +303,7 @@ impl Group<'_> {
         self.merge_chosen(made.records, &Via::Quorum)?;
         let Some(whole) = whole else { return Ok(true) };
         let mut values = State::whole(self.shared, register, whole).values("")?;
-        let mut gone = self.shared.strong_keys.of(register);
+        let mut gone = self.shared.votes.keys.of(register);
         for (key, _) in &values {
             gone.remove(key);
         }
@@ -336,7 +337,7 @@ impl Group<'_> {
         let voted = if is_ahead { state.values("")? } else { Vec::new() };
         let mut voted: BTreeMap<_, _> = voted.into_iter().collect();
         let mut values = BTreeMap::new();
-        let mut keys = self.shared.strong_keys.of(register);
+        let mut keys = self.shared.votes.keys.of(register);
         keys.extend(voted.keys().cloned());
         for key in keys {
             let copied = self.current(&key)?;

@@ -1,0 +1,107 @@
+//! Decides whether this node takes its clients' writes at all, whatever they ask for.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::time::Instant;
+
+use super::families::meta::{self, MODE};
+use super::write::crowding::Cooldown;
+use super::{Change, NodeMode, Shared, Store, WriteError};
+
+/// What [`WriteAdmission`] keeps in memory. The mode is not here, because it changes with a commit.
+pub(super) struct AdmissionState {
+    is_leaving: AtomicBool,
+    pub cooldown: Cooldown,
+}
+
+impl AdmissionState {
+    pub fn new(now: Instant) -> Self {
+        Self { is_leaving: false.into(), cooldown: Cooldown::new(now) }
+    }
+
+    pub fn is_leaving(&self) -> bool {
+        self.is_leaving.load(Ordering::Relaxed)
+    }
+}
+
+/// The switches that stop clients' writes: overload, leaving the cluster and the node's mode.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteAdmission<'a> {
+    pub(super) store: &'a Store,
+}
+
+impl WriteAdmission<'_> {
+    /// Whether the store is shedding load ([`WriteError::Crowded`]). Check this before reading a
+    /// request body to avoid wasted work.
+    #[must_use]
+    pub fn is_crowded(self) -> bool {
+        self.store.shared.admission.cooldown.is_active(self.store.shared.clock.instant())
+    }
+
+    /// Rejects further client writes, and returns `false` if they were already stopped. A write
+    /// that is being decided may still succeed, but it commits no later than any job submitted
+    /// after this call.
+    #[must_use]
+    pub fn stop_writes(self) -> bool {
+        !self.store.shared.admission.is_leaving.swap(true, Ordering::Relaxed)
+    }
+
+    /// Undoes [`Self::stop_writes`].
+    pub fn resume_writes(self) {
+        self.store.shared.admission.is_leaving.store(false, Ordering::Relaxed);
+    }
+
+    /// The mode as of the last commit.
+    #[must_use]
+    pub fn mode(self) -> NodeMode {
+        self.store.shared.bookkeeping().mode
+    }
+
+    /// Changes the mode durably. It applies to all later writes.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn set_mode(self, mode: NodeMode) -> Result<(), WriteError> {
+        let job = self.store.run(None, move |group| {
+            group.pending.bookkeeping.mode = mode;
+            group.put_meta(MODE, &mode);
+            Ok(())
+        });
+        job.await
+    }
+
+    /// Applies the configured mode on the first start. After that, the stored mode takes
+    /// precedence.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn start_in(self, configured: NodeMode) -> Result<(), WriteError> {
+        match meta::get::<NodeMode>(self.store.shared.engine.as_ref(), MODE)? {
+            Some(_) => Ok(()),
+            None => self.set_mode(configured).await,
+        }
+    }
+}
+
+impl Shared {
+    /// Rejects changes while the node is leaving or read-only. When disk space is low, only deletes
+    /// are allowed.
+    pub(super) fn admit<'c>(
+        &self,
+        mode: NodeMode,
+        changes: impl IntoIterator<Item = &'c Change>,
+    ) -> Result<(), WriteError> {
+        for change in changes {
+            if self.admission.is_leaving() {
+                return Err(WriteError::ShuttingDown);
+            }
+            if mode == NodeMode::ReadOnly {
+                return Err(WriteError::ReadOnly);
+            }
+            if !matches!(change, Change::Delete) {
+                return self.require_space();
+            }
+        }
+        Ok(())
+    }
+}

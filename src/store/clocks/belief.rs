@@ -1,0 +1,78 @@
+//! Which time is certain enough to destroy data by. Nothing in this file reads a clock.
+//!
+//! Agreement between clocks is enough to exchange data, but not to destroy any, because any number
+//! of them can be wrong together. For that, a time must have lasted.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::Timestamp;
+
+/// The two clocks are read one after the other, so a smaller difference between them is noise.
+pub const STEP_MIN: Duration = Duration::from_secs(1);
+/// How long a time must last while the disk is full. The node takes no writes until then.
+const TRIAL_ON_FULL_DISK: Duration = Duration::from_secs(600);
+/// The most running time that a restart takes from a trial, if there are dead records.
+const UNSAVED_MAX: Duration = Duration::from_secs(600);
+/// The age cutoff advances in steps of this length, so that all nodes drop the same records.
+const DROP_STEP: Duration = Duration::from_secs(60);
+
+/// How long a time must last, if dead records are `kept` for that long.
+pub fn trial(kept: Duration, is_disk_full: bool) -> Duration {
+    if is_disk_full { kept.min(TRIAL_ON_FULL_DISK) } else { kept }
+}
+
+/// A time that has certainly been reached, unless the clock was ahead for a whole trial.
+///
+/// It advances with the steady clock and never passes the wall clock. When the wall clock is
+/// further ahead, after a step or a restart, that time is put on trial. It is believed once the node
+/// has run for `storage.tombstones_kept` without seeing it taken back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Belief {
+    pub time: Timestamp,
+    /// The time on trial, which advances in the same way, and how long it has lasted.
+    on_trial: Timestamp,
+    lasted: Duration,
+    /// From then on, a trial only runs while a peer confirms the clock.
+    pub has_had_peer: bool,
+}
+
+impl Belief {
+    /// Lets `elapsed` pass, after which the wall clock shows `clock`.
+    pub(super) fn advance(
+        &mut self,
+        elapsed: Duration,
+        clock: Timestamp,
+        is_confirmed: bool,
+        trial: Duration,
+    ) {
+        self.time = self.time.plus(elapsed).min(clock);
+        self.on_trial = self.on_trial.plus(elapsed).min(clock);
+        if is_confirmed || !self.has_had_peer {
+            self.lasted = self.lasted.saturating_add(elapsed);
+        }
+        if self.lasted >= trial {
+            self.time = self.on_trial;
+        }
+        if self.on_trial.since(self.time) < STEP_MIN {
+            (self.on_trial, self.lasted) = (clock, Duration::ZERO);
+        }
+    }
+
+    /// Whether `clock` has taken back the time on trial.
+    pub(super) fn is_refuted_by(&self, clock: Timestamp) -> bool {
+        self.on_trial.since(clock) >= STEP_MIN
+    }
+
+    /// Whether a restart with the `stored` belief would lose too much of a `trial`.
+    pub(super) fn has_outgrown(&self, stored: &Self, trial: Duration) -> bool {
+        self.time.distance(stored.time) >= UNSAVED_MAX.min(trial / 4)
+    }
+
+    /// The records that died by this time have certainly been `kept` for long enough.
+    pub fn cutoff(&self, kept: Duration) -> Timestamp {
+        let step = Timestamp::ZERO.plus(kept.min(DROP_STEP)).micros().max(1);
+        Timestamp::saturating(self.time.minus(kept).micros() / step * step)
+    }
+}

@@ -1,0 +1,157 @@
+//! How writes are dated, and how the dates and lifetimes from a wrong clock are recognized and
+//! corrected. Nothing in this file reads a clock or touches storage.
+
+use std::time::Duration;
+
+use super::belief::STEP_MIN;
+use super::trust::ClockRules;
+use crate::model::{Header, Timestamp, Version};
+use crate::store::families::context::Stamps;
+use crate::store::families::records::{Draft, NewValue};
+use crate::store::families::stored::{Marks, Stored};
+
+impl ClockRules {
+    /// Dates a write that is made at `time`. It beats the record that it has `replaced`, and
+    /// everything that this node has seen and another node may have.
+    pub fn date(self, time: Timestamp, replaced: Option<Timestamp>, high: Timestamp) -> Timestamp {
+        // A timestamp further ahead is either covered by *high* or was never sent to a peer.
+        let replaced = replaced.filter(|at| !self.is_far_ahead(*at, time));
+        time.max(replaced.unwrap_or_default().max(high).next())
+    }
+}
+
+impl Stored {
+    /// Whether its date may still be corrected. It has then never left this node, and must not.
+    pub(in crate::store) fn may_be_restamped(&self, high: Timestamp) -> bool {
+        self.marks.unconfirmed && self.header.version.timestamp > high
+    }
+}
+
+/// One moment on this node, from which its writes are judged.
+pub struct Dating<'a> {
+    pub(super) rules: ClockRules,
+    pub(super) now: Timestamp,
+    /// How long the process has been running, by the steady clock.
+    pub(super) uptime: Duration,
+    pub(super) stamps: &'a Stamps,
+}
+
+impl Dating<'_> {
+    /// A later timestamp comes from a clock that was ahead, and was never sent to a peer.
+    pub fn present_until(&self) -> Timestamp {
+        self.stamps.totals.high.next().max(self.rules.fastest(self.now))
+    }
+
+    /// Whether some records may have to be restamped: they lie in the future, or the clock has been
+    /// set back since it dated them.
+    pub fn has_misdated(&self) -> bool {
+        self.stamps.totals.latest > self.present_until()
+            || self.rules.is_far_ahead(self.stamps.fastest_start.plus(self.uptime), self.now)
+    }
+
+    /// Whether a fast clock has set the timestamp or the lifetime of this record.
+    pub fn is_misdated(&self, header: &Header, marks: Marks) -> bool {
+        self.has_wrong_date(header, marks) || self.has_wrong_end(header, marks)
+    }
+
+    /// When this process started, according to the present clock.
+    pub fn started_at(&self) -> Timestamp {
+        self.now.minus(self.uptime)
+    }
+
+    /// Whether this process made the write. Only then do the uptimes in its marks mean anything.
+    fn is_fresh(&self, write: &Header) -> bool {
+        self.stamps.last.is_some_and(|last| last.actor == write.dot.actor)
+    }
+
+    /// Converts an uptime from the marks of `write` to the present clock, if this process made it.
+    fn by_present_clock(&self, write: &Header, uptime: Option<Duration>) -> Option<Timestamp> {
+        if self.is_fresh(write) { Some(self.started_at().plus(uptime?)) } else { None }
+    }
+
+    /// Whether the clock that gave a write the timestamp `at` was ahead, and no peer can have that
+    /// write. `error` is how far ahead it was, if that is known.
+    fn was_ahead(&self, at: Timestamp, error: Option<Duration>) -> bool {
+        at > self.present_until()
+            || (at > self.stamps.totals.high.next() && error > Some(self.rules.drift_max))
+    }
+
+    fn has_wrong_date(&self, header: &Header, marks: Marks) -> bool {
+        let at = header.version.timestamp;
+        let right = self.by_present_clock(header, marks.written_after);
+        self.was_ahead(at, right.map(|right| at.since(right)))
+    }
+
+    fn has_wrong_end(&self, header: &Header, marks: Marks) -> bool {
+        let Some(end) = header.expires_at else { return false };
+        let set_at = marks.lifetime_set_at.unwrap_or(header.version.timestamp);
+        let right = self.by_present_clock(header, marks.ends_after);
+        self.was_ahead(set_at, right.map(|right| end.since(right)))
+    }
+
+    /// Corrects whichever of a record's timestamp and lifetime was set by a fast clock.
+    pub fn backdate(&self, old: &Stored) -> Draft {
+        let totals = self.stamps.totals;
+        let timestamp = if self.has_wrong_date(&old.header, old.marks) {
+            // After a restart the real time is unknown, and any later guess could beat a later write.
+            self.by_present_clock(&old.header, old.marks.written_after).unwrap_or(Timestamp::ZERO)
+        } else {
+            // Only the lifetime moves. The version must rise, in case a peer has the old record.
+            old.header.version.timestamp.next()
+        };
+        let timestamp = timestamp.max(totals.high.next());
+
+        // The record stays unconfirmed, so that it does not raise *high* for the next one.
+        let mut marks = Marks { unconfirmed: true, ..old.marks };
+        let mut expires_at = old.header.expires_at;
+        if let Some(end) = &mut expires_at
+            && self.has_wrong_end(&old.header, old.marks)
+        {
+            let left = match self.by_present_clock(&old.header, marks.ends_after) {
+                Some(right) => right.since(self.now),
+                None => end.since(totals.known_time()),
+            };
+            // An expired value must also look expired to a peer whose clock is slightly behind.
+            *end = if left.is_zero() { timestamp.min(self.now) } else { self.now.plus(left) };
+            marks.lifetime_set_at = None;
+        }
+        marks.expired = expires_at.is_some_and(|end| end <= self.now);
+        marks.ends_early &= !marks.expired;
+
+        // Keep the dot and the origin. A copy of this disk may restamp the same write much later,
+        // and peers must still recognize it as one they have replaced or deleted.
+        let header = Header {
+            version: Version { timestamp, ..old.header.version },
+            expires_at,
+            ..old.header.clone()
+        };
+        Draft { header, value: NewValue::Restamped, marks }
+    }
+
+    /// The uptime at which a value's lifetime ends, if this process set it.
+    fn steady_end(&self, stored: &Stored) -> Option<Duration> {
+        if self.is_fresh(&stored.header) { stored.marks.ends_after } else { None }
+    }
+
+    /// Whether this process saw the value's lifetime pass. It is then dead whatever the clock shows.
+    pub fn has_had_its_lifetime(&self, stored: &Stored) -> bool {
+        self.steady_end(stored).is_some_and(|end| end <= self.uptime + STEP_MIN)
+    }
+
+    /// Whether an expired local value got its lifetime from a slow clock that has been corrected.
+    pub fn was_cut_short(&self, stored: &Stored) -> bool {
+        if stored.marks.ends_early {
+            // While the clock is still behind the write, the value has had its full lifetime.
+            return !self.rules.is_far_ahead(stored.header.version.timestamp, self.now);
+        }
+        let (Some(end), Some(expires_at)) = (self.steady_end(stored), stored.header.expires_at)
+        else {
+            return false;
+        };
+        // A clock that jumps ahead after a peer has confirmed it is probably wrong now, and only
+        // hides the value.
+        let started_at = self.stamps.confirmed_start.unwrap_or(self.started_at());
+        !self.has_had_its_lifetime(stored)
+            && self.rules.is_far_ahead(started_at.plus(end), expires_at)
+    }
+}

@@ -1,0 +1,304 @@
+//! The defence against wrong clocks. The rules are pure, and answer three questions:
+//!
+//! | file | question |
+//! |---|---|
+//! | [`trust`] | May this node exchange data, given what its clock and its peers' clocks show? |
+//! | [`dating`] | What date does a write get, and how is it corrected if the clock was wrong? |
+//! | [`belief`] | What time is certain enough to drop dead records by? |
+//!
+//! [`group`] applies them in the writer, and [`Clocks`] for the rest of the node.
+//!
+//! Readings of the wall clock, local or a peer's, are paired with the steady clock, which cannot be
+//! set. A step of the local clock therefore shows at once, both against its own past and against
+//! every peer.
+
+pub mod belief;
+mod dating;
+mod group;
+pub mod trust;
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, OnceLock};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::{Settings, Shared, Store, lock};
+use crate::clock::Clock;
+use crate::model::{Member, MemberState, NodeId, Timestamp};
+use belief::Belief;
+use dating::Dating;
+pub use trust::{ClockReading, ClockVote};
+use trust::{ClockRules, ClockTally, advanced};
+
+/// A reading can be off by half its round trip, so slower ones are discarded.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
+const VOTE_POLL: Duration = Duration::from_millis(5);
+
+/// The present by the voters' clocks. Each bound errs on the side of a longer lifetime.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct VoterTime {
+    /// Values have expired if they ended by this time.
+    pub earliest: Timestamp,
+    /// New lifetimes begin at this time.
+    pub latest: Timestamp,
+    /// The date of new versions. It is `latest`, unless no second clock confirms that.
+    pub date: Timestamp,
+}
+
+struct PeerClock {
+    reading: ClockReading,
+    /// Whether the local clock agreed at the time.
+    agreed: bool,
+}
+
+/// What [`Clocks`] keeps in memory. Whatever changes with a commit is in `families::context`.
+pub(super) struct ClockState {
+    pub rules: ClockRules,
+    pub opened_at: Instant,
+    clock: Clock,
+    /// The latest reading from each connected peer.
+    peers: Mutex<BTreeMap<NodeId, PeerClock>>,
+    /// When the first session of this process asked for a vote.
+    vote_began: OnceLock<Instant>,
+}
+
+impl ClockState {
+    pub fn new(clock: &Clock, settings: &Settings) -> Self {
+        Self {
+            rules: ClockRules { drift_max: settings.clock_drift_max, earliest: settings.clock_min },
+            opened_at: clock.instant(),
+            clock: clock.clone(),
+            peers: Mutex::default(),
+            vote_began: OnceLock::new(),
+        }
+    }
+
+    fn readings(&self) -> Vec<ClockReading> {
+        lock(&self.peers).values().map(|peer| peer.reading).collect()
+    }
+
+    /// How long this process has been running by the steady clock, in whole microseconds.
+    pub fn uptime(&self) -> Duration {
+        let micros = (self.clock.instant() - self.opened_at).as_micros();
+        Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
+    }
+
+    /// Whether this node may exchange data with the peer that gave `reading`, while the local clock
+    /// shows `clock`.
+    pub fn confirms(&self, reading: ClockReading, clock: Timestamp) -> bool {
+        let peer = advanced(reading, self.clock.instant());
+        self.rules.clocks_agree(clock, peer) && self.error(clock).is_none()
+    }
+
+    /// Whether the clock is implausible or outnumbered, or disagrees with that of every peer. A site
+    /// must not settle that.
+    pub fn is_contradicted(&self) -> bool {
+        let clock = self.clock.now();
+        let peers = self.readings();
+        if peers.is_empty() {
+            return !self.rules.is_plausible(clock);
+        }
+        !peers.into_iter().any(|peer| self.confirms(peer, clock))
+    }
+
+    /// See [`Clocks::error`].
+    pub fn error(&self, clock: Timestamp) -> Option<String> {
+        let instant = self.clock.instant();
+        let peers = lock(&self.peers).values().map(|it| advanced(it.reading, instant)).collect();
+        self.rules.error(clock, peers)
+    }
+
+    fn tally(&self, members: &[(Member, MemberState)], me: NodeId) -> ClockTally {
+        let peers = lock(&self.peers);
+        let agreed = peers.values().filter(|peer| peer.agreed).count();
+        let others = members.iter().filter(|(member, state)| state.is_up() && member.id != me);
+        ClockTally {
+            members: members.len(),
+            agreeing: 1 + agreed,
+            disagreeing: peers.len() - agreed,
+            unmeasured: others.filter(|(member, _)| !peers.contains_key(&member.id)).count(),
+        }
+    }
+}
+
+impl Shared {
+    /// The time by which expiry is judged: the clock, or the latest known time while the clock is
+    /// implausible.
+    pub(super) fn now(&self) -> Timestamp {
+        let clock = self.clock.now();
+        if self.clocks.rules.is_plausible(clock) {
+            return clock;
+        }
+        self.knowledge().stamps.totals.known_time()
+    }
+}
+
+/// Judges this node's clock and those of its peers.
+#[derive(Clone, Copy, Debug)]
+pub struct Clocks<'a> {
+    pub(super) store: &'a Store,
+}
+
+impl<'a> Clocks<'a> {
+    fn state(self) -> &'a ClockState {
+        &self.store.shared.clocks
+    }
+
+    /// Records that a peer's clock showed `theirs` half a `round_trip` ago. Returns what it shows
+    /// now, or `None` if the round trip was too slow to tell.
+    #[must_use]
+    pub fn measure(
+        self,
+        peer: NodeId,
+        theirs: Timestamp,
+        round_trip: Duration,
+    ) -> Option<Timestamp> {
+        if round_trip > ROUND_TRIP_MAX {
+            return None;
+        }
+        let ClockState { rules, clock, peers, .. } = self.state();
+        let theirs = theirs.plus(round_trip / 2);
+        let agreed = rules.are_close(theirs, clock.now());
+        lock(peers).insert(peer, PeerClock { reading: (theirs, clock.instant()), agreed });
+        Some(theirs)
+    }
+
+    /// Forgets the clock of a peer that is no longer connected.
+    pub fn forget(self, peer: NodeId) {
+        lock(&self.state().peers).remove(&peer);
+    }
+
+    /// Returns an explanation if the local clock is implausible or outnumbered. The node then
+    /// exchanges no data, confirms nobody's clock and drops no dead records.
+    #[must_use]
+    pub fn error(self) -> Option<String> {
+        self.state().error(self.state().clock.now())
+    }
+
+    /// Decides whether to begin a session with a peer whose clock shows `peer`.
+    ///
+    /// After a start, this waits briefly until enough clocks agree that this one cannot be
+    /// outnumbered. Otherwise two nodes with the same wrong clock could sync before they hear from
+    /// the rest of the `members`.
+    pub async fn await_vote(
+        self,
+        peer: Timestamp,
+        members: &watch::Receiver<Vec<(Member, MemberState)>>,
+    ) -> ClockVote {
+        let state = self.state();
+        let ClockState { rules, clock, .. } = state;
+        if !rules.are_close(peer, clock.now()) {
+            return ClockVote::Failed;
+        }
+        let began = *state.vote_began.get_or_init(|| clock.instant());
+        let may_have_jumped = rules.may_have_jumped(clock.now(), self.high());
+        loop {
+            let tally = state.tally(&members.borrow(), self.store.identity().node);
+            if let Some(vote) = tally.vote(clock.instant() - began, may_have_jumped) {
+                return vote;
+            }
+            // A watch channel wakes its waiters in random order, which the simulator could not replay.
+            tokio::time::sleep(VOTE_POLL).await;
+        }
+    }
+
+    /// Whether to merge a push from a peer whose clock now reads `peer`.
+    #[must_use]
+    pub fn accepts_push(self, peer: Timestamp) -> bool {
+        let state = self.state();
+        let now = state.clock.now();
+        let stamps = self.store.shared.knowledge().stamps;
+        let dating = Dating { rules: state.rules, now, uptime: state.uptime(), stamps: &stamps };
+        // The writes of a fast clock must be restamped first. Until then they would beat the pushed
+        // records, and the push would raise *high*, above which they get their new timestamps.
+        !dating.has_misdated() && state.confirms((peer, state.clock.instant()), now)
+    }
+
+    /// Whether a peer's timestamp is early enough that new writes cannot run out of timestamps.
+    #[must_use]
+    pub fn accepts_timestamp(self, at: Timestamp) -> bool {
+        at < trust::ceiling(self.state().clock.now())
+    }
+
+    /// Returns the time by this node and those of the other voters' `clocks` that agree with it. One
+    /// wrong clock can then neither date a write far ahead nor cut a lifetime short.
+    ///
+    /// # Errors
+    /// Fails if they are fewer than `needed`, or if the local clock is in doubt.
+    pub fn voter_time(
+        self,
+        mut clocks: Vec<Timestamp>,
+        needed: usize,
+    ) -> Result<VoterTime, String> {
+        if let Some(error) = self.error() {
+            return Err(error);
+        }
+        let now = self.state().clock.now();
+        clocks.retain(|clock| self.state().rules.are_close(*clock, now));
+        if 1 + clocks.len() < needed {
+            return Err(
+                "no majority of the voters has a clock within sync.clock_drift_max of this \
+                        node's; check NTP"
+                    .to_owned(),
+            );
+        }
+        let earliest = clocks.iter().copied().fold(now, Ord::min);
+        let latest = clocks.iter().copied().fold(now, Ord::max);
+        let date = if clocks.is_empty() { self.lone_date()? } else { latest };
+        Ok(VoterTime { earliest, latest, date })
+    }
+
+    /// Judges the clock for a write that cannot be dated again, and that no other voter's clock vouches
+    /// for. Returns its date, which moves *high* no further than a local write would.
+    ///
+    /// # Errors
+    /// Fails if a peer contradicts the clock and none confirms it.
+    pub fn lone_date(self) -> Result<Timestamp, String> {
+        let Shared { clock, settings, .. } = &*self.store.shared;
+        let (now, stamps) = (clock.now(), self.store.shared.knowledge().stamps);
+        // The last peer that confirmed the clock counts even if it is gone.
+        let mut readings = self.state().readings();
+        readings.extend(stamps.peer_clock);
+        if readings.iter().any(|reading| self.state().confirms(*reading, now)) {
+            return Ok(now);
+        }
+        if !readings.is_empty() {
+            return Err(
+                "this node is the only voter, and its clock differs from that of its peers \
+                        by more than sync.clock_drift_max; check NTP"
+                    .to_owned(),
+            );
+        }
+        let Belief { time, has_had_peer, .. } = stamps.totals.belief;
+        let may_meet_peer = settings.cluster.is_some() && has_had_peer;
+        Ok(if may_meet_peer { time.max(stamps.totals.high).min(now) } else { now })
+    }
+
+    /// A time that has certainly been reached, even if clocks have been ahead for less than
+    /// `storage.tombstones_kept`. Use it to decide what can be forgotten for good.
+    #[must_use]
+    pub fn believed_time(self) -> Timestamp {
+        self.store.shared.knowledge().stamps.totals.belief.time
+    }
+
+    /// Whether this node has ever had a session with another member.
+    #[must_use]
+    pub fn has_had_peer(self) -> bool {
+        self.store.shared.knowledge().stamps.totals.belief.has_had_peer
+    }
+
+    /// The greatest timestamp this node has received from a peer or may have sent to one.
+    #[must_use]
+    pub fn high(self) -> Timestamp {
+        self.store.shared.knowledge().stamps.totals.high
+    }
+
+    /// How far [`Self::high`] is ahead of the clock, if that exceeds the drift that nodes tolerate.
+    #[must_use]
+    pub fn high_ahead(self) -> Option<Duration> {
+        let ahead = self.high().since(self.store.shared.now());
+        if ahead > self.state().rules.drift_max { Some(ahead) } else { None }
+    }
+}

@@ -1,0 +1,92 @@
+//! This node's copy of the [`SystemSet`], which is stored as a single meta entry.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, watch};
+
+use super::engine::Engine;
+use super::families::meta::{self, SYSTEM, decode, encode};
+use super::{StorageError, Store, WriteError};
+use crate::model::{NodeId, Timestamp};
+use crate::proto::system::{MEMBER_REVOCATIONS_MAX, SystemSet, TokenId};
+
+/// What [`StoredSystemSet`] keeps in memory.
+pub(super) struct SystemState {
+    current: watch::Sender<Arc<SystemSet>>,
+    /// A change is made outside the writer, so two at once would overwrite each other.
+    turn: Mutex<()>,
+}
+
+impl SystemState {
+    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+        let set = meta::get(engine, SYSTEM)?.unwrap_or_default();
+        Ok(Self { current: watch::Sender::new(Arc::new(set)), turn: Mutex::default() })
+    }
+}
+
+/// Reads and changes the [`SystemSet`].
+#[derive(Clone, Copy, Debug)]
+pub struct StoredSystemSet<'a> {
+    pub(super) store: &'a Store,
+}
+
+impl StoredSystemSet<'_> {
+    /// The system set as of the last commit.
+    #[must_use]
+    pub fn current(self) -> Arc<SystemSet> {
+        self.store.shared.system.current.borrow().clone()
+    }
+
+    /// Subscribes to committed changes of the system set.
+    #[must_use]
+    pub fn watch(self) -> watch::Receiver<Arc<SystemSet>> {
+        self.store.shared.system.current.subscribe()
+    }
+
+    /// Calls `change` with the system set and the current time, and returns its result once the new
+    /// set is durable. Dropping the future may lose the change.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn change<T>(
+        self,
+        change: impl FnOnce(&mut SystemSet, Timestamp) -> T,
+    ) -> Result<T, WriteError> {
+        let _turn = self.store.shared.system.turn.lock().await;
+        let old = self.current();
+        let mut set = (*old).clone();
+        let result = change(&mut set, self.store.shared.now());
+        if set != *old {
+            let value = encode(&set);
+            // Peers contribute to the set, so make sure the next start can read it.
+            decode::<SystemSet>(SYSTEM, &value)?;
+            self.store.put_meta(SYSTEM, value).await?;
+            self.store.shared.system.current.send_replace(Arc::new(set));
+        }
+        Ok(result)
+    }
+
+    /// Revokes a token unless this node has revoked too many. Returns the time of revocation.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn revoke(self, id: TokenId) -> Result<Result<Timestamp, String>, WriteError> {
+        self.change(|set, now| set.revoke(id, now, MEMBER_REVOCATIONS_MAX)).await
+    }
+
+    /// Merges the part of the system set that the member called `peer` has sent.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn learn(
+        self,
+        theirs: &SystemSet,
+        peer: &str,
+        members: &BTreeSet<NodeId>,
+    ) -> Result<(), WriteError> {
+        let shared = &self.store.shared;
+        let latest = shared.clocks.rules.latest_revocation(shared.clock.now());
+        self.change(|set, _| set.learn(theirs, peer, latest, members)).await
+    }
+}

@@ -1,0 +1,142 @@
+//! The store's part in the quorum, which decides the keys under `strong/`.
+//!
+//! As a [`voter`], this node keeps promises and accepted states. To [`propose`], it makes an
+//! [`attempt`] to apply each [`request`] to a register's [`state`], and publishes the result to its
+//! copy, of which it keeps an [`index`]. See `families::votes` for how votes are stored.
+
+mod attempt;
+mod index;
+mod propose;
+mod request;
+mod state;
+mod voter;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard};
+
+use tokio::sync::Notify;
+
+use super::engine::Engine;
+use super::families::Pending;
+use super::families::records::has_value;
+use super::families::votes::{Standing, read_votes};
+use super::{StorageError, Store, lock};
+use crate::model::{Header, Key, NodeId};
+use crate::proto::quorum::{Register, RosterId, Vote};
+pub use attempt::Made;
+use index::StrongKeys;
+pub use propose::{Decision, StrongAttempt};
+pub use request::{Answer, Refusal, Selection, StrongBatch, StrongRequest, Task, Verdict};
+
+/// The quorum's view of the store: the roster, this node's votes and its copy of the strong keys.
+#[derive(Clone, Copy, Debug)]
+pub struct Votes<'a> {
+    pub(super) store: &'a Store,
+}
+
+impl<'a> Votes<'a> {
+    fn state(self) -> &'a VoteState {
+        &self.store.shared.votes
+    }
+}
+
+/// Everything but the rows, as of the last commit. Reads are answered from here.
+struct CommittedVotes {
+    standing: Standing,
+    all: BTreeMap<Register, Vote>,
+    /// The registers that lack writes which were chosen. Not stored.
+    lost: BTreeSet<Register>,
+}
+
+impl CommittedVotes {
+    fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+        Ok(Self {
+            standing: Standing::load(engine)?,
+            all: read_votes(engine)?,
+            lost: BTreeSet::new(),
+        })
+    }
+
+    fn get(&self, register: Register) -> Vote {
+        self.all.get(&register).copied().unwrap_or_default()
+    }
+
+    fn serves(&self, roster: RosterId, me: NodeId) -> bool {
+        self.standing.roster_id == roster && self.standing.votes(me)
+    }
+}
+
+/// What [`Votes`] keeps in memory.
+pub(super) struct VoteState {
+    committed: Mutex<CommittedVotes>,
+    standing_changed: Notify,
+    keys: StrongKeys,
+}
+
+impl VoteState {
+    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+        let committed = CommittedVotes::load(engine)?;
+        let keys = StrongKeys::load(engine, &committed.standing.roster)?;
+        Ok(Self { committed: committed.into(), standing_changed: Notify::new(), keys })
+    }
+
+    pub fn reload(&self, engine: &dyn Engine) -> Result<(), StorageError> {
+        let committed = CommittedVotes::load(engine)?;
+        self.keys.follow(engine, &committed.standing.roster)?;
+        *self.committed() = committed;
+        self.standing_changed.notify_waiters();
+        Ok(())
+    }
+
+    fn committed(&self) -> MutexGuard<'_, CommittedVotes> {
+        lock(&self.committed)
+    }
+
+    pub fn standing(&self) -> Standing {
+        self.committed().standing.clone()
+    }
+
+    pub fn get(&self, register: Register) -> Vote {
+        self.committed().get(register)
+    }
+
+    /// The registers that this node has a vote for.
+    pub fn registers(&self) -> BTreeSet<Register> {
+        self.committed().all.keys().copied().collect()
+    }
+
+    /// Adds a strong key to the [`index`]. Call this before its record is committed.
+    pub fn index(&self, key: &Key, header: &Header) {
+        self.keys.insert(key, header);
+    }
+
+    /// Shows the changes of a group that has been committed.
+    pub fn publish(&self, engine: &dyn Engine, group: &mut Pending) -> Result<(), StorageError> {
+        // The votes are on disk, so they have to be shown even if the index cannot be built.
+        let indexed = match &group.standing {
+            Some(standing) => self.keys.follow(engine, &standing.roster),
+            None => Ok(()),
+        };
+        let mut votes = self.committed();
+        for (register, vote) in std::mem::take(&mut group.votes) {
+            match vote {
+                Some(vote) => votes.all.insert(register, vote),
+                None => votes.all.remove(&register),
+            };
+        }
+        if let Some(standing) = group.standing.take() {
+            if standing.roster.seed != votes.standing.roster.seed {
+                votes.lost.clear();
+            }
+            votes.standing = standing;
+            self.standing_changed.notify_waiters();
+        }
+        drop(votes);
+        for (key, slot) in &group.records {
+            if key.is_strong() && !has_value(slot.now.as_deref()) {
+                self.keys.remove(key);
+            }
+        }
+        indexed
+    }
+}

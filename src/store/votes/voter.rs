@@ -1,0 +1,339 @@
+//! This node as a voter: it answers questions, follows the roster and fetches the registers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Votes;
+use crate::proto::quorum::{
+    Ballot, Page, Proposal, Question, Register, Reply, Roster, RosterId, Topic, Vote, VoterStatus,
+};
+use crate::store::families::Group;
+use crate::store::families::votes::{START, Standing};
+use crate::store::{StorageError, Store, WriteError};
+
+/// A voter stops answering once its replies have this size. The last one can add a page.
+const REPLIES_BYTES_MAX: usize = 2 << 20;
+/// A page ends once it has this size.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+impl Votes<'_> {
+    /// The standing as of the last commit.
+    #[must_use]
+    pub fn standing(self) -> Standing {
+        self.state().standing()
+    }
+
+    /// Waits until the standing satisfies `is_awaited`, and returns it. Cancel safe.
+    pub async fn await_standing(self, is_awaited: impl Fn(&Standing) -> bool) -> Standing {
+        loop {
+            let changed = self.state().standing_changed.notified();
+            let standing = self.standing();
+            if is_awaited(&standing) {
+                return standing;
+            }
+            changed.await;
+        }
+    }
+
+    /// Stores `roster` if it replaces the current one.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn learn_roster(self, roster: Roster) -> Result<(), WriteError> {
+        if !roster.replaces(&self.standing().roster) {
+            return Ok(());
+        }
+        self.store.run(None, move |group| Ok(group.learn_roster(roster)?)).await
+    }
+
+    /// Stores the first roster of a generation that this node founds, unless another generation has
+    /// replaced the one in `before`.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn begin_founding(self, before: &Roster, roster: Roster) -> Result<(), WriteError> {
+        let generation = |it: &Roster| (it.exists(), it.lineage, it.generation);
+        let before = generation(before);
+        let job = self.store.run(None, move |group| {
+            if generation(&group.standing().roster) == before {
+                group.store_roster(roster)?;
+            }
+            Ok(())
+        });
+        job.await
+    }
+
+    /// Returns a number that is higher than any that an earlier process on this disk has got.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn count_start(self) -> Result<u64, WriteError> {
+        let job = self.store.run(None, |group| {
+            // The clock helps if the disk has been set back.
+            let start = group.meta::<u64>(START)?.unwrap_or_default().saturating_add(1);
+            let start = start.max(group.now.micros() / 1_000_000);
+            group.put_meta(START, &start);
+            group.batch.changes.must_sync = true;
+            Ok(start)
+        });
+        job.await
+    }
+
+    /// Answers questions as a voter, once the votes are durable. If the replies would not fit in a
+    /// frame, it answers only the first ones.
+    pub async fn answer(self, questions: Vec<Question>) -> Vec<Reply> {
+        let has_list = questions.iter().any(|it| matches!(it.topic, Topic::Registers(_)));
+        let look_up = move |store: &Store| {
+            let (mut looked_up, mut bytes) = (Vec::new(), 0);
+            for question in questions {
+                let reply = store.votes().look_up(&question);
+                bytes += reply.as_ref().map_or(0, Reply::size);
+                looked_up.push((question, reply));
+                if bytes >= REPLIES_BYTES_MAX {
+                    break;
+                }
+            }
+            looked_up
+        };
+        let looked_up =
+            if has_list { self.store.blocking(look_up).await } else { look_up(self.store) };
+        if looked_up.iter().all(|(_, reply)| reply.is_some()) {
+            return looked_up.into_iter().filter_map(|(_, reply)| reply).collect();
+        }
+        let count = looked_up.len();
+        let voted = self.store.run(None, move |group| {
+            let (mut replies, mut bytes) = (Vec::new(), 0);
+            for (question, reply) in looked_up {
+                let reply = reply.unwrap_or_else(|| group.vote(&question).unwrap_or(Reply::Unable));
+                bytes += reply.size();
+                replies.push(reply);
+                if bytes >= REPLIES_BYTES_MAX {
+                    break;
+                }
+            }
+            Ok(replies)
+        });
+        voted.await.unwrap_or_else(|_| vec![Reply::Unable; count])
+    }
+
+    /// Returns this node's vote, and how many of the register's writes its copy had seen before.
+    #[must_use]
+    pub fn vote(self, roster: &Roster, register: Register) -> (Vote, u64) {
+        let seen = self.seen(roster, register);
+        (self.state().committed().get(register), seen)
+    }
+
+    /// Returns the whole state that this node has accepted for `register`.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn accepted(self, register: Register) -> Result<Option<Proposal>, WriteError> {
+        self.store.run(None, move |group| Ok(group.accepted(register)?)).await
+    }
+
+    /// Returns the ballot that this node has accepted for each register.
+    #[must_use]
+    pub fn accepted_ballots(self) -> BTreeMap<Register, Ballot> {
+        let votes = self.state().committed();
+        votes.all.iter().filter_map(|(register, vote)| Some((*register, vote.accepted?))).collect()
+    }
+
+    /// Returns the registers whose vote and copy do not have the same writes, with their ballots.
+    #[must_use]
+    pub fn unsettled(self) -> BTreeMap<Register, Option<Ballot>> {
+        let context = self.store.sessions().context();
+        let votes = self.state().committed();
+        let mut unsettled = BTreeMap::new();
+        for register in Register::for_keys() {
+            let Vote { accepted, head, .. } = votes.get(register);
+            let is_ahead = head.writes().is_some_and(|writes| !context.covers(writes));
+            let is_behind = head.count() < context.last(votes.standing.roster.actor(register));
+            if is_ahead || is_behind || votes.lost.contains(&register) {
+                unsettled.insert(register, accepted);
+            }
+        }
+        unsettled
+    }
+
+    /// Notes whether a register lacks writes that were chosen. Returns whether that is news.
+    #[must_use]
+    pub fn note_lost(self, register: Register, is_lost: bool) -> bool {
+        let lost = &mut self.state().committed().lost;
+        if is_lost { lost.insert(register) } else { lost.remove(&register) }
+    }
+
+    /// The number of registers that lack writes which were chosen.
+    #[must_use]
+    pub fn lost_registers(self) -> usize {
+        self.state().committed().lost.len()
+    }
+
+    /// Takes over the states of a page that are newer than this node's. A voter that is already
+    /// serving the roster ignores them, since a page could go back on a promise.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn take_page(self, roster: RosterId, page: Page) -> Result<(), WriteError> {
+        let job = self.store.run(None, move |group| {
+            if group.may_fetch(roster) {
+                for (register, state) in &page.proposals {
+                    group.adopt(*register, state)?;
+                }
+            }
+            Ok(())
+        });
+        job.await
+    }
+
+    /// Starts to vote under `roster`. Call this once all registers have been fetched.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn start_voting(self, roster: RosterId) -> Result<(), WriteError> {
+        let job = self.store.run(None, move |group| {
+            if group.may_fetch(roster) {
+                let standing = group.standing();
+                group.store_standing(Standing { ready: standing.roster.epoch, ..standing });
+            }
+            Ok(())
+        });
+        job.await
+    }
+
+    /// Returns how many of a register's writes this node's copy has seen, at least.
+    fn seen(self, roster: &Roster, register: Register) -> u64 {
+        self.store.shared.knowledge().context.last(roster.actor(register))
+    }
+
+    /// Answers a question that needs no commit, and so does not have to wait for the writer.
+    fn look_up(self, question: &Question) -> Option<Reply> {
+        let me = self.store.shared.identity.node;
+        match &question.topic {
+            Topic::Read(register) => {
+                let seen = self.seen(&self.standing().roster, *register);
+                let votes = self.state().committed();
+                let shown = Reply::Shown(votes.get(*register).show(seen), None);
+                Some(if votes.serves(question.roster, me) { shown } else { Reply::Unable })
+            }
+            Topic::Registers(prefix) => {
+                // A context from after the votes were read could hide a write that a list must show.
+                let context = self.store.shared.knowledge().context.clone();
+                let votes = self.state().committed();
+                if !votes.serves(question.roster, me) {
+                    return Some(Reply::Unable);
+                }
+                let mut registers = BTreeSet::new();
+                for (register, vote) in &votes.all {
+                    if vote.head.writes().is_some_and(|writes| !context.covers(writes)) {
+                        registers.insert(*register);
+                    }
+                }
+                drop(votes);
+                // A write that was published before the context was read is in the copy now.
+                registers.extend(self.state().keys.registers(prefix));
+                Some(Reply::Registers(registers.into_iter().collect()))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Group<'_> {
+    fn vote(&mut self, question: &Question) -> Result<Reply, StorageError> {
+        let standing = self.standing();
+        let Standing { roster, roster_id, ready } = &standing;
+        if question.topic == Topic::Status {
+            // Nobody may count on a node that is leaving, although it votes until it stops.
+            if self.shared.admission.is_leaving() {
+                return Ok(Reply::Unable);
+            }
+            let votes_lost = !self.shared.votes.committed().lost.is_empty();
+            return Ok(Reply::Status(VoterStatus {
+                roster: *roster_id,
+                ready: *ready,
+                votes_lost,
+            }));
+        }
+        if *roster_id != question.roster {
+            return Ok(Reply::Unable);
+        }
+        match &question.topic {
+            Topic::Fetch { from, known } => self.page(*from, known).map(Reply::Page),
+            _ if !standing.votes(self.shared.identity.node) => Ok(Reply::Unable),
+            Topic::Prepare { register, ballot, known } if roster.has_made(*ballot) => {
+                let mut vote = self.load_vote(*register);
+                if !vote.promise(*ballot) {
+                    return Ok(Reply::Refused(vote.promised));
+                }
+                let state = if vote.accepted > *known { self.accepted(*register)? } else { None };
+                self.store_vote(*register, vote);
+                let seen = self.context.last(roster.actor(*register));
+                Ok(Reply::Shown(vote.show(seen), state.map(Box::new)))
+            }
+            Topic::Accept(register, proposal) if roster.has_made(proposal.ballot) => {
+                let old = self.load_vote(*register);
+                let mut vote = old;
+                let reply = vote.accept(proposal);
+                if vote != old {
+                    self.store_accepted(*register, vote, proposal)?;
+                }
+                Ok(reply)
+            }
+            _ => Ok(Reply::Unable),
+        }
+    }
+
+    fn page(&mut self, from: Register, known: &[(Register, Ballot)]) -> Result<Page, StorageError> {
+        let known: BTreeMap<_, _> = known.iter().copied().collect();
+        let mut page = Page { proposals: Vec::new(), next: None };
+        let mut bytes = 0;
+        for register in self.voted_registers().split_off(&from) {
+            if bytes >= PAGE_BYTES_MAX {
+                page.next = Some(register);
+                break;
+            }
+            if self.load_vote(register).accepted > known.get(&register).copied()
+                && let Some(state) = self.accepted(register)?
+            {
+                bytes += state.size();
+                page.proposals.push((register, state));
+            }
+        }
+        Ok(page)
+    }
+
+    fn learn_roster(&mut self, roster: Roster) -> Result<(), StorageError> {
+        if roster.replaces(&self.standing().roster) { self.store_roster(roster) } else { Ok(()) }
+    }
+
+    fn store_roster(&mut self, roster: Roster) -> Result<(), StorageError> {
+        let Standing { roster: old, mut ready, .. } = self.standing();
+        let me = self.shared.identity.node;
+        let is_same_generation = roster.seed == old.seed;
+        let keeps_votes = if roster.epoch == 0 {
+            // The founder is about to fetch them.
+            ready = 0;
+            roster.secret == old.secret
+        } else if roster.epoch == 1 && old.seat(me).is_some() && is_same_generation {
+            // This node is the founder, and has restarted the registers.
+            ready = 1;
+            true
+        } else {
+            is_same_generation && old.is_founded() && roster.names(me)
+        };
+        if !keeps_votes {
+            ready = 0;
+            for register in self.voted_registers() {
+                // Half of the votes must not be committed.
+                self.drop_vote(register).inspect_err(|error| self.batch.fail(error.clone()))?;
+            }
+        }
+        self.store_standing(Standing::new(roster, ready));
+        Ok(())
+    }
+
+    /// Whether this node has the given roster, but does not vote under it.
+    fn may_fetch(&self, roster: RosterId) -> bool {
+        let standing = self.standing();
+        standing.roster_id == roster && !standing.votes(self.shared.identity.node)
+    }
+}
