@@ -126,6 +126,8 @@ pub struct Write {
 }
 
 /// A write that was accepted and is durable.
+///
+/// A register keeps only the smaller [`Receipt`], because whatever it remembers travels to all voters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     /// The new record's header.
@@ -135,6 +137,14 @@ pub struct Written {
     /// The patched value. A retry may omit it if it is large.
     #[serde(skip)]
     pub patched: Option<Bytes>,
+}
+
+impl Written {
+    /// Describes the write with `header`, which has `replaced` a live value or none.
+    pub(super) fn new(header: &Header, replaced: Option<&Header>, patched: Option<Bytes>) -> Self {
+        let previous = replaced.map(|old| (old.version.uuid, old.version.timestamp));
+        Self { header: header.clone(), previous, patched }
+    }
 }
 
 impl From<Written> for Receipt {
@@ -166,6 +176,11 @@ impl Txn {
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let operations = self.success.iter().chain(&self.failure).map(Operation::key);
         self.compare.iter().map(|(key, _)| key).chain(operations)
+    }
+
+    /// The operations that run if these conditions have `failed`.
+    pub(super) fn branch(&self, failed: &[u32]) -> &[Operation] {
+        if failed.is_empty() { &self.success } else { &self.failure }
     }
 
     /// The changes in both branches.

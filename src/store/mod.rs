@@ -35,6 +35,7 @@ mod maintenance;
 mod pinned;
 mod read;
 pub mod repair;
+mod replay;
 mod session;
 mod settings;
 mod sites;

@@ -4,8 +4,6 @@
 //! The response is a [`log`] attachment named `uuid, key`, and the log entry points to it so that
 //! the oldest requests can be forgotten first. A transaction's response uses an empty key.
 
-use std::io::Write as _;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -16,9 +14,10 @@ use super::{Group, codec, log, meta, scan_while};
 use crate::model::{Header, Key};
 use crate::store::ask::charge;
 use crate::store::engine::Family;
+use crate::store::replay::{self, RequestId, Screened};
 use crate::store::{
-    CURRENT_BYTES_MAX, Change, Operation, OperationResult, StorageError, Txn, TxnDone, Write,
-    WriteError, Written,
+    CURRENT_BYTES_MAX, Change, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
+    Written,
 };
 
 /// The most value bytes stored with one response. A retry reads the rest from the history.
@@ -30,47 +29,13 @@ pub fn request_key(uuid: Uuid, key: &[u8]) -> Vec<u8> {
     [&[log::ATTACHMENT], uuid.as_bytes().as_slice(), key].concat()
 }
 
-/// The client's uuid, plus a hash of the request that detects reuse of the uuid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RequestId {
-    pub uuid: Uuid,
-    pub fingerprint: [u8; 32],
-}
-
-impl RequestId {
-    pub fn of_write(write: &Write) -> Option<Self> {
-        let request = (&write.key, write.change.essence(), &write.conditions);
-        Some(Self { uuid: write.uuid?, fingerprint: hash_of("kvs 2026-12 write v1", &request) })
-    }
-
-    pub fn of_txn(txn: &Txn) -> Option<Self> {
-        let essence = |operation: &Operation| match operation {
-            Operation::Write(key, change) => Operation::Write(key.clone(), change.essence()),
-            Operation::Get(_) => operation.clone(),
-        };
-        let branch = |operations: &[Operation]| operations.iter().map(essence).collect::<Vec<_>>();
-        let request = (&txn.compare, branch(&txn.success), branch(&txn.failure));
-        Some(Self { uuid: txn.uuid?, fingerprint: hash_of("kvs 2026-12 txn v1", &request) })
-    }
-}
-
-/// Hashes `value`, using `context` for domain separation.
-#[expect(clippy::expect_used, reason = "encoding plain data into a hasher cannot fail")]
-pub fn hash_of(context: &str, value: &impl Serialize) -> [u8; 32] {
-    let mut hasher = std::io::BufWriter::new(blake3::Hasher::new_derive_key(context));
-    let config = bincode::config::standard();
-    bincode::serde::encode_into_std_write(value, &mut hasher, config).expect("plain data");
-    hasher.flush().expect("hashing cannot fail");
-    hasher.get_ref().finalize().into()
-}
-
 /// A response, stored after the fingerprint of its request.
 #[derive(Serialize, Deserialize)]
 #[expect(
     clippy::large_enum_variant,
     reason = "short-lived, and the large variant is the usual one"
 )]
-enum Remembered {
+pub enum Remembered {
     /// Includes the patched value if it is small.
     Write(Written, Option<Bytes>),
     Txn(TxnDone),
@@ -83,30 +48,40 @@ fn decode(raw: &[u8]) -> Result<([u8; 32], Remembered), StorageError> {
 }
 
 impl Group<'_> {
-    /// Fails with [`WriteError::OtherRequest`] if the uuid was used for a different request.
-    fn recall(&mut self, id: &RequestId, key: &[u8]) -> Result<Option<Remembered>, WriteError> {
-        let raw = self.batch.get(Family::Requests, &request_key(id.uuid, key))?;
-        let Some(raw) = raw else { return Ok(None) };
-        let (fingerprint, response) = decode(&raw)?;
-        if fingerprint == id.fingerprint {
-            Ok(Some(response))
-        } else {
-            Err(WriteError::OtherRequest)
-        }
+    /// Calls [`replay::screen`] for a write to `key` or, without a key, for a transaction.
+    pub fn screen<'c>(
+        &mut self,
+        id: Option<&RequestId>,
+        key: Option<&Key>,
+        changes: impl IntoIterator<Item = &'c Change>,
+    ) -> Result<Screened<Remembered>, WriteError> {
+        let first = match id {
+            Some(id) => self.recall(id, key)?,
+            None => None,
+        };
+        replay::screen(id, first, || self.admit(changes))
     }
 
-    /// Whether the request has already written `key` or, without a key, run as a transaction.
-    pub fn remembers(&mut self, id: &RequestId, key: Option<&Key>) -> Result<bool, WriteError> {
-        Ok(self.recall(id, key.map(Key::as_bytes).unwrap_or_default())?.is_some())
+    /// Whether any request with this uuid has written `key` or, without a key, run as a transaction.
+    pub fn remembers(&mut self, id: &RequestId, key: Option<&Key>) -> Result<bool, StorageError> {
+        Ok(self.recall(id, key)?.is_some())
     }
 
-    /// Returns the original response if `write` is a retry.
-    pub fn replay_write(
+    fn recall(
         &mut self,
         id: &RequestId,
+        key: Option<&Key>,
+    ) -> Result<Option<([u8; 32], Remembered)>, StorageError> {
+        let at = request_key(id.uuid, key.map(Key::as_bytes).unwrap_or_default());
+        self.batch.get(Family::Requests, &at)?.map(|raw| decode(&raw)).transpose()
+    }
+
+    /// Completes the original `response` for a retry of `write`.
+    pub fn replay_write(
+        &mut self,
+        response: Remembered,
         write: &Write,
-    ) -> Result<Option<Written>, WriteError> {
-        let Some(response) = self.recall(id, write.key.as_bytes())? else { return Ok(None) };
+    ) -> Result<Written, WriteError> {
         let Remembered::Write(written, mut patched) = response else {
             return Err(WriteError::OtherRequest);
         };
@@ -117,15 +92,14 @@ impl Group<'_> {
         {
             patched = Some(self.value(&write.key, &version)?);
         }
-        Ok(Some(Written { patched, ..written }))
+        Ok(Written { patched, ..written })
     }
 
-    /// Returns the original response if `txn` is a retry, without values that have since left the
-    /// history.
-    pub fn replay_txn(&mut self, id: &RequestId, txn: &Txn) -> Result<Option<TxnDone>, WriteError> {
-        let Some(response) = self.recall(id, &[])? else { return Ok(None) };
+    /// Completes the original `response` for a retry of `txn`, without values that have since left
+    /// the history.
+    pub fn replay_txn(&mut self, response: Remembered, txn: &Txn) -> Result<TxnDone, WriteError> {
         let Remembered::Txn(mut done) = response else { return Err(WriteError::OtherRequest) };
-        let operations = if done.failed.is_empty() { &txn.success } else { &txn.failure };
+        let operations = txn.branch(&done.failed);
         let mut bytes_left = txn.content_bytes_max;
         for (operation, result) in operations.iter().zip(&mut done.results) {
             let Some(entry) = result.entry_mut() else { continue };
@@ -136,7 +110,7 @@ impl Group<'_> {
                 entry.body = Some(self.value(operation.key(), &version)?);
             }
         }
-        Ok(Some(done))
+        Ok(done)
     }
 
     /// Matches by content, because a touch replaces the version but keeps the value.

@@ -9,14 +9,14 @@ use uuid::Uuid;
 use super::request::{Answer, StrongBatch, StrongRequest, Task, Verdict};
 use super::state::{Mark, Remembered, State, size};
 use crate::model::patch::Allowance;
-use crate::model::{Condition, Content, Dot, Key, NodeId, Receipt, Record, Timestamp};
+use crate::model::{Content, Dot, Key, NodeId, Record, Timestamp};
 use crate::proto::quorum::{Register, Roster, STRONG_VALUE_BYTES_MAX};
 use crate::store::ask::charge;
 use crate::store::clocks::VoterTime;
 use crate::store::families::identity::Identity;
 use crate::store::families::records::NewValue;
-use crate::store::families::requests::RequestId;
 use crate::store::families::stored::{Body, Marks, Stored};
+use crate::store::replay::{self, RequestId, Screened};
 use crate::store::write::decide::{self, Budget, Stamp};
 use crate::store::{
     Change, Entry, Operation, OperationResult, Shared, StorageError, Txn, TxnDone, Write,
@@ -66,12 +66,6 @@ fn stored(Record { header, body }: &Record) -> Stored {
 
 fn entry(Record { header, body }: &Record) -> Box<Entry> {
     Box::new(Entry { header: header.clone(), body: Some(body.clone()) })
-}
-
-/// Returns the date in a version 7 uuid.
-fn date_of(uuid: Uuid) -> Option<Timestamp> {
-    let (seconds, nanos) = uuid.get_timestamp()?.to_unix();
-    (uuid.get_version_num() == 7).then(|| Timestamp::ZERO.plus(Duration::new(seconds, nanos)))
 }
 
 /// Returns a verdict without the values that are too large to keep.
@@ -221,21 +215,43 @@ impl<'a> Attempt<'a> {
         key: Option<&Key>,
         decide: impl FnOnce(&mut Self) -> Result<Verdict, WriteError>,
     ) -> Result<Verdict, WriteError> {
-        let Some(RequestId { uuid, fingerprint }) = id else { return decide(self) };
-        let hash = fingerprint.first_chunk().copied().unwrap_or_default();
-        if let Some(first) = self.state.recall(uuid, key)? {
-            if first.request != hash {
-                return Err(WriteError::OtherRequest);
+        let first = match &id {
+            Some(id) => {
+                self.state.recall(id.uuid, key)?.map(|first| (first.request, first.verdict))
             }
-            return Ok(self.refill(&request.task, first.verdict)?);
+            None => None,
+        };
+        let date = id.as_ref().and_then(RequestId::date);
+        let screened = replay::screen(id.as_ref(), first, || {
+            if id.is_some() {
+                self.check_uuid_date(date)?;
+            }
+            if request.is_admitted { Ok(()) } else { Err(WriteError::ReadOnly) }
+        });
+        if let Screened::Retry(verdict) = screened? {
+            return Ok(self.refill(&request.task, verdict)?);
         }
+        let verdict = decide(self)?;
+        if let Some(RequestId { uuid, fingerprint, .. }) = id {
+            let response = Remembered {
+                date: date.unwrap_or(self.time.latest),
+                is_version_7: date.is_some(),
+                request: fingerprint.first_chunk().copied().unwrap_or_default(),
+                verdict: slim(&verdict),
+            };
+            self.state.remember(uuid, key, &response);
+        }
+        Ok(verdict)
+    }
+
+    /// Rejects an unknown uuid that the register may have forgotten, or could not afford to forget.
+    fn check_uuid_date(&mut self, date: Option<Timestamp>) -> Result<(), WriteError> {
         let horizon = self.shared.clocks.rules.fastest(self.time.latest);
         let forgotten = &mut self.state.head.forgotten;
         if *forgotten > horizon {
             // The clocks were ahead. Every uuid would be turned away until they have caught up.
             *forgotten = self.time.earliest;
         }
-        let date = date_of(uuid);
         if date.is_some_and(|date| date <= *forgotten) {
             return Err(WriteError::UuidForgotten);
         }
@@ -243,15 +259,7 @@ impl<'a> Attempt<'a> {
         if date > Some(horizon) {
             return Err(WriteError::UuidAhead);
         }
-        let verdict = decide(self)?;
-        let response = Remembered {
-            date: date.unwrap_or(self.time.latest),
-            is_version_7: date.is_some(),
-            request: hash,
-            verdict: slim(&verdict),
-        };
-        self.state.remember(uuid, key, &response);
-        Ok(verdict)
+        Ok(())
     }
 
     /// Puts back the values that [`slim`] has removed, if the state still has them.
@@ -268,7 +276,7 @@ impl<'a> Attempt<'a> {
                 receipt.patched = body(key, receipt.uuid)?;
             }
             (Task::Txn { txn, .. }, Verdict::Ran(done)) => {
-                let operations = if done.failed.is_empty() { &txn.success } else { &txn.failure };
+                let operations = txn.branch(&done.failed);
                 for (operation, result) in operations.iter().zip(&mut done.results) {
                     if let Some(entry) = result.entry_mut().filter(|entry| entry.body.is_none()) {
                         entry.body = body(operation.key(), entry.header.version.uuid)?;
@@ -308,20 +316,19 @@ impl<'a> Attempt<'a> {
     }
 
     fn write(&mut self, request: &StrongRequest, write: &Write) -> Result<Verdict, WriteError> {
-        check_request(request, write.uuid, &write.conditions)?;
         let old = self.load(&write.key, write.uuid)?;
         let stamp = self.stamp(write.uuid, request.origin);
         let mut work_bytes = PATCH_WORK_BYTES;
         let record = self.draft(old.as_ref(), write.clone(), &stamp, &mut work_bytes)?;
-        let receipt = Receipt::from(Written {
-            header: record.header.clone(),
-            previous: old.as_ref().map(|it| (it.header.version.uuid, it.header.version.timestamp)),
-            patched: matches!(write.change, Change::Patch(_)).then(|| record.body.clone()),
-        });
+        let patched = match write.change {
+            Change::Patch(_) => Some(record.body.clone()),
+            _ => None,
+        };
+        let written = Written::new(&record.header, old.as_ref().map(|old| &old.header), patched);
         let drafts = vec![(write.key.clone(), old, record)];
         self.check_room(&drafts)?;
         self.store(drafts);
-        Ok(Verdict::Written(receipt))
+        Ok(Verdict::Written(written.into()))
     }
 
     fn txn(
@@ -330,7 +337,6 @@ impl<'a> Attempt<'a> {
         txn: &Txn,
         must_hold: bool,
     ) -> Result<Verdict, WriteError> {
-        check_request(request, txn.uuid, txn.compare.iter().map(|(_, condition)| condition))?;
         let budget = &mut Budget::new(self.shared.settings.compared_bytes_max, None);
         let mut failed = Vec::new();
         for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
@@ -343,7 +349,7 @@ impl<'a> Attempt<'a> {
             return Err(WriteError::PreconditionFailed { current: None });
         }
 
-        let operations = if failed.is_empty() { &txn.success } else { &txn.failure };
+        let operations = txn.branch(&failed);
         let mut stamp = self.stamp(txn.uuid, request.origin);
         let mut work_bytes = PATCH_WORK_BYTES;
         let mut bytes_left = txn.content_bytes_max.min(RETURNED_BYTES_MAX);
@@ -484,18 +490,4 @@ impl<'a> Attempt<'a> {
             self.made.records.push((key, record));
         }
     }
-}
-
-fn check_request<'c>(
-    request: &StrongRequest,
-    uuid: Option<Uuid>,
-    conditions: impl IntoIterator<Item = &'c Condition>,
-) -> Result<(), WriteError> {
-    if !request.is_admitted {
-        return Err(WriteError::ReadOnly);
-    }
-    if uuid.is_some_and(|uuid| conditions.into_iter().any(|condition| condition.expects(uuid))) {
-        return Err(WriteError::OtherRequest);
-    }
-    Ok(())
 }

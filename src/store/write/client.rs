@@ -3,18 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use uuid::Uuid;
 
 use super::decide::{self, Budget, Stamp};
-use crate::model::{Condition, Content, Key, Timestamp};
+use crate::model::{Condition, Content, Key};
 use crate::store::ask::charge;
 use crate::store::families::Group;
 use crate::store::families::records::{Draft, NewValue};
-use crate::store::families::requests::RequestId;
 use crate::store::families::stored::{Body, Marks, Stored};
+use crate::store::replay::{RequestId, Screened};
 use crate::store::{
     Change, Entry, Operation, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
     Written,
@@ -29,18 +28,11 @@ impl Group<'_> {
         budget: &mut Budget<'_>,
     ) -> Result<Option<Written>, WriteError> {
         let Write { key, change, conditions, .. } = write;
-        // A retry changes nothing, so it succeeds even while new writes are rejected.
-        if let Some(id) = id
-            && let Some(written) = self.replay_write(id, write)?
-        {
-            return Ok(Some(written));
+        if let Screened::Retry(response) = self.screen(id, Some(key), [change])? {
+            return self.replay_write(response, write).map(Some);
         }
-        self.admit([change])?;
         if let Some(id) = id {
-            if conditions.iter().any(|condition| condition.expects(id.uuid)) {
-                return Err(WriteError::OtherRequest);
-            }
-            self.reject_generated_uuid(key, id.uuid)?;
+            self.reject_generated_uuid(key, id)?;
         }
         let compares = conditions.iter().any(|condition| budget.needs_value(condition));
         let current = self.load(key, |live| compares || change.needs_value(&live.header))?;
@@ -50,12 +42,9 @@ impl Group<'_> {
         let stamp = self.stamp(write.uuid, false);
         let decision = decide::decide(current.as_deref(), write, &stamp, budget);
         let Some(draft) = self.attach_value(key, decision)? else { return Ok(None) };
-        let previous = current.filter(|old| old.is_live(self.now)).map(|old| old.header.version);
-        let written = Written {
-            header: draft.header.clone(),
-            previous: previous.map(|version| (version.uuid, version.timestamp)),
-            patched: patched_value(change, &draft),
-        };
+        let replaced =
+            current.as_deref().filter(|old| old.is_live(self.now)).map(|old| &old.header);
+        let written = Written::new(&draft.header, replaced, patched_value(change, &draft));
         self.put_local(key, draft, write.kind());
         if let Some(id) = id {
             self.remember_write(id, key, &written);
@@ -70,15 +59,8 @@ impl Group<'_> {
         id: Option<&RequestId>,
         budget: &mut Budget<'_>,
     ) -> Result<Option<TxnDone>, WriteError> {
-        if let Some(id) = id
-            && let Some(done) = self.replay_txn(id, txn)?
-        {
-            return Ok(Some(done));
-        }
-        self.admit(txn.changes())?;
-        if id.is_some_and(|id| txn.compare.iter().any(|(_, condition)| condition.expects(id.uuid)))
-        {
-            return Err(WriteError::OtherRequest);
+        if let Screened::Retry(response) = self.screen(id, None, txn.changes())? {
+            return self.replay_txn(response, txn).map(Some);
         }
         let mut failed = Vec::new();
         for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
@@ -89,7 +71,7 @@ impl Group<'_> {
             }
         }
 
-        let operations = if failed.is_empty() { &txn.success } else { &txn.failure };
+        let operations = txn.branch(&failed);
         let (mut stamp, mut bytes_left) = (self.stamp(txn.uuid, true), txn.content_bytes_max);
         let (mut drafts, mut order, mut results) = (BTreeMap::new(), Vec::new(), Vec::new());
         for (index, operation) in operations.iter().enumerate() {
@@ -101,10 +83,11 @@ impl Group<'_> {
             };
             assert!(!drafts.contains_key(key), "{key} is written twice in one transaction");
             if let Some(id) = id {
+                // The transaction is new, so another request has written the key with this uuid.
                 if self.remembers(id, Some(key))? {
                     return Err(WriteError::OtherRequest);
                 }
-                self.reject_generated_uuid(key, id.uuid)?;
+                self.reject_generated_uuid(key, id)?;
             }
             let current = self.load(key, |live| change.needs_value(&live.header))?;
             let decision = decide::apply(current.as_deref(), change, &stamp, budget);
@@ -172,7 +155,7 @@ impl Group<'_> {
     }
 
     /// Calls `Shared::admit` with the mode as of this group.
-    pub(super) fn admit<'c>(
+    pub fn admit<'c>(
         &self,
         changes: impl IntoIterator<Item = &'c Change>,
     ) -> Result<(), WriteError> {
@@ -238,15 +221,13 @@ impl Group<'_> {
 
     /// Rejects a client's uuid if this node generated it for a version of `key` that it still
     /// stores. A swap could not tell the two versions apart.
-    fn reject_generated_uuid(&mut self, key: &Key, uuid: Uuid) -> Result<(), WriteError> {
+    fn reject_generated_uuid(&mut self, key: &Key, id: &RequestId) -> Result<(), WriteError> {
         let Some(current) = self.current(key)? else { return Ok(()) };
-        let clashes = |stored: &Stored| stored.header.version.uuid == uuid && !stored.marks.named;
+        let clashes =
+            |stored: &Stored| stored.header.version.uuid == id.uuid && !stored.marks.named;
         // Generated uuids are version 7 and contain the time of the write, so most client uuids
         // need no history search.
-        let time = uuid.get_timestamp().filter(|_| uuid.get_version_num() == 7);
-        let may_be_older = time.map(|time| time.to_unix()).is_some_and(|(secs, nanos)| {
-            Timestamp::ZERO.plus(Duration::new(secs, nanos)) <= current.header.version.timestamp
-        });
+        let may_be_older = id.date().is_some_and(|date| date <= current.header.version.timestamp);
         if clashes(&current)
             || (may_be_older && self.find_version(key, &current, clashes)?.is_some())
         {
@@ -278,7 +259,7 @@ impl Change {
 impl Txn {
     /// Returns the keys that it has written, each with its name in the audit log.
     pub(in crate::store) fn written(&self, done: &TxnDone) -> Vec<(&'static str, Key)> {
-        let operations = if done.failed.is_empty() { &self.success } else { &self.failure };
+        let operations = self.branch(&done.failed);
         let written = operations.iter().zip(&done.results).filter_map(|step| match step {
             (Operation::Get(_), _) | (_, OperationResult::Deleted(false)) => None,
             (Operation::Write(key, change), _) => Some((change.kind(), key.clone())),

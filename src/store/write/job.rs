@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use super::decide::{Budget, Comparison};
 use crate::model::{Condition, Key};
 use crate::store::audit::Author;
-use crate::store::families::requests::RequestId;
 use crate::store::families::{CommitError, Group};
+use crate::store::replay::RequestId;
 use crate::store::{Store, Txn, TxnDone, Write, WriteError, Written};
 
 pub type Reply<T> = oneshot::Sender<Result<T, WriteError>>;

@@ -28,8 +28,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::ask::PATCH_WORK_BYTES;
-use super::families::requests::RequestId;
 use super::families::stored::{Body, Stored};
+use super::replay::RequestId;
 use super::{
     Change, Operation, PatchChange, StorageError, Store, Txn, TxnDone, Write, WriteError, Written,
 };

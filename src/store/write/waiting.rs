@@ -23,7 +23,7 @@ use super::decide::{Budget, Comparison};
 use super::job::{Action, Job, Request, Response, Ticket};
 use crate::model::{Condition, Expected, Key};
 use crate::store::families::Group;
-use crate::store::families::requests::hash_of;
+use crate::store::replay::hash_of;
 use crate::store::{CURRENT_BYTES_MAX, Store, WriteError};
 
 /// How much the writer works on the requests that one job wakes, in bytes of JSON to compare.
