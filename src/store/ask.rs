@@ -101,8 +101,12 @@ impl Change {
 
     /// Returns a patch's `test` operations as a condition.
     pub(crate) fn tests(&self) -> Option<Condition> {
-        let Self::Patch(change) = self else { return None };
-        change.patch.has_test().then(|| Condition::Tests(change.patch.clone(), change.allowance()))
+        match self {
+            Self::Patch(change) if change.patch.has_test() => {
+                Some(Condition::Tests(change.patch.clone(), change.allowance()))
+            }
+            _ => None,
+        }
     }
 
     /// Whether applying this change requires the value of the `live` record.

@@ -137,7 +137,8 @@ impl DiskState {
 
     /// Records the result of a disk check.
     fn update(&mut self, free_bytes: Result<Option<u64>, &StorageError>) {
-        let (was_low, free_bytes_min) = (self.low().is_some(), self.free_bytes_min);
+        let was_low = self.low().is_some();
+        let free_bytes_min = self.free_bytes_min;
         self.checked = match free_bytes {
             Err(_) => Some(Obstacle::Gone),
             Ok(None) => None,
@@ -148,11 +149,11 @@ impl DiskState {
                 let margin = if was_low { free_bytes_min / 8 } else { 0 };
                 let needed = free_bytes_min.saturating_add(margin);
                 self.headroom = free_bytes.saturating_sub(needed);
-                (free_bytes < needed).then_some(Obstacle::Low { free_bytes_min })
+                if free_bytes < needed { Some(Obstacle::Low { free_bytes_min }) } else { None }
             }
         };
         self.metrics.storage_writable.set(self.obstacle().is_none().into());
-        if let Some(low) = self.low().filter(|_| !was_low) {
+        if !was_low && let Some(low) = self.low() {
             tracing::error!("the disk is almost full: {low}");
         } else if was_low && self.checked.is_none() {
             tracing::info!("the disk has room again; accepting writes and merges");
@@ -214,7 +215,8 @@ impl Disk<'_> {
     #[must_use]
     pub fn room(self) -> StorageRoom {
         let engine = self.store.shared.engine.as_ref();
-        let (free_bytes, used_bytes) = (engine.free_bytes(), engine.used_bytes());
+        let free_bytes = engine.free_bytes();
+        let used_bytes = engine.used_bytes();
         StorageRoom {
             writable: self.obstacle().is_none(),
             free_bytes: free_bytes.unwrap_or_default().map(whole_mib),
@@ -242,11 +244,11 @@ impl Maintenance {
     /// Checks the disk periodically until `stop` is cancelled.
     pub async fn watch_disk(self, stop: CancellationToken) {
         while stop.run_until_cancelled(self.store.shared.clock.tick(CHECK_EVERY)).await.is_some() {
-            let check = |store: &Store| {
+            let checked = self.store.blocking(|store| {
                 store.shared.engine.fit_to_disk();
                 store.shared.check_disk()
-            };
-            let checked = self.store.blocking(check).await;
+            });
+            let checked = checked.await;
             let has_problem = checked.is_err() || self.store.shared.engine.damage().is_some();
             if has_problem && self.store.shared.disk().recovering.is_none() {
                 // Any job makes the writer notice the problem and start recovery.

@@ -25,7 +25,8 @@ impl Maintenance {
     /// space would therefore never recover. The sweep drops the dead records themselves.
     pub async fn keep_reclaimed(self, stop: CancellationToken) {
         let work = async {
-            let (mut reclaimed, mut pause) = (None, CHECK_EVERY);
+            let mut reclaimed = None;
+            let mut pause = CHECK_EVERY;
             loop {
                 self.store.shared.clock.tick(pause).await;
                 let is_low = matches!(self.store.disk().obstacle(), Some(Obstacle::Low { .. }));
@@ -39,7 +40,8 @@ impl Maintenance {
                     pause = PAUSE_MAX.min(pause * 2);
                     tracing::warn!(%error, "cannot reclaim disk space; retrying within {pause:?}");
                 } else {
-                    (reclaimed, pause) = (state, CHECK_EVERY);
+                    reclaimed = state;
+                    pause = CHECK_EVERY;
                     // Steady deletes must not keep the node compacting all the time.
                     tokio::time::sleep(PAUSE_MAX.min(self.store.shared.clock.instant() - began))
                         .await;
@@ -54,7 +56,9 @@ impl Maintenance {
         if keys > 0 {
             tracing::warn!(keys, "dropped the history of deleted and expired keys to free space");
         }
-        let compact = move |store: &Store| store.shared.engine.compact(&|| stop.is_cancelled());
-        Ok(self.store.blocking(compact).await?)
+        Ok(self
+            .store
+            .blocking(move |store| store.shared.engine.compact(&|| stop.is_cancelled()))
+            .await?)
     }
 }

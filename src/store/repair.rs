@@ -153,7 +153,9 @@ fn rebuild(
         let digest_key = marker.and_then(|marker| marker.digest_key());
         let mut copy = NewDatabase::new(target, digest_key.unwrap_or_default(), &mut done);
         copy.records(source)?;
-        if let Some(marker) = marker.filter(|_| digest_key.is_some()) {
+        if digest_key.is_some()
+            && let Some(marker) = marker
+        {
             copy.done.kept = copy.judge(source, marker, witness)?;
         }
         if copy.done.kept < least {
@@ -182,7 +184,8 @@ struct NewDatabase<'a> {
 
 impl<'a> NewDatabase<'a> {
     fn new(target: &'a dyn Engine, digest_key: [u8; 32], done: &'a mut Repaired) -> Self {
-        let (batch, element_key) = (Batch::new(target), ElementKey::new(&digest_key));
+        let batch = Batch::new(target);
+        let element_key = ElementKey::new(&digest_key);
         Self {
             target,
             batch,

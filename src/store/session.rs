@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::engine::Engine;
-use super::families::{Group, meta};
+use super::families::meta;
 use super::write::merge::Via;
 use super::{Applied, Shared, StorageError, Store, WriteError, lock};
 use crate::model::{Dot, Header, Key, NodeId, Record, Timestamp};
@@ -93,6 +93,7 @@ impl SyncSessions<'_> {
     pub async fn open(self, peer_clock: Timestamp) -> Result<Option<Opening>, WriteError> {
         let reading = (peer_clock, self.store.shared.clock.instant());
         while self.store.shared.clocks.confirms(reading, self.store.shared.clock.now()) {
+            // Read this first, so that a reopening before the context is copied ends the session too.
             let reopenings = self.store.shared.reopenings.load(Ordering::SeqCst);
             let is_open = self.store.run(None, move |group| Ok(group.confirm_clock(reading)?));
             if is_open.await? {
@@ -104,9 +105,12 @@ impl SyncSessions<'_> {
 
     fn opening(self, reopenings: u64) -> Opening {
         let knowledge = self.store.shared.knowledge();
-        let (stamps, context) = (knowledge.stamps, knowledge.context.clone());
-        let actor = stamps.last.map(|dot| dot.actor);
-        Opening { context, high: stamps.totals.high, actor, reopenings }
+        Opening {
+            context: knowledge.context.clone(),
+            high: knowledge.stamps.totals.high,
+            actor: knowledge.stamps.last.map(|dot| dot.actor),
+            reopenings,
+        }
     }
 
     /// Starts the exchange with a peer that has received `own` and sent `theirs`.
@@ -125,7 +129,8 @@ impl SyncSessions<'_> {
         {
             return Err(ExchangeError::NewActor);
         }
-        let (written, seen) = (self.written(&own.context), self.written(&theirs));
+        let written = self.written(&own.context);
+        let seen = self.written(&theirs);
         let mut witnesses = lock(&self.store.shared.sync.witnesses);
         if witnesses.len() > MEMBERS_MAX {
             witnesses.pop_first();
@@ -330,8 +335,10 @@ impl Exchange {
         outlines: Vec<Outline>,
     ) -> Result<Applied, ExchangeError> {
         let via = Via::Session { seen: self.theirs() };
-        let merge = move |group: &mut Group<'_>| group.merge(records, outlines, &via);
-        let applied = self.store.run(Some("merge"), merge).await?;
+        let applied = self
+            .store
+            .run(Some("merge"), move |group| group.merge(records, outlines, &via))
+            .await?;
         self.let_go += applied.let_go;
         self.check()?;
         Ok(applied.require_all()?)
@@ -343,9 +350,11 @@ impl Exchange {
     /// # Errors
     /// See [`ExchangeError`]. The session is then not whole.
     pub async fn finish(&mut self) -> Result<(), ExchangeError> {
-        let (own, high) = (self.own.clone(), self.their_high);
+        let own = self.own.clone();
+        let high = self.their_high;
         let news = self.theirs.without(&own.context);
         let unite = self.store.run(None, move |group| {
+            // Only the writer reopens storage, so a check outside it could come too early.
             if let Err(error) = own.check(group.shared) {
                 return Ok(Err(error));
             }
@@ -362,8 +371,7 @@ impl Exchange {
 impl Drop for Exchange {
     fn drop(&mut self) {
         if self.let_go > 0 {
-            let (peer, count) = (self.peer, self.let_go);
-            tracing::info!(%peer, count, "removed values that the peer had deleted");
+            tracing::info!(peer = %self.peer, count = self.let_go, "removed values that the peer had deleted");
         }
     }
 }

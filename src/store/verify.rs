@@ -92,7 +92,8 @@ pub(super) mod tests {
 
     /// Returns an engine with entries in every family, and the store's fingerprint.
     pub async fn filled() -> (Arc<Memory>, [u8; 32]) {
-        let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
+        let engine = Arc::new(Memory::default());
+        let clock = Fixed::new(START, 1);
         let opened = Opened::new(engine.clone(), &clock);
         let store = &opened.store;
         let short = |at: &str, seconds: u64| {

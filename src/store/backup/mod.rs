@@ -239,7 +239,8 @@ impl Disk<'_> {
     /// Copies the database into `dir`, verifies the copy and writes the manifest.
     fn fill(self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
         fs::create_dir_all(dir).map_err(at(dir))?;
-        let (database, made_at) = (dir.join(DATABASE_DIR), self.store.shared.clock.now());
+        let database = dir.join(DATABASE_DIR);
+        let made_at = self.store.shared.clock.now();
         self.store.shared.engine.copy_to(&database)?;
         let keys = verified(&database)?;
         let identity = self.store.identity();

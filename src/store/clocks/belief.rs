@@ -56,8 +56,10 @@ impl Belief {
             self.time = self.on_trial;
         }
         if self.on_trial.since(self.time) < STEP_MIN {
-            (self.on_trial, self.lasted) = (clock, Duration::ZERO);
+            self.on_trial = clock;
+            self.lasted = Duration::ZERO;
         }
+        debug_assert!(self.time <= clock, "a time is believed before the clock shows it");
     }
 
     /// Whether `clock` has taken back the time on trial.

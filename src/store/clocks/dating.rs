@@ -144,10 +144,8 @@ impl Dating<'_> {
             // While the clock is still behind the write, the value has had its full lifetime.
             return !self.rules.is_far_ahead(stored.header.version.timestamp, self.now);
         }
-        let (Some(end), Some(expires_at)) = (self.steady_end(stored), stored.header.expires_at)
-        else {
-            return false;
-        };
+        let Some(end) = self.steady_end(stored) else { return false };
+        let Some(expires_at) = stored.header.expires_at else { return false };
         // A clock that jumps ahead after a peer has confirmed it is probably wrong now, and only
         // hides the value.
         let started_at = self.stamps.confirmed_start.unwrap_or(self.started_at());

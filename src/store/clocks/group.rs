@@ -75,7 +75,10 @@ impl Group<'_> {
     /// Corrects the records that a fast clock has dated and that were never sent. Call this only
     /// after a peer has confirmed the clock. Returns `true` if none are left.
     pub fn restamp_misdated(&mut self) -> Result<bool, StorageError> {
-        debug_assert!(self.shared.clocks.rules.is_plausible(self.clock));
+        debug_assert!(
+            self.shared.clocks.rules.is_plausible(self.clock),
+            "nobody can have confirmed it"
+        );
         let totals = *self.totals();
         let limit = self.dating().present_until();
         if self.has_misdated() {

@@ -257,7 +257,8 @@ impl<'a> Clocks<'a> {
     /// Fails if a peer contradicts the clock and none confirms it.
     pub fn lone_date(self) -> Result<Timestamp, String> {
         let Shared { clock, settings, .. } = &*self.store.shared;
-        let (now, stamps) = (clock.now(), self.store.shared.knowledge().stamps);
+        let now = clock.now();
+        let stamps = self.store.shared.knowledge().stamps;
         // The last peer that confirmed the clock counts even if it is gone.
         let mut readings = self.state().readings();
         readings.extend(stamps.peer_clock);

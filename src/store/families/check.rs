@@ -97,7 +97,8 @@ impl<'a> Check<'a> {
 
     pub fn found(&mut self, family: Family, key: &[u8], problem: &str, advice: &'static str) {
         self.done.found += 1;
-        let (key, problem) = (String::from_utf8_lossy(key).into_owned(), problem.to_owned());
+        let key = String::from_utf8_lossy(key).into_owned();
+        let problem = problem.to_owned();
         (self.report)(Disagreement { family, key, problem, advice });
     }
 

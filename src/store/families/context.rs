@@ -97,7 +97,8 @@ impl Knowledge {
     }
 
     fn load_context(engine: &dyn Engine) -> Result<Self, StorageError> {
-        let (mut context, mut actors) = (Context::default(), Vec::new());
+        let mut context = Context::default();
+        let mut actors = Vec::new();
         scan_while(engine, Family::Context, &[0], None, |key, value| {
             match (key.as_chunks(), value.as_chunks()) {
                 (([actor], []), ([], [])) => actors.push(u64::from_be_bytes(*actor)),
@@ -159,15 +160,19 @@ impl Group<'_> {
 
     /// The dot for the next local write. It stays available until that write is stored.
     pub fn next_dot(&self) -> Dot {
-        let first = || {
-            let random = self.shared.clock.actor(self.shared.clocks.opened_at);
-            let site = self.shared.settings.site.map(SiteNumber::within);
-            Dot::new(site.map_or(random & !SITE_ACTOR, |site| site.actor(random)), 1)
-        };
-        self.pending.stamps.last.map_or_else(first, Dot::next)
+        if let Some(last) = self.pending.stamps.last {
+            return last.next();
+        }
+        let random = self.shared.clock.actor(self.shared.clocks.opened_at);
+        let site = self.shared.settings.site.map(SiteNumber::within);
+        Dot::new(site.map_or(random & !SITE_ACTOR, |site| site.actor(random)), 1)
     }
 
     pub(super) fn use_dot(&mut self, dot: Dot) {
+        debug_assert!(
+            self.pending.stamps.last.is_none_or(|last| last.next() == dot),
+            "a dot was skipped or used twice"
+        );
         if dot.counter.get() == 1 && !self.has_seen(dot) {
             self.batch.put(Family::Context, &dot.actor.to_be_bytes(), &[]);
             self.pending.new_actors.push(dot.actor);
@@ -284,7 +289,8 @@ pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
 /// Compares the stored totals with the `actual` ones, computed from all records.
 pub fn verify_totals(check: &mut Check<'_>, actual: Totals) {
     const ADVICE: &str = "dead records may be dropped too early or too late; live values are safe";
-    let (name, stored) = (meta::TOTALS.as_bytes(), meta::get(check.engine, meta::TOTALS));
+    let name = meta::TOTALS.as_bytes();
+    let stored = meta::get(check.engine, meta::TOTALS);
     let Some(stored) = check.decoded(Family::Meta, name, stored, REPAIR) else { return };
     let Totals { high, latest, dead_bytes, .. } = stored.unwrap_or_default();
     for (field, bound, at) in [("high", high, actual.high), ("latest", latest, actual.latest)] {

@@ -95,7 +95,9 @@ impl SavedDigest {
         engine: &dyn Engine,
         key: &ElementKey,
     ) -> Result<(Self, Vec<Piece<RangeSums>>), StorageError> {
-        let (mut saved, mut spans, mut all) = (Self::default(), Vec::new(), Vec::new());
+        let mut saved = Self::default();
+        let mut spans = Vec::new();
+        let mut all = Vec::new();
         scan_while(engine, Family::Digest, &[], None, |start, value| {
             if let Some((span, leaves)) = decode(key, start, value) {
                 saved.records += span.records;
@@ -110,7 +112,8 @@ impl SavedDigest {
         if !saved.is_plausible(engine, key, &all)? {
             tracing::error!("the database was changed outside kvs; reading all records");
             saved.unusable.extend(std::mem::take(&mut saved.spans).into_keys());
-            (saved.records, all) = (0, Vec::new());
+            saved.records = 0;
+            all = Vec::new();
         }
         Ok((saved, all))
     }
@@ -182,7 +185,8 @@ fn decode(key: &ElementKey, start: &[u8], value: &[u8]) -> Option<(Span, Vec<Pie
         value.split_last_chunk().filter(|(body, sum)| **sum == checksum(key, start, body))?;
     let stored: Vec<StoredLeaf<bytes::Bytes>> =
         codec::decode::<_, DECODE_BYTES_MAX>("digest", body).ok()?;
-    let (mut span, mut leaves) = (Span { end: Some(start.into()), records: 0 }, Vec::new());
+    let mut span = Span { end: Some(start.into()), records: 0 };
+    let mut leaves = Vec::new();
     for (all, live, end) in stored {
         leaves.push((span.end?, RangeSums { all, live: live.unwrap_or(all) }));
         span = Span { end: end.as_deref().map(Box::from), records: span.records + all.count };
@@ -194,17 +198,20 @@ impl Group<'_> {
     /// Saves the next missing spans as they were before this group.
     pub fn save_spans(&mut self) {
         self.drop_unusable_spans();
-        let (tree, mut saved) = (self.shared.tree(), lock(&self.shared.saved_digest));
-        let (key, added) = (tree.element_key(), &mut self.pending.spans.added);
+        let tree = self.shared.tree();
+        let mut saved = lock(&self.shared.saved_digest);
+        let key = tree.element_key();
+        let added = &mut self.pending.spans.added;
         // A second step could wrap around and overlap the first.
         if !added.is_empty() {
             return;
         }
         let mut leaves = tree.digest.leaves(&saved.cursor).peekable();
         for _ in 0..VISITED_MAX {
-            let Some(&(start, _)) = leaves.peek().filter(|_| added.len() < SAVED_MAX) else {
+            if added.len() >= SAVED_MAX {
                 break;
-            };
+            }
+            let Some(&(start, _)) = leaves.peek() else { break };
             let end = around(&saved.spans, start).next().map(|(_, span)| span.end.as_deref());
             if let Some(end) = end.filter(|end| *end != Some(start)) {
                 while leaves.next_if(|(at, _)| end.is_none_or(|end| *at < end)).is_some() {}
@@ -214,7 +221,7 @@ impl Group<'_> {
             while stored.len() < SPAN_LEAVES
                 && let Some((_, sums)) = leaves.next_if(|(at, _)| !saved.spans.contains_key(*at))
             {
-                let live = (sums.live != sums.all).then_some(sums.live);
+                let live = if sums.live == sums.all { None } else { Some(sums.live) };
                 stored.push((sums.all, live, leaves.peek().map(|(end, _)| *end)));
             }
             let mut value = codec::encode(&stored);
@@ -233,7 +240,8 @@ impl Group<'_> {
             return;
         }
         self.drop_unusable_spans();
-        let (saved, changes) = (lock(&self.shared.saved_digest), &mut self.pending.spans);
+        let saved = lock(&self.shared.saved_digest);
+        let changes = &mut self.pending.spans;
         for key in self.pending.records.keys() {
             for spans in [&saved.spans, &changes.added] {
                 let stale = around(spans, key.as_bytes());

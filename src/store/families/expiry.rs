@@ -138,7 +138,8 @@ impl Maintenance {
                     .store
                     .run(Some("sweep"), move |group| Ok(group.drop_histories(family, &from)?));
                 let (keys, rest) = step.await?;
-                (dropped, next) = (dropped + keys, rest);
+                dropped += keys;
+                next = rest;
             }
         }
         Ok(dropped)
@@ -277,7 +278,7 @@ impl Group<'_> {
             self.set_record(key, Some(stored));
         }
         self.due().expiry = next.unwrap_or(soon);
-        self.due().marked_to = (revived.len() < SWEEP_MAX).then_some(now);
+        self.due().marked_to = if revived.len() < SWEEP_MAX { Some(now) } else { None };
         swept.more = revived.len() == SWEEP_MAX || next.is_some_and(|at| at <= now);
         Ok(())
     }
@@ -301,7 +302,8 @@ impl Group<'_> {
         let cutoff = belief.cutoff(settings.tombstones_kept);
         // A value that expired more recently may still be live by a peer's clock.
         let expired_everywhere = self.shared.clocks.rules.slowest(belief.time);
-        let (mut to, mut work) = (cutoff, 0);
+        let mut to = cutoff;
+        let mut work = 0;
         if self.is_over_limit() || self.is_in_the_way() {
             to = Timestamp::MAX;
             work = self.drop_outlived(expired_everywhere.next(), swept)?;

@@ -108,7 +108,8 @@ impl fmt::Display for FeedPosition {
 fn encode(entries: &[FeedEntry]) -> Vec<u8> {
     let mut block = Vec::with_capacity(128 * entries.len());
     block.push(FORMAT);
-    let (mut last_key, mut last_header) = (&[][..], None);
+    let mut last_key = &[][..];
+    let mut last_header = None;
     for FeedEntry { key, header, cause, .. } in entries {
         match *cause {
             Cause::Client => block.push(0),
@@ -126,7 +127,8 @@ fn encode(entries: &[FeedEntry]) -> Vec<u8> {
         put_number(&mut block, shared as u64);
         put_slice(&mut block, key.split_at(shared).1);
         header::encode(&mut block, header, last_header);
-        (last_key, last_header) = (key, Some(header));
+        last_key = key;
+        last_header = Some(header);
     }
     block
 }
@@ -137,7 +139,8 @@ fn decode(first: u64, block: &[u8]) -> Result<Vec<FeedEntry>, StorageError> {
 
 fn decode_entries(first: u64, block: &[u8]) -> Option<Vec<FeedEntry>> {
     let mut from = Reader(block.strip_prefix(&[FORMAT])?);
-    let (mut entries, mut key) = (Vec::<FeedEntry>::new(), Vec::new());
+    let mut entries = Vec::<FeedEntry>::new();
+    let mut key = Vec::new();
     for position in first..first.checked_add(BLOCK_ENTRIES_MAX as u64)? {
         let cause = match from.array()? {
             [0] => Cause::Client,
@@ -199,7 +202,8 @@ impl Window {
                 let next = window.log.next.max(begin_min);
                 window.log = Log { first: next, next, bytes: 0 };
             }
-            (window.epoch, window.begin) = (u64::from_be_bytes(clock.random()), window.log.next);
+            window.epoch = u64::from_be_bytes(clock.random());
+            window.begin = window.log.next;
             let entry = meta::encode(&(window.epoch, window.begin, boot));
             commit_meta(engine, vec![(meta::FEED_EPOCH.into(), Some(entry))])?;
         }
@@ -209,7 +213,8 @@ impl Window {
     pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let stored: Option<StoredEpoch> = meta::get(engine, meta::FEED_EPOCH)?;
         let (epoch, begin, _) = stored.unwrap_or((0, 1, None));
-        let (mut blocks, mut log) = (VecDeque::new(), Log { first: begin, next: begin, bytes: 0 });
+        let mut blocks = VecDeque::new();
+        let mut log = Log { first: begin, next: begin, bytes: 0 };
         log::read(engine, Family::Feed, 0, |first, block| {
             blocks.push_back(Block { first, size: block.len() as u64 });
             log.bytes += log::KEY_BYTES + block.len() as u64;
@@ -297,8 +302,10 @@ impl Shared {
             Ok(found.len() < entries_max)
         })?;
         // The writer may have dropped the block since we looked it up.
-        let is_complete = found.first().is_none_or(|first| first.position == after.position + 1);
-        Ok(is_complete.then_some(found))
+        if found.first().is_some_and(|first| first.position != after.position + 1) {
+            return Ok(None);
+        }
+        Ok(Some(found))
     }
 }
 
@@ -309,7 +316,8 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     let (_, begin, _) = check.meta::<StoredEpoch>(meta::FEED_EPOCH).unwrap_or_default();
     // Hashing the keys saves memory. A collision only skips one comparison.
     let hash = |key: &Key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key);
-    let (mut last_changes, mut next) = (HashMap::new(), None);
+    let mut last_changes = HashMap::new();
+    let mut next = None;
     log::verify(check, Family::Feed, None, ADVICE, |check, first, block| {
         let name = first.to_string();
         let entries = check.decoded(Family::Feed, name.as_bytes(), decode(first, block), ADVICE);

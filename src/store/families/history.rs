@@ -59,7 +59,8 @@ impl Group<'_> {
         if old.slots == slots {
             return old;
         }
-        let (mut ring, mut kept) = (old, Vec::new());
+        let mut ring = old;
+        let mut kept = Vec::new();
         for number in old.numbers() {
             let at = revision_key(key, old, number);
             if ring.count > slots {

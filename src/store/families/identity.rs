@@ -78,7 +78,8 @@ pub fn open(
     clock: &Clock,
     settings: &Settings,
 ) -> Result<Identity, OpenError> {
-    let (cluster, name) = (settings.cluster, settings.name.as_str());
+    let cluster = settings.cluster;
+    let name = settings.name.as_str();
     let stored: Option<Identity> = meta::get(engine, IDENTITY)?;
     // A site stays the same if its cluster is restored under a new id.
     if let Some(same) = stored.filter(|stored| Some(stored.node) == settings.site) {
@@ -99,7 +100,7 @@ pub fn open(
     }
     let named: Option<String> = meta::get(engine, NAME)?;
     let is_new_name = !name.is_empty() && named.as_deref() != Some(name);
-    let old_name = named.filter(|_| is_new_name);
+    let old_name = if is_new_name { named } else { None };
     let identity = match stored {
         Some(stored) if old_name.is_none() => Identity { cluster, ..stored },
         _ => Identity::draw(clock, cluster),
@@ -108,7 +109,9 @@ pub fn open(
         return Ok(identity);
     }
     let mut entries = identity.entries(engine)?;
-    entries.extend(is_new_name.then(|| (NAME.into(), Some(meta::encode(&name)))));
+    if is_new_name {
+        entries.push((NAME.into(), Some(meta::encode(&name))));
+    }
     commit_meta(engine, entries)?;
     if let Some(old_name) = old_name {
         tracing::info!("this data directory belonged to {old_name}; {name} gets a new id");

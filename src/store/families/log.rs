@@ -85,8 +85,11 @@ pub fn read(
     mut visit: impl FnMut(u64, &[u8]) -> Result<bool, StorageError>,
 ) -> Result<(), StorageError> {
     scan_while(engine, family, &entry_key(from), Some(&[ATTACHMENT]), |key, value| {
-        let malformed = || StorageError::damaged(family.name(), "malformed log key");
-        visit(entry_number(key).ok_or_else(malformed)?, value)
+        visit(
+            entry_number(key)
+                .ok_or_else(|| StorageError::damaged(family.name(), "malformed log key"))?,
+            value,
+        )
     })
 }
 
@@ -100,7 +103,8 @@ pub fn verify(
     advice: &'static str,
     mut verify_entry: impl FnMut(&mut Check<'_>, u64, &[u8]) -> Result<Option<u64>, StorageError>,
 ) -> Result<(), StorageError> {
-    let (mut next, mut bytes) = (recorded.map(|log| log.first), 0);
+    let mut next = recorded.map(|log| log.first);
+    let mut bytes = 0;
     check.each(family, &[], None, |check, key, value| {
         bytes += (key.len() + value.len()) as u64;
         if let Some(number) = entry_number(key) {

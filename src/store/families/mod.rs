@@ -171,7 +171,8 @@ pub enum CommitError {
 
 impl<'a> Group<'a> {
     pub fn new(shared: &'a Shared) -> Self {
-        let (clock, uptime) = (shared.clock.now(), shared.clocks.uptime());
+        let clock = shared.clock.now();
+        let uptime = shared.clocks.uptime();
         let bookkeeping = shared.bookkeeping();
         let feed_log = shared.feed.window().log;
         let knowledge = shared.knowledge();
@@ -202,8 +203,10 @@ impl<'a> Group<'a> {
 
     /// Makes the group's changes durable.
     pub fn commit(mut self) -> Result<Pending, CommitError> {
+        // This writes records, so it comes before everything that is derived from them.
         self.finish_shared_reports();
-        let (old, new) = (self.shared.bookkeeping(), self.pending.bookkeeping);
+        let old = self.shared.bookkeeping();
+        let new = self.pending.bookkeeping;
         if new.requests != old.requests {
             self.put_meta(meta::REQUESTS, &new.requests);
         }
@@ -223,6 +226,7 @@ impl<'a> Group<'a> {
         }
         if self.batch.has_changes() {
             self.finish_commit();
+            // Readers can see the changes before the engine returns, so warn them first.
             self.shared.commits_begun.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
             self.shared.recent.begin_change(self.pending.records.keys());
             self.batch.commit().map_err(|error| match (&error, self.pending.feed.first()) {

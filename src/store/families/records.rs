@@ -67,8 +67,10 @@ impl Group<'_> {
             None => self.shared.engine.get(Family::Records, key.as_bytes())?,
         };
         self.batch.bytes += raw.as_ref().map_or(0, Bytes::len);
-        let decode = |raw| Stored::decode_for(key.as_bytes(), raw).map(Arc::new);
-        let now = raw.as_ref().map(decode).transpose()?;
+        let now = match &raw {
+            Some(raw) => Some(Arc::new(Stored::decode_for(key.as_bytes(), raw)?)),
+            None => None,
+        };
         let slot = Slot {
             before: now.clone(),
             now: now.clone(),
@@ -125,7 +127,7 @@ impl Group<'_> {
         let old_raw = self.slot(key).raw.take();
         // The old dot of a restamped write may also belong to another write, which peers must not
         // skip.
-        let replaced = old.as_ref().filter(|_| !matches!(value, NewValue::Restamped));
+        let replaced = if matches!(value, NewValue::Restamped) { None } else { old.as_ref() };
         let is_touch = matches!(value, NewValue::Touched);
         let frees_space =
             header.content == Content::Tombstone && self.shared.require_space().is_err();
@@ -185,10 +187,12 @@ impl Group<'_> {
         if let Err(error) = self.charge(key, old.as_deref(), new.as_mut()) {
             self.batch.fail(error);
         }
-        let (raw, new) = (new.as_ref().map(Stored::encode), new.map(Arc::new));
+        let raw = new.as_ref().map(Stored::encode);
+        let new = new.map(Arc::new);
         self.batch.set(Family::Records, key.as_bytes().to_vec(), raw.clone());
         let slot = self.slot(key);
-        (slot.raw, slot.is_written) = (raw, true);
+        slot.raw = raw;
+        slot.is_written = true;
         slot.now.clone_from(&new);
         if key.is_strong()
             && let Some(new) = &new
@@ -276,7 +280,9 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     let mut totals = Totals::default();
     let mut next = Some(Vec::new());
     while let Some(from) = next.take() {
-        let (mut histories, mut values, mut revisions) = (BTreeMap::new(), BTreeMap::new(), 0);
+        let mut histories = BTreeMap::new();
+        let mut values = BTreeMap::new();
+        let mut revisions = 0;
         scan_while(check.engine, Family::Records, &from, None, |key, raw| {
             if histories.len() >= CHUNK_RECORDS_MAX || revisions >= CHUNK_REVISIONS_MAX {
                 next = Some(key.to_vec());
@@ -303,7 +309,9 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
         })?;
         verify_values(check, &from, next.as_deref(), values)?;
     }
-    check.done.fingerprint = check.digest_key.is_some().then(|| sum.fingerprint());
+    if check.digest_key.is_some() {
+        check.done.fingerprint = Some(sum.fingerprint());
+    }
     context::verify_totals(check, totals);
     let key = check.digest_key.as_ref();
     if let Err(error) = Marker::load(check.engine).and_then(|marker| marker.check(key, sum)) {

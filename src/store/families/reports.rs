@@ -53,8 +53,13 @@ impl StoredReport {
         codec::decode::<_, DECODE_BYTES_MAX>("a report", raw)
     }
 
+    /// Decodes an entry of the log, which is empty if its report was dismissed.
+    fn of_entry(raw: &[u8]) -> Result<Option<Self>, StorageError> {
+        if raw.is_empty() { Ok(None) } else { Self::decode(raw).map(Some) }
+    }
+
     fn value_size(&self) -> Option<u64> {
-        self.has_value.then(|| self.lost.content.size())
+        if self.has_value { Some(self.lost.content.size()) } else { None }
     }
 
     /// An upper bound on the value bytes that this report adds to a page.
@@ -143,7 +148,7 @@ impl Group<'_> {
             }
             let number = self.oldest_let_go().unwrap_or(log.first);
             let raw = self.batch.get_or_fail(FAMILY, &log::entry_key(number)).unwrap_or_default();
-            let value_size = match (!raw.is_empty()).then(|| StoredReport::decode(&raw)) {
+            let value_size = match StoredReport::of_entry(&raw).transpose() {
                 Some(Ok(old)) if new == Causal::LetGo && old.causal != new => return false,
                 Some(Ok(old)) => {
                     self.share_report(number, old.lost.version.uuid, None);
@@ -178,13 +183,13 @@ impl Group<'_> {
             number = self.report_from(number + 1);
         }
         self.pending.bookkeeping.let_go_from = number;
-        (number < log.next).then_some(number)
+        if number < log.next { Some(number) } else { None }
     }
 
     /// The number of the first entry from `number` on, or the next number if there is none.
     fn report_from(&mut self, mut number: u64) -> u64 {
-        let (end, committed_end) =
-            (self.pending.bookkeeping.reports.next, self.shared.bookkeeping().reports.next);
+        let end = self.pending.bookkeeping.reports.next;
+        let committed_end = self.shared.bookkeeping().reports.next;
         while number < end && self.batch.get_or_fail(FAMILY, &log::entry_key(number)).is_none() {
             // A gap can be long, so jump over the part that is on disk.
             let mut next = committed_end.max(number + 1);
@@ -274,7 +279,7 @@ impl LossReports<'_> {
         let from = first.max(position + 1);
         log::read(self.store.shared.engine.as_ref(), FAMILY, from, |number, raw| {
             has_more = true;
-            let report = (!raw.is_empty()).then(|| StoredReport::decode(raw)).transpose()?;
+            let report = StoredReport::of_entry(raw)?;
             // Watches load a single report and identify it by the position where the page ends.
             if report.is_none() && reports.len() >= limit {
                 return Ok(false);
@@ -288,11 +293,13 @@ impl LossReports<'_> {
                 reports.push((number, report));
             }
             truncated |= number != position + 1;
-            (position, has_more) = (number, false);
+            position = number;
+            has_more = false;
             Ok(true)
         })?;
         if !has_more && position + 1 < next {
-            (position, truncated) = (next - 1, true);
+            position = next - 1;
+            truncated = true;
         }
         let mut items = Vec::with_capacity(reports.len());
         for (number, report) in reports {
@@ -362,15 +369,16 @@ impl Shared {
         report: StoredReport,
     ) -> Result<Option<Superseded>, StorageError> {
         let StoredReport { key, at, causal, in_txn, lost, winner, has_value } = report;
-        let mut body = (lost.content.size() == 0).then(Bytes::new);
+        let mut body = if lost.content.size() == 0 { Some(Bytes::new()) } else { None };
         if has_value {
-            let read = || self.engine.get(FAMILY, &value_key(number));
-            body = self.large_reads.run(lost.content.size(), read)?;
+            body = self
+                .large_reads
+                .run(lost.content.size(), || self.engine.get(FAMILY, &value_key(number)))?;
             if body.is_none() {
                 return Ok(None);
             }
         }
-        let txn = in_txn.then_some(lost.version.uuid);
+        let txn = if in_txn { Some(lost.version.uuid) } else { None };
         let winner = match winner {
             Some(header) => Some(Entry { body: self.winning_value(&key, &header)?, header }),
             None => None,
@@ -407,7 +415,7 @@ pub fn copy(from: &dyn Engine, to: &mut Batch<'_>) -> Result<(Log, bool), Storag
     let read = |number| {
         let missing = || StorageError::damaged("a report", "it is missing");
         let Some(raw) = from.get(FAMILY, &log::entry_key(number))? else { return Ok(None) };
-        let report = (!raw.is_empty()).then(|| StoredReport::decode(&raw)).transpose()?;
+        let report = StoredReport::of_entry(&raw)?;
         let Some(report) = report.filter(|report| report.has_value) else {
             return Ok(Some((raw, None)));
         };

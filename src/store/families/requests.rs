@@ -148,7 +148,8 @@ impl Group<'_> {
         id: &RequestId,
         responses: impl IntoIterator<Item = (&'k [u8], Remembered)>,
     ) {
-        let (batch, log) = (&mut self.batch, &mut self.pending.bookkeeping.requests);
+        let batch = &mut self.batch;
+        let log = &mut self.pending.bookkeeping.requests;
         let before = *log;
         for (key, response) in responses {
             let at = request_key(id.uuid, key);

@@ -78,9 +78,8 @@ impl Marks {
     }
 
     fn of_bits(bits: u8) -> Self {
-        let mark = |place: u8| bits >> place & 1 != 0;
         let [displaced_twin, named, in_txn, superseded, expired, unconfirmed] =
-            [0, 1, 2, 3, 4, 5].map(mark);
+            [0, 1, 2, 3, 4, 5].map(|place: u8| bits >> place & 1 != 0);
         Self { displaced_twin, named, in_txn, superseded, expired, unconfirmed, ..Self::default() }
     }
 }
@@ -268,7 +267,10 @@ fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
     }
     let body =
         if flags & APART == 0 { Body::Inline(Bytes::new()) } else { Body::Apart(from.array()?) };
-    revisions.is_valid().then_some(Stored { header, marks, revisions, touched, body })
+    if !revisions.is_valid() {
+        return None;
+    }
+    Some(Stored { header, marks, revisions, touched, body })
 }
 
 fn read_uptime(from: &mut Reader<'_>) -> Option<Duration> {
@@ -278,8 +280,8 @@ fn read_uptime(from: &mut Reader<'_>) -> Option<Duration> {
 /// Returns the metadata and the offset of the inline value.
 fn decode_metadata(key: &[u8], bytes: &[u8]) -> Result<(Stored, usize), StorageError> {
     let mut from = Reader(bytes);
-    let damaged = || StorageError::damaged(&String::from_utf8_lossy(key), "malformed header");
-    let stored = read_metadata(&mut from).ok_or_else(damaged)?;
+    let stored = read_metadata(&mut from)
+        .ok_or_else(|| StorageError::damaged(&String::from_utf8_lossy(key), "malformed header"))?;
     Ok((stored, bytes.len() - from.0.len()))
 }
 

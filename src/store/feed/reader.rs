@@ -40,8 +40,13 @@ impl Feed<'_> {
         // Subscribe before taking the position, so that no change is missed.
         let ring = self.store.shared.feed.ring.subscribe();
         let position = self.position();
-        let (store, backlog) = (self.store.clone(), VecDeque::new());
-        FeedReader { store, ring, position, backlog, is_behind: false }
+        FeedReader {
+            store: self.store.clone(),
+            ring,
+            position,
+            backlog: VecDeque::new(),
+            is_behind: false,
+        }
     }
 
     /// Reads up to `limit` changes after `position` from disk. If they are unavailable, moves

@@ -56,8 +56,7 @@ impl Store {
     ) -> Result<Page<ChildEntry, ChildPlace>, StorageError> {
         let from = after.map(ChildPlace::end).unwrap_or_default().max(prefix.first());
         let prefix = prefix.clone();
-        let list = move |store: &Self| store.children_now(&prefix, from, limit);
-        self.blocking(list).await
+        self.blocking(move |store| store.children_now(&prefix, from, limit)).await
     }
 
     fn children_now(
@@ -88,7 +87,7 @@ impl Store {
                 ControlFlow::Break(())
             })?;
         }
-        let next = items.last().filter(|_| more).map(|child| child.place.clone());
+        let next = if more { items.last().map(|child| child.place.clone()) } else { None };
         Ok(Page { items, next })
     }
 }

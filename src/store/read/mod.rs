@@ -123,9 +123,8 @@ impl Stored {
 
 impl Shared {
     pub(super) fn stored(&self, key: &Key) -> Result<Option<Stored>, StorageError> {
-        let read = || self.engine.get(Family::Records, key.as_bytes());
         self.recent
-            .or_read(key, read)?
+            .or_read(key, || self.engine.get(Family::Records, key.as_bytes()))?
             .map(|bytes| Stored::decode_for(key.as_bytes(), &bytes))
             .transpose()
     }
@@ -150,10 +149,9 @@ impl Shared {
     pub(super) fn value(&self, key: &Key, stored: &Stored) -> Result<Option<Bytes>, StorageError> {
         match &stored.body {
             Body::Inline(body) => Ok(Some(body.clone())),
-            Body::Apart(name) => {
-                let read = || self.engine.get(Family::Values, &blob_key(key, name));
-                self.large_reads.run(stored.header.content.size(), read)
-            }
+            Body::Apart(name) => self.large_reads.run(stored.header.content.size(), || {
+                self.engine.get(Family::Values, &blob_key(key, name))
+            }),
         }
     }
 

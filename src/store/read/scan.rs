@@ -102,9 +102,10 @@ impl Store {
     ) -> Result<Page, StorageError> {
         let prefix = prefix.clone();
         let after = after.cloned();
-        let scan =
-            move |store: &Self| store.scan_now(&prefix, after.as_ref(), limit, content_bytes_max);
-        self.blocking(scan).await
+        self.blocking(move |store| {
+            store.scan_now(&prefix, after.as_ref(), limit, content_bytes_max)
+        })
+        .await
     }
 
     /// Passes the live entries in `scope` to `visit`, in key order and from one snapshot. They
@@ -121,8 +122,13 @@ impl Store {
         let (from, end) = scope.bounds();
         self.blocking(move |store| {
             let shared = &store.shared;
-            let visit = |key, stored: Stored| visit(&mut state, key, stored.into_entry());
-            shared.visit_live_skipping(end.as_deref(), &from, shared.now(), false, visit)?;
+            shared.visit_live_skipping(
+                end.as_deref(),
+                &from,
+                shared.now(),
+                false,
+                |key, stored: Stored| visit(&mut state, key, stored.into_entry()),
+            )?;
             Ok(state)
         })
         .await
@@ -250,7 +256,7 @@ impl Store {
                 Body::Apart(_) => self.get_now(&key)?,
             };
             size += entry.as_ref().map_or(0, Entry::content_bytes);
-            page.next = (more || at + 1 < count).then(|| key.clone());
+            page.next = if more || at + 1 < count { Some(key.clone()) } else { None };
             page.items.extend(entry.map(|entry| (key, entry)));
             if content_bytes_max.is_some_and(|max| size >= max) {
                 break;

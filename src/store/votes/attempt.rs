@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::request::{Answer, StrongBatch, StrongRequest, Task, Verdict};
 use super::state::{Mark, Remembered, State, size};
 use crate::model::patch::Allowance;
-use crate::model::{Content, Dot, Key, NodeId, Record, Timestamp};
+use crate::model::{Content, Dot, Key, NodeId, Record, Timestamp, Version};
 use crate::proto::quorum::{Register, Roster, STRONG_VALUE_BYTES_MAX};
 use crate::store::ask::charge;
 use crate::store::clocks::VoterTime;
@@ -17,7 +17,7 @@ use crate::store::families::identity::Identity;
 use crate::store::families::records::NewValue;
 use crate::store::families::stored::{Body, Marks, Stored};
 use crate::store::replay::{self, RequestId, Screened};
-use crate::store::write::decide::{self, Budget, Stamp};
+use crate::store::write::decide::{self, Budget, Evaluation, Stamp};
 use crate::store::{
     Change, Entry, Operation, OperationResult, Shared, StorageError, Txn, TxnDone, Write,
     WriteError, Written,
@@ -81,6 +81,14 @@ fn slim(verdict: &Verdict) -> Verdict {
         _ => {}
     }
     verdict
+}
+
+/// Returns what a [`Mark`] keeps of an answer. A read or a refusal can simply be decided again.
+fn kept_in_mark(answer: &Answer) -> Option<(Verdict, Option<Version>)> {
+    match answer.verdict {
+        Verdict::Written(_) | Verdict::Ran(_) => Some((slim(&answer.verdict), answer.version)),
+        Verdict::Values(_) | Verdict::Done | Verdict::Refused(..) => None,
+    }
 }
 
 impl<'a> Attempt<'a> {
@@ -158,13 +166,8 @@ impl<'a> Attempt<'a> {
         }
         if has_writes {
             // Even a batch that was refused leaves its mark, or a slower copy could still succeed.
-            let result = |answer: &Option<Answer>| match answer.as_ref()? {
-                Answer {
-                    verdict: it @ (Verdict::Written(_) | Verdict::Ran(_)), version, ..
-                } => Some((slim(it), *version)),
-                _ => None,
-            };
-            let mark = Mark { number: batch.number, results: answers.iter().map(result).collect() };
+            let results = answers.iter().map(|answer| kept_in_mark(answer.as_ref()?)).collect();
+            let mark = Mark { number: batch.number, results };
             self.state.set_mark(batch.voter, &mark);
         }
         Ok(answers)
@@ -264,28 +267,29 @@ impl<'a> Attempt<'a> {
 
     /// Puts back the values that [`slim`] has removed, if the state still has them.
     fn refill(&self, task: &Task, mut verdict: Verdict) -> Result<Verdict, StorageError> {
-        let body = |key, uuid| {
-            let value = self.state.value(key)?.filter(|it| it.header.version.uuid == uuid);
-            Ok::<_, StorageError>(value.map(|it| it.body))
-        };
         match (task, &mut verdict) {
             (
                 Task::Write(Write { key, change: Change::Patch(_), .. }),
                 Verdict::Written(receipt),
             ) if receipt.patched.is_none() => {
-                receipt.patched = body(key, receipt.uuid)?;
+                receipt.patched = self.body_of(key, receipt.uuid)?;
             }
             (Task::Txn { txn, .. }, Verdict::Ran(done)) => {
                 let operations = txn.branch(&done.failed);
                 for (operation, result) in operations.iter().zip(&mut done.results) {
                     if let Some(entry) = result.entry_mut().filter(|entry| entry.body.is_none()) {
-                        entry.body = body(operation.key(), entry.header.version.uuid)?;
+                        entry.body = self.body_of(operation.key(), entry.header.version.uuid)?;
                     }
                 }
             }
             _ => {}
         }
         Ok(verdict)
+    }
+
+    fn body_of(&self, key: &Key, uuid: Uuid) -> Result<Option<Bytes>, StorageError> {
+        let value = self.state.value(key)?.filter(|it| it.header.version.uuid == uuid);
+        Ok(value.map(|it| it.body))
     }
 
     fn correct(&mut self, key: &Key, stray: Timestamp) -> Result<(), WriteError> {
@@ -307,9 +311,10 @@ impl<'a> Attempt<'a> {
         }
         let value = self.state.value(key)?;
         // A swap could not tell two versions with the same uuid apart.
-        let has_uuid =
-            |it: &Record| uuid == Some(it.header.version.uuid) || uuid == it.header.parent;
-        if uuid.is_some() && value.as_ref().is_some_and(has_uuid) {
+        if let Some(uuid) = uuid
+            && let Some(Record { header, .. }) = &value
+            && (header.version.uuid == uuid || header.parent == Some(uuid))
+        {
             return Err(WriteError::UuidForgotten);
         }
         Ok(value)
@@ -341,7 +346,7 @@ impl<'a> Attempt<'a> {
         let mut failed = Vec::new();
         for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
             let value = self.load(key, None)?.as_ref().map(stored);
-            if decide::holds(value.as_ref(), condition, budget)? != Some(true) {
+            if decide::evaluate(value.as_ref(), condition, budget)? != Evaluation::Holds {
                 failed.push(index);
             }
         }
@@ -353,7 +358,8 @@ impl<'a> Attempt<'a> {
         let mut stamp = self.stamp(txn.uuid, request.origin);
         let mut work_bytes = PATCH_WORK_BYTES;
         let mut bytes_left = txn.content_bytes_max.min(RETURNED_BYTES_MAX);
-        let (mut drafts, mut results) = (Vec::<Draft>::new(), Vec::new());
+        let mut drafts = Vec::<Draft>::new();
+        let mut results = Vec::new();
         for (index, operation) in operations.iter().enumerate() {
             let key = operation.key();
             let drafted = drafts.iter().find(|(other, ..)| other == key).map(|(.., it)| it.clone());

@@ -114,8 +114,9 @@ impl Votes<'_> {
     pub async fn survey_copy(self) -> Result<(BTreeSet<Register>, Timestamp), StorageError> {
         let job = self.store.blocking(|store| {
             let mut latest = store.clocks().high();
-            let note = |_: &Key, header: &Header| latest = latest.max(header.version.timestamp);
-            visit_strong(&*store.shared.engine, note)?;
+            visit_strong(&*store.shared.engine, |_, header| {
+                latest = latest.max(header.version.timestamp);
+            })?;
             Ok((store.shared.votes.keys.registers(&(&Prefix::strong()).into()), latest))
         });
         job.await
@@ -133,7 +134,8 @@ impl Votes<'_> {
         }
         // Only the writer can tell that no stray is about to be committed.
         let job = self.store.run(None, move |group| {
-            let (roster, mut strays) = (group.standing().roster, BTreeMap::new());
+            let roster = group.standing().roster;
+            let mut strays = BTreeMap::new();
             for key in suspects {
                 match group.current(&key)? {
                     Some(it) if is_stray(&roster, &key, &it.header) => {

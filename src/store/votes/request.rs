@@ -241,13 +241,12 @@ impl Verdict {
 
     /// The number of value bytes it contains, and an allowance for the rest.
     pub(super) fn size(&self) -> usize {
-        let of = |entry: &Option<Box<Entry>>| entry.as_deref().map_or(0, Entry::content_bytes);
         256 + match self {
             Self::Values(values) => values.iter().map(|(_, it)| 256 + it.body.len()).sum(),
             Self::Written(receipt) => receipt.patched.as_ref().map_or(0, bytes::Bytes::len),
             Self::Ran(done) => 256 * done.results.len() + done.content_bytes(),
             Self::Refused(_, Refusal::PreconditionFailed(it) | Refusal::TestFailed(_, it)) => {
-                of(it)
+                it.as_deref().map_or(0, Entry::content_bytes)
             }
             Self::Done | Self::Refused(..) => 0,
         }

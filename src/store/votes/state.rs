@@ -198,7 +198,8 @@ impl<'a> State<'a> {
 
     /// Replaces `old`, the value of `key`, with the register's next write.
     pub(super) fn write(&mut self, key: &Key, old: Option<&Record>, record: &Record) {
-        let (head, header) = (&mut self.head, &record.header);
+        let head = &mut self.head;
+        let header = &record.header;
         head.last = Some(header.dot);
         head.latest = header.version.timestamp;
         head.bytes = head.bytes.saturating_sub(old.map_or(0, |old| size(key, old)));
@@ -244,7 +245,8 @@ impl<'a> State<'a> {
     }
 
     pub(super) fn remember(&mut self, uuid: Uuid, key: Option<&Key>, response: &Remembered) {
-        let (head, row) = (&mut self.head, wire::encode(response));
+        let head = &mut self.head;
+        let row = wire::encode(response);
         head.remembered = head.remembered.saturating_add(weight(&row));
         head.remembered_since = head.remembered_since.into_iter().chain([response.date]).min();
         self.changed.insert(uuid_name(uuid, key), Some(row.into()));

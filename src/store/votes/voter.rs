@@ -25,6 +25,7 @@ impl Votes<'_> {
     /// Waits until the standing satisfies `is_awaited`, and returns it. Cancel safe.
     pub async fn await_standing(self, is_awaited: impl Fn(&Standing) -> bool) -> Standing {
         loop {
+            // Subscribe before reading, or a change in between would wake nobody.
             let changed = self.state().standing_changed.notified();
             let standing = self.standing();
             if is_awaited(&standing) {
@@ -83,7 +84,8 @@ impl Votes<'_> {
     pub async fn answer(self, questions: Vec<Question>) -> Vec<Reply> {
         let has_list = questions.iter().any(|it| matches!(it.topic, Topic::Registers(_)));
         let look_up = move |store: &Store| {
-            let (mut looked_up, mut bytes) = (Vec::new(), 0);
+            let mut looked_up = Vec::new();
+            let mut bytes = 0;
             for question in questions {
                 let reply = store.votes().look_up(&question);
                 bytes += reply.as_ref().map_or(0, Reply::size);
@@ -101,7 +103,8 @@ impl Votes<'_> {
         }
         let count = looked_up.len();
         let voted = self.store.run(None, move |group| {
-            let (mut replies, mut bytes) = (Vec::new(), 0);
+            let mut replies = Vec::new();
+            let mut bytes = 0;
             for (question, reply) in looked_up {
                 let reply = reply.unwrap_or_else(|| group.vote(&question).unwrap_or(Reply::Unable));
                 bytes += reply.size();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::decide::{self, Budget, Stamp};
+use super::decide::{self, Budget, Evaluation, Stamp};
 use crate::model::{Condition, Content, Key};
 use crate::store::ask::charge;
 use crate::store::families::Group;
@@ -64,16 +64,19 @@ impl Group<'_> {
         }
         let mut failed = Vec::new();
         for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
-            match self.holds(key, condition, budget)? {
-                Some(true) => {}
-                Some(false) => failed.push(index),
-                None => return Ok(None),
+            match self.evaluate(key, condition, budget)? {
+                Evaluation::Holds => {}
+                Evaluation::Fails => failed.push(index),
+                Evaluation::Unknown => return Ok(None),
             }
         }
 
         let operations = txn.branch(&failed);
-        let (mut stamp, mut bytes_left) = (self.stamp(txn.uuid, true), txn.content_bytes_max);
-        let (mut drafts, mut order, mut results) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut stamp = self.stamp(txn.uuid, true);
+        let mut bytes_left = txn.content_bytes_max;
+        let mut drafts = BTreeMap::new();
+        let mut order = Vec::new();
+        let mut results = Vec::new();
         for (index, operation) in operations.iter().enumerate() {
             let key = operation.key();
             let Operation::Write(_, change) = operation else {
@@ -99,8 +102,11 @@ impl Group<'_> {
                 }
                 Err(why @ (WriteError::PatchNeedsWork | WriteError::Failed(_))) => return Err(why),
                 Err(why) => {
-                    let (key, why) = (key.clone(), Box::new(why));
-                    return Err(WriteError::InOperation { operation: index, key, why });
+                    return Err(WriteError::InOperation {
+                        operation: index,
+                        key: key.clone(),
+                        why: Box::new(why),
+                    });
                 }
             };
             results.push(match change {
@@ -120,6 +126,7 @@ impl Group<'_> {
             order.push((key, change.kind()));
         }
 
+        // The dots were given out in this order, and the next write counts on from the last one stored.
         for (key, kind) in &order {
             if let Some(draft) = drafts.remove(key) {
                 self.put_local(key, draft, kind);
@@ -179,16 +186,16 @@ impl Group<'_> {
         }
     }
 
-    /// Calls [`decide::holds`] with the live record of `key`.
-    pub(super) fn holds(
+    /// Calls [`decide::evaluate`] with the live record of `key`.
+    pub(super) fn evaluate(
         &mut self,
         key: &Key,
         condition: &Condition,
         budget: &mut Budget<'_>,
-    ) -> Result<Option<bool>, WriteError> {
+    ) -> Result<Evaluation, WriteError> {
         let current = self.load(key, |_| budget.needs_value(condition))?;
         self.expect_unchanged(key);
-        decide::holds(current.as_deref().filter(|it| it.is_live(self.now)), condition, budget)
+        decide::evaluate(current.as_deref().filter(|it| it.is_live(self.now)), condition, budget)
     }
 
     /// Returns the current record, with a large live value inlined if the decision needs it.

@@ -67,7 +67,7 @@ impl Stamp {
     pub fn draft(&self, header: Header, value: NewValue) -> Draft {
         // A timestamp directly after *high* does not depend on the clock.
         let unconfirmed = !self.may_share && header.version.timestamp > self.high.next();
-        let written_after = unconfirmed.then_some(self.uptime);
+        let written_after = if unconfirmed { Some(self.uptime) } else { None };
         Draft { header, value, marks: Marks { unconfirmed, written_after, ..self.marks } }
     }
 }
@@ -78,6 +78,22 @@ pub struct Comparison {
     /// The live record it was evaluated against, if there was one.
     pub with: Option<RecordHash>,
     pub holds: bool,
+}
+
+/// The result of evaluating a condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Evaluation {
+    Holds,
+    Fails,
+    /// It inspects the value, but neither the value nor a [`Comparison`] with this record is at hand,
+    /// or it is a patch that exceeds the budget.
+    Unknown,
+}
+
+impl From<bool> for Evaluation {
+    fn from(holds: bool) -> Self {
+        if holds { Self::Holds } else { Self::Fails }
+    }
 }
 
 /// Limits how much work one request may spend on inspecting values.
@@ -96,7 +112,7 @@ impl<'a> Budget<'a> {
         Self { comparisons, compare_bytes, has_compared: false, patch_bytes: WRITER_WORK_BYTES }
     }
 
-    /// Whether [`holds`] needs the value itself to evaluate `condition`.
+    /// Whether [`evaluate`] needs the value itself to evaluate `condition`.
     pub fn needs_value(&self, condition: &Condition) -> bool {
         self.comparisons.is_none() && condition.needs_body()
     }
@@ -111,7 +127,7 @@ impl<'a> Budget<'a> {
     }
 }
 
-/// Decides a write. Returns `None` if its conditions have to be compared again; see [`holds`].
+/// Decides a write. Returns `None` if its conditions have to be compared again; see [`evaluate`].
 ///
 /// If a condition or patch needs the current value, `current` must have it inline. A rejection
 /// includes the current header but not the value.
@@ -124,29 +140,33 @@ pub fn decide(
     let live = current.filter(|stored| stored.is_live(stamp.now));
     // A patch's tests come last, and applying the patch will report which one failed.
     for condition in write.conditions.iter().filter(|it| !matches!(it, Condition::Tests(..))) {
-        match holds(live, condition, budget)? {
-            Some(true) => {}
-            Some(false) => return Err(WriteError::PreconditionFailed { current: entry(live) }),
-            None => return Ok(None),
+        match evaluate(live, condition, budget)? {
+            Evaluation::Holds => {}
+            Evaluation::Fails => {
+                return Err(WriteError::PreconditionFailed { current: entry(live) });
+            }
+            Evaluation::Unknown => return Ok(None),
         }
     }
     apply(current, &write.change, stamp, budget).map(Some)
 }
 
-/// Evaluates a condition. Returns `None` if it inspects the value, but neither the value nor a
-/// precomputed result for this record is available, or if it is a patch that exceeds the budget.
-pub fn holds(
+/// Evaluates a condition against the `live` record.
+pub fn evaluate(
     live: Option<&Stored>,
     condition: &Condition,
     budget: &mut Budget<'_>,
-) -> Result<Option<bool>, WriteError> {
+) -> Result<Evaluation, WriteError> {
     if condition.needs_body() {
         if let Some(comparisons) = &mut budget.comparisons {
             let with = live.map(|stored| stored.header.hash());
-            return Ok(comparisons.next().filter(|done| done.with == with).map(|done| done.holds));
+            return Ok(match comparisons.next() {
+                Some(done) if done.with == with => done.holds.into(),
+                _ => Evaluation::Unknown,
+            });
         }
         if let Some(stored) = live {
-            let Some(value) = stored.inline() else { return Ok(None) };
+            let Some(value) = stored.inline() else { return Ok(Evaluation::Unknown) };
             budget.charge(value.len())?;
         }
     }
@@ -155,12 +175,12 @@ pub fn holds(
         let result = patch.apply(live.and_then(Stored::inline), &mut allowance);
         if let Err(PatchError::TooMuchWork(_)) = result {
             budget.patch_bytes = 0;
-            return Ok(None);
+            return Ok(Evaluation::Unknown);
         }
         budget.patch_bytes = allowance.work_bytes;
-        return Ok(Some(!matches!(result, Err(PatchError::Test(_)))));
+        return Ok(Evaluation::from(!matches!(result, Err(PatchError::Test(_)))));
     }
-    Ok(Some(condition.holds(live.map(|stored| Current {
+    Ok(Evaluation::from(condition.holds(live.map(|stored| Current {
         header: &stored.header,
         displaced_twin: stored.marks.displaced_twin,
         body: stored.inline(),
@@ -204,7 +224,9 @@ pub fn apply(
         }
         (Lifetime::Keep, Some(live)) if expires_at.is_some() => {
             draft.marks.ends_early = live.marks.ends_early;
-            draft.marks.lifetime_set_at = (!stamp.may_share).then(|| live.lifetime_set_at());
+            if !stamp.may_share {
+                draft.marks.lifetime_set_at = Some(live.lifetime_set_at());
+            }
             if live.header.dot.actor == stamp.dot.actor {
                 draft.marks.ends_after = live.marks.ends_after;
             }

@@ -84,7 +84,8 @@ impl Group<'_> {
             let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
             let reception = self.merge_key(&key, sent, via, is_low)?;
             let is_merged = matches!(reception, Reception::Taken | Reception::Kept);
-            if let Some((dot, timestamp)) = write.filter(|_| is_merged) {
+            // A write that counted as seen without being merged would look deleted to the peers.
+            if is_merged && let Some((dot, timestamp)) = write {
                 self.totals().raise(timestamp);
                 // A session delivers records in key order, which would fragment the context into
                 // millions of runs. Their dots are added when they are replaced, or with the peer's
@@ -93,19 +94,22 @@ impl Group<'_> {
                     self.see(dot);
                 }
             }
-            applied.let_go += u64::from(reception == Reception::LetGo);
+            let ends_empty =
+                matches!(reception, Reception::Empty | Reception::LetGo | Reception::Postponed);
+            if ends_empty && write.is_some() {
+                applied.absent.push(key.clone());
+            }
             match reception {
                 Reception::Taken => applied.replaced += 1,
                 Reception::Refused => applied.refused += 1,
                 Reception::Kept => applied.kept += 1,
+                Reception::LetGo => applied.let_go += 1,
                 Reception::Lacking => applied.lacking.push(key),
-                Reception::Postponed => {
-                    applied.absent.extend(write.map(|_| key.clone()));
-                    applied.postponed.push(key);
-                }
-                Reception::Empty | Reception::LetGo => applied.absent.extend(write.map(|_| key)),
+                Reception::Postponed => applied.postponed.push(key),
+                Reception::Empty => {}
             }
         }
+        // Without its successor, a replaced write would look deleted too.
         if let Via::Push { replaced } = via
             && applied.is_complete()
         {
@@ -177,10 +181,14 @@ impl Group<'_> {
             Some(body) => NewValue::Bytes(body),
             None => return Reception::Lacking,
         };
-        let causal = current.filter(|_| !key.is_strong()).and_then(|old| {
-            let is_unseen = matches!(via, Via::Session { seen } if !seen.contains(old.header.dot));
-            self.conflict(&old.header, &header, is_unseen)
-        });
+        let causal = match current {
+            Some(old) if !key.is_strong() => {
+                let is_unseen =
+                    matches!(via, Via::Session { seen } if !seen.contains(old.header.dot));
+                self.conflict(&old.header, &header, is_unseen)
+            }
+            _ => None,
+        };
         // Only a client's writes are pushed.
         let cause = if matches!(via, Via::Quorum) { Cause::Client } else { Cause::Peer };
         self.replace(key, current, (header, value), causal, cause);

@@ -35,7 +35,7 @@ use super::{
 };
 use crate::model::patch::Allowance;
 use crate::model::{Condition, Key};
-use decide::{Budget, Comparison};
+use decide::{Budget, Comparison, Evaluation};
 use job::{Action, Job, Reply, Request, writer_failed};
 use waiting::{Wait, Waiter};
 
@@ -118,7 +118,8 @@ impl Store {
         let on_values: Vec<_> =
             conditions.iter().filter(|(_, c)| c.needs_body()).cloned().collect();
         let mut waiter = wait.map(|wait| Waiter::new(self, wait, conditions));
-        let (mut txn, arrived_at) = (Arc::new(txn), self.shared.clock.instant());
+        let mut txn = Arc::new(txn);
+        let arrived_at = self.shared.clock.instant();
         loop {
             let action = |reply| Action::Txn(txn.clone(), reply);
             match self.submit(action, id, &on_values, &mut waiter, arrived_at).await {
@@ -149,9 +150,16 @@ impl Store {
             let waiter = waiter.as_mut().filter(|waiter| !waiter.is_over);
             let ticket = waiter.as_ref().map(|waiter| waiter.ticket.clone());
             let (reply, response) = oneshot::channel();
-            let (action, author) = (action(reply), self.author.clone());
-            let arrived_at = (self.may_be_shed && ticket.is_none()).then_some(arrived_at);
-            let job = Job::Request(Request { action, id, comparisons, author, ticket, arrived_at });
+            // A request that waits for its conditions is slow by choice, not a sign of overload.
+            let may_be_shed = self.may_be_shed && ticket.is_none();
+            let job = Job::Request(Request {
+                action: action(reply),
+                id,
+                comparisons,
+                author: self.author.clone(),
+                ticket,
+                arrived_at: if may_be_shed { Some(arrived_at) } else { None },
+            });
             self.jobs.send(job).await.map_err(|_| WriteError::ShuttingDown)?;
             // A waiting request is compared as often as its key changes.
             rounds += u32::from(waiter.is_none());
@@ -177,7 +185,8 @@ impl Store {
                 let live = store.shared.live(key)?;
                 let live = live.map(|(stored, body)| Stored { body: Body::Inline(body), ..stored });
                 // A patch that is too much work must not wait, but be executed and rejected.
-                let holds = decide::holds(live.as_ref(), condition, &mut budget)? != Some(false);
+                let holds =
+                    decide::evaluate(live.as_ref(), condition, &mut budget)? != Evaluation::Fails;
                 Ok(Comparison { with: live.map(|stored| stored.header.hash()), holds })
             };
             conditions.iter().map(compare).collect()
@@ -207,7 +216,8 @@ impl Store {
         change: &mut PatchChange,
         work_bytes: &mut usize,
     ) -> Result<usize, StorageError> {
-        let (key, patch) = (key.clone(), change.patch.clone());
+        let key = key.clone();
+        let patch = change.patch.clone();
         let mut allowance = Allowance { work_bytes: *work_bytes, ..change.allowance() };
         let work = self.blocking(move |store| {
             let live = store.shared.live(&key)?;

@@ -148,7 +148,8 @@ impl Writer {
 
     /// Reopens the engine and reloads all in-memory state.
     fn reopen(&self) -> Result<(), StorageError> {
-        let (shared, engine) = (&self.shared, self.shared.engine.as_ref());
+        let shared = &self.shared;
+        let engine = self.shared.engine.as_ref();
         // The records may no longer be those that the contexts of running sessions describe.
         shared.reopenings.fetch_add(1, Ordering::SeqCst);
         engine.reopen()?;

@@ -60,7 +60,8 @@ impl Group<'_> {
         limit: usize,
         mut is_wrong: impl FnMut(&Header, Marks) -> bool,
     ) -> Result<BTreeSet<Key>, StorageError> {
-        let (in_group, mut keys) = (&self.pending.records, BTreeSet::new());
+        let in_group = &self.pending.records;
+        let mut keys = BTreeSet::new();
         visit_headers(self.shared.engine.as_ref(), &[], None, |key, summary| {
             if is_wrong(&summary.header, summary.marks) {
                 keys.extend(checked_key(key).ok().filter(|key| !in_group.contains_key(key)));

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::decide::{Budget, Comparison};
+use super::decide::{Budget, Comparison, Evaluation};
 use super::job::{Action, Job, Request, Response, Ticket};
 use crate::model::{Condition, Expected, Key};
 use crate::store::families::Group;
@@ -87,7 +87,8 @@ impl Drop for Waiter {
         if self.is_submitted
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (jobs, ticket) = (self.jobs.clone(), self.ticket.number);
+            let jobs = self.jobs.clone();
+            let ticket = self.ticket.number;
             runtime.spawn(async move {
                 let _ = jobs.send(Job::EndWait { ticket, cancel: true }).await;
             });
@@ -315,15 +316,15 @@ fn judge(
             return Ok(Verdict::Compare);
         }
         budget.patch_bytes = *bytes_left - cost;
-        let holds = group.holds(key, condition, &mut budget);
+        let holds = group.evaluate(key, condition, &mut budget);
         *bytes_left = budget.patch_bytes;
         match holds? {
-            Some(true) => {}
-            Some(false) if header.is_some_and(|header| condition.is_past(header)) => {
+            Evaluation::Holds => {}
+            Evaluation::Fails if header.is_some_and(|header| condition.is_past(header)) => {
                 return Ok(Verdict::Decide);
             }
-            Some(false) => verdict = Verdict::Wait,
-            None => return Ok(Verdict::Compare),
+            Evaluation::Fails => verdict = Verdict::Wait,
+            Evaluation::Unknown => return Ok(Verdict::Compare),
         }
     }
     Ok(verdict)

@@ -132,14 +132,17 @@ impl Writer {
 
     /// Runs `first` and the jobs queued behind it as one group, and commits it.
     fn commit(&mut self, first: Job) -> Result<Pending, CommitError> {
+        debug_assert!(self.responses.is_empty(), "the last group has not been published");
         let shared = Arc::clone(&self.shared);
-        let (metrics, clock) = (&shared.metrics, &shared.clock);
+        let Shared { metrics, clock, .. } = &*shared;
         if let Err(error) = self.check_disk().and_then(|()| shared.engine.check_writable()) {
             self.parked.reject(first, WriteError::Failed(error.clone()));
             return Err(CommitError::Unknown(error));
         }
         let mut group = Group::new(&shared);
-        let (mut next, mut taken, now) = (Some(first), 0, clock.instant());
+        let mut next = Some(first);
+        let mut taken = 0;
+        let now = clock.instant();
         // Later jobs go into the next group. Taking them too would delay this one, and leave the
         // other threads with nothing to do during the sync. A crowd is drained instead, so that
         // only jobs the writer had no time for count as a backlog.
@@ -167,7 +170,8 @@ impl Writer {
         metrics.store_parked.set(i64::try_from(self.parked.len()).unwrap_or(i64::MAX));
         let size = u32::try_from(self.responses.len()).unwrap_or(u32::MAX);
         metrics.store_group_writes.observe(f64::from(size));
-        let (began, has_changes) = (clock.instant(), group.has_changes());
+        let began = clock.instant();
+        let has_changes = group.has_changes();
         let result = group.commit();
         let ended = clock.instant();
         if has_changes {
@@ -184,7 +188,8 @@ impl Writer {
         let is_due = self.disk_checked_at.is_none_or(|at| now - at >= CHECK_EVERY);
         let is_gone = self.shared.disk().obstacle() == Some(Obstacle::Gone);
         if is_due || is_gone || self.bytes_since_check >= CHECK_AFTER_BYTES {
-            (self.bytes_since_check, self.disk_checked_at) = (0, Some(now));
+            self.bytes_since_check = 0;
+            self.disk_checked_at = Some(now);
             self.shared.check_disk()?;
         }
         Ok(())
@@ -236,8 +241,12 @@ impl Writer {
         let writes = &self.shared.metrics.store_writes;
         for response in self.responses.drain(..) {
             response(failure, &mut |kind, outcome| {
-                let create = || writes.get_or_create_owned(&[("kind", kind), ("outcome", outcome)]);
-                self.counters.entry([kind, outcome]).or_insert_with(create).inc();
+                self.counters
+                    .entry([kind, outcome])
+                    .or_insert_with(|| {
+                        writes.get_or_create_owned(&[("kind", kind), ("outcome", outcome)])
+                    })
+                    .inc();
             });
         }
     }

@@ -188,8 +188,7 @@ impl Rocks {
 
     pub(super) fn figures_of(&self, database: &Database) -> EngineFigures {
         let sum = |name: &PropName| {
-            let of = |family: &Family| database.property(*family, name);
-            Family::ALL.iter().map(of).sum()
+            Family::ALL.iter().map(|family: &Family| database.property(*family, name)).sum()
         };
         let counted = |ticker| self.statistics.get_ticker_count(ticker);
         EngineFigures {

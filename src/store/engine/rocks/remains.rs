@@ -64,8 +64,10 @@ impl Drop for Scratch {
 impl Remains {
     /// Works in the directory `scratch`, which may be on another disk.
     pub fn gather(rocks: &Rocks, scratch: PathBuf) -> Result<Self, StorageError> {
-        let (pinned, scratch) = (rocks.dir(), Scratch(scratch));
-        let (from, to) = (&*pinned, scratch.0.as_path());
+        let pinned = rocks.dir();
+        let scratch = Scratch(scratch);
+        let from = &*pinned;
+        let to = scratch.0.as_path();
         let _ = fs::remove_dir_all(to);
         let mut options = rocks.options(true, DBRecoveryMode::SkipAnyCorruptedRecord);
         options.set_paranoid_checks(false);

@@ -82,8 +82,10 @@ impl Rocks {
         *lock(&self.damage) = None;
         // If these fail, they only waste space. One old copy is enough, or a failing disk fills up.
         let _ = fs::remove_dir_all(if keeps_old { &kept } else { &old });
-        let is_kept = keeps_old && fs::rename(&old, &kept).is_ok();
-        Ok(is_kept.then(|| self.place.path.with_extension("damaged")))
+        if keeps_old && fs::rename(&old, &kept).is_ok() {
+            return Ok(Some(self.place.path.with_extension("damaged")));
+        }
+        Ok(None)
     }
 
     fn check_space_to_copy(&self) -> Result<(), StorageError> {

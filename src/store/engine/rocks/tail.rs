@@ -48,7 +48,8 @@ impl Tail {
         if length < self.length || bytes_before(&file, self.length)? != self.last_bytes {
             return Ok(false);
         }
-        (self.length, self.last_bytes) = (length, bytes_before(&file, length)?);
+        self.last_bytes = bytes_before(&file, length)?;
+        self.length = length;
         Ok(true)
     }
 }
