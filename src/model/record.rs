@@ -262,6 +262,22 @@ pub struct Receipt {
     pub patched: Option<Bytes>,
 }
 
+impl Receipt {
+    /// Describes the write with `header`, which has `replaced` a live value or none.
+    #[must_use]
+    pub fn new(header: &Header, replaced: Option<&Header>, patched: Option<Bytes>) -> Self {
+        Self {
+            uuid: header.version.uuid,
+            timestamp: header.version.timestamp,
+            dot: header.dot,
+            origin: header.origin,
+            expires_at: header.expires_at,
+            previous: replaced.map(|old| (old.version.uuid, old.version.timestamp)),
+            patched,
+        }
+    }
+}
+
 /// A header and its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {

@@ -18,8 +18,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::clock::Clock;
 use crate::model::condition::Current;
-use crate::model::{Condition, Expected, Key, Tags};
-use crate::store::{CURRENT_BYTES_MAX, Entry, Store, Write, WriteError, Written, lock};
+use crate::model::{Condition, Expected, Key, Receipt, Tags};
+use crate::store::{CURRENT_BYTES_MAX, Entry, Store, Write, WriteError, lock};
 
 /// How long a client has to use its turn. If it does not, everyone in line is answered: clients
 /// that give up, back off or are far away do not keep the node busy anyway.
@@ -63,7 +63,7 @@ impl Turns {
     }
 
     /// Like [`Store::write`], but may delay the result until it is this client's turn.
-    pub(super) async fn write(&self, store: &Store, write: Write) -> Result<Written, WriteError> {
+    pub(super) async fn write(&self, store: &Store, write: Write) -> Result<Receipt, WriteError> {
         let contender = self.enter(&write);
         let result = store.write(write).await;
         match contender {
@@ -99,8 +99,8 @@ impl Contender<'_> {
     async fn settle(
         self,
         store: &Store,
-        mut result: Result<Written, WriteError>,
-    ) -> Result<Written, WriteError> {
+        mut result: Result<Receipt, WriteError>,
+    ) -> Result<Receipt, WriteError> {
         let slack = SLACK_MAX.min(2 * (self.turns.clock.instant() - self.entered_at));
         let has_lost = matches!(result, Err(WriteError::PreconditionFailed { current: Some(_) }));
         if has_lost && self.wait_for_turn().await {
@@ -149,7 +149,7 @@ impl Contender<'_> {
 
     /// A read usually shows that the swap still fails. Otherwise the writer decides, as it must for
     /// a request with an id, because a retry of it may have succeeded in the meantime.
-    async fn decide_again(&self, store: &Store) -> Result<Written, WriteError> {
+    async fn decide_again(&self, store: &Store) -> Result<Receipt, WriteError> {
         let Write { key, conditions, uuid, .. } = &self.write;
         let refutes = |Entry { header, body }: &Entry| {
             let current = Current { header, displaced_twin: false, body: body.as_deref() };

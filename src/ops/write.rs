@@ -93,7 +93,7 @@ impl Ops {
                 _ => store.write_within(write, wait).await,
             }
         });
-        written.await?.map(Receipt::from).map_err(|error| Error::of_write(error, &key, is_hidden))
+        written.await?.map_err(|error| Error::of_write(error, &key, is_hidden))
     }
 
     async fn write_strong(

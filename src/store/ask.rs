@@ -11,7 +11,7 @@ use super::WriteError;
 use super::feed::FeedPosition;
 use crate::model::patch::{Allowance, Patch, PatchError};
 use crate::model::record::RecordHash;
-use crate::model::{Condition, Content, ContentType, Header, Key, Receipt, Timestamp, Version};
+use crate::model::{Condition, Content, ContentType, Header, Key, Timestamp};
 
 /// The lifetime of a new value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,36 +127,6 @@ pub struct Write {
     /// An idempotency key, which also becomes the new version's uuid. While the request is
     /// remembered, a retry returns the original response.
     pub uuid: Option<Uuid>,
-}
-
-/// A write that was accepted and is durable.
-///
-/// A register keeps only the smaller [`Receipt`], because whatever it remembers travels to all voters.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Written {
-    /// The new record's header.
-    pub header: Header,
-    /// The uuid and timestamp of the live value it replaced, if any.
-    pub previous: Option<(Uuid, Timestamp)>,
-    /// The patched value. A retry may omit it if it is large.
-    #[serde(skip)]
-    pub patched: Option<Bytes>,
-}
-
-impl Written {
-    /// Describes the write with `header`, which has `replaced` a live value or none.
-    pub(super) fn new(header: &Header, replaced: Option<&Header>, patched: Option<Bytes>) -> Self {
-        let previous = replaced.map(|old| (old.version.uuid, old.version.timestamp));
-        Self { header: header.clone(), previous, patched }
-    }
-}
-
-impl From<Written> for Receipt {
-    fn from(Written { header, previous, patched }: Written) -> Self {
-        let Header { version, dot, origin, expires_at, .. } = header;
-        let Version { uuid, timestamp, .. } = version;
-        Self { uuid, timestamp, dot, origin, expires_at, previous, patched }
-    }
 }
 
 /// Reads and writes that are applied atomically.

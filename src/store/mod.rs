@@ -70,7 +70,7 @@ pub use admission::WriteAdmission;
 pub use ask::{
     Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
     OperationResult, Outcome, Page, PatchChange, Revision, Superseded, SupersededPage, Txn,
-    TxnDone, Write, Written,
+    TxnDone, Write,
 };
 use audit::{AuditLog, Author};
 use clocks::ClockState;

@@ -16,6 +16,7 @@ use crate::model::{
 use crate::ops::Ops;
 use crate::store::memory::Memory;
 use crate::store::tests::racing::Racing;
+use crate::store::tests::write_header;
 use crate::store::{Change, Lifetime, Write};
 
 /// Stores five values that are too large to be inlined.
@@ -93,7 +94,7 @@ pub(super) async fn lose(ops: &Ops, key: &str, value: &str, body: Option<&'stati
     let key = Key::parse(key).unwrap();
     let store = &ops.handles().store;
     let write = Write { key: key.clone(), change: put, conditions: Vec::new(), uuid: None };
-    let lost = store.write(write).await.unwrap().header;
+    let lost = write_header(store, write).await;
     store.sessions().apply(vec![(key, winner(&lost, body))]).await.unwrap();
 }
 

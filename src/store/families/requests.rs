@@ -4,20 +4,18 @@
 //! The response is a [`log`] attachment named `uuid, key`, and the log entry points to it so that
 //! the oldest requests can be forgotten first. A transaction's response uses an empty key.
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::check::Check;
 use super::stored::Stored;
 use super::{Group, codec, log, meta, scan_while};
-use crate::model::{Header, Key};
+use crate::model::{Content, Key, Receipt};
 use crate::store::ask::charge;
 use crate::store::engine::Family;
 use crate::store::replay::{self, RequestId, Screened};
 use crate::store::{
-    CURRENT_BYTES_MAX, Change, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
-    Written,
+    CURRENT_BYTES_MAX, Change, OperationResult, StorageError, Txn, TxnDone, WriteError,
 };
 
 /// The most value bytes stored with one response. A retry reads the rest from the history.
@@ -31,13 +29,9 @@ pub fn request_key(uuid: Uuid, key: &[u8]) -> Vec<u8> {
 
 /// A response, stored after the fingerprint of its request.
 #[derive(Serialize, Deserialize)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "short-lived, and the large variant is the usual one"
-)]
 pub enum Remembered {
-    /// Includes the patched value if it is small.
-    Write(Written, Option<Bytes>),
+    /// The content stands in for a patched value that is too large to keep.
+    Write(Receipt, Option<Content>),
     Txn(TxnDone),
     /// Reserves the uuid for a key that a transaction wrote.
     PartOfTxn,
@@ -76,23 +70,18 @@ impl Group<'_> {
         self.batch.get(Family::Requests, &at)?.map(|raw| decode(&raw)).transpose()
     }
 
-    /// Completes the original `response` for a retry of `write`.
-    pub fn replay_write(
-        &mut self,
-        response: Remembered,
-        write: &Write,
-    ) -> Result<Written, WriteError> {
-        let Remembered::Write(written, mut patched) = response else {
+    /// Completes the original `response` for a retry of a write to `key`.
+    pub fn replay_write(&mut self, response: Remembered, key: &Key) -> Result<Receipt, WriteError> {
+        let Remembered::Write(mut receipt, omitted) = response else {
             return Err(WriteError::OtherRequest);
         };
-        if matches!(write.change, Change::Patch(_))
-            && patched.is_none()
-            && written.header.content.size() <= CURRENT_BYTES_MAX
-            && let Some(version) = self.find_content(&write.key, &written.header)?
+        if let Some(content) = omitted
+            && content.size() <= CURRENT_BYTES_MAX
+            && let Some(version) = self.find_content(key, &content)?
         {
-            patched = Some(self.value(&write.key, &version)?);
+            receipt.patched = Some(self.value(key, &version)?);
         }
-        Ok(Written { patched, ..written })
+        Ok(receipt)
     }
 
     /// Completes the original `response` for a retry of `txn`, without values that have since left
@@ -105,7 +94,9 @@ impl Group<'_> {
             let Some(entry) = result.entry_mut() else { continue };
             if entry.body.is_some() {
                 charge(&entry.header, &mut bytes_left)?;
-            } else if let Some(version) = self.find_content(operation.key(), &entry.header)? {
+            } else if let Some(version) =
+                self.find_content(operation.key(), &entry.header.content)?
+            {
                 charge(&entry.header, &mut bytes_left)?;
                 entry.body = Some(self.value(operation.key(), &version)?);
             }
@@ -114,14 +105,25 @@ impl Group<'_> {
     }
 
     /// Matches by content, because a touch replaces the version but keeps the value.
-    fn find_content(&mut self, key: &Key, header: &Header) -> Result<Option<Stored>, StorageError> {
+    fn find_content(
+        &mut self,
+        key: &Key,
+        content: &Content,
+    ) -> Result<Option<Stored>, StorageError> {
         let Some(current) = self.current(key)? else { return Ok(None) };
-        self.find_version(key, &current, |stored| stored.header.content == header.content)
+        self.find_version(key, &current, |stored| stored.header.content == *content)
     }
 
-    pub fn remember_write(&mut self, id: &RequestId, key: &Key, written: &Written) {
-        let patched = written.patched.clone().filter(|value| value.len() <= CONTENT_BYTES_MAX);
-        self.remember(id, [(key.as_bytes(), Remembered::Write(written.clone(), patched))]);
+    pub fn remember_write(
+        &mut self,
+        id: &RequestId,
+        key: &Key,
+        mut receipt: Receipt,
+        content: &Content,
+    ) {
+        let omitted = receipt.patched.take_if(|value| value.len() > CONTENT_BYTES_MAX);
+        let response = Remembered::Write(receipt, omitted.map(|_| content.clone()));
+        self.remember(id, [(key.as_bytes(), response)]);
     }
 
     pub fn remember_txn<'k>(

@@ -46,7 +46,7 @@ impl Rig {
     }
 
     async fn write(&self, write: Write) -> Header {
-        self.store().write(write).await.unwrap().header
+        write_header(self.store(), write).await
     }
 
     async fn pass(&mut self, seconds: u64) {
@@ -80,7 +80,7 @@ impl Rig {
 }
 
 async fn stamp(store: &Store, write: Write) -> u64 {
-    store.write(write).await.unwrap().header.version.timestamp.micros()
+    store.write(write).await.unwrap().timestamp.micros()
 }
 
 #[tokio::test]
@@ -121,9 +121,9 @@ async fn a_future_dated_write_is_not_sent_until_it_is_restamped() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         store.sessions().open(at(START)).await.unwrap().unwrap();
-        let right = store.write(put("right", b"1")).await.unwrap().header;
+        let right = write_header(store, put("right", b"1")).await;
         clock.set(START + YEAR);
-        let wrong = store.write(lasting("a", &[7; 100], seconds(10))).await.unwrap().header;
+        let wrong = write_header(store, lasting("a", &[7; 100], seconds(10))).await;
         store.write(put("b", b"1")).await.unwrap();
         assert!(store.sessions().open(at(START)).await.unwrap().is_none());
         let now = START + SECOND;

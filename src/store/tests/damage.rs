@@ -287,7 +287,7 @@ async fn a_peer_cannot_make_the_context_too_large_for_a_new_node() {
     let engine = Arc::new(Memory::default());
     let opened = Opened::new(engine.clone(), &Fixed::new(START, 1));
     let store = &opened.store;
-    let written = store.write(put("own", b"v")).await.unwrap().header.dot;
+    let written = store.write(put("own", b"v")).await.unwrap().dot;
     let honest = Run(Dot::new(7, 1), 100);
     for actor in [8, 9] {
         let scattered = (1..=300_000).map(|n| Run(Dot::new(actor, 2 * n), 2 * n));

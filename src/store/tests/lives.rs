@@ -46,7 +46,7 @@ async fn a_value_expires_on_time_without_a_sweep() {
         let store = &opened.store;
         let written = store.write(lasting("a", &[7; 100], seconds(10))).await.unwrap();
         let at = Timestamp::saturating(START + 10 * SECOND);
-        assert_eq!(written.header.expires_at, Some(at));
+        assert_eq!(written.expires_at, Some(at));
         clock.set(at.micros() - 1);
         assert!(value(store, "a").await.is_some());
         assert_eq!(store.maintenance().sweep().await.unwrap().expired, 0);
@@ -71,16 +71,16 @@ async fn keep_keeps_the_expiry_and_a_plain_put_clears_it() {
         let first = store.write(lasting("a", b"1", seconds(10))).await.unwrap();
         clock.set(START + SECOND);
         let kept = store.write(lasting("a", b"2", Lifetime::Keep)).await.unwrap();
-        assert_eq!(kept.header.expires_at, first.header.expires_at);
+        assert_eq!(kept.expires_at, first.expires_at);
         assert_eq!(entries(store, Family::Expiry), 1);
         let cleared = store.write(put("a", b"3")).await.unwrap();
-        assert_eq!((cleared.header.expires_at, entries(store, Family::Expiry)), (None, 0));
+        assert_eq!((cleared.expires_at, entries(store, Family::Expiry)), (None, 0));
         let none = store.write(lasting("a", b"4", Lifetime::Keep)).await.unwrap();
-        assert_eq!(none.header.expires_at, None);
+        assert_eq!(none.expires_at, None);
         store.write(lasting("b", b"1", seconds(1))).await.unwrap();
         clock.set(START + 5 * SECOND);
         let over_the_dead = store.write(lasting("b", b"2", Lifetime::Keep)).await.unwrap();
-        assert_eq!(over_the_dead.header.expires_at, None, "no TTL left to keep");
+        assert_eq!(over_the_dead.expires_at, None, "no TTL left to keep");
         assert_eq!(over_the_dead.previous, None);
         opened.close();
     })
@@ -125,7 +125,7 @@ async fn history_keeps_its_depth_and_how_each_revision_ended() {
         store.write(delete("a")).await.unwrap();
         store.write(lasting("a", b"short", seconds(1))).await.unwrap();
         clock.set(START + 9 * SECOND);
-        let last = store.write(put("a", b"now")).await.unwrap();
+        let last = write_header(store, put("a", b"now")).await;
         let all = store.history(&key("a"), 100, 50).await.unwrap();
         let fates: Vec<_> = all.iter().map(|r| (r.outcome, r.header.content.size())).collect();
         // The depth is 3, not counting the current version.
@@ -138,7 +138,7 @@ async fn history_keeps_its_depth_and_how_each_revision_ended() {
         assert_eq!(fates, expected);
         assert!(all.windows(2).all(|two| two[1].by == Some(two[0].header.version.uuid)));
         assert!(all.windows(2).all(|two| two[0].header.parent == Some(two[1].header.version.uuid)));
-        assert_eq!(all[0].header, last.header);
+        assert_eq!(all[0].header, last);
         assert_eq!((all[0].body.as_deref(), &all[3].body), (Some(&b"now"[..]), &None), "too large");
         let old = all[3].header.version.uuid;
         let old = store.revision(&key("a"), old).await.unwrap().unwrap();
@@ -159,7 +159,7 @@ async fn a_retried_request_is_applied_once_and_gets_the_same_response() {
         let store = &opened.store;
         let ask = || named(put("a", b"1"), 5);
         let first = store.write(ask()).await.unwrap();
-        assert_eq!(first.header.version.uuid, Uuid::from_u128(5));
+        assert_eq!(first.uuid, Uuid::from_u128(5));
         store.write(put("a", b"2")).await.unwrap();
         assert_eq!(store.write(ask()).await.unwrap(), first);
         assert_eq!(value(store, "a").await.unwrap(), b"2", "and changed nothing");
@@ -586,7 +586,7 @@ async fn a_generated_uuid_cannot_be_reused_for_the_same_key() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         let again = |body: &'static [u8], uuid: Uuid| named(put("a", body), uuid.as_u128());
-        let first = store.write(put("a", b"0")).await.unwrap().header.version.uuid;
+        let first = store.write(put("a", b"0")).await.unwrap().uuid;
         assert!(is_refused(&store.write(again(b"x", first)).await), "it is the current one");
         let mut whole = txn(vec![], vec![puts("b", b"x"), puts("a", b"x")], vec![]);
         whole.uuid = Some(first);
@@ -598,7 +598,7 @@ async fn a_generated_uuid_cannot_be_reused_for_the_same_key() {
             assert!(is_refused(&store.write(again(b"x", first)).await), "{n} back");
         }
         store.write(delete("a")).await.unwrap();
-        assert_eq!(store.write(again(b"x", first)).await.unwrap().header.version.uuid, first);
+        assert_eq!(store.write(again(b"x", first)).await.unwrap().uuid, first);
         // Reusing a remote write's uuid is allowed, since the client may be retrying here.
         let other = foreign(START + 9 * SECOND, 5, Some(b"theirs"));
         store.sessions().apply(vec![(key("c"), other.clone())]).await.unwrap();

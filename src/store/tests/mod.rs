@@ -28,12 +28,23 @@ use super::engine::rocks::Rocks;
 use super::families::stored::{Marks, Stored, Touched};
 use super::*;
 use crate::clock::Fixed;
-use crate::model::Record;
 use crate::model::{
     Ancestry, Condition, Content, ContentType, Dot, Expected, Header, Timestamp, Version, json,
 };
+use crate::model::{Receipt, Record};
 
 pub(super) const START: u64 = 1_800_000_000_000_000;
+
+fn header_of(store: &Store, at: &str) -> Header {
+    store.record_now(&key(at)).unwrap().unwrap().header
+}
+
+/// Makes a write and returns the header that it has stored.
+pub(crate) async fn write_header(store: &Store, write: Write) -> Header {
+    let key = write.key.clone();
+    store.write(write).await.unwrap();
+    header_of(store, key.as_str())
+}
 
 pub(super) fn settings() -> Settings {
     Settings {
@@ -146,20 +157,19 @@ async fn a_write_replaces_the_previous_one_and_records_it_as_parent() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let first = store.write(put("a", b"1")).await.unwrap();
-        assert!(first.previous.is_none() && first.header.parent.is_none());
+        assert!(first.previous.is_none() && header_of(store, "a").parent.is_none());
         let second = store.write(put("a", &[7; 1000])).await.unwrap();
-        let version = first.header.version;
-        assert_eq!(second.previous, Some((version.uuid, version.timestamp)));
-        assert_eq!(second.header.parent, Some(version.uuid));
-        assert_eq!(second.header.version.timestamp, version.timestamp.next());
+        assert_eq!(second.previous, Some((first.uuid, first.timestamp)));
+        assert_eq!(header_of(store, "a").parent, Some(first.uuid));
+        assert_eq!(second.timestamp, first.timestamp.next());
         let entry = store.get(&key("a")).await.unwrap().unwrap();
-        assert_eq!((entry.header, entry.body.unwrap()), (second.header, vec![7; 1000].into()));
+        assert_eq!((entry.header.dot, entry.body.unwrap()), (second.dot, vec![7; 1000].into()));
         let deleted = store.write(delete("a")).await.unwrap();
         assert!(store.get(&key("a")).await.unwrap().is_none());
         assert!(matches!(store.write(delete("a")).await, Err(WriteError::NotFound)));
         let third = store.write(put("a", b"3")).await.unwrap();
         assert_eq!(third.previous, None, "the key is already deleted");
-        assert_eq!(third.header.parent, Some(deleted.header.version.uuid));
+        assert_eq!(header_of(store, "a").parent, Some(deleted.uuid));
         assert_eq!(store.counts(), Counts { keys: 1, tombstones: 0 });
         opened.close();
     })
@@ -169,7 +179,7 @@ async fn a_write_replaces_the_previous_one_and_records_it_as_parent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn exactly_one_of_64_swaps_of_the_same_version_wins() {
     on_both(|opened, _| async move {
-        let first = opened.store.write(put("a", b"0")).await.unwrap().header.version.uuid;
+        let first = opened.store.write(put("a", b"0")).await.unwrap().uuid;
         let swaps = (0..64).map(|n| {
             let store = opened.store.clone();
             let swap = expecting(put("a", &[n]), Expected::Uuid(first));
@@ -187,7 +197,7 @@ async fn exactly_one_of_64_swaps_of_the_same_version_wins() {
         }
         assert_eq!((won.len(), refused.len()), (1, 63));
         for current in refused {
-            assert_eq!(current.header, won[0].header, "the refusal shows the winner");
+            assert_eq!(current.header.dot, won[0].dot, "the refusal shows the winner");
         }
         opened.close();
     })

@@ -564,7 +564,7 @@ async fn reusing_a_dot_loses_neither_write() {
     world.sync(0, 1).await.unwrap();
     world.nodes[0] = snapshot.nodes.remove(0);
     let written = world.nodes[0].store.write(put("after", b"v")).await.unwrap();
-    assert_eq!(written.header.dot, world.nodes[1].header("before/1").unwrap().dot);
+    assert_eq!(written.dot, world.nodes[1].header("before/1").unwrap().dot);
     assert!(world.sync(0, 1).await.unwrap_err().to_string().contains("new actor"));
     world.sync(0, 1).await.unwrap();
     assert_eq!(world.nodes[1].store.counts().keys, 5);
@@ -649,15 +649,15 @@ async fn a_touch_without_its_value_is_not_seen() {
     world.play(Event::Put(0, 0, None)).await;
     let put = world.nodes[0].header("a").unwrap();
     let touch =
-        world.nodes[0].store.write(plain("a", Change::Touch(Lifetime::Unbounded))).await.unwrap();
+        write_header(&world.nodes[0].store, plain("a", Change::Touch(Lifetime::Unbounded))).await;
     world.nodes[1]
         .store
         .sessions()
-        .apply_pushed(Vec::new(), vec![(key("a"), touch.header.clone())], vec![put.dot])
+        .apply_pushed(Vec::new(), vec![(key("a"), touch.clone())], vec![put.dot])
         .await
         .unwrap();
     world.sync(0, 1).await.unwrap();
-    assert_eq!(world.nodes[1].header("a"), Some(touch.header));
+    assert_eq!(world.nodes[1].header("a"), Some(touch));
 }
 
 #[tokio::test]

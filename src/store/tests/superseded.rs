@@ -30,7 +30,7 @@ async fn a_write_that_loses_a_merge_is_reported_whole_and_once() {
         for (at, value) in ["a", "b", "c", "d"].into_iter().zip(values) {
             store.write(put(at, b"first")).await.unwrap();
             let write = value.map_or_else(|| delete(at), |value| put(at, value));
-            let lost = store.write(write).await.unwrap().header;
+            let lost = write_header(store, write).await;
             let mut feed = store.feed().read_from_now();
             let record = winner(&lost, Some(b"won"));
             merge(store, at, record.clone()).await;
@@ -72,8 +72,7 @@ async fn a_write_that_loses_a_merge_is_reported_whole_and_once() {
 async fn writes_that_the_winner_saw_repeats_or_outlived_are_not_reported() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
-        let own =
-            |at: &'static str| async move { store.write(put(at, b"own")).await.unwrap().header };
+        let own = |at: &'static str| async move { write_header(store, put(at, b"own")).await };
         let knows = |record: &mut Record, header: &Header| {
             record.header.ancestry = Ancestry::after(Some(header), record.header.dot);
         };
@@ -101,7 +100,7 @@ async fn writes_that_the_winner_saw_repeats_or_outlived_are_not_reported() {
         let content_type = ContentType::octet_stream();
         let lifetime = Lifetime::For(Duration::from_secs(10));
         let value = Change::put(content_type, Bytes::from_static(b"own"), lifetime);
-        let lost = store.write(plain("over", value)).await.unwrap().header;
+        let lost = write_header(store, plain("over", value)).await;
         clock.set(START + 10 * SECOND + 1000);
         merge(store, "over", winner(&lost, Some(b"won"))).await;
         assert!(reports(store).await.items.is_empty(), "{:?}", reports(store).await);
@@ -113,7 +112,7 @@ async fn writes_that_the_winner_saw_repeats_or_outlived_are_not_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn causality_is_unknown_if_the_winners_ancestry_was_truncated() {
     on_both(|opened, _| async move {
-        let lost = opened.store.write(put("a", b"own")).await.unwrap().header;
+        let lost = write_header(&opened.store, put("a", b"own")).await;
         let mut record = winner(&lost, None);
         let many = (100..116).map(|actor| Dot::new(actor, 1));
         record.header.ancestry = Ancestry::from_dots(many.collect()).unwrap();
@@ -159,7 +158,7 @@ async fn reports_survive_a_restart_and_reading_resumes() {
     let mut since = None;
     for round in 0..3 {
         let node = Opened::new(rocks(dir.path()), &clock);
-        let lost = node.store.write(put("app/a", &[round; 9000])).await.unwrap().header;
+        let lost = write_header(&node.store, put("app/a", &[round; 9000])).await;
         merge(&node.store, "app/a", winner(&lost, Some(b"won"))).await;
         let page = node.store.reports().page(&Prefix::all(), since, 9, 1 << 20).await.unwrap();
         assert_eq!(page.items.len(), 1, "round {round}");
@@ -184,7 +183,7 @@ async fn a_full_list_evicts_the_oldest_reports_and_is_marked_truncated() {
         let node = Opened::with(engine.clone(), &clock, &settings);
         for round in 0..30 {
             let at = format!("key/{round}");
-            let lost = node.store.write(put(&at, &[round; 100])).await.unwrap().header;
+            let lost = write_header(&node.store, put(&at, &[round; 100])).await;
             merge(&node.store, &at, winner(&lost, Some(b"won"))).await;
         }
         let page = reports(&node.store).await;
@@ -196,7 +195,7 @@ async fn a_full_list_evicts_the_oldest_reports_and_is_marked_truncated() {
         assert!(late.items.len() == 1 && !late.truncated, "nothing after it was dropped");
         node.store.check_invariants(true);
         // This value alone exceeds the size limit.
-        let lost = node.store.write(put("large", &[7; 10_000])).await.unwrap().header;
+        let lost = write_header(&node.store, put("large", &[7; 10_000])).await;
         merge(&node.store, "large", winner(&lost, Some(b"won"))).await;
         let page = reports(&node.store).await;
         assert_eq!((page.items.len(), page.truncated), (1, true));
@@ -213,7 +212,7 @@ async fn copies_of_deleted_values_make_room_before_the_report_of_a_lost_write() 
     let node = Opened::with(Arc::new(Memory::default()), &clock, &settings);
     let store = &node.store;
     let lose = async |at: &str| {
-        let lost = store.write(put(at, &[7; 1000])).await.unwrap().header;
+        let lost = write_header(store, put(at, &[7; 1000])).await;
         merge(store, at, winner(&lost, Some(b"won"))).await;
     };
     lose("lost/1").await;
@@ -241,7 +240,7 @@ async fn a_dismissed_report_leaves_no_gap_and_frees_its_space() {
     let node = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);
     let store = &node.store;
     let lose = async |at: &str| {
-        let lost = store.write(put(at, &[7; 2000])).await.unwrap().header;
+        let lost = write_header(store, put(at, &[7; 2000])).await;
         merge(store, at, winner(&lost, Some(b"won"))).await;
         lost.version.uuid
     };

@@ -21,12 +21,12 @@ async fn a_touch_leaves_the_value_where_it_is_and_makes_no_revision() {
         let refused = store.write(touch("a", 9)).await.unwrap_err();
         assert!(matches!(refused, WriteError::NotFound), "{refused}");
         store.write(put("a", b"before")).await.unwrap();
-        let first = store.write(put("a", &[7; 1000])).await.unwrap().header;
+        let first = write_header(store, put("a", &[7; 1000])).await;
         clock.set(START + SECOND);
-        let touched = store.write(touch("a", 9)).await.unwrap().header;
+        let touched = write_header(store, touch("a", 9)).await;
         assert_eq!((touched.expires_at, touched.parent), (Some(end(10)), Some(first.version.uuid)));
         assert_eq!(touched.content, first.content);
-        let last = store.write(touch("a", 20)).await.unwrap().header;
+        let last = write_header(store, touch("a", 20)).await;
         let entry = store.get(&key("a")).await.unwrap().unwrap();
         assert_eq!((entry.header, entry.body.unwrap()), (last.clone(), vec![7; 1000].into()));
         assert_eq!((entries(store, Family::Values), entries(store, Family::History)), (1, 1));

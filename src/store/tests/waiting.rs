@@ -26,7 +26,7 @@ async fn parked<T>(opened: &Opened, begin: impl FnOnce(Store) -> Answer<T>) -> A
     answer
 }
 
-async fn waiting(opened: &Opened, write: Write, wait: Wait) -> Answer<Written> {
+async fn waiting(opened: &Opened, write: Write, wait: Wait) -> Answer<Receipt> {
     let begin =
         |store: Store| tokio::spawn(async move { store.write_within(write, Some(wait)).await });
     parked(opened, begin).await
@@ -49,7 +49,7 @@ async fn releasing_a_lock_wakes_the_longest_waiter() {
             let by = store.write(delete("lock")).await.unwrap();
             let written = answer.await.unwrap().unwrap();
             assert_eq!(written.previous, None);
-            assert!(written.header.version > by.header.version);
+            assert!(written.timestamp > by.timestamp);
             assert_eq!(
                 store.get(&key("lock")).await.unwrap().unwrap().body,
                 Some([n; 1].to_vec().into())
@@ -146,7 +146,7 @@ async fn a_wait_ends_on_timeout_disconnect_or_shutdown() {
         // A replaced version can never become current again.
         let first = store.write(put("k", b"1")).await.unwrap();
         store.write(put("k", b"2")).await.unwrap();
-        let past = Expected::Timestamp(first.header.version.timestamp);
+        let past = Expected::Timestamp(first.timestamp);
         let refused = store.write_within(expecting(put("k", b"3"), past), Some(for_long())).await;
         assert!(matches!(refused, Err(WriteError::PreconditionFailed { .. })));
         opened.close();
@@ -189,7 +189,7 @@ async fn clients_that_pass_a_lock_on_never_hold_it_together() {
             tokio::spawn(async move {
                 for _ in 0..10 {
                     let taken = store.write_within(absent("lock", b"x"), Some(for_long())).await;
-                    let uuid = taken.unwrap().header.version.uuid;
+                    let uuid = taken.unwrap().uuid;
                     assert!(!held.swap(true, Ordering::SeqCst), "the lock has two holders");
                     tokio::task::yield_now().await;
                     held.store(false, Ordering::SeqCst);

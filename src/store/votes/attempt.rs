@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::request::{Answer, StrongBatch, StrongRequest, Task, Verdict};
 use super::state::{Mark, Remembered, State, size};
 use crate::model::patch::Allowance;
-use crate::model::{Content, Dot, Key, NodeId, Record, Timestamp, Version};
+use crate::model::{Content, Dot, Key, NodeId, Receipt, Record, Timestamp, Version};
 use crate::proto::quorum::{Register, Roster, STRONG_VALUE_BYTES_MAX};
 use crate::store::ask::charge;
 use crate::store::clocks::VoterTime;
@@ -20,7 +20,7 @@ use crate::store::replay::{self, RequestId, Screened};
 use crate::store::write::decide::{self, Budget, Evaluation, Stamp};
 use crate::store::{
     Change, Entry, Operation, OperationResult, Shared, StorageError, Txn, TxnDone, Write,
-    WriteError, Written,
+    WriteError,
 };
 
 /// No write may grow the values of a register beyond this size.
@@ -329,11 +329,11 @@ impl<'a> Attempt<'a> {
             Change::Patch(_) => Some(record.body.clone()),
             _ => None,
         };
-        let written = Written::new(&record.header, old.as_ref().map(|old| &old.header), patched);
+        let receipt = Receipt::new(&record.header, old.as_ref().map(|old| &old.header), patched);
         let drafts = vec![(write.key.clone(), old, record)];
         self.check_room(&drafts)?;
         self.store(drafts);
-        Ok(Verdict::Written(written.into()))
+        Ok(Verdict::Written(receipt))
     }
 
     fn txn(

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::decide::{self, Budget, Evaluation, Stamp};
-use crate::model::{Condition, Content, Key};
+use crate::model::{Condition, Content, Key, Receipt};
 use crate::store::ask::charge;
 use crate::store::families::Group;
 use crate::store::families::records::{Draft, NewValue};
@@ -16,7 +16,6 @@ use crate::store::families::stored::{Body, Marks, Stored};
 use crate::store::replay::{RequestId, Screened};
 use crate::store::{
     Change, Entry, Operation, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
-    Written,
 };
 
 impl Group<'_> {
@@ -26,10 +25,10 @@ impl Group<'_> {
         write: &Write,
         id: Option<&RequestId>,
         budget: &mut Budget<'_>,
-    ) -> Result<Option<Written>, WriteError> {
+    ) -> Result<Option<Receipt>, WriteError> {
         let Write { key, change, conditions, .. } = write;
         if let Screened::Retry(response) = self.screen(id, Some(key), [change])? {
-            return self.replay_write(response, write).map(Some);
+            return self.replay_write(response, key).map(Some);
         }
         if let Some(id) = id {
             self.reject_generated_uuid(key, id)?;
@@ -44,12 +43,12 @@ impl Group<'_> {
         let Some(draft) = self.attach_value(key, decision)? else { return Ok(None) };
         let replaced =
             current.as_deref().filter(|old| old.is_live(self.now)).map(|old| &old.header);
-        let written = Written::new(&draft.header, replaced, patched_value(change, &draft));
-        self.put_local(key, draft, write.kind());
+        let receipt = Receipt::new(&draft.header, replaced, patched_value(change, &draft));
         if let Some(id) = id {
-            self.remember_write(id, key, &written);
+            self.remember_write(id, key, receipt.clone(), &draft.header.content);
         }
-        Ok(Some(written))
+        self.put_local(key, draft, write.kind());
+        Ok(Some(receipt))
     }
 
     /// Executes a transaction. Returns `None` if its precomputed comparisons are stale.

@@ -7,11 +7,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::decide::{Budget, Comparison};
-use crate::model::{Condition, Key};
+use crate::model::{Condition, Key, Receipt};
 use crate::store::audit::Author;
 use crate::store::families::{CommitError, Group};
 use crate::store::replay::RequestId;
-use crate::store::{Store, Txn, TxnDone, Write, WriteError, Written};
+use crate::store::{Store, Txn, TxnDone, Write, WriteError};
 
 pub type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
 /// Counts a finished job by kind and outcome.
@@ -47,7 +47,7 @@ pub struct Request {
 
 /// A reply of `None` asks the caller to redo its comparisons and resubmit.
 pub enum Action {
-    Write(Write, Reply<Option<Written>>),
+    Write(Write, Reply<Option<Receipt>>),
     Txn(Arc<Txn>, Reply<Option<TxnDone>>),
 }
 

@@ -30,11 +30,9 @@ use tokio::time::Instant;
 use super::ask::PATCH_WORK_BYTES;
 use super::families::stored::{Body, Stored};
 use super::replay::RequestId;
-use super::{
-    Change, Operation, PatchChange, StorageError, Store, Txn, TxnDone, Write, WriteError, Written,
-};
+use super::{Change, Operation, PatchChange, StorageError, Store, Txn, TxnDone, Write, WriteError};
 use crate::model::patch::Allowance;
-use crate::model::{Condition, Key};
+use crate::model::{Condition, Key, Receipt};
 use decide::{Budget, Comparison, Evaluation};
 use job::{Action, Job, Reply, Request, writer_failed};
 use waiting::{Wait, Waiter};
@@ -52,7 +50,7 @@ impl Store {
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub async fn write(&self, write: Write) -> Result<Written, WriteError> {
+    pub async fn write(&self, write: Write) -> Result<Receipt, WriteError> {
         self.write_within(write, None).await
     }
 
@@ -66,7 +64,7 @@ impl Store {
         &self,
         mut write: Write,
         wait: Option<Wait>,
-    ) -> Result<Written, WriteError> {
+    ) -> Result<Receipt, WriteError> {
         if write.key.is_strong() {
             return Err(WriteError::StrongKey);
         }

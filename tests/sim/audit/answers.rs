@@ -1,7 +1,7 @@
 //! Checks write responses against the request and the node's known state.
 
-use kvs::model::{Condition, Content, Expected, Header, Key};
-use kvs::store::{Change, Entry, Write, WriteError, Written};
+use kvs::model::{Condition, Content, Expected, Header, Key, Receipt};
+use kvs::store::{Change, Entry, Write, WriteError};
 use tokio::time::Instant;
 
 use super::asked::{Answer, Attempt, Held, Request, holds};
@@ -44,10 +44,11 @@ impl Audit {
         self.answered_named(number, answer, attempt.is_unknown);
     }
 
-    fn written(&mut self, number: u64, attempt: &Attempt, write: &Write, written: &Written) {
-        let (key, header, slot) = (&write.key, &written.header, attempt.asked.slot);
+    fn written(&mut self, number: u64, attempt: &Attempt, write: &Write, written: &Receipt) {
+        let key = &write.key;
+        let slot = attempt.asked.slot;
+        let header = &self.acknowledged(slot, key, written);
         self.story.add(Some(key), format!("node {slot} acknowledged {}", described(header)));
-        self.check_durable(slot, key, header.version);
         if self.records.get(&id(header)).is_some_and(|known| known.acked) {
             self.violated(Some(key), "one record was acknowledged as two writes");
         }
@@ -61,12 +62,32 @@ impl Audit {
         }
         self.settle(number, &[(key.clone(), header.clone())]);
         self.close(number);
-        self.check_previous(attempt, write, written);
+        self.check_previous(attempt, write, header, written);
+    }
+
+    /// Completes a receipt from the node's disk, where the write must have been.
+    fn acknowledged(&self, slot: usize, key: &Key, receipt: &Receipt) -> Header {
+        let Receipt { uuid, timestamp, dot, origin, expires_at, .. } = *receipt;
+        let held = self.steps(slot, key).iter().filter_map(|step| step.holds);
+        let same =
+            held.filter(|(_, version, _)| version.uuid == uuid && version.timestamp == timestamp);
+        // A resumed snapshot stores the same version under a second dot.
+        let Some(record) = same.max_by_key(|(held, ..)| *held == dot) else {
+            let what = format!("node {slot} acknowledged {receipt:?}, which is not on its disk");
+            self.violated(Some(key), &what);
+        };
+        Header { dot, origin, expires_at, ..self.writes[&record].header.clone() }
     }
 
     /// Checks that the version a write claims to have replaced was live, expected and its parent.
-    fn check_previous(&mut self, attempt: &Attempt, write: &Write, written: &Written) {
-        let (key, parent) = (Some(&write.key), self.replaced(&written.header));
+    fn check_previous(
+        &mut self,
+        attempt: &Attempt,
+        write: &Write,
+        header: &Header,
+        written: &Receipt,
+    ) {
+        let (key, parent) = (Some(&write.key), self.replaced(header));
         let previous = parent.filter(|_| written.previous.is_some());
         if written.previous != previous.map(|it| (it.version.uuid, it.version.timestamp)) {
             self.violated(key, "the answer and the disk name different parents");

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvs::model::{Condition, Content, Header, Key, NodeId, Timestamp};
-use kvs::store::{Change, Lifetime, Operation, OperationResult, Txn, TxnDone, Write, Written};
+use kvs::model::{Condition, Content, Header, Key, NodeId, Receipt, Timestamp};
+use kvs::store::{Change, Lifetime, Operation, OperationResult, Txn, TxnDone, Write};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -16,7 +16,7 @@ pub enum Request {
 /// The response to an accepted request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    Write(Box<Written>),
+    Write(Box<Receipt>),
     Txn(TxnDone),
 }
 
@@ -148,7 +148,7 @@ impl Answer {
             outcome => format!("{outcome:?}"),
         };
         match self {
-            Self::Write(written) => format!("{:?}", written.header.version),
+            Self::Write(written) => format!("{} at {:?}", written.uuid, written.timestamp),
             Self::Txn(done) => {
                 let results: Vec<_> = done.results.iter().map(outcome).collect();
                 format!("failed {:?}, {}", done.failed, results.join(", "))

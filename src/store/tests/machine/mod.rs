@@ -190,7 +190,7 @@ async fn ask(store: &Store, request: &Request) -> Result<Answer, String> {
 fn given(store: &Store, request: &Request, answer: &Answer) -> Result<Option<Uuid>, String> {
     let (txn, done) = match (request, answer) {
         (Request::Write(_), Answer::Written(written)) => {
-            return Ok(Some(written.header.version.uuid));
+            return Ok(Some(written.uuid));
         }
         (Request::Txn(txn), Answer::Done(done)) => (txn, done),
         _ => return Ok(None),

@@ -13,13 +13,13 @@ use uuid::Uuid;
 use crate::model::ancestry::Kinship;
 use crate::model::record::RecordHash;
 use crate::model::{
-    Ancestry, Condition, Content, Dot, Expected, Header, Key, NodeId, Record, Tags, Timestamp,
-    Version,
+    Ancestry, Condition, Content, Dot, Expected, Header, Key, NodeId, Receipt, Record, Tags,
+    Timestamp, Version,
 };
 use crate::store::feed::Cause;
 use crate::store::{
     Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
-    OperationResult, Outcome, Revision, Superseded, Txn, TxnDone, Write, Written,
+    OperationResult, Outcome, Revision, Superseded, Txn, TxnDone, Write,
 };
 
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub(super) enum Request {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Answer {
-    Written(Box<Written>),
+    Written(Box<Receipt>),
     Done(TxnDone),
     Precondition(Option<Box<Entry>>),
     NotFound,
@@ -431,7 +431,16 @@ impl Model {
         }
         let header = self.put(key, &write.change, uuid, false);
         let previous = previous.map(|version| (version.uuid, version.timestamp));
-        let written = Answer::Written(Box::new(Written { header, previous, patched: None }));
+        let receipt = Receipt {
+            uuid,
+            timestamp: header.version.timestamp,
+            dot: header.dot,
+            origin: header.origin,
+            expires_at: header.expires_at,
+            previous,
+            patched: None,
+        };
+        let written = Answer::Written(Box::new(receipt));
         Ok((written, Some(vec![Some(key.clone())])))
     }
 
