@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use kvs::clock::Source;
 use kvs::model::{Header, Key, NodeId, Timestamp};
-use kvs::store::engine::{Changes, Engine, Family, Fill, Item, StorageError, Visit};
+use kvs::store::engine::{Changes, Engine, EngineEntry, Family, Fill, ScanVisitor, StorageError};
 use kvs::store::layout::{self, Stored};
 use kvs::store::memory::Memory;
 use rand::RngExt;
@@ -81,14 +81,14 @@ struct State {
     /// Number of reopen attempts that will still fail.
     reopen_fails: u32,
     /// Changes from a commit that failed but was applied. They appear after reopening.
-    hidden: Vec<Item>,
+    hidden: Vec<EngineEntry>,
     /// The auditor's record of that commit.
     hidden_commit: Option<Commit>,
     /// How to undo the latest commits; empty when each commit is synced.
-    unsynced: VecDeque<Vec<Item>>,
+    unsynced: VecDeque<Vec<EngineEntry>>,
     /// The numbers and changes of the commits that make up the disk. After a copy or a repair, the
     /// first one stands for all earlier ones.
-    log: Vec<(usize, Vec<Item>)>,
+    log: Vec<(usize, Vec<EngineEntry>)>,
     /// The numbers of the commits that were lost, until the auditor has been told.
     lost: Option<Range<usize>>,
 }
@@ -169,7 +169,7 @@ impl Disk {
         state.reopen_fails = 0;
     }
 
-    fn contents(&self) -> Vec<Item> {
+    fn contents(&self) -> Vec<EngineEntry> {
         let mut held = Vec::new();
         for family in Family::ALL {
             let scanned = self.memory.scan(family, &[], None, &mut |key, value| {
@@ -252,7 +252,7 @@ impl Disk {
         lost
     }
 
-    fn change(&self, writes: Vec<Item>) {
+    fn change(&self, writes: Vec<EngineEntry>) {
         self.memory.commit(&Changes::from_iter(writes)).expect("memory does not fail");
     }
 
@@ -304,7 +304,7 @@ impl Engine for Disk {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
         self.readable()?;
         self.memory.scan(family, from, to, visit)
@@ -330,7 +330,7 @@ impl Engine for Disk {
         if changes.must_sync {
             state.unsynced.clear();
         } else if !self.host.synced {
-            let before = |(family, key, _): &Item| {
+            let before = |(family, key, _): &EngineEntry| {
                 (*family, key.clone(), self.memory.get(*family, key).expect("memory does not fail"))
             };
             state.unsynced.push_back(changes.writes.iter().map(before).collect());

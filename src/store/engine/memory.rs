@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 
-use super::{Changes, Engine, Family, Fill, StorageError, Visit};
+use super::{Changes, Engine, Family, Fill, ScanVisitor, StorageError};
 
 type Entries = BTreeMap<(Family, Vec<u8>), Bytes>;
 
@@ -36,7 +36,7 @@ impl Engine for Memory {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
         let entries = self.entries();
         let from = (family, from.to_vec());

@@ -146,21 +146,21 @@ pub(super) fn or_damage<T>(
 }
 
 /// A scan callback, which receives each key and value.
-pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+pub type ScanVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// Writes the contents of a new database, and returns whether the old files are worth keeping.
 pub type Fill<'a> = dyn FnMut(&dyn Engine) -> Result<bool, StorageError> + 'a;
 
 /// An entry's family and key, and its value unless it is absent.
-pub type Item = (Family, Vec<u8>, Option<Bytes>);
+pub type EngineEntry = (Family, Vec<u8>, Option<Bytes>);
 
 /// The contents of one commit.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     /// The entries to write or remove, in order.
-    pub writes: Vec<Item>,
+    pub writes: Vec<EngineEntry>,
     /// The entries that a decision was based on. The commit fails unless they still match.
-    pub expected: Vec<Item>,
+    pub expected: Vec<EngineEntry>,
     /// Whether to sync this commit even if the engine does not sync every one.
     pub must_sync: bool,
 }
@@ -192,8 +192,8 @@ impl Changes {
     }
 }
 
-impl FromIterator<Item> for Changes {
-    fn from_iter<I: IntoIterator<Item = Item>>(writes: I) -> Self {
+impl FromIterator<EngineEntry> for Changes {
+    fn from_iter<I: IntoIterator<Item = EngineEntry>>(writes: I) -> Self {
         Self { writes: writes.into_iter().collect(), ..Self::default() }
     }
 }
@@ -215,7 +215,7 @@ pub trait Engine: Send + Sync + 'static {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError>;
 
     /// Returns keys that split a family into roughly equal parts for a parallel scan. The list is

@@ -19,7 +19,7 @@ use super::codec::{self, DECODE_BYTES_MAX};
 use super::{Group, scan_while};
 use crate::proto::digest::{ElementKey, Piece, ShortId, Sum};
 use crate::store::engine::{Engine, Family};
-use crate::store::read::digest::{KeyRange, RangeSums, Tree, read_leaves};
+use crate::store::read::digest::{KeyBounds, RangeSums, Tree, read_leaves};
 use crate::store::{Maintenance, Shared, StorageError, Store, WriteError, lock};
 
 /// About 64 records. Longer spans need less memory, but each write discards more.
@@ -140,7 +140,7 @@ impl SavedDigest {
     }
 
     /// The ranges that no span covers, in key order.
-    pub fn gaps(&self) -> Vec<KeyRange<'_>> {
+    pub fn gaps(&self) -> Vec<KeyBounds<'_>> {
         let ends = self.spans.values().filter_map(|span| span.end.as_deref());
         let starts = self.spans.keys().map(|start| Some(&**start));
         let between = [&[][..]].into_iter().chain(ends).zip(starts.chain([None]));

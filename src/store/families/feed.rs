@@ -163,7 +163,7 @@ fn decode_entries(first: u64, block: &[u8]) -> Option<Vec<FeedEntry>> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Block {
+pub struct FeedBlock {
     /// The position of its first change.
     first: u64,
     /// Its encoded size in bytes.
@@ -178,7 +178,7 @@ pub struct Window {
     /// The epoch's first position. Earlier changes are not served.
     begin: u64,
     pub log: Log,
-    blocks: VecDeque<Block>,
+    blocks: VecDeque<FeedBlock>,
 }
 
 /// See [`meta::FEED_EPOCH`].
@@ -216,7 +216,7 @@ impl Window {
         let mut blocks = VecDeque::new();
         let mut log = Log { first: begin, next: begin, bytes: 0 };
         log::read(engine, Family::Feed, 0, |first, block| {
-            blocks.push_back(Block { first, size: block.len() as u64 });
+            blocks.push_back(FeedBlock { first, size: block.len() as u64 });
             log.bytes += log::KEY_BYTES + block.len() as u64;
             Ok(true)
         })?;
@@ -275,7 +275,7 @@ impl Group<'_> {
         }
         for entries in feed.chunks(BLOCK_ENTRIES_MAX) {
             let block = encode(entries);
-            feed_blocks.push(Block { first: log.next, size: block.len() as u64 });
+            feed_blocks.push(FeedBlock { first: log.next, size: block.len() as u64 });
             log.append(&mut self.batch, Family::Feed, entries.len() as u64, &block);
         }
         let window = self.shared.feed.window();

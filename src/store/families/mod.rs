@@ -54,10 +54,10 @@ use batch::Batch;
 use commits::Marker;
 use context::Stamps;
 use expiry::Due;
-use feed::{Block, FeedEntry};
+use feed::{FeedBlock, FeedEntry};
 use log::Log;
 use meta::NodeMode;
-use records::Slot;
+use records::RecordSlot;
 
 /// A sequence of jobs that commit atomically. Each job sees the changes of earlier ones.
 ///
@@ -87,7 +87,7 @@ pub struct Group<'a> {
 #[derive(Default)]
 pub struct Pending {
     /// Every record the group has read. The commit keeps only those it changed.
-    pub records: BTreeMap<Key, Slot>,
+    pub records: BTreeMap<Key, RecordSlot>,
     /// Keeps the changed records out of the cache.
     pub skips_cache: bool,
     pub bookkeeping: Bookkeeping,
@@ -106,7 +106,7 @@ pub struct Pending {
     /// The records that a site has yet to write or delete for its reports.
     pub shared_reports: Vec<(Key, Option<bytes::Bytes>)>,
     pub feed: Vec<FeedEntry>,
-    feed_blocks: Vec<Block>,
+    feed_blocks: Vec<FeedBlock>,
     feed_log: Log,
     pub spans: digest::SpanChanges,
     /// The changes to the digest, in key order.

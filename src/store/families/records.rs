@@ -31,7 +31,7 @@ pub fn blob_key(key: &Key, name: &ValueName) -> Vec<u8> {
 }
 
 /// A key's record at the start of a group and now.
-pub struct Slot {
+pub struct RecordSlot {
     pub before: Option<Arc<Stored>>,
     pub now: Option<Arc<Stored>>,
     /// The encoding of `now`, reused for the history and the cache.
@@ -71,7 +71,7 @@ impl Group<'_> {
             Some(raw) => Some(Arc::new(Stored::decode_for(key.as_bytes(), raw)?)),
             None => None,
         };
-        let slot = Slot {
+        let slot = RecordSlot {
             before: now.clone(),
             now: now.clone(),
             raw,
@@ -203,7 +203,7 @@ impl Group<'_> {
         self.update_indexes(key, old.as_deref(), new.as_deref());
     }
 
-    fn slot(&mut self, key: &Key) -> &mut Slot {
+    fn slot(&mut self, key: &Key) -> &mut RecordSlot {
         let slot = self.pending.records.get_mut(key);
         slot.unwrap_or_else(|| unreachable!("{key} must be read before it is written"))
     }

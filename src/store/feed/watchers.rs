@@ -43,7 +43,7 @@ impl WatchedChange {
     }
 }
 
-type Queue = mpsc::Sender<Arc<WatchedChange>>;
+type WatchQueue = mpsc::Sender<Arc<WatchedChange>>;
 
 /// The keys that a subscription, a list or a delete covers.
 #[derive(Clone, Debug)]
@@ -70,20 +70,20 @@ impl Scope {
 /// The current subscribers.
 #[derive(Debug)]
 pub(super) struct Watchers {
-    of_key: HashMap<Arc<str>, Vec<Queue>>,
+    of_key: HashMap<Arc<str>, Vec<WatchQueue>>,
     /// Indexed by prefix.
-    below: HashMap<Arc<str>, Vec<Queue>>,
+    below: HashMap<Arc<str>, Vec<WatchQueue>>,
     /// Indexed by text prefix.
-    starting: HashMap<Arc<str>, Vec<Queue>>,
+    starting: HashMap<Arc<str>, Vec<WatchQueue>>,
     /// The position of the last change dispatched.
     dispatched: FeedPosition,
 }
 
 /// Filters the queues for `name`, and removes the entry if none remain.
 fn retain(
-    queues: &mut HashMap<Arc<str>, Vec<Queue>>,
+    queues: &mut HashMap<Arc<str>, Vec<WatchQueue>>,
     name: &str,
-    keep: impl FnMut(&Queue) -> bool,
+    keep: impl FnMut(&WatchQueue) -> bool,
 ) {
     if let Some(at) = queues.get_mut(name) {
         at.retain(keep);
@@ -105,7 +105,7 @@ impl Watchers {
     }
 
     /// Returns the map for `scope` and the name to look up in it.
-    fn at<'a>(&mut self, scope: &'a Scope) -> (&mut HashMap<Arc<str>, Vec<Queue>>, &'a str) {
+    fn at<'a>(&mut self, scope: &'a Scope) -> (&mut HashMap<Arc<str>, Vec<WatchQueue>>, &'a str) {
         match scope {
             Scope::Key(key) => (&mut self.of_key, key.as_str()),
             Scope::Below(prefix) => (&mut self.below, prefix.as_str()),
@@ -124,7 +124,7 @@ impl Watchers {
         }
         let key = entry.key.clone();
         let change = WatchedChange::new(entry, self.dispatched.epoch);
-        let has_room = |queue: &Queue| queue.try_send(Arc::clone(&change)).is_ok();
+        let has_room = |queue: &WatchQueue| queue.try_send(Arc::clone(&change)).is_ok();
         retain(&mut self.of_key, key.as_str(), has_room);
         for prefix in prefixes(&key) {
             retain(&mut self.below, prefix, has_room);

@@ -15,12 +15,12 @@ use crate::store::families::stored::{self, Summary};
 use crate::store::{Counts, StorageError};
 
 /// The keys in `[from, to)`. `None` means no upper bound.
-pub type KeyRange<'a> = (&'a [u8], Option<&'a [u8]>);
+pub type KeyBounds<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// The first key after those below `.kvs/`.
 pub(super) const AFTER_INTERNAL: &[u8] = b".kvs0";
 /// All keys that are not internal.
-const CLIENT_RANGES: [KeyRange<'static>; 3] =
+const CLIENT_RANGES: [KeyBounds<'static>; 3] =
     [(b"", Some(b".kvs")), (b".kvs\0", Some(b".kvs/")), (AFTER_INTERNAL, None)];
 
 /// The digest sums for a key range.
@@ -118,13 +118,13 @@ impl Tree {
         engine: &dyn Engine,
         key: &ElementKey,
         mut leaves: Vec<Piece<RangeSums>>,
-        gaps: &[KeyRange<'_>],
+        gaps: &[KeyBounds<'_>],
     ) -> Result<Self, StorageError> {
         let readers = thread::available_parallelism().map_or(1, usize::from);
         let cuts = engine.cuts(Family::Records, readers);
         let starts = [&[][..]].into_iter().chain(cuts.iter().map(|cut| &**cut));
         let ends = cuts.iter().map(|cut| Some(&**cut)).chain([None]);
-        let read = |(start, end): KeyRange<'_>| {
+        let read = |(start, end): KeyBounds<'_>| {
             let mut found = Vec::new();
             for &(from, to) in gaps {
                 let from = from.max(start);
@@ -189,7 +189,7 @@ impl Tree {
 pub fn read_leaves(
     engine: &dyn Engine,
     key: &ElementKey,
-    (from, to): KeyRange<'_>,
+    (from, to): KeyBounds<'_>,
 ) -> Result<Vec<Piece<RangeSums>>, StorageError> {
     let mut blocks = Vec::<Piece<RangeSums>>::new();
     visit_headers(engine, from, to, |at, summary| {

@@ -23,15 +23,15 @@ const ENTRY_BYTES: usize = 160;
 const USUAL_BYTES: u64 = 512;
 
 pub(in crate::store) struct Recent {
-    records: Cache<Key, Bytes, Size, Seeded, DefaultLifecycle<Key, Bytes>>,
+    records: Cache<Key, Bytes, RecordWeigher, Seeded, DefaultLifecycle<Key, Bytes>>,
     /// Set from the start of a commit until it is published.
     changes: AtomicBool,
 }
 
 #[derive(Clone)]
-struct Size;
+struct RecordWeigher;
 
-impl Weighter<Key, Bytes> for Size {
+impl Weighter<Key, Bytes> for RecordWeigher {
     fn weight(&self, key: &Key, entry: &Bytes) -> u64 {
         (ENTRY_BYTES + key.as_bytes().len() + entry.len()) as u64
     }
@@ -58,7 +58,7 @@ impl Recent {
         let life = DefaultLifecycle::default();
         let count = usize::try_from(bytes_max / USUAL_BYTES).unwrap_or(usize::MAX);
         Self {
-            records: Cache::with(count, bytes_max, Size, Seeded(seed), life),
+            records: Cache::with(count, bytes_max, RecordWeigher, Seeded(seed), life),
             changes: AtomicBool::new(false),
         }
     }

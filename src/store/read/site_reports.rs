@@ -58,7 +58,7 @@ impl SiteReport {
 
 /// The records of one site that have been read.
 #[derive(Debug, Default)]
-struct Examined {
+struct ExaminedSite {
     /// The sum of the site's range, and its share of the index, at that time.
     state: (Sum, usize),
     /// The number of each record's report, if it is valid.
@@ -73,7 +73,7 @@ pub struct SiteReports {
     epoch: u64,
     last: u64,
     sum: Sum,
-    sites: BTreeMap<SiteNumber, Examined>,
+    sites: BTreeMap<SiteNumber, ExaminedSite>,
     reports: BTreeMap<u64, SiteReport>,
 }
 

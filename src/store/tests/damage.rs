@@ -6,7 +6,7 @@ use super::*;
 use crate::model::{NodeId, Prefix};
 use crate::proto::context::{Context, RUNS_STORED_MAX, Run};
 use crate::store::damage::{all_keys, survey};
-use crate::store::engine::{Changes, Visit};
+use crate::store::engine::{Changes, ScanVisitor};
 use crate::store::repair::{Kept, heal, repair};
 
 /// An engine that records its commits and counts the entries that scans visit.
@@ -27,7 +27,7 @@ impl Engine for Recording {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
         self.memory.scan(family, from, to, &mut |key, value| {
             self.visited.fetch_add(1, Ordering::Relaxed);

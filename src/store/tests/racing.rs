@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 
 use crate::store::engine::memory::Memory;
-use crate::store::engine::{Changes, Engine, Family, StorageError, Visit};
+use crate::store::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
 
 #[derive(Debug, Default)]
 pub(crate) struct Racing {
@@ -34,7 +34,7 @@ impl Engine for Racing {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
         self.memory.scan(family, from, to, visit)?;
         if family != Family::Records {

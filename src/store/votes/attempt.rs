@@ -7,7 +7,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::request::{Answer, StrongBatch, StrongRequest, Task, Verdict};
-use super::state::{Mark, Remembered, State, size};
+use super::state::{Mark, RegisterState, RememberedVerdict, size};
 use crate::model::patch::Allowance;
 use crate::model::{Content, Dot, Key, NodeId, Receipt, Record, Timestamp, Version};
 use crate::proto::quorum::{Register, Roster, STRONG_VALUE_BYTES_MAX};
@@ -17,7 +17,7 @@ use crate::store::families::identity::Identity;
 use crate::store::families::records::NewValue;
 use crate::store::families::stored::{Body, Marks, Stored};
 use crate::store::replay::{self, RequestId, Screened};
-use crate::store::write::decide::{self, Budget, Evaluation, Stamp};
+use crate::store::write::decide::{self, Evaluation, InspectionLimit, Stamp};
 use crate::store::{
     Change, Entry, Operation, OperationResult, Shared, StorageError, Txn, TxnDone, Write,
     WriteError,
@@ -47,18 +47,18 @@ pub struct Made {
 }
 
 /// A state that is being changed.
-pub(super) struct Attempt<'a> {
+pub(super) struct RegisterAttempt<'a> {
     shared: &'a Shared,
     roster: &'a Roster,
     register: Register,
     time: VoterTime,
-    pub(super) state: State<'a>,
+    pub(super) state: RegisterState<'a>,
     pub(super) made: Made,
     bytes: usize,
 }
 
 /// A write that has been decided but not stored: the key, its old value and its new record.
-type Draft = (Key, Option<Record>, Record);
+type StrongDraft = (Key, Option<Record>, Record);
 
 fn stored(Record { header, body }: &Record) -> Stored {
     Stored::new(header.clone(), Body::Inline(body.clone()))
@@ -91,12 +91,12 @@ fn kept_in_mark(answer: &Answer) -> Option<(Verdict, Option<Version>)> {
     }
 }
 
-impl<'a> Attempt<'a> {
+impl<'a> RegisterAttempt<'a> {
     pub(super) fn new(
         shared: &'a Shared,
         roster: &'a Roster,
         register: Register,
-        mut state: State<'a>,
+        mut state: RegisterState<'a>,
         time: VoterTime,
     ) -> Result<Self, StorageError> {
         state.head.latest = state.head.latest.max(roster.floor);
@@ -117,7 +117,7 @@ impl<'a> Attempt<'a> {
                 self.restate(key, Some(old), None);
             }
         }
-        if State::is_forgetting_due(&self.state.head, now) {
+        if RegisterState::is_forgetting_due(&self.state.head, now) {
             self.state.forget(now)?;
         }
         Ok(())
@@ -236,7 +236,7 @@ impl<'a> Attempt<'a> {
         }
         let verdict = decide(self)?;
         if let Some(RequestId { uuid, fingerprint, .. }) = id {
-            let response = Remembered {
+            let response = RememberedVerdict {
                 date: date.unwrap_or(self.time.latest),
                 is_version_7: date.is_some(),
                 request: fingerprint.first_chunk().copied().unwrap_or_default(),
@@ -342,7 +342,7 @@ impl<'a> Attempt<'a> {
         txn: &Txn,
         must_hold: bool,
     ) -> Result<Verdict, WriteError> {
-        let budget = &mut Budget::new(self.shared.settings.compared_bytes_max, None);
+        let budget = &mut InspectionLimit::new(self.shared.settings.compared_bytes_max, None);
         let mut failed = Vec::new();
         for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
             let value = self.load(key, None)?.as_ref().map(stored);
@@ -358,7 +358,7 @@ impl<'a> Attempt<'a> {
         let mut stamp = self.stamp(txn.uuid, request.origin);
         let mut work_bytes = PATCH_WORK_BYTES;
         let mut bytes_left = txn.content_bytes_max.min(RETURNED_BYTES_MAX);
-        let mut drafts = Vec::<Draft>::new();
+        let mut drafts = Vec::<StrongDraft>::new();
         let mut results = Vec::new();
         for (index, operation) in operations.iter().enumerate() {
             let key = operation.key();
@@ -424,7 +424,7 @@ impl<'a> Attempt<'a> {
             *work_bytes = allowance.work_bytes;
         }
         let old_body = old.map(|old| old.body.clone());
-        let budget = &mut Budget::new(usize::MAX, None);
+        let budget = &mut InspectionLimit::new(usize::MAX, None);
         let draft = match decide::decide(old.map(stored).as_ref(), &write, stamp, budget) {
             Ok(Some(draft)) => draft,
             Ok(None) => unreachable!("the value of a strong key is always at hand"),
@@ -448,12 +448,13 @@ impl<'a> Attempt<'a> {
         Ok(record)
     }
 
-    fn check_room(&self, drafts: &[Draft]) -> Result<(), WriteError> {
+    fn check_room(&self, drafts: &[StrongDraft]) -> Result<(), WriteError> {
         let added: u64 = drafts.iter().map(|(key, _, new)| size(key, new)).sum();
         let freed = drafts.iter().filter_map(|(key, old, _)| Some(size(key, old.as_ref()?))).sum();
         // A client could fill the reserve of a group's register, because it can aim at that.
-        let is_small =
-            |(key, _, new): &Draft| key.group().is_none() && new.body.len() <= SMALL_BYTES_MAX;
+        let is_small = |(key, _, new): &StrongDraft| {
+            key.group().is_none() && new.body.len() <= SMALL_BYTES_MAX
+        };
         let reserve = if drafts.iter().all(is_small) { RESERVE_BYTES } else { 0 };
         let growth = added.saturating_sub(freed);
         if growth == 0
@@ -489,7 +490,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    fn store(&mut self, drafts: Vec<Draft>) {
+    fn store(&mut self, drafts: Vec<StrongDraft>) {
         for (key, old, record) in drafts {
             debug_assert_eq!(record.header.dot.counter.get(), self.state.head.count() + 1);
             self.state.write(&key, old.as_ref(), &record);

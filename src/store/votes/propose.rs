@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Votes;
-use super::attempt::{Attempt, Made};
+use super::attempt::{Made, RegisterAttempt};
 use super::index::is_stray;
 use super::request::{Answer, Selection, StrongBatch, Task, Verdict};
-use super::state::State;
+use super::state::RegisterState;
 use crate::model::{Content, Key, Record, Timestamp};
 use crate::proto::context::Context;
 use crate::proto::quorum::{Ballot, Base, Head, Proposal, Register, Roster, Vote};
@@ -62,7 +62,7 @@ impl Votes<'_> {
         let (vote, _) = self.vote(&what.roster, what.register);
         let mut changes = what.batches.iter().flat_map(|batch| batch.changes());
         let is_heavy = vote.head.bytes > INLINE_BYTES_MAX
-            || State::is_forgetting_due(&vote.head, what.time.earliest)
+            || RegisterState::is_forgetting_due(&vote.head, what.time.earliest)
             || matches!(what.base, Base::Sent(_))
             || changes.any(|change| match change {
                 Change::Put { body, .. } => body.len() as u64 > INLINE_BYTES_MAX,
@@ -82,12 +82,14 @@ impl Votes<'_> {
         let StrongAttempt { roster, register, ballot, base, batches, time } = what;
         let (base_ballot, state) = match base {
             Base::Own(base) if base != vote.accepted => return Ok(None),
-            Base::Own(base) => (base, State::own(&self.store.shared, register, base, vote.head)),
+            Base::Own(base) => {
+                (base, RegisterState::own(&self.store.shared, register, base, vote.head))
+            }
             Base::Sent(sent) => {
-                (Some(sent.ballot), State::whole(&self.store.shared, register, *sent))
+                (Some(sent.ballot), RegisterState::whole(&self.store.shared, register, *sent))
             }
         };
-        let mut attempt = Attempt::new(&self.store.shared, &roster, register, state, time)?;
+        let mut attempt = RegisterAttempt::new(&self.store.shared, &roster, register, state, time)?;
         let mut decide = || {
             if base_ballot.is_some_and(|base| !roster.has_made(base)) {
                 attempt.state.drop_marks(&roster)?;
@@ -120,7 +122,7 @@ impl Votes<'_> {
         selection: &Selection,
     ) -> Result<Option<Vec<(Key, Record)>>, StorageError> {
         let read = move |store: &Store, selection: &Selection| {
-            let state = State::own(&store.shared, register, vote.accepted, vote.head);
+            let state = RegisterState::own(&store.shared, register, vote.accepted, vote.head);
             let values = state.select(selection);
             if state.is_intact()? { values.map(Some) } else { Ok(None) }
         };
@@ -138,7 +140,8 @@ impl Votes<'_> {
     pub fn has_accepted_roster(self) -> Result<bool, StorageError> {
         let roster = self.standing().roster;
         let (vote, _) = self.vote(&roster, Register::ROSTER);
-        let state = State::own(&self.store.shared, Register::ROSTER, vote.accepted, vote.head);
+        let state =
+            RegisterState::own(&self.store.shared, Register::ROSTER, vote.accepted, vote.head);
         Ok(state.next_roster()?.is_some_and(|next| next.epoch > roster.epoch))
     }
 
@@ -241,10 +244,10 @@ impl Votes<'_> {
             let ballot = founding.first_ballot();
             let empty = Proposal { ballot, base: None, head: Head::default(), rows: Vec::new() };
             let accepted = group.accepted(register)?.unwrap_or(empty);
-            let mut state = State::whole(group.shared, register, accepted);
+            let mut state = RegisterState::whole(group.shared, register, accepted);
             let values = group.surviving_values(register, &state)?;
             state.clear();
-            let mut attempt = Attempt::new(group.shared, &roster, register, state, time)?;
+            let mut attempt = RegisterAttempt::new(group.shared, &roster, register, state, time)?;
             for (key, value) in values {
                 attempt.restate(&key, None, value.as_ref());
             }
@@ -302,7 +305,7 @@ impl Group<'_> {
         }
         self.merge_chosen(made.records, &Via::Quorum)?;
         let Some(whole) = whole else { return Ok(true) };
-        let mut values = State::whole(self.shared, register, whole).values("")?;
+        let mut values = RegisterState::whole(self.shared, register, whole).values("")?;
         let mut gone = self.shared.votes.keys.of(register);
         for (key, _) in &values {
             gone.remove(key);
@@ -330,7 +333,7 @@ impl Group<'_> {
     fn surviving_values(
         &mut self,
         register: Register,
-        state: &State<'_>,
+        state: &RegisterState<'_>,
     ) -> Result<BTreeMap<Key, Option<Record>>, StorageError> {
         // If the copy has seen as many writes, it is at least as far along.
         let is_ahead = state.head.writes().is_some_and(|writes| !self.context.covers(writes));

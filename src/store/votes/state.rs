@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `k` key | its [`Record`]. A deleted key has no row, so nothing ever has to be collected |
 //! | `m` voter | the [`Mark`] of its last batch |
-//! | `u` uuid, hash of the key | a [`Remembered`] response |
+//! | `u` uuid, hash of the key | a [`RememberedVerdict`] response |
 //! | `r` | the next roster, only in the register that decides it |
 
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ pub(super) struct Mark {
 
 /// The response to a request with a client's uuid.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Remembered {
+pub(super) struct RememberedVerdict {
     /// The date in a version 7 uuid, or else that of the request.
     pub(super) date: Timestamp,
     pub(super) is_version_7: bool,
@@ -55,7 +55,7 @@ pub(super) struct Remembered {
     pub(super) verdict: Verdict,
 }
 
-pub(super) struct State<'a> {
+pub(super) struct RegisterState<'a> {
     shared: &'a Shared,
     register: Register,
     /// The ballot of this node's vote, which has the rows that are not in `changed`. `None` if
@@ -98,7 +98,7 @@ pub(super) fn size(key: &Key, record: &Record) -> u64 {
     }
 }
 
-impl<'a> State<'a> {
+impl<'a> RegisterState<'a> {
     /// The state that this node has accepted with `ballot`. What is read from it only counts if it
     /// [is still there](Self::is_intact) afterwards.
     pub(super) fn own(
@@ -240,11 +240,11 @@ impl<'a> State<'a> {
         &self,
         uuid: Uuid,
         key: Option<&Key>,
-    ) -> Result<Option<Remembered>, StorageError> {
+    ) -> Result<Option<RememberedVerdict>, StorageError> {
         self.get(&uuid_name(uuid, key))
     }
 
-    pub(super) fn remember(&mut self, uuid: Uuid, key: Option<&Key>, response: &Remembered) {
+    pub(super) fn remember(&mut self, uuid: Uuid, key: Option<&Key>, response: &RememberedVerdict) {
         let head = &mut self.head;
         let row = wire::encode(response);
         head.remembered = head.remembered.saturating_add(weight(&row));
@@ -263,7 +263,7 @@ impl<'a> State<'a> {
     pub(super) fn forget(&mut self, now: Timestamp) -> Result<(), StorageError> {
         let mut all = Vec::new();
         for (name, row) in self.starting(UUID)? {
-            let Remembered { date, is_version_7, .. } = decode(&name, &row)?;
+            let RememberedVerdict { date, is_version_7, .. } = decode(&name, &row)?;
             all.push((date, is_version_7, weight(&row), name));
         }
         all.sort_unstable();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::decide::{self, Budget, Evaluation, Stamp};
+use super::decide::{self, Evaluation, InspectionLimit, Stamp};
 use crate::model::{Condition, Content, Key, Receipt};
 use crate::store::ask::charge;
 use crate::store::families::Group;
@@ -24,7 +24,7 @@ impl Group<'_> {
         &mut self,
         write: &Write,
         id: Option<&RequestId>,
-        budget: &mut Budget<'_>,
+        budget: &mut InspectionLimit<'_>,
     ) -> Result<Option<Receipt>, WriteError> {
         let Write { key, change, conditions, .. } = write;
         if let Screened::Retry(response) = self.screen(id, Some(key), [change])? {
@@ -56,7 +56,7 @@ impl Group<'_> {
         &mut self,
         txn: &Txn,
         id: Option<&RequestId>,
-        budget: &mut Budget<'_>,
+        budget: &mut InspectionLimit<'_>,
     ) -> Result<Option<TxnDone>, WriteError> {
         if let Screened::Retry(response) = self.screen(id, None, txn.changes())? {
             return self.replay_txn(response, txn).map(Some);
@@ -190,7 +190,7 @@ impl Group<'_> {
         &mut self,
         key: &Key,
         condition: &Condition,
-        budget: &mut Budget<'_>,
+        budget: &mut InspectionLimit<'_>,
     ) -> Result<Evaluation, WriteError> {
         let current = self.load(key, |_| budget.needs_value(condition))?;
         self.expect_unchanged(key);

@@ -97,7 +97,7 @@ impl From<bool> for Evaluation {
 }
 
 /// Limits how much work one request may spend on inspecting values.
-pub struct Budget<'a> {
+pub struct InspectionLimit<'a> {
     /// Precomputed results for the conditions that inspect values, in order.
     comparisons: Option<std::slice::Iter<'a, Comparison>>,
     compare_bytes: usize,
@@ -106,7 +106,7 @@ pub struct Budget<'a> {
     pub patch_bytes: usize,
 }
 
-impl<'a> Budget<'a> {
+impl<'a> InspectionLimit<'a> {
     pub fn new(compare_bytes: usize, comparisons: Option<&'a [Comparison]>) -> Self {
         let comparisons = comparisons.map(<[_]>::iter);
         Self { comparisons, compare_bytes, has_compared: false, patch_bytes: WRITER_WORK_BYTES }
@@ -135,7 +135,7 @@ pub fn decide(
     current: Option<&Stored>,
     write: &Write,
     stamp: &Stamp,
-    budget: &mut Budget<'_>,
+    budget: &mut InspectionLimit<'_>,
 ) -> Result<Option<Draft>, WriteError> {
     let live = current.filter(|stored| stored.is_live(stamp.now));
     // A patch's tests come last, and applying the patch will report which one failed.
@@ -155,7 +155,7 @@ pub fn decide(
 pub fn evaluate(
     live: Option<&Stored>,
     condition: &Condition,
-    budget: &mut Budget<'_>,
+    budget: &mut InspectionLimit<'_>,
 ) -> Result<Evaluation, WriteError> {
     if condition.needs_body() {
         if let Some(comparisons) = &mut budget.comparisons {
@@ -192,7 +192,7 @@ pub fn apply(
     current: Option<&Stored>,
     change: &Change,
     stamp: &Stamp,
-    budget: &mut Budget<'_>,
+    budget: &mut InspectionLimit<'_>,
 ) -> Result<Draft, WriteError> {
     let live = current.filter(|stored| stored.is_live(stamp.now));
     let (content, value, lifetime) = match (change, live) {
@@ -239,7 +239,7 @@ pub fn apply(
 fn patch(
     live: Option<&Stored>,
     change: &PatchChange,
-    budget: &mut Budget<'_>,
+    budget: &mut InspectionLimit<'_>,
 ) -> Result<(Content, Bytes), WriteError> {
     let result = if let Some(prepared) = change.prepared_for(live.map(|live| live.header.hash())) {
         prepared.clone()

@@ -6,33 +6,33 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::decide::{Budget, Comparison};
+use super::decide::{Comparison, InspectionLimit};
 use crate::model::{Condition, Key, Receipt};
 use crate::store::audit::Author;
 use crate::store::families::{CommitError, Group};
 use crate::store::replay::RequestId;
 use crate::store::{Store, Txn, TxnDone, Write, WriteError};
 
-pub type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
+pub type ResultSender<T> = oneshot::Sender<Result<T, WriteError>>;
 /// Counts a finished job by kind and outcome.
 type Count<'a> = dyn FnMut(&'static str, &'static str) + 'a;
 /// Sends a job's result. The writer calls it after the commit, with the error if that failed.
-pub type Response = Box<dyn FnOnce(Option<&CommitError>, &mut Count<'_>) + Send>;
+pub type HeldResponse = Box<dyn FnOnce(Option<&CommitError>, &mut Count<'_>) + Send>;
 /// Receives either the group to work in or the reason why the job is rejected.
-type Work = Box<dyn FnOnce(Result<&mut Group<'_>, WriteError>) -> Option<Response> + Send>;
+type JobWork = Box<dyn FnOnce(Result<&mut Group<'_>, WriteError>) -> Option<HeldResponse> + Send>;
 
 #[expect(clippy::large_enum_variant, reason = "boxing would cost an allocation per write")]
 pub enum Job {
-    Request(Request),
+    Request(ClientRequest),
     /// Ends a parked request's wait. It is rejected if `cancel` is set, and decided otherwise.
     EndWait {
         ticket: u64,
         cancel: bool,
     },
-    Run(Work),
+    Run(JobWork),
 }
 
-pub struct Request {
+pub struct ClientRequest {
     pub action: Action,
     /// Set if the client supplied a uuid.
     pub id: Option<RequestId>,
@@ -47,8 +47,8 @@ pub struct Request {
 
 /// A reply of `None` asks the caller to redo its comparisons and resubmit.
 pub enum Action {
-    Write(Write, Reply<Option<Receipt>>),
-    Txn(Arc<Txn>, Reply<Option<TxnDone>>),
+    Write(Write, ResultSender<Option<Receipt>>),
+    Txn(Arc<Txn>, ResultSender<Option<TxnDone>>),
 }
 
 /// A request's place among those that wait.
@@ -60,12 +60,12 @@ pub struct Ticket {
     pub class: [u8; 32],
 }
 
-impl Request {
+impl ClientRequest {
     /// Executes the request and returns whether it was accepted.
-    pub fn execute(self, group: &mut Group<'_>, responses: &mut Vec<Response>) -> bool {
+    pub fn execute(self, group: &mut Group<'_>, responses: &mut Vec<HeldResponse>) -> bool {
         group.author = self.author;
         let limit = group.shared.settings.compared_bytes_max;
-        let budget = &mut Budget::new(limit, self.comparisons.as_deref());
+        let budget = &mut InspectionLimit::new(limit, self.comparisons.as_deref());
         let (is_accepted, response) = match self.action {
             Action::Write(write, reply) => {
                 let result = group.write(&write, self.id.as_ref(), budget);
@@ -81,7 +81,7 @@ impl Request {
         is_accepted
     }
 
-    pub fn compare_again(self) -> Response {
+    pub fn compare_again(self) -> HeldResponse {
         match self.action {
             Action::Write(_, reply) => respond(Some("write"), reply, Ok(None)),
             Action::Txn(_, reply) => respond(Some("txn"), reply, Ok(None)),
@@ -113,9 +113,9 @@ impl Request {
 
 fn respond<T: Send + 'static>(
     kind: Option<&'static str>,
-    reply: Reply<T>,
+    reply: ResultSender<T>,
     result: Result<T, WriteError>,
-) -> Response {
+) -> HeldResponse {
     Box::new(move |failure, count| {
         // A failed commit overrides rejections too, since they may depend on an earlier write in
         // the group.

@@ -33,8 +33,8 @@ use super::replay::RequestId;
 use super::{Change, Operation, PatchChange, StorageError, Store, Txn, TxnDone, Write, WriteError};
 use crate::model::patch::Allowance;
 use crate::model::{Condition, Key, Receipt};
-use decide::{Budget, Comparison, Evaluation};
-use job::{Action, Job, Reply, Request, writer_failed};
+use decide::{Comparison, Evaluation, InspectionLimit};
+use job::{Action, ClientRequest, Job, ResultSender, writer_failed};
 use waiting::{Wait, Waiter};
 
 /// How many requests may compare or patch values at once. Each can use several times the value's
@@ -133,7 +133,7 @@ impl Store {
     /// changed in between.
     async fn submit<T>(
         &self,
-        action: impl Fn(Reply<Option<T>>) -> Action,
+        action: impl Fn(ResultSender<Option<T>>) -> Action,
         id: Option<RequestId>,
         on_values: &[(Key, Condition)],
         waiter: &mut Option<Waiter>,
@@ -150,7 +150,7 @@ impl Store {
             let (reply, response) = oneshot::channel();
             // A request that waits for its conditions is slow by choice, not a sign of overload.
             let may_be_shed = self.may_be_shed && ticket.is_none();
-            let job = Job::Request(Request {
+            let job = Job::Request(ClientRequest {
                 action: action(reply),
                 id,
                 comparisons,
@@ -177,7 +177,7 @@ impl Store {
     ) -> Result<Vec<Comparison>, WriteError> {
         let _permit = self.shared.comparisons.acquire().await;
         self.blocking(move |store| {
-            let mut budget = Budget::new(store.shared.settings.compared_bytes_max, None);
+            let mut budget = InspectionLimit::new(store.shared.settings.compared_bytes_max, None);
             budget.patch_bytes = PATCH_WORK_BYTES;
             let compare = |(key, condition): &(Key, Condition)| {
                 let live = store.shared.live(key)?;

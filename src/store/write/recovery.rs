@@ -225,7 +225,7 @@ mod tests {
     use crate::clock::{Clock, Fixed};
     use crate::model::{ContentType, Key};
     use crate::store::engine::memory::Memory;
-    use crate::store::engine::{Changes, Engine, Family, Visit};
+    use crate::store::engine::{Changes, Engine, Family, ScanVisitor};
     use crate::store::{Change, Lifetime, StorageError, Store, Write, WriteError};
     use crate::telemetry::Metrics;
 
@@ -286,7 +286,7 @@ mod tests {
             family: Family,
             from: &[u8],
             to: Option<&[u8]>,
-            visit: &mut Visit<'_>,
+            visit: &mut ScanVisitor<'_>,
         ) -> Result<(), StorageError> {
             self.memory.scan(family, from, to, visit)
         }

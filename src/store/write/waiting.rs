@@ -19,8 +19,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::decide::{Budget, Comparison, Evaluation};
-use super::job::{Action, Job, Request, Response, Ticket};
+use super::decide::{Comparison, Evaluation, InspectionLimit};
+use super::job::{Action, ClientRequest, HeldResponse, Job, Ticket};
 use crate::model::{Condition, Expected, Key};
 use crate::store::families::Group;
 use crate::store::replay::hash_of;
@@ -103,7 +103,7 @@ type ClassId = [u8; 32];
 /// sets.
 #[derive(Default)]
 pub(super) struct Parked {
-    requests: BTreeMap<u64, (Request, Arc<Ticket>)>,
+    requests: BTreeMap<u64, (ClientRequest, Arc<Ticket>)>,
     by_uuid: HashMap<Uuid, BTreeSet<u64>>,
     by_class: HashMap<ClassId, BTreeSet<u64>>,
     classes_by_key: HashMap<Key, BTreeSet<ClassId>>,
@@ -113,7 +113,7 @@ pub(super) struct Parked {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum WaitVerdict {
     /// The conditions hold, or waiting cannot change the outcome.
     Decide,
     Wait,
@@ -127,7 +127,7 @@ impl Parked {
     }
 
     /// Runs or parks `job`, then runs any requests that it unblocked.
-    pub fn run(&mut self, group: &mut Group<'_>, job: Job, responses: &mut Vec<Response>) {
+    pub fn run(&mut self, group: &mut Group<'_>, job: Job, responses: &mut Vec<HeldResponse>) {
         let mut classes = BTreeSet::new();
         if std::mem::take(&mut self.is_stale) {
             classes.extend(self.by_class.keys());
@@ -157,11 +157,11 @@ impl Parked {
                 None => self.execute(group, request, responses),
                 Some(_) if request.is_abandoned() => {}
                 Some(ticket) => match judge_new(group, &request, &ticket) {
-                    Ok(Verdict::Wait) => self.park(request, ticket),
+                    Ok(WaitVerdict::Wait) => self.park(request, ticket),
                     // Executing it now could fail a patch's `test` that it should wait for.
-                    Ok(Verdict::Compare) => responses.push(request.compare_again()),
+                    Ok(WaitVerdict::Compare) => responses.push(request.compare_again()),
                     // Executing it runs into the same error and reports it.
-                    Ok(Verdict::Decide) | Err(_) => self.execute(group, request, responses),
+                    Ok(WaitVerdict::Decide) | Err(_) => self.execute(group, request, responses),
                 },
             },
         }
@@ -184,7 +184,12 @@ impl Parked {
     }
 
     /// Executes a request and, if it is accepted, any parked retries of it.
-    fn execute(&mut self, group: &mut Group<'_>, request: Request, responses: &mut Vec<Response>) {
+    fn execute(
+        &mut self,
+        group: &mut Group<'_>,
+        request: ClientRequest,
+        responses: &mut Vec<HeldResponse>,
+    ) {
         let retries = request.id.and_then(|id| self.by_uuid.get(&id.uuid)).cloned();
         if request.execute(group, responses) {
             for retry in retries.into_iter().flatten().filter_map(|ticket| self.take(ticket)) {
@@ -198,7 +203,7 @@ impl Parked {
         &mut self,
         group: &mut Group<'_>,
         classes: &BTreeSet<ClassId>,
-        responses: &mut Vec<Response>,
+        responses: &mut Vec<HeldResponse>,
     ) {
         let mut bytes_left = WAKE_BYTES_MAX;
         let mut due: BTreeSet<_> = classes.iter().filter_map(|class| self.oldest(class)).collect();
@@ -206,14 +211,14 @@ impl Parked {
             let verdict = match self.requests.get(&number) {
                 Some((_, ticket)) => judge(group, ticket, None, &mut bytes_left),
                 // It was a retry of one that has just been executed, so its class moves on.
-                None => Ok(Verdict::Decide),
+                None => Ok(WaitVerdict::Decide),
             };
             match verdict {
-                Ok(Verdict::Wait) => continue,
-                Ok(Verdict::Compare) => {
-                    responses.extend(self.take(number).map(Request::compare_again));
+                Ok(WaitVerdict::Wait) => continue,
+                Ok(WaitVerdict::Compare) => {
+                    responses.extend(self.take(number).map(ClientRequest::compare_again));
                 }
-                Ok(Verdict::Decide) | Err(_) => {
+                Ok(WaitVerdict::Decide) | Err(_) => {
                     if let Some(mut request) = self.take(number).filter(|it| !it.is_abandoned()) {
                         // The values have changed, and are small enough for the writer to compare.
                         request.comparisons = None;
@@ -242,7 +247,7 @@ impl Parked {
         changes.filter_map(|it| self.classes_by_key.get(&it.key)).flatten().copied().collect()
     }
 
-    fn park(&mut self, request: Request, ticket: Arc<Ticket>) {
+    fn park(&mut self, request: ClientRequest, ticket: Arc<Ticket>) {
         for (key, _) in &ticket.conditions {
             self.classes_by_key.entry(key.clone()).or_default().insert(ticket.class);
         }
@@ -253,7 +258,7 @@ impl Parked {
         self.requests.insert(ticket.number, (request, ticket));
     }
 
-    fn take(&mut self, number: u64) -> Option<Request> {
+    fn take(&mut self, number: u64) -> Option<ClientRequest> {
         let (request, ticket) = self.requests.remove(&number)?;
         if let Some(id) = request.id {
             remove(&mut self.by_uuid, &id.uuid, &number);
@@ -280,9 +285,9 @@ fn remove<K: Hash + Eq, V: Ord>(index: &mut HashMap<K, BTreeSet<V>>, key: &K, va
 /// Like [`judge`], but a retry or a request that the node would reject anyway does not wait.
 fn judge_new(
     group: &mut Group<'_>,
-    request: &Request,
+    request: &ClientRequest,
     ticket: &Ticket,
-) -> Result<Verdict, WriteError> {
+) -> Result<WaitVerdict, WriteError> {
     let key = match &request.action {
         Action::Write(write, _) => group.admit([&write.change]).map(|()| Some(&write.key))?,
         Action::Txn(txn, _) => group.admit(txn.changes()).map(|()| None)?,
@@ -290,7 +295,7 @@ fn judge_new(
     // Its values have been compared already, and the rest is bounded by the size of one request.
     let mut bytes_left = usize::MAX;
     match &request.id {
-        Some(id) if group.remembers(id, key)? => Ok(Verdict::Decide),
+        Some(id) if group.remembers(id, key)? => Ok(WaitVerdict::Decide),
         _ => judge(group, ticket, request.comparisons.as_deref(), &mut bytes_left),
     }
 }
@@ -301,9 +306,9 @@ fn judge(
     ticket: &Ticket,
     comparisons: Option<&[Comparison]>,
     bytes_left: &mut usize,
-) -> Result<Verdict, WriteError> {
-    let mut budget = Budget::new(group.shared.settings.compared_bytes_max, comparisons);
-    let mut verdict = Verdict::Decide;
+) -> Result<WaitVerdict, WriteError> {
+    let mut budget = InspectionLimit::new(group.shared.settings.compared_bytes_max, comparisons);
+    let mut verdict = WaitVerdict::Decide;
     for (key, condition) in &ticket.conditions {
         let current = group.current(key)?;
         let header = current.as_ref().map(|stored| &stored.header);
@@ -313,7 +318,7 @@ fn judge(
         };
         let cost = cost(condition) + usize::try_from(inspected).unwrap_or_default();
         if inspected > CURRENT_BYTES_MAX || cost > *bytes_left {
-            return Ok(Verdict::Compare);
+            return Ok(WaitVerdict::Compare);
         }
         budget.patch_bytes = *bytes_left - cost;
         let holds = group.evaluate(key, condition, &mut budget);
@@ -321,10 +326,10 @@ fn judge(
         match holds? {
             Evaluation::Holds => {}
             Evaluation::Fails if header.is_some_and(|header| condition.is_past(header)) => {
-                return Ok(Verdict::Decide);
+                return Ok(WaitVerdict::Decide);
             }
-            Evaluation::Fails => verdict = Verdict::Wait,
-            Evaluation::Unknown => return Ok(Verdict::Compare),
+            Evaluation::Fails => verdict = WaitVerdict::Wait,
+            Evaluation::Unknown => return Ok(WaitVerdict::Compare),
         }
     }
     Ok(verdict)

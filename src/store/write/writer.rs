@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::crowding::Crowding;
-use super::job::{Job, Response};
+use super::job::{HeldResponse, Job};
 use super::waiting::Parked;
 use crate::proto::digest::Delta;
 use crate::store::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
@@ -54,7 +54,7 @@ pub struct Writer {
     /// When the last recovery ended, and the number of the last commit then.
     pub(super) recovered_at: Option<(Instant, u64)>,
     /// Responses that are waiting for the current group's commit.
-    responses: Vec<Response>,
+    responses: Vec<HeldResponse>,
     crowding: Crowding,
     /// Counters by kind and outcome, cached because registry lookups are slow.
     counters: BTreeMap<[&'static str; 2], Counter>,

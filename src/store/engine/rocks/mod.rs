@@ -24,14 +24,14 @@ use rocksdb::{
     SingleThreaded, WriteBatchWithTransaction, WriteBufferManager, WriteOptions,
 };
 
-use crate::store::engine::{Changes, Engine, Family, Fill, LAST_COMMIT, StorageError, Visit};
+use crate::store::engine::{Changes, Engine, Family, Fill, LAST_COMMIT, ScanVisitor, StorageError};
 use crate::store::identity::OpenError;
 use crate::store::lock;
 use crate::store::pinned::{Pinned, unpin};
 use crate::telemetry::EngineFigures;
 pub use open::RocksSettings;
 use remains::Remains;
-use replace::Place;
+use replace::DatabasePlace;
 use tail::Tail;
 use witness::Witness;
 
@@ -55,13 +55,13 @@ pub struct Rocks {
     /// The open database, or the error to return while it is closed. Readers clone the `Arc`, so
     /// the lock is only held briefly.
     database: RwLock<Result<Arc<Database>, StorageError>>,
-    place: Place,
+    place: DatabasePlace,
     settings: RocksSettings,
     /// Base options. Clones share their statistics, so the counters survive a reopen.
     statistics: Options,
     cache: Cache,
     buffers: WriteBufferManager,
-    directory: Mutex<Directory>,
+    directory: Mutex<OpenedDirectory>,
     /// Locked during a commit.
     tail: Mutex<Tail>,
     damage: Mutex<Option<StorageError>>,
@@ -70,14 +70,14 @@ pub struct Rocks {
 }
 
 /// The directory that was opened, whatever is at its path now.
-struct Directory {
+struct OpenedDirectory {
     pinned: Pinned,
     /// RocksDB does not lock a read-only database, so we lock the directory ourselves.
     _lock: File,
     witness: Witness,
 }
 
-impl Directory {
+impl OpenedDirectory {
     /// Creates the directory if necessary.
     fn lock(dir: &Path) -> Result<Self, StorageError> {
         let pinned = std::fs::create_dir_all(dir).and_then(|()| Pinned::open(dir));
@@ -366,7 +366,7 @@ impl Database {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
         let mut options = ReadOptions::default();
         if let Some(to) = to {
@@ -419,7 +419,7 @@ impl Engine for Rocks {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
         self.noting(self.database()?.scan(family, from, to, visit))
     }
@@ -547,7 +547,7 @@ fn commit_number(entry: Option<&Bytes>) -> u64 {
 fn visit_all<D: DBAccess>(
     mut entries: DBRawIteratorWithThreadMode<'_, D>,
     from: &[u8],
-    visit: &mut Visit<'_>,
+    visit: &mut ScanVisitor<'_>,
 ) -> Result<(), StorageError> {
     entries.seek(from);
     while let Some((key, value)) = entries.item() {

@@ -10,9 +10,9 @@ use rocksdb::{
     DBRecoveryMode, ErrorKind, OptimisticTransactionDB, Options, WriteBufferManager,
 };
 
-use super::replace::Place;
+use super::replace::DatabasePlace;
 use super::tail::Tail;
-use super::{Database, Directory, Rocks, dir};
+use super::{Database, OpenedDirectory, Rocks, dir};
 use crate::store::engine::{Family, StorageError};
 use crate::store::lock;
 use crate::store::pinned::unpin;
@@ -72,9 +72,9 @@ pub struct RocksSettings {
 impl Rocks {
     /// Locks `dir` and sets up the caches, without opening the database yet.
     pub(super) fn closed(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
-        let place = Place::open(dir)?;
+        let place = DatabasePlace::open(dir)?;
         place.resume()?;
-        let directory = Directory::lock(&place.beside(""))?.into();
+        let directory = OpenedDirectory::lock(&place.beside(""))?.into();
         // An LRU cache has many small shards. A filter or index that doesn't fit in one would be
         // read and decompressed on every lookup.
         let cache = Cache::new_hyper_clock_cache(settings.cache_bytes, ANY_BLOCK_BYTES);

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use rocksdb::{DB, DBRecoveryMode, Options};
 
 use super::{Database, Rocks, dir};
-use crate::store::engine::{Changes, Engine, Family, StorageError, Visit};
+use crate::store::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
 use crate::store::pinned::Pinned;
 
 /// A new database uses fewer file numbers than this.
@@ -188,7 +188,7 @@ impl Engine for Remains {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
         self.database.scan(family, from, to, visit)
     }

@@ -10,7 +10,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use super::{Directory, Rocks, RocksSettings, dir};
+use super::{OpenedDirectory, Rocks, RocksSettings, dir};
 use crate::store::engine::{Engine as _, Fill, StorageError};
 use crate::store::lock;
 use crate::store::pinned::Pinned;
@@ -21,13 +21,13 @@ const SPARE_BYTES: u64 = 16 << 20;
 const NEW: RocksSettings = RocksSettings { cache_bytes: 8 << 20, data_files_max: 64, sync: false };
 
 /// Where a database is: the directory that contains it, and its name there.
-pub(super) struct Place {
+pub(super) struct DatabasePlace {
     pub parent: Pinned,
     /// The path that it was opened by. Nothing may be changed through it.
     pub path: PathBuf,
 }
 
-impl Place {
+impl DatabasePlace {
     pub fn open(path: &Path) -> Result<Self, StorageError> {
         let parent = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
         let parent = fs::create_dir_all(parent).and_then(|()| Pinned::open(parent));
@@ -71,7 +71,7 @@ impl Rocks {
         });
         // Don't leave this to the next attempt, because the disk may be full.
         let keeps_old = built.inspect_err(|_| drop(fs::remove_dir_all(&partial)))?;
-        let directory = Directory::lock(&partial)?;
+        let directory = OpenedDirectory::lock(&partial)?;
         self.close()?;
         fs::rename(&partial, &new)
             .and_then(|()| fs::rename(&current, &old))
