@@ -73,6 +73,7 @@
 //! | push | sending a new write to peers immediately |
 //! | session | two nodes, *initiator* and *responder*, comparing and exchanging their records |
 //! | whole session | one that compared every key, after which the contexts are united |
+//! | pacer | decides when a connection has a session, and how much it sends |
 //! | merge | choosing between the local record and a peer's |
 //! | dot | a write's id: the random *actor* id of a process, and a counter |
 //! | context | the set of dots that a node has seen |

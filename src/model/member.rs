@@ -352,6 +352,23 @@ pub struct SyncReport {
     pub error: Option<String>,
 }
 
+impl SyncReport {
+    /// Creates a report that contains only an error.
+    #[must_use]
+    pub fn failed(id: NodeId, error: &str) -> Self {
+        Self {
+            id,
+            rounds: 0,
+            bytes_sent: 0,
+            bytes_received: 0,
+            records_sent: 0,
+            records_received: 0,
+            duration_ms: 0,
+            error: Some(error.to_owned()),
+        }
+    }
+}
+
 fn id_to_text<S: Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
     id.0.serialize(to)
 }

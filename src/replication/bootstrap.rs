@@ -14,13 +14,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::timing::{LONG_PAUSE, PAUSE};
 use crate::model::NodeId;
 use crate::model::member::{Reach, SeedAnswer};
-
-/// How often to request sessions with the members that are blocking startup.
-const ASK_EVERY: Duration = Duration::from_secs(1);
-/// How often to log the reason for waiting.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 const REMEDY: &str = "fix the problem, or set sync.serve_alone = true to serve without their data";
 
@@ -142,7 +138,7 @@ impl Bootstrap {
         }
         let is_due = |at: Instant, every| now.saturating_duration_since(at) >= every;
         let mut ask = Vec::new();
-        if is_due(self.asked_at, ASK_EVERY) {
+        if is_due(self.asked_at, PAUSE) {
             self.asked_at = now;
             let reached = obstacles.iter().filter(|member| member.reach == Reach::Reached);
             ask = reached.map(|member| member.id).collect();
@@ -156,7 +152,7 @@ impl Bootstrap {
     }
 
     fn waits_for(&mut self, now: Instant, what: String) -> Advice {
-        let is_due = now.saturating_duration_since(self.logged_at) >= LOG_INTERVAL;
+        let is_due = now.saturating_duration_since(self.logged_at) >= LONG_PAUSE;
         let say = is_due && !what.is_empty();
         if say {
             self.logged_at = now;

@@ -1,11 +1,13 @@
-//! This node's connections: which of them carry data, and whose turn it is to move records.
+//! This node's connections, and whose turn it is to move records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::connection::{Connection, LAN_ROUND_TRIP_MAX};
+use super::connection::Connection;
+use super::pacer::Moving;
+use super::timing::LAN_ROUND_TRIP;
 use crate::model::NodeId;
 
 /// The limit on sessions that move records at the same time. Each holds up to 4 MiB of records.
@@ -14,90 +16,57 @@ const MOVING_MAX: usize = 32;
 /// they can on a LAN.
 const SLOWER_BY: u32 = 10;
 
-/// Whether a session with a peer is moving records.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Moving {
-    Since(Instant),
-    /// It has ended, but counts until then.
-    Until(Instant),
-    No,
-}
-
-struct Entry {
-    connection: Arc<Connection>,
-    /// Whether its first report has arrived.
-    has_greeted: bool,
-    is_silent: bool,
-    moving: Moving,
-}
-
-impl Entry {
-    /// Whether data flows.
-    fn is_live(&self) -> bool {
-        self.has_greeted && !self.is_silent
-    }
-
-    fn id(&self) -> NodeId {
-        self.connection.peer().id
-    }
-}
-
 #[derive(Default)]
 pub(super) struct Connections {
-    all: BTreeMap<NodeId, Entry>,
+    all: BTreeMap<NodeId, Arc<Connection>>,
 }
 
 impl Connections {
     pub(super) fn get(&self, id: NodeId) -> Option<&Arc<Connection>> {
-        self.all.get(&id).map(|entry| &entry.connection)
+        self.all.get(&id)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Connection>> {
-        self.all.values().map(|entry| &entry.connection)
+        self.all.values()
     }
 
     /// The connections over which data flows.
     pub(super) fn live(&self) -> impl Iterator<Item = &Arc<Connection>> {
-        self.all.values().filter(|it| it.is_live()).map(|entry| &entry.connection)
+        self.iter().filter(|it| it.pacer().is_live())
     }
 
     /// Adds a connection in place of any other to the same member.
     pub(super) fn insert(&mut self, connection: Arc<Connection>) {
-        let peer = connection.peer();
+        let id = connection.peer().id;
         // The peer still counts as connected, unless it has restarted.
-        let old = self.all.remove(&peer.id).filter(|old| old.connection.peer() == peer);
-        let has_greeted = old.is_some_and(|old| old.has_greeted);
-        let id = peer.id;
-        self.all
-            .insert(id, Entry { connection, has_greeted, is_silent: false, moving: Moving::No });
+        if let Some(old) = self.get(id)
+            && old.peer() == connection.peer()
+        {
+            connection.pacer().replaced(&old.pacer());
+        }
+        self.all.insert(id, connection);
     }
 
     /// Removes a connection. Returns `false` if it has been replaced already.
     pub(super) fn remove(&mut self, connection: &Connection) -> bool {
-        self.entry(connection).is_some() && self.all.remove(&connection.peer().id).is_some()
-    }
-
-    fn entry(&mut self, connection: &Connection) -> Option<&mut Entry> {
-        let entry = self.all.get_mut(&connection.peer().id)?;
-        std::ptr::eq(&raw const *entry.connection, connection).then_some(entry)
-    }
-
-    pub(super) fn set_greeted(&mut self, connection: &Connection) {
-        if let Some(entry) = self.entry(connection) {
-            entry.has_greeted = true;
+        let id = connection.peer().id;
+        let is_current = self.get(id).is_some_and(|it| std::ptr::eq(Arc::as_ptr(it), connection));
+        if is_current {
+            self.all.remove(&id);
         }
+        is_current
     }
 
-    pub(super) fn set_silent(&mut self, connection: &Connection, is_silent: bool) {
-        if let Some(entry) = self.entry(connection) {
-            entry.is_silent = is_silent;
+    /// Lets the session on `connection` move records, or returns `false` if it has to wait. This
+    /// takes `&mut self` so that two sessions cannot both find that nobody else is moving.
+    pub(super) fn take_turn(&mut self, connection: &Connection, now: Instant) -> bool {
+        connection.pacer().turn_wanted(now);
+        let keeps_turn = connection.pacer().keeps_turn(now);
+        if !keeps_turn && self.must_wait(connection.peer().id, now) {
+            return false;
         }
-    }
-
-    pub(super) fn set_moving(&mut self, connection: &Connection, moving: Moving) {
-        if let Some(entry) = self.entry(connection) {
-            entry.moving = moving;
-        }
+        connection.pacer().turn_granted(now);
+        true
     }
 
     /// Returns whether a session with `id` has to wait for one that began to move records earlier.
@@ -105,24 +74,27 @@ impl Connections {
     /// The peers have the same records, so sessions with two would move everything twice. A session
     /// on a LAN does not wait until it turns out to be large.
     pub(super) fn must_wait(&self, id: NodeId, now: Instant) -> bool {
-        let Some(own) = self.all.get(&id) else { return false };
-        let is_earlier = |other: &&Entry| match (other.moving, own.moving) {
-            (Moving::Since(theirs), Moving::Since(ours)) => (theirs, other.id()) < (ours, id),
-            (Moving::Since(_), _) => true,
-            (Moving::Until(_), Moving::Since(_)) | (Moving::No, _) => false,
-            (Moving::Until(end), _) => now < end,
-        };
-        let moving: Vec<_> =
-            self.all.values().filter(|it| it.id() != id).filter(is_earlier).collect();
-        if moving.len() >= MOVING_MAX {
+        let Some(own) = self.get(id) else { return false };
+        let ours = own.pacer().moving();
+        let others = self.iter().filter(|other| other.peer().id != id);
+        let earlier: Vec<_> = others
+            .filter(|other| match (other.pacer().moving(), ours) {
+                // The id breaks a tie, so that exactly one of the two goes on.
+                (Moving::Since(theirs), Moving::Since(ours)) => {
+                    (theirs, other.peer().id) < (ours, id)
+                }
+                (Moving::Since(_), _) => true,
+                (Moving::Until(_), Moving::Since(_)) | (Moving::No, _) => false,
+                (Moving::Until(end), _) => now < end,
+            })
+            .collect();
+        if earlier.len() >= MOVING_MAX {
             return true;
         }
-        if moving.is_empty() || own.connection.is_cheap() {
+        if earlier.is_empty() || own.pacer().is_cheap(own.round_trip()) {
             return false;
         }
-        let round_trip_max = (own.connection.round_trip() * SLOWER_BY).max(LAN_ROUND_TRIP_MAX);
-        moving
-            .iter()
-            .any(|other| other.is_live() && other.connection.round_trip() <= round_trip_max)
+        let round_trip_max = (own.round_trip() * SLOWER_BY).max(LAN_ROUND_TRIP);
+        earlier.iter().any(|other| other.pacer().is_live() && other.round_trip() <= round_trip_max)
     }
 }

@@ -120,8 +120,8 @@ impl Dials {
                 Some(now + PAUSE_MAX.min((now - attempts.since) / FAILURE_PER_PAUSE));
         }
         let why = error.to_string();
-        self.shared.unreached(member, &why, reason);
-        self.shared.fail_orders(member.id, &why);
+        self.shared.statuses.unreached(member, &why, reason);
+        self.shared.orders.fail(member.id, &why);
     }
 
     fn count(&self, outcome: &'static str) {

@@ -11,14 +11,13 @@ use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot};
 
 use super::SyncRequest;
+use super::timing::SHORT_PAUSE;
 use crate::clock::Clock;
 use crate::quorum::Quorum;
 use crate::store::{Store, WriteError};
 
 /// How long to keep syncing if sessions succeed but some writes are still unreplicated.
 const HAND_OVER_MAX: Duration = Duration::from_secs(20);
-/// The pause between rounds of sessions.
-const NEXT_ROUND: Duration = Duration::from_millis(50);
 
 /// The reason a node could not leave.
 #[derive(Debug, thiserror::Error)]
@@ -95,7 +94,7 @@ async fn hand_over(
         } else if clock.instant() >= deadline {
             "timed out although sessions are succeeding"
         } else {
-            tokio::time::sleep(NEXT_ROUND).await;
+            tokio::time::sleep(SHORT_PAUSE).await;
             continue;
         };
         return Err(LeaveError::NotReplicated(why.to_owned()));

@@ -4,11 +4,11 @@
 //! silent, is replaced, or the peer closes it. A stream that fails is simply opened again.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::task::JoinSet;
 
 use super::connection::Connection;
+use super::pacer::Pulse;
 use super::shared::Shared;
 use super::stream::{StreamError, send};
 use super::{log_panic, push, schedule, session, system};
@@ -16,11 +16,6 @@ use crate::peer::{Closed, PeerError, Stream, StreamKind};
 use crate::proto::reconcile::SessionError;
 use crate::proto::wire::Response;
 use crate::quorum::QuorumLink;
-
-/// Silence is measured in quarters of the heartbeat interval.
-const TICKS_PER_HEARTBEAT: u32 = 4;
-/// A busy machine can stall for a moment, so a shorter silence never ends a connection.
-const CLOSED_AFTER_MIN: Duration = Duration::from_secs(10);
 
 /// Uses the connection until it ends.
 pub(super) async fn run(shared: Arc<Shared>, connection: Arc<Connection>) {
@@ -32,11 +27,11 @@ pub(super) async fn run(shared: Arc<Shared>, connection: Arc<Connection>) {
     let (quorum, keep_quorum) = shared.quorum.connect(connection.link.clone());
     tasks.spawn(keep_quorum);
     tokio::select! {
-            biased;
-            () = serve_streams(&shared, &connection, &quorum) => {}
-            () = watch_silence(&shared, &connection) => {}
-            // These only end with a panic. The next connection starts them again.
-            Some(ended) = tasks.join_next() => log_panic(ended),
+        biased;
+        () = serve_streams(&shared, &connection, &quorum) => {}
+        () = watch_silence(&shared, &connection) => {}
+        // These only end with a panic. The next connection starts them again.
+        Some(ended) = tasks.join_next() => log_panic(ended),
     }
 }
 
@@ -50,33 +45,22 @@ async fn serve_streams(shared: &Arc<Shared>, connection: &Arc<Connection>, quoru
 
 /// Sends heartbeats while nothing arrives, and returns when it is time to give up.
 async fn watch_silence(shared: &Shared, connection: &Connection) {
-    let mut was_silent = false;
+    let interval = connection.pacer().tick_interval();
+    let mut previous = Pulse::Heard;
     loop {
-        let heartbeat = connection.heartbeat;
-        let tick = heartbeat / TICKS_PER_HEARTBEAT;
-        shared.clock.tick(tick).await;
-        let silence = connection.measure_silence(tick);
-        // One heartbeat and its acknowledgement serve both ends, so only the dialer sends one
-        // as a rule.
-        let due = if connection.is_dialed { heartbeat.saturating_sub(tick) } else { heartbeat };
-        if silence >= due {
-            connection.heartbeat_due.notify_one();
+        shared.clock.tick(interval).await;
+        let pulse = connection.pacer().tick(connection.link.received(), connection.round_trip());
+        match pulse {
+            Pulse::Heard => shared.statuses.heard(connection.peer().id),
+            Pulse::Quiet => {}
+            Pulse::Overdue | Pulse::Silent => connection.heartbeat_due.notify_one(),
+            Pulse::Lost => return,
         }
-        let patience = heartbeat + tick / 2 + 2 * connection.round_trip();
-        let is_silent = silence >= patience;
-        if std::mem::replace(&mut was_silent, is_silent) != is_silent {
-            shared.change_connections(|all| all.set_silent(connection, is_silent));
-            if !is_silent {
-                // The peer's clock was forgotten in the meantime.
-                connection.request_session();
-            }
+        if (pulse == Pulse::Silent) != (previous == Pulse::Silent) {
+            shared.connections_changed.notify_one();
+            connection.schedule_changed.notify_one();
         }
-        if silence.is_zero() {
-            shared.heard(connection.peer().id);
-        }
-        if silence >= (2 * patience).max(CLOSED_AFTER_MIN) {
-            return;
-        }
+        previous = pulse;
     }
 }
 
@@ -91,8 +75,10 @@ impl Drop for Ending<'_> {
         let Self { connection, shared } = *self;
         tracing::debug!(peer = %connection.peer().name, "a connection ended");
         connection.link.close(Closed::Lost);
-        if shared.change_connections(|all| all.remove(connection)) {
-            shared.fail_orders(connection.peer().id, "the connection was lost");
+        // If it has been replaced, the new connection serves the orders.
+        if shared.connections().remove(connection) {
+            shared.connections_changed.notify_one();
+            shared.orders.fail(connection.peer().id, "the connection was lost");
         }
     }
 }
@@ -128,7 +114,7 @@ async fn serve(
     let Err(error) = result else { return };
     if matches!(error, StreamError::Clocks) {
         // Start an outgoing session so that the problem also appears in this node's status and log.
-        shared.session_due(from.id);
+        shared.request_session(from.id);
         return end_with(&mut stream, &Response::WrongClock).await;
     }
     let response = match error {
@@ -139,11 +125,11 @@ async fn serve(
         }
         StreamError::Session(SessionError::Busy) => Response::Busy,
         StreamError::OtherQuorum(why) => {
-            shared.set_error(from.id, &why);
+            shared.statuses.set_error(from.id, &why);
             Response::Failed(why)
         }
         StreamError::Refused(why) => {
-            // `note_rivals` has already logged this.
+            // `NameConflicts` has already logged this.
             shared.metrics.peer_refused.get_or_create(&[("reason", "name")]).inc();
             Response::Failed(why)
         }

@@ -3,6 +3,9 @@
 //! Gossip says whom to dial, and [`Replication::run`] starts one task per connection. Records from
 //! peers go through the store's writer like any other write. Pushes are not passed on, so two
 //! members that cannot reach each other converge through their sessions with a third.
+//!
+//! Start with `pacer`, which decides when a connection has a session and how much it sends. The
+//! tasks in `link`, `push`, `schedule` and `session` report to it and do the I/O.
 
 mod bootstrap;
 mod connection;
@@ -11,14 +14,19 @@ mod dial;
 mod lag;
 mod leave;
 mod link;
+mod names;
+mod orders;
 mod outage;
+mod pacer;
 mod partial;
 mod push;
 mod schedule;
 mod session;
 mod shared;
+mod status;
 mod stream;
 mod system;
+mod timing;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,23 +57,18 @@ use bootstrap::{Bootstrap, Candidate};
 use connection::Connection;
 use dial::Dials;
 pub use leave::{LeaveError, leave};
-use outage::Outages;
+use names::{NameConflicts, check_name};
+use orders::Orders;
 pub(crate) use partial::Partials;
 use shared::{RUNS_HELD_MAX, Shared};
+use status::Statuses;
+use timing::{ANSWER_WAIT, PAUSE, SHORT_PAUSE, SLOW};
 
-/// The limit on sync requests that wait for one peer.
-const ORDERS_MAX: usize = 16;
 /// The number of probe periods between heartbeats.
 const PERIODS_PER_HEARTBEAT: u32 = 2;
-/// Connections that are made in opposite directions within this time have crossed.
-const CROSSED_WITHIN: Duration = Duration::from_secs(2);
 /// While the fingerprints match, a node has one session in this many sync intervals. It still needs
 /// those to compare clocks and contexts.
 const IDLE_INTERVALS: u32 = 3;
-/// How often to reevaluate the bootstrap rule during the initial sync.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The overall timeout for a [`SyncRequest`].
-const SYNC_WAIT: Duration = Duration::from_secs(30);
 /// Why a [`SyncRequest`] failed for a peer that stopped being a member meanwhile.
 const PEER_GONE: &str = "the peer is down or has left the cluster";
 
@@ -126,16 +129,19 @@ impl Replication {
             limits: self.limits,
             clock: self.clock.clone(),
             metrics: self.metrics.clone(),
-            peers: self.peers.clone(),
+            statuses: Statuses::new(
+                self.peers.clone(),
+                self.store.clone(),
+                self.clock.clone(),
+                self.metrics.clone(),
+            ),
             syncing: self.syncing.clone(),
             has_absent_member: self.store.sessions().must_sync().into(),
             connections: Mutex::default(),
             connections_changed: Notify::new(),
             connected: self.connected.clone(),
             connected_published: Notify::new(),
-            orders: Mutex::default(),
-            outages: Mutex::new(Outages::new(self.metrics.clone())),
-            lags: Mutex::default(),
+            orders: Orders::default(),
             partials: Partials::default(),
             runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             members: self.members.clone(),
@@ -186,7 +192,7 @@ impl Replication {
                     if peers.look(&mut rule, &syncing, &seeds, &self.waits_for) {
                         peers.start_serving();
                     }
-                    poll.set(sleep(POLL_INTERVAL));
+                    poll.set(sleep(SHORT_PAUSE));
                 }
                 _ = serves.changed(), if waits => {
                     waits = false;
@@ -206,7 +212,7 @@ async fn publish_connected(shared: Arc<Shared>) {
         let connected: Connected =
             shared.connections().live().map(|it| (it.peer().id, it.peer().clone())).collect();
         if *shared.connected.borrow() != connected {
-            shared.show_connected(&connected);
+            shared.statuses.show_connected(&connected);
             shared.connected.send_replace(connected);
             shared.connected_published.notify_one();
             shared.wake_pushers();
@@ -218,10 +224,7 @@ async fn publish_connected(shared: Arc<Shared>) {
 struct Peers {
     /// The other members that are up and not refused.
     up: BTreeMap<NodeId, Member>,
-    /// Members rejected because an older member has the same name.
-    refused: BTreeSet<NodeId>,
-    /// An older member that has this node's name.
-    rival: Option<Member>,
+    names: NameConflicts,
     /// Whether [`Self::start_serving`] was called.
     is_starting: bool,
     dials: Dials,
@@ -242,8 +245,7 @@ impl Peers {
     fn new(shared: Arc<Shared>, dialer: Arc<dyn Dialer>) -> Self {
         Self {
             up: BTreeMap::new(),
-            refused: BTreeSet::new(),
-            rival: None,
+            names: NameConflicts::default(),
             is_starting: false,
             dials: Dials::new(shared.clone(), dialer),
             tasks: JoinSet::new(),
@@ -268,7 +270,7 @@ impl Peers {
             Some(old) => {
                 let has_crossed = old.is_dialed != is_dialed
                     && old.peer().started_at == peer.started_at
-                    && connection.opened_at - old.opened_at < CROSSED_WITHIN + 4 * old.round_trip();
+                    && connection.opened_at - old.opened_at < 2 * SLOW + 4 * old.round_trip();
                 has_crossed && old.is_dialed == (shared.me.id < peer.id)
             }
             None => shared.connections().iter().count() >= MEMBERS_MAX,
@@ -277,8 +279,11 @@ impl Peers {
             return connection.link.close(Closed::Lost);
         }
         tracing::debug!(peer = %peer.name, is_dialed, "connected");
-        shared.change_connections(|all| all.insert(connection.clone()));
-        old.inspect(|old| old.link.close(Closed::Lost));
+        shared.connections().insert(connection.clone());
+        shared.connections_changed.notify_one();
+        if let Some(old) = old {
+            old.link.close(Closed::Lost);
+        }
         self.tasks.spawn(link::run(shared.clone(), connection));
     }
 
@@ -290,70 +295,26 @@ impl Peers {
             .filter(|(_, state)| state.is_up())
             .map(|(member, _)| member)
             // Without a connection, a member at this node's own address must be a stale entry.
-            .filter(|member| !member.shares_address(&shared.me) || shared.is_reached(member.id))
+            .filter(|member| {
+                !member.shares_address(&shared.me) || shared.statuses.is_reached(member.id)
+            })
             .collect();
-        self.note_rivals(&up);
-        let up = up.into_iter().filter(|member| !self.refused.contains(&member.id));
+        self.names.update(&shared, &up);
+        let up = up.into_iter().filter(|member| !self.names.is_refused(member.id));
         let up: BTreeMap<_, _> = up.map(|member| (member.id, member.clone())).collect();
         for gone in self.up.keys().filter(|id| !up.contains_key(id)) {
-            shared.fail_orders(*gone, PEER_GONE);
-            if !shared.is_reached(*gone) {
-                shared.disconnected(*gone);
+            shared.orders.fail(*gone, PEER_GONE);
+            if !shared.statuses.is_reached(*gone) {
+                shared.statuses.disconnected(*gone);
             }
         }
         self.up = up;
-        for (member, _) in others().filter(|(member, _)| self.refused.contains(&member.id)) {
-            if let Err(why) = shared.check_name(member) {
-                shared.set_error(member.id, &format!("refused: {why}"));
+        for (member, _) in others().filter(|(member, _)| self.names.is_refused(member.id)) {
+            if let Err(why) = check_name(&shared, member) {
+                shared.statuses.set_error(member.id, &format!("refused: {why}"));
             }
         }
-        lock(&shared.outages).keep_only(members);
-    }
-
-    /// Detects duplicate names and logs each conflict once. The newer member is rejected, even if
-    /// it is this node.
-    fn note_rivals(&mut self, up: &[&Member]) {
-        let mut refused = BTreeSet::new();
-        for member in up {
-            let Some(rival) = self.shared.rival(member) else { continue };
-            refused.insert(member.id);
-            if self.refused.contains(&member.id) {
-                continue;
-            }
-            let Member { name, id, gossip, .. } = member;
-            let first = rival.id;
-            if member.shares_address(&rival) {
-                tracing::info!(
-                    "{name} ({id}) will join once its predecessor {first} is marked down"
-                );
-            } else {
-                tracing::warn!(
-                    "refusing member {name} ({id}) at {gossip}: the older member {name} ({first}) \
-                     at {} has the same name; change node.name on one of them",
-                    rival.gossip
-                );
-            }
-        }
-        for gone in self.refused.difference(&refused) {
-            self.shared.clear_error(*gone);
-            self.shared.order(*gone);
-        }
-        self.refused = refused;
-        let me = &self.shared.me;
-        let rival = self.shared.rival(me).filter(|rival| !rival.shares_address(me));
-        if let Some(rival) = &rival
-            && self.rival.as_ref().is_none_or(|known| known.id != rival.id)
-        {
-            tracing::warn!(
-                "the other members refuse this node because the older member {} ({}) at {} has \
-                 the same name; change this node's node.name and certificate, or stop the other \
-                 node",
-                rival.name,
-                rival.id,
-                rival.gossip
-            );
-        }
-        self.rival = rival;
+        shared.statuses.outages().keep_only(members);
     }
 
     /// Marks the store as filled and starts serving, retrying on storage errors.
@@ -365,7 +326,7 @@ impl Peers {
         self.tasks.spawn(async move {
             while let Err(error) = shared.serve().await {
                 tracing::warn!(%error, "cannot finish the initial sync; retrying in 5 s");
-                sleep(Duration::from_secs(5)).await;
+                sleep(5 * PAUSE).await;
             }
         });
     }
@@ -381,7 +342,7 @@ impl Peers {
         let own = self.shared.report();
         let rank = |member: &Member| (member.joined_at, member.id);
         let candidate = |member: &Member| {
-            let status = self.shared.status(member.id);
+            let status = self.shared.statuses.get(member.id);
             let report = status.report.map(|held| held.report);
             let report = report.filter(|_| status.reach == Reach::Reached);
             let equal = report.is_some_and(|report| report.fingerprint == own.fingerprint);
@@ -411,7 +372,7 @@ impl Peers {
             || candidates.iter().any(|it| !it.syncing && it.reach != Reach::Reached);
         self.shared.has_absent_member.store(has_absent_member, Ordering::Relaxed);
         let advice = rule.look(self.shared.clock.instant(), &candidates, seeds, absent.as_ref());
-        advice.ask.into_iter().for_each(|id| self.shared.order(id));
+        advice.ask.into_iter().for_each(|id| self.shared.request_session(id));
         if advice.say {
             tracing::warn!("waiting for the initial sync: {}", advice.waits_for);
         }
@@ -438,11 +399,10 @@ impl Peers {
         let now = shared.clock.instant();
         let live: Vec<_> = shared.connections().live().cloned().collect();
         let idle_pause = shared.settings.interval * IDLE_INTERVALS;
-        let has_synced =
-            live.iter().any(|it| it.state().synced_at.is_some_and(|at| now < at + idle_pause));
-        let is_worthwhile =
-            |connection: &&Arc<Connection>| !shared.is_equal(connection.peer().id) || !has_synced;
-        if let Some(connection) = live.iter().filter(is_worthwhile).choose(&mut self.rng) {
+        let has_synced = live.iter().any(|it| it.pacer().has_synced_within(now, idle_pause));
+        let worthwhile =
+            live.iter().filter(|it| !has_synced || !shared.statuses.is_equal(it.peer().id));
+        if let Some(connection) = worthwhile.choose(&mut self.rng) {
             connection.request_session();
         }
     }
@@ -456,19 +416,11 @@ impl Peers {
         let running = || connected.iter().chain([&shared.me]);
         members.retain(|_, member| running().all(|node| node.name != member.name));
         members.extend(connected.into_iter().map(|peer| (peer.id, peer)));
-        members.retain(|id, _| !self.refused.contains(id));
+        members.retain(|id, _| !self.names.is_refused(*id));
         let mut answers = Vec::new();
         for (id, member) in members {
-            let (order, answered) = oneshot::channel();
-            let mut all = lock(&shared.orders);
-            let orders = all.entry(id).or_default();
-            let has_room = orders.len() < ORDERS_MAX;
-            if has_room {
-                orders.push(order);
-            }
-            drop(all);
-            answers.push((id, has_room, answered));
-            shared.order(id);
+            answers.push((id, shared.orders.place(id)));
+            shared.request_session(id);
             if shared.members.borrow().contains(&(member.clone(), MemberState::Alive)) {
                 self.dials.dial_now(member);
             }
@@ -476,16 +428,15 @@ impl Peers {
         let clock = shared.clock.clone();
         self.tasks.spawn(async move {
             let mut reports = Vec::new();
-            let deadline = clock.instant() + SYNC_WAIT;
-            for (id, sent, answered) in answers {
-                let failed = |why: &str| SyncReport::failed(id, why.to_owned());
+            let deadline = clock.instant() + ANSWER_WAIT;
+            for (id, answered) in answers {
                 reports.push(match tokio::time::timeout_at(deadline, answered).await {
-                    _ if !sent => {
-                        failed("too many sync requests are queued for this peer; try again later")
-                    }
                     Ok(Ok(report)) => report,
-                    Ok(Err(_)) => failed(PEER_GONE),
-                    Err(_) => failed("timed out after 30 s; any running session continues"),
+                    Ok(Err(_)) => SyncReport::failed(id, PEER_GONE),
+                    Err(_) => SyncReport::failed(
+                        id,
+                        "timed out after 30 s; any running session continues",
+                    ),
                 });
             }
             // The client may have disconnected.
@@ -504,22 +455,6 @@ pub(crate) fn log_panic<T>(ended: Result<T, tokio::task::JoinError>) {
         && error.is_panic()
     {
         tracing::error!(%error, "a replication task panicked; this is a bug, please report it");
-    }
-}
-
-impl SyncReport {
-    /// Creates a report that contains only an error.
-    fn failed(id: NodeId, error: String) -> Self {
-        Self {
-            id,
-            rounds: 0,
-            bytes_sent: 0,
-            bytes_received: 0,
-            records_sent: 0,
-            records_received: 0,
-            duration_ms: 0,
-            error: Some(error),
-        }
     }
 }
 

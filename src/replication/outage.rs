@@ -2,16 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::timing::LONG_PAUSE;
 use crate::model::{Member, MemberState, NodeId};
 use crate::proto::membership::MEMBERS_MAX;
 use crate::telemetry::{Metrics, PeerLabels};
-
-/// The minimum interval between warnings about the same outage.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Outage {
     /// The peer's name and address.
@@ -34,7 +31,7 @@ impl Outages {
 
     /// Reports a failure, unless it has been reported already. `reason` labels the metric.
     pub(super) fn begin(&mut self, member: &Member, why: &str, reason: &str, now: Instant) {
-        let is_known = |open: &Outage| open.why == why || now < open.logged_at + LOG_INTERVAL;
+        let is_known = |open: &Outage| open.why == why || now < open.logged_at + LONG_PAUSE;
         if self.open.get(&member.id).map_or(self.open.len() >= MEMBERS_MAX, is_known) {
             return;
         }

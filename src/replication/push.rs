@@ -13,9 +13,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::connection::Connection;
 use super::lag::Lag;
-use super::lock;
+use super::names::check_name;
+use super::pacer::PushAllowance;
 use super::shared::Shared;
-use super::stream::{StreamError, send};
+use super::stream::{StreamError, check_values, send};
+use super::timing::{LAN_ROUND_TRIP, LONG_PAUSE, PAUSE};
 use crate::model::member::Report;
 use crate::model::{Dot, Member, NodeId, Timestamp};
 use crate::peer::{Stream, StreamKind};
@@ -25,39 +27,22 @@ use crate::proto::wire::{self, Push, PushAnswer, Pushed, WireRecord};
 use crate::store::feed::{Cause, FeedEntry, FeedReader, Missed};
 use crate::store::{StorageError, Store};
 
-/// The target frame size. A frame exceeds it by at most one record.
-const BATCH_BYTES_MAX: usize = 256 << 10;
-/// The bounds on unacknowledged bytes. The upper one is below the stream's flow control window, so
-/// that a heartbeat can always be sent.
-const WINDOW_BYTES_MIN: usize = 32 << 10;
-const WINDOW_BYTES_MAX: usize = 1 << 20;
-/// The window grows while frames are acknowledged within half of this time, and shrinks if they take
-/// longer than all of it. Older writes are not pushed through a small window.
-const PUSH_WAIT: Duration = Duration::from_secs(2);
 /// When a slow peer misses pushes, it still gets this much of the latest small writes.
 const LATEST_BYTES: usize = 2 << 10;
 /// A frame with this many records is a sign of load. Unless it was large, the next one waits for
 /// [`GATHER_FOR`], because each frame costs the peer a sync and several wake-ups.
 const GATHER_RECORDS_MIN: usize = 8;
 const GATHER_FOR: Duration = Duration::from_millis(4);
-/// The delay between a commit and the next report, so that one report covers a burst.
-const REPORT_AFTER: Duration = Duration::from_millis(20);
 /// Every write changes every node's report to every peer. So the pause between reports is this
 /// times the square of the number of peers, which keeps them a small part of the traffic.
 const REPORT_PAUSE: Duration = Duration::from_millis(7);
-const REPORT_PAUSE_MAX: Duration = Duration::from_secs(10);
-/// How often to poll the fingerprint. This catches changes that bypass the feed, and all changes if
-/// `sync.push` is off.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay before reopening a failed stream.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Keeps a push stream open until the task is aborted.
 pub(super) async fn keep_pushing(shared: Arc<Shared>, connection: Arc<Connection>) -> Infallible {
     loop {
         let Err(error) = Pusher::run(&shared, &connection).await;
         tracing::debug!(peer = %connection.peer().name, %error, "cannot push; trying again");
-        sleep(RETRY_DELAY).await;
+        sleep(PAUSE).await;
     }
 }
 
@@ -77,8 +62,6 @@ struct Pusher<'a> {
     stream: Stream,
     feed: FeedReader,
     in_flight: VecDeque<InFlight>,
-    in_flight_bytes: usize,
-    window_bytes: usize,
     reported: Report,
     /// The earliest time for the next report of a new fingerprint.
     paused_until: Instant,
@@ -97,14 +80,12 @@ impl<'a> Pusher<'a> {
             stream: connection.link.open(StreamKind::Push).await?,
             feed: shared.store.feed().read_from_now(),
             in_flight: VecDeque::new(),
-            in_flight_bytes: 0,
-            window_bytes: WINDOW_BYTES_MIN,
             reported: shared.report(),
             paused_until: shared.clock.instant(),
         };
-        // Frames sent on an earlier stream will never be acknowledged. The session begins after the
-        // feed does, so no commit is missed by both.
-        shared.lags(id, Lag::cut);
+        connection.pacer().push_stream_opened();
+        shared.statuses.change_lag(id, Lag::cut);
+        // The session begins after the feed does, so no commit is missed by both.
         connection.request_session();
         send(&mut pusher.stream, &Push::Report(pusher.reported)).await?;
         pusher.keep_sending().await
@@ -112,11 +93,13 @@ impl<'a> Pusher<'a> {
 
     async fn keep_sending(&mut self) -> Result<Infallible, StreamError> {
         let Shared { clock, settings, .. } = self.shared;
-        let poll_interval = POLL_INTERVAL.min(settings.interval);
+        // Polling the fingerprint catches changes that bypass the feed, and all changes if
+        // `sync.push` is off.
+        let poll_interval = PAUSE.min(settings.interval);
         let mut report_at = clock.instant();
         loop {
-            let has_room = settings.push && self.in_flight_bytes < self.window_bytes;
-            let records = tokio::select! {
+            let has_room = settings.push && self.connection.pacer().may_push();
+            let first = tokio::select! {
                 biased;
                 frame = self.stream.receive() => {
                     self.acknowledged(wire::decode(&frame?.ok_or(StreamError::Ended)?)?);
@@ -136,33 +119,25 @@ impl<'a> Pusher<'a> {
                     report_at = clock.instant() + clock.until_tick(poll_interval);
                     continue;
                 }
-                first = self.feed.next(), if has_room => self.collect(first).await,
+                first = self.feed.next(), if has_room => first,
             };
-            report_at = report_at.min((clock.instant() + REPORT_AFTER).max(self.paused_until));
-            self.send_records(records).await?;
+            let allowance = self.connection.pacer().push_allowance();
+            let records = self.collect(first, allowance).await;
+            // The report waits for a moment, so that it covers a whole burst of commits.
+            report_at = report_at.min((clock.instant() + LAN_ROUND_TRIP).max(self.paused_until));
+            self.send_records(records, allowance).await?;
         }
-    }
-
-    fn frame_bytes(&self) -> usize {
-        BATCH_BYTES_MAX.min(self.window_bytes / 2)
     }
 
     fn acknowledged(&mut self, answer: PushAnswer) {
         let Some(frame) = self.in_flight.pop_front() else { return };
         let is_taken = answer == PushAnswer::Durable;
-        self.shared.lags(self.id, |lag, _| lag.answered(is_taken));
+        self.shared.statuses.change_lag(self.id, |lag, _| lag.answered(is_taken));
         if is_taken {
             self.shared.store.sessions().note_seen(self.id, &frame.writes);
         }
         let took = self.shared.clock.instant() - frame.sent_at;
-        // A trickle of small writes says nothing about how much the link can take.
-        if took < PUSH_WAIT / 2 && self.in_flight_bytes >= self.window_bytes / 2 {
-            self.window_bytes = WINDOW_BYTES_MAX.min(self.window_bytes + frame.bytes);
-        } else if took > PUSH_WAIT {
-            self.window_bytes = WINDOW_BYTES_MIN.max(self.window_bytes / 2);
-            lock(&self.connection.state).is_fast = false;
-        }
-        self.in_flight_bytes -= frame.bytes;
+        self.connection.pacer().push_acknowledged(frame.bytes, took);
     }
 
     /// Sends a report if it has changed, unless it is too soon after the last one.
@@ -174,18 +149,22 @@ impl<'a> Pusher<'a> {
             return Ok(());
         }
         let peers = u32::try_from(self.shared.connected.borrow().len()).unwrap_or(u32::MAX);
-        self.paused_until = now + REPORT_PAUSE_MAX.min(REPORT_PAUSE * peers.saturating_mul(peers));
+        self.paused_until = now + LONG_PAUSE.min(REPORT_PAUSE * peers.saturating_mul(peers));
         self.reported = report;
         Ok(send(&mut self.stream, &Push::Report(report)).await?)
     }
 
-    async fn send_records(&mut self, records: Vec<Pushed>) -> Result<(), StreamError> {
+    async fn send_records(
+        &mut self,
+        records: Vec<Pushed>,
+        allowance: PushAllowance,
+    ) -> Result<(), StreamError> {
         let Shared { clock, store, metrics, .. } = self.shared;
         if records.is_empty() {
             return Ok(());
         }
         if store.clocks().error().is_some()
-            || self.shared.check_name(self.connection.peer()).is_err()
+            || check_name(self.shared, self.connection.peer()).is_err()
         {
             self.leave_to_session();
             return Ok(());
@@ -196,11 +175,11 @@ impl<'a> Pusher<'a> {
             record.replaced.into_iter().for_each(|dot| writes.insert(dot));
         }
         let bytes = records.iter().map(Pushed::size).sum();
-        let gathers = records.len() >= GATHER_RECORDS_MIN && bytes < self.frame_bytes() / 2;
+        let gathers = records.len() >= GATHER_RECORDS_MIN && bytes < allowance.frame_bytes / 2;
         self.in_flight.push_back(InFlight { writes, bytes, sent_at: clock.instant() });
-        self.in_flight_bytes += bytes;
+        self.connection.pacer().push_sent(bytes);
         metrics.push_records.get_or_create(&[("direction", "sent")]).inc_by(records.len() as u64);
-        self.shared.lags(self.id, Lag::sent);
+        self.shared.statuses.change_lag(self.id, Lag::sent);
         send(&mut self.stream, &Push::Records { now: clock.now(), records }).await?;
         if gathers {
             sleep(GATHER_FOR).await;
@@ -208,30 +187,18 @@ impl<'a> Pusher<'a> {
         Ok(())
     }
 
-    /// Whether writes that have waited for `age` are better left to a session.
-    fn is_too_late(&self, age: Duration) -> bool {
-        age > PUSH_WAIT && self.window_bytes < BATCH_BYTES_MAX && !self.in_flight.is_empty()
-    }
-
-    /// The size from which values are left to a session. A pushed value holds up the writes behind
-    /// it, and is lost if the link is cut.
-    fn size_max(&self) -> u64 {
-        if self.connection.state().is_fast {
-            WINDOW_BYTES_MAX as u64 + 1
-        } else {
-            self.shared.limits.outlined_bytes_min
-        }
-    }
-
     /// Collects up to one frame of client writes, starting at `first`.
-    async fn collect(&mut self, first: Result<Arc<FeedEntry>, Missed>) -> Vec<Pushed> {
+    async fn collect(
+        &mut self,
+        first: Result<Arc<FeedEntry>, Missed>,
+        allowance: PushAllowance,
+    ) -> Vec<Pushed> {
         let Ok(first) = first.inspect_err(|missed| self.missed(missed.entries)) else {
             return Vec::new();
         };
-        let size_max = self.size_max();
         let mut records = Vec::new();
-        for entry in self.choose(first, size_max) {
-            match load(self.shared, &entry, size_max).await {
+        for entry in self.choose(first, allowance) {
+            match load(self.shared, &entry, allowance.value_bytes).await {
                 Ok(record) => records.extend(record),
                 Err(StorageError::Unconfirmed) => self.leave_to_session(),
                 Err(error) => {
@@ -243,38 +210,41 @@ impl<'a> Pusher<'a> {
         records
     }
 
-    /// Takes the writes for one frame from the feed. Values of `size_max` or more are left out.
-    fn choose(&mut self, first: Arc<FeedEntry>, size_max: u64) -> VecDeque<Arc<FeedEntry>> {
-        let size = |entry: &FeedEntry| {
-            let size = entry.header.content.size();
-            let is_sent = !entry.is_touch && size < size_max;
-            wire::record_bytes(entry.key.as_bytes().len(), if is_sent { size } else { 0 })
-        };
+    /// Takes the writes for one frame from the feed.
+    fn choose(
+        &mut self,
+        first: Arc<FeedEntry>,
+        allowance: PushAllowance,
+    ) -> VecDeque<Arc<FeedEntry>> {
         let mut chosen = VecDeque::new();
         let mut bytes = 0;
-        let mut skips = None;
+        // The first write has waited longest, so it decides for the whole frame.
+        let mut oldest_age = None;
         let mut skipped = 0;
         let mut next = Some(first);
         while let Some(entry) = next {
             // Other changes reach the peer from their origin or through a session.
             if entry.cause == Cause::Client {
-                let age = || self.shared.clock.now().since(entry.header.version.timestamp);
-                let skips = *skips.get_or_insert_with(|| self.is_too_late(age()));
-                if skips && size(&entry) > LATEST_BYTES {
+                let written_at = entry.header.version.timestamp;
+                let age =
+                    *oldest_age.get_or_insert_with(|| self.shared.clock.now().since(written_at));
+                let is_behind = age > allowance.age_max;
+                let size = pushed_bytes(&entry, allowance);
+                if is_behind && size > LATEST_BYTES {
                     skipped += 1;
                 } else {
-                    bytes += size(&entry);
+                    bytes += size;
                     chosen.push_back(entry);
                 }
-                while skips
+                while is_behind
                     && bytes > LATEST_BYTES
                     && let Some(oldest) = chosen.pop_front()
                 {
-                    bytes -= size(&oldest);
+                    bytes -= pushed_bytes(&oldest, allowance);
                     skipped += 1;
                 }
             }
-            next = if bytes < self.frame_bytes() { self.feed.try_next() } else { None };
+            next = if bytes < allowance.frame_bytes { self.feed.try_next() } else { None };
         }
         if skipped > 0 {
             self.missed(skipped);
@@ -287,14 +257,20 @@ impl<'a> Pusher<'a> {
         let peer = &self.connection.peer().name;
         // This is routine on a slow link.
         tracing::debug!(%peer, writes, "the peer missed pushes; a session will follow");
-        self.shared.lags(self.id, Lag::missed);
-        self.connection.request_session();
+        self.leave_to_session();
     }
 
     fn leave_to_session(&self) {
-        self.shared.lags(self.id, Lag::missed);
-        self.shared.session_due(self.id);
+        self.shared.statuses.change_lag(self.id, Lag::missed);
+        self.connection.request_session();
     }
+}
+
+/// Returns how much of a frame a feed entry takes up.
+fn pushed_bytes(entry: &FeedEntry, allowance: PushAllowance) -> usize {
+    let size = entry.header.content.size();
+    let is_sent = !entry.is_touch && size < allowance.value_bytes;
+    wire::record_bytes(entry.key.as_bytes().len(), if is_sent { size } else { 0 })
 }
 
 /// Returns what to push for a feed entry. If the value has to be read from the store, the result may
@@ -332,6 +308,7 @@ pub(super) async fn merge_pushes(
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
     let from = connection.peer();
+    let mut has_reported = false;
     while let Some(frame) = stream.receive().await? {
         match wire::decode(&frame)? {
             Push::Records { now, records } => {
@@ -340,13 +317,15 @@ pub(super) async fn merge_pushes(
                 send(stream, &answer).await?;
             }
             Push::Report(report) => {
-                shared.reported(from.id, report);
-                if !connection.state().has_greeted {
-                    shared.change_connections(|all| all.set_greeted(connection));
-                    connection.greeted();
+                shared.statuses.reported(from.id, report);
+                if !has_reported {
+                    has_reported = true;
+                    connection.pacer().first_report_arrived();
+                    shared.connections_changed.notify_one();
+                    connection.schedule_changed.notify_one();
                 }
                 if shared.is_syncing() && !report.syncing {
-                    shared.session_due(from.id);
+                    shared.request_session(from.id);
                 }
             }
             Push::Heartbeat => {}
@@ -364,9 +343,9 @@ async fn take_pushed(
 ) -> Result<bool, StreamError> {
     let count = records.len() as u64;
     shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
-    if !shared.store.clocks().accepts_push(now) || shared.check_name(from).is_err() {
+    if !shared.store.clocks().accepts_push(now) || check_name(shared, from).is_err() {
         shared.metrics.pushes_untaken.inc_by(count);
-        shared.session_due(from.id);
+        shared.request_session(from.id);
         return Ok(false);
     }
     shared.check_time(records.iter().map(|record| &record.header))?;
@@ -380,7 +359,7 @@ async fn take_pushed(
         Err(error) => return Err(error),
     };
     if !is_taken {
-        shared.session_due(from.id);
+        shared.request_session(from.id);
     }
     Ok(is_taken)
 }
@@ -396,6 +375,6 @@ async fn merge(shared: &Shared, records: Vec<Pushed>) -> Result<bool, StreamErro
             None => outlines.push((key, header)),
         }
     }
-    let whole = shared.checked(whole).await?;
+    let whole = check_values(&shared.store, whole).await?;
     Ok(shared.store.sessions().apply_pushed(whole, outlines, replaced).await?.is_complete())
 }

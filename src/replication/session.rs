@@ -6,16 +6,17 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
 
 use super::connection::Connection;
+use super::names::check_name;
+use super::pacer::{SessionEnd, SessionStart};
+use super::reserve;
 use super::shared::Shared;
-use super::stream::{SessionEnd, StreamError, receive, screen, send};
+use super::stream::{StreamError, merge_error, receive, screen, send};
+use super::timing::SHORT_PAUSE;
 use super::transfer::Transfer;
-use super::{lock, reserve};
 use crate::model::member::{Report, SyncReport};
 use crate::model::{Key, NodeId, Record, Timestamp};
 use crate::peer::{PeerError, Stream, StreamKind};
@@ -24,9 +25,6 @@ use crate::proto::reconcile::{Initiator, Responder, SessionError, Step};
 use crate::proto::secret::Side;
 use crate::proto::wire::{self, Outline, RUNS_MAX, Request, Response};
 use crate::store::{Exchange, Opening, Store};
-
-/// How long to wait for the reason after the responder has stopped reading.
-const LAST_WORD_WAIT: Duration = Duration::from_millis(100);
 
 /// Initiates a session. Returns a report even if it fails.
 pub(super) async fn pull(shared: &Shared, connection: &Connection) -> (SyncReport, SessionEnd) {
@@ -42,7 +40,7 @@ pub(super) async fn pull(shared: &Shared, connection: &Connection) -> (SyncRepor
     {
         result = Err(reason);
     }
-    let end = SessionEnd::from(&result);
+    let end = end_of(&result);
     count_session(shared, "pull", end);
     let tally = attempt.initiator.tally();
     shared.metrics.sync_rounds.inc_by(tally.rounds);
@@ -71,12 +69,29 @@ pub(super) async fn pull(shared: &Shared, connection: &Connection) -> (SyncRepor
 
 /// Returns the reason that a responder gave before it stopped reading, if it gave one.
 async fn last_word(stream: &mut Stream) -> Option<StreamError> {
-    let frame = stream.receive_within(LAST_WORD_WAIT).await.ok()??;
+    let frame = stream.receive_within(SHORT_PAUSE).await.ok()??;
     screen(wire::decode(&frame).ok()?).err()
 }
 
+fn end_of(result: &Result<(), StreamError>) -> SessionEnd {
+    match result {
+        Ok(()) => SessionEnd::Done,
+        Err(StreamError::Session(SessionError::Busy)) => SessionEnd::Busy,
+        Err(StreamError::Paused(_)) => SessionEnd::Paused,
+        Err(StreamError::Session(SessionError::Paused(_))) => SessionEnd::PeerPaused,
+        Err(StreamError::Clocks) => SessionEnd::WrongClock,
+        Err(_) => SessionEnd::Failed,
+    }
+}
+
 fn count_session(shared: &Shared, side: &'static str, end: SessionEnd) {
-    shared.metrics.sync_sessions.get_or_create(&[("side", side), ("outcome", end.label())]).inc();
+    let outcome = match end {
+        SessionEnd::Done => "done",
+        SessionEnd::Busy => "busy",
+        SessionEnd::Paused | SessionEnd::PeerPaused | SessionEnd::WrongClock => "paused",
+        SessionEnd::Failed => "failed",
+    };
+    shared.metrics.sync_sessions.get_or_create(&[("side", side), ("outcome", outcome)]).inc();
 }
 
 fn count_records(shared: &Shared, direction: &'static str, records: u64) {
@@ -86,28 +101,27 @@ fn count_records(shared: &Shared, direction: &'static str, records: u64) {
 /// Fails if the peer is refused, or a session with it would have to wait anyway. Finding that out
 /// now spares a slow link the exchange of contexts.
 fn admit(shared: &Shared, connection: &Connection) -> Result<(), StreamError> {
-    shared.check_name(connection.peer())?;
+    check_name(shared, connection.peer())?;
     let id = connection.peer().id;
     let must_wait = shared.connections().must_wait(id, shared.clock.instant());
-    if must_wait && !shared.is_equal(id) { Err(StreamError::busy()) } else { Ok(()) }
+    if must_wait && !shared.statuses.is_equal(id) { Err(StreamError::busy()) } else { Ok(()) }
 }
 
-/// Records a whole session, given the peer's first and last reports, and the time and the number
-/// of requests when it began. Ends the initial sync if the peer was serving from the start.
+/// Records a whole session, given the peer's first and last reports.
 async fn complete(
     shared: &Shared,
     connection: &Connection,
-    (first, last): (Report, Report),
-    (began, requests): (Instant, u64),
+    start: SessionStart,
+    first: Report,
+    last: Report,
 ) -> Result<(), StreamError> {
-    shared.finished(connection.peer().id, last, began.into_std());
+    shared.statuses.finished(connection.peer().id, last, start.at.into_std());
+    // Only a peer that was serving from the start ends the initial sync. Any other may have
+    // received records in ranges that had been compared already.
     if !first.syncing {
         shared.serve().await?;
     }
-    let mut state = lock(&connection.state);
-    state.synced_at = Some(began);
-    state.requests_served = requests;
-    state.has_backlog = false;
+    connection.pacer().session_completed(start);
     Ok(())
 }
 
@@ -128,14 +142,13 @@ impl Attempt<'_> {
         let id = connection.peer().id;
         admit(shared, connection)?;
         let stream = slot.insert(connection.link.open(StreamKind::Session).await?);
-        let began = shared.clock.instant();
-        let requests = connection.state().requests;
+        let start = connection.pacer().session_start(shared.clock.instant());
         let Response::Opened(clock) = call(stream, &Request::Open(shared.clock.now())).await?
         else {
             return Err(StreamError::unexpected());
         };
         let arrived = shared.clock.instant();
-        shared.compared_clocks(id, clock, arrived - began);
+        shared.compared_clocks(id, clock, arrived - start.at);
         // We could store little of what we received. Sessions that peers start still fetch our
         // records and deliver their deletes, which is why we need the peer's clock regardless.
         if let Some(why) = shared.store.disk().merge_pause() {
@@ -158,7 +171,7 @@ impl Attempt<'_> {
         let last = self.compare(&mut transfer).await?;
         transfer.exchange.finish().await?;
         let first = self.initiator.peer().ok_or_else(StreamError::unexpected)?;
-        complete(shared, connection, (first, last), (began, requests)).await
+        complete(shared, connection, start, first, last).await
     }
 
     /// Compares records and exchanges those that differ. Returns the peer's last report.
@@ -185,7 +198,7 @@ impl Attempt<'_> {
                     transfer.send(request).await?;
                     self.handle_response(transfer).await?;
                     if let Some(report) = self.initiator.peer().filter(|_| is_first) {
-                        shared.reported(self.connection.peer().id, report);
+                        shared.statuses.reported(self.connection.peer().id, report);
                     }
                 }
                 Ok(Step::Done(report)) => return Ok(report),
@@ -254,7 +267,7 @@ pub(super) async fn respond(
     let result = serve(shared, connection, stream).await;
     let end = match result {
         Err(StreamError::Ended) => SessionEnd::Busy,
-        _ => SessionEnd::from(&result),
+        _ => end_of(&result),
     };
     count_session(shared, "serve", end);
     result
@@ -270,7 +283,7 @@ async fn serve(
         return Err(StreamError::unexpected());
     };
     let arrived = shared.clock.instant();
-    shared.check_name(connection.peer())?;
+    check_name(shared, connection.peer())?;
     shared.compared_clocks(id, clock, connection.round_trip());
     // If both sides have started a session, that of the lesser id goes on.
     if connection.is_initiating.load(Ordering::Relaxed) && shared.me.id < id {
@@ -278,8 +291,7 @@ async fn serve(
     }
     let _running = connection.session.lock().await;
     admit(shared, connection)?;
-    let began = shared.clock.instant();
-    let requests = connection.state().requests;
+    let start = connection.pacer().session_start(shared.clock.instant());
     // A node that doubts its clock confirms nobody's. So the responder withholds its time, and the
     // initiator's only counts once that has gone on to the next request.
     if shared.store.clocks().error().is_some() {
@@ -305,7 +317,7 @@ async fn serve(
     let (first, last) = answer_requests(shared, connection, &mut transfer).await?;
     transfer.fetch().await?;
     transfer.exchange.finish().await?;
-    complete(shared, connection, (first, last), (began, requests)).await?;
+    complete(shared, connection, start, first, last).await?;
     transfer.send(Response::Ended(shared.report())).await
 }
 
@@ -319,10 +331,10 @@ async fn answer_requests(
     let mut first = None;
     loop {
         let (request, frame) = transfer.receive().await?;
-        shared.check_name(connection.peer())?;
+        check_name(shared, connection.peer())?;
         match request {
             Request::Begin { report, .. } => {
-                shared.reported(connection.peer().id, report);
+                shared.statuses.reported(connection.peer().id, report);
                 first = Some(report);
             }
             Request::End { .. } => {}
@@ -372,7 +384,7 @@ async fn accept(
 /// Checks the peer's `clock` and takes a snapshot of the local context.
 async fn open(shared: &Shared, clock: Timestamp) -> Result<(Opening, Sums), StreamError> {
     let opened = shared.store.sessions().open(clock).await;
-    let Some(own) = opened.map_err(|error| shared.merge_error(error.into()))? else {
+    let Some(own) = opened.map_err(|error| merge_error(&shared.store, error.into()))? else {
         return Err(shared.refuse_clocks());
     };
     let sums = own.context.sums();

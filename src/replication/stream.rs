@@ -1,30 +1,27 @@
 //! Timeouts, message helpers and errors for replication streams.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::model::Timestamp;
+use super::timing::ANSWER_WAIT;
+use crate::model::{Key, Record, Timestamp};
 use crate::peer::{PeerError, Stream, printable};
 use crate::proto::reconcile::SessionError;
-use crate::proto::wire::{self, Response};
+use crate::proto::wire::{self, Response, WireError, WireRecord};
 use crate::quorum::ChannelError;
-use crate::store::{ExchangeError, Obstacle, StorageError, WriteError};
+use crate::store::{ExchangeError, Obstacle, StorageError, Store, WriteError};
 
-/// How long a send may make no progress before the stream is dropped.
-const SEND_SILENCE_MAX: Duration = Duration::from_secs(30);
-/// How long to wait for the peer's next message. It may have to merge a frame of records first.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The most bytes that a task hashes itself.
+const HASHED_INLINE_MAX: usize = 512 << 10;
 
 pub(super) async fn send(stream: &mut Stream, message: &impl Serialize) -> Result<(), PeerError> {
     let frame = wire::encode(message);
-    stream.send_within(&frame, SEND_SILENCE_MAX + stream.sending_time(frame.len())).await
+    stream.send_within(&frame, ANSWER_WAIT + stream.sending_time(frame.len())).await
 }
 
 /// Receives a frame that the peer owes, treating the end of the stream as an error. Cancel-safe.
 pub(super) async fn receive(stream: &mut Stream) -> Result<Bytes, StreamError> {
-    stream.receive_within(SILENCE_MAX + stream.sending_time(0)).await?.ok_or(StreamError::Ended)
+    stream.receive_within(ANSWER_WAIT + stream.sending_time(0)).await?.ok_or(StreamError::Ended)
 }
 
 /// Turns a response that ends the session into an error, and sanitizes any text from the peer.
@@ -38,6 +35,22 @@ pub(super) fn screen(response: Response) -> Result<Response, StreamError> {
     }
 }
 
+/// Verifies that the values of a peer's records match their headers.
+pub(super) async fn check_values(
+    store: &Store,
+    records: Vec<WireRecord>,
+) -> Result<Vec<(Key, Record)>, WireError> {
+    // Hashing large values would block the runtime.
+    let is_large = records.iter().map(WireRecord::size).sum::<usize>() > HASHED_INLINE_MAX;
+    let check = |_: &Store| records.into_iter().map(WireRecord::checked).collect();
+    if is_large { store.blocking(check).await } else { check(store) }
+}
+
+/// Converts a merge error. While the disk is full, that is reported as the cause.
+pub(super) fn merge_error(store: &Store, error: ExchangeError) -> StreamError {
+    store.disk().merge_pause().map_or(error.into(), StreamError::Paused)
+}
+
 /// The reason a stream ended early. Records that were already merged are kept.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StreamError {
@@ -48,7 +61,7 @@ pub(super) enum StreamError {
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error("malformed: {0}")]
-    Malformed(#[from] wire::WireError),
+    Malformed(#[from] WireError),
     #[error("malformed: timestamp {} is out of range", .0.rfc3339())]
     OutOfRange(Timestamp),
     #[error("the peer closed the stream")]
@@ -95,46 +108,5 @@ impl StreamError {
             self,
             Self::Malformed(_) | Self::OutOfRange(_) | Self::Session(SessionError::Malformed(_))
         )
-    }
-}
-
-/// How a session ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SessionEnd {
-    /// The session compared every key.
-    Done,
-    /// Another session has to finish first.
-    Busy,
-    /// One side is low on disk space. Syncing resumes automatically.
-    Paused,
-    /// Syncing is blocked until a clock is corrected.
-    WrongClock,
-    /// The session failed, or the peer violated the protocol.
-    Failed,
-}
-
-impl SessionEnd {
-    /// The `outcome` label of `sync_sessions`.
-    pub(super) fn label(self) -> &'static str {
-        match self {
-            Self::Done => "done",
-            Self::Busy => "busy",
-            Self::Paused | Self::WrongClock => "paused",
-            Self::Failed => "failed",
-        }
-    }
-}
-
-impl From<&Result<(), StreamError>> for SessionEnd {
-    fn from(result: &Result<(), StreamError>) -> Self {
-        match result {
-            Ok(()) => Self::Done,
-            Err(StreamError::Session(SessionError::Busy)) => Self::Busy,
-            Err(StreamError::Session(SessionError::Paused(_)) | StreamError::Paused(_)) => {
-                Self::Paused
-            }
-            Err(StreamError::Clocks) => Self::WrongClock,
-            Err(_) => Self::Failed,
-        }
     }
 }

@@ -6,20 +6,17 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::timeout;
 
 use super::connection::Connection;
 use super::shared::Shared;
 use super::stream::{StreamError, receive, send};
+use super::timing::LONG_PAUSE;
 use crate::model::Member;
 use crate::peer::{Stream, StreamKind};
 use crate::proto::system::SystemSet;
 use crate::proto::wire;
-
-/// The delay before reopening a failed stream.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Sends the system set to the peer until the task is aborted.
 pub(super) async fn keep_telling(shared: Arc<Shared>, connection: Arc<Connection>) -> Infallible {
@@ -27,7 +24,7 @@ pub(super) async fn keep_telling(shared: Arc<Shared>, connection: Arc<Connection
         let Err(error) = tell(&shared, &connection).await;
         let peer = &connection.peer().name;
         tracing::debug!(%peer, %error, "cannot send the system set; trying again");
-        tokio::time::sleep(RETRY_DELAY).await;
+        tokio::time::sleep(LONG_PAUSE).await;
     }
 }
 

@@ -6,17 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
 use super::connection::Connection;
-use super::connections::Moving;
-use super::lock;
 use super::shared::Shared;
-use super::stream::{StreamError, receive, screen, send};
+use super::stream::{StreamError, check_values, merge_error, receive, screen, send};
+use super::timing::SLOW;
 use crate::model::{Content, Header, Key, Record};
 use crate::peer::Stream;
 use crate::proto::reconcile::{Replica, SessionError, SessionLimits};
@@ -26,19 +24,10 @@ use crate::store::{Applied, Exchange};
 
 /// The size of the pieces of a large value.
 const PIECE_BYTES: usize = 16 << 10;
-/// Records that have arrived are merged after this time, even if more are on the way.
-const MERGE_AFTER: Duration = Duration::from_millis(500);
 /// The limit on the parts of one message. An honest peer sends a quarter of this.
 const PARTS_BYTES_MAX: usize = 4 << 20;
 /// Values are fetched before the end of the session once this many are lacking.
 const LACKING_MAX: usize = 256;
-/// A session that moves records for longer than this is on a slow link.
-const SLOW_SESSION: Duration = Duration::from_secs(1);
-
-/// The size of the batches of a session that may be duplicating another.
-const TRIAL_BYTES: usize = 32 << 10;
-/// A link counts as fast once a session has sent at least a piece over it at this rate.
-const FAST_BYTES_PER_SECOND: u32 = 500_000;
 
 /// One side of an open session, which sends messages of type `Out` and receives `In`.
 pub(super) struct Transfer<'a, Out, In> {
@@ -48,8 +37,6 @@ pub(super) struct Transfer<'a, Out, In> {
     pub(super) exchange: Exchange,
     /// The memory for the peer's context.
     _room: Vec<OwnedSemaphorePermit>,
-    /// When the session began to move records.
-    moving_since: Option<Instant>,
     /// Whether it has changed this node's records.
     has_news: bool,
     /// The hashes of the values that were outlined and are needed.
@@ -91,7 +78,6 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
             stream,
             exchange,
             _room: room,
-            moving_since: None,
             has_news: false,
             lacking: BTreeMap::new(),
             unmerged: Vec::new(),
@@ -103,27 +89,16 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     /// Call this whenever records are about to move. Fails if another session moves the same ones.
     pub(super) fn take_turn(&mut self) -> Result<(), StreamError> {
         let now = self.shared.clock.instant();
-        let since = self.moving_since.unwrap_or(now);
-        let is_long = now - since > SLOW_SESSION;
-        lock(&self.connection.state).has_backlog |= is_long;
-        // A session that has begun gets the time to finish, if it is small.
-        let is_young = self.moving_since.is_some() && !is_long;
-        let mut connections = self.shared.connections();
-        if !is_young && connections.must_wait(self.connection.peer().id, now) {
-            return Err(StreamError::busy());
-        }
-        connections.set_moving(self.connection, Moving::Since(since));
-        self.moving_since = Some(since);
-        Ok(())
+        let has_turn = self.shared.connections().take_turn(self.connection, now);
+        if has_turn { Ok(()) } else { Err(StreamError::busy()) }
     }
 
-    /// The limits for the next message. A session that has not waited for others sends little at a
-    /// time, in case it turns out to be moving the same records over a slow link.
+    /// The limits for the next message.
     pub(super) fn limits(&self) -> SessionLimits {
         let mut limits = self.shared.limits;
-        if self.connection.is_cheap() {
-            limits.records_bytes_max = limits.records_bytes_max.min(TRIAL_BYTES);
-        }
+        let round_trip = self.connection.round_trip();
+        limits.records_bytes_max =
+            self.connection.pacer().batch_bytes(round_trip, limits.records_bytes_max);
         limits
     }
 
@@ -187,11 +162,12 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         receive(self.stream).await
     }
 
+    /// Holds a record for a while, so that one commit covers many and a cut loses few.
     fn arrived(&mut self, record: WireRecord) {
         self.unmerged.push(record);
         // While merging is paused, only the complete message can say what to do.
         if self.merge_at.is_none() && self.shared.store.disk().merge_pause().is_none() {
-            self.merge_at = Some(self.shared.clock.instant() + MERGE_AFTER);
+            self.merge_at = Some(self.shared.clock.instant() + SLOW / 2);
         }
     }
 
@@ -203,7 +179,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     async fn merge_unmerged(&mut self) -> Result<(), StreamError> {
         let records = self.take_unmerged();
         if !records.is_empty() {
-            self.merge(self.shared.checked(records).await?, Vec::new()).await?;
+            self.merge(check_values(&self.shared.store, records).await?, Vec::new()).await?;
         }
         Ok(())
     }
@@ -220,7 +196,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         let hashes: BTreeMap<_, _> =
             headers.map(|(key, it)| (key.clone(), value_of(it).0)).collect();
         let applied = self.exchange.apply(records, outlines).await;
-        let applied = applied.map_err(|error| self.shared.merge_error(error))?;
+        let applied = applied.map_err(|error| merge_error(&self.shared.store, error))?;
         self.has_news |= applied.replaced > 0;
         for key in &applied.lacking {
             self.lacking.insert(key.clone(), hashes.get(key).copied().unwrap_or_default());
@@ -285,7 +261,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         self.arrived(WireRecord { key, header, body: value.finish() });
         let unmerged: usize = self.unmerged.iter().map(WireRecord::size).sum();
         // A value that has taken long must not be lost to an error in the next moment.
-        let is_costly = offset > 0 || self.shared.clock.instant() - began > MERGE_AFTER;
+        let is_costly = offset > 0 || self.shared.clock.instant() - began > SLOW / 2;
         if is_costly || unmerged >= self.shared.limits.records_bytes_max {
             self.merge_unmerged().await?;
         }
@@ -318,21 +294,13 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
 impl<Out, In> Drop for Transfer<'_, Out, In> {
     /// Gives up the turn and has the news passed on, even if the session was cut.
     fn drop(&mut self) {
-        let Some(since) = self.moving_since else { return };
         let now = self.shared.clock.instant();
-        let is_slow = now - since > SLOW_SESSION;
-        let delivered = self.stream.bytes_answered();
-        if delivered >= PIECE_BYTES as u64 {
-            let allowed = Duration::from_secs(delivered) / FAST_BYTES_PER_SECOND;
-            lock(&self.connection.state).is_fast = now - since <= allowed;
-        }
-        let id = self.connection.peer().id;
-        let mut connections = self.shared.connections();
-        // After a slow session, the peer gets a moment to pass on what it has received. Otherwise
-        // the others would get that over the slow link as well.
-        let moving = if is_slow { Moving::Until(now + SLOW_SESSION) } else { Moving::No };
-        connections.set_moving(self.connection, moving);
+        let is_slow = self.connection.pacer().is_turn_long(now);
+        self.connection.pacer().turn_ended(now, self.stream.bytes_answered());
+        // Merged records are not pushed, so the others would fetch them over the slow link too.
         if is_slow && self.shared.settings.push && (self.has_news || self.exchange.has_let_go()) {
+            let id = self.connection.peer().id;
+            let connections = self.shared.connections();
             let others = connections.live().filter(|other| other.peer().id != id);
             others.for_each(|other| other.request_session());
         }

@@ -64,16 +64,7 @@ impl Admin {
             Ok(Err(why)) => why,
             Err(_) => "the session is still running; follow it with `kvs status`".to_owned(),
         };
-        Ok(SyncReport {
-            id: site.status().hub_id.unwrap_or(NodeId::from_u128(0)),
-            rounds: 0,
-            bytes_sent: 0,
-            bytes_received: 0,
-            records_sent: 0,
-            records_received: 0,
-            duration_ms: 0,
-            error: Some(error),
-        })
+        Ok(SyncReport::failed(site.status().hub_id.unwrap_or(NodeId::from_u128(0)), &error))
     }
 
     async fn sync_with_peers(&self) -> Result<Vec<SyncReport>, Error> {

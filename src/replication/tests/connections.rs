@@ -1,7 +1,8 @@
 //! Tests which connections count, and when sessions take turns.
 
 use super::*;
-use crate::replication::connections::{Connections, Moving};
+use crate::replication::connections::Connections;
+use crate::replication::pacer::Pulse;
 
 const WAN: Duration = Duration::from_millis(50);
 
@@ -30,12 +31,12 @@ impl View {
 
     fn connect(&mut self, peer: u128) -> Arc<Connection> {
         let connection = self.open(member(peer), WAN);
-        self.all.set_greeted(&connection);
+        connection.pacer().first_report_arrived();
         connection
     }
 
-    fn begin_moving(&mut self, connection: &Connection) {
-        self.all.set_moving(connection, Moving::Since(self.shared.clock.instant()));
+    fn begin_moving(&self, connection: &Connection) {
+        connection.pacer().turn_granted(self.shared.clock.instant());
     }
 
     fn must_wait(&self, peer: u128) -> bool {
@@ -63,14 +64,14 @@ async fn a_session_waits_for_one_that_is_making_progress() {
     node.begin_moving(&moving);
     assert_eq!([2, 3].map(|peer| node.must_wait(peer)), [false, true]);
 
-    node.all.set_silent(&moving, true);
+    while moving.pacer().tick(0, WAN) < Pulse::Silent {}
     assert!(!node.must_wait(3), "that session is making no progress");
-    node.all.set_silent(&moving, false);
+    moving.pacer().tick(1, WAN);
 
-    let pause = Duration::from_secs(1);
-    node.all.set_moving(&moving, Moving::Until(node.shared.clock.instant() + pause));
+    sleep(2 * SLOW).await;
+    moving.pacer().turn_ended(node.shared.clock.instant(), 0);
     assert!(node.must_wait(3));
-    sleep(pause).await;
+    sleep(SLOW).await;
     assert!(!node.must_wait(3));
 }
 
@@ -79,15 +80,15 @@ async fn a_session_on_a_lan_waits_only_once_it_is_large_and_only_for_an_earlier_
     let mut node = View::new();
     let [later, earlier] = [2, 3].map(|peer| node.open(member(peer), Duration::from_millis(1)));
     for connection in [&earlier, &later] {
-        node.all.set_greeted(connection);
+        connection.pacer().first_report_arrived();
         node.begin_moving(connection);
         sleep(Duration::from_millis(1)).await;
     }
     assert_eq!([2, 3].map(|peer| node.must_wait(peer)), [false, false]);
-    for connection in [earlier, later] {
-        lock(&connection.state).has_backlog = true;
-    }
-    assert_eq!([2, 3].map(|peer| node.must_wait(peer)), [true, false]);
+    sleep(SLOW).await;
+    let now = node.shared.clock.instant();
+    assert!(node.all.take_turn(&earlier, now));
+    assert!(!node.all.take_turn(&later, now));
 }
 
 #[tokio::test]
@@ -96,10 +97,11 @@ async fn a_session_does_not_wait_for_one_on_a_much_slower_link() {
     {
         let mut node = View::new();
         let moving = node.open(member(2), Duration::from_millis(theirs));
-        node.all.set_greeted(&moving);
+        moving.pacer().first_report_arrived();
         node.begin_moving(&moving);
-        let waiting = node.open(member(3), Duration::from_millis(ours));
-        lock(&waiting.state).has_backlog = true;
+        // A node in its initial sync has a backlog, so it waits even on a LAN.
+        node.shared.syncing.send_replace(true);
+        node.open(member(3), Duration::from_millis(ours));
         assert_eq!(node.must_wait(3), waits, "{ours} ms beside {theirs} ms");
     }
 }

@@ -168,9 +168,9 @@ async fn a_sync_request_has_one_deadline_for_all_peers() {
     let began = Clock::system().instant();
     let (answer, answered) = oneshot::channel();
     running.requests.send(answer).await.unwrap();
-    let limit = timeout(SYNC_WAIT * 10, answered).await;
+    let limit = timeout(ANSWER_WAIT * 10, answered).await;
     let reports = limit.expect("the request did not time out").unwrap();
-    assert_eq!(began.elapsed().as_secs(), SYNC_WAIT.as_secs(), "one deadline, not one per peer");
+    assert_eq!(began.elapsed().as_secs(), ANSWER_WAIT.as_secs(), "one deadline, not one per peer");
     let failed: Vec<_> = reports.iter().map(|r| (r.id, r.error.as_deref())).collect();
     let late = Some("timed out after 30 s; any running session continues");
     assert_eq!(failed, [2, 3, 4].map(|id| (member(id).id, late)));

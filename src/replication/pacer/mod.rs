@@ -1,0 +1,417 @@
+//! The policy of one connection: whether it is alive, when a session is due, and how much to send.
+//!
+//! The connection's tasks tell the [`Pacer`] what has happened and when, and ask it what to do. It
+//! reads no clock and waits for nothing, so a test can take it through any history step by step.
+//!
+//! Pushes are the quick way to the peer, and sessions are the sure way. Any write may therefore be
+//! left out of the pushes, as long as a session is requested afterwards. The pacer keeps that
+//! request until a session that *began after it* has compared every key.
+
+use std::time::Duration;
+
+use rand::{Rng, RngExt};
+use tokio::time::Instant;
+
+use super::timing::{LAN_ROUND_TRIP, LONG_PAUSE, PAUSE, SHORT_PAUSE, SLOW};
+
+/// Silence is measured in quarters of the heartbeat interval.
+const TICKS_PER_HEARTBEAT: u32 = 4;
+/// A busy machine can stall for a moment. So however frequent the heartbeats are, it takes this
+/// much silence to replace a connection, or to close it.
+const REPLACED_AFTER_MIN: Duration = Duration::from_secs(3);
+const CLOSED_AFTER_MIN: Duration = Duration::from_secs(10);
+
+/// The bounds on unacknowledged pushes. The upper one is below the stream's flow control window, so
+/// that a heartbeat can always be sent.
+const WINDOW_BYTES_MIN: usize = 32 << 10;
+const WINDOW_BYTES_MAX: usize = 1 << 20;
+/// The target size of a frame of pushes in a large window.
+const FRAME_BYTES_MAX: usize = 256 << 10;
+/// The size of the batches of a session that may be duplicating another.
+const TRIAL_BYTES: usize = 32 << 10;
+/// A link counts as fast once a session has delivered [`SAMPLE_BYTES_MIN`] at this rate.
+const FAST_BYTES_PER_SECOND: u32 = 500_000;
+const SAMPLE_BYTES_MIN: u64 = 16 << 10;
+
+/// What is known about a connection when it opens.
+#[derive(Clone, Copy)]
+pub(super) struct Outset {
+    /// Whether this node dialed.
+    pub(super) is_dialed: bool,
+    /// Whether this node is in its initial sync, and so has much to fetch.
+    pub(super) is_syncing: bool,
+    /// The interval between heartbeats.
+    pub(super) heartbeat: Duration,
+    pub(super) round_trip: Duration,
+    /// The link's count of what has arrived.
+    pub(super) received: u64,
+    /// The size from which a session sends a value in pieces.
+    pub(super) large_value_bytes: u64,
+}
+
+/// What the peer's silence means, from the shortest to the longest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Pulse {
+    /// Something has arrived since the last tick.
+    Heard,
+    Quiet,
+    /// From here on, each tick sends a heartbeat.
+    Overdue,
+    /// The peer no longer counts as connected.
+    Silent,
+    /// It is time to close the connection.
+    Lost,
+}
+
+/// Whether the peer has sent its first report.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FirstReport {
+    Awaited,
+    /// It did so on the connection that this one has replaced.
+    Inherited,
+    Arrived,
+}
+
+/// When to start a session, unless something else happens first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NextSession {
+    Now,
+    At(Instant),
+    NotDue,
+}
+
+/// The beginning of a session, which determines the requests that it can serve.
+#[derive(Clone, Copy)]
+pub(super) struct SessionStart {
+    pub(super) at: Instant,
+    requests: u64,
+}
+
+/// How a session ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SessionEnd {
+    /// The session compared every key.
+    Done,
+    /// Another session has to finish first.
+    Busy,
+    /// This node cannot store records for now, usually because it is low on disk space.
+    Paused,
+    /// The peer cannot store records for now.
+    PeerPaused,
+    /// Syncing is blocked until a clock is corrected.
+    WrongClock,
+    /// The session failed, or the peer violated the protocol.
+    Failed,
+}
+
+/// Whether a session is moving records. Those with other peers may have to wait for their turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Moving {
+    Since(Instant),
+    /// It has ended, but counts until then.
+    Until(Instant),
+    No,
+}
+
+/// What the next frame of pushes may contain.
+#[derive(Clone, Copy)]
+pub(super) struct PushAllowance {
+    /// The target size. A frame exceeds it by at most one record.
+    pub(super) frame_bytes: usize,
+    /// Values of this size or more are left to a session.
+    pub(super) value_bytes: u64,
+    /// If writes have waited for longer than this, all but the latest are left to a session.
+    pub(super) age_max: Duration,
+}
+
+/// Makes the decisions for one connection.
+pub(super) struct Pacer {
+    outset: Outset,
+
+    first_report: FirstReport,
+    /// The link's count at the last tick, and for how long it had not changed by then.
+    received: u64,
+    silence: Duration,
+    pulse: Pulse,
+
+    /// How many requests for a session there have been.
+    requests: u64,
+    /// The last whole session, whichever side started it.
+    synced: Option<SessionStart>,
+    paused_until: Instant,
+    /// The operators' orders that have to wait for the end of the pause.
+    orders_deferred: usize,
+    /// The longest pause after the next session that fails or has to wait.
+    backoff: Duration,
+    /// The number of consecutive sessions that have failed.
+    failures: u32,
+
+    moving: Moving,
+    /// Whether there is much to exchange with the peer. The next whole session clears it.
+    has_backlog: bool,
+    /// Whether a session has shown that the link takes large values quickly.
+    is_fast: bool,
+
+    window_bytes: usize,
+    in_flight_bytes: usize,
+}
+
+impl Pacer {
+    pub(super) fn new(now: Instant, outset: Outset) -> Self {
+        // The dialer starts the first session. Two at once would cost a brief contact a round trip.
+        let head_start = LAN_ROUND_TRIP + 2 * outset.round_trip;
+        Self {
+            outset,
+            first_report: FirstReport::Awaited,
+            received: outset.received,
+            silence: Duration::ZERO,
+            pulse: Pulse::Heard,
+            requests: 0,
+            synced: None,
+            paused_until: if outset.is_dialed { now } else { now + head_start },
+            orders_deferred: 0,
+            backoff: SHORT_PAUSE,
+            failures: 0,
+            moving: Moving::No,
+            has_backlog: outset.is_syncing,
+            is_fast: false,
+            window_bytes: WINDOW_BYTES_MIN,
+            in_flight_bytes: 0,
+        }
+    }
+}
+
+/// Whether the connection is alive.
+impl Pacer {
+    /// This connection takes the place of another one to the same process.
+    pub(super) fn replaced(&mut self, old: &Self) {
+        if old.first_report != FirstReport::Awaited {
+            self.first_report = FirstReport::Inherited;
+        }
+    }
+
+    pub(super) fn first_report_arrived(&mut self) {
+        self.first_report = FirstReport::Arrived;
+    }
+
+    pub(super) fn tick_interval(&self) -> Duration {
+        self.outset.heartbeat / TICKS_PER_HEARTBEAT
+    }
+
+    /// A [`Self::tick_interval`] has passed, and the link's count stands at `received`.
+    pub(super) fn tick(&mut self, received: u64, round_trip: Duration) -> Pulse {
+        if received == self.received {
+            // Counting ticks instead of time keeps a stall of this process from counting.
+            self.silence += self.tick_interval();
+        } else {
+            self.received = received;
+            self.silence = Duration::ZERO;
+        }
+        let pulse = self.judge_silence(round_trip);
+        if self.pulse >= Pulse::Silent && pulse < Pulse::Silent {
+            // The peer's clock was forgotten in the meantime, and only a session measures it.
+            self.request_session();
+        }
+        self.pulse = pulse;
+        pulse
+    }
+
+    fn judge_silence(&self, round_trip: Duration) -> Pulse {
+        let Outset { heartbeat, is_dialed, .. } = self.outset;
+        let tick = self.tick_interval();
+        // One heartbeat and its acknowledgement serve both ends, so the dialer goes first.
+        let due = if is_dialed { heartbeat.saturating_sub(tick) } else { heartbeat };
+        let patience = heartbeat + tick / 2 + 2 * round_trip;
+        match self.silence {
+            Duration::ZERO => Pulse::Heard,
+            silence if silence < due => Pulse::Quiet,
+            silence if silence < patience => Pulse::Overdue,
+            silence if silence < CLOSED_AFTER_MIN.max(2 * patience) => Pulse::Silent,
+            _ => Pulse::Lost,
+        }
+    }
+
+    /// Whether data flows.
+    pub(super) fn is_live(&self) -> bool {
+        self.first_report != FirstReport::Awaited && self.pulse < Pulse::Silent
+    }
+
+    /// Whether it has been silent for so long that a new connection would recover sooner. QUIC
+    /// doubles the pause before each retransmission.
+    pub(super) fn is_stale(&self, received: u64) -> bool {
+        received == self.received && self.silence >= self.outset.heartbeat.max(REPLACED_AFTER_MIN)
+    }
+}
+
+/// When a session is due.
+impl Pacer {
+    /// Asks for a whole session that begins after this call. This never shortens a pause, so it can
+    /// be called for every missed write.
+    pub(super) fn request_session(&mut self) {
+        self.requests += 1;
+    }
+
+    /// `orders` counts the operators who are waiting for the report of a session with this peer.
+    pub(super) fn next_session(&self, now: Instant, orders: usize) -> NextSession {
+        let is_ready = self.outset.is_dialed || self.first_report == FirstReport::Arrived;
+        let served = self.synced.map_or(0, |start| start.requests);
+        let is_wanted = self.requests > served || orders > 0;
+        if !is_ready || !is_wanted {
+            NextSession::NotDue
+        } else if now >= self.paused_until || orders > self.orders_deferred {
+            NextSession::Now
+        } else {
+            NextSession::At(self.paused_until)
+        }
+    }
+
+    /// Call this on either side, before the session takes its snapshot of the context.
+    pub(super) fn session_start(&self, now: Instant) -> SessionStart {
+        SessionStart { at: now, requests: self.requests }
+    }
+
+    /// A session has compared every key, whichever side started it.
+    pub(super) fn session_completed(&mut self, start: SessionStart) {
+        debug_assert!(
+            self.synced.is_none_or(|last| last.requests <= start.requests),
+            "a connection has one session at a time"
+        );
+        // A later request stays open. Its write may be in a range that had been compared already.
+        self.synced = Some(start);
+        self.has_backlog = false;
+    }
+
+    /// This node's own attempt at a session has ended. When it began, `orders` were waiting.
+    pub(super) fn attempt_ended(
+        &mut self,
+        now: Instant,
+        end: SessionEnd,
+        orders: usize,
+        rng: &mut impl Rng,
+    ) {
+        let pause = match end {
+            SessionEnd::Done => {
+                self.backoff = SHORT_PAUSE;
+                Duration::ZERO
+            }
+            SessionEnd::Busy | SessionEnd::Failed => {
+                // Jitter keeps nodes that turn each other away from doing so again.
+                let pause = self.backoff.mul_f64(rng.random_range(0.5..1.0));
+                self.backoff = (2 * self.backoff).min(4 * PAUSE);
+                pause
+            }
+            SessionEnd::Paused | SessionEnd::WrongClock => PAUSE,
+            // The peer starts its own session when it recovers.
+            SessionEnd::PeerPaused => LONG_PAUSE,
+        };
+        self.paused_until = now + pause;
+        // A busy session leaves its orders unanswered. If they ended the pause, there would be none.
+        self.orders_deferred = if end == SessionEnd::Busy { orders } else { 0 };
+        self.failures = if end == SessionEnd::Failed { self.failures + 1 } else { 0 };
+    }
+
+    /// Whether failures are worth a warning. A single one is normal when a peer stops.
+    pub(super) fn keeps_failing(&self) -> bool {
+        self.failures > 1
+    }
+
+    /// Whether a whole session began within the last `period`.
+    pub(super) fn has_synced_within(&self, now: Instant, period: Duration) -> bool {
+        self.synced.is_some_and(|start| now < start.at + period)
+    }
+}
+
+/// How much a session may move.
+impl Pacer {
+    pub(super) fn moving(&self) -> Moving {
+        self.moving
+    }
+
+    /// The session is about to move its first records, or more of them.
+    pub(super) fn turn_wanted(&mut self, now: Instant) {
+        self.has_backlog |= self.is_turn_long(now);
+    }
+
+    /// Whether the session goes on regardless of others. A small one gets the time to finish.
+    pub(super) fn keeps_turn(&self, now: Instant) -> bool {
+        matches!(self.moving, Moving::Since(_)) && !self.is_turn_long(now)
+    }
+
+    pub(super) fn is_turn_long(&self, now: Instant) -> bool {
+        matches!(self.moving, Moving::Since(since) if now - since > SLOW)
+    }
+
+    pub(super) fn turn_granted(&mut self, now: Instant) {
+        if !matches!(self.moving, Moving::Since(_)) {
+            self.moving = Moving::Since(now);
+        }
+    }
+
+    /// The session is over, whole or not. The peer is known to have received `delivered` bytes.
+    pub(super) fn turn_ended(&mut self, now: Instant, delivered: u64) {
+        let Moving::Since(since) = self.moving else { return };
+        if delivered >= SAMPLE_BYTES_MIN {
+            self.is_fast = now - since <= Duration::from_secs(delivered) / FAST_BYTES_PER_SECOND;
+        }
+        // After a slow session, the peer gets a moment to pass on what it has received. Otherwise
+        // the others would get that over the slow link as well.
+        self.moving = if self.is_turn_long(now) { Moving::Until(now + SLOW) } else { Moving::No };
+    }
+
+    /// Whether sessions are likely to be over in a moment, so that they need not wait for others.
+    pub(super) fn is_cheap(&self, round_trip: Duration) -> bool {
+        round_trip <= LAN_ROUND_TRIP && !self.has_backlog
+    }
+
+    /// The size of a session's next batch. One that has not waited for others sends less than
+    /// `usual`, in case it turns out to be moving the same records over a slow link.
+    pub(super) fn batch_bytes(&self, round_trip: Duration, usual: usize) -> usize {
+        if self.is_cheap(round_trip) { usual.min(TRIAL_BYTES) } else { usual }
+    }
+}
+
+/// How much may be pushed.
+impl Pacer {
+    /// Frames that were sent on an earlier stream will never be acknowledged.
+    pub(super) fn push_stream_opened(&mut self) {
+        self.window_bytes = WINDOW_BYTES_MIN;
+        self.in_flight_bytes = 0;
+    }
+
+    pub(super) fn may_push(&self) -> bool {
+        self.in_flight_bytes < self.window_bytes
+    }
+
+    pub(super) fn push_allowance(&self) -> PushAllowance {
+        // A pushed value holds up the writes behind it, and is lost if the link is cut.
+        let value_bytes =
+            if self.is_fast { WINDOW_BYTES_MAX as u64 + 1 } else { self.outset.large_value_bytes };
+        let is_congested = self.window_bytes < FRAME_BYTES_MAX && self.in_flight_bytes > 0;
+        PushAllowance {
+            frame_bytes: FRAME_BYTES_MAX.min(self.window_bytes / 2),
+            value_bytes,
+            age_max: if is_congested { 2 * SLOW } else { Duration::MAX },
+        }
+    }
+
+    pub(super) fn push_sent(&mut self, bytes: usize) {
+        debug_assert!(self.may_push(), "the window is exceeded by at most one frame");
+        self.in_flight_bytes += bytes;
+    }
+
+    pub(super) fn push_acknowledged(&mut self, bytes: usize, took: Duration) {
+        debug_assert!(bytes <= self.in_flight_bytes, "the frame was sent on this stream");
+        // A trickle of small writes says nothing about how much the link can take.
+        let is_window_used = self.in_flight_bytes >= self.window_bytes / 2;
+        if took < SLOW && is_window_used {
+            self.window_bytes = WINDOW_BYTES_MAX.min(self.window_bytes + bytes);
+        } else if took > 2 * SLOW {
+            self.window_bytes = WINDOW_BYTES_MIN.max(self.window_bytes / 2);
+            self.is_fast = false;
+        }
+        self.in_flight_bytes -= bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests;
