@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::framing::{Counters, HELLO_BYTES_MAX, Stream};
 use super::limits::FrameBudget;
-use super::rejection::{Failure, LogWindow, Reason, Rejection, printable};
+use super::rejection::{Failure, Reason, Rejection, RejectionLog, printable};
 use super::tls::chain;
 use super::trust::Trust;
 use super::{Link, hello, tls};
@@ -53,11 +53,11 @@ pub(super) async fn authenticate(
     let connection = match timeout(HANDSHAKE_MAX, handshake).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            shared.note_rejection(address, &rejection_of(&error)?);
+            shared.rejections.note(address, &rejection_of(&error)?);
             return None;
         }
         Err(_) => {
-            shared.note_rejection(address, &late());
+            shared.rejections.note(address, &late());
             return None;
         }
     };
@@ -74,7 +74,7 @@ pub(super) async fn authenticate(
             return Some((connection, from, open));
         }
         Err(Failure::Rejected(rejection)) => {
-            shared.note_rejection(address, &rejection);
+            shared.rejections.note(address, &rejection);
             rejection.close(&connection);
         }
         Err(Failure::RejectedByPeer(why) | Failure::Lost(why)) => {
@@ -195,7 +195,7 @@ pub(super) struct EndpointShared {
     pub(super) room: FrameBudget,
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) rejections: Mutex<LogWindow>,
+    pub(super) rejections: RejectionLog,
     pub(super) incoming: mpsc::Sender<Arc<dyn Link>>,
     /// Accepted connections, by certificate hash.
     pub(super) open: Mutex<BTreeMap<[u8; 32], SameCertificate>>,
@@ -215,21 +215,6 @@ pub(super) struct SameCertificate {
 impl EndpointShared {
     pub(super) fn trust(&self) -> MutexGuard<'_, Trust> {
         self.trust.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Counts a rejection and logs it, subject to a rate limit.
-    pub(super) fn note_rejection(&self, address: SocketAddr, rejection: &Rejection) {
-        let Rejection { reason, detail } = rejection;
-        self.metrics.peer_refused.get_or_create(&[("reason", reason.label())]).inc();
-        let mut window = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
-        let (admitted, silenced) = window.admit(self.clock.instant());
-        drop(window);
-        if silenced > 0 {
-            tracing::warn!("suppressed {silenced} more warnings about refused peers");
-        }
-        if admitted {
-            tracing::warn!(reason = reason.label(), "refused the peer at {address}: {detail}");
-        }
     }
 
     /// Records an accepted connection under the hash of its certificate, and closes the oldest one

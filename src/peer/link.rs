@@ -102,7 +102,7 @@ impl Link for QuicLink {
                         // These only fail if the stream is already closed.
                         let code = VarInt::from_u32(rejection.reason.code());
                         let _ = (writer.reset(code), reader.stop(code));
-                        self.shared.note_rejection(self.connection.remote_address(), &rejection);
+                        self.shared.rejections.note(self.connection.remote_address(), &rejection);
                     }
                 }
             }

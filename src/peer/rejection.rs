@@ -1,5 +1,7 @@
 //! Reasons for rejecting a peer, and the rate limit that keeps rejections from flooding the log.
 
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, ReadError, VarInt, WriteError};
@@ -7,6 +9,8 @@ use tokio::time::Instant;
 
 use super::PeerError;
 use super::framing::FrameError;
+use crate::clock::Clock;
+use crate::telemetry::Metrics;
 
 /// The maximum number of rejections logged per [`LOG_SPAN`].
 const LOGGED_MAX: u32 = 10;
@@ -154,21 +158,51 @@ pub fn printable(text: &str) -> String {
     text.chars().take(QUOTED_CHARS_MAX).map(shown).collect()
 }
 
+/// Counts every rejection, and logs as many as a [`LogWindow`] admits.
+pub(super) struct RejectionLog {
+    /// What the log calls the rejected party: "peer" or "site".
+    party: &'static str,
+    window: Mutex<LogWindow>,
+    clock: Clock,
+    metrics: Arc<Metrics>,
+}
+
+impl RejectionLog {
+    pub(super) fn new(party: &'static str, clock: Clock, metrics: Arc<Metrics>) -> Self {
+        Self { party, window: Mutex::new(LogWindow::new(clock.instant())), clock, metrics }
+    }
+
+    pub(super) fn note(&self, address: SocketAddr, rejection: &Rejection) {
+        let Rejection { reason, detail } = rejection;
+        self.metrics.peer_refused.get_or_create(&[("reason", reason.label())]).inc();
+        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let (admitted, silenced) = window.admit(self.clock.instant());
+        drop(window);
+        let party = self.party;
+        if silenced > 0 {
+            tracing::warn!("suppressed {silenced} more warnings about refused {party}s");
+        }
+        if admitted {
+            tracing::warn!(reason = reason.label(), "refused the {party} at {address}: {detail}");
+        }
+    }
+}
+
 /// A fixed-window rate limiter for log lines.
-pub(super) struct LogWindow {
+struct LogWindow {
     began: Instant,
     logged: u32,
     silenced: u64,
 }
 
 impl LogWindow {
-    pub(super) fn new(began: Instant) -> Self {
+    fn new(began: Instant) -> Self {
         Self { began, logged: 0, silenced: 0 }
     }
 
     /// Returns whether to log a rejection at `now`, and how many were suppressed if a window has
     /// just ended.
-    pub(super) fn admit(&mut self, now: Instant) -> (bool, u64) {
+    fn admit(&mut self, now: Instant) -> (bool, u64) {
         let mut silenced = 0;
         if now.duration_since(self.began) >= LOG_SPAN {
             silenced = self.silenced;
@@ -187,7 +221,6 @@ impl LogWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Clock;
 
     #[test]
     fn the_text_of_a_peer_is_bounded_and_prints_on_one_line() {

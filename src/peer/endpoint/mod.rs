@@ -22,7 +22,7 @@ use super::framing::{Counters, Stream};
 use super::hello::{self, encode_member};
 use super::limits::{FrameBudget, Handshake, Handshakes};
 use super::link::QuicLink;
-use super::rejection::{Failure, LogWindow, Reason, Rejection, printable};
+use super::rejection::{Failure, Reason, Rejection, RejectionLog, printable};
 use super::tls::{self, Tls};
 use super::trust::Trust;
 use super::{Dialed, Dialer, Link, PeerError, SiteGate};
@@ -143,7 +143,7 @@ impl Endpoint {
             own_bytes,
             key,
             room: FrameBudget::default(),
-            rejections: Mutex::new(LogWindow::new(clock.instant())),
+            rejections: RejectionLog::new("peer", clock.clone(), metrics.clone()),
             trust: Mutex::new(Trust::new(bound.tls.verifier, clock.clone())),
             clock,
             metrics,
@@ -362,7 +362,7 @@ impl Dialer for Endpoint {
             };
             Err(match failure {
                 Failure::Rejected(rejection) => {
-                    self.shared.note_rejection(*peer, &rejection);
+                    self.shared.rejections.note(*peer, &rejection);
                     PeerError::Rejected(format!("{name} at {peer}: {}", rejection.detail))
                 }
                 Failure::RejectedByPeer(why) => {

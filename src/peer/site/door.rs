@@ -18,7 +18,7 @@ use crate::model::CaHash;
 use crate::net;
 use crate::peer::accept::{HANDSHAKE_MAX, is_crypto};
 use crate::peer::limits::{Handshake, Handshakes};
-use crate::peer::rejection::{LogWindow, Reason, Rejection, printable};
+use crate::peer::rejection::{Reason, Rejection, RejectionLog, printable};
 use crate::peer::tls::{Material, chain};
 use crate::peer::{SiteGate, SitePeer};
 use crate::proto::site::FRAME_BYTES_MAX;
@@ -40,7 +40,7 @@ pub struct SiteDoor {
     pub(in crate::peer) authorities: watch::Sender<Vec<CaHash>>,
     pub(in crate::peer) gate: OnceLock<Arc<dyn SiteGate>>,
     pub(in crate::peer) handshakes: Handshakes,
-    rejections: Mutex<LogWindow>,
+    rejections: RejectionLog,
     clock: Clock,
     metrics: Arc<Metrics>,
 }
@@ -56,7 +56,7 @@ impl SiteDoor {
             authorities: watch::Sender::new(material.authorities.iter().map(ca_hash).collect()),
             gate: OnceLock::new(),
             handshakes: Handshakes::for_sites(),
-            rejections: Mutex::new(LogWindow::new(clock.instant())),
+            rejections: RejectionLog::new("site", clock.clone(), metrics.clone()),
             clock,
             metrics,
         })
@@ -103,16 +103,7 @@ impl SiteDoor {
             // Sites lose their links all the time.
             _ => return,
         };
-        self.metrics.peer_refused.get_or_create(&[("reason", Reason::Site.label())]).inc();
-        let mut window = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
-        let (admitted, silenced) = window.admit(self.clock.instant());
-        drop(window);
-        if silenced > 0 {
-            tracing::warn!("suppressed {silenced} more warnings about refused sites");
-        }
-        if admitted {
-            tracing::warn!("refused the site at {address}: {detail}");
-        }
+        self.rejections.note(address, &Rejection::new(Reason::Site, detail));
     }
 
     fn admit(&self, connection: &Connection, address: SocketAddr) -> Result<(), String> {
