@@ -3,7 +3,7 @@
 //! Only datagrams sealed with the cluster's key reach the protocol. All others are counted and
 //! dropped. Network errors never stop the task.
 
-mod roster;
+mod attendance;
 pub mod seal;
 mod seeds;
 mod socket;
@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::roster::Roster;
+use self::attendance::Attendance;
 use self::seal::{Keyring, LOCKED_OUT, SEALED_BYTES_MAX, Seal, SealError};
 use self::seeds::Seeds;
 pub use self::socket::{Datagrams, GossipSocket, Received};
@@ -75,7 +75,7 @@ impl Gossip {
     pub async fn run(self, stop: CancellationToken) {
         let incarnation = self.clock.now().micros();
         let period = self.settings.probe_period;
-        let roster = Roster::new(&self.known.borrow());
+        let attendance = Attendance::new(&self.known.borrow());
         let known: Vec<_> = self.known.borrow().iter().map(|known| known.member.clone()).collect();
         let (me, rng) = (self.me.clone(), self.clock.rng());
         let machine = match Membership::new(me, incarnation, period, &known, rng) {
@@ -90,7 +90,7 @@ impl Gossip {
         let driver = Driver {
             machine,
             start: self.clock.instant(),
-            roster,
+            attendance,
             save_at: Duration::ZERO,
             seeds: Seeds::new(
                 self.settings.seeds.clone(),
@@ -110,7 +110,7 @@ struct Driver {
     io: Gossip,
     machine: Membership,
     start: Instant,
-    roster: Roster,
+    attendance: Attendance,
     /// When to save the members even if none has changed.
     save_at: Duration,
     seeds: Seeds,
@@ -255,21 +255,21 @@ impl Driver {
         show(&self.io.seeds, self.seeds.answers());
         show(&self.io.syncing_members, self.machine.syncing());
         let now = self.now();
-        self.roster.update(self.machine.members(), now, self.io.clock.now());
-        for Member { name, id, .. } in self.roster.forget(self.io.settings.forget_after) {
+        self.attendance.update(self.machine.members(), now, self.io.clock.now());
+        for Member { name, id, .. } in self.attendance.forget(self.io.settings.forget_after) {
             tracing::info!(
                 "removed member {name} ({id}): absent for longer than gossip.forget_after"
             );
             self.machine.forget(id);
         }
-        let members = self.roster.members();
+        let members = self.attendance.members();
         if now < self.save_at && *self.io.members.borrow() == members {
             return;
         }
         self.save_at =
             now + (self.io.settings.forget_after / ABSENCE_STEPS).max(Duration::from_secs(1));
-        show(&self.io.known, self.roster.known());
-        show(&self.io.since, self.roster.since());
+        show(&self.io.known, self.attendance.known());
+        show(&self.io.since, self.attendance.since());
         show(&self.io.members, members.clone());
         for (name, state) in [
             ("alive", MemberState::Alive),

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::framing::{Counters, HELLO_BYTES_MAX, Stream};
 use super::limits::FrameBudget;
-use super::rejection::{Failure, Reason, Rejection, RejectionLog, printable};
+use super::rejection::{ConnectError, Reason, Rejection, RejectionLog, printable};
 use super::tls::chain;
 use super::trust::Trust;
 use super::{Link, hello, tls};
@@ -73,11 +73,11 @@ pub(super) async fn authenticate(
             tracing::debug!("{} connected from {address}", from.name);
             return Some((connection, from, open));
         }
-        Err(Failure::Rejected(rejection)) => {
+        Err(ConnectError::Rejected(rejection)) => {
             shared.rejections.note(address, &rejection);
             rejection.close(&connection);
         }
-        Err(Failure::RejectedByPeer(why) | Failure::Lost(why)) => {
+        Err(ConnectError::RejectedByPeer(why) | ConnectError::Lost(why)) => {
             tracing::debug!("{address} disconnected during the hello exchange: {why}");
         }
     }
@@ -139,16 +139,17 @@ fn certified_names(connection: &Connection) -> Vec<String> {
 }
 
 /// Exchanges proofs of the cluster secret and then hellos. The peer goes first each time.
-async fn greet(shared: &EndpointShared, connection: &Connection) -> Result<Member, Failure> {
+async fn greet(shared: &EndpointShared, connection: &Connection) -> Result<Member, ConnectError> {
     // Close the connection before dropping the stream, or the peer would never see the reason.
-    let close = |failure: Failure| {
-        if let Failure::Rejected(rejection) = &failure {
+    let close = |failure: ConnectError| {
+        if let ConnectError::Rejected(rejection) = &failure {
             rejection.close(connection);
         }
         failure
     };
     let opened = connection.accept_bi().await;
-    let (mut writer, mut reader) = opened.map_err(|e| Failure::Lost(printable(&e.to_string())))?;
+    let (mut writer, mut reader) =
+        opened.map_err(|e| ConnectError::Lost(printable(&e.to_string())))?;
     let key = &shared.key;
     let who = format!("{:?}", certified_names(connection));
     hello::check_proof(key, Side::Dialer, connection, &mut reader, &who).await.map_err(close)?;
@@ -162,10 +163,10 @@ async fn answer(
     shared: &EndpointShared,
     connection: &Connection,
     stream: &mut Stream,
-) -> Result<Member, Failure> {
+) -> Result<Member, ConnectError> {
     let peer = read_hello(stream, shared, connection).await?;
     stream.put(&shared.own_bytes, None).await?;
-    stream.finish().await.map_err(|e| Failure::Lost(e.to_string()))?;
+    stream.finish().await.map_err(|e| ConnectError::Lost(e.to_string()))?;
     Ok(peer)
 }
 
@@ -174,7 +175,7 @@ pub(super) async fn read_hello(
     stream: &mut Stream,
     shared: &EndpointShared,
     connection: &Connection,
-) -> Result<Member, Failure> {
+) -> Result<Member, ConnectError> {
     stream.bytes_max = HELLO_BYTES_MAX;
     let Some(frame) = stream.next(None).await? else {
         return Err(

@@ -6,7 +6,7 @@
 use quinn::{Connection, RecvStream, SendStream};
 
 use super::framing::HELLO_BYTES_MAX;
-use super::rejection::{Failure, Reason, Rejection};
+use super::rejection::{ConnectError, Reason, Rejection};
 use crate::certificate;
 use crate::model::Member;
 use crate::model::member::Connected;
@@ -91,10 +91,10 @@ pub fn decode_member(bytes: &[u8]) -> Result<Member, String> {
     Ok(member)
 }
 
-fn proof(key: &PeerKey, side: Side, connection: &Connection) -> Result<blake3::Hash, Failure> {
+fn proof(key: &PeerKey, side: Side, connection: &Connection) -> Result<blake3::Hash, ConnectError> {
     let mut exported = [0; 32];
     let done = connection.export_keying_material(&mut exported, EXPORTER_LABEL, b"");
-    done.map_err(|_| Failure::Lost("cannot export TLS keying material".to_owned()))?;
+    done.map_err(|_| ConnectError::Lost("cannot export TLS keying material".to_owned()))?;
     Ok(key.proof(side, &exported))
 }
 
@@ -104,9 +104,9 @@ pub(super) async fn send_proof(
     side: Side,
     connection: &Connection,
     to: &mut SendStream,
-) -> Result<(), Failure> {
+) -> Result<(), ConnectError> {
     let proof = proof(key, side, connection)?;
-    to.write_all(proof.as_bytes()).await.map_err(|e| Failure::Lost(e.to_string()))
+    to.write_all(proof.as_bytes()).await.map_err(|e| ConnectError::Lost(e.to_string()))
 }
 
 /// Reads and verifies the proof of the peer, which acts as `side`. `who` identifies it in the log.
@@ -116,7 +116,7 @@ pub(super) async fn check_proof(
     connection: &Connection,
     from: &mut RecvStream,
     who: &str,
-) -> Result<(), Failure> {
+) -> Result<(), ConnectError> {
     let mut given = [0; PROOF_BYTES];
     let rejected = |problem: &str| {
         let detail = format!(
@@ -125,14 +125,14 @@ pub(super) async fn check_proof(
              correct the address it uses; if you don't recognize it, assume that the certificate \
              was stolen and replace the CA",
         );
-        Failure::Rejected(Rejection::new(Reason::Secret, detail))
+        ConnectError::Rejected(Rejection::new(Reason::Secret, detail))
     };
     match from.read_exact(&mut given).await {
         Ok(()) => {}
         Err(quinn::ReadExactError::FinishedEarly(_)) => {
             return Err(rejected("did not prove that it knows"));
         }
-        Err(quinn::ReadExactError::ReadError(e)) => return Err(Failure::Lost(e.to_string())),
+        Err(quinn::ReadExactError::ReadError(e)) => return Err(ConnectError::Lost(e.to_string())),
     }
     // `blake3::Hash` compares in constant time.
     if proof(key, side, connection)? == given { Ok(()) } else { Err(rejected("does not know")) }

@@ -90,20 +90,20 @@ impl Rejection {
 
 /// The reason a connection could not be established.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(super) enum ConnectError {
     Rejected(Rejection),
     RejectedByPeer(String),
     /// The connection broke, or the peer cannot be reached.
     Lost(String),
 }
 
-impl From<Rejection> for Failure {
+impl From<Rejection> for ConnectError {
     fn from(rejection: Rejection) -> Self {
         Self::Rejected(rejection)
     }
 }
 
-impl From<FrameError> for Failure {
+impl From<FrameError> for ConnectError {
     fn from(error: FrameError) -> Self {
         let detail = format!("cannot read the hello: {error}");
         match error {

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::element::LEVEL_MAX;
-pub use super::element::{Element, ElementKey, Place, ShortId, Sum, Total};
+pub use super::element::{Element, ElementKey, ShortId, Sum, Total, TreePlace};
 use crate::model::record::RecordHash;
 
 /// A change to one key. At least one of `old` and `new` must be set.
@@ -30,7 +30,7 @@ pub struct Delta<I = Element> {
 }
 
 /// The start key and sum of a block, possibly clipped to a range.
-pub type Piece<S = Sum> = (Box<[u8]>, S);
+pub type BlockSum<S = Sum> = (Box<[u8]>, S);
 
 type Blocks<S> = BTreeMap<Box<[u8]>, S>;
 
@@ -324,7 +324,7 @@ impl<S: Total> Digest<S> {
         from: &[u8],
         to: Option<&[u8]>,
         read_leaf: &mut ReadLeaf<'_, S, E>,
-    ) -> Result<Vec<Piece<S>>, E> {
+    ) -> Result<Vec<BlockSum<S>>, E> {
         if to.is_some_and(|to| to <= from) {
             return Ok(Vec::new());
         }
@@ -362,7 +362,7 @@ impl<S: Total> Digest<S> {
 
     /// Computes a key's place in the tree. The key doesn't have to be stored.
     #[must_use]
-    pub fn place(&self, key: &[u8]) -> Place {
+    pub fn place(&self, key: &[u8]) -> TreePlace {
         self.key.place(key)
     }
 

@@ -171,7 +171,7 @@ fn words(bytes: &[u8; 32]) -> [u64; 4] {
 
 /// The place of a key in the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct TreePlace {
     /// The highest level at which the key starts a block, or 0 if it never does.
     pub level: u8,
     /// A short hash that identifies the key as a boundary. Collisions are possible.
@@ -215,12 +215,12 @@ impl ElementKey {
 
     /// Computes a key's place in the tree. The key doesn't have to be stored.
     #[must_use]
-    pub fn place(&self, key: &[u8]) -> Place {
+    pub fn place(&self, key: &[u8]) -> TreePlace {
         let hash: [u8; 32] = blake3::keyed_hash(&self.place, key).into();
         let [bits, short, ..] = words(&hash);
         let level = (bits.trailing_zeros() / self.level_bits).min(u32::from(LEVEL_MAX));
         let [a, b, c, d, ..] = short.to_le_bytes();
-        Place {
+        TreePlace {
             level: u8::try_from(level).unwrap_or(LEVEL_MAX),
             short: u32::from_le_bytes([a, b, c, d]),
         }

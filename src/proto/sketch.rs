@@ -47,7 +47,7 @@ pub struct Sketch(Vec<Symbol>);
 
 /// The symmetric difference of two sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Difference {
+pub struct SetDifference {
     /// Elements that are only in the first set.
     pub first: BTreeSet<ShortId>,
     /// Elements that are only in the second set.
@@ -95,12 +95,12 @@ impl Sketch {
     ///
     /// # Errors
     /// If decoding fails, returns an estimate of the number of differing elements.
-    pub fn difference(mut self, second: &Self) -> Result<Difference, u64> {
+    pub fn difference(mut self, second: &Self) -> Result<SetDifference, u64> {
         for (mine, theirs) in self.0.iter_mut().zip(&second.0) {
             mine.change(theirs.ids, theirs.checks, -theirs.count);
         }
         let estimated = estimate(&self.0);
-        let (mut difference, mut places) = (Difference::default(), Vec::new());
+        let (mut difference, mut places) = (SetDifference::default(), Vec::new());
         places.extend(0..self.0.len());
         // Each decoded element permanently empties a symbol, which bounds the loop.
         let mut left = self.0.len();
@@ -294,7 +294,7 @@ mod tests {
     fn sketches_of_different_lengths_do_not_decode() {
         assert!(sketch(8, 0..3).difference(&sketch(9, 0..3)).is_err());
         assert!(sketch(9, 0..3).difference(&sketch(8, 0..3)).is_err());
-        assert_eq!(sketch(8, 0..3).difference(&sketch(8, 0..3)), Ok(Difference::default()));
+        assert_eq!(sketch(8, 0..3).difference(&sketch(8, 0..3)), Ok(SetDifference::default()));
     }
 
     /// A decoded element must be consistent with all the other symbols.

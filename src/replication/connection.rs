@@ -13,7 +13,7 @@ use crate::model::Member;
 use crate::peer::Link;
 
 /// A link, its [`Pacer`], and the signals that wake its tasks.
-pub(super) struct Connection {
+pub(super) struct PeerConnection {
     pub(super) link: Arc<dyn Link>,
     /// Whether this node dialed.
     pub(super) is_dialed: bool,
@@ -31,7 +31,7 @@ pub(super) struct Connection {
     pub(super) is_initiating: AtomicBool,
 }
 
-impl Connection {
+impl PeerConnection {
     pub(super) fn new(link: Arc<dyn Link>, now: Instant, outset: Outset) -> Self {
         Self {
             link,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::connection::Connection;
+use super::connection::PeerConnection;
 use super::pacer::Moving;
 use super::timing::LAN_ROUND_TRIP;
 use crate::model::NodeId;
@@ -17,26 +17,26 @@ const MOVING_MAX: usize = 32;
 const SLOWER_BY: u32 = 10;
 
 #[derive(Default)]
-pub(super) struct Connections {
-    all: BTreeMap<NodeId, Arc<Connection>>,
+pub(super) struct PeerConnections {
+    all: BTreeMap<NodeId, Arc<PeerConnection>>,
 }
 
-impl Connections {
-    pub(super) fn get(&self, id: NodeId) -> Option<&Arc<Connection>> {
+impl PeerConnections {
+    pub(super) fn get(&self, id: NodeId) -> Option<&Arc<PeerConnection>> {
         self.all.get(&id)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Connection>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<PeerConnection>> {
         self.all.values()
     }
 
     /// The connections over which data flows.
-    pub(super) fn live(&self) -> impl Iterator<Item = &Arc<Connection>> {
+    pub(super) fn live(&self) -> impl Iterator<Item = &Arc<PeerConnection>> {
         self.iter().filter(|it| it.pacer().is_live())
     }
 
     /// Adds a connection in place of any other to the same member.
-    pub(super) fn insert(&mut self, connection: Arc<Connection>) {
+    pub(super) fn insert(&mut self, connection: Arc<PeerConnection>) {
         let id = connection.peer().id;
         // The peer still counts as connected, unless it has restarted.
         if let Some(old) = self.get(id)
@@ -48,7 +48,7 @@ impl Connections {
     }
 
     /// Removes a connection. Returns `false` if it has been replaced already.
-    pub(super) fn remove(&mut self, connection: &Connection) -> bool {
+    pub(super) fn remove(&mut self, connection: &PeerConnection) -> bool {
         let id = connection.peer().id;
         let is_current = self.get(id).is_some_and(|it| std::ptr::eq(Arc::as_ptr(it), connection));
         if is_current {
@@ -59,7 +59,7 @@ impl Connections {
 
     /// Lets the session on `connection` move records, or returns `false` if it has to wait. This
     /// takes `&mut self` so that two sessions cannot both find that nobody else is moving.
-    pub(super) fn take_turn(&mut self, connection: &Connection, now: Instant) -> bool {
+    pub(super) fn take_turn(&mut self, connection: &PeerConnection, now: Instant) -> bool {
         connection.pacer().turn_wanted(now);
         let keeps_turn = connection.pacer().keeps_turn(now);
         if !keeps_turn && self.must_wait(connection.peer().id, now) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
-use super::connection::Connection;
+use super::connection::PeerConnection;
 use super::pacer::Pulse;
 use super::shared::Shared;
 use super::stream::{StreamError, send};
@@ -18,7 +18,7 @@ use crate::proto::wire::Response;
 use crate::quorum::QuorumLink;
 
 /// Uses the connection until it ends.
-pub(super) async fn run(shared: Arc<Shared>, connection: Arc<Connection>) {
+pub(super) async fn run(shared: Arc<Shared>, connection: Arc<PeerConnection>) {
     let _ending = Ending { connection: &connection, shared: &shared };
     let mut tasks = JoinSet::new();
     tasks.spawn(push::keep_pushing(shared.clone(), connection.clone()));
@@ -35,7 +35,11 @@ pub(super) async fn run(shared: Arc<Shared>, connection: Arc<Connection>) {
     }
 }
 
-async fn serve_streams(shared: &Arc<Shared>, connection: &Arc<Connection>, quorum: &QuorumLink) {
+async fn serve_streams(
+    shared: &Arc<Shared>,
+    connection: &Arc<PeerConnection>,
+    quorum: &QuorumLink,
+) {
     let mut streams = JoinSet::new();
     while let Ok((kind, stream)) = connection.link.accept().await {
         streams.spawn(serve(shared.clone(), connection.clone(), quorum.clone(), kind, stream));
@@ -44,7 +48,7 @@ async fn serve_streams(shared: &Arc<Shared>, connection: &Arc<Connection>, quoru
 }
 
 /// Sends heartbeats while nothing arrives, and returns when it is time to give up.
-async fn watch_silence(shared: &Shared, connection: &Connection) {
+async fn watch_silence(shared: &Shared, connection: &PeerConnection) {
     let interval = connection.pacer().tick_interval();
     let mut previous = Pulse::Heard;
     loop {
@@ -66,7 +70,7 @@ async fn watch_silence(shared: &Shared, connection: &Connection) {
 
 /// Closes and unregisters a connection however its task ends.
 struct Ending<'a> {
-    connection: &'a Connection,
+    connection: &'a PeerConnection,
     shared: &'a Shared,
 }
 
@@ -86,7 +90,7 @@ impl Drop for Ending<'_> {
 /// Serves an incoming stream until it closes. If a session fails, sends the reason to the peer.
 async fn serve(
     shared: Arc<Shared>,
-    connection: Arc<Connection>,
+    connection: Arc<PeerConnection>,
     quorum: QuorumLink,
     kind: StreamKind,
     mut stream: Stream,

@@ -54,7 +54,7 @@ use crate::quorum::Quorum;
 use crate::store::{Store, lock};
 use crate::telemetry::Metrics;
 use bootstrap::{Bootstrap, Candidate};
-use connection::Connection;
+use connection::PeerConnection;
 use dial::Dials;
 pub use leave::{LeaveError, leave};
 use names::{NameConflicts, check_name};

@@ -43,12 +43,12 @@ impl Beginning {
 pub(crate) struct Partials {
     kept: Mutex<Vec<Beginning>>,
     room: Arc<Semaphore>,
-    leaving: Mutex<Vec<Weak<Leaving>>>,
+    leaving: Mutex<Vec<Weak<LeavingValue>>>,
     leaving_room: Arc<Semaphore>,
 }
 
 /// A value that is being sent.
-pub(crate) struct Leaving {
+pub(crate) struct LeavingValue {
     hash: Hash,
     pub(crate) bytes: Bytes,
     _room: Option<OwnedSemaphorePermit>,
@@ -67,7 +67,7 @@ impl Default for Partials {
 
 impl Partials {
     /// Holds a value while it is sent. Returns `None` if other values have taken the memory.
-    pub(crate) fn hold(&self, hash: Hash, bytes: Bytes) -> Option<Arc<Leaving>> {
+    pub(crate) fn hold(&self, hash: Hash, bytes: Bytes) -> Option<Arc<LeavingValue>> {
         let mut leaving = lock(&self.leaving);
         leaving.retain(|value| value.strong_count() > 0);
         if let Some(same) = leaving.iter().filter_map(Weak::upgrade).find(|it| it.hash == hash) {
@@ -75,7 +75,7 @@ impl Partials {
         }
         let is_large = bytes.len() > UNBUDGETED_BYTES_MAX;
         let room = if is_large { Some(reserve(&self.leaving_room, bytes.len())?) } else { None };
-        let value = Arc::new(Leaving { hash, bytes, _room: room });
+        let value = Arc::new(LeavingValue { hash, bytes, _room: room });
         leaving.push(Arc::downgrade(&value));
         Some(value)
     }
@@ -93,13 +93,13 @@ impl Partials {
         size: usize,
         offset: usize,
         now: Instant,
-    ) -> Option<Arriving<'_>> {
+    ) -> Option<ArrivingValue<'_>> {
         let mut kept = lock(&self.kept);
         if offset > 0 {
             let fits = |it: &Beginning| it.bytes.len() == offset && it.bytes.capacity() >= size;
             let at = kept.iter().position(|it| it.hash == hash && fits(it))?;
             let value = Beginning { continued_at: now, ..kept.remove(at) };
-            return Some(Arriving { partials: self, value });
+            return Some(ArrivingValue { partials: self, value });
         }
         kept.sort_by_key(|it| Reverse(it.worth(now)));
         let mut room = None;
@@ -113,17 +113,17 @@ impl Partials {
             }
         }
         let value = Beginning { hash, bytes: Vec::with_capacity(size), continued_at: now, room };
-        Some(Arriving { partials: self, value })
+        Some(ArrivingValue { partials: self, value })
     }
 }
 
 /// A value that is being received. If it is dropped unfinished, what has arrived is kept.
-pub(super) struct Arriving<'a> {
+pub(super) struct ArrivingValue<'a> {
     partials: &'a Partials,
     value: Beginning,
 }
 
-impl Arriving<'_> {
+impl ArrivingValue<'_> {
     pub(super) fn len(&self) -> usize {
         self.value.bytes.len()
     }
@@ -139,7 +139,7 @@ impl Arriving<'_> {
     }
 }
 
-impl Drop for Arriving<'_> {
+impl Drop for ArrivingValue<'_> {
     fn drop(&mut self) {
         if self.value.bytes.is_empty() {
             return;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::connection::Connection;
+use super::connection::PeerConnection;
 use super::lag::Lag;
 use super::names::check_name;
 use super::pacer::PushAllowance;
@@ -38,7 +38,10 @@ const GATHER_FOR: Duration = Duration::from_millis(4);
 const REPORT_PAUSE: Duration = Duration::from_millis(7);
 
 /// Keeps a push stream open until the task is aborted.
-pub(super) async fn keep_pushing(shared: Arc<Shared>, connection: Arc<Connection>) -> Infallible {
+pub(super) async fn keep_pushing(
+    shared: Arc<Shared>,
+    connection: Arc<PeerConnection>,
+) -> Infallible {
     loop {
         let Err(error) = Pusher::run(&shared, &connection).await;
         tracing::debug!(peer = %connection.peer().name, %error, "cannot push; trying again");
@@ -57,7 +60,7 @@ struct InFlight {
 /// The sending end of a push stream.
 struct Pusher<'a> {
     shared: &'a Shared,
-    connection: &'a Connection,
+    connection: &'a PeerConnection,
     id: NodeId,
     stream: Stream,
     feed: FeedReader,
@@ -70,7 +73,7 @@ struct Pusher<'a> {
 impl<'a> Pusher<'a> {
     async fn run(
         shared: &'a Shared,
-        connection: &'a Connection,
+        connection: &'a PeerConnection,
     ) -> Result<Infallible, StreamError> {
         let id = connection.peer().id;
         let mut pusher = Self {
@@ -304,7 +307,7 @@ async fn load(
 /// exhaust memory.
 pub(super) async fn merge_pushes(
     shared: &Shared,
-    connection: &Connection,
+    connection: &PeerConnection,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
     let from = connection.peer();

@@ -11,14 +11,17 @@ use std::sync::atomic::Ordering;
 use rand::rngs::StdRng;
 use tokio::time::timeout_at;
 
-use super::connection::Connection;
+use super::connection::PeerConnection;
 use super::pacer::{NextSession, SessionEnd};
 use super::session::pull;
 use super::shared::Shared;
 use crate::model::member::SyncReport;
 
 /// Runs the sessions that are due, until the task is aborted.
-pub(super) async fn keep_synced(shared: Arc<Shared>, connection: Arc<Connection>) -> Infallible {
+pub(super) async fn keep_synced(
+    shared: Arc<Shared>,
+    connection: Arc<PeerConnection>,
+) -> Infallible {
     let mut rng = shared.clock.rng();
     loop {
         match next_session(&shared, &connection) {
@@ -31,12 +34,12 @@ pub(super) async fn keep_synced(shared: Arc<Shared>, connection: Arc<Connection>
     }
 }
 
-fn next_session(shared: &Shared, connection: &Connection) -> NextSession {
+fn next_session(shared: &Shared, connection: &PeerConnection) -> NextSession {
     let orders = shared.orders.count(connection.peer().id);
     connection.pacer().next_session(shared.clock.instant(), orders)
 }
 
-async fn initiate(shared: &Shared, connection: &Connection, rng: &mut StdRng) {
+async fn initiate(shared: &Shared, connection: &PeerConnection, rng: &mut StdRng) {
     // This is set while waiting for the lock too. Otherwise each side could hold its own lock and
     // wait for the other's.
     connection.is_initiating.store(true, Ordering::Relaxed);
@@ -56,7 +59,12 @@ async fn initiate(shared: &Shared, connection: &Connection, rng: &mut StdRng) {
 }
 
 /// Shows why a session did not succeed, in the peer's status and in the log.
-fn note_failure(shared: &Shared, connection: &Connection, end: SessionEnd, report: &SyncReport) {
+fn note_failure(
+    shared: &Shared,
+    connection: &PeerConnection,
+    end: SessionEnd,
+    report: &SyncReport,
+) {
     let reason = match end {
         SessionEnd::Done | SessionEnd::Busy => return,
         SessionEnd::Failed => "session",

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::connection::Connection;
+use super::connection::PeerConnection;
 use super::names::check_name;
 use super::pacer::{SessionEnd, SessionStart};
 use super::reserve;
@@ -27,11 +27,11 @@ use crate::proto::wire::{self, Outline, RUNS_MAX, Request, Response};
 use crate::store::{Exchange, Opening, Store};
 
 /// Initiates a session. Returns a report even if it fails.
-pub(super) async fn pull(shared: &Shared, connection: &Connection) -> (SyncReport, SessionEnd) {
+pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncReport, SessionEnd) {
     let id = connection.peer().id;
     let began = shared.clock.instant();
     let initiator = Initiator::new(shared.limits, Arc::default());
-    let mut attempt = Attempt { shared, connection, initiator };
+    let mut attempt = Pull { shared, connection, initiator };
     let mut stream = None;
     let mut result = attempt.run(&mut stream).await;
     if let (Err(StreamError::Peer(PeerError::Unreachable(_))), Some(stream)) =
@@ -100,7 +100,7 @@ fn count_records(shared: &Shared, direction: &'static str, records: u64) {
 
 /// Fails if the peer is refused, or a session with it would have to wait anyway. Finding that out
 /// now spares a slow link the exchange of contexts.
-fn admit(shared: &Shared, connection: &Connection) -> Result<(), StreamError> {
+fn admit(shared: &Shared, connection: &PeerConnection) -> Result<(), StreamError> {
     check_name(shared, connection.peer())?;
     let id = connection.peer().id;
     let must_wait = shared.connections().must_wait(id, shared.clock.instant());
@@ -110,7 +110,7 @@ fn admit(shared: &Shared, connection: &Connection) -> Result<(), StreamError> {
 /// Records a whole session, given the peer's first and last reports.
 async fn complete(
     shared: &Shared,
-    connection: &Connection,
+    connection: &PeerConnection,
     start: SessionStart,
     first: Report,
     last: Report,
@@ -126,16 +126,16 @@ async fn complete(
 }
 
 /// The initiator's state for one attempt at a session.
-struct Attempt<'a> {
+struct Pull<'a> {
     shared: &'a Shared,
-    connection: &'a Connection,
+    connection: &'a PeerConnection,
     initiator: Initiator,
 }
 
 type Outgoing<'a> = Transfer<'a, Request, Response>;
 type Incoming<'a> = Transfer<'a, Response, Request>;
 
-impl Attempt<'_> {
+impl Pull<'_> {
     /// Runs the session, and leaves its stream in `slot`.
     async fn run(&mut self, slot: &mut Option<Stream>) -> Result<(), StreamError> {
         let Self { shared, connection, .. } = *self;
@@ -261,7 +261,7 @@ impl Attempt<'_> {
 /// Runs the responder side of a session.
 pub(super) async fn respond(
     shared: &Shared,
-    connection: &Connection,
+    connection: &PeerConnection,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
     let result = serve(shared, connection, stream).await;
@@ -275,7 +275,7 @@ pub(super) async fn respond(
 
 async fn serve(
     shared: &Shared,
-    connection: &Connection,
+    connection: &PeerConnection,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
     let id = connection.peer().id;
@@ -324,7 +324,7 @@ async fn serve(
 /// Answers requests up to the last one. Returns the peer's first and last reports.
 async fn answer_requests(
     shared: &Shared,
-    connection: &Connection,
+    connection: &PeerConnection,
     transfer: &mut Incoming<'_>,
 ) -> Result<(Report, Report), StreamError> {
     // This is cleared if the session can no longer be whole.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, watch};
 
-use super::connection::Connection;
-use super::connections::Connections;
+use super::connection::PeerConnection;
+use super::connections::PeerConnections;
 use super::lock;
 use super::orders::Orders;
 use super::pacer::Outset;
@@ -43,7 +43,7 @@ pub(super) struct Shared {
     pub(super) syncing: watch::Sender<bool>,
     /// Whether the initial sync is waiting for a member that is not connected.
     pub(super) has_absent_member: AtomicBool,
-    pub(super) connections: Mutex<Connections>,
+    pub(super) connections: Mutex<PeerConnections>,
     /// Signals that `connected` may be out of date.
     pub(super) connections_changed: Notify,
     /// The members whose connections carry data.
@@ -102,7 +102,7 @@ impl Shared {
     }
 
     /// Creates the state for a new link.
-    pub(super) fn connection(&self, link: Arc<dyn Link>, is_dialed: bool) -> Connection {
+    pub(super) fn connection(&self, link: Arc<dyn Link>, is_dialed: bool) -> PeerConnection {
         let outset = Outset {
             is_dialed,
             is_syncing: self.is_syncing(),
@@ -111,10 +111,10 @@ impl Shared {
             received: link.received(),
             large_value_bytes: self.limits.outlined_bytes_min,
         };
-        Connection::new(link, self.clock.instant(), outset)
+        PeerConnection::new(link, self.clock.instant(), outset)
     }
 
-    pub(super) fn connections(&self) -> MutexGuard<'_, Connections> {
+    pub(super) fn connections(&self) -> MutexGuard<'_, PeerConnections> {
         lock(&self.connections)
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tokio::time::timeout;
 
-use super::connection::Connection;
+use super::connection::PeerConnection;
 use super::shared::Shared;
 use super::stream::{StreamError, receive, send};
 use super::timing::LONG_PAUSE;
@@ -19,7 +19,10 @@ use crate::proto::system::SystemSet;
 use crate::proto::wire;
 
 /// Sends the system set to the peer until the task is aborted.
-pub(super) async fn keep_telling(shared: Arc<Shared>, connection: Arc<Connection>) -> Infallible {
+pub(super) async fn keep_telling(
+    shared: Arc<Shared>,
+    connection: Arc<PeerConnection>,
+) -> Infallible {
     loop {
         let Err(error) = tell(&shared, &connection).await;
         let peer = &connection.peer().name;
@@ -28,7 +31,7 @@ pub(super) async fn keep_telling(shared: Arc<Shared>, connection: Arc<Connection
     }
 }
 
-async fn tell(shared: &Shared, connection: &Connection) -> Result<Infallible, StreamError> {
+async fn tell(shared: &Shared, connection: &PeerConnection) -> Result<Infallible, StreamError> {
     let mut changes = shared.store.system_set().watch();
     let mut stream = connection.link.open(StreamKind::System).await?;
     let mut sent = Arc::<SystemSet>::default();

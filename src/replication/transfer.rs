@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
-use super::connection::Connection;
+use super::connection::PeerConnection;
 use super::shared::Shared;
 use super::stream::{StreamError, check_values, merge_error, receive, screen, send};
 use super::timing::SLOW;
@@ -32,7 +32,7 @@ const LACKING_MAX: usize = 256;
 /// One side of an open session, which sends messages of type `Out` and receives `In`.
 pub(super) struct Transfer<'a, Out, In> {
     shared: &'a Shared,
-    connection: &'a Connection,
+    connection: &'a PeerConnection,
     stream: &'a mut Stream,
     pub(super) exchange: Exchange,
     /// The memory for the peer's context.
@@ -68,7 +68,7 @@ impl Inbound for Response {
 impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     pub(super) fn new(
         shared: &'a Shared,
-        connection: &'a Connection,
+        connection: &'a PeerConnection,
         stream: &'a mut Stream,
         (exchange, room): (Exchange, Vec<OwnedSemaphorePermit>),
     ) -> Self {

@@ -26,8 +26,8 @@ use kvs::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
 use kvs::proto::context::{Context, Run};
-use kvs::proto::digest::{Delta, Digest, ElementKey, Piece, Place, ShortId, Sum};
-use kvs::proto::reconcile::{Initiator, Listed, Replica, Responder, SessionLimits, Step};
+use kvs::proto::digest::{BlockSum, Delta, Digest, ElementKey, ShortId, Sum, TreePlace};
+use kvs::proto::reconcile::{Initiator, ListedRecord, Replica, Responder, SessionLimits, Step};
 use kvs::proto::wire::{self, Request, Response};
 use settings::number;
 use uuid::Uuid;
@@ -295,7 +295,7 @@ impl Replica for Side {
     fn root(&self) -> Sum {
         self.digest.root()
     }
-    fn place(&self, key: &[u8]) -> Place {
+    fn place(&self, key: &[u8]) -> TreePlace {
         self.digest.place(key)
     }
     fn height(&self) -> u8 {
@@ -309,7 +309,12 @@ impl Replica for Side {
             &mut |from: &[u8], to: Option<&[u8]>| Ok(sum(&self.records, &self.element, from, to));
         self.digest.sum(from, to, read)
     }
-    fn pieces(&self, level: u8, from: &[u8], to: Option<&[u8]>) -> Result<Vec<Piece>, Infallible> {
+    fn pieces(
+        &self,
+        level: u8,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Vec<BlockSum>, Infallible> {
         let read =
             &mut |from: &[u8], to: Option<&[u8]>| Ok(sum(&self.records, &self.element, from, to));
         self.digest.pieces(level, from, to, read)
@@ -318,11 +323,11 @@ impl Replica for Side {
         &self,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(ListedRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), Infallible> {
         for (key, (_, hash)) in inside(&self.records, from, to) {
             let id = self.element.element(key, hash).short();
-            if visit(Listed { key, id, bytes: BODY.len() as u64 }).is_break() {
+            if visit(ListedRecord { key, id, bytes: BODY.len() as u64 }).is_break() {
                 break;
             }
         }

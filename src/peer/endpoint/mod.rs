@@ -22,7 +22,7 @@ use super::framing::{Counters, Stream};
 use super::hello::{self, encode_member};
 use super::limits::{FrameBudget, Handshake, Handshakes};
 use super::link::QuicLink;
-use super::rejection::{Failure, Reason, Rejection, RejectionLog, printable};
+use super::rejection::{ConnectError, Reason, Rejection, RejectionLog, printable};
 use super::tls::{self, Tls};
 use super::trust::Trust;
 use super::{Dialed, Dialer, Link, PeerError, SiteGate};
@@ -293,21 +293,21 @@ impl Endpoint {
         }
     }
 
-    async fn reach(&self, to: &Member) -> Result<QuicLink, Failure> {
-        let endpoint = self.endpoint_for(to.peer).map_err(|e| Failure::Lost(e.to_string()))?;
+    async fn reach(&self, to: &Member) -> Result<QuicLink, ConnectError> {
+        let endpoint = self.endpoint_for(to.peer).map_err(|e| ConnectError::Lost(e.to_string()))?;
         let connecting = endpoint.connect_with(self.client(), to.peer, &to.name);
         let connecting = connecting.map_err(|e| unconnectable(e, to))?;
         let connection = connecting.await.map_err(|e| failure_of(&e, to))?;
         let end = |failure| match failure {
             // The connection's close reason is more informative than the stream error.
-            Failure::Lost(why) => {
-                connection.close_reason().map_or(Failure::Lost(why), |e| failure_of(&e, to))
+            ConnectError::Lost(why) => {
+                connection.close_reason().map_or(ConnectError::Lost(why), |e| failure_of(&e, to))
             }
-            Failure::Rejected(rejection) => {
+            ConnectError::Rejected(rejection) => {
                 rejection.close(&connection);
-                Failure::Rejected(rejection)
+                ConnectError::Rejected(rejection)
             }
-            other @ Failure::RejectedByPeer(_) => other,
+            other @ ConnectError::RejectedByPeer(_) => other,
         };
         let peer = self.greet(&connection, to).await.map_err(end)?;
         Ok(QuicLink::new(self.shared.clone(), connection, peer, None))
@@ -317,15 +317,15 @@ impl Endpoint {
     ///
     /// The hello does not wait for the peer's proof, which would cost a round trip. It only goes to
     /// the holder of the certificate that was asked for, and says nothing about the data.
-    async fn greet(&self, connection: &Connection, to: &Member) -> Result<Member, Failure> {
+    async fn greet(&self, connection: &Connection, to: &Member) -> Result<Member, ConnectError> {
         let opened = connection.open_bi().await;
-        let (mut writer, mut reader) = opened.map_err(|e| Failure::Lost(e.to_string()))?;
+        let (mut writer, mut reader) = opened.map_err(|e| ConnectError::Lost(e.to_string()))?;
         let key = &self.shared.key;
         hello::send_proof(key, Side::Dialer, connection, &mut writer).await?;
         let counters = Counters::new(&self.shared.metrics, "hello");
         let mut outgoing = Stream::new(tokio::io::empty(), writer, &counters);
         outgoing.put(&self.shared.own_bytes, None).await?;
-        outgoing.finish().await.map_err(|e| Failure::Lost(e.to_string()))?;
+        outgoing.finish().await.map_err(|e| ConnectError::Lost(e.to_string()))?;
         let who = format!("{:?}", to.name);
         hello::check_proof(key, Side::Acceptor, connection, &mut reader, &who).await?;
         let mut stream = Stream::new(reader, tokio::io::sink(), &counters);
@@ -358,41 +358,43 @@ impl Dialer for Endpoint {
             let failure = match timeout(within, self.reach(to)).await {
                 Ok(Ok(link)) => return Ok(Arc::new(link) as Arc<dyn Link>),
                 Ok(Err(failure)) => failure,
-                Err(_) => Failure::Lost(format!("no answer within {} s", within.as_secs())),
+                Err(_) => ConnectError::Lost(format!("no answer within {} s", within.as_secs())),
             };
             Err(match failure {
-                Failure::Rejected(rejection) => {
+                ConnectError::Rejected(rejection) => {
                     self.shared.rejections.note(*peer, &rejection);
                     PeerError::Rejected(format!("{name} at {peer}: {}", rejection.detail))
                 }
-                Failure::RejectedByPeer(why) => {
+                ConnectError::RejectedByPeer(why) => {
                     PeerError::Rejected(format!("by {name} at {peer}: {why}"))
                 }
-                Failure::Lost(why) => PeerError::Unreachable(format!("{name} at {peer}: {why}")),
+                ConnectError::Lost(why) => {
+                    PeerError::Unreachable(format!("{name} at {peer}: {why}"))
+                }
             })
         })
     }
 }
 
-fn unconnectable(error: quinn::ConnectError, to: &Member) -> Failure {
+fn unconnectable(error: quinn::ConnectError, to: &Member) -> ConnectError {
     match error {
         quinn::ConnectError::InvalidServerName(_) => {
             let detail = format!("{:?} is not a valid certificate name", to.name);
             Rejection::new(Reason::Name, detail).into()
         }
-        other => Failure::Lost(other.to_string()),
+        other => ConnectError::Lost(other.to_string()),
     }
 }
 
 /// Classifies a dialed connection that closed before authentication finished.
-fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
+fn failure_of(error: &ConnectionError, to: &Member) -> ConnectError {
     let name = &to.name;
     // A machine that boots with the wrong date fails here, before a session can compare clocks.
     let out_of_date =
         quinn::TransportErrorCode::crypto(rustls::AlertDescription::CertificateExpired.into());
     match error {
         ConnectionError::ConnectionClosed(e) if is_protocol_mismatch(e.error_code) => {
-            Failure::RejectedByPeer(tls::OTHER_RELEASE.to_owned())
+            ConnectError::RejectedByPeer(tls::OTHER_RELEASE.to_owned())
         }
         ConnectionError::TransportError(e) if e.code == out_of_date => {
             let detail = format!(
@@ -406,7 +408,7 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
             let why = "it rejected this node's certificate, which has expired or is not valid yet \
                  according to its clock; correct that clock, or renew the certificate (`kvs cert \
                  node NAME`)";
-            Failure::RejectedByPeer(why.to_owned())
+            ConnectError::RejectedByPeer(why.to_owned())
         }
         ConnectionError::TransportError(e) if is_crypto(e.code) => {
             let detail = format!(
@@ -417,7 +419,7 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
             Rejection::new(Reason::Tls, detail).into()
         }
         ConnectionError::ConnectionClosed(e) if is_crypto(e.error_code) => {
-            Failure::RejectedByPeer(format!(
+            ConnectError::RejectedByPeer(format!(
                 "it rejected this node's certificate ({}); issue one from that cluster's CA (`kvs \
                  cert node NAME`)",
                 e.error_code,
@@ -428,15 +430,15 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
         {
             let why = "it does not accept this node as a member of its cluster; give both the same \
                  gossip.key_file, and see its log for details";
-            Failure::RejectedByPeer(why.to_owned())
+            ConnectError::RejectedByPeer(why.to_owned())
         }
         ConnectionError::ApplicationClosed(e)
             if ![GRACEFUL_CLOSE, SHUTTING_DOWN].contains(&e.error_code) =>
         {
             let said = String::from_utf8_lossy(&e.reason);
-            Failure::RejectedByPeer(printable(&said))
+            ConnectError::RejectedByPeer(printable(&said))
         }
-        other => Failure::Lost(printable(&other.to_string())),
+        other => ConnectError::Lost(printable(&other.to_string())),
     }
 }
 

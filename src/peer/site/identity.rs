@@ -97,7 +97,7 @@ pub(super) fn site_config(
     let mut client = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Expected::Member(authorities.to_vec())))
+        .with_custom_certificate_verifier(Arc::new(TrustedServer::Member(authorities.to_vec())))
         .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(signer)));
     client.alpn_protocols = vec![PROTOCOL.to_vec()];
     client.resumption = Resumption::disabled();
@@ -115,7 +115,7 @@ pub(super) fn outer_config(clock: &Clock) -> Result<ClientConfig, Error> {
     Ok(ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Expected::Anyone))
+        .with_custom_certificate_verifier(Arc::new(TrustedServer::Anyone))
         .with_no_client_auth())
 }
 
@@ -158,7 +158,7 @@ pub(super) fn check_hub(
 
 /// Whom a site accepts as a TLS server.
 #[derive(Debug)]
-enum Expected {
+enum TrustedServer {
     /// A member whose certificate comes from one of these CAs.
     Member(Vec<CaHash>),
     /// A tunnel may end at any proxy, including one that intercepts TLS. It is trusted no more than
@@ -166,7 +166,7 @@ enum Expected {
     Anyone,
 }
 
-impl ServerCertVerifier for Expected {
+impl ServerCertVerifier for TrustedServer {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,

@@ -93,7 +93,7 @@ pub(super) fn endpoint(
     let endpoint = quinn::Endpoint::new_with_abstract_socket(
         quinn::EndpointConfig::default(),
         server,
-        Arc::new(Queues { peer, outgoing, incoming: Mutex::new(incoming) }),
+        Arc::new(TunnelSocket { peer, outgoing, incoming: Mutex::new(incoming) }),
         Arc::new(quinn::TokioRuntime),
     )?;
     let closing = CloseOnDrop(endpoint.clone());
@@ -135,13 +135,13 @@ impl Drop for CloseOnDrop {
 
 /// What quinn sees instead of a UDP socket.
 #[derive(Debug)]
-struct Queues {
+struct TunnelSocket {
     peer: SocketAddr,
     outgoing: mpsc::Sender<Bytes>,
     incoming: Mutex<mpsc::Receiver<Bytes>>,
 }
 
-impl AsyncUdpSocket for Queues {
+impl AsyncUdpSocket for TunnelSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(AlwaysWritable)
     }

@@ -29,7 +29,7 @@ const ABSENCE_PER_PAUSE: u32 = 120;
 const MISSING_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// The search for one member.
-struct Search {
+struct MemberSearch {
     /// When the member was first listed or last connected.
     since: Duration,
     knocked_at: Option<Duration>,
@@ -41,7 +41,7 @@ struct Search {
     is_up: bool,
 }
 
-impl Search {
+impl MemberSearch {
     fn is_due(&self, now: Duration) -> bool {
         let absence = now.saturating_sub(self.since);
         let pause = (absence / ABSENCE_PER_PAUSE).min(MISSING_PAUSE_MAX);
@@ -50,10 +50,10 @@ impl Search {
 }
 
 /// A member as [`Knocks::choose`] needs it, and whether it is connected.
-pub(super) type Listed = (NodeId, MemberState, bool);
+pub(super) type KnockCandidate = (NodeId, MemberState, bool);
 
 pub(super) struct Knocks {
-    searches: BTreeMap<NodeId, Search>,
+    searches: BTreeMap<NodeId, MemberSearch>,
     /// Where and when each unanswered knock was sent.
     open: BTreeMap<Nonce, (SocketAddr, Duration)>,
     answered: VecDeque<Nonce>,
@@ -90,7 +90,7 @@ impl Knocks {
     pub(super) fn choose(
         &mut self,
         now: Duration,
-        members: &[Listed],
+        members: &[KnockCandidate],
         routine: usize,
     ) -> Vec<(NodeId, u32)> {
         self.follow(now, members);
@@ -117,10 +117,10 @@ impl Knocks {
     }
 
     /// Keeps one search per member.
-    fn follow(&mut self, now: Duration, members: &[Listed]) {
+    fn follow(&mut self, now: Duration, members: &[KnockCandidate]) {
         let mut before = std::mem::take(&mut self.searches);
         for &(id, state, is_connected) in members {
-            let mut search = before.remove(&id).unwrap_or(Search {
+            let mut search = before.remove(&id).unwrap_or(MemberSearch {
                 since: now,
                 knocked_at: None,
                 eager: EAGER_KNOCKS,

@@ -173,7 +173,7 @@ impl Membership {
         self.effects.now = now;
         let result = match wire::decode_any(bytes)? {
             Datagram::Knock(nonce) if self.knocks.admit(nonce) => {
-                let answer = Answer { nonce, member: self.configured.clone() };
+                let answer = KnockAnswer { nonce, member: self.configured.clone() };
                 return wire::encode_answer(&answer).map(Some);
             }
             Datagram::Knock(_) => Ok(()),
@@ -187,8 +187,8 @@ impl Membership {
         result.map(|()| None)
     }
 
-    fn handle_answer(&mut self, answer: Answer) -> Result<(), MembershipError> {
-        let Answer { nonce, member } = answer;
+    fn handle_answer(&mut self, answer: KnockAnswer) -> Result<(), MembershipError> {
+        let KnockAnswer { nonce, member } = answer;
         let Some((at, knocked)) = self.knocks.close(nonce, member.id) else { return Ok(()) };
         let now = self.effects.now;
         let round_trip = now.saturating_sub(knocked);

@@ -78,7 +78,7 @@ pub(super) type Nonce = [u8; 8];
 
 /// Tells a node that knocked who is here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Answer {
+pub(super) struct KnockAnswer {
     pub(super) nonce: Nonce,
     pub(super) member: Member,
 }
@@ -86,7 +86,7 @@ pub(super) struct Answer {
 pub(super) enum Datagram {
     Swim(Box<DatagramHeader>, Vec<Update>),
     Knock(Nonce),
-    Answer(Answer),
+    Answer(KnockAnswer),
 }
 
 /// Decodes and checks a datagram of any kind.
@@ -97,7 +97,7 @@ pub(super) fn decode_any(bytes: &[u8]) -> Result<Datagram, MembershipError> {
         }
         [KNOCK, ..] => Err(UNDECODABLE),
         [ANSWER, rest @ ..] => {
-            let answer: Answer = take(&mut { rest })?;
+            let answer: KnockAnswer = take(&mut { rest })?;
             check_member(&answer.member)?;
             Ok(Datagram::Answer(answer))
         }
@@ -111,7 +111,7 @@ pub(super) fn encode_knock(nonce: Nonce) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn encode_answer(answer: &Answer) -> Result<Vec<u8>, MembershipError> {
+pub(super) fn encode_answer(answer: &KnockAnswer) -> Result<Vec<u8>, MembershipError> {
     let mut bytes = Vec::new().limit(KNOCK_BYTES);
     put(&(ANSWER, answer), &mut bytes)?;
     Ok(bytes.into_inner())

@@ -22,8 +22,8 @@ mod initiator;
 mod replica;
 mod responder;
 
-pub use initiator::{Initiator, Tally};
-pub use replica::{Listed, Replica, SessionError, SessionLimits, Step};
+pub use initiator::{Initiator, SessionTally};
+pub use replica::{ListedRecord, Replica, SessionError, SessionLimits, Step};
 pub use responder::Responder;
 
 #[cfg(test)]

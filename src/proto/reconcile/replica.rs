@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use crate::model::member::Report;
 use crate::model::{Header, Key, KeyError, Record};
-use crate::proto::digest::{Piece, Place, ShortId, Sum};
+use crate::proto::digest::{BlockSum, ShortId, Sum, TreePlace};
 use crate::proto::list::LIST_ITEMS_MAX;
 use crate::proto::sketch::Sketch;
 use crate::proto::wire::{self, Outline, Range, WireError};
@@ -25,7 +25,7 @@ pub enum Step<M> {
 
 /// A record in a listing.
 #[derive(Clone, Copy, Debug)]
-pub struct Listed<'a> {
+pub struct ListedRecord<'a> {
     /// The raw key.
     pub key: &'a [u8],
     /// Identifies this version of the record.
@@ -47,7 +47,7 @@ pub trait Replica {
     /// Returns the sum of all records.
     fn root(&self) -> Sum;
     /// Computes a key's place in the tree. The key doesn't have to be stored.
-    fn place(&self, key: &[u8]) -> Place;
+    fn place(&self, key: &[u8]) -> TreePlace;
     /// Returns the number of levels, which is 0 if no stored key is a boundary.
     fn height(&self) -> u8;
     /// Counts the boundaries of `level` strictly inside the range, stopping at `most`.
@@ -61,7 +61,12 @@ pub trait Replica {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    fn pieces(&self, level: u8, from: &[u8], to: Option<&[u8]>) -> Result<Vec<Piece>, Self::Error>;
+    fn pieces(
+        &self,
+        level: u8,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Vec<BlockSum>, Self::Error>;
     /// Visits the records in a range in key order until `visit` breaks.
     ///
     /// # Errors
@@ -70,7 +75,7 @@ pub trait Replica {
         &self,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(ListedRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), Self::Error>;
     /// Passes the first records of a range to `take`, for as long as it accepts them and they are
     /// cheaper to read this way than by key. Returns where the rest of the range starts, if
@@ -212,7 +217,7 @@ impl<E> From<WireError> for SessionError<E> {
 
 /// Computes an id for each block from its start, end and sum. If both sides have the same id, they
 /// agree on that entire range.
-pub(super) fn block_ids(blocks: &[Piece]) -> Vec<ShortId> {
+pub(super) fn block_ids(blocks: &[BlockSum]) -> Vec<ShortId> {
     let ends = blocks.iter().skip(1).map(|(start, _)| &**start).chain([&[][..]]);
     blocks.iter().zip(ends).map(|((start, sum), end)| sum.id_between(start, end)).collect()
 }

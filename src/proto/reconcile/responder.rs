@@ -7,17 +7,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::replica::{
-    Fallible, Listed, ListedRecords, Replica, SessionError, SessionLimits, Step, block_ids,
+    Fallible, ListedRecord, ListedRecords, Replica, SessionError, SessionLimits, Step, block_ids,
     sketch_of,
 };
 use crate::model::Key;
 use crate::model::member::Report;
 use crate::proto::context::Context;
-use crate::proto::digest::{Piece, ShortId, Sum};
+use crate::proto::digest::{BlockSum, ShortId, Sum};
 use crate::proto::list::LIST_ITEMS_MAX;
-use crate::proto::sketch::{Difference, SYMBOLS_MAX, Sketch};
+use crate::proto::sketch::{SYMBOLS_MAX, SetDifference, Sketch};
 use crate::proto::wire::{
-    self, Child, CutRange, Given, Mode, Range, Request, Response, Wanted, WireRecord,
+    self, BlockSummary, CutRange, Given, Range, Request, Response, Wanted, WantedMode, WireRecord,
 };
 
 /// The maximum number of adjacent blocks combined into one child. Beyond that, the range is cut at
@@ -107,7 +107,7 @@ impl Responder {
             Ok(difference) => difference,
             Err(elements) => return Ok(Response::Undecoded(elements)),
         };
-        let Difference { first, second } = difference;
+        let SetDifference { first, second } = difference;
         let is_short = first.len().max(second.len()) <= LIST_ITEMS_MAX;
         let Some(keys) = mine.keys(&first).filter(|_| is_short) else {
             return Ok(Response::Undecoded(u64::MAX));
@@ -157,7 +157,7 @@ fn cut<R: Replica>(
     let held = replica.sum(from, to).map_err(SessionError::Store)?;
     if held.count <= limits.listed_max {
         let mut ids = Vec::new();
-        let collect = &mut |listed: Listed<'_>| {
+        let collect = &mut |listed: ListedRecord<'_>| {
             ids.push(listed.id);
             ControlFlow::Continue(())
         };
@@ -173,14 +173,14 @@ fn cut<R: Replica>(
     let pieces = replica.pieces(level, from, to).map_err(SessionError::Store)?;
     // Prefer combining blocks, because the next level up may have no boundary inside the range.
     let joined = pieces.len().div_ceil(limits.children_max.max(1)).max(1);
-    let child = |(at, pieces): (usize, &[Piece])| {
+    let child = |(at, pieces): (usize, &[BlockSum])| {
         let mut all = Sum::default();
         for (_, sum) in pieces {
             all.add_sum(sum);
         }
         let start = pieces.first().filter(|_| at > 0);
         let short = start.map_or(0, |(start, _)| replica.place(start).short);
-        Child { short, count: all.count, low: all.low().to_le_bytes() }
+        BlockSummary { short, count: all.count, low: all.low().to_le_bytes() }
     };
     let children = pieces.chunks(joined).enumerate().map(child).collect();
     Ok(CutRange::Children { level, children })
@@ -212,7 +212,7 @@ fn give<R: Replica>(
 ) -> Fallible<Vec<Given>, R> {
     let (mut answers, mut room) = (Vec::new(), limits.records_bytes_max);
     for wanted in wanted {
-        let given = if wanted.mode == Mode::AllBut && wanted.ids.is_empty() {
+        let given = if wanted.mode == WantedMode::AllBut && wanted.ids.is_empty() {
             give_all(replica, &wanted.range, &mut room, limits)?
         } else {
             give_range(replica, wanted, &mut room, limits)?
@@ -249,7 +249,7 @@ fn give_all<R: Replica>(
     let mut given = Given::default();
     if let Some(from) = rest.map_err(SessionError::Store)? {
         let range = Range { from: from.into(), to: to.clone() };
-        let wanted = Wanted { range, ids: Vec::new(), mode: Mode::AllBut };
+        let wanted = Wanted { range, ids: Vec::new(), mode: WantedMode::AllBut };
         given = give_range(replica, &wanted, room, limits)?;
     }
     records.append(&mut given.records);
@@ -266,12 +266,12 @@ fn give_range<R: Replica>(
     let ids: BTreeSet<ShortId> = wanted.ids.iter().copied().collect();
     let (mut seen, mut keys, mut resume) = (BTreeSet::new(), Vec::new(), None);
     let range = &wanted.range;
-    let walk = &mut |listed: Listed<'_>| {
+    let walk = &mut |listed: ListedRecord<'_>| {
         let is_listed = ids.contains(&listed.id);
         if is_listed {
             seen.insert(listed.id);
         }
-        let is_wanted = is_listed == (wanted.mode == Mode::Only);
+        let is_wanted = is_listed == (wanted.mode == WantedMode::Only);
         if is_wanted && resume.is_none() {
             let size = if listed.bytes >= limits.outlined_bytes_min {
                 limits.outline_bytes(listed.key.len())
@@ -298,11 +298,11 @@ fn give_range<R: Replica>(
         (!seen.contains(id)).then(|| u32::try_from(at).unwrap_or(u32::MAX))
     };
     let unknown = match (wanted.mode, &resume) {
-        (Mode::AllBut, _) | (Mode::Only, None) => {
+        (WantedMode::AllBut, _) | (WantedMode::Only, None) => {
             wanted.ids.iter().enumerate().filter_map(unknown).collect()
         }
         // The missing ids may be in the rest of the range.
-        (Mode::Only, Some(_)) => Vec::new(),
+        (WantedMode::Only, Some(_)) => Vec::new(),
     };
     Ok(Given { unknown, resume, ..given })
 }

@@ -55,7 +55,7 @@ pub struct Range {
 
 /// A summary of one or more adjacent blocks on the responder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Child {
+pub struct BlockSummary {
     /// The short hash of the start key. Ignored for the first child, which starts where the range
     /// does.
     pub short: u32,
@@ -74,7 +74,7 @@ pub enum CutRange {
         level: u8,
         /// The blocks, in key order.
         #[serde(deserialize_with = "list")]
-        children: Vec<Child>,
+        children: Vec<BlockSummary>,
     },
     /// The short ids of all records in a small range, in key order.
     Ids(#[serde(deserialize_with = "list")] Vec<ShortId>),
@@ -89,12 +89,12 @@ pub struct Wanted {
     #[serde(deserialize_with = "list")]
     pub ids: Vec<ShortId>,
     /// Whether `ids` lists the records to send or to skip.
-    pub mode: Mode,
+    pub mode: WantedMode,
 }
 
 /// How to interpret the ids in a [`Wanted`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mode {
+pub enum WantedMode {
     /// Send only the listed records. An unknown id means that its record has been replaced.
     Only,
     /// Send everything except the listed records, which are in key order.
@@ -111,7 +111,7 @@ pub struct Given {
     #[serde(deserialize_with = "list")]
     pub outlines: Vec<Outline>,
     /// The indexes of requested ids that were not found. If `resume` is set, this is empty for
-    /// [`Mode::Only`] and includes ids not yet reached for [`Mode::AllBut`].
+    /// [`WantedMode::Only`] and includes ids not yet reached for [`WantedMode::AllBut`].
     #[serde(deserialize_with = "list")]
     pub unknown: Vec<u32>,
     /// The key to continue from, if the frame filled up.

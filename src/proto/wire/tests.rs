@@ -129,7 +129,7 @@ fn a_list_that_would_take_far_more_memory_than_its_frame_is_rejected() {
     let error = decode::<Request>(&cut(LIST_ITEMS_MAX + 1)).unwrap_err();
     assert!(error.0.contains("more than 16384 items"), "{error}");
     // Nested lists cannot bypass the limit.
-    let wanted = |ids| Wanted { range: range.clone(), ids, mode: Mode::Only };
+    let wanted = |ids| Wanted { range: range.clone(), ids, mode: WantedMode::Only };
     let ids = vec![ShortId::default(); LIST_ITEMS_MAX - 1];
     let want = |ranges| encode(&Request::Want(vec![wanted(ids.clone()); ranges]));
     assert!(decode::<Request>(&want(ITEMS_MAX / LIST_ITEMS_MAX)).is_ok());

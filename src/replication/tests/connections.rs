@@ -1,7 +1,7 @@
 //! Tests which connections count, and when sessions take turns.
 
 use super::*;
-use crate::replication::connections::Connections;
+use crate::replication::connections::PeerConnections;
 use crate::replication::pacer::Pulse;
 
 const WAN: Duration = Duration::from_millis(50);
@@ -12,30 +12,30 @@ fn id(id: u128) -> NodeId {
 
 /// The connections of one node.
 struct View {
-    all: Connections,
+    all: PeerConnections,
     shared: Shared,
 }
 
 impl View {
     fn new() -> Self {
-        Self { all: Connections::default(), shared: replication(Arc::new(Hangs)).shared() }
+        Self { all: PeerConnections::default(), shared: replication(Arc::new(Hangs)).shared() }
     }
 
     /// Adds a connection whose peer has not reported yet.
-    fn open(&mut self, peer: Member, round_trip: Duration) -> Arc<Connection> {
+    fn open(&mut self, peer: Member, round_trip: Duration) -> Arc<PeerConnection> {
         let link = Arc::new(BrokenLink { peer, round_trip, closed: CancellationToken::new() });
         let connection = Arc::new(self.shared.connection(link, true));
         self.all.insert(connection.clone());
         connection
     }
 
-    fn connect(&mut self, peer: u128) -> Arc<Connection> {
+    fn connect(&mut self, peer: u128) -> Arc<PeerConnection> {
         let connection = self.open(member(peer), WAN);
         connection.pacer().first_report_arrived();
         connection
     }
 
-    fn begin_moving(&self, connection: &Connection) {
+    fn begin_moving(&self, connection: &PeerConnection) {
         connection.pacer().turn_granted(self.shared.clock.instant());
     }
 

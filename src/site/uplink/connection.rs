@@ -14,7 +14,7 @@ use crate::model::member::SyncReport;
 use crate::model::{Dot, Share, SiteScope, Timestamp};
 use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
 use crate::proto::context::{Context, Run};
-use crate::proto::reconcile::Tally;
+use crate::proto::reconcile::SessionTally;
 use crate::proto::site::{Difference, Farewell, HubResponse, SiteRequest, Welcome};
 use crate::site::pieces::Arriving;
 use crate::site::queue::KeyQueue;
@@ -78,7 +78,7 @@ pub struct Work {
     /// [`Link::received`] when the site last sent something.
     received_at_send: Option<u64>,
     // These count from the start of the session.
-    pub tally: Tally,
+    pub tally: SessionTally,
     pub bytes_sent: u64,
     pub bytes_received: u64,
 }

@@ -19,7 +19,7 @@ use super::connection::{Connection, Requests, Work};
 use crate::model::member::SyncReport;
 use crate::model::site::KeyRange;
 use crate::proto::context::{Context, Run, SITE_RUNS_MAX};
-use crate::proto::reconcile::{Replica as _, Tally};
+use crate::proto::reconcile::{Replica as _, SessionTally};
 use crate::proto::site::{Compared, Holding, HubResponse, Inventory, SiteRequest};
 use crate::site::LinkError;
 use crate::site::queue::KeyQueue;
@@ -80,7 +80,7 @@ impl Session<'_> {
         let orders = connection.change(|work| {
             (work.setback, work.postponed_size, work.has_missed) = (None, None, false);
             work.given = Context::default();
-            (work.tally, work.bytes_sent, work.bytes_received) = (Tally::default(), 0, 0);
+            (work.tally, work.bytes_sent, work.bytes_received) = (SessionTally::default(), 0, 0);
             std::mem::take(&mut work.orders)
         });
         let (written, mut claim) = store.site().begin_claim().await?;

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::check::{Check, REPAIR};
 use super::codec::{self, DECODE_BYTES_MAX};
 use super::{Group, scan_while};
-use crate::proto::digest::{ElementKey, Piece, ShortId, Sum};
+use crate::proto::digest::{BlockSum, ElementKey, ShortId, Sum};
 use crate::store::engine::{Engine, Family};
 use crate::store::read::digest::{KeyBounds, RangeSums, Tree, read_leaves};
 use crate::store::{Maintenance, Shared, StorageError, Store, WriteError, lock};
@@ -47,7 +47,7 @@ impl Span {
         engine: &dyn Engine,
         key: &ElementKey,
         start: &[u8],
-        leaves: &[Piece<RangeSums>],
+        leaves: &[BlockSum<RangeSums>],
     ) -> Result<bool, StorageError> {
         let actual = read_leaves(engine, key, (start, self.end.as_deref()))?;
         let inside =
@@ -94,7 +94,7 @@ impl SavedDigest {
     pub fn load(
         engine: &dyn Engine,
         key: &ElementKey,
-    ) -> Result<(Self, Vec<Piece<RangeSums>>), StorageError> {
+    ) -> Result<(Self, Vec<BlockSum<RangeSums>>), StorageError> {
         let mut saved = Self::default();
         let mut spans = Vec::new();
         let mut all = Vec::new();
@@ -124,7 +124,7 @@ impl SavedDigest {
         &self,
         engine: &dyn Engine,
         key: &ElementKey,
-        leaves: &[Piece<RangeSums>],
+        leaves: &[BlockSum<RangeSums>],
     ) -> Result<bool, StorageError> {
         let mut neighbours = self.spans.values().zip(self.spans.keys().skip(1));
         if !neighbours.all(|(span, next)| span.end.as_ref().is_some_and(|end| end <= next)) {
@@ -180,7 +180,11 @@ fn checksum(key: &ElementKey, start: &[u8], body: &[u8]) -> ShortId {
     key.element(start, blake3::hash(body).as_bytes()).short()
 }
 
-fn decode(key: &ElementKey, start: &[u8], value: &[u8]) -> Option<(Span, Vec<Piece<RangeSums>>)> {
+fn decode(
+    key: &ElementKey,
+    start: &[u8],
+    value: &[u8],
+) -> Option<(Span, Vec<BlockSum<RangeSums>>)> {
     let (body, _) =
         value.split_last_chunk().filter(|(body, sum)| **sum == checksum(key, start, body))?;
     let stored: Vec<StoredLeaf<bytes::Bytes>> =

@@ -9,7 +9,7 @@ use std::thread;
 use uuid::Uuid;
 
 use crate::model::Key;
-use crate::proto::digest::{Delta, Digest, Element, ElementKey, Piece, Sum, Total};
+use crate::proto::digest::{BlockSum, Delta, Digest, Element, ElementKey, Sum, Total};
 use crate::store::engine::{Engine, Family};
 use crate::store::families::stored::{self, Summary};
 use crate::store::{Counts, StorageError};
@@ -117,7 +117,7 @@ impl Tree {
     pub fn complete(
         engine: &dyn Engine,
         key: &ElementKey,
-        mut leaves: Vec<Piece<RangeSums>>,
+        mut leaves: Vec<BlockSum<RangeSums>>,
         gaps: &[KeyBounds<'_>],
     ) -> Result<Self, StorageError> {
         let readers = thread::available_parallelism().map_or(1, usize::from);
@@ -190,8 +190,8 @@ pub fn read_leaves(
     engine: &dyn Engine,
     key: &ElementKey,
     (from, to): KeyBounds<'_>,
-) -> Result<Vec<Piece<RangeSums>>, StorageError> {
-    let mut blocks = Vec::<Piece<RangeSums>>::new();
+) -> Result<Vec<BlockSum<RangeSums>>, StorageError> {
+    let mut blocks = Vec::<BlockSum<RangeSums>>::new();
     visit_headers(engine, from, to, |at, summary| {
         if blocks.is_empty() || key.place(at).level > 0 {
             blocks.push((at.into(), RangeSums::default()));

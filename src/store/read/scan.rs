@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use super::digest::{self, RangeSums};
 use crate::model::{Header, Key, Prefix, Record, Timestamp};
-use crate::proto::digest::{Piece, Place, ShortId, Sum};
-use crate::proto::reconcile::{Listed, Replica};
+use crate::proto::digest::{BlockSum, ShortId, Sum, TreePlace};
+use crate::proto::reconcile::{ListedRecord, Replica};
 use crate::store::families::stored::{Body, Stored};
 use crate::store::feed::Scope;
 use crate::store::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
@@ -282,7 +282,7 @@ impl Replica for Store {
         self.shared.tree().digest.root().all
     }
 
-    fn place(&self, key: &[u8]) -> Place {
+    fn place(&self, key: &[u8]) -> TreePlace {
         self.shared.tree().digest.place(key)
     }
 
@@ -303,7 +303,7 @@ impl Replica for Store {
         level: u8,
         from: &[u8],
         to: Option<&[u8]>,
-    ) -> Result<Vec<Piece>, StorageError> {
+    ) -> Result<Vec<BlockSum>, StorageError> {
         let tree = self.shared.tree();
         let pieces = tree.digest.pieces(level, from, to, &mut |from, to| {
             digest::leaf_sums(self.shared.engine.as_ref(), &tree.key, from, to)
@@ -315,12 +315,12 @@ impl Replica for Store {
         &self,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(ListedRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
         let element_key = self.shared.tree().element_key();
         digest::visit_headers(self.shared.engine.as_ref(), from, to, |key, summary| {
             let id: ShortId = element_key.element(key, &summary.header.hash()).short();
-            visit(Listed { key, id, bytes: summary.header.content.size() })
+            visit(ListedRecord { key, id, bytes: summary.header.content.size() })
         })
     }
 

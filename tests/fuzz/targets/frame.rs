@@ -13,8 +13,8 @@ use kvs::proto::digest::Sum;
 use kvs::proto::sketch::Sketch;
 use kvs::proto::wire::bulk::{self, Bulk, SessionMessage, WantedValue};
 use kvs::proto::wire::{
-    self, Child, CutRange, Given, Mode, Outline, Push, Pushed, Range, Request, Response, Wanted,
-    WireRecord,
+    self, BlockSummary, CutRange, Given, Outline, Push, Pushed, Range, Request, Response, Wanted,
+    WantedMode, WireRecord,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -251,7 +251,7 @@ fn requests() -> Vec<Request> {
         Request::Runs(context().runs().collect()),
         Request::Begin { report: super::session::report(3), root: Sum::default() },
         Request::Cut(vec![(range(None), 3), (range(Some(b"b")), 1)]),
-        Request::Want(vec![wanted(Mode::Only), wanted(Mode::AllBut)]),
+        Request::Want(vec![wanted(WantedMode::Only), wanted(WantedMode::AllBut)]),
         Request::Give(vec![record::sample(b"{}"), record::sample(&[7; 40])]),
         Request::End { report: super::session::report(4) },
         Request::Offer(vec![outline(), (outline().0, None)]),
@@ -262,7 +262,7 @@ fn requests() -> Vec<Request> {
 }
 
 fn responses() -> Vec<Response> {
-    let child = Child { short: 7, count: 300, low: [3; 16] };
+    let child = BlockSummary { short: 7, count: 300, low: [3; 16] };
     let children = vec![child.clone(), child];
     let records = vec![record::sample(b"{}")];
     let resume = Some(Bytes::from_static(b"app/y"));

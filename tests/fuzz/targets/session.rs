@@ -15,8 +15,8 @@ use kvs::proto::reconcile::{Initiator, Replica, Responder, SessionError, Session
 use kvs::proto::sketch::Sketch;
 use kvs::proto::wire::bulk::Bulk;
 use kvs::proto::wire::{
-    self, Child, CutRange, FRAME_BYTES_MAX, Given, Mode, Outline, Range, Request, Response, Wanted,
-    WireRecord,
+    self, BlockSummary, CutRange, FRAME_BYTES_MAX, Given, Outline, Range, Request, Response,
+    Wanted, WantedMode, WireRecord,
 };
 use kvs::store::engine::{Engine, Family};
 use kvs::store::layout::{self, Body, Stored};
@@ -432,7 +432,7 @@ fn any_record(script: &mut Script<'_>) -> WireRecord {
 fn change_request(script: &mut Script<'_>, request: &mut Request) {
     let wants = |script: &mut Script<'_>| {
         let wanted = |script: &mut Script<'_>| {
-            let mode = script.pick(&[Mode::Only, Mode::AllBut]);
+            let mode = script.pick(&[WantedMode::Only, WantedMode::AllBut]);
             Wanted { range: range(script), ids: ids(script), mode }
         };
         (0..script.byte() % 6).map(|_| wanted(script)).collect()
@@ -489,7 +489,7 @@ fn any_cut(script: &mut Script<'_>) -> CutRange {
     if script.byte().is_multiple_of(2) {
         return CutRange::Ids(ids(script));
     }
-    let child = |script: &mut Script<'_>| Child {
+    let child = |script: &mut Script<'_>| BlockSummary {
         short: script.number(4) as u32,
         count: script.number(8),
         low: [script.byte(); 16],

@@ -11,8 +11,8 @@ use kvs::model::{Content, Dot, Header, Timestamp};
 use kvs::proto::context::Run;
 use kvs::proto::digest::Sum;
 use kvs::proto::wire::{
-    self, Child, CutRange, Given, Mode, Push, PushAnswer, RUNS_MAX, Range, Request, Response,
-    Wanted, WireRecord,
+    self, BlockSummary, CutRange, Given, Push, PushAnswer, RUNS_MAX, Range, Request, Response,
+    Wanted, WantedMode, WireRecord,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
@@ -508,7 +508,7 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
             let answers = peer.ask(&[Request::Cut(vec![(range.clone(), level)])]).await;
             assert!(matches!(answers[0], Response::Pieces(_) | Response::Failed(_)), "{range:?}");
         }
-        for mode in [Mode::Only, Mode::AllBut] {
+        for mode in [WantedMode::Only, WantedMode::AllBut] {
             let ids = vec![kvs::proto::digest::ShortId::default(); 1000];
             let wanted = Wanted { range: range.clone(), ids, mode };
             let answers = peer.ask(&[Request::Want(vec![wanted.clone(), wanted])]).await;
@@ -545,7 +545,7 @@ async fn a_session_ends_when_a_member_lies() {
         let mut forged = record("forged/lie", b"good");
         forged.body = b"evil"[..].into();
         let given = |records, unknown| Given { records, unknown, ..Given::default() };
-        let child = Child { short: 1, count: u64::MAX, low: [7; 16] };
+        let child = BlockSummary { short: 1, count: u64::MAX, low: [7; 16] };
         let children =
             |level, count| CutRange::Children { level, children: vec![child.clone(); count] };
         let lie = match turn.fetch_add(1, Ordering::SeqCst) % 9 {

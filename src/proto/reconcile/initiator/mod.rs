@@ -12,17 +12,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::task::{Task, rest_of};
-use super::replica::{Fallible, Listed, Replica, SessionError, SessionLimits, Step};
+use self::task::{SessionTask, rest_of};
+use super::replica::{Fallible, ListedRecord, Replica, SessionError, SessionLimits, Step};
 use crate::model::member::Report;
 use crate::model::{Dot, Key, Record};
 use crate::proto::context::Context;
-use crate::proto::digest::{Piece, ShortId, Sum};
-use crate::proto::wire::{Child, CutRange, Given, Mode, Outline, Range, Request, Response, Wanted};
+use crate::proto::digest::{BlockSum, ShortId, Sum};
+use crate::proto::wire::{
+    BlockSummary, CutRange, Given, Outline, Range, Request, Response, Wanted, WantedMode,
+};
 
 /// Session statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct SessionTally {
     /// Requests sent.
     pub rounds: u64,
     /// Records sent to the responder.
@@ -55,16 +57,16 @@ enum Phase {
 #[derive(Debug)]
 pub struct Initiator {
     limits: SessionLimits,
-    tasks: Vec<Task>,
+    tasks: Vec<SessionTask>,
     /// The tasks behind the pending request, in request order. They are all of the same kind.
-    asked: Vec<Task>,
+    asked: Vec<SessionTask>,
     to_apply: Vec<(Key, Record)>,
     /// Received outlines that are waiting to be merged.
     outlines: Vec<Outline>,
     phase: Phase,
     /// Whether a request is in flight.
     waiting: bool,
-    tally: Tally,
+    tally: SessionTally,
     peer: Option<Report>,
     /// The responder's reason for not accepting records. Once this is set, the session only
     /// sends tombstones.
@@ -94,7 +96,7 @@ impl Initiator {
             outlines: Vec::new(),
             phase: Phase::Beginning,
             waiting: false,
-            tally: Tally::default(),
+            tally: SessionTally::default(),
             peer: None,
             paused: None,
             doubted: BTreeSet::new(),
@@ -105,7 +107,7 @@ impl Initiator {
 
     /// Returns the statistics so far. They remain valid after an error.
     #[must_use]
-    pub fn tally(&self) -> Tally {
+    pub fn tally(&self) -> SessionTally {
         self.tally
     }
 
@@ -230,12 +232,12 @@ impl Initiator {
     ) -> Fallible<(), R> {
         let few = self.limits.listed_max;
         if theirs == 0 {
-            self.tasks.push(Task::GiveAllBut(range, BTreeSet::new()));
+            self.tasks.push(SessionTask::GiveAllBut(range, BTreeSet::new()));
         } else if mine <= few || (level <= 1 && theirs > few) {
             self.want_others(replica, range)?;
         } else {
             // If the responder has few records there, it lists their ids regardless of the level.
-            self.tasks.push(Task::Cut(range, level.saturating_sub(1)));
+            self.tasks.push(SessionTask::Cut(range, level.saturating_sub(1)));
         }
         Ok(())
     }
@@ -243,10 +245,10 @@ impl Initiator {
     fn compare<R: Replica>(
         &mut self,
         replica: &R,
-        task: Task,
+        task: SessionTask,
         theirs: CutRange,
     ) -> Fallible<(), R> {
-        let Task::Cut(range, asked_level) = task else {
+        let SessionTask::Cut(range, asked_level) = task else {
             return Err(SessionError::unexpected());
         };
         match theirs {
@@ -279,18 +281,18 @@ impl Initiator {
         ids: Vec<ShortId>,
     ) -> Fallible<(), R> {
         let mut missing: BTreeSet<ShortId> = ids.iter().copied().collect();
-        let walk = &mut |listed: Listed<'_>| {
+        let walk = &mut |listed: ListedRecord<'_>| {
             missing.remove(&listed.id);
             ControlFlow::Continue(())
         };
         replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
         // Push this first so that it runs last. Incoming records may replace the ones we would
         // send.
-        self.tasks.push(Task::GiveAllBut(range.clone(), ids.into_iter().collect()));
+        self.tasks.push(SessionTask::GiveAllBut(range.clone(), ids.into_iter().collect()));
         if !missing.is_empty() {
             let ids = missing.into_iter().collect();
-            let wanted = Wanted { range, ids, mode: Mode::Only };
-            self.tasks.push(Task::Want { wanted, mine: Vec::new() });
+            let wanted = Wanted { range, ids, mode: WantedMode::Only };
+            self.tasks.push(SessionTask::Want { wanted, mine: Vec::new() });
         }
         Ok(())
     }
@@ -299,7 +301,7 @@ impl Initiator {
     fn receive_all<R: Replica>(
         &mut self,
         replica: &R,
-        asked: Vec<Task>,
+        asked: Vec<SessionTask>,
         given: Vec<Given>,
     ) -> Fallible<(), R> {
         if given.is_empty() || given.len() > asked.len() {
@@ -317,18 +319,23 @@ impl Initiator {
     }
 
     /// Handles the records for one range and queues any follow-up tasks.
-    fn receive<R: Replica>(&mut self, replica: &R, task: Task, given: Given) -> Fallible<(), R> {
-        let Task::Want { wanted, mine } = task else {
+    fn receive<R: Replica>(
+        &mut self,
+        replica: &R,
+        task: SessionTask,
+        given: Given,
+    ) -> Fallible<(), R> {
+        let SessionTask::Want { wanted, mine } = task else {
             return Err(SessionError::unexpected());
         };
         let (unknown, resume) = (given.unknown.clone(), given.resume.clone());
         // The ids only serve to filter local records, and computing them is expensive.
         let theirs = if mine.is_empty() { BTreeSet::new() } else { ids_of(replica, &given) };
         self.take(replica, given)?;
-        if wanted.mode == Mode::Only && (resume.is_some() || !unknown.is_empty()) {
+        if wanted.mode == WantedMode::Only && (resume.is_some() || !unknown.is_empty()) {
             // A requested record may have been replaced anywhere in the range. Asking by id again
             // could keep missing a key that changes constantly.
-            self.tasks.push(Task::WantOthers(wanted.range));
+            self.tasks.push(SessionTask::WantOthers(wanted.range));
             return Ok(());
         }
         // Keys from `resume` onward have not been compared yet.
@@ -342,7 +349,7 @@ impl Initiator {
             self.tasks.push(rest_of(&wanted, &mine, from));
         }
         if !keys.is_empty() {
-            self.tasks.push(Task::Give { keys, theirs });
+            self.tasks.push(SessionTask::Give { keys, theirs });
         }
         Ok(())
     }
@@ -361,7 +368,7 @@ impl Initiator {
             }
         }
         if !keys.is_empty() {
-            self.tasks.push(Task::Give { keys, theirs });
+            self.tasks.push(SessionTask::Give { keys, theirs });
         }
         self.outlines.extend(outlines);
         for record in records {
@@ -374,7 +381,7 @@ impl Initiator {
     /// the records that the responder sent.
     pub fn tell_absent(&mut self, keys: &[Key]) {
         for keys in keys.chunks(self.limits.ids_max) {
-            self.tasks.push(Task::Give { keys: keys.to_vec(), theirs: BTreeSet::new() });
+            self.tasks.push(SessionTask::Give { keys: keys.to_vec(), theirs: BTreeSet::new() });
         }
     }
 
@@ -406,8 +413,8 @@ impl Initiator {
         assert!(asked.len() <= limits.ranges_max, "a request asks for too many ranges");
         let ends = matches!(phase, Phase::Ending | Phase::Done(_));
         assert!(paused.is_none() || !ends, "a paused session must not end as whole");
-        let cuts = asked.iter().filter(|task| matches!(task, Task::Cut(..))).count();
-        let wants = asked.iter().filter(|task| matches!(task, Task::Want { .. })).count();
+        let cuts = asked.iter().filter(|task| matches!(task, SessionTask::Cut(..))).count();
+        let wants = asked.iter().filter(|task| matches!(task, SessionTask::Want { .. })).count();
         let is_alike = asked.len() <= 1 || cuts == asked.len() || wants == asked.len();
         assert!(is_alike, "a request mixes kinds of tasks");
         tasks.iter().chain(asked).for_each(|task| task.check_invariants(limits));
@@ -444,8 +451,8 @@ struct Differing {
 fn align<R: Replica>(
     replica: &R,
     range: &Range,
-    mine: &[Piece],
-    theirs: &[Child],
+    mine: &[BlockSum],
+    theirs: &[BlockSummary],
 ) -> Vec<Differing> {
     let names: Vec<u32> = mine.iter().map(|(start, _)| replica.place(start).short).collect();
     let mut differing = Vec::new();

@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 
-use super::task::{Sketched, Task};
+use super::task::{SessionTask, Sketched};
 use super::{Initiator, all_keys, lowest_level};
 use crate::model::Key;
-use crate::proto::digest::{Piece, ShortId};
+use crate::proto::digest::{BlockSum, ShortId};
 use crate::proto::list::LIST_ITEMS_MAX;
 use crate::proto::reconcile::replica::{
     Fallible, ListedRecords, Replica, SessionError, block_ids, sketch_of,
@@ -36,13 +36,13 @@ impl Initiator {
     pub(super) fn sketch_blocks<R: Replica>(&mut self, replica: &R) {
         // A level with n boundaries has n + 1 blocks.
         let level = lowest_level(replica, &all_keys(), self.limits.blocks_max - 1);
-        self.tasks.push(Task::Sketch { level, symbols: SYMBOLS_FIRST, tries: 1 });
+        self.tasks.push(SessionTask::Sketch { level, symbols: SYMBOLS_FIRST, tries: 1 });
     }
 
     /// Compares a range by cutting it.
     pub(super) fn cut<R: Replica>(&mut self, replica: &R, range: Range) {
         let level = self.cutting_level(replica, &range);
-        self.tasks.push(Task::Cut(range, level));
+        self.tasks.push(SessionTask::Cut(range, level));
     }
 
     fn cut_all<R: Replica>(&mut self, replica: &R) {
@@ -53,25 +53,28 @@ impl Initiator {
     pub(super) fn compare_sketched<R: Replica>(
         &mut self,
         replica: &R,
-        mut asked: Vec<Task>,
+        mut asked: Vec<SessionTask>,
         response: Response,
     ) -> Fallible<(), R> {
         match (asked.pop(), response) {
-            (Some(Task::Sketch { level, symbols, tries }), Response::Sketched(bytes)) => {
+            (Some(SessionTask::Sketch { level, symbols, tries }), Response::Sketched(bytes)) => {
                 let theirs = Sketch::decode(&bytes).filter(|theirs| theirs.symbols() == symbols);
                 let malformed = || SessionError::Malformed("invalid block sketch".to_owned());
                 self.compare_blocks(replica, level, tries, &theirs.ok_or_else(malformed)?)
             }
-            (Some(Task::Sketch { .. }), Response::Undecoded(_)) => {
+            (Some(SessionTask::Sketch { .. }), Response::Undecoded(_)) => {
                 self.cut_all(replica);
                 Ok(())
             }
-            (Some(Task::WantSketched(mut sketched)), Response::Undecoded(elements)) => {
+            (Some(SessionTask::WantSketched(mut sketched)), Response::Undecoded(elements)) => {
                 sketched.tries += 1;
                 let elements = at_most(elements, sketched.symbols);
                 self.want_sketched(replica, sketched, elements)
             }
-            (Some(Task::WantSketched(asked)), Response::Decoded { given, rest, lacking }) => {
+            (
+                Some(SessionTask::WantSketched(asked)),
+                Response::Decoded { given, rest, lacking },
+            ) => {
                 let lacking = lacking.into_iter().collect();
                 let Some(mine) = asked.listing.keys(&lacking) else {
                     // The sketch decoded to ids that don't exist here.
@@ -80,7 +83,7 @@ impl Initiator {
                 };
                 self.take_keys(replica, given, rest, mine)
             }
-            (Some(Task::WantKeys { keys, mine }), Response::Decoded { given, rest, .. })
+            (Some(SessionTask::WantKeys { keys, mine }), Response::Decoded { given, rest, .. })
                 if rest.len() < keys.len() =>
             {
                 self.take_keys(replica, given, rest, mine)
@@ -129,11 +132,11 @@ impl Initiator {
                 let symbols = Sketch::symbols_for(at_most(elements, theirs.symbols()));
                 if share < 8 && !is_finest {
                     let symbols = SYMBOLS_ESTIMATE;
-                    self.tasks.push(Task::Sketch { level: finer, symbols, tries: 1 });
+                    self.tasks.push(SessionTask::Sketch { level: finer, symbols, tries: 1 });
                 } else if tries == TRIES_MAX {
                     self.cut_all(replica);
                 } else if let Some(symbols) = symbols.filter(|_| share >= 2) {
-                    self.tasks.push(Task::Sketch { level, symbols, tries: tries + 1 });
+                    self.tasks.push(SessionTask::Sketch { level, symbols, tries: tries + 1 });
                 } else {
                     // Too many blocks differ.
                     let differing = vec![true; blocks.len()];
@@ -149,7 +152,7 @@ impl Initiator {
     fn sketch_ranges<R: Replica>(
         &mut self,
         replica: &R,
-        blocks: &[Piece],
+        blocks: &[BlockSum],
         differing: Vec<bool>,
         elements: u64,
     ) -> Fallible<(), R> {
@@ -205,7 +208,7 @@ impl Initiator {
                 self.want_others(replica, range)?;
             }
         } else {
-            self.tasks.push(Task::WantSketched(sketched));
+            self.tasks.push(SessionTask::WantSketched(sketched));
         }
         Ok(())
     }
@@ -219,7 +222,7 @@ impl Initiator {
         let ranges = sketched.ranges.clone();
         sketched.listing = ListedRecords::read(replica, &ranges).map_err(SessionError::Store)?;
         let sketch = sketched.listing.sketch(sketched.symbols).encode();
-        self.asked.push(Task::WantSketched(sketched));
+        self.asked.push(SessionTask::WantSketched(sketched));
         Ok(Request::WantSketched { ranges, sketch })
     }
 
@@ -237,10 +240,10 @@ impl Initiator {
         // Don't send a record until the responder's version of the same key has arrived.
         let (later, now) = mine.into_iter().partition(|key| rest.binary_search(key).is_ok());
         if !rest.is_empty() {
-            self.tasks.push(Task::WantKeys { keys: rest, mine: later });
+            self.tasks.push(SessionTask::WantKeys { keys: rest, mine: later });
         }
         if !now.is_empty() {
-            self.tasks.push(Task::Give { keys: now, theirs });
+            self.tasks.push(SessionTask::Give { keys: now, theirs });
         }
         Ok(())
     }

@@ -9,17 +9,17 @@ use super::Initiator;
 use crate::model::{Content, Key};
 use crate::proto::digest::ShortId;
 use crate::proto::reconcile::replica::{
-    Fallible, Listed, ListedRecords, Replica, SessionError, SessionLimits,
+    Fallible, ListedRecord, ListedRecords, Replica, SessionError, SessionLimits,
 };
 use crate::proto::sketch::SYMBOLS_MAX;
-use crate::proto::wire::{Mode, Outline, Range, Request, Wanted, WireRecord};
+use crate::proto::wire::{Outline, Range, Request, Wanted, WantedMode, WireRecord};
 
 /// The maximum number of id lists built at once.
 const LISTS_MAX: usize = 16;
 
 /// A step towards resolving a difference.
 #[derive(Clone, Debug)]
-pub(super) enum Task {
+pub(super) enum SessionTask {
     /// Ask the responder to split a range at the given level.
     Cut(Range, u8),
     /// Fetch records. If the ids in `wanted` are local, `mine` contains their keys in the same
@@ -57,7 +57,7 @@ pub(super) struct Sketched {
     pub(super) tries: u8,
 }
 
-impl Task {
+impl SessionTask {
     pub(super) fn check_invariants(&self, limits: &SessionLimits) {
         if let Self::WantSketched(Sketched { ranges, symbols, .. }) = self {
             let in_order = ranges.is_sorted_by(|a, b| a.to.as_ref().is_some_and(|to| *to < b.from));
@@ -65,8 +65,8 @@ impl Task {
             assert!((1..=SYMBOLS_MAX).contains(symbols), "invalid sketch size");
         }
         let Self::Want { wanted, mine } = self else { return };
-        if wanted.mode == Mode::Only {
-            assert!(mine.is_empty(), "`Mode::Only` must not list local keys");
+        if wanted.mode == WantedMode::Only {
+            assert!(mine.is_empty(), "`WantedMode::Only` must not list local keys");
         } else {
             assert_eq!(wanted.ids.len(), mine.len(), "each key needs one id");
             assert!(mine.len() <= limits.ids_max, "a want lists too many ids");
@@ -75,13 +75,13 @@ impl Task {
     }
 }
 
-/// Builds the task that resumes a [`Mode::AllBut`] request at `from`.
-pub(super) fn rest_of(wanted: &Wanted, mine: &[Key], from: Bytes) -> Task {
+/// Builds the task that resumes a [`WantedMode::AllBut`] request at `from`.
+pub(super) fn rest_of(wanted: &Wanted, mine: &[Key], from: Bytes) -> SessionTask {
     let done = mine.iter().take_while(|key| *key.as_bytes() < *from).count();
     let ids = wanted.ids.iter().skip(done).copied().collect();
     let mine = mine.iter().skip(done).cloned().collect();
     let range = Range { from, to: wanted.range.to.clone() };
-    Task::Want { wanted: Wanted { range, ids, mode: Mode::AllBut }, mine }
+    SessionTask::Want { wanted: Wanted { range, ids, mode: WantedMode::AllBut }, mine }
 }
 
 impl Initiator {
@@ -91,7 +91,7 @@ impl Initiator {
         let Self { tasks, limits, .. } = self;
         let mut mine: Vec<(Bytes, ShortId)> = Vec::new();
         let mut rest = None;
-        let walk = &mut |listed: Listed<'_>| {
+        let walk = &mut |listed: ListedRecord<'_>| {
             if mine.len() == limits.ids_max.saturating_mul(LISTS_MAX) {
                 rest = Some(Bytes::copy_from_slice(listed.key));
                 return ControlFlow::Break(());
@@ -106,7 +106,8 @@ impl Initiator {
         }
         let mut end = range.to;
         if let Some(from) = rest {
-            tasks.push(Task::WantOthers(Range { from: from.clone(), to: end.replace(from) }));
+            tasks
+                .push(SessionTask::WantOthers(Range { from: from.clone(), to: end.replace(from) }));
         }
         for (at, chunk) in chunks.iter().enumerate().rev() {
             let start = chunk.first().map(|(key, _)| key.clone());
@@ -115,8 +116,8 @@ impl Initiator {
             let ids = chunk.iter().map(|(_, id)| *id).collect();
             let mine =
                 chunk.iter().map(|(key, _)| Key::from_bytes(key)).collect::<Result<_, _>>()?;
-            let wanted = Wanted { range, ids, mode: Mode::AllBut };
-            tasks.push(Task::Want { wanted, mine });
+            let wanted = Wanted { range, ids, mode: WantedMode::AllBut };
+            tasks.push(SessionTask::Want { wanted, mine });
         }
         Ok(())
     }
@@ -126,35 +127,35 @@ impl Initiator {
         while let Some(task) = self.tasks.pop() {
             match task {
                 // A paused responder only accepts tombstones for values that it has.
-                Task::Offer(_) if self.paused.is_some() => {}
-                Task::GiveAllBut(_, ids) if self.paused.is_some() && ids.is_empty() => {}
-                Task::Cut(..) => return Ok(Some(self.ask_cut(task))),
-                Task::Want { .. } => return Ok(Some(self.ask_want(task))),
-                Task::Sketch { level, symbols, .. } => {
+                SessionTask::Offer(_) if self.paused.is_some() => {}
+                SessionTask::GiveAllBut(_, ids) if self.paused.is_some() && ids.is_empty() => {}
+                SessionTask::Cut(..) => return Ok(Some(self.ask_cut(task))),
+                SessionTask::Want { .. } => return Ok(Some(self.ask_want(task))),
+                SessionTask::Sketch { level, symbols, .. } => {
                     self.asked.push(task);
                     let symbols = u32::try_from(symbols).unwrap_or(u32::MAX);
                     return Ok(Some(Request::Sketch { level, symbols }));
                 }
-                Task::WantSketched(sketched) => {
+                SessionTask::WantSketched(sketched) => {
                     return self.ask_sketched(replica, sketched).map(Some);
                 }
-                Task::WantKeys { ref keys, .. } => {
+                SessionTask::WantKeys { ref keys, .. } => {
                     let request = Request::WantKeys(keys.clone());
                     self.asked.push(task);
                     return Ok(Some(request));
                 }
-                Task::Give { keys, theirs } => {
+                SessionTask::Give { keys, theirs } => {
                     if let Some(request) = self.give(replica, keys, theirs)? {
                         return Ok(Some(request));
                     }
                 }
-                Task::Offer(outlines) => {
+                SessionTask::Offer(outlines) => {
                     let headers = outlines.iter().filter(|(_, header)| header.is_some());
                     self.tally.records_sent += headers.count() as u64;
                     return Ok(Some(Request::Offer(outlines)));
                 }
-                Task::GiveAllBut(range, ids) => self.list_to_give(replica, range, ids)?,
-                Task::WantOthers(range) => {
+                SessionTask::GiveAllBut(range, ids) => self.list_to_give(replica, range, ids)?,
+                SessionTask::WantOthers(range) => {
                     self.want_others(replica, range)?;
                 }
             }
@@ -166,7 +167,7 @@ impl Initiator {
     /// can be sent while the previous batch is being merged. Handle the response after the merge.
     pub fn ask_ahead(&mut self) -> Option<Request> {
         let is_last = !self.waiting && self.to_apply.is_empty() && self.outlines.is_empty();
-        let want = self.tasks.pop_if(|task| is_last && matches!(task, Task::Want { .. }))?;
+        let want = self.tasks.pop_if(|task| is_last && matches!(task, SessionTask::Want { .. }))?;
         let request = self.ask_want(want);
         Some(self.under_way(request))
     }
@@ -180,13 +181,14 @@ impl Initiator {
     }
 
     /// Batches `first` and the cuts directly below it into one request.
-    fn ask_cut(&mut self, first: Task) -> Request {
+    fn ask_cut(&mut self, first: SessionTask) -> Request {
         self.tasks.push(first);
         let mut ranges = Vec::new();
         while ranges.len() < self.limits.ranges_max
-            && let Some(task @ Task::Cut(..)) = self.tasks.pop_if(|t| matches!(t, Task::Cut(..)))
+            && let Some(task @ SessionTask::Cut(..)) =
+                self.tasks.pop_if(|t| matches!(t, SessionTask::Cut(..)))
         {
-            if let Task::Cut(range, level) = &task {
+            if let SessionTask::Cut(range, level) = &task {
                 ranges.push((range.clone(), *level));
             }
             self.asked.push(task);
@@ -195,14 +197,14 @@ impl Initiator {
     }
 
     /// Batches `first` and the wants directly below it into one request.
-    fn ask_want(&mut self, first: Task) -> Request {
+    fn ask_want(&mut self, first: SessionTask) -> Request {
         self.tasks.push(first);
         let (mut all, mut ids) = (Vec::new(), 0);
         while all.len() < self.limits.ranges_max
             && ids < self.limits.ids_max
-            && let Some(task) = self.tasks.pop_if(|task| matches!(task, Task::Want { .. }))
+            && let Some(task) = self.tasks.pop_if(|task| matches!(task, SessionTask::Want { .. }))
         {
-            if let Task::Want { wanted, .. } = &task {
+            if let SessionTask::Want { wanted, .. } = &task {
                 ids += wanted.ids.len();
                 all.push(wanted.clone());
             }
@@ -265,15 +267,15 @@ impl Initiator {
         }
         keys.reverse();
         if !keys.is_empty() {
-            self.tasks.push(Task::Give { keys, theirs });
+            self.tasks.push(SessionTask::Give { keys, theirs });
         }
         if !seen.is_empty() {
             let (keys, dots) = seen.into_iter().unzip();
             self.doubted = dots;
-            self.tasks.push(Task::WantKeys { keys, mine: Vec::new() });
+            self.tasks.push(SessionTask::WantKeys { keys, mine: Vec::new() });
         }
         if !outlines.is_empty() {
-            self.tasks.push(Task::Offer(outlines));
+            self.tasks.push(SessionTask::Offer(outlines));
         }
         self.tally.records_sent += records.len() as u64;
         Ok((!records.is_empty()).then_some(Request::Give(records)))
@@ -288,7 +290,7 @@ impl Initiator {
     ) -> Fallible<(), R> {
         let (mut keys, mut rest) = (Vec::new(), None);
         let most = self.limits.ids_max;
-        let walk = &mut |listed: Listed<'_>| {
+        let walk = &mut |listed: ListedRecord<'_>| {
             if ids.contains(&listed.id) {
                 return ControlFlow::Continue(());
             }
@@ -301,10 +303,10 @@ impl Initiator {
         };
         replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
         if let Some(from) = rest {
-            self.tasks.push(Task::GiveAllBut(Range { from, to: range.to }, ids));
+            self.tasks.push(SessionTask::GiveAllBut(Range { from, to: range.to }, ids));
         }
         let keys = keys.into_iter().collect::<Result<_, _>>()?;
-        self.tasks.push(Task::Give { keys, theirs: BTreeSet::new() });
+        self.tasks.push(SessionTask::Give { keys, theirs: BTreeSet::new() });
         Ok(())
     }
 }

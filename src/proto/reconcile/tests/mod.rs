@@ -12,15 +12,17 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use super::{Initiator, Listed, Replica, Responder, SessionError, SessionLimits, Step, Tally};
+use super::{
+    Initiator, ListedRecord, Replica, Responder, SessionError, SessionLimits, SessionTally, Step,
+};
 use crate::model::member::Report;
 use crate::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
 use crate::proto::context::Context;
-use crate::proto::digest::{Digest, Element, ElementKey, Piece, Place, ShortId, Sum};
+use crate::proto::digest::{BlockSum, Digest, Element, ElementKey, ShortId, Sum, TreePlace};
 use crate::proto::wire::{
-    self, Given, Mode, Outline, Range, Request, Response, Wanted, WireRecord,
+    self, Given, Outline, Range, Request, Response, Wanted, WantedMode, WireRecord,
 };
 
 const TINY: SessionLimits = SessionLimits {
@@ -150,7 +152,7 @@ impl Replica for Map {
     fn root(&self) -> Sum {
         self.digest.root()
     }
-    fn place(&self, key: &[u8]) -> Place {
+    fn place(&self, key: &[u8]) -> TreePlace {
         self.digest.place(key)
     }
     fn height(&self) -> u8 {
@@ -162,18 +164,23 @@ impl Replica for Map {
     fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, Infallible> {
         self.digest.sum(from, to, &mut |from, to| Ok(self.naive(from, to)))
     }
-    fn pieces(&self, level: u8, from: &[u8], to: Option<&[u8]>) -> Result<Vec<Piece>, Infallible> {
+    fn pieces(
+        &self,
+        level: u8,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Vec<BlockSum>, Infallible> {
         self.digest.pieces(level, from, to, &mut |from, to| Ok(self.naive(from, to)))
     }
     fn list(
         &self,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(ListedRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), Infallible> {
         for (key, element, bytes) in self.inside(from, to) {
             let id = element.short();
-            let listed = Listed { key: key.as_bytes(), id, bytes: *bytes };
+            let listed = ListedRecord { key: key.as_bytes(), id, bytes: *bytes };
             if visit(listed) == ControlFlow::Break(()) {
                 break;
             }
@@ -196,7 +203,7 @@ impl Replica for Map {
 struct Traffic {
     bytes: usize,
     rounds: u64,
-    tally: Tally,
+    tally: SessionTally,
 }
 
 /// Assumes that the responder has let nothing go. `store::tests::rules` covers the other case.
@@ -598,7 +605,7 @@ fn a_value_that_the_initiator_has_seen_is_only_outlined() {
     let responder = Responder { seen: Arc::new(context), ..responder(&map) };
 
     let range = Range { from: Bytes::new(), to: None };
-    let by_range = Request::Want(vec![Wanted { range, ids: Vec::new(), mode: Mode::AllBut }]);
+    let by_range = Request::Want(vec![Wanted { range, ids: Vec::new(), mode: WantedMode::AllBut }]);
     let Ok(Step::Send(Response::Given(given))) = responder.respond(by_range, &map) else {
         panic!("no records")
     };

@@ -9,13 +9,13 @@ use std::time::Duration;
 use crate::model::member::KnownMember;
 use crate::model::{Member, MemberState, NodeId, Timestamp};
 
-pub(super) struct Roster {
+pub(super) struct Attendance {
     rows: BTreeMap<NodeId, KnownMember>,
     /// The monotonic time of the latest update.
     updated: Duration,
 }
 
-impl Roster {
+impl Attendance {
     /// Restores the absences saved by the previous run.
     pub(super) fn new(known: &[KnownMember]) -> Self {
         let away = known.iter().filter(|row| !row.state.is_up());
@@ -86,39 +86,39 @@ mod tests {
     /// Updates a single member. Returns its state and date, or `None` once it is forgotten after
     /// 100 s.
     fn step(
-        roster: &mut Roster,
+        attendance: &mut Attendance,
         state: MemberState,
         seconds: u64,
         wall: u64,
     ) -> Option<(MemberState, u64)> {
         let member = crate::gossip::tests::member(2, ([10, 0, 0, 2], 1).into());
         let (id, now) = (member.id, Duration::from_secs(seconds));
-        roster.update(vec![(member, state)], now, Timestamp::saturating(wall));
-        let forgotten = roster.forget(Duration::from_secs(100));
-        assert_eq!(forgotten.len() + roster.known().len(), 1);
-        roster.members().pop().map(|(_, state)| (state, roster.since()[&id].micros()))
+        attendance.update(vec![(member, state)], now, Timestamp::saturating(wall));
+        let forgotten = attendance.forget(Duration::from_secs(100));
+        assert_eq!(forgotten.len() + attendance.known().len(), 1);
+        attendance.members().pop().map(|(_, state)| (state, attendance.since()[&id].micros()))
     }
 
     #[test]
     fn only_an_unbroken_absence_counts_whatever_the_wall_clock_shows() {
-        let roster = &mut Roster::new(&[]);
-        assert_eq!(step(roster, Alive, 0, 1), Some((Alive, 1)));
-        assert_eq!(step(roster, Alive, 500, 2), Some((Alive, 1)));
-        assert_eq!(step(roster, Down, 1000, 3), Some((Down, 3)));
-        assert_eq!(step(roster, Down, 1099, u64::MAX), Some((Down, 3)));
-        assert_eq!(step(roster, Alive, 1100, 4), Some((Alive, 4)));
-        assert_eq!(step(roster, Down, 1101, 5), Some((Down, 5)));
-        assert_eq!(step(roster, Down, 1200, 6), Some((Down, 5)));
-        assert_eq!(step(roster, Down, 1202, 0), None);
+        let attendance = &mut Attendance::new(&[]);
+        assert_eq!(step(attendance, Alive, 0, 1), Some((Alive, 1)));
+        assert_eq!(step(attendance, Alive, 500, 2), Some((Alive, 1)));
+        assert_eq!(step(attendance, Down, 1000, 3), Some((Down, 3)));
+        assert_eq!(step(attendance, Down, 1099, u64::MAX), Some((Down, 3)));
+        assert_eq!(step(attendance, Alive, 1100, 4), Some((Alive, 4)));
+        assert_eq!(step(attendance, Down, 1101, 5), Some((Down, 5)));
+        assert_eq!(step(attendance, Down, 1200, 6), Some((Down, 5)));
+        assert_eq!(step(attendance, Down, 1202, 0), None);
     }
 
     #[test]
     fn an_absence_continues_after_a_restart() {
-        let roster = &mut Roster::new(&[]);
-        step(roster, Stopped, 0, 1);
-        step(roster, Stopped, 60, 2);
-        let roster = &mut Roster::new(&roster.known());
-        assert_eq!(step(roster, Down, 39, u64::MAX), Some((Stopped, 1)));
-        assert_eq!(step(roster, Down, 41, 3), None);
+        let attendance = &mut Attendance::new(&[]);
+        step(attendance, Stopped, 0, 1);
+        step(attendance, Stopped, 60, 2);
+        let attendance = &mut Attendance::new(&attendance.known());
+        assert_eq!(step(attendance, Down, 39, u64::MAX), Some((Stopped, 1)));
+        assert_eq!(step(attendance, Down, 41, 3), None);
     }
 }
