@@ -36,7 +36,8 @@ impl Attendance {
             let before = self.rows.get(&row.member.id);
             match before.filter(|before| before.member.started_at == row.member.started_at) {
                 Some(before) if !before.state.is_up() && !state.is_up() => {
-                    (row.since, row.away) = (before.since, before.away.saturating_add(passed));
+                    row.since = before.since;
+                    row.away = before.away.saturating_add(passed);
                     // The protocol forgets a clean shutdown after a day or a restart, so preserve
                     // it here.
                     if state == MemberState::Down {
@@ -72,7 +73,8 @@ impl Attendance {
         let mut known: Vec<_> = self.rows.values().cloned().collect();
         // A passing suspicion is not worth a write to disk.
         for row in known.iter_mut().filter(|row| row.state.is_up()) {
-            (row.state, row.since) = (MemberState::Alive, Timestamp::ZERO);
+            row.state = MemberState::Alive;
+            row.since = Timestamp::ZERO;
         }
         known
     }
@@ -92,7 +94,8 @@ mod tests {
         wall: u64,
     ) -> Option<(MemberState, u64)> {
         let member = crate::gossip::tests::member(2, ([10, 0, 0, 2], 1).into());
-        let (id, now) = (member.id, Duration::from_secs(seconds));
+        let id = member.id;
+        let now = Duration::from_secs(seconds);
         attendance.update(vec![(member, state)], now, Timestamp::saturating(wall));
         let forgotten = attendance.forget(Duration::from_secs(100));
         assert_eq!(forgotten.len() + attendance.known().len(), 1);

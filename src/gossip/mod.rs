@@ -77,7 +77,8 @@ impl Gossip {
         let period = self.settings.probe_period;
         let attendance = Attendance::new(&self.known.borrow());
         let known: Vec<_> = self.known.borrow().iter().map(|known| known.member.clone()).collect();
-        let (me, rng) = (self.me.clone(), self.clock.rng());
+        let me = self.me.clone();
+        let rng = self.clock.rng();
         let machine = match Membership::new(me, incarnation, period, &known, rng) {
             Ok(machine) => machine,
             Err(error) => {

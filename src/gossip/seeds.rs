@@ -158,8 +158,9 @@ impl Seeds {
     }
 
     fn count_attempts(&mut self, at: &[SocketAddr]) {
-        let is_tried = |seed: &&mut Seed| seed.addresses.iter().any(|it| at.contains(it));
-        for seed in self.all.iter_mut().filter(is_tried) {
+        for seed in
+            self.all.iter_mut().filter(|seed| seed.addresses.iter().any(|it| at.contains(it)))
+        {
             seed.attempts = seed.attempts.saturating_add(1);
             if seed.locked_for == 1 {
                 seed.problem = None;
@@ -221,16 +222,22 @@ impl Seeds {
 
     /// Returns the status of every seed other than this node.
     pub(super) fn answers(&self) -> Vec<SeedAnswer> {
-        let answer = |seed: &Seed| {
+        let mut answers = Vec::new();
+        for seed in &self.all {
             let mut addresses = seed.addresses.clone();
             // A name like `localhost` resolves to both an IPv4 and an IPv6 address for the same
             // node.
             addresses.retain(|address| address.is_ipv4() == self.own.is_ipv4());
-            let is_other = !seed.names_own || !addresses.is_empty();
-            let (error, is_locked) = (seed.error(), seed.locked_for > 0);
-            is_other.then(|| SeedAnswer { seed: seed.text.clone(), addresses, error, is_locked })
-        };
-        self.all.iter().filter_map(answer).collect()
+            if !seed.names_own || !addresses.is_empty() {
+                answers.push(SeedAnswer {
+                    seed: seed.text.clone(),
+                    addresses,
+                    error: seed.error(),
+                    is_locked: seed.locked_for > 0,
+                });
+            }
+        }
+        answers
     }
 }
 

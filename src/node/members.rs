@@ -102,17 +102,22 @@ pub(super) fn log_changes(
     state: &Handles,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + use<> {
-    let (config, clock, metrics) =
-        (state.config.clone(), state.clock.clone(), state.metrics.clone());
-    let (members, peers) = (state.members.clone(), state.peers.clone());
-    let (me, seeds) = (state.me.id, state.seeds.clone());
+    let config = state.config.clone();
+    let clock = state.clock.clone();
+    let metrics = state.metrics.clone();
+    let members = state.members.clone();
+    let peers = state.peers.clone();
+    let me = state.me.id;
+    let seeds = state.seeds.clone();
     let store = state.store.clone();
     async move {
         let mut logged = Logged::default();
         let period = config.gossip.probe_period.clamp(POLL_MIN, POLL_MAX);
         while stop.run_until_cancelled(clock.tick(period)).await.is_some() {
-            let (now, drift_max) = (clock.instant(), config.sync.clock_drift_max);
-            let (mut others, peers) = (members.borrow().clone(), peers.borrow().clone());
+            let now = clock.instant();
+            let drift_max = config.sync.clock_drift_max;
+            let mut others = members.borrow().clone();
+            let peers = peers.borrow().clone();
             others.retain(|(member, _)| member.id != me);
             logged.members.retain(|id, _| others.iter().any(|(member, _)| member.id == *id));
 
@@ -161,15 +166,14 @@ impl Logged {
         if !is_new && last.state == state && !restarted {
             return None;
         }
-        let too_soon = |at: Instant| now.saturating_duration_since(at) < LOG_INTERVAL;
-        if last.logged_at.is_some_and(too_soon) {
+        if last.logged_at.is_some_and(|at| now.saturating_duration_since(at) < LOG_INTERVAL) {
             return None;
         }
         let who = format!("member {name} ({id}) at {gossip}");
         let lasted = last.since.map(|since| now.saturating_duration_since(since).as_secs());
         let lasted = |of: &str| lasted.map(|s| format!("; it was {of} for {s} s"));
-        let (was_up, was_away) =
-            (lasted("up").unwrap_or_default(), lasted("away").unwrap_or_default());
+        let was_up = lasted("up").unwrap_or_default();
+        let was_away = lasted("away").unwrap_or_default();
         let line = match (state, last.state) {
             (Alive, _) if is_new => LogLine::Info(format!("{who} is up")),
             // This member was saved by a previous run and hasn't been heard from since.
@@ -179,8 +183,10 @@ impl Logged {
             (Stopped, _) => LogLine::Info(format!("{who} has stopped cleanly{was_up}")),
             (Down, _) => LogLine::Warn(format!("{who} is down: not responding{was_up}")),
         };
-        (last.state, last.started_at) = (state, *started_at);
-        (last.since, last.logged_at) = (Some(now), Some(now));
+        last.state = state;
+        last.started_at = *started_at;
+        last.since = Some(now);
+        last.logged_at = Some(now);
         Some(line)
     }
 
@@ -204,7 +210,8 @@ impl Logged {
             return None;
         }
         last.is_skewed = is_skewed;
-        let (name, id) = (&member.name, &member.id);
+        let name = &member.name;
+        let id = &member.id;
         if !is_skewed {
             let text = format!("the clock of member {name} ({id}) agrees with this node's again");
             return Some(LogLine::Info(text));
@@ -226,17 +233,17 @@ impl Logged {
     ) -> Option<LogLine> {
         if !alone || seeds.is_empty() {
             self.alone_since = None;
-            let was_said = self.alone_logged_at.take().is_some();
-            return was_said.then(|| LogLine::Info("this node is no longer alone".to_owned()));
+            // Without a warning, there is nothing to take back.
+            self.alone_logged_at.take()?;
+            return Some(LogLine::Info("this node is no longer alone".to_owned()));
         }
         let since = *self.alone_since.get_or_insert(now);
-        let is_due = |at: Instant, wait| now.saturating_duration_since(at) >= wait;
-        let said = self.alone_logged_at.is_some_and(|at| !is_due(at, ALONE_LOG_INTERVAL));
+        let said = self.alone_logged_at.is_some_and(|at| now - at < ALONE_LOG_INTERVAL);
         let silent = seeds.iter().filter_map(|answer| {
             answer.error.as_ref().map(|error| format!("{} ({error})", answer.seed))
         });
         let silent: Vec<_> = silent.collect();
-        if said || !is_due(since, alone_max) || silent.is_empty() {
+        if said || now - since < alone_max || silent.is_empty() {
             return None;
         }
         self.alone_logged_at = Some(now);
@@ -306,7 +313,8 @@ mod tests {
     #[test]
     fn clock_skew_and_recovery_are_logged_once() {
         let mut logged = Logged::default();
-        let (n2, most) = (member(1), Duration::from_secs(60));
+        let n2 = member(1);
+        let most = Duration::from_secs(60);
         logged.changed(&n2, Alive, Clock::system().instant());
         let mut say = |skew| text(logged.skewed(&n2, skew, most));
         assert_eq!(say(Some(59_000)), "");

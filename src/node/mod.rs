@@ -144,7 +144,8 @@ async fn serve(
     has_announced: &Arc<AtomicBool>,
 ) -> Result<End, NodeError> {
     let config = &Arc::new(config);
-    let (clock, metrics) = (Clock::system(), Metrics::new());
+    let clock = Clock::system();
+    let metrics = Metrics::new();
     let https = Https::open(config, &clock)
         .map_err(|error| NodeError::Start(format!("http.tls: {error}")))?;
     let data_dir = pin_data_dir(&config.node.data_dir)?;
@@ -178,9 +179,11 @@ async fn serve(
     let syncing =
         watch::Sender::new(sockets.is_some() && has_sources && !store.sessions().is_filled());
     let (quorum, runner) = Quorum::new(&store, &me, config, &clock, &metrics, syncing.subscribe());
-    // A site drops the runner here, or its handle would keep the store open at shutdown.
-    if let Some(runner) = join.is_none().then_some(runner) {
+    if join.is_none() {
         start(&mut parts, "the quorum", |stop| runner.run(stop));
+    } else {
+        // Its handle would keep a site's store open at shutdown.
+        drop(runner);
     }
     // This describes a standalone node until `start_cluster` or `start_site` connects the rest.
     let mut state = Handles {
@@ -193,7 +196,8 @@ async fn serve(
     };
     let (forward, forwarded) = mpsc::channel(FORWARDED_MAX);
     if let Some(sockets) = sockets {
-        let (members, left) = (members.clone(), left.clone());
+        let members = members.clone();
+        let left = left.clone();
         let endpoint =
             start_cluster(&mut state, sockets, members, syncing, requests, left, &mut parts)?;
         start_hub(&mut state, &endpoint, forward, &mut parts);
@@ -202,7 +206,8 @@ async fn serve(
     } else {
         tokio::spawn(sync_without_peers(requests));
     }
-    let (syncing, waits_for) = (state.syncing.clone(), state.waits_for.clone());
+    let syncing = state.syncing.clone();
+    let waits_for = state.waits_for.clone();
     start(&mut parts, "the HTTP server", |stop| async move {
         let ops = Ops::new(state, stop.clone());
         let sites = http::serve_sites(forwarded, Arc::clone(&ops), stop.clone());
@@ -251,7 +256,8 @@ fn bad_data_dir(dir: &Path, why: &str) -> NodeError {
     let dir = dir.display();
     // RocksDB's errors have no kind for this.
     let advice = if why.contains("Permission denied") {
-        let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+        let user = geteuid().as_raw();
+        let group = getegid().as_raw();
         format!("; give it to the user that runs kvs with `sudo chown -R {user}:{group} {dir}`")
     } else {
         String::new()
@@ -290,7 +296,7 @@ fn open_store(
             feed_bytes_max: config.storage.feed_bytes_max as u64,
             superseded_bytes_max: config.storage.superseded_bytes_max as u64,
             free_bytes_min: config.storage.free_bytes_min,
-            boot: (!sync).then(|| process::boot_id(clock)),
+            boot: if sync { None } else { Some(process::boot_id(clock)) },
             recent_bytes_max: cache_bytes,
             // A standalone node never compares digests, so any key will do.
             digest_key: digest_key.unwrap_or_default(),
@@ -372,7 +378,8 @@ fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<Runnin
     start(&mut parts, "the revocation cleanup", |stop| {
         chores::forget_revocations(config.clone(), store.clone(), stop)
     });
-    let (config, clock) = (Arc::clone(config), clock.clone());
+    let config = Arc::clone(config);
+    let clock = clock.clone();
     start(&mut parts, "the backups", |stop| chores::back_up(config, store.clone(), clock, stop));
     parts
 }
@@ -460,7 +467,9 @@ fn start_cluster(
         waits_for: watch::Sender::default(),
     };
 
-    let (store, sync, clock) = (store.clone(), state.sync.clone(), clock.clone());
+    let store = store.clone();
+    let sync = state.sync.clone();
+    let clock = clock.clone();
     let (leave, leave_requests) = mpsc::channel(1);
     state.leave = leave;
     state.peers = replication.peers.subscribe();

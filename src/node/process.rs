@@ -71,13 +71,14 @@ pub(super) fn share_descriptors(limits: &mut LimitsConfig) -> Result<u32, NodeEr
 /// Allocates about a third of the descriptors to data files and the rest to connections.
 fn share(limit: u64, limits: &mut LimitsConfig) -> Result<u32, NodeError> {
     let needed = OTHER_FILES + DATA_FILES_MIN + CONNECTIONS_MIN;
-    let Some(rest) = limit.checked_sub(OTHER_FILES).filter(|_| limit >= needed) else {
+    if limit < needed {
         let text = format!(
             "this process can only open {limit} files, but a node needs {needed}; raise the limit \
              (`ulimit -n`, systemd's LimitNOFILE or Docker's `--ulimit nofile`)"
         );
         return Err(NodeError::System(io::Error::other(text)));
-    };
+    }
+    let rest = limit - OTHER_FILES;
     let data_files = (rest / 3).clamp(DATA_FILES_MIN, DATA_FILES_MAX);
     let connections = usize::try_from(rest - data_files).unwrap_or(usize::MAX);
     let connections = connections.min(limits.connections_max);

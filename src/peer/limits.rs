@@ -95,13 +95,19 @@ pub(super) struct Handshake {
 
 impl Handshakes {
     pub(super) fn for_members() -> Self {
-        let (max, per_address_max) = (HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX);
-        Self { addresses: Arc::default(), max, per_address_max }
+        Self {
+            addresses: Arc::default(),
+            max: HANDSHAKES_MAX,
+            per_address_max: HANDSHAKES_PER_ADDRESS_MAX,
+        }
     }
 
     pub(super) fn for_sites() -> Self {
-        let (max, per_address_max) = (SITE_HANDSHAKES_MAX, SITE_HANDSHAKES_PER_ADDRESS_MAX);
-        Self { addresses: Arc::default(), max, per_address_max }
+        Self {
+            addresses: Arc::default(),
+            max: SITE_HANDSHAKES_MAX,
+            per_address_max: SITE_HANDSHAKES_PER_ADDRESS_MAX,
+        }
     }
 
     fn addresses(&self) -> MutexGuard<'_, Vec<IpAddr>> {

@@ -148,14 +148,20 @@ fn connection_error(error: &std::io::Error) -> Option<&ConnectionError> {
 pub(super) fn turned_away(error: &ConnectionError) -> Option<PeerError> {
     let ConnectionError::ApplicationClosed(close) = error else { return None };
     let said = printable(&String::from_utf8_lossy(&close.reason));
-    (close.error_code == Reason::Site.code().into()).then_some(PeerError::Rejected(said))
+    if close.error_code == Reason::Site.code().into() {
+        Some(PeerError::Rejected(said))
+    } else {
+        None
+    }
 }
 
 /// Sanitizes text from a peer by truncating it and replacing control characters.
 #[must_use]
 pub fn printable(text: &str) -> String {
-    let shown = |c: char| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c };
-    text.chars().take(QUOTED_CHARS_MAX).map(shown).collect()
+    text.chars()
+        .take(QUOTED_CHARS_MAX)
+        .map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c })
+        .collect()
 }
 
 /// Counts every rejection, and logs as many as a [`LogWindow`] admits.

@@ -160,7 +160,7 @@ impl Context {
     fn unlike(&self, theirs: &Sums) -> impl Iterator<Item = RangeInclusive<u128>> {
         let theirs = theirs.0.iter().map(Some).chain(std::iter::repeat(None));
         let pairs = buckets().zip(theirs);
-        pairs.filter_map(|(bucket, sum)| (sum != Some(&self.sum(&bucket))).then_some(bucket))
+        pairs.filter(|(bucket, sum)| *sum != Some(&self.sum(bucket))).map(|(bucket, _)| bucket)
     }
 
     /// Hashes a bucket to a full 64 bits. A collision would lose data, because writes that the peer
@@ -197,7 +197,8 @@ impl FromIterator<Run> for Context {
 }
 
 fn run(numbers: &RangeInclusive<u128>) -> Option<Run> {
-    let ([actor, first], [_, last]) = (halves(*numbers.start()), halves(*numbers.end()));
+    let [actor, first] = halves(*numbers.start());
+    let [_, last] = halves(*numbers.end());
     Some(Run(Dot { actor, counter: NonZeroU64::new(first)? }, last))
 }
 
@@ -244,8 +245,10 @@ mod tests {
     proptest! {
         #[test]
         fn a_context_is_a_set_of_dots(a in any_dots(), b in any_dots(), other in any_dot()) {
-            let (plain_a, plain_b) = (BTreeSet::from_iter(&a), BTreeSet::from_iter(&b));
-            let (mut united, of_b) = (context(&a), context(&b));
+            let plain_a = BTreeSet::from_iter(&a);
+            let plain_b = BTreeSet::from_iter(&b);
+            let mut united = context(&a);
+            let of_b = context(&b);
             prop_assert_eq!(united == of_b, plain_a == plain_b);
             let only_a: Vec<_> = plain_a.difference(&plain_b).map(|dot| **dot).collect();
             prop_assert_eq!(united.without(&of_b), context(&only_a));
@@ -260,7 +263,8 @@ mod tests {
 
         #[test]
         fn two_nodes_learn_each_others_context(a in any_dots(), b in any_dots()) {
-            let (a, b) = (context(&a), context(&b));
+            let a = context(&a);
+            let b = context(&b);
             let mut learnt = a.shared(&b.sums());
             learnt.extend(b.difference(&a.sums()));
             prop_assert_eq!(&learnt, &b);

@@ -104,7 +104,8 @@ impl<S: Total> Digest<S> {
         &'a self,
         from: &[u8],
     ) -> impl Iterator<Item = (&'a [u8], &'a S)> + use<'a, S> {
-        let whole = (self.levels.is_empty() && from.is_empty()).then_some((&[][..], &self.root));
+        let is_one_block = self.levels.is_empty() && from.is_empty();
+        let whole = if is_one_block { Some((&[][..], &self.root)) } else { None };
         let onward = (Bound::Included(from), Bound::Unbounded);
         let leaves = self.levels.first().map(|blocks| blocks.range::<[u8], _>(onward));
         leaves.into_iter().flatten().map(|(start, sum)| (&**start, sum)).chain(whole)

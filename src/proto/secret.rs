@@ -39,7 +39,8 @@ impl Secret {
     /// Creates the secrets for a new cluster from 64 random bytes.
     #[must_use]
     pub fn from_entropy(bytes: [u8; 64]) -> Self {
-        let (mut gossip_key, mut secret) = ([0; 32], [0; 32]);
+        let mut gossip_key = [0; 32];
+        let mut secret = [0; 32];
         let (first, second) = bytes.split_at(32);
         gossip_key.copy_from_slice(first);
         secret.copy_from_slice(second);
@@ -74,8 +75,8 @@ impl Secret {
     /// Renders the secret file, including an explanatory comment.
     #[must_use]
     pub fn to_text(&self) -> String {
-        let (gossip_key, secret) =
-            (STANDARD.encode(self.gossip_key.0), STANDARD.encode(self.secret));
+        let gossip_key = STANDARD.encode(self.gossip_key.0);
+        let secret = STANDARD.encode(self.secret);
         format!(
             "{COMMENT}format = {FORMAT}\ngossip_key = \"{gossip_key}\"\nsecret = \"{secret}\"\n"
         )

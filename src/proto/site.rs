@@ -92,7 +92,7 @@ impl Join {
         let join = Self { secret, ..wire::decode(public).ok()? };
         Member::check_name(&join.name).ok()?;
         SiteNumber::of_node(join.id)?;
-        blake3::hash(public).as_bytes().starts_with(check).then_some(join)
+        if blake3::hash(public).as_bytes().starts_with(check) { Some(join) } else { None }
     }
 
     /// The key of the site's own digest. No other node knows it, so none can unbalance the tree.

@@ -83,7 +83,9 @@ impl Sketch {
 
     /// Updates the symbols that cover `id` and calls `changed` with each index.
     fn change(&mut self, id: u64, count: i64, changed: &mut dyn FnMut(usize)) {
-        let (check, mut place, mut state) = (check(id), 0, id);
+        let check = check(id);
+        let mut place = 0;
+        let mut state = id;
         while let Some(symbol) = self.0.get_mut(place) {
             symbol.change(id, check, count);
             changed(place);
@@ -100,7 +102,8 @@ impl Sketch {
             mine.change(theirs.ids, theirs.checks, -theirs.count);
         }
         let estimated = estimate(&self.0);
-        let (mut difference, mut places) = (SetDifference::default(), Vec::new());
+        let mut difference = SetDifference::default();
+        let mut places = Vec::new();
         places.extend(0..self.0.len());
         // Each decoded element permanently empties a symbol, which bounds the loop.
         let mut left = self.0.len();
@@ -151,10 +154,11 @@ impl Sketch {
             bytes = rest;
             let place = i64::try_from(symbols.len()).ok()?;
             let count = take_number(&mut bytes)? + expected(total, place);
-            let (ids, checks) = (u64::from_le_bytes(*ids), u32::from_le_bytes(*checks));
+            let ids = u64::from_le_bytes(*ids);
+            let checks = u32::from_le_bytes(*checks);
             symbols.push(Symbol { ids, checks, count });
         }
-        (!symbols.is_empty()).then_some(Self(symbols))
+        if symbols.is_empty() { None } else { Some(Self(symbols)) }
     }
 }
 
@@ -190,7 +194,8 @@ fn expected(total: i64, place: i64) -> i64 {
 /// Estimates the size of a difference from the variance of its symbol counts.
 fn estimate(symbols: &[Symbol]) -> u64 {
     let net = symbols.first().map_or(0, |symbol| symbol.count);
-    let (mut sum, mut places) = (0_u128, 0_u128);
+    let mut sum = 0_u128;
+    let mut places = 0_u128;
     for (place, symbol) in (0..).zip(symbols).skip(1) {
         let strays = i128::from(symbol.count) * (place + 2) - 2 * i128::from(net);
         sum += strays.unsigned_abs().pow(2) / (2 * place.unsigned_abs());
@@ -219,7 +224,7 @@ fn take_number(bytes: &mut &[u8]) -> Option<i64> {
         number |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             let number = (number >> 1).cast_signed() ^ -(number & 1).cast_signed();
-            return (number.abs() <= COUNT_MAX).then_some(number);
+            return if number.abs() <= COUNT_MAX { Some(number) } else { None };
         }
     }
     None
@@ -273,7 +278,8 @@ mod tests {
     fn an_undecodable_difference_is_estimated() {
         for (symbols, most) in [(16, 3), (64, 2), (256, 2)] {
             for elements in [600, 5000] {
-                let (mut sum, mut good) = (0, 0);
+                let mut sum = 0;
+                let mut good = 0;
                 for run in 0..100 {
                     let all = (run << 32)..(run << 32) + elements;
                     let (first, second) = all.partition::<Vec<_>, _>(|n| n % 5 < 2);
@@ -300,7 +306,8 @@ mod tests {
     /// A decoded element must be consistent with all the other symbols.
     #[test]
     fn a_partly_decoded_difference_is_not_returned() {
-        let (ours, mut theirs) = (sketch(16, 0..50), sketch(16, 0..49));
+        let ours = sketch(16, 0..50);
+        let mut theirs = sketch(16, 0..49);
         assert_eq!(ours.clone().difference(&theirs).map(|all| all.first), Ok([id(49)].into()));
         if let Some(last) = theirs.0.last_mut() {
             last.change(7, 7, 0);
@@ -314,7 +321,8 @@ mod tests {
         fn a_decoded_difference_is_correct(
             same in 0..300_u64, first in 0..60_u64, second in 0..60_u64, symbols in 1..200_usize,
         ) {
-            let (at, end) = (same + first, same + first + second);
+            let at = same + first;
+            let end = same + first + second;
             let ours = sketch(symbols, 0..at);
             let theirs = sketch(symbols, (0..same).chain(at..end));
             let theirs = Sketch::decode(&theirs.encode());

@@ -277,8 +277,10 @@ impl Endpoint {
             }
             return;
         }
-        let handshake = handshakes.begin(address);
-        match handshake.filter(|_| self.quic.open_connections() < connections_max) {
+        if self.quic.open_connections() >= connections_max {
+            return arrived.ignore();
+        }
+        match handshakes.begin(address) {
             Some(handshake) if is_site(&arrived) => {
                 let sites = self.sites.clone();
                 connections.spawn(async move {

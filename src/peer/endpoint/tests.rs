@@ -354,7 +354,8 @@ async fn connections_in_both_directions_end_with_the_trust_in_their_authority() 
 #[tokio::test]
 async fn a_connection_ends_when_its_certificate_expires() {
     let (ca, n1, _n2) = pair();
-    let (second, day) = (1_000_000, 86_400_000_000);
+    let second = 1_000_000;
+    let day = 86_400_000_000;
     let issued_at = Clock::system().now().micros() - 731 * day + 8 * second;
     let issued = Clock::from_source(Fixed::new(issued_at, 1));
     let expiring = Node::start(ca.tls_issued(&issued, "n3", &ca), "n3", 3, 1);

@@ -122,9 +122,18 @@ impl SiteDialer {
         ways.retain(|way| hubs.contains(&way.hub));
         for hub in hubs {
             if ways.iter().all(|way| way.hub != *hub) {
-                let prober = (!hub.is_url()).then(|| Prober::new(hub.clone(), self.clock.clone()));
-                let (pause, retry_at) = (Duration::ZERO, self.clock.instant());
-                ways.push(Way { hub: hub.clone(), prober, failure: None, pause, retry_at });
+                let prober = if hub.is_url() {
+                    None
+                } else {
+                    Some(Prober::new(hub.clone(), self.clock.clone()))
+                };
+                ways.push(Way {
+                    hub: hub.clone(),
+                    prober,
+                    failure: None,
+                    pause: Duration::ZERO,
+                    retry_at: self.clock.instant(),
+                });
             }
         }
         ways.sort_by_key(|way| (way.hub.is_url(), hubs.iter().position(|hub| *hub == way.hub)));

@@ -55,7 +55,8 @@ pub(super) struct Prober {
 
 impl Prober {
     pub(super) fn new(hub: HubAddress, clock: Clock) -> Self {
-        let (now, cause) = (clock.instant(), UNRESOLVED.to_owned());
+        let now = clock.instant();
+        let cause = UNRESOLVED.to_owned();
         Self { hub, clock, lookup: None, lookup_at: now, targets: vec![], opened_at: now, cause }
     }
 
@@ -111,7 +112,8 @@ impl Prober {
         }
         let probes =
             if self.targets.is_empty() { PROBES_PER_FAILED_LOOKUP } else { PROBES_PER_LOOKUP };
-        (self.lookup, self.lookup_at) = (None, self.clock.instant() + period * probes);
+        self.lookup = None;
+        self.lookup_at = self.clock.instant() + period * probes;
         is_new
     }
 
@@ -138,7 +140,9 @@ impl Prober {
             }
         }
         // A missing route for one IP version says nothing about the other.
-        if let Some(error) = failure.filter(|_| self.targets.iter().all(|it| it.1.is_none())) {
+        if let Some(error) = failure
+            && self.targets.iter().all(|it| it.1.is_none())
+        {
             self.cause = explain(&error);
         }
     }

@@ -23,7 +23,7 @@ use rand::rngs::StdRng;
 use self::effects::Effects;
 use self::knock::Knocks;
 use self::wire::{
-    Answer, Codec, Datagram, DatagramHeader, MemberIdentity, Message, Stage, Update, from_foca,
+    Codec, Datagram, DatagramHeader, KnockAnswer, MemberIdentity, Message, Stage, Update, from_foca,
 };
 pub use self::wire::{DATAGRAM_BYTES_MAX, MembershipError};
 use crate::model::member::{Connected, Found};
@@ -304,7 +304,8 @@ impl Membership {
     /// # Errors
     /// Fails if foca hits an internal error. The remaining timers still run.
     pub fn handle_timeout(&mut self, now: Duration) -> Result<(), MembershipError> {
-        let (mut result, periods) = (Ok(()), self.periods);
+        let mut result = Ok(());
+        let periods = self.periods;
         self.effects.now = now;
         while self.next_timeout().is_some_and(|due| due <= now) {
             match self.effects.pop_due(self.reach_at) {
@@ -434,7 +435,7 @@ impl Membership {
     #[must_use]
     pub fn next_timeout(&self) -> Option<Duration> {
         let due = self.effects.next_due().map_or(self.reach_at, |due| due.min(self.reach_at));
-        (!self.left).then_some(due)
+        if self.left { None } else { Some(due) }
     }
 
     /// Like [`Self::next_timeout`], but while there are no updates to spread, routine work waits
@@ -443,7 +444,10 @@ impl Membership {
     pub fn next_wakeup(&self) -> Option<Duration> {
         let due = self.next_timeout()?;
         let is_quiet = self.effects.connected && self.foca.updates_backlog() == 0;
-        Some(self.effects.next_urgent().filter(|_| is_quiet).unwrap_or(due))
+        if is_quiet && let Some(urgent) = self.effects.next_urgent() {
+            return Some(urgent);
+        }
+        Some(due)
     }
 
     /// Returns the current incarnation, which increases whenever the node renews its identity.
@@ -582,8 +586,10 @@ impl Membership {
     /// accuser restarts, the suspicion would otherwise never clear.
     fn with_suspicion(&self, to: &MemberIdentity, ping: &[u8]) -> Option<Vec<u8>> {
         let held = self.foca.iter_members().find(|member| member.id() == to)?;
-        let (header, mut updates) =
-            wire::decode(ping).ok().filter(|_| held.state() == foca::State::Suspect)?;
+        if held.state() != foca::State::Suspect {
+            return None;
+        }
+        let (header, mut updates) = wire::decode(ping).ok()?;
         updates.retain(|update| update.id() != to);
         updates.insert(0, held.clone());
         wire::encode(&header, &updates).ok()

@@ -236,8 +236,7 @@ pub(super) fn encode(header: &DatagramHeader, all: &[Update]) -> Result<Vec<u8>,
     let mut bytes = Vec::new().limit(DATAGRAM_BYTES_MAX - size_of::<u16>());
     encode_header(header, &mut bytes)?;
     let mut updates = Vec::new().limit(bytes.remaining_mut());
-    let fit = |update: &&Update| encode_update(update, &mut updates).is_ok();
-    let count = all.iter().take_while(fit).count();
+    let count = all.iter().take_while(|update| encode_update(update, &mut updates).is_ok()).count();
     let count = u16::try_from(count).map_err(|_| MembershipError::Oversized)?;
     Ok([&bytes.into_inner()[..], &count.to_be_bytes(), &updates.into_inner()].concat())
 }

@@ -54,7 +54,8 @@ impl Responder {
         request: Request,
         replica: &R,
     ) -> Fallible<Step<Response>, R> {
-        let (report, limits) = (self.report, &self.limits);
+        let report = self.report;
+        let limits = &self.limits;
         let answer = match request {
             Request::Begin { .. } => Response::Begun { report, root: replica.root() },
             Request::Cut(ranges) => {
@@ -108,8 +109,10 @@ impl Responder {
             Err(elements) => return Ok(Response::Undecoded(elements)),
         };
         let SetDifference { first, second } = difference;
-        let is_short = first.len().max(second.len()) <= LIST_ITEMS_MAX;
-        let Some(keys) = mine.keys(&first).filter(|_| is_short) else {
+        if first.len().max(second.len()) > LIST_ITEMS_MAX {
+            return Ok(Response::Undecoded(u64::MAX));
+        }
+        let Some(keys) = mine.keys(&first) else {
             return Ok(Response::Undecoded(u64::MAX));
         };
         self.give_keys(replica, keys, second.into_iter().collect())
@@ -153,7 +156,8 @@ fn cut<R: Replica>(
     level: u8,
     limits: &SessionLimits,
 ) -> Fallible<CutRange, R> {
-    let (from, to) = (&*range.from, range.to.as_deref());
+    let from = &*range.from;
+    let to = range.to.as_deref();
     let held = replica.sum(from, to).map_err(SessionError::Store)?;
     if held.count <= limits.listed_max {
         let mut ids = Vec::new();
@@ -178,8 +182,10 @@ fn cut<R: Replica>(
         for (_, sum) in pieces {
             all.add_sum(sum);
         }
-        let start = pieces.first().filter(|_| at > 0);
-        let short = start.map_or(0, |(start, _)| replica.place(start).short);
+        let short = match pieces.first() {
+            Some((start, _)) if at > 0 => replica.place(start).short,
+            _ => 0,
+        };
         BlockSummary { short, count: all.count, low: all.low().to_le_bytes() }
     };
     let children = pieces.chunks(joined).enumerate().map(child).collect();
@@ -210,7 +216,8 @@ fn give<R: Replica>(
     wanted: &[Wanted],
     limits: &SessionLimits,
 ) -> Fallible<Vec<Given>, R> {
-    let (mut answers, mut room) = (Vec::new(), limits.records_bytes_max);
+    let mut answers = Vec::new();
+    let mut room = limits.records_bytes_max;
     for wanted in wanted {
         let given = if wanted.mode == WantedMode::AllBut && wanted.ids.is_empty() {
             give_all(replica, &wanted.range, &mut room, limits)?
@@ -264,7 +271,9 @@ fn give_range<R: Replica>(
     limits: &SessionLimits,
 ) -> Fallible<Given, R> {
     let ids: BTreeSet<ShortId> = wanted.ids.iter().copied().collect();
-    let (mut seen, mut keys, mut resume) = (BTreeSet::new(), Vec::new(), None);
+    let mut seen = BTreeSet::new();
+    let mut keys = Vec::new();
+    let mut resume = None;
     let range = &wanted.range;
     let walk = &mut |listed: ListedRecord<'_>| {
         let is_listed = ids.contains(&listed.id);
@@ -294,12 +303,9 @@ fn give_range<R: Replica>(
     // Keys are only left over if a record grew after it was listed.
     let grown = rest.first().map(|key| Bytes::copy_from_slice(key.as_bytes()));
     let resume = grown.or(resume);
-    let unknown = |(at, id): (usize, &ShortId)| {
-        (!seen.contains(id)).then(|| u32::try_from(at).unwrap_or(u32::MAX))
-    };
     let unknown = match (wanted.mode, &resume) {
         (WantedMode::AllBut, _) | (WantedMode::Only, None) => {
-            wanted.ids.iter().enumerate().filter_map(unknown).collect()
+            (0..).zip(&wanted.ids).filter(|(_, id)| !seen.contains(*id)).map(|(at, _)| at).collect()
         }
         // The missing ids may be in the rest of the range.
         (WantedMode::Only, Some(_)) => Vec::new(),
@@ -313,8 +319,11 @@ fn read<R: Replica>(
     keys: Vec<Key>,
     limits: &SessionLimits,
 ) -> Fallible<(Given, Vec<Key>), R> {
-    let (mut records, mut outlines) = (Vec::new(), Vec::new());
-    let (mut keys, mut rest, mut bytes) = (keys.into_iter(), Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut outlines = Vec::new();
+    let mut keys = keys.into_iter();
+    let mut rest = Vec::new();
+    let mut bytes = 0;
     for key in keys.by_ref() {
         if bytes > limits.records_bytes_max {
             rest.push(key);

@@ -121,7 +121,7 @@ impl GossipKeys {
         for since in self.0.values_mut().filter_map(|state| state.since.as_mut()) {
             *since = now.min(*since);
         }
-        let since = (!self.0.is_empty()).then(|| now.next());
+        let since = if self.0.is_empty() { None } else { Some(now.next()) };
         self.0.insert(key.name(), KeyState::new(since, Some(key)));
     }
 
@@ -181,7 +181,7 @@ impl GossipKeys {
     #[must_use]
     pub fn waits_for(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let all = self.in_order();
-        let Some((newest, _)) = all.last().filter(|_| all.len() > 1) else {
+        let [_, .., (newest, _)] = all.as_slice() else {
             return BTreeSet::new();
         };
         let lacks = members - &newest.holders;

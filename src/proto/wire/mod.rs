@@ -338,7 +338,7 @@ pub fn pack(plain: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let packed = zstd::bulk::compress(plain, PACK_LEVEL).ok()?;
-    (packed.len() < plain.len() - plain.len() / 8).then_some(packed)
+    if packed.len() < plain.len() - plain.len() / 8 { Some(packed) } else { None }
 }
 
 /// Decompresses the output of [`pack`], allocating at most `plain_bytes`.

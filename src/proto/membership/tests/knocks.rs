@@ -60,7 +60,8 @@ fn an_unsolicited_late_or_replayed_response_is_ignored() {
         assert_eq!((machine.poll_found(), machine.poll_output()), (None, None));
         assert_eq!(machine.members(), before);
     };
-    let (mut asking, mut asked) = (lone(), machine(member(2, 2)));
+    let mut asking = lone();
+    let mut asked = machine(member(2, 2));
     let [first, late] = [(); 2].map(|()| answer(&mut asked, &knock(&mut asking, address(2))));
 
     let mut bystander = machine(member(3, 3));

@@ -318,7 +318,8 @@ fn repeated_datagrams_neither_revive_nor_kill() {
         };
         net.run_until(20, "one has left and one is down", settled);
         let lives = |net: &Net| [1, 2, 3].map(|port| net.nodes[&port].machine.incarnation());
-        let (before, old) = (lives(&net), std::mem::take(&mut net.arrived));
+        let before = lives(&net);
+        let old = std::mem::take(&mut net.arrived);
         for (at, (_, bytes)) in old.iter().enumerate() {
             let to = u16::try_from(at % 3 + 1).unwrap();
             net.sent += 1;
@@ -595,7 +596,8 @@ fn a_node_that_left_ignores_gossip_that_it_is_down() {
     let mut net = Net::cluster(2, 8, 0.0);
     net.leave(1);
     let machine = &mut net.nodes.get_mut(&1).unwrap().machine;
-    let (before, identity) = (machine.incarnation(), machine.foca.identity().clone());
+    let before = machine.incarnation();
+    let identity = machine.foca.identity().clone();
     let end = Update::new(identity, 0, foca::State::Down);
     let news = from_stranger(machine, Message::Gossip, &[end]);
     machine.handle_datagram(net.now, &news).unwrap();

@@ -255,7 +255,8 @@ impl Initiator {
             CutRange::Ids(ids) => self.compare_ids(replica, range, ids),
             CutRange::Children { level, children } => {
                 // Level 0 has no blocks.
-                let (level, from) = (level.max(1), &*range.from);
+                let level = level.max(1);
+                let from = &*range.from;
                 let mine = replica.pieces(level, from, range.to.as_deref());
                 let mine = mine.map_err(SessionError::Store)?;
                 for differing in align(replica, &range, &mine, &children) {
@@ -328,7 +329,8 @@ impl Initiator {
         let SessionTask::Want { wanted, mine } = task else {
             return Err(SessionError::unexpected());
         };
-        let (unknown, resume) = (given.unknown.clone(), given.resume.clone());
+        let unknown = given.unknown.clone();
+        let resume = given.resume.clone();
         // The ids only serve to filter local records, and computing them is expensive.
         let theirs = if mine.is_empty() { BTreeSet::new() } else { ids_of(replica, &given) };
         self.take(replica, given)?;
@@ -339,9 +341,11 @@ impl Initiator {
             return Ok(());
         }
         // Keys from `resume` onward have not been compared yet.
-        let is_told = |key: &&Key| resume.as_ref().is_none_or(|from| key.as_bytes() < from);
         let missing = unknown.iter().filter_map(|at| mine.get(usize::try_from(*at).ok()?));
-        let keys: Vec<Key> = missing.filter(is_told).cloned().collect();
+        let keys: Vec<Key> = missing
+            .filter(|key| resume.as_ref().is_none_or(|from| key.as_bytes() < from))
+            .cloned()
+            .collect();
         if let Some(from) = resume {
             if from <= wanted.range.from {
                 return Err(SessionError::Malformed("the response made no progress".to_owned()));
@@ -359,7 +363,8 @@ impl Initiator {
         let Given { records, outlines, .. } = given;
         let headers = outlines.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
         self.tally.records_received += (records.len() + headers.clone().count()) as u64;
-        let (mut keys, mut theirs) = (Vec::new(), BTreeSet::new());
+        let mut keys = Vec::new();
+        let mut theirs = BTreeSet::new();
         for (key, header) in records.iter().map(|r| (&r.key, &r.header)).chain(headers) {
             if self.doubted.remove(&header.dot) {
                 self.twins.insert(header.dot);
@@ -434,8 +439,9 @@ fn all_keys() -> Range {
 
 /// Returns the lowest level with at most `most` boundaries inside the range.
 fn lowest_level<R: Replica>(replica: &R, Range { from, to }: &Range, most: usize) -> u8 {
-    let few = |level: &u8| replica.boundaries(*level, from, to.as_deref(), most + 1) <= most;
-    (1..u8::MAX).find(few).unwrap_or(1)
+    (1..u8::MAX)
+        .find(|level| replica.boundaries(*level, from, to.as_deref(), most + 1) <= most)
+        .unwrap_or(1)
 }
 
 /// A range that differs, with each side's record count.
@@ -456,22 +462,26 @@ fn align<R: Replica>(
 ) -> Vec<Differing> {
     let names: Vec<u32> = mine.iter().map(|(start, _)| replica.place(start).short).collect();
     let mut differing = Vec::new();
-    let (mut at_mine, mut at_theirs) = (0, 0);
+    let mut at_mine = 0;
+    let mut at_theirs = 0;
     let mut from = range.from.clone();
     while at_mine < mine.len() || at_theirs < theirs.len() {
         // Find the next common boundary.
-        let (mut end_mine, mut end_theirs) = (mine.len(), theirs.len());
+        let mut end_mine = mine.len();
+        let mut end_theirs = theirs.len();
         for (at, child) in theirs.iter().enumerate().skip(at_theirs + 1) {
             let ahead = names.iter().enumerate().skip(at_mine + 1);
             if let Some((found, _)) = ahead.into_iter().find(|(_, name)| **name == child.short) {
-                (end_mine, end_theirs) = (found, at);
+                end_mine = found;
+                end_theirs = at;
                 break;
             }
         }
         let mut sum = Sum::default();
         mine.iter().take(end_mine).skip(at_mine).for_each(|(_, piece)| sum.add_sum(piece));
         // These values are untrusted, so the arithmetic must not overflow.
-        let (mut low, mut count) = (0_u128, 0_u64);
+        let mut low = 0_u128;
+        let mut count = 0_u64;
         for child in theirs.iter().take(end_theirs).skip(at_theirs) {
             low = low.wrapping_add(u128::from_le_bytes(child.low));
             count = count.saturating_add(child.count);
@@ -485,7 +495,8 @@ fn align<R: Replica>(
                 theirs: count,
             });
         }
-        (at_mine, at_theirs) = (end_mine, end_theirs);
+        at_mine = end_mine;
+        at_theirs = end_theirs;
         from = end.unwrap_or_default();
     }
     differing

@@ -59,8 +59,14 @@ impl Initiator {
         match (asked.pop(), response) {
             (Some(SessionTask::Sketch { level, symbols, tries }), Response::Sketched(bytes)) => {
                 let theirs = Sketch::decode(&bytes).filter(|theirs| theirs.symbols() == symbols);
-                let malformed = || SessionError::Malformed("invalid block sketch".to_owned());
-                self.compare_blocks(replica, level, tries, &theirs.ok_or_else(malformed)?)
+                self.compare_blocks(
+                    replica,
+                    level,
+                    tries,
+                    &theirs.ok_or_else(|| {
+                        SessionError::Malformed("invalid block sketch".to_owned())
+                    })?,
+                )
             }
             (Some(SessionTask::Sketch { .. }), Response::Undecoded(_)) => {
                 self.cut_all(replica);
@@ -115,7 +121,8 @@ impl Initiator {
                     return Ok(());
                 }
                 let differing = blocks.iter().zip(&ids).map(|(_, id)| is_mine(&id)).collect();
-                let (all, found) = (blocks.len() as u64, found as u64);
+                let all = blocks.len() as u64;
+                let found = found as u64;
                 // Allow for blocks that contain more than one differing key.
                 let keys = found + found * found / (2 * all);
                 // A changed key contributes two elements, and a missing key contributes one.
@@ -127,7 +134,8 @@ impl Initiator {
                 // This is the number of blocks per differing element. Each differing block
                 // contributes two elements.
                 let share = blocks.len() as u64 / elements.max(1);
-                let (finer, most) = (level.saturating_sub(1), self.limits.finer_blocks_max());
+                let finer = level.saturating_sub(1);
+                let most = self.limits.finer_blocks_max();
                 let is_finest = finer == 0 || replica.boundaries(finer, &[], None, most) == most;
                 let symbols = Sketch::symbols_for(at_most(elements, theirs.symbols()));
                 if share < 8 && !is_finest {
@@ -135,7 +143,9 @@ impl Initiator {
                     self.tasks.push(SessionTask::Sketch { level: finer, symbols, tries: 1 });
                 } else if tries == TRIES_MAX {
                     self.cut_all(replica);
-                } else if let Some(symbols) = symbols.filter(|_| share >= 2) {
+                } else if let Some(symbols) = symbols
+                    && share >= 2
+                {
                     self.tasks.push(SessionTask::Sketch { level, symbols, tries: tries + 1 });
                 } else {
                     // Too many blocks differ.
@@ -162,11 +172,11 @@ impl Initiator {
         for (((start, sum), to), _) in blocks.iter().zip(ends).zip(differing).filter(|(_, is)| *is)
         {
             let most = self.limits.sketched_max;
-            let has_room = |last: &&mut Sketched| last.records + sum.count <= most;
             let from = bytes(start);
-            let Some(last) = all.last_mut().filter(has_room) else {
+            let Some(last) = all.last_mut().filter(|last| last.records + sum.count <= most) else {
                 let ranges = vec![Range { from, to }];
-                let (records, listing) = (sum.count, ListedRecords::default());
+                let records = sum.count;
+                let listing = ListedRecords::default();
                 all.push(Sketched { ranges, records, listing, symbols: 0, tries: 1 });
                 continue;
             };
@@ -192,12 +202,14 @@ impl Initiator {
         mut sketched: Sketched,
         elements: u64,
     ) -> Fallible<(), R> {
-        let symbols = if elements == 0 {
+        let symbols = if sketched.tries > TRIES_MAX || elements > LIST_ITEMS_MAX as u64 * 2 {
+            None
+        } else if elements == 0 {
             Some(SYMBOLS_ESTIMATE)
         } else {
-            Sketch::symbols_for(elements).filter(|_| elements <= LIST_ITEMS_MAX as u64 * 2)
+            Sketch::symbols_for(elements)
         };
-        let Some(symbols) = symbols.filter(|_| sketched.tries <= TRIES_MAX) else {
+        let Some(symbols) = symbols else {
             sketched.ranges.into_iter().for_each(|range| self.cut(replica, range));
             return Ok(());
         };

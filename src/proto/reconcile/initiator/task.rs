@@ -199,7 +199,8 @@ impl Initiator {
     /// Batches `first` and the wants directly below it into one request.
     fn ask_want(&mut self, first: SessionTask) -> Request {
         self.tasks.push(first);
-        let (mut all, mut ids) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut ids = 0;
         while all.len() < self.limits.ranges_max
             && ids < self.limits.ids_max
             && let Some(task) = self.tasks.pop_if(|task| matches!(task, SessionTask::Want { .. }))
@@ -221,7 +222,9 @@ impl Initiator {
         mut keys: Vec<Key>,
         theirs: BTreeSet<ShortId>,
     ) -> Fallible<Option<Request>, R> {
-        let (mut records, mut outlines, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut outlines = Vec::new();
+        let mut bytes = 0;
         // Avoid reading values that a paused responder would reject.
         let outlined_min = if self.paused.is_some() { 1 } else { self.limits.outlined_bytes_min };
         let mut seen = Vec::new();
@@ -278,7 +281,7 @@ impl Initiator {
             self.tasks.push(SessionTask::Offer(outlines));
         }
         self.tally.records_sent += records.len() as u64;
-        Ok((!records.is_empty()).then_some(Request::Give(records)))
+        if records.is_empty() { Ok(None) } else { Ok(Some(Request::Give(records))) }
     }
 
     /// Queues the first batch of a range's records for sending, and defers the rest.
@@ -288,7 +291,8 @@ impl Initiator {
         range: Range,
         ids: BTreeSet<ShortId>,
     ) -> Fallible<(), R> {
-        let (mut keys, mut rest) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut rest = None;
         let most = self.limits.ids_max;
         let walk = &mut |listed: ListedRecord<'_>| {
             if ids.contains(&listed.id) {

@@ -238,7 +238,8 @@ fn session_among(
     theirs: SessionLimits,
     meanwhile: &mut dyn FnMut(&mut Map, &mut Map),
 ) -> Traffic {
-    let (mut initiator, mut bytes) = (initiator_with(limits), 0);
+    let mut initiator = initiator_with(limits);
+    let mut bytes = 0;
     loop {
         meanwhile(driver, other);
         let step = initiator.poll(driver, driver.report()).unwrap();
@@ -352,9 +353,11 @@ fn run_while_written(
             *at = record.clone();
         }
     }
-    let (mut writes, mut now) = (writes.into_iter(), 10);
+    let mut writes = writes.into_iter();
+    let mut now = 10;
     let meanwhile = &mut |a: &mut Map, b: &mut Map| {
-        let (mut to_a, mut to_b) = (Vec::new(), Vec::new());
+        let mut to_a = Vec::new();
+        let mut to_b = Vec::new();
         for (at_a, n) in writes.by_ref().take(each) {
             now += 1;
             let (to, node) = if at_a { (&mut to_a, 1) } else { (&mut to_b, 2) };
@@ -395,7 +398,8 @@ proptest! {
         }
         let mut expected = Map::new(both.clone(), 1);
         expected.apply(other.clone().into_iter().collect());
-        let (mut a, mut b) = (Map::new(both, 1), Map::new(other, 1));
+        let mut a = Map::new(both, 1);
+        let mut b = Map::new(other, 1);
         session(&mut a, &mut b, limits);
         prop_assert_eq!(&a.records, &expected.records);
         prop_assert_eq!(&b.records, &expected.records);
@@ -415,7 +419,8 @@ proptest! {
             both.extend(a.map(|a| (key(n), record(n, a, 1))));
             other.extend(b.map(|b| (key(n), record(n, b, 2))));
         }
-        let (mut a, mut b) = (Map::new(both, 1), Map::new(other, 1));
+        let mut a = Map::new(both, 1);
+        let mut b = Map::new(other, 1);
         run_while_written(&mut a, &mut b, writes, each, limits)?;
     }
 
@@ -436,7 +441,8 @@ proptest! {
                 both.extend(a.map(|a| (key(*n), record(*n, a, 1))));
                 other.extend(b.map(|b| (key(*n), record(*n, b, 2))));
             }
-            let (mut a, mut b) = (Map::new(both, 1), Map::new(other, 1));
+            let mut a = Map::new(both, 1);
+            let mut b = Map::new(other, 1);
             session_between(&mut a, &mut b, limits, theirs);
             prop_assert_eq!(&a.records, &b.records);
         }
@@ -468,7 +474,8 @@ fn a_constantly_changing_record_is_delivered() {
 #[test]
 fn bytes_and_rounds_for_few_differences_among_many() {
     let all: BTreeMap<_, _> = (0..60_000).map(|n| (key(n), record(n, 1, 1))).collect();
-    let (mut a, mut b) = (Map::new(all.clone(), 4), Map::new(all, 4));
+    let mut a = Map::new(all.clone(), 4);
+    let mut b = Map::new(all, 4);
     let cuts = SessionLimits { sketched_min: u64::MAX, ..SessionLimits::STANDARD };
     let ways = [(cuts, 6_000, 60, 0), (SessionLimits::STANDARD, 1_200, 14, 10)];
     for (limits, one_bytes, rounds_max, at) in ways {
@@ -515,7 +522,8 @@ fn one_difference_is_cheap_to_find_with_any_secret() {
 fn a_touch_of_a_large_value_sends_only_its_header() {
     let body = Bytes::from(vec![7; 1 << 20]);
     let of = |timestamp| Record { header: header(timestamp, 1, &body), body: body.clone() };
-    let (old, mut new) = (of(1), of(2));
+    let old = of(1);
+    let mut new = of(2);
     new.header.parent = Some(old.header.version.uuid);
     for touched_drives in [true, false] {
         let few: BTreeMap<_, _> = (0..9).map(|n| (key(n), record(n, 1, 1))).collect();
@@ -524,7 +532,8 @@ fn a_touch_of_a_large_value_sends_only_its_header() {
             all.insert(key(99), record.clone());
             Map::new(all, 4)
         };
-        let (mut touched, mut behind) = (with(&new), with(&old));
+        let mut touched = with(&new);
+        let mut behind = with(&old);
         let (a, b) =
             if touched_drives { (&mut touched, &mut behind) } else { (&mut behind, &mut touched) };
         let traffic = session(a, b, SessionLimits::STANDARD);
@@ -560,7 +569,8 @@ fn a_small_replica_syncs_without_listing_the_large_one() {
     let all: BTreeMap<_, _> = (0..20_000).map(|n| (key(n), record(n, 1, 1))).collect();
     let few: BTreeMap<_, _> = (0..5).map(|n| (key(n * 777), record(n * 777, 2, 2))).collect();
     for few_drive in [true, false] {
-        let (mut many, mut some) = (Map::new(all.clone(), 4), Map::new(few.clone(), 4));
+        let mut many = Map::new(all.clone(), 4);
+        let mut some = Map::new(few.clone(), 4);
         let (a, b) = if few_drive { (&mut some, &mut many) } else { (&mut many, &mut some) };
         let traffic = session(a, b, SessionLimits::STANDARD);
         assert!(many.records == some.records && some.records.len() == 20_000);
@@ -587,7 +597,8 @@ fn a_busy_side_may_end_a_session_at_its_start_or_later() {
 
 #[test]
 fn a_value_that_the_initiator_has_seen_is_only_outlined() {
-    let (seen, unseen) = (record(0, 1, 1), record(1, 2, 1));
+    let seen = record(0, 1, 1);
+    let unseen = record(1, 2, 1);
     let header = Header { content: Content::Tombstone, ..record(2, 3, 1).header };
     let deleted = Record { header, body: Bytes::new() };
     let mut context = Context::default();
@@ -622,7 +633,8 @@ fn a_value_that_the_initiator_has_seen_is_only_outlined() {
 #[test]
 fn a_side_that_accepts_no_records_still_sends_its_own() {
     let one = |range: std::ops::Range<u32>| range.map(|n| (key(n), record(n, 1, 1))).collect();
-    let (mut some, paused) = (Map::new(one(0..40), 4), Map::new(one(30..80), 4));
+    let mut some = Map::new(one(0..40), 4);
+    let paused = Map::new(one(30..80), 4);
     let mut initiator = initiator_with(TINY);
     let mut gave = 0;
     let error = loop {
@@ -659,7 +671,8 @@ fn a_paused_responder_is_still_sent_every_delete() {
     };
     let some = Map::new((0..80).map(deleted).collect(), 4);
     let paused = Map::new((0..80).map(|n| (key(n), record(n, 1, 1))).collect(), 4);
-    let (mut initiator, mut sent) = (initiator_with(TINY), BTreeMap::new());
+    let mut initiator = initiator_with(TINY);
+    let mut sent = BTreeMap::new();
     while let Ok(step) = initiator.poll(&some, some.report()) {
         assert!(!matches!(step, Step::Done(_)));
         let Step::Send(request) = step else { continue };
