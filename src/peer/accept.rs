@@ -4,7 +4,6 @@
 //! then, every step has a deadline and the peer can send only a few kilobytes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 

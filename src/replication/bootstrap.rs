@@ -117,11 +117,14 @@ impl Bootstrap {
     ) -> Advice {
         let waited = now.saturating_duration_since(self.began) >= self.wait
             || (absent.is_none() && is_new_cluster(candidates, seeds));
-        let blocks =
-            |member: &&Candidate| member.blocks_startup(absent.is_some(), self.serve_alone);
-        let obstacles: Vec<_> = candidates.iter().filter(blocks).collect();
+        let obstacles: Vec<_> = candidates
+            .iter()
+            .filter(|member| member.blocks_startup(absent.is_some(), self.serve_alone))
+            .collect();
         let mut words: Vec<_> = obstacles.iter().map(|member| member.describe()).collect();
-        if let Some(absent) = absent.filter(|_| !self.serve_alone) {
+        if let Some(absent) = absent
+            && !self.serve_alone
+        {
             words.extend(absent.iter().map(|name| format!("{name} may have data and is away")));
             if absent.is_empty() && candidates.is_empty() {
                 let alone = "this node may lack data and knows no other member that could send it; \
@@ -136,9 +139,8 @@ impl Bootstrap {
                 None => Advice { serve: true, ..Advice::default() },
             };
         }
-        let is_due = |at: Instant, every| now.saturating_duration_since(at) >= every;
         let mut ask = Vec::new();
-        if is_due(self.asked_at, PAUSE) {
+        if now - self.asked_at >= PAUSE {
             self.asked_at = now;
             let reached = obstacles.iter().filter(|member| member.reach == Reach::Reached);
             ask = reached.map(|member| member.id).collect();
@@ -191,8 +193,10 @@ mod tests {
         let error = (reach == Reach::Unreached).then(|| "no answer within 5 s".to_owned());
         let address = SocketAddr::from(([10, 0, 0, 1], 7947));
         let id = NodeId::from_u128(1);
-        let (name, is_older) = ("n1".to_owned(), false);
-        let (gossip, misses_member) = (address, false);
+        let name = "n1".to_owned();
+        let is_older = false;
+        let gossip = address;
+        let misses_member = false;
         Candidate {
             id,
             name,
@@ -222,12 +226,14 @@ mod tests {
                 is_locked: false,
             };
             let seeds: Vec<_> = seeds.iter().map(seed).collect();
-            let (now, others) = (Clock::system().instant(), std::slice::from_ref(other));
+            let now = Clock::system().instant();
+            let others = std::slice::from_ref(other);
             let absent = (!is_empty).then(BTreeSet::new);
             Bootstrap::new(now, WAIT, false).look(now, others, &seeds, absent.as_ref()).serve
         };
         let empty = member(true, Reach::Reached, true);
-        let (up, silent) = (empty.gossip, SocketAddr::from(([10, 0, 0, 9], 1)));
+        let up = empty.gossip;
+        let silent = SocketAddr::from(([10, 0, 0, 9], 1));
         assert!(at_once(&empty, &[&[up]], true));
         assert!(!at_once(&empty, &[&[up]], false), "both have partial data");
         assert!(!at_once(&empty, &[&[up], &[silent]], true));

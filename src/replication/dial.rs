@@ -84,6 +84,11 @@ impl Dials {
             (member, result)
         };
         self.under_way.push(dial.boxed());
+        debug_assert_eq!(
+            self.attempts.values().filter(|it| it.next_at.is_none()).count(),
+            self.under_way.len(),
+            "an attempt without a dial would keep its member from being dialed again"
+        );
     }
 
     /// Waits for a dial to succeed. Returns `None` once none is under way. Cancel-safe.

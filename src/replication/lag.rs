@@ -33,10 +33,12 @@ impl Lag {
     pub(super) fn answered(&mut self, durable: bool) {
         let at = self.sent.pop_front().or_else(|| {
             let (count, at) = self.more?;
-            self.more = (count > 1).then_some((count - 1, at));
+            self.more = if count > 1 { Some((count - 1, at)) } else { None };
             Some(at)
         });
-        if let Some(at) = at.filter(|_| !durable) {
+        if let Some(at) = at
+            && !durable
+        {
             self.missed(at);
         }
     }
@@ -59,9 +61,10 @@ impl Lag {
 
     /// Records a completed session, which confirms all writes up to `began`.
     pub(super) fn session(&mut self, began: Instant) {
-        self.missed = self
-            .missed
-            .and_then(|(first, last)| (last > began).then_some((first.max(began), last)));
+        self.missed = match self.missed {
+            Some((first, last)) if last > began => Some((first.max(began), last)),
+            _ => None,
+        };
     }
 
     /// Returns the time of the oldest unconfirmed write.

@@ -82,8 +82,9 @@ async fn hand_over(
         let synced = reports.iter().filter(|report| report.error.is_none());
         let synced: Vec<_> = synced.map(|report| report.id).collect();
         // A peer that starts to leave after this has the writes by then, and hands them on.
-        let asked = synced.iter().map(async |id| quorum.is_staying(*id).await.then_some(*id));
-        let staying: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+        let answers = join_all(synced.iter().map(|id| quorum.is_staying(*id))).await;
+        let staying: Vec<_> =
+            synced.iter().zip(answers).filter(|(_, stays)| *stays).map(|(id, _)| *id).collect();
         let why = if synced.is_empty() {
             let error = reports.iter().find_map(|report| report.error.as_deref());
             error.unwrap_or("no other member is up")

@@ -45,7 +45,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::config;
-use crate::model::member::{Connected, Found, PeerStatus, Reach, SeedAnswer, SyncReport};
+use crate::model::member::{Connected, Found, PeerStatus, Reach, Report, SeedAnswer, SyncReport};
 use crate::model::{Member, MemberState, NodeId};
 use crate::peer::{Closed, Dialer, Link};
 use crate::proto::membership::MEMBERS_MAX;
@@ -160,6 +160,7 @@ impl Replication {
         }
         let config::SyncConfig { interval, bootstrap_wait, serve_alone, .. } = self.settings;
         let mut rule = Bootstrap::new(self.clock.instant(), bootstrap_wait, serve_alone);
+        // Gossip may have published the members before this task started.
         self.members.mark_changed();
         let mut serves = self.syncing.subscribe();
         let mut poll = Box::pin(sleep(Duration::ZERO));
@@ -188,7 +189,8 @@ impl Replication {
                     next.set(sleep(peers.jittered(interval)));
                 }
                 () = &mut poll, if shared.is_syncing() => {
-                    let (syncing, seeds) = (self.syncing_members.borrow(), self.seeds.borrow());
+                    let syncing = self.syncing_members.borrow();
+                    let seeds = self.seeds.borrow();
                     if peers.look(&mut rule, &syncing, &seeds, &self.waits_for) {
                         peers.start_serving();
                     }
@@ -279,6 +281,8 @@ impl Peers {
             return connection.link.close(Closed::Lost);
         }
         tracing::debug!(peer = %peer.name, is_dialed, "connected");
+        // Insert before closing. If the old connection ended while it was still listed, it would
+        // fail the peer's orders.
         shared.connections().insert(connection.clone());
         shared.connections_changed.notify_one();
         if let Some(old) = old {
@@ -340,26 +344,8 @@ impl Peers {
         waits_for: &watch::Sender<String>,
     ) -> bool {
         let own = self.shared.report();
-        let rank = |member: &Member| (member.joined_at, member.id);
-        let candidate = |member: &Member| {
-            let status = self.shared.statuses.get(member.id);
-            let report = status.report.map(|held| held.report);
-            let report = report.filter(|_| status.reach == Reach::Reached);
-            let equal = report.is_some_and(|report| report.fingerprint == own.fingerprint);
-            Candidate {
-                id: member.id,
-                name: member.name.clone(),
-                address: member.peer,
-                gossip: member.gossip,
-                is_older: rank(member) < rank(&self.shared.me),
-                syncing: report.map_or(syncing.contains(&member.id), |report| report.syncing),
-                reach: status.reach,
-                equal: equal && status.last_sync_at.is_some(),
-                misses_member: report.is_some_and(|report| report.misses_member),
-                error: status.error,
-            }
-        };
-        let candidates: Vec<_> = self.up.values().map(candidate).collect();
+        let candidates: Vec<_> =
+            self.up.values().map(|member| self.candidate(member, &own, syncing)).collect();
         let store = &self.shared.store;
         if !store.sessions().must_sync()
             && (own.records > 0 || candidates.iter().any(|it| !it.syncing))
@@ -367,7 +353,7 @@ impl Peers {
             // If this fails, the records that follow still show it after a restart.
             self.tasks.spawn(store.sessions().require_sync().map(drop));
         }
-        let absent = store.sessions().must_sync().then(|| self.absent());
+        let absent = if store.sessions().must_sync() { Some(self.absent()) } else { None };
         let has_absent_member = absent.as_ref().is_some_and(|absent| !absent.is_empty())
             || candidates.iter().any(|it| !it.syncing && it.reach != Reach::Reached);
         self.shared.has_absent_member.store(has_absent_member, Ordering::Relaxed);
@@ -380,6 +366,29 @@ impl Peers {
             waits_for.send_replace(advice.waits_for);
         }
         advice.serve
+    }
+
+    /// Describes a member for the bootstrap rule. Gossip says who is `syncing` until they report.
+    fn candidate(&self, member: &Member, own: &Report, syncing: &BTreeSet<NodeId>) -> Candidate {
+        let me = &self.shared.me;
+        let status = self.shared.statuses.get(member.id);
+        let report = match status.report {
+            Some(held) if status.reach == Reach::Reached => Some(held.report),
+            _ => None,
+        };
+        let equal = report.is_some_and(|report| report.fingerprint == own.fingerprint);
+        Candidate {
+            id: member.id,
+            name: member.name.clone(),
+            address: member.peer,
+            gossip: member.gossip,
+            is_older: (member.joined_at, member.id) < (me.joined_at, me.id),
+            syncing: report.map_or(syncing.contains(&member.id), |report| report.syncing),
+            reach: status.reach,
+            equal: equal && status.last_sync_at.is_some(),
+            misses_member: report.is_some_and(|report| report.misses_member),
+            error: status.error,
+        }
     }
 
     /// Returns the names of the other members that this node cannot sync with. A name counts, not an
@@ -419,6 +428,7 @@ impl Peers {
         members.retain(|id, _| !self.names.is_refused(*id));
         let mut answers = Vec::new();
         for (id, member) in members {
+            // The order comes first, so that the task that the request wakes finds it.
             answers.push((id, shared.orders.place(id)));
             shared.request_session(id);
             if shared.members.borrow().contains(&(member.clone(), MemberState::Alive)) {

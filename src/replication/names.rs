@@ -21,7 +21,7 @@ pub(super) fn check_name(shared: &Shared, peer: &Member) -> Result<(), StreamErr
     }
     Err(StreamError::Refused(format!(
         "an older member named {} is running (id {}, at {}); change the newer node's \
-             node.name and certificate, or stop the older one and wait until it is marked down",
+         node.name and certificate, or stop the older one and wait until it is marked down",
         rival.name, rival.id, rival.gossip,
     )))
 }

@@ -62,8 +62,12 @@ impl Outages {
 
     /// Drops the outages of members that have left the list.
     pub(super) fn keep_only(&mut self, members: &[(Member, MemberState)]) {
-        let is_gone = |id: &NodeId| members.iter().all(|(member, _)| member.id != *id);
-        let gone: Vec<_> = self.open.keys().copied().filter(is_gone).collect();
+        let gone: Vec<_> = self
+            .open
+            .keys()
+            .copied()
+            .filter(|id| members.iter().all(|(member, _)| member.id != *id))
+            .collect();
         for id in gone {
             self.forget(id);
         }

@@ -2,7 +2,8 @@
 //!
 //! The beginning of a value is kept when its transfer is cut, so that it resumes from whichever peer
 //! has the same value. If there is no room for all beginnings, the longest stay, so that one value
-//! after another finishes even when many peers take brief turns. A value that several peers fetch at once is held only once.
+//! after another finishes even when many peers take brief turns. A value that several peers
+//! fetch at once is held only once.
 
 use std::cmp::Reverse;
 use std::sync::{Arc, Mutex, Weak};
@@ -129,6 +130,10 @@ impl ArrivingValue<'_> {
     }
 
     pub(super) fn append(&mut self, piece: &[u8]) {
+        debug_assert!(
+            self.len() + piece.len() <= self.value.bytes.capacity(),
+            "a value stays within the memory that it reserved"
+        );
         self.value.bytes.extend_from_slice(piece);
     }
 
@@ -145,7 +150,8 @@ impl Drop for ArrivingValue<'_> {
             return;
         }
         let Beginning { hash, continued_at, .. } = self.value;
-        let (bytes, room) = (std::mem::take(&mut self.value.bytes), self.value.room.take());
+        let bytes = std::mem::take(&mut self.value.bytes);
+        let room = self.value.room.take();
         let mut kept = lock(&self.partials.kept);
         // Two peers may have been sending the same value.
         if kept.iter().any(|it| it.hash == hash && it.bytes.len() >= bytes.len()) {
@@ -179,7 +185,8 @@ mod tests {
         const PIECE: usize = 1 << 20;
         // First the memory runs out, and then the number of beginnings.
         for (peers, size, piece) in [(5, 15 * PIECE, PIECE), (40, 15_000, 1000)] {
-            let (partials, now) = (Partials::default(), Clock::system().instant());
+            let partials = Partials::default();
+            let now = Clock::system().instant();
             let mut sending: Vec<u8> = (0..peers).collect();
             for _ in 0..50 {
                 sending.retain(|peer| {
@@ -196,7 +203,8 @@ mod tests {
 
     #[test]
     fn the_most_advanced_value_stays_until_it_is_stale() {
-        let (partials, now) = (Partials::default(), Clock::system().instant());
+        let partials = Partials::default();
+        let now = Clock::system().instant();
         let quarter = BUDGET_BYTES / 4;
         let begin = |number: u8, at| partials.resume([number; 32], quarter, 0, at);
         begin(0, now).unwrap().append(b"abc");

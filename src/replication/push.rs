@@ -133,6 +133,7 @@ impl<'a> Pusher<'a> {
     }
 
     fn acknowledged(&mut self, answer: PushAnswer) {
+        // Answers carry no number, because the peer gives exactly one per frame, in order.
         let Some(frame) = self.in_flight.pop_front() else { return };
         let is_taken = answer == PushAnswer::Durable;
         self.shared.statuses.change_lag(self.id, |lag, _| lag.answered(is_taken));
@@ -148,6 +149,8 @@ impl<'a> Pusher<'a> {
         let report = self.shared.report();
         let now = self.shared.clock.instant();
         let has_changed = Report { now: report.now, ..self.reported } != report;
+        // The pause does not apply during the initial sync, when peers may be waiting for the
+        // report before they serve.
         if !has_changed || (now < self.paused_until && !self.reported.syncing) {
             return Ok(());
         }
@@ -327,6 +330,7 @@ pub(super) async fn merge_pushes(
                     shared.connections_changed.notify_one();
                     connection.schedule_changed.notify_one();
                 }
+                // One whole session with a serving peer ends the initial sync.
                 if shared.is_syncing() && !report.syncing {
                     shared.request_session(from.id);
                 }

@@ -28,6 +28,7 @@ use crate::store::{Exchange, Opening, Store};
 
 /// Initiates a session. Returns a report even if it fails.
 pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncReport, SessionEnd) {
+    debug_assert!(connection.session.try_lock().is_err(), "the caller holds the session lock");
     let id = connection.peer().id;
     let began = shared.clock.instant();
     let initiator = Initiator::new(shared.limits, Arc::default());
@@ -157,6 +158,7 @@ impl Pull<'_> {
         if !shared.await_clocks(clock).await {
             return Err(shared.refuse_clocks());
         }
+        // The peer's clock has moved on during that wait, which must not count as skew.
         let (own, own_sums) = open(shared, clock.plus(shared.clock.instant() - arrived)).await?;
         let Response::Sums(high, sums) =
             call(stream, &Request::Sums(own.high, own_sums.clone())).await?
@@ -168,8 +170,10 @@ impl Pull<'_> {
         shared.metrics.sync_context_bytes.inc_by(stream.bytes_sent() + stream.bytes_received());
         let mut transfer = Transfer::new(shared, connection, stream, opened);
         self.initiator = Initiator::new(shared.limits, transfer.exchange.theirs());
+        // Any error must return before `finish` unites the contexts. Otherwise the writes that did
+        // not arrive would count as seen, and so as deleted.
         let last = self.compare(&mut transfer).await?;
-        transfer.exchange.finish().await?;
+        transfer.finish().await?;
         let first = self.initiator.peer().ok_or_else(StreamError::unexpected)?;
         complete(shared, connection, start, first, last).await
     }
@@ -189,6 +193,7 @@ impl Pull<'_> {
                     self.merge(transfer, Vec::new(), outlines).await?;
                 }
                 Ok(Step::Send(Request::End { .. })) => {
+                    // The responder gives no more values once it has answered the end.
                     transfer.fetch().await?;
                     transfer.send(Request::End { report: shared.report() }).await?;
                     self.handle_response(transfer).await?;
@@ -197,7 +202,9 @@ impl Pull<'_> {
                     let is_first = self.initiator.peer().is_none();
                     transfer.send(request).await?;
                     self.handle_response(transfer).await?;
-                    if let Some(report) = self.initiator.peer().filter(|_| is_first) {
+                    if let Some(report) = self.initiator.peer()
+                        && is_first
+                    {
                         shared.statuses.reported(self.connection.peer().id, report);
                     }
                 }
@@ -209,6 +216,7 @@ impl Pull<'_> {
                 }
                 Err(error) => return Err(error.into()),
             }
+            // A session between equal nodes moves nothing, so it needs no turn.
             if self.initiator.differs() {
                 transfer.take_turn()?;
             }
@@ -289,6 +297,8 @@ async fn serve(
     if connection.is_initiating.load(Ordering::Relaxed) && shared.me.id < id {
         return Err(StreamError::busy());
     }
+    // This cannot deadlock: if this node holds the lock for its own session, the peer has the
+    // lesser id and turns that session away.
     let _running = connection.session.lock().await;
     admit(shared, connection)?;
     let start = connection.pacer().session_start(shared.clock.instant());
@@ -316,8 +326,9 @@ async fn serve(
     let mut transfer = Transfer::new(shared, connection, stream, opened);
     let (first, last) = answer_requests(shared, connection, &mut transfer).await?;
     transfer.fetch().await?;
-    transfer.exchange.finish().await?;
+    transfer.finish().await?;
     complete(shared, connection, start, first, last).await?;
+    // This goes last, because the initiator takes it as proof that this node has all its writes.
     transfer.send(Response::Ended(shared.report())).await
 }
 
@@ -402,12 +413,14 @@ async fn exchange(
     side: Side,
 ) -> Result<(Exchange, Vec<OwnedSemaphorePermit>), StreamError> {
     shared.check_timestamp(high)?;
-    let (mut theirs, mut room) = (own.context.clone(), Vec::new());
+    let mut theirs = own.context.clone();
+    let mut room = Vec::new();
     if sums != own_sums {
         let mut context = own.context.shared(&sums);
         let runs: Vec<_> = own.context.difference(&sums).collect();
         let mut pieces = runs.chunks(RUNS_MAX);
         let mut longest = RUNS_MAX;
+        // Both sides see both lengths, so they stop after the same round.
         while longest >= RUNS_MAX {
             let piece = pieces.next().unwrap_or_default();
             let received = swap_runs(stream, side, piece.to_vec()).await?;

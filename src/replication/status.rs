@@ -61,6 +61,7 @@ impl Statuses {
 
     /// Shows in the peers' status who is connected.
     pub(super) fn show_connected(&self, connected: &Connected) {
+        // The ids are copied because `change` would deadlock while the map is borrowed.
         let mut ids: BTreeSet<_> = self.peers.borrow().keys().copied().collect();
         ids.extend(connected.keys());
         for id in ids {

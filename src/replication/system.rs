@@ -36,6 +36,7 @@ async fn tell(shared: &Shared, connection: &PeerConnection) -> Result<Infallible
     let mut stream = connection.link.open(StreamKind::System).await?;
     let mut sent = Arc::<SystemSet>::default();
     loop {
+        // Mark before reading, or a change between the two would not be sent.
         changes.mark_unchanged();
         let current = shared.store.system_set().current();
         send(&mut stream, &current.since(&sent)).await?;
@@ -43,6 +44,7 @@ async fn tell(shared: &Shared, connection: &PeerConnection) -> Result<Infallible
         receive(&mut stream).await?;
         tokio::select! {
             biased;
+            // The peer has nothing to say now, so this only returns when the stream has ended.
             _ = stream.receive() => return Err(StreamError::Ended),
             _ = changes.changed() => {}
         }
@@ -57,7 +59,8 @@ pub(super) async fn learn(
 ) -> Result<(), StreamError> {
     let Shared { store, clock, settings, .. } = shared;
     loop {
-        let (then, waiting_since) = (clock.now(), clock.instant());
+        let then = clock.now();
+        let waiting_since = clock.instant();
         if let Ok(received) = timeout(settings.interval, stream.receive()).await {
             let Some(frame) = received? else { return Ok(()) };
             let members = shared.members.borrow().iter().map(|(member, _)| member.id).collect();

@@ -133,6 +133,8 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
                 Ok(Bulk::Part(records)) => {
                     self.take_turn()?;
                     bytes += frame.len().max(records.iter().map(|(_, it)| it.size()).sum());
+                    // Parts are held until their message is complete, so a peer must not be able to
+                    // send them forever.
                     if records.is_empty() || bytes > PARTS_BYTES_MAX {
                         return Err(StreamError::unexpected());
                     }
@@ -229,6 +231,13 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         self.merge_unmerged().await
     }
 
+    /// Unites the contexts after a whole session.
+    pub(super) async fn finish(&mut self) -> Result<(), StreamError> {
+        // A value that is still on its way would count as seen, and so as deleted.
+        debug_assert!(self.unmerged.is_empty(), "everything that has arrived is merged");
+        Ok(self.exchange.finish().await?)
+    }
+
     async fn next_bulk(&mut self) -> Result<Bulk, StreamError> {
         let message: In = wire::decode(&self.next_frame().await?)?;
         message.into_bulk().map_err(In::interruption)
@@ -243,6 +252,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         };
         let (hash, size) = value_of(&header);
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
+        // The size is the peer's claim, and `resume` allocates all of it.
         if size > FRAME_BYTES_MAX || offset > size {
             return Err(StreamError::unexpected());
         }

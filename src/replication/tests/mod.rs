@@ -36,7 +36,8 @@ struct Running {
 
 /// Prepares replication for node 1, with all channels closed.
 fn replication(dialer: Arc<dyn Dialer>) -> Replication {
-    let (clock, metrics) = (Clock::from_source(Fixed::new(1 << 50, 1)), Metrics::new());
+    let clock = Clock::from_source(Fixed::new(1 << 50, 1));
+    let metrics = Metrics::new();
     let settings = crate::store::Settings {
         blob_threshold_bytes: 64,
         feed_entries_max: 16,

@@ -59,14 +59,10 @@ impl Initiator {
         match (asked.pop(), response) {
             (Some(SessionTask::Sketch { level, symbols, tries }), Response::Sketched(bytes)) => {
                 let theirs = Sketch::decode(&bytes).filter(|theirs| theirs.symbols() == symbols);
-                self.compare_blocks(
-                    replica,
-                    level,
-                    tries,
-                    &theirs.ok_or_else(|| {
-                        SessionError::Malformed("invalid block sketch".to_owned())
-                    })?,
-                )
+                let Some(theirs) = theirs else {
+                    return Err(SessionError::Malformed("invalid block sketch".to_owned()));
+                };
+                self.compare_blocks(replica, level, tries, &theirs)
             }
             (Some(SessionTask::Sketch { .. }), Response::Undecoded(_)) => {
                 self.cut_all(replica);
