@@ -20,7 +20,7 @@ use super::{Group, scan_while};
 use crate::proto::digest::{BlockSum, ElementKey, ShortId, Sum};
 use crate::store::engine::{Engine, Family};
 use crate::store::read::digest::{KeyBounds, RangeSums, Tree, read_leaves};
-use crate::store::{Maintenance, Shared, StorageError, Store, WriteError, lock};
+use crate::store::{Maintenance, Shared, StorageError, WriteError, lock};
 
 /// About 64 records. Longer spans need less memory, but each write discards more.
 const SPAN_LEAVES: usize = 4;
@@ -322,6 +322,7 @@ mod tests {
     use super::*;
     use crate::clock::{Clock, Fixed};
     use crate::store::Settings;
+    use crate::store::Store;
     use crate::store::memory::Memory;
     use crate::store::tests::{Opened, START, foreign, key, put, rocks, settings};
     use crate::store::verify::tests::{plant, verified};

@@ -252,7 +252,7 @@ async fn requests_in_one_group_make_room_for_each_other() {
         // Freeze time so that a busy machine doesn't trigger load shedding.
         let opened = Opened::new(engine, &Fixed::still(START, 1));
         let store = &opened.store;
-        let all = (1..6000).map(|n| {
+        let all = (1..8000).map(|n| {
             let (store, write) = (store.clone(), named(put("b", b"1"), n));
             tokio::spawn(async move { store.write(write).await.unwrap() })
         });

@@ -14,7 +14,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use kvs::cli::lines::Line;
+use kvs::cli::lines::ImportLine;
 use kvs::config::Config;
 use kvs::model::{Key, Member};
 use kvs::ops::Ops;
@@ -282,7 +282,7 @@ impl Node {
         let lines: Vec<&[u8]> = answer.body.split_inclusive(|b| *b == b'\n').collect();
         assert_eq!(lines.len(), self.map.len());
         for (line, (key, held)) in lines.iter().zip(&self.map) {
-            let line = Line::parse(line).expect("an export can be imported");
+            let line = ImportLine::parse(line).expect("an export can be imported");
             assert_eq!((line.key.as_str(), &line.value.to_vec()), (key.as_str(), &held.body));
             assert_eq!(line.content_type.as_str(), held.content_type);
         }
@@ -840,7 +840,7 @@ async fn read(script: &mut Script<'_>, node: &Node, key: &str, held: Option<&Hel
     let Some(held) = held else { return };
     let mut line = answer.body.to_vec();
     line.retain(|b| !matches!(b, b'\n' | b'\r'));
-    let line = Line::parse(&line).expect("an envelope is a line of an export");
+    let line = ImportLine::parse(&line).expect("an envelope is a line of an export");
     assert_eq!((line.key.as_str(), line.content_type.as_str()), (key, &*held.content_type));
     if !held.body.contains(&b'\n') && !held.body.contains(&b'\r') {
         assert_eq!(line.value, held.body);
