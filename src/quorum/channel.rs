@@ -151,8 +151,12 @@ impl Channel {
     pub(super) fn uptime_by(&self, deadline: Instant, slack: Duration) -> Option<u64> {
         let (uptime, at) = lock(&self.heard).uptime?;
         let drift = (deadline - at) / DRIFT_DIVISOR;
+        if drift > slack {
+            return None;
+        }
+        // The reading was taken before it arrived, so its delay only makes the result earlier.
         let by = uptime.saturating_add(deadline - at).saturating_sub(drift);
-        u64::try_from(by.as_millis()).ok().filter(|_| drift <= slack)
+        u64::try_from(by.as_millis()).ok()
     }
 }
 
@@ -209,6 +213,7 @@ impl Shared {
         loop {
             let Err(error) = self.converse(link, channel, &mut backlog).await;
             tracing::debug!(peer = %channel.name, %error, "cannot reach a voter; trying again");
+            // Their askers get `Unable`, and decide for themselves whether to ask again.
             backlog.next.clear();
             sleep(RETRY_DELAY).await;
         }
@@ -234,16 +239,18 @@ impl Shared {
             let is_empty = questions.is_empty();
             // Taken after the questions, so that it is at least as new as theirs.
             let now = self.store.votes().standing();
-            let is_news = std::mem::replace(&mut told, summary(&now)) != summary(&now);
-            if is_empty && !is_news {
+            let standing =
+                if summary(&now) == told { None } else { Some(((*now.roster).clone(), now.ready)) };
+            told = summary(&now);
+            if is_empty && standing.is_none() {
                 continue;
             }
-            let standing = is_news.then(|| ((*now.roster).clone(), now.ready));
             channel.note_asked(self.clock.instant());
             stream.send(&wire::encode(&Questions { standing, questions })).await?;
 
-            let closed = || PeerError::Unreachable("the peer closed the stream".to_owned());
-            let frame = stream.receive().await?.ok_or_else(closed)?;
+            let Some(frame) = stream.receive().await? else {
+                return Err(PeerError::Unreachable("the peer closed the stream".to_owned()).into());
+            };
             let Replies { clock, uptime, replies } = wire::decode(&frame)?;
             let now = self.clock.instant();
             lock(&channel.heard).clock = Some((clock, now));
@@ -266,6 +273,7 @@ impl Shared {
             let Some(state) = self.store.votes().accepted(register).await? else { continue };
             let question = Question { roster, topic: Topic::Accept(register, Box::new(state)) };
             bytes += question.size();
+            // It goes first, because the changes that are waiting may need it as their base.
             backlog.next.push_front(Asked { question, reply: None, _room: None });
         }
         Ok(())
@@ -279,6 +287,8 @@ impl Shared {
         while let Some(frame) = stream.receive().await? {
             let Questions { standing, questions } = wire::decode(&frame)?;
             if let Some((roster, ready)) = standing {
+                // This comes first: the questions may be for this roster, and whoever waits for the
+                // peer's standing expects to find it stored.
                 self.store.votes().learn_roster(roster.clone()).await?;
                 let is_foreign = roster.is_foreign_to(&self.store.votes().standing().roster);
                 channel.standing.send_replace(Some(Standing::new(roster, ready)));

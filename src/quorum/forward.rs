@@ -58,12 +58,22 @@ pub(super) enum Report {
     OutcomeUnknown,
 }
 
+impl From<QuorumError> for Report {
+    fn from(error: QuorumError) -> Self {
+        match error {
+            QuorumError::NoQuorum(why) => Self::NoQuorum(why),
+            _ => Self::OutcomeUnknown,
+        }
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 enum Letter {
     Errand {
         number: u64,
         roster: RosterId,
-        /// The receiver's uptime after which nothing may be proposed for it.
+        /// The receiver's uptime after which nothing may be proposed for it. A duration would not
+        /// include the time in transit, and wall clocks can be wrong.
         deadline: u64,
         errand: Errand,
     },
@@ -153,6 +163,23 @@ impl Shared {
         voters.filter_map(|voter| self.peer(voter.id)).min_by_key(|peer| peer.channel.delay(now))
     }
 
+    /// Returns once another voter is likely to answer before `voter`. It checks after each `pause`.
+    async fn await_nearer(
+        &self,
+        voter: &Peer,
+        standing: &Standing,
+        but: &[NodeId],
+        pause: Duration,
+    ) {
+        loop {
+            sleep(pause).await;
+            let nearest = self.nearest_voter(standing, but);
+            if nearest.is_some_and(|nearest| nearest.channel.id != voter.channel.id) {
+                return;
+            }
+        }
+    }
+
     /// Has the nearest voter that is willing run an errand. Returns `None` if the roster has changed,
     /// and nothing has happened. An errand that `has_effect` is only ever accepted by one voter.
     pub(super) async fn relay(
@@ -162,8 +189,13 @@ impl Shared {
         has_effect: bool,
         deadline: Instant,
     ) -> Result<Option<Report>, QuorumError> {
+        debug_assert!(
+            !matches!(errand, Errand::Batch(..)),
+            "a declined batch may still take effect"
+        );
         let their_deadline = deadline - self.timeout / MARGIN_DIVISOR;
-        let (mut declined, mut pause) = (Vec::new(), ASK_AGAIN_MIN);
+        let mut declined = Vec::new();
+        let mut pause = ASK_AGAIN_MIN;
         let mut patience = self.patience(&standing.roster);
         while self.store.votes().standing().roster_id == standing.roster_id {
             if self.is_too_late(their_deadline) {
@@ -175,32 +207,25 @@ impl Shared {
                 pause = ASK_AGAIN_MAX.min(2 * pause);
                 continue;
             };
-            // Only a write that has left has to wait for a voter that has fallen silent.
-            // It may only be slow, so the next one gets longer, or none might ever finish.
+            // A silent voter may only be slow. Each one gets longer than the last, or none might finish.
             let wait = patience;
             patience = self.timeout.min(2 * patience);
-            let is_overtaken = async || {
-                loop {
-                    sleep(wait).await;
-                    let nearest = self.nearest_voter(standing, &declined);
-                    if nearest.is_some_and(|nearest| nearest.channel.id != voter.channel.id) {
-                        return;
-                    }
-                }
-            };
+
             if has_effect && !voter.channel.was_heard_within(HEARD_WITHIN, self.clock.instant()) {
                 let status = Question { roster: standing.roster_id, topic: Topic::Status };
                 tokio::select! {
                     biased;
                     _ = voter.channel.ask(status) => {}
-                    () = is_overtaken() => continue,
+                    () = self.await_nearer(&voter, standing, &declined, wait) => continue,
                     () = sleep_until(their_deadline) => continue,
                 }
             }
+            // A write stays with its voter. A second one would put it in another batch, and no mark
+            // would show that the two are the same.
             let report = tokio::select! {
                 biased;
                 it = self.send(&voter, standing.roster_id, errand.clone(), their_deadline) => it,
-                () = is_overtaken(), if !has_effect => continue,
+                () = self.await_nearer(&voter, standing, &declined, wait), if !has_effect => continue,
                 () = sleep_until(deadline) => None,
             };
             match report {
@@ -228,7 +253,8 @@ impl Shared {
     ) -> Infallible {
         let mut open: Option<Stream> = None;
         while let Some((first, _room)) = outbox.recv().await {
-            let (mut bytes, mut letters) = (first.len(), vec![first]);
+            let mut bytes = first.len();
+            let mut letters = vec![first];
             while bytes < FRAME_BYTES
                 && letters.len() < FRAME_MESSAGES_MAX
                 && let Ok((letter, _)) = outbox.try_recv()
@@ -278,11 +304,13 @@ impl Shared {
                         peer.post(&Letter::Report(number, Report::Declined));
                     }
                     Letter::Errand { number, roster, deadline, errand } => {
+                        // The uptime is rounded down, which must not extend the deadline.
                         let left =
                             Duration::from_millis(deadline.saturating_sub(self.uptime() + 1));
                         let deadline =
                             self.clock.instant() + left.min(FETCH_WAIT.max(self.timeout));
-                        let (shared, peer) = (Arc::clone(self), Arc::clone(peer));
+                        let shared = Arc::clone(self);
+                        let peer = Arc::clone(peer);
                         running.spawn(async move {
                             let report = shared.run_errand(roster, errand, deadline).await;
                             peer.post(&Letter::Report(number, report));
@@ -306,35 +334,39 @@ impl Shared {
         // Another voter may be better connected.
         let may_decide =
             may_propose && self.voters_in_reach(&standing.roster) >= standing.roster.needed();
-        let result = match errand {
+        match errand {
             Errand::Request(register, request) if may_decide => {
-                let answer = self.decide_here(&standing, register, &request, deadline).await;
-                answer.map(|it| it.map_or(Report::Declined, |it| Report::Answers(vec![Some(it)])))
+                match self.decide_here(&standing, register, &request, deadline).await {
+                    Ok(Some(answer)) => Report::Answers(vec![Some(answer)]),
+                    Ok(None) => Report::Declined,
+                    Err(error) => error.into(),
+                }
             }
-            Errand::Batch(register, batch) if may_propose => Ok(self
-                .host(register, batch, deadline)
-                .await
-                .map_or(Report::Declined, Report::Answers)),
+            Errand::Batch(register, batch) if may_propose => {
+                let answers = self.host(register, batch, deadline).await;
+                answers.map_or(Report::Declined, Report::Answers)
+            }
             Errand::Registers(prefix) if may_decide => {
-                let found = timeout_at(deadline, self.ask_for_registers(&standing, &prefix)).await;
-                found
-                    .map(|it| it.map_or(Report::Declined, Report::Registers))
-                    .map_err(|_| self.no_quorum())
+                match timeout_at(deadline, self.ask_for_registers(&standing, &prefix)).await {
+                    Ok(Some(registers)) => Report::Registers(registers),
+                    Ok(None) => Report::Declined,
+                    Err(_) => self.no_quorum().into(),
+                }
             }
-            Errand::Reach(nodes) => Ok(if self.reaches_majority(&nodes).await {
-                Report::Done
-            } else {
-                Report::Declined
-            }),
+            Errand::Reach(nodes) => {
+                if self.reaches_majority(&nodes).await {
+                    Report::Done
+                } else {
+                    Report::Declined
+                }
+            }
             Errand::Fetch if has_roster => {
-                let fetched = timeout(FETCH_WAIT, self.fetch_ahead(&standing)).await;
-                Ok(if matches!(fetched, Ok(Ok(()))) { Report::Done } else { Report::Declined })
+                match timeout(FETCH_WAIT, self.fetch_ahead(&standing)).await {
+                    Ok(Ok(())) => Report::Done,
+                    _ => Report::Declined,
+                }
             }
-            _ => Ok(Report::Declined),
-        };
-        result.unwrap_or_else(|error| match error {
-            QuorumError::NoQuorum(why) => Report::NoQuorum(why),
-            _ => Report::OutcomeUnknown,
-        })
+            _ => Report::Declined,
+        }
     }
 }

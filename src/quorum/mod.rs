@@ -28,7 +28,7 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::model::{Key, Member, NodeId, Receipt, Record, TextPrefix, Timestamp};
 use crate::peer::{Link, Stream};
-use crate::proto::quorum::{Question, Register, Reply, Roster, Topic, is_chosen};
+use crate::proto::quorum::{Question, Register, Reply, Roster, Topic, Voter, is_chosen};
 use crate::store::audit::Author;
 use crate::store::{
     Answer, Entry, Obstacle, Selection, Standing, Store, StrongBatch, StrongRequest, Task, Txn,
@@ -158,7 +158,8 @@ impl QuorumLink {
     /// # Errors
     /// Returns the explanation for an operator.
     pub async fn unless_foreign<T>(&self, exchange: impl Future<Output = T>) -> Result<T, String> {
-        let (store, mut told) = (&self.shared.store, self.peer.channel.standing.subscribe());
+        let store = &self.shared.store;
+        let mut told = self.peer.channel.standing.subscribe();
         if store.votes().standing().roster.exists() {
             // Its roster is on the way. This handle keeps the sender alive.
             let _ = told.wait_for(Option::is_some).await;
@@ -215,14 +216,16 @@ impl Quorum {
         &self,
         link: Arc<dyn Link>,
     ) -> (QuorumLink, impl Future<Output = Infallible> + use<>) {
-        let ((channel, backlog), (errands, outbox)) = (Channel::new(&*link), Errands::new());
+        let (channel, backlog) = Channel::new(&*link);
+        let (errands, outbox) = Errands::new();
         let handle =
             QuorumLink { shared: self.0.clone(), peer: Arc::new(Peer { channel, errands }) };
         lock(&self.0.peers).push(handle.peer.clone());
-        let listed = Listed(handle.clone());
+        // The guard is made outside the future, which may be dropped before it is ever polled.
+        let guard = Listed(handle.clone());
         let run = async move {
-            let listed = listed;
-            let QuorumLink { shared, peer } = &listed.0;
+            let guard = guard;
+            let QuorumLink { shared, peer } = &guard.0;
             tokio::select! {
                 biased;
                 never = shared.keep_asking(&*link, &peer.channel, backlog) => never,
@@ -269,9 +272,10 @@ impl Quorum {
         must_hold: bool,
         author: Option<Arc<Author>>,
     ) -> Result<TxnDone, QuorumError> {
-        let first = txn.keys().next().filter(|key| key.group().is_some()).cloned();
-        let first = first.filter(|first| txn.keys().all(|key| key.group() == first.group()));
-        let first = first.ok_or(WriteError::StrongKey)?;
+        let first = txn.keys().next().cloned().ok_or(WriteError::StrongKey)?;
+        if first.group().is_none() || txn.keys().any(|key| key.group() != first.group()) {
+            return Err(WriteError::StrongKey.into());
+        }
         match self.change(first, Task::Txn { txn, must_hold }, author).await? {
             Verdict::Ran(done) => Ok(done),
             _ => Err(QuorumError::OutcomeUnknown),
@@ -302,6 +306,7 @@ impl Quorum {
             }
             Ok(answer.verdict.into_result()?)
         };
+        // The voters only know that the request was not admitted. This node knows why.
         let result = match (change.await, admitted) {
             (Err(QuorumError::Rejected(WriteError::ReadOnly)), Err(why)) => Err(why.into()),
             (result, _) => result,
@@ -316,9 +321,10 @@ impl Quorum {
     /// See [`QuorumError`].
     pub async fn pages(&self, prefix: TextPrefix) -> Result<Pages<'_>, QuorumError> {
         let registers = self.0.counted("list", self.0.find_registers(&prefix).await)?;
-        let read =
-            move |register| self.0.read(move |_| register, Selection::Starting(prefix.clone()));
-        Ok(stream::iter(registers).map(read).buffer_unordered(REGISTERS_AT_ONCE).boxed())
+        let reads = stream::iter(registers).map(move |register| {
+            self.0.read(move |_| register, Selection::Starting(prefix.clone()))
+        });
+        Ok(reads.buffer_unordered(REGISTERS_AT_ONCE).boxed())
     }
 }
 
@@ -367,8 +373,7 @@ impl Shared {
 
     /// Counts the voters that this node is connected to, itself included.
     fn voters_in_reach(&self, roster: &Roster) -> usize {
-        let is_in_reach = |id| id == self.id || self.peer(id).is_some();
-        roster.voters.iter().filter(|voter| is_in_reach(voter.id)).count()
+        roster.voters.iter().filter(|it| it.id == self.id || self.peer(it.id).is_some()).count()
     }
 
     /// Returns the clocks of the other voters that are connected.
@@ -387,11 +392,10 @@ impl Shared {
 
     /// Waits until the quorum has been founded, unless nobody is known to be founding it.
     async fn founded(&self, deadline: Instant) -> Result<Standing, QuorumError> {
-        let is_unknown =
-            || self.store.votes().standing().roster.voters.is_empty() && !self.is_standalone;
-        if is_unknown() {
+        if !self.is_standalone && self.store.votes().standing().roster.voters.is_empty() {
+            // A node that has just joined may not have been told of the quorum yet.
             let _ = timeout_at(deadline, self.hear_rosters()).await;
-            if is_unknown() {
+            if self.store.votes().standing().roster.voters.is_empty() {
                 return Err(QuorumError::Disabled);
             }
         }
@@ -407,8 +411,10 @@ impl Shared {
         let Verdict::Values(values) = self.perform(register, Task::Read(selection)).await? else {
             return Err(QuorumError::NoQuorum("a voter is faulty".to_owned()));
         };
-        let entry = |(key, Record { header, body })| (key, Entry { header, body: Some(body) });
-        Ok(values.into_iter().map(entry).collect())
+        Ok(values
+            .into_iter()
+            .map(|(key, Record { header, body })| (key, Entry { header, body: Some(body) }))
+            .collect())
     }
 
     async fn perform(
@@ -429,6 +435,7 @@ impl Shared {
         let deadline = self.clock.instant() + self.timeout;
         loop {
             let standing = self.founded(deadline).await?;
+            // The hash that assigns the registers is keyed by the roster, so it is only known now.
             let register = register(&standing.roster);
             let answer = if standing.roster.seat(self.id).is_some() && self.can_store() {
                 self.decide_here(&standing, register, request, deadline).await?
@@ -470,6 +477,7 @@ impl Shared {
         let own = Box::new(Own { request: request.clone(), deadline, respond });
         let sent = self.work.send((register, Work::Own(own))).await;
         sent.map_err(|_| WriteError::ShuttingDown)?;
+        // There is no timeout here, because only the round knows whether the request is in doubt.
         response.await.unwrap_or(Err(QuorumError::OutcomeUnknown))
     }
 
@@ -504,12 +512,13 @@ impl Shared {
         // Only an attempt can expire a value. One clock is enough to ask for that.
         let now = self.voter_clocks(roster).into_iter().fold(self.clock.now(), Ord::max);
         let are_live = values.iter().all(|(_, record)| record.header.is_live(now));
-        (is_chosen(roster, &showings) && are_live).then_some(values)
+        if is_chosen(roster, &showings) && are_live { Some(values) } else { None }
     }
 
     /// Returns the replies of as many other voters as make a majority with this one, or `None` if its
     /// standing has changed.
     async fn ask_others(&self, standing: &Standing, topic: Topic) -> Option<Vec<Reply>> {
+        debug_assert!(standing.votes(self.id), "this node counts towards the majority");
         let question = Question { roster: standing.roster_id, topic };
         let others = standing.roster.voters.iter().filter(|voter| voter.id != self.id);
         let calls: FuturesUnordered<_> =
@@ -563,16 +572,18 @@ impl Shared {
         Some(registers.into_iter().collect())
     }
 
+    /// Whether a node with the voter's name is in reach, but is no longer that voter.
+    fn has_new_id(&self, voter: &Voter) -> bool {
+        let has_namesake = voter.name == self.name || self.peer_named(&voter.name).is_some();
+        has_namesake && voter.id != self.id && self.peer(voter.id).is_none()
+    }
+
     /// Explains why the voters did not answer in time.
     fn no_quorum(&self) -> QuorumError {
         let roster = self.store.votes().standing().roster;
         let names: Vec<_> = roster.voters.iter().map(|voter| voter.name.as_str()).collect();
         let names = names.join(", ");
-        let has_new_id = |name: &str, id| {
-            let other = name == self.name || self.peer_named(name).is_some();
-            other && id != self.id && self.peer(id).is_none()
-        };
-        let lost = roster.voters.iter().filter(|voter| has_new_id(&voter.name, voter.id)).count();
+        let lost = roster.voters.iter().filter(|voter| self.has_new_id(voter)).count();
         QuorumError::NoQuorum(if !roster.is_founded() {
             format!(
                 "{names} is founding the quorum; if that was interrupted, repeat `kvs quorum init` \

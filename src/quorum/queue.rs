@@ -71,7 +71,9 @@ impl Queues {
                 Some(finished) = self.rounds.join_next() => match finished {
                     Ok((register, kept)) => {
                         let queue = self.all.entry(register).or_default();
-                        (queue.is_busy, queue.kept) = (false, kept);
+                        debug_assert!(queue.is_busy, "a register has one round at a time");
+                        queue.is_busy = false;
+                        queue.kept = kept;
                         register
                     }
                     // Its register would stay busy for ever.
@@ -93,9 +95,12 @@ impl Queues {
     fn start(&mut self, register: Register) {
         let queue = self.all.entry(register).or_default();
         if queue.is_busy {
+            // The register only remembers this voter's last batch. If a second one overtook the first,
+            // the first would count as applied.
             return;
         }
-        let (mut own, mut bytes) = (Vec::new(), 0);
+        let mut own = Vec::new();
+        let mut bytes = 0;
         while own.len() < BATCH_REQUESTS_MAX
             && bytes < BATCH_BYTES_MAX
             && let Some(next) = queue.own.pop_front()
@@ -108,7 +113,7 @@ impl Queues {
             }
         }
         if queue.own.is_empty() {
-            // There are thousands of queues.
+            // This frees its buffer. There are thousands of queues, and none is ever removed.
             queue.own = VecDeque::new();
         }
         let guests: Vec<_> = std::mem::take(&mut queue.guests).into_values().collect();
@@ -119,6 +124,8 @@ impl Queues {
             _ => None,
         };
         if queue.sole_guest.take_if(|(_, rounds)| *rounds > GUEST_ROUNDS_MAX).is_some() {
+            // Dropping the batch declines it, so its voter proposes it and becomes the keeper.
+            debug_assert!(own.is_empty(), "only a guest may be dropped");
             return;
         }
         queue.is_busy = true;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -36,15 +36,15 @@ const VOTES_LOST: &str = "the voters have lost strong writes that were acknowled
                           a disk was set back; start any absent voter, or run `kvs quorum recover \
                           --force`";
 
-/// Receives a request's answer, or `None` if the request has to be made again.
-pub(super) type Responder = oneshot::Sender<Result<Option<Answer>, QuorumError>>;
+/// The answer to each request of a batch, or `None` if the request has to be made again.
 pub(super) type Answers = Vec<Option<Answer>>;
 
 /// A request of this node.
 pub(super) struct Own {
     pub(super) request: StrongRequest,
     pub(super) deadline: Instant,
-    pub(super) respond: Responder,
+    /// Receives the answer, or `None` if the request has to be made again.
+    pub(super) respond: oneshot::Sender<Result<Option<Answer>, QuorumError>>,
 }
 
 /// Another voter's batch. Dropping it declines it.
@@ -87,6 +87,8 @@ impl Round {
         let mut round =
             Self { shared, register, own, guests, kept, is_in_doubt: false, obstacle: None };
         let answers = round.decide(standing).await;
+        // Answers come from a chosen state, whose mark stops every other copy of the batch. A request
+        // that they leave out can therefore be made again.
         let is_in_doubt = answers.is_none() && round.is_in_doubt;
         let mut answers = answers.unwrap_or_default().into_iter();
         for ((deadline, respond), has_effect) in waiting.into_iter().zip(effects) {
@@ -124,7 +126,11 @@ impl Round {
                 None => self.guests.clear(),
             }
             standing = shared.store.votes().standing();
-            let (batch, _) = self.own.as_ref().filter(|_| self.is_in_doubt)?;
+            if !self.is_in_doubt {
+                return None;
+            }
+            // A batch in doubt has to keep its number. As a new batch, it could take effect twice.
+            let (batch, _) = self.own.as_ref()?;
             if !batch.is_valid_under(&standing.roster) {
                 // Until then, a copy may still be proposed under the old roster.
                 sleep_until(deadline).await;
@@ -135,9 +141,13 @@ impl Round {
 
     /// Returns `None` if only guests were left, and they have been sent away.
     async fn reach_consensus(&mut self, standing: &Standing) -> Option<Outcome> {
-        let (shared, roster) = (Arc::clone(&self.shared), &*standing.roster);
-        let seat = roster.seat(shared.id).filter(|_| shared.may_propose(standing));
-        let Some(seat) = seat else { return self.hand_over(standing).await };
+        let shared = Arc::clone(&self.shared);
+        let roster = &*standing.roster;
+        let seat = match roster.seat(shared.id) {
+            Some(seat) if shared.may_propose(standing) => seat,
+            _ => return self.hand_over(standing).await,
+        };
+        // Taking `kept` makes sure that no step is used twice, even if this future is dropped.
         let mut proposer = Proposer::new(roster, seat, self.kept.take());
         let mut next = None;
         let mut time = Err(String::new());
@@ -168,6 +178,7 @@ impl Round {
                     let known = shared.store.votes().vote(roster, self.register).0.accepted;
                     let topic = Topic::Prepare { register: self.register, ballot, known };
                     let step = self.ask(standing, topic, &mut proposer).await;
+                    // The promises have brought fresh readings of the voters' clocks.
                     time = shared.voter_time(roster, self.register);
                     Some(step)
                 }
@@ -198,20 +209,22 @@ impl Round {
 
     fn situation(&self, roster: &Roster, time: Option<&VoterTime>) -> Situation {
         let (vote, seen) = self.shared.store.votes().vote(roster, self.register);
-        let may_expire = |time: &VoterTime| vote.head.ends.is_some_and(|at| at <= time.earliest);
+        let may_expire =
+            time.is_none_or(|time| vote.head.ends.is_some_and(|at| at <= time.earliest));
         Situation {
             vote,
             seen,
             prompt: self.shared.prompt_voters(roster),
             has_guests: !self.guests.is_empty(),
-            needs_clocks: time.is_none_or(may_expire)
-                || self.batches().any(|it| it.sets_lifetime()),
+            needs_clocks: may_expire || self.batches().any(|it| it.sets_lifetime()),
         }
     }
 
     /// Sends this node's batch to another voter. Returns `None` without prompt answers.
     async fn forward(&mut self, to: &Peer, standing: &Standing) -> Option<Answers> {
+        debug_assert!(self.guests.is_empty(), "guests would wait for an answer that never comes");
         let (batch, deadline) = self.own.clone()?;
+        // This is never taken back. Even a voter that declines the batch may have proposed it.
         self.is_in_doubt = true;
         self.shared.count_attempt("forwarded");
         let errand = Errand::Batch(self.register, batch);
@@ -247,9 +260,12 @@ impl Round {
         topic: Topic,
         proposer: &mut Proposer<'_>,
     ) -> Step {
-        let (shared, question) = (&*self.shared, &Question { roster: standing.roster_id, topic });
-        let call = async |seat: Seat, id| (seat, shared.call(id, question).await);
-        let calls = standing.roster.seats().map(|(seat, voter)| call(seat, voter.id));
+        let shared = &*self.shared;
+        let question = &Question { roster: standing.roster_id, topic };
+        let calls = standing
+            .roster
+            .seats()
+            .map(|(seat, voter)| shared.call(voter.id, question).map(move |reply| (seat, reply)));
         let mut calls: FuturesUnordered<_> = calls.collect();
         while let Some((seat, reply)) = calls.next().await {
             let step = proposer.hear(seat, reply);
@@ -275,11 +291,17 @@ impl Round {
         time: &Result<VoterTime, String>,
         proposer: &mut Proposer<'_>,
     ) -> Option<Decision> {
-        let (shared, register) = (Arc::clone(&self.shared), self.register);
+        debug_assert!(standing.roster.has_made(ballot), "promises do not outlast their epoch");
+        debug_assert!(
+            self.batches().all(|batch| batch.is_valid_under(&standing.roster)),
+            "the register may have dropped the mark of this batch"
+        );
+        let shared = Arc::clone(&self.shared);
+        let register = self.register;
         let decided = match time.clone() {
             Ok(time) => {
-                let (roster, batches) =
-                    (standing.roster.clone(), self.batches().cloned().collect());
+                let roster = standing.roster.clone();
+                let batches = self.batches().cloned().collect();
                 let what = StrongAttempt { roster, register, ballot, base, batches, time };
                 shared.store.votes().decide(what).await.map_err(|error| error.to_string())
             }
@@ -300,16 +322,18 @@ impl Round {
         self.is_in_doubt = true;
         let began = shared.clock.instant();
         let topic = Topic::Accept(register, Box::new(decision.proposal.clone()));
-        let Step::Chosen(ballot) = self.ask(standing, topic, proposer).await else { return None };
+        let Step::Chosen(chosen) = self.ask(standing, topic, proposer).await else { return None };
+        debug_assert_eq!(chosen, decision.proposal.ballot);
         shared.count_attempt("chosen");
         shared.note_accept_time(shared.clock.instant() - began);
-        self.kept = Some(ballot);
+        self.kept = Some(chosen);
         Some(decision)
     }
 
     /// Publishes a chosen state and answers the guests. Returns the answers to this node's batch.
     async fn finish(&mut self, decision: Decision) -> Answers {
         let Decision { proposal, mut answers, made, next_roster } = decision;
+        debug_assert_eq!(answers.len(), self.batches().count(), "answers are matched by position");
         let store = &self.shared.store;
         let _ = store.votes().note_lost(self.register, false);
         let published = match next_roster {
@@ -327,7 +351,7 @@ impl Round {
             tracing::warn!(%error, "cannot store what the voters have decided");
         }
         let mut answers = answers.into_iter();
-        let own = self.own.as_ref().and_then(|_| answers.next());
+        let own = if self.own.is_some() { answers.next() } else { None };
         for (guest, answers) in self.guests.drain(..).zip(answers) {
             let _ = guest.respond.send(answers);
         }
@@ -377,6 +401,7 @@ impl Shared {
     fn attempt_time(&self, roster: &Roster) -> Duration {
         let peers = roster.voters.iter().filter_map(|voter| self.peer(voter.id));
         let mut round_trips: Vec<_> = peers.map(|peer| peer.channel.round_trip()).collect();
+        // Only the nearest majority has to answer, and this node is part of it.
         round_trips.push(Duration::ZERO);
         round_trips.sort_unstable();
         round_trips.truncate(roster.needed());
@@ -398,9 +423,15 @@ impl Shared {
     }
 
     fn prompt_voters(&self, roster: &Roster) -> Vec<Seat> {
-        let (now, patience) = (self.clock.instant(), self.patience(roster));
-        let is_prompt = |id| self.peer(id).is_some_and(|it| it.channel.delay(now) < patience);
-        roster.seats().filter(|(_, voter)| is_prompt(voter.id)).map(|(seat, _)| seat).collect()
+        let now = self.clock.instant();
+        let patience = self.patience(roster);
+        let mut prompt = Vec::new();
+        for (seat, voter) in roster.seats() {
+            if self.peer(voter.id).is_some_and(|peer| peer.channel.delay(now) < patience) {
+                prompt.push(seat);
+            }
+        }
+        prompt
     }
 
     /// Returns the time by the voters whose clocks agree with this node's, if they are a majority.

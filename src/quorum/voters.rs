@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -16,7 +16,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::forward::{Errand, Report};
 use super::{FETCH_WAIT, Quorum, QuorumError, REGISTERS_AT_ONCE, Shared};
 use crate::model::NodeId;
-use crate::proto::quorum::{Question, Register, Reply, Roster, Topic, Voter, VoterStatus};
+use crate::proto::quorum::{
+    Question, Register, Reply, Roster, Topic, Voter, VoterStatus, majority_of,
+};
 use crate::store::{Standing, Task, VoterTime, WriteError, lock};
 
 /// A node that takes longer to say whether it votes counts as absent.
@@ -95,19 +97,25 @@ impl Quorum {
         }
         let probes =
             join_all(roster.voters.iter().map(|it| self.0.probe(it.id, STATUS_WAIT))).await;
-        let describe = |(voter, status): (&Voter, &Option<VoterStatus>)| {
-            let is_ready = |it: &VoterStatus| (it.roster, it.ready) == (roster_id, roster.epoch);
+        let mut voters = Vec::new();
+        for (voter, status) in roster.voters.iter().zip(&probes) {
             let state = match status {
-                Some(status) if is_ready(status) && roster.is_founded() => VoterState::Voting,
+                Some(it)
+                    if roster.is_founded()
+                        && it.roster == roster_id
+                        && it.ready == roster.epoch =>
+                {
+                    VoterState::Voting
+                }
                 Some(_) => VoterState::Fetching,
                 None => VoterState::Absent,
             };
-            NamedVoter { name: voter.name.clone(), state }
-        };
+            voters.push(NamedVoter { name: voter.name.clone(), state });
+        }
         Ok(QuorumStatus {
             generation: roster.generation,
             epoch: roster.epoch,
-            voters: roster.voters.iter().zip(&probes).map(describe).collect(),
+            voters,
             votes_lost: probes.iter().flatten().any(|status| status.votes_lost),
         })
     }
@@ -273,7 +281,7 @@ impl Shared {
     pub(super) async fn reaches_majority(&self, nodes: &[Voter]) -> bool {
         let probes = nodes.iter().map(|node| self.probe(node.id, STATUS_WAIT));
         let answers = probes.collect::<FuturesUnordered<_>>().filter_map(std::future::ready);
-        let needed = nodes.len() / 2 + 1;
+        let needed = majority_of(nodes.len());
         answers.take(needed).count().await == needed
     }
 
@@ -290,9 +298,9 @@ impl Shared {
         within: Duration,
         failure: &str,
     ) -> Result<(), QuorumError> {
-        let (roster, deadline) =
-            (self.store.votes().standing().roster_id, self.clock.instant() + within);
-        let run = async |node: &Voter| {
+        let roster = self.store.votes().standing().roster_id;
+        let deadline = self.clock.instant() + within;
+        let runs = nodes.iter().map(|node| async move {
             let report = match self.peer(node.id) {
                 Some(peer) => {
                     let report = self.send(&peer, roster, errand.clone(), deadline);
@@ -307,30 +315,31 @@ impl Shared {
                 Some(Report::Done) => Ok(()),
                 _ => Err(QuorumError::NoQuorum(format!("{} {failure}", node.name))),
             }
-        };
-        try_join_all(nodes.iter().map(run)).await.map(drop)
+        });
+        try_join_all(runs).await.map(drop)
+    }
+
+    async fn find_running(&self, name: &str) -> Result<Voter, QuorumError> {
+        let peer = self.peer_named(name).map(|peer| peer.channel.id);
+        let id = if name == self.name { Some(self.id) } else { peer };
+        match id {
+            Some(id) if self.probe(id, STATUS_WAIT).await.is_some() => {
+                Ok(Voter { name: name.to_owned(), id })
+            }
+            _ => Err(QuorumError::NoQuorum(format!(
+                "{name} does not answer; every new voter must be a running member that is \
+                 connected to this node"
+            ))),
+        }
     }
 
     /// Finds the running nodes with these names, and checks that they could work together. Nodes that
     /// have just started get some time to connect.
     async fn identify(&self, names: &[String]) -> Result<Vec<Voter>, QuorumError> {
-        let find = async |name: &String| {
-            let peer = self.peer_named(name).map(|peer| peer.channel.id);
-            let id = if *name == self.name { Some(self.id) } else { peer };
-            match id {
-                Some(id) if self.probe(id, STATUS_WAIT).await.is_some() => {
-                    Ok(Voter { name: name.clone(), id })
-                }
-                _ => Err(QuorumError::NoQuorum(format!(
-                    "{name} does not answer; every new voter must be a running member that is \
-                     connected to this node"
-                ))),
-            }
-        };
         let deadline = self.clock.instant() + self.timeout;
         loop {
             let check = async {
-                let voters = try_join_all(names.iter().map(find)).await?;
+                let voters = try_join_all(names.iter().map(|name| self.find_running(name))).await?;
                 let failure = "is not connected to a majority of the new voters";
                 self.have_all(&voters, &Errand::Reach(voters.clone()), 2 * STATUS_WAIT, failure)
                     .await?;
@@ -362,9 +371,11 @@ impl Shared {
 
     /// Has the voters choose `next` as the successor of the `current` roster.
     async fn elect(&self, current: &Standing, next: Roster) -> Result<(), QuorumError> {
+        debug_assert_eq!(next.previous, current.roster.voters, "the new voters fetch from these");
         let task = Task::Elect(current.roster_id, Box::new(next.clone()));
         let elected = self.perform(|_| Register::ROSTER, task).await;
         let is_over = |standing: &Standing| standing.roster_id != current.roster_id;
+        // The end of the epoch can fail the very request that caused it. The new roster tells.
         if !is_over(&self.store.votes().standing()) {
             elected?;
         }
@@ -388,12 +399,11 @@ impl Shared {
         let me = Voter { name: self.name.clone(), id: self.id };
         let seed = u64::from_le_bytes(clock.random());
         let peers = lock(&self.peers).clone();
-        let is_foreign = |told: &Standing| told.roster.is_foreign_to(&before.roster);
-        let mut channels = peers.iter().map(|peer| &peer.channel);
-        if let Some(peer) =
-            channels.find(|it| it.standing.borrow().as_ref().is_some_and(is_foreign))
-        {
-            return Err(QuorumError::NoQuorum(self.explain_foreign(peer)));
+        for peer in &peers {
+            let told = peer.channel.standing.borrow().clone();
+            if told.is_some_and(|told| told.roster.is_foreign_to(&before.roster)) {
+                return Err(QuorumError::NoQuorum(self.explain_foreign(&peer.channel)));
+            }
         }
         // Uuids from before this date are turned away, so one fast clock must not set it.
         let clocks = peers.iter().filter_map(|peer| peer.channel.clock(clock.instant()));
@@ -401,24 +411,16 @@ impl Shared {
         let middle = (clocks.len() - 1) / 2;
         let date = *clocks.select_nth_unstable(middle).1;
         let mut founding = before.roster.founding(me, clock.random(), seed, date);
-        if self.is_standalone {
+        if self.is_standalone && founding.lineage.is_some() {
             // It may return to a cluster whose quorum has gone on working.
-            founding.lineage = founding.lineage.and(Some(seed));
+            founding.lineage = Some(seed);
         }
-        let check = |roster: &Roster| {
-            let standing = store.votes().standing();
-            if *standing.roster == *roster { Ok(standing) } else { Err(overtaken()) }
-        };
-        store.votes().begin_founding(&before.roster, founding.clone()).await?;
-        let standing = check(&founding)?;
 
-        // Each node that has stored the roster has stopped voting, so what it hands over is final.
-        let gather = async |id| match self.probe(id, STATUS_WAIT).await {
-            Some(status) if status.roster != standing.roster_id => Err(overtaken()),
-            Some(_) => Ok(self.fetch_pages(&standing, id).await?),
-            None => Ok(()),
-        };
-        let gathered = try_join_all(peers.iter().map(|peer| gather(peer.channel.id)));
+        store.votes().begin_founding(&before.roster, founding.clone()).await?;
+        let standing = self.standing_under(&founding)?;
+
+        let gathered =
+            try_join_all(peers.iter().map(|peer| self.gather_votes(&standing, peer.channel.id)));
         timeout(FETCH_WAIT, gathered).await.map_err(|_| self.no_quorum())??;
         sync().await.map_err(QuorumError::NoQuorum)?;
 
@@ -431,12 +433,31 @@ impl Shared {
             ..founding.followed_by(founding.voters.clone())
         });
         let time = VoterTime { earliest: now, latest: now, date: now };
-        let restart = |register| store.votes().restart_register(Arc::clone(&first), register, time);
-        let restarts = stream::iter(registers).map(restart).buffer_unordered(REGISTERS_AT_ONCE);
+        let restarts = stream::iter(registers)
+            .map(|register| store.votes().restart_register(Arc::clone(&first), register, time))
+            .buffer_unordered(REGISTERS_AT_ONCE);
         restarts.try_collect::<()>().await?;
-        check(&founding)?;
+        self.standing_under(&founding)?;
+        // This node votes from here on, so every register must have been restarted by now.
         store.votes().learn_roster(Roster::clone(&first)).await?;
-        check(&first)
+        self.standing_under(&first)
+    }
+
+    /// Returns this node's standing, unless another roster has replaced `roster`.
+    fn standing_under(&self, roster: &Roster) -> Result<Standing, QuorumError> {
+        let standing = self.store.votes().standing();
+        if *standing.roster == *roster { Ok(standing) } else { Err(overtaken()) }
+    }
+
+    /// Fetches a node's votes for a founding, if it answers.
+    async fn gather_votes(&self, founding: &Standing, node: NodeId) -> Result<(), QuorumError> {
+        debug_assert!(!founding.roster.is_founded(), "nobody may vote under this roster");
+        match self.probe(node, STATUS_WAIT).await {
+            Some(status) if status.roster != founding.roster_id => Err(overtaken()),
+            // It has stored the roster and stopped voting, so what it hands over is final.
+            Some(_) => Ok(self.fetch_pages(founding, node).await?),
+            None => Ok(()),
+        }
     }
 
     /// Does whatever this node's standing calls for, and starts over whenever that changes.
@@ -492,9 +513,9 @@ impl Shared {
         may_regain_at: &mut Instant,
     ) -> Result<(), QuorumError> {
         let roster = &standing.roster;
-        let seat = roster.voters.iter().find(|voter| voter.name == self.name);
-        let Some(seat) = seat.filter(|_| roster.is_founded()) else {
-            return std::future::pending().await;
+        let seat = match roster.voters.iter().find(|voter| voter.name == self.name) {
+            Some(seat) if roster.is_founded() => seat,
+            _ => return std::future::pending().await,
         };
         if seat.id != self.id {
             sleep_until(*may_regain_at).await;
@@ -525,7 +546,8 @@ impl Shared {
             return Ok(());
         }
         let sources = standing.roster.voters.iter();
-        let fetches = sources.map(|source| self.fetch_from(standing, source, false));
+        let fetches =
+            sources.map(|source| self.fetch_from(standing, source, standing.roster.epoch));
         let fetches = fetches.collect::<FuturesUnordered<_>>().take(standing.roster.needed());
         fetches.map_ok(drop).try_collect().await
     }
@@ -534,48 +556,47 @@ impl Shared {
     /// voters, and at each voter that has already fetched.
     async fn fetch(&self, standing: &Standing) -> Result<(), WriteError> {
         let roster = &standing.roster;
+        debug_assert!(roster.is_founded() && roster.seat(self.id).is_some());
         let newcomers = roster.voters.iter().filter(|voter| !roster.previous.contains(voter));
-        let fetch = |source, was_voter| async move {
-            let has_everything = self.fetch_from(standing, source, was_voter).await?;
-            Ok::<_, WriteError>((source, has_everything))
+        let fetch = |source, since| {
+            self.fetch_from(standing, source, since).map_ok(move |ready| (source, ready))
         };
         let mut fetches = FuturesUnordered::new();
-        fetches.extend(roster.previous.iter().map(|source| fetch(source, true)));
-        fetches.extend(newcomers.map(|source| fetch(source, false)));
+        fetches.extend(roster.previous.iter().map(|source| fetch(source, roster.epoch - 1)));
+        fetches.extend(newcomers.map(|source| fetch(source, roster.epoch)));
         let mut finished = 0;
-        while let Some((source, has_everything)) = fetches.try_next().await? {
+        while let Some((source, ready)) = fetches.try_next().await? {
             finished += 1;
-            if has_everything || 2 * finished > roster.previous.len() {
+            if ready == roster.epoch || 2 * finished > roster.previous.len() {
                 return self.store.votes().start_voting(standing.roster_id).await;
             }
             // It may yet fetch from previous voters that are gone before this node reaches them.
-            fetches.push(fetch(source, false));
+            fetches.push(fetch(source, roster.epoch));
         }
         Ok(())
     }
 
     /// Fetches from one node, once that has stored the roster and so ended the previous epoch. It must
-    /// be voting in this epoch or, if it counts as one that `was_voter`, have voted in the last.
-    /// Returns whether it is voting.
+    /// have had all registers in the epoch `since` or later. Returns the latest in which it did.
     async fn fetch_from(
         &self,
         standing: &Standing,
         source: &Voter,
-        was_voter: bool,
-    ) -> Result<bool, WriteError> {
+        since: u64,
+    ) -> Result<u64, WriteError> {
         let Standing { roster, roster_id, .. } = standing;
         let question = Question { roster: *roster_id, topic: Topic::Status };
-        let is_voting = loop {
+        let ready = loop {
             if let Reply::Status(status) = self.call(source.id, &question).await
                 && status.roster == *roster_id
-                && (status.ready == roster.epoch || (was_voter && status.ready == roster.epoch - 1))
+                && (since..=roster.epoch).contains(&status.ready)
             {
-                break status.ready == roster.epoch;
+                break status.ready;
             }
             sleep(2 * LOOK_AGAIN).await;
         };
         self.fetch_pages(standing, source.id).await?;
-        Ok(is_voting)
+        Ok(ready)
     }
 
     async fn fetch_pages(&self, standing: &Standing, source: NodeId) -> Result<(), WriteError> {
@@ -596,7 +617,8 @@ impl Shared {
     /// Brings this node's votes and its copy into line with the registers: after a proposer has died,
     /// after this node has missed writes, and after a node has brought strays.
     async fn keep_settled(&self) -> Result<(), QuorumError> {
-        let (mut unsettled_before, mut strays_before) = (BTreeMap::new(), BTreeMap::new());
+        let mut unsettled_before = BTreeMap::new();
+        let mut strays_before = BTreeMap::new();
         loop {
             self.clock.tick(self.interval).await;
             if *self.syncing.borrow() || self.store.disk().obstacle().is_some() {
@@ -617,13 +639,15 @@ impl Shared {
                 tasks.push((roster.register(&key), Task::Correct(key, timestamp)));
             }
             // One register that fails must not hold up the others.
-            let perform = async |(register, task)| {
-                if self.perform(move |_| register, task).await.is_ok() {
-                    let _ = self.store.votes().note_lost(register, false);
-                }
-            };
-            stream::iter(tasks).for_each_concurrent(REGISTERS_AT_ONCE, perform).await;
-            (unsettled_before, strays_before) = (unsettled, strays);
+            stream::iter(tasks)
+                .for_each_concurrent(REGISTERS_AT_ONCE, |(register, task)| async move {
+                    if self.perform(move |_| register, task).await.is_ok() {
+                        let _ = self.store.votes().note_lost(register, false);
+                    }
+                })
+                .await;
+            unsettled_before = unsettled;
+            strays_before = strays;
         }
     }
 

@@ -6,7 +6,8 @@
 //!
 //! A state is a [`Head`] and some [`Row`]s, and a [`Proposal`] carries only the rows that change.
 //! This module has the voter's rule ([`Vote`]), the [`Proposer`]'s choices, the [`Roster`] of voters
-//! and the messages. [`crate::quorum`] drives them.
+//! and the messages. [`crate::quorum`] drives them, and `src/DESIGN.md` says why each rule is
+//! needed.
 
 mod message;
 mod proposer;
@@ -22,7 +23,7 @@ use super::list::long_list;
 use crate::model::{Dot, Invalid, Timestamp};
 pub use message::{Page, Question, Questions, Replies, Reply, Showing, Topic, VoterStatus};
 pub use proposer::{Base, Proposer, Situation, Step, is_chosen};
-pub use roster::{Roster, RosterId, Voter};
+pub use roster::{Roster, RosterId, Voter, majority_of};
 
 /// The number of registers for keys.
 const REGISTERS: u16 = 4096;
@@ -136,8 +137,11 @@ impl Proposal {
     /// on items.
     #[must_use]
     pub fn size(&self) -> usize {
-        let of = |(name, value): &Row| 128 + name.len() + value.as_ref().map_or(0, Bytes::len);
-        256 + self.rows.iter().map(of).sum::<usize>()
+        let mut size = 256;
+        for (name, value) in &self.rows {
+            size += 128 + name.len() + value.as_ref().map_or(0, Bytes::len);
+        }
+        size
     }
 }
 
@@ -155,6 +159,7 @@ pub struct Vote {
 impl Vote {
     /// Promises to accept nothing below `ballot`. Returns `false` if it has to refuse.
     pub fn promise(&mut self, ballot: Ballot) -> bool {
+        // Even an equal ballot is refused, so that no two prepares can succeed with the same one.
         let is_higher = ballot > self.promised;
         self.promised = self.promised.max(ballot);
         is_higher
@@ -165,6 +170,7 @@ impl Vote {
         if proposal.ballot < self.promised {
             return Reply::Refused(self.promised);
         }
+        // A voter that was behind gets the same ballot twice: as a whole state, and as changes.
         let is_repeated = self.accepted == Some(proposal.ballot);
         if is_repeated || self.adopt(proposal) { Reply::Accepted } else { Reply::Behind }
     }

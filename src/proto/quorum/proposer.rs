@@ -82,9 +82,11 @@ impl<'a> Proposer<'a> {
     /// [`Step::Chosen`] of this process, and must not be used twice.
     #[must_use]
     pub fn new(roster: &'a Roster, seat: Seat, kept: Option<Ballot>) -> Self {
+        debug_assert!(usize::from(seat) < roster.voters.len(), "only a voter proposes");
         Self {
             roster,
             seat,
+            // The voters of a new epoch have promised it nothing.
             kept: kept.filter(|kept| roster.has_made(*kept)),
             highest: roster.first_ballot(),
             forwarded_to: None,
@@ -113,15 +115,19 @@ impl<'a> Proposer<'a> {
             && prompt.len() + 1 >= self.roster.needed()
             && vote.head.count() >= self.chosen_before
         {
+            // Ballots name states, so the next state needs a ballot of its own.
             self.ballot = Ballot { step: kept.step + 1, ..kept };
             return Step::Propose(self.ballot, Base::Own(Some(kept)));
         }
+        // Round 0 means that nobody has proposed in this epoch. The step is left out, or a keeper that
+        // is busy but does not answer would count as a new one each time.
         let keeper = Ballot { step: 0, ..self.highest };
         if keeper.round > 0
             && prompt.contains(&keeper.seat)
             && !situation.has_guests
-            && self.forwarded_to.replace(keeper) != Some(keeper)
+            && self.forwarded_to != Some(keeper)
         {
+            self.forwarded_to = Some(keeper);
             return Step::Forward(keeper.seat);
         }
         if std::mem::take(&mut self.owes_pause) {
@@ -135,6 +141,7 @@ impl<'a> Proposer<'a> {
 
     /// Takes a voter's reply to the open question. Returns `None` while more are needed.
     pub fn hear(&mut self, from: Seat, reply: Reply) -> Option<Step> {
+        debug_assert!(usize::from(from) < self.roster.voters.len(), "only voters are counted");
         match reply {
             Reply::Refused(higher) => {
                 self.highest = self.highest.max(higher);
@@ -150,9 +157,10 @@ impl<'a> Proposer<'a> {
             Reply::Accepted if !self.accepts.contains(&from) => {
                 self.accepts.push(from);
                 // The next proposal is decided on the own rows, so the own vote has to be among them.
-                let is_chosen =
-                    self.accepts.len() >= self.roster.needed() && self.accepts.contains(&self.seat);
-                is_chosen.then_some(Step::Chosen(self.ballot))
+                if self.accepts.len() < self.roster.needed() || !self.accepts.contains(&self.seat) {
+                    return None;
+                }
+                Some(Step::Chosen(self.ballot))
             }
             _ => None,
         }
@@ -165,17 +173,21 @@ impl<'a> Proposer<'a> {
     }
 
     fn count_promises(&mut self) -> Option<Step> {
+        // Without its own promise on disk, this node could use the ballot again after a restart.
         let own = self.promises.get(&self.seat)?.0;
         if self.promises.len() < self.roster.needed() {
             return None;
         }
-        let showings = || self.promises.iter().map(|(seat, (showing, _))| (*seat, *showing));
-        let (source, newest) = showings().max_by_key(|(_, showing)| showing.accepted)?;
-        let seen = showings().map(|(_, showing)| showing.seen).max()?;
+        let (&source, &(newest, _)) =
+            self.promises.iter().max_by_key(|(_, (showing, _))| showing.accepted)?;
+        let seen = self.promises.values().map(|(showing, _)| showing.seen).max()?;
         if newest.count < self.chosen_before {
-            // A voter that has yet to answer may still have them.
             self.has_missed_writes = true;
-            return (self.promises.len() == self.roster.voters.len()).then_some(Step::Lost);
+            if self.promises.len() < self.roster.voters.len() {
+                // A voter that has yet to answer may still have them.
+                return None;
+            }
+            return Some(Step::Lost);
         }
         if newest.count < seen {
             // That write may have been chosen between two of the replies. Asking again will tell.

@@ -18,6 +18,12 @@ use crate::proto::wire;
 /// A hash that identifies a roster.
 pub type RosterId = u64;
 
+/// Returns how many of `count` voters are a majority.
+#[must_use]
+pub fn majority_of(count: usize) -> usize {
+    count / 2 + 1
+}
+
 /// A node that votes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voter {
@@ -64,7 +70,7 @@ impl Roster {
             secret: if self.exists() { self.secret } else { secret },
             generation: self.generation.saturating_add(1),
             seed,
-            recovered_at: self.exists().then_some(now),
+            recovered_at: if self.exists() { Some(now) } else { None },
             voters: vec![founder],
             ..Self::default()
         }
@@ -83,7 +89,8 @@ impl Roster {
     pub fn followed_by(&self, mut voters: Vec<Voter>) -> Self {
         voters.sort_by(|a, b| a.name.cmp(&b.name));
         let epoch = self.epoch.saturating_add(1);
-        let (lineage, previous) = (self.lineage.or(Some(self.seed)), self.voters.clone());
+        let lineage = self.lineage.or(Some(self.seed));
+        let previous = self.voters.clone();
         Self { lineage, epoch, voters, previous, is_standalone: false, ..*self }
     }
 
@@ -101,12 +108,14 @@ impl Roster {
         let is_vacated = self.generation == 0 && !self.is_founded() && self.exists();
         let is_valid = (is_vacated && names.is_empty() || Member::check_voters(&names).is_ok())
             && self.previous.len() <= VOTERS_MAX;
-        // Of two foundings, one that has finished wins. Their epochs must not race each other.
-        let rank = |it: &Self| {
-            let age = (it.lineage.is_some(), it.exists(), it.generation);
-            (age, it.is_founded(), it.seed, it.epoch, it.id())
-        };
-        is_valid && !self.is_foreign_to(current) && rank(self) > rank(current)
+        is_valid && !self.is_foreign_to(current) && self.rank() > current.rank()
+    }
+
+    /// Of two foundings, one that has finished wins. The seed comes before the epoch, or they would
+    /// overtake each other with every change of voters.
+    fn rank(&self) -> impl Ord + use<> {
+        let age = (self.lineage.is_some(), self.exists(), self.generation);
+        (age, self.is_founded(), self.seed, self.epoch, self.id())
     }
 
     /// Whether the quorum may ever have decided something. Until then, another may take its place.
@@ -131,7 +140,7 @@ impl Roster {
     /// The number of voters that have to agree.
     #[must_use]
     pub fn needed(&self) -> usize {
-        self.voters.len() / 2 + 1
+        majority_of(self.voters.len())
     }
 
     /// Returns the voters with their seats.
