@@ -5,8 +5,8 @@
 //!
 //! There are five nodes, three keys and two registers. Messages are lost, late and repeated. Nodes
 //! are cut off, crash and lose their disks, voters change and clocks jump. Then everything heals.
-//! Sessions, foundings and reading a clock are atomic. Groups, lists and limits on size are left to
-//! the simulator.
+//! Sessions, foundings and reading a clock are atomic. Groups, lists, limits on size, retries
+//! across a recovery and two quorums that meet are left to the other tests.
 //!
 //! - `KVS_QUORUM_RUNS` (2000): the number of schedules that must pass with all rules
 //! - `KVS_QUORUM_FIRST` (0): the seed of the first

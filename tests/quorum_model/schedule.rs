@@ -148,6 +148,7 @@ impl World {
             }
             Event::SetVoters if self.votes(node) => {
                 let names = self.some_names();
+                names.iter().for_each(|name| self.fetch_ahead(*name, other));
                 self.set_voters(node, &names);
             }
             Event::StepClock => {

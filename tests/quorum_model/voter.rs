@@ -92,6 +92,11 @@ impl World {
                 self.nodes[node].disk.votes = Default::default();
             }
         }
+        if new.generation == old.generation && !new.names(self.nodes[node].disk.id) {
+            // Nobody will fetch from it any more.
+            self.nodes[node].disk.ready = 0;
+            self.nodes[node].disk.votes = Default::default();
+        }
         if !self.obeys(Rule::Fetch) {
             self.nodes[node].disk.ready = new.epoch;
         }
@@ -115,6 +120,18 @@ impl World {
             if roster.voters.iter().chain(&roster.previous).any(|voter| voter.0 == to) {
                 (0..REGISTERS).for_each(|register| self.send((node, to), register, 0, Body::Fetch));
             }
+        }
+    }
+
+    /// Has a node that is about to become a voter copy the votes of `source`, while those can still
+    /// change. That only saves time, so safety must not depend on what it gets.
+    pub fn fetch_ahead(&mut self, node: usize, source: usize) {
+        if self.votes(node) || !self.votes(source) || self.roster(node) != self.roster(source) {
+            return;
+        }
+        let fetched = self.nodes[source].disk.votes.clone();
+        for (vote, theirs) in self.nodes[node].disk.votes.iter_mut().zip(&fetched) {
+            vote.adopt(theirs);
         }
     }
 
