@@ -190,7 +190,7 @@ fi
 skip "the Dockerfile, Compose file, pods and Debian package" \
     "they need a Docker engine and a release build; run: tests/long.sh containers"
 test_phase
-for suite in quorum_model readme sim site_model slow; do
+for suite in context_model quorum_model readme sim site_model slow; do
     phase "tests: $suite" "run the failing test alone with: cargo test --test $suite NAME" \
         cargo test --locked --test "$suite"
 done

@@ -53,8 +53,8 @@
 #               micromamba, and access to conda-forge and PyPI.
 #   model       Checks the replication rules on KVS_RULES_RUNS (50000) random schedules and on every
 #               two-node schedule of up to KVS_RULES_DEPTH (6) actions. Then plays the model of the
-#               strong keys on KVS_QUORUM_RUNS (50000) fresh schedules, and the model of sites on
-#               KVS_SITE_RUNS (300000) in each of its six settings.
+#               strong keys on KVS_QUORUM_RUNS (50000) fresh schedules, and those of contexts and sites
+#               on KVS_CONTEXT_RUNS (500000) and KVS_SITE_RUNS (300000) in each of their settings.
 #   mutants [OPTION | NAME ...]
 #               Checks that the tests catch each planted bug. See tests/mutants/run.py --help.
 #   fuzz [TARGET ...]
@@ -311,6 +311,8 @@ run_model() {
         cargo test --locked --lib -- --nocapture store::tests::rules | tee "$work/model"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. [1-9]' "$work/model" || return 1
+    KVS_CONTEXT_FIRST=${KVS_CONTEXT_FIRST:-$(fresh_seed)} KVS_CONTEXT_RUNS=${KVS_CONTEXT_RUNS:-500000} \
+        cargo test --locked --test context_model -- --nocapture || return 1
     KVS_QUORUM_FIRST=${KVS_QUORUM_FIRST:-$(fresh_seed)} KVS_QUORUM_RUNS=${KVS_QUORUM_RUNS:-50000} \
         cargo test --locked --test quorum_model -- --nocapture || return 1
     KVS_SITE_FIRST=${KVS_SITE_FIRST:-$(fresh_seed)} KVS_SITE_RUNS=${KVS_SITE_RUNS:-300000} \
