@@ -12,10 +12,10 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::Shared;
+use super::QuorumShared;
 use crate::model::{NodeId, Timestamp};
 use crate::peer::{Link, PeerError, Stream, StreamKind};
-use crate::proto::quorum::{Question, Questions, Register, Replies, Reply, RosterId, Topic};
+use crate::proto::quorum::{Question, Questions, Register, Replies, RosterId, Topic, VoterReply};
 use crate::proto::wire::{self, WireError};
 use crate::store::{Standing, WriteError, lock};
 
@@ -52,7 +52,7 @@ pub(super) struct Channel {
     pub(super) name: String,
     /// The peer's standing, once it has told it and this node has learned its roster.
     pub(super) standing: watch::Sender<Option<Standing>>,
-    questions: mpsc::UnboundedSender<Asked>,
+    questions: mpsc::UnboundedSender<OpenQuestion>,
     /// Bounds all that waits to be sent, in bytes.
     room: Arc<Semaphore>,
     heard: Mutex<Heard>,
@@ -68,23 +68,23 @@ struct Heard {
     asked_at: Option<Instant>,
 }
 
-struct Asked {
+struct OpenQuestion {
     question: Question,
-    reply: Option<oneshot::Sender<Reply>>,
+    reply: Option<oneshot::Sender<VoterReply>>,
     _room: Option<OwnedSemaphorePermit>,
 }
 
 /// The receiving end of a [`Channel`].
-pub(super) struct Backlog {
-    queue: mpsc::UnboundedReceiver<Asked>,
+pub(super) struct QuestionBacklog {
+    queue: mpsc::UnboundedReceiver<OpenQuestion>,
     /// The questions for the next frame.
-    next: VecDeque<Asked>,
+    next: VecDeque<OpenQuestion>,
     /// The registers for which the peer needs a whole state.
     behind: BTreeMap<Register, RosterId>,
 }
 
 impl Channel {
-    pub(super) fn new(link: &dyn Link) -> (Self, Backlog) {
+    pub(super) fn new(link: &dyn Link) -> (Self, QuestionBacklog) {
         let (questions, queue) = mpsc::unbounded_channel();
         let channel = Self {
             id: link.peer().id,
@@ -94,7 +94,7 @@ impl Channel {
             room: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
             heard: Heard { round_trip: link.round_trip(), ..Heard::default() }.into(),
         };
-        (channel, Backlog { queue, next: VecDeque::new(), behind: BTreeMap::new() })
+        (channel, QuestionBacklog { queue, next: VecDeque::new(), behind: BTreeMap::new() })
     }
 
     pub(super) fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
@@ -102,13 +102,14 @@ impl Channel {
     }
 
     /// Asks once. Without a reply, this waits for as long as the connection lasts.
-    pub(super) async fn ask(&self, question: Question) -> Reply {
-        let Some(room) = self.reserve(size_of::<Asked>() + question.size()) else {
-            return Reply::Unable;
+    pub(super) async fn ask(&self, question: Question) -> VoterReply {
+        let Some(room) = self.reserve(size_of::<OpenQuestion>() + question.size()) else {
+            return VoterReply::Unable;
         };
         let (reply, replied) = oneshot::channel();
-        let _ = self.questions.send(Asked { question, reply: Some(reply), _room: Some(room) });
-        replied.await.unwrap_or(Reply::Unable)
+        let _ =
+            self.questions.send(OpenQuestion { question, reply: Some(reply), _room: Some(room) });
+        replied.await.unwrap_or(VoterReply::Unable)
     }
 
     pub(super) fn note_asked(&self, now: Instant) {
@@ -160,7 +161,7 @@ impl Channel {
     }
 }
 
-impl Backlog {
+impl QuestionBacklog {
     /// Waits until there is something to send. Cancel safe.
     async fn ready(&mut self) {
         if self.next.is_empty() && self.behind.is_empty() {
@@ -189,10 +190,12 @@ impl Backlog {
         self.next.iter().map(|asked| asked.question.clone()).collect()
     }
 
-    fn deliver(&mut self, replies: Vec<Reply>) {
+    fn deliver(&mut self, replies: Vec<VoterReply>) {
         for reply in replies {
-            let Some(Asked { question, reply: to, .. }) = self.next.pop_front() else { return };
-            if let (Topic::Accept(register, _), Reply::Behind) = (question.topic, &reply) {
+            let Some(OpenQuestion { question, reply: to, .. }) = self.next.pop_front() else {
+                return;
+            };
+            if let (Topic::Accept(register, _), VoterReply::Behind) = (question.topic, &reply) {
                 self.behind.insert(register, question.roster);
             }
             if let Some(to) = to {
@@ -202,13 +205,13 @@ impl Backlog {
     }
 }
 
-impl Shared {
+impl QuorumShared {
     /// Sends this node's questions and standing to a peer.
     pub(super) async fn keep_asking(
         &self,
         link: &dyn Link,
         channel: &Channel,
-        mut backlog: Backlog,
+        mut backlog: QuestionBacklog,
     ) -> Infallible {
         loop {
             let Err(error) = self.converse(link, channel, &mut backlog).await;
@@ -223,7 +226,7 @@ impl Shared {
         &self,
         link: &dyn Link,
         channel: &Channel,
-        backlog: &mut Backlog,
+        backlog: &mut QuestionBacklog,
     ) -> Result<Infallible, ChannelError> {
         let mut stream = link.open(StreamKind::Quorum).await?;
         let mut told = None;
@@ -265,7 +268,7 @@ impl Shared {
 
     /// Repeats this node's own votes to a voter that is behind. To that voter they are only accepts
     /// that come late, and the changes that follow can build on them.
-    async fn add_whole_states(&self, backlog: &mut Backlog) -> Result<(), WriteError> {
+    async fn add_whole_states(&self, backlog: &mut QuestionBacklog) -> Result<(), WriteError> {
         let mut bytes = backlog.bytes();
         while bytes < FRAME_BYTES
             && let Some((register, roster)) = backlog.behind.pop_first()
@@ -274,7 +277,7 @@ impl Shared {
             let question = Question { roster, topic: Topic::Accept(register, Box::new(state)) };
             bytes += question.size();
             // It goes first, because the changes that are waiting may need it as their base.
-            backlog.next.push_front(Asked { question, reply: None, _room: None });
+            backlog.next.push_front(OpenQuestion { question, reply: None, _room: None });
         }
         Ok(())
     }
@@ -304,22 +307,28 @@ impl Shared {
     }
 
     /// Asks a node once, which may be this one.
-    pub(super) async fn ask(&self, node: NodeId, question: Question) -> Reply {
+    pub(super) async fn ask(&self, node: NodeId, question: Question) -> VoterReply {
         if node == self.id {
-            return self.store.votes().answer(vec![question]).await.pop().unwrap_or(Reply::Unable);
+            return self
+                .store
+                .votes()
+                .answer(vec![question])
+                .await
+                .pop()
+                .unwrap_or(VoterReply::Unable);
         }
         match self.peer(node) {
             Some(peer) => peer.channel.ask(question).await,
-            None => Reply::Unable,
+            None => VoterReply::Unable,
         }
     }
 
     /// Asks a node until it answers.
-    pub(super) async fn call(&self, node: NodeId, question: &Question) -> Reply {
+    pub(super) async fn call(&self, node: NodeId, question: &Question) -> VoterReply {
         let mut pause = ASK_AGAIN_MIN;
         loop {
             match self.ask(node, question.clone()).await {
-                Reply::Unable | Reply::Behind => sleep(pause).await,
+                VoterReply::Unable | VoterReply::Behind => sleep(pause).await,
                 reply => return reply,
             }
             pause = ASK_AGAIN_MAX.min(2 * pause);

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::channel::{
     ASK_AGAIN_MAX, ASK_AGAIN_MIN, ChannelError, FRAME_BYTES, FRAME_MESSAGES_MAX, RETRY_DELAY,
 };
-use super::{FETCH_WAIT, Peer, QuorumError, Shared};
+use super::{FETCH_WAIT, Peer, QuorumError, QuorumShared};
 use crate::model::{NodeId, TextPrefix};
 use crate::peer::{Link, Stream, StreamKind, printable};
 use crate::proto::quorum::{Question, Register, RosterId, Topic, Voter};
@@ -38,7 +38,7 @@ pub(super) enum Errand {
     Request(Register, Box<StrongRequest>),
     /// From a voter. It may be sent to several, and be proposed by the sender too.
     Batch(Register, Arc<StrongBatch>),
-    /// See [`Shared::find_registers`].
+    /// See [`QuorumShared::find_registers`].
     Registers(TextPrefix),
     /// To check that a majority of these nodes answers.
     Reach(Vec<Voter>),
@@ -47,7 +47,7 @@ pub(super) enum Errand {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Report {
+pub(super) enum ErrandReport {
     /// The node has done nothing that could still take effect, unless the errand was a batch.
     Declined,
     /// For each request its answer, or `None` if it has to be made again.
@@ -58,7 +58,7 @@ pub(super) enum Report {
     OutcomeUnknown,
 }
 
-impl From<QuorumError> for Report {
+impl From<QuorumError> for ErrandReport {
     fn from(error: QuorumError) -> Self {
         match error {
             QuorumError::NoQuorum(why) => Self::NoQuorum(why),
@@ -77,7 +77,7 @@ enum Letter {
         deadline: u64,
         errand: Errand,
     },
-    Report(u64, Report),
+    Report(u64, ErrandReport),
 }
 
 /// An encoded [`Letter`], and the memory that it takes.
@@ -93,7 +93,7 @@ struct Letters {
 /// The errands that this node has sent on one connection.
 pub(super) struct Errands {
     outbox: mpsc::UnboundedSender<Sealed>,
-    awaited: Mutex<BTreeMap<u64, oneshot::Sender<Report>>>,
+    awaited: Mutex<BTreeMap<u64, oneshot::Sender<ErrandReport>>>,
     count: AtomicU64,
 }
 
@@ -129,7 +129,7 @@ impl Peer {
     }
 }
 
-impl Shared {
+impl QuorumShared {
     /// Sends an errand once, and waits for the report. Returns `None` if the connection ends first.
     pub(super) async fn send(
         &self,
@@ -137,20 +137,20 @@ impl Shared {
         roster: RosterId,
         errand: Errand,
         deadline: Instant,
-    ) -> Option<Report> {
+    ) -> Option<ErrandReport> {
         let slack = self.timeout / MARGIN_DIVISOR + (deadline - self.clock.instant()) / 100;
         if to.channel.uptime_by(deadline, slack).is_none() {
             // Any reply brings a reading of its steady clock.
             to.channel.ask(Question { roster, topic: Topic::Status }).await;
         }
         let Some(deadline) = to.channel.uptime_by(deadline, slack) else {
-            return Some(Report::Declined);
+            return Some(ErrandReport::Declined);
         };
         let awaited = Awaited(&to.errands, to.errands.count.fetch_add(1, Relaxed));
         let (report, reported) = oneshot::channel();
         lock(&to.errands.awaited).insert(awaited.1, report);
         if !to.post(&Letter::Errand { number: awaited.1, roster, deadline, errand }) {
-            return Some(Report::Declined);
+            return Some(ErrandReport::Declined);
         }
         to.channel.note_asked(self.clock.instant());
         reported.await.ok()
@@ -188,7 +188,7 @@ impl Shared {
         errand: &Errand,
         has_effect: bool,
         deadline: Instant,
-    ) -> Result<Option<Report>, QuorumError> {
+    ) -> Result<Option<ErrandReport>, QuorumError> {
         debug_assert!(
             !matches!(errand, Errand::Batch(..)),
             "a declined batch may still take effect"
@@ -229,13 +229,15 @@ impl Shared {
                 () = sleep_until(deadline) => None,
             };
             match report {
-                Some(Report::NoQuorum(why)) => return Err(QuorumError::NoQuorum(printable(&why))),
-                Some(Report::OutcomeUnknown) | None if has_effect => {
+                Some(ErrandReport::NoQuorum(why)) => {
+                    return Err(QuorumError::NoQuorum(printable(&why)));
+                }
+                Some(ErrandReport::OutcomeUnknown) | None if has_effect => {
                     // Until then it may still be proposed, after a write that the client makes next.
                     sleep_until(deadline).await;
                     return Err(QuorumError::OutcomeUnknown);
                 }
-                Some(Report::Declined | Report::OutcomeUnknown) | None => {
+                Some(ErrandReport::Declined | ErrandReport::OutcomeUnknown) | None => {
                     declined.push(voter.channel.id);
                 }
                 report => return Ok(report),
@@ -301,7 +303,7 @@ impl Shared {
                         }
                     }
                     Letter::Errand { number, .. } if running.len() >= ERRANDS_MAX => {
-                        peer.post(&Letter::Report(number, Report::Declined));
+                        peer.post(&Letter::Report(number, ErrandReport::Declined));
                     }
                     Letter::Errand { number, roster, deadline, errand } => {
                         // The uptime is rounded down, which must not extend the deadline.
@@ -327,7 +329,7 @@ impl Shared {
         roster: RosterId,
         errand: Errand,
         deadline: Instant,
-    ) -> Report {
+    ) -> ErrandReport {
         let standing = self.store.votes().standing();
         let has_roster = standing.roster_id == roster;
         let may_propose = has_roster && self.may_propose(&standing);
@@ -337,36 +339,36 @@ impl Shared {
         match errand {
             Errand::Request(register, request) if may_decide => {
                 match self.decide_here(&standing, register, &request, deadline).await {
-                    Ok(Some(answer)) => Report::Answers(vec![Some(answer)]),
-                    Ok(None) => Report::Declined,
+                    Ok(Some(answer)) => ErrandReport::Answers(vec![Some(answer)]),
+                    Ok(None) => ErrandReport::Declined,
                     Err(error) => error.into(),
                 }
             }
             Errand::Batch(register, batch) if may_propose => {
                 let answers = self.host(register, batch, deadline).await;
-                answers.map_or(Report::Declined, Report::Answers)
+                answers.map_or(ErrandReport::Declined, ErrandReport::Answers)
             }
             Errand::Registers(prefix) if may_decide => {
                 match timeout_at(deadline, self.ask_for_registers(&standing, &prefix)).await {
-                    Ok(Some(registers)) => Report::Registers(registers),
-                    Ok(None) => Report::Declined,
+                    Ok(Some(registers)) => ErrandReport::Registers(registers),
+                    Ok(None) => ErrandReport::Declined,
                     Err(_) => self.no_quorum().into(),
                 }
             }
             Errand::Reach(nodes) => {
                 if self.reaches_majority(&nodes).await {
-                    Report::Done
+                    ErrandReport::Done
                 } else {
-                    Report::Declined
+                    ErrandReport::Declined
                 }
             }
             Errand::Fetch if has_roster => {
                 match timeout(FETCH_WAIT, self.fetch_ahead(&standing)).await {
-                    Ok(Ok(())) => Report::Done,
-                    _ => Report::Declined,
+                    Ok(Ok(())) => ErrandReport::Done,
+                    _ => ErrandReport::Declined,
                 }
             }
-            _ => Report::Declined,
+            _ => ErrandReport::Declined,
         }
     }
 }

@@ -28,7 +28,7 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::model::{Key, Member, NodeId, Receipt, Record, TextPrefix, Timestamp};
 use crate::peer::{Link, Stream};
-use crate::proto::quorum::{Question, Register, Reply, Roster, Topic, Voter, is_chosen};
+use crate::proto::quorum::{Question, Register, Roster, Topic, Voter, VoterReply, is_chosen};
 use crate::store::audit::Author;
 use crate::store::{
     Answer, Entry, Obstacle, Selection, Standing, Store, StrongBatch, StrongRequest, Task, Txn,
@@ -37,10 +37,10 @@ use crate::store::{
 use crate::telemetry::Metrics;
 use channel::Channel;
 pub use channel::ChannelError;
-use forward::{Errand, Errands, Report};
+use forward::{Errand, ErrandReport, Errands};
 pub use queue::QuorumRunner;
-use queue::Work;
-use round::{Answers, Guest, Own};
+use queue::RoundInput;
+use round::{Answers, GuestBatch, OwnRequest};
 pub use voters::{NamedVoter, QuorumStatus, VoterState};
 
 /// How many registers one request works on at a time.
@@ -80,7 +80,7 @@ pub enum QuorumError {
 
 /// A handle to the strong keys. Cheap to clone.
 #[derive(Clone)]
-pub struct Quorum(Arc<Shared>);
+pub struct Quorum(Arc<QuorumShared>);
 
 impl std::fmt::Debug for Quorum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -89,7 +89,7 @@ impl std::fmt::Debug for Quorum {
 }
 
 /// What the handles and all tasks share.
-struct Shared {
+struct QuorumShared {
     store: Store,
     clock: Clock,
     metrics: Arc<Metrics>,
@@ -100,7 +100,7 @@ struct Shared {
     timeout: Duration,
     interval: Duration,
     syncing: watch::Receiver<bool>,
-    work: mpsc::Sender<(Register, Work)>,
+    work: mpsc::Sender<(Register, RoundInput)>,
     /// In the order of connecting.
     peers: Mutex<Vec<Arc<Peer>>>,
     started_at: Instant,
@@ -118,9 +118,9 @@ struct Peer {
 }
 
 /// Lists a peer for as long as its connection is in use.
-struct Listed(QuorumLink);
+struct PeerGuard(QuorumLink);
 
-impl Drop for Listed {
+impl Drop for PeerGuard {
     fn drop(&mut self) {
         let QuorumLink { shared, peer } = &self.0;
         lock(&shared.peers).retain(|other| !Arc::ptr_eq(other, peer));
@@ -131,7 +131,7 @@ impl Drop for Listed {
 /// The quorum's part of one connection.
 #[derive(Clone)]
 pub struct QuorumLink {
-    shared: Arc<Shared>,
+    shared: Arc<QuorumShared>,
     peer: Arc<Peer>,
 }
 
@@ -191,7 +191,7 @@ impl Quorum {
         syncing: watch::Receiver<bool>,
     ) -> (Self, QuorumRunner) {
         let (work, queued) = mpsc::channel(REQUESTS_MAX);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(QuorumShared {
             store: store.clone(),
             clock: clock.clone(),
             metrics: metrics.clone(),
@@ -222,7 +222,7 @@ impl Quorum {
             QuorumLink { shared: self.0.clone(), peer: Arc::new(Peer { channel, errands }) };
         lock(&self.0.peers).push(handle.peer.clone());
         // The guard is made outside the future, which may be dropped before it is ever polled.
-        let guard = Listed(handle.clone());
+        let guard = PeerGuard(handle.clone());
         let run = async move {
             let guard = guard;
             let QuorumLink { shared, peer } = &guard.0;
@@ -288,7 +288,7 @@ impl Quorum {
         task: Task,
         author: Option<Arc<Author>>,
     ) -> Result<Verdict, QuorumError> {
-        let Shared { store, id, .. } = &*self.0;
+        let QuorumShared { store, id, .. } = &*self.0;
         if task.size() > REQUEST_BYTES_MAX {
             return Err(WriteError::ContentTooLarge.into());
         }
@@ -328,7 +328,7 @@ impl Quorum {
     }
 }
 
-impl Shared {
+impl QuorumShared {
     /// Returns the newest connection to a node.
     fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
         lock(&self.peers).iter().rfind(|peer| peer.channel.id == id).cloned()
@@ -442,7 +442,7 @@ impl Shared {
             } else {
                 let errand = Errand::Request(register, Box::new(request.clone()));
                 match self.relay(&standing, &errand, request.task.has_effect(), deadline).await? {
-                    Some(Report::Answers(mut answers)) => {
+                    Some(ErrandReport::Answers(mut answers)) => {
                         self.take_records(answers.iter_mut().flatten()).await;
                         Some(answers.pop().flatten().ok_or(QuorumError::OutcomeUnknown)?)
                     }
@@ -474,8 +474,8 @@ impl Shared {
             }
         }
         let (respond, response) = oneshot::channel();
-        let own = Box::new(Own { request: request.clone(), deadline, respond });
-        let sent = self.work.send((register, Work::Own(own))).await;
+        let own = Box::new(OwnRequest { request: request.clone(), deadline, respond });
+        let sent = self.work.send((register, RoundInput::Own(own))).await;
         sent.map_err(|_| WriteError::ShuttingDown)?;
         // There is no timeout here, because only the round knows whether the request is in doubt.
         response.await.unwrap_or(Err(QuorumError::OutcomeUnknown))
@@ -489,7 +489,10 @@ impl Shared {
         deadline: Instant,
     ) -> Option<Answers> {
         let (respond, response) = oneshot::channel();
-        self.work.send((register, Work::Guest(Guest { batch, deadline, respond }))).await.ok()?;
+        self.work
+            .send((register, RoundInput::Guest(GuestBatch { batch, deadline, respond })))
+            .await
+            .ok()?;
         response.await.ok()
     }
 
@@ -506,7 +509,7 @@ impl Shared {
         let values = self.store.votes().read(register, vote, selection).await.ok()??;
         let mut showings = vec![vote.show(seen)];
         for reply in self.ask_others(standing, Topic::Read(register)).await? {
-            let Reply::Shown(showing, _) = reply else { return None };
+            let VoterReply::Shown(showing, _) = reply else { return None };
             showings.push(showing);
         }
         // Only an attempt can expire a value. One clock is enough to ask for that.
@@ -517,7 +520,7 @@ impl Shared {
 
     /// Returns the replies of as many other voters as make a majority with this one, or `None` if its
     /// standing has changed.
-    async fn ask_others(&self, standing: &Standing, topic: Topic) -> Option<Vec<Reply>> {
+    async fn ask_others(&self, standing: &Standing, topic: Topic) -> Option<Vec<VoterReply>> {
         debug_assert!(standing.votes(self.id), "this node counts towards the majority");
         let question = Question { roster: standing.roster_id, topic };
         let others = standing.roster.voters.iter().filter(|voter| voter.id != self.id);
@@ -544,7 +547,7 @@ impl Shared {
             } else {
                 let errand = Errand::Registers(prefix.clone());
                 match self.relay(&standing, &errand, false, deadline).await? {
-                    Some(Report::Registers(registers)) => Some(registers),
+                    Some(ErrandReport::Registers(registers)) => Some(registers),
                     _ => None,
                 }
             };
@@ -566,7 +569,7 @@ impl Shared {
         let (own, others) = tokio::join!(own, self.ask_others(standing, topic));
         let mut registers = BTreeSet::new();
         for reply in others?.into_iter().chain([own]) {
-            let Reply::Registers(named) = reply else { return None };
+            let VoterReply::Registers(named) = reply else { return None };
             registers.extend(named);
         }
         Some(registers.into_iter().collect())

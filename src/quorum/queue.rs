@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::Shared;
-use super::round::{Guest, Own, Round};
+use super::QuorumShared;
+use super::round::{GuestBatch, OwnRequest, Round};
 use crate::model::NodeId;
 use crate::proto::quorum::{Ballot, Register};
 
@@ -20,15 +20,15 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// After this many rounds in a row for the same guest alone, that guest had better keep the register.
 const GUEST_ROUNDS_MAX: u8 = 4;
 
-pub(super) enum Work {
-    Own(Box<Own>),
-    Guest(Guest),
+pub(super) enum RoundInput {
+    Own(Box<OwnRequest>),
+    Guest(GuestBatch),
 }
 
 /// Does the work of a [`Quorum`](super::Quorum).
 pub struct QuorumRunner {
-    pub(super) shared: Arc<Shared>,
-    pub(super) queued: mpsc::Receiver<(Register, Work)>,
+    pub(super) shared: Arc<QuorumShared>,
+    pub(super) queued: mpsc::Receiver<(Register, RoundInput)>,
 }
 
 impl QuorumRunner {
@@ -36,7 +36,7 @@ impl QuorumRunner {
     pub async fn run(self, stop: CancellationToken) {
         let Self { shared, queued } = self;
         let queues =
-            Queues { shared: shared.clone(), all: BTreeMap::new(), rounds: JoinSet::new() };
+            RegisterQueues { shared: shared.clone(), all: BTreeMap::new(), rounds: JoinSet::new() };
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
@@ -47,24 +47,24 @@ impl QuorumRunner {
 }
 
 #[derive(Default)]
-struct Queue {
+struct RegisterQueue {
     is_busy: bool,
-    own: VecDeque<Own>,
+    own: VecDeque<OwnRequest>,
     /// A voter only waits for its latest batch.
-    guests: BTreeMap<NodeId, Guest>,
+    guests: BTreeMap<NodeId, GuestBatch>,
     kept: Option<Ballot>,
     /// The guest that the last rounds were for, and their number.
     sole_guest: Option<(NodeId, u8)>,
 }
 
-struct Queues {
-    shared: Arc<Shared>,
-    all: BTreeMap<Register, Queue>,
+struct RegisterQueues {
+    shared: Arc<QuorumShared>,
+    all: BTreeMap<Register, RegisterQueue>,
     rounds: JoinSet<(Register, Option<Ballot>)>,
 }
 
-impl Queues {
-    async fn serve(mut self, mut queued: mpsc::Receiver<(Register, Work)>) {
+impl RegisterQueues {
+    async fn serve(mut self, mut queued: mpsc::Receiver<(Register, RoundInput)>) {
         loop {
             let register = tokio::select! {
                 biased;
@@ -82,8 +82,8 @@ impl Queues {
                 Some((register, work)) = queued.recv() => {
                     let queue = self.all.entry(register).or_default();
                     match work {
-                        Work::Own(own) => queue.own.push_back(*own),
-                        Work::Guest(guest) => drop(queue.guests.insert(guest.batch.voter, guest)),
+                        RoundInput::Own(own) => queue.own.push_back(*own),
+                        RoundInput::Guest(guest) => drop(queue.guests.insert(guest.batch.voter, guest)),
                     }
                     register
                 }

@@ -15,10 +15,10 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::channel::{ASK_AGAIN_MAX, ASK_AGAIN_MIN};
-use super::forward::{Errand, Report};
-use super::{Peer, QuorumError, Shared};
+use super::forward::{Errand, ErrandReport};
+use super::{Peer, QuorumError, QuorumShared};
 use crate::proto::quorum::{
-    Ballot, Base, Proposer, Question, Register, Roster, Seat, Situation, Step, Topic,
+    Ballot, Base, Proposer, ProposerStep, Question, Register, Roster, Seat, Situation, Topic,
 };
 use crate::store::{
     Answer, Decision, Standing, StrongAttempt, StrongBatch, StrongRequest, VoterTime, WriteError,
@@ -40,7 +40,7 @@ const VOTES_LOST: &str = "the voters have lost strong writes that were acknowled
 pub(super) type Answers = Vec<Option<Answer>>;
 
 /// A request of this node.
-pub(super) struct Own {
+pub(super) struct OwnRequest {
     pub(super) request: StrongRequest,
     pub(super) deadline: Instant,
     /// Receives the answer, or `None` if the request has to be made again.
@@ -48,18 +48,18 @@ pub(super) struct Own {
 }
 
 /// Another voter's batch. Dropping it declines it.
-pub(super) struct Guest {
+pub(super) struct GuestBatch {
     pub(super) batch: Arc<StrongBatch>,
     pub(super) deadline: Instant,
     pub(super) respond: oneshot::Sender<Answers>,
 }
 
 pub(super) struct Round {
-    shared: Arc<Shared>,
+    shared: Arc<QuorumShared>,
     register: Register,
     /// This node's batch, and the earliest deadline in it.
     own: Option<(Arc<StrongBatch>, Instant)>,
-    guests: Vec<Guest>,
+    guests: Vec<GuestBatch>,
     /// The ballot of the last state that this process has had chosen.
     kept: Option<Ballot>,
     /// Whether this node's batch has been proposed or forwarded.
@@ -71,10 +71,10 @@ pub(super) struct Round {
 impl Round {
     /// Runs a round, and returns the ballot that the next one may continue from.
     pub(super) async fn run(
-        shared: Arc<Shared>,
+        shared: Arc<QuorumShared>,
         register: Register,
-        own: Vec<Own>,
-        guests: Vec<Guest>,
+        own: Vec<OwnRequest>,
+        guests: Vec<GuestBatch>,
         kept: Option<Ballot>,
     ) -> Option<Ballot> {
         let standing = shared.store.votes().standing();
@@ -118,8 +118,8 @@ impl Round {
                 _ = shared.store.votes().await_standing(|now| *now != standing) => None,
             };
             match outcome {
-                Some(Outcome::Chosen(decision)) => return Some(self.finish(*decision).await),
-                Some(Outcome::Reported(mut answers)) => {
+                Some(RoundOutcome::Chosen(decision)) => return Some(self.finish(*decision).await),
+                Some(RoundOutcome::Reported(mut answers)) => {
                     shared.take_records(answers.iter_mut().flatten()).await;
                     return Some(answers);
                 }
@@ -140,7 +140,7 @@ impl Round {
     }
 
     /// Returns `None` if only guests were left, and they have been sent away.
-    async fn reach_consensus(&mut self, standing: &Standing) -> Option<Outcome> {
+    async fn reach_consensus(&mut self, standing: &Standing) -> Option<RoundOutcome> {
         let shared = Arc::clone(&self.shared);
         let roster = &*standing.roster;
         let seat = match roster.seat(shared.id) {
@@ -160,21 +160,21 @@ impl Round {
                 proposer.choose(&self.situation(roster, time.as_ref().ok()))
             });
             next = match step {
-                Step::Forward(keeper) => {
+                ProposerStep::Forward(keeper) => {
                     let keeper = roster.voters.get(usize::from(keeper))?;
                     let Some(keeper) = shared.peer(keeper.id) else { continue };
                     match self.forward(&keeper, standing).await {
-                        Some(answers) => return Some(Outcome::Reported(answers)),
+                        Some(answers) => return Some(RoundOutcome::Reported(answers)),
                         None => None,
                     }
                 }
-                Step::Pause => {
+                ProposerStep::Pause => {
                     let [random] = shared.clock.random();
                     let attempts = 1.0 + 3.0 * f64::from(random) / 255.0;
                     sleep(shared.attempt_time(roster).mul_f64(attempts)).await;
                     None
                 }
-                Step::Prepare(ballot) => {
+                ProposerStep::Prepare(ballot) => {
                     let known = shared.store.votes().vote(roster, self.register).0.accepted;
                     let topic = Topic::Prepare { register: self.register, ballot, known };
                     let step = self.ask(standing, topic, &mut proposer).await;
@@ -182,18 +182,18 @@ impl Round {
                     time = shared.voter_time(roster, self.register);
                     Some(step)
                 }
-                Step::Propose(ballot, base) => {
+                ProposerStep::Propose(ballot, base) => {
                     match self.attempt(standing, (ballot, base), &time, &mut proposer).await {
-                        Some(decision) => return Some(Outcome::Chosen(Box::new(decision))),
-                        None => Some(Step::Yield),
+                        Some(decision) => return Some(RoundOutcome::Chosen(Box::new(decision))),
+                        None => Some(ProposerStep::Yield),
                     }
                 }
-                Step::Yield | Step::Chosen(_) => {
+                ProposerStep::Yield | ProposerStep::Chosen(_) => {
                     shared.count_attempt("refused");
                     self.guests.clear();
                     None
                 }
-                Step::Lost => {
+                ProposerStep::Lost => {
                     self.guests.clear();
                     sleep(ASK_AGAIN_MAX).await;
                     None
@@ -230,13 +230,13 @@ impl Round {
         let errand = Errand::Batch(self.register, batch);
         let report = self.shared.send(to, standing.roster_id, errand, deadline);
         match timeout(self.shared.patience(&standing.roster), report).await {
-            Ok(Some(Report::Answers(answers))) => Some(answers),
+            Ok(Some(ErrandReport::Answers(answers))) => Some(answers),
             _ => None,
         }
     }
 
     /// Has other voters decide the batch of a node that cannot vote at present.
-    async fn hand_over(&mut self, standing: &Standing) -> Option<Outcome> {
+    async fn hand_over(&mut self, standing: &Standing) -> Option<RoundOutcome> {
         self.guests.clear();
         self.own.as_ref()?;
         let mut tried = Vec::new();
@@ -248,7 +248,7 @@ impl Round {
             };
             tried.push(voter.channel.id);
             if let Some(answers) = self.forward(&voter, standing).await {
-                return Some(Outcome::Reported(answers));
+                return Some(RoundOutcome::Reported(answers));
             }
         }
     }
@@ -259,7 +259,7 @@ impl Round {
         standing: &Standing,
         topic: Topic,
         proposer: &mut Proposer<'_>,
-    ) -> Step {
+    ) -> ProposerStep {
         let shared = &*self.shared;
         let question = &Question { roster: standing.roster_id, topic };
         let calls = standing
@@ -280,7 +280,7 @@ impl Round {
             }
         }
         // Only a faulty voter gives a reply that does not fit the question.
-        Step::Lost
+        ProposerStep::Lost
     }
 
     /// Returns the decision if it has been chosen.
@@ -322,7 +322,9 @@ impl Round {
         self.is_in_doubt = true;
         let began = shared.clock.instant();
         let topic = Topic::Accept(register, Box::new(decision.proposal.clone()));
-        let Step::Chosen(chosen) = self.ask(standing, topic, proposer).await else { return None };
+        let ProposerStep::Chosen(chosen) = self.ask(standing, topic, proposer).await else {
+            return None;
+        };
         debug_assert_eq!(chosen, decision.proposal.ballot);
         shared.count_attempt("chosen");
         shared.note_accept_time(shared.clock.instant() - began);
@@ -359,14 +361,14 @@ impl Round {
     }
 }
 
-enum Outcome {
+enum RoundOutcome {
     /// This node's own proposal has been chosen.
     Chosen(Box<Decision>),
     /// Another voter has had this node's batch decided.
     Reported(Answers),
 }
 
-impl Shared {
+impl QuorumShared {
     /// Numbers the requests as this node's next batch. Returns `None` if it cannot make one.
     async fn batch(
         &self,

@@ -13,11 +13,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::forward::{Errand, Report};
-use super::{FETCH_WAIT, Quorum, QuorumError, REGISTERS_AT_ONCE, Shared};
+use super::forward::{Errand, ErrandReport};
+use super::{FETCH_WAIT, Quorum, QuorumError, QuorumShared, REGISTERS_AT_ONCE};
 use crate::model::NodeId;
 use crate::proto::quorum::{
-    Question, Register, Reply, Roster, Topic, Voter, VoterStatus, majority_of,
+    Question, Register, Roster, Topic, Voter, VoterReply, VoterStatus, majority_of,
 };
 use crate::store::{Standing, Task, VoterTime, WriteError, lock};
 
@@ -140,7 +140,7 @@ impl Quorum {
 
     /// Updates the gauges from what the voters have last told. This sends nothing.
     pub fn update_metrics(&self) {
-        let Shared { store, metrics, .. } = &*self.0;
+        let QuorumShared { store, metrics, .. } = &*self.0;
         let standing = store.votes().standing();
         let votes = |voter: &&Voter| {
             let Some(peer) = self.0.peer(voter.id) else {
@@ -269,11 +269,11 @@ fn overtaken() -> QuorumError {
     QuorumError::NoQuorum("another change of voters came first".to_owned())
 }
 
-impl Shared {
+impl QuorumShared {
     /// Asks a node for its status once.
     async fn probe(&self, node: NodeId, within: Duration) -> Option<VoterStatus> {
         match timeout(within, self.ask(node, Question { roster: 0, topic: Topic::Status })).await {
-            Ok(Reply::Status(status)) => Some(status),
+            Ok(VoterReply::Status(status)) => Some(status),
             _ => None,
         }
     }
@@ -312,7 +312,7 @@ impl Shared {
                 None => None,
             };
             match report {
-                Some(Report::Done) => Ok(()),
+                Some(ErrandReport::Done) => Ok(()),
                 _ => Err(QuorumError::NoQuorum(format!("{} {failure}", node.name))),
             }
         });
@@ -587,7 +587,7 @@ impl Shared {
         let Standing { roster, roster_id, .. } = standing;
         let question = Question { roster: *roster_id, topic: Topic::Status };
         let ready = loop {
-            if let Reply::Status(status) = self.call(source.id, &question).await
+            if let VoterReply::Status(status) = self.call(source.id, &question).await
                 && status.roster == *roster_id
                 && (since..=roster.epoch).contains(&status.ready)
             {
@@ -606,7 +606,7 @@ impl Shared {
             let known =
                 self.store.votes().accepted_ballots().split_off(&from).into_iter().collect();
             let question = Question { roster, topic: Topic::Fetch { from, known } };
-            if let Reply::Page(page) = self.call(source, &question).await {
+            if let VoterReply::Page(page) = self.call(source, &question).await {
                 next = page.next;
                 self.store.votes().take_page(roster, page).await?;
             }

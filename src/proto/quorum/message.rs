@@ -26,7 +26,7 @@ pub struct Replies {
     pub uptime: u64,
     /// In the order of the questions. If the frame is full, the rest have to be asked again.
     #[serde(deserialize_with = "list")]
-    pub replies: Vec<Reply>,
+    pub replies: Vec<VoterReply>,
 }
 
 /// One question to a voter.
@@ -70,7 +70,7 @@ pub enum Topic {
 
 /// A voter's reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
+pub enum VoterReply {
     /// It cannot answer now. It may have another roster, still be fetching, or have a disk failure.
     Unable,
     /// It has promised this higher ballot.
@@ -86,7 +86,7 @@ pub enum Reply {
     /// Answers [`Topic::Status`].
     Status(VoterStatus),
     /// Answers [`Topic::Fetch`].
-    Page(Page),
+    Page(StatePage),
 }
 
 /// How far a voter has come with a register.
@@ -113,7 +113,7 @@ pub struct VoterStatus {
 
 /// Some of a voter's accepted states.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Page {
+pub struct StatePage {
     /// The whole states, in the order of their registers.
     #[serde(deserialize_with = "list")]
     pub proposals: Vec<(Register, Proposal)>,
@@ -134,7 +134,7 @@ impl Question {
     }
 }
 
-impl Reply {
+impl VoterReply {
     /// Estimates the encoded size. A register in a list counts for enough that a frame also stays
     /// within the limit on items.
     #[must_use]

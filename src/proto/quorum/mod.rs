@@ -21,8 +21,10 @@ use serde::{Deserialize, Serialize};
 use super::context::Run;
 use super::list::long_list;
 use crate::model::{Dot, Invalid, Timestamp};
-pub use message::{Page, Question, Questions, Replies, Reply, Showing, Topic, VoterStatus};
-pub use proposer::{Base, Proposer, Situation, Step, is_chosen};
+pub use message::{
+    Question, Questions, Replies, Showing, StatePage, Topic, VoterReply, VoterStatus,
+};
+pub use proposer::{Base, Proposer, ProposerStep, Situation, is_chosen};
 pub use roster::{Roster, RosterId, Voter, majority_of};
 
 /// The number of registers for keys.
@@ -166,13 +168,13 @@ impl Vote {
     }
 
     /// Accepts a proposal, unless a promise forbids that or its base is missing.
-    pub fn accept(&mut self, proposal: &Proposal) -> Reply {
+    pub fn accept(&mut self, proposal: &Proposal) -> VoterReply {
         if proposal.ballot < self.promised {
-            return Reply::Refused(self.promised);
+            return VoterReply::Refused(self.promised);
         }
         // A voter that was behind gets the same ballot twice: as a whole state, and as changes.
         let is_repeated = self.accepted == Some(proposal.ballot);
-        if is_repeated || self.adopt(proposal) { Reply::Accepted } else { Reply::Behind }
+        if is_repeated || self.adopt(proposal) { VoterReply::Accepted } else { VoterReply::Behind }
     }
 
     /// Takes over a proposal regardless of promises. Returns `false` if it is not newer, or if its

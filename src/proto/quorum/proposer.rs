@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Ballot, Proposal, Reply, Roster, Seat, Showing, Vote};
+use super::{Ballot, Proposal, Roster, Seat, Showing, Vote, VoterReply};
 
 /// After each refusal, a proposer skips this many more rounds, so that it cannot lose for ever.
 const ROUNDS_PER_REFUSAL: u64 = 4;
@@ -29,7 +29,7 @@ pub struct Situation {
 
 /// What a proposer has to do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ProposerStep {
     /// Send the batch to the keeper. Without a prompt answer, choose again.
     Forward(Seat),
     /// Wait for a random one to four attempts' time, and choose again.
@@ -79,7 +79,7 @@ pub struct Proposer<'a> {
 
 impl<'a> Proposer<'a> {
     /// Creates the proposer of the voter in `seat`. `kept` is the ballot of the last
-    /// [`Step::Chosen`] of this process, and must not be used twice.
+    /// [`ProposerStep::Chosen`] of this process, and must not be used twice.
     #[must_use]
     pub fn new(roster: &'a Roster, seat: Seat, kept: Option<Ballot>) -> Self {
         debug_assert!(usize::from(seat) < roster.voters.len(), "only a voter proposes");
@@ -101,7 +101,7 @@ impl<'a> Proposer<'a> {
     }
 
     /// Chooses how to go on, while no question is open.
-    pub fn choose(&mut self, situation: &Situation) -> Step {
+    pub fn choose(&mut self, situation: &Situation) -> ProposerStep {
         let Situation { vote, seen, prompt, .. } = situation;
         self.highest = self.highest.max(vote.promised);
         self.chosen_before = self.chosen_before.max(*seen);
@@ -117,7 +117,7 @@ impl<'a> Proposer<'a> {
         {
             // Ballots name states, so the next state needs a ballot of its own.
             self.ballot = Ballot { step: kept.step + 1, ..kept };
-            return Step::Propose(self.ballot, Base::Own(Some(kept)));
+            return ProposerStep::Propose(self.ballot, Base::Own(Some(kept)));
         }
         // Round 0 means that nobody has proposed in this epoch. The step is left out, or a keeper that
         // is busy but does not answer would count as a new one each time.
@@ -128,39 +128,39 @@ impl<'a> Proposer<'a> {
             && self.forwarded_to != Some(keeper)
         {
             self.forwarded_to = Some(keeper);
-            return Step::Forward(keeper.seat);
+            return ProposerStep::Forward(keeper.seat);
         }
         if std::mem::take(&mut self.owes_pause) {
-            return Step::Pause;
+            return ProposerStep::Pause;
         }
         let round = self.highest.round.saturating_add(1 + ROUNDS_PER_REFUSAL * self.refusals);
         self.ballot = Ballot { round, seat: self.seat, ..self.roster.first_ballot() };
         self.highest = self.highest.max(self.ballot);
-        Step::Prepare(self.ballot)
+        ProposerStep::Prepare(self.ballot)
     }
 
     /// Takes a voter's reply to the open question. Returns `None` while more are needed.
-    pub fn hear(&mut self, from: Seat, reply: Reply) -> Option<Step> {
+    pub fn hear(&mut self, from: Seat, reply: VoterReply) -> Option<ProposerStep> {
         debug_assert!(usize::from(from) < self.roster.voters.len(), "only voters are counted");
         match reply {
-            Reply::Refused(higher) => {
+            VoterReply::Refused(higher) => {
                 self.highest = self.highest.max(higher);
                 self.refusals += 1;
                 // The first ballot is only a guess. The pause must not grow, or a voter could starve.
                 self.owes_pause = self.refusals > 1;
-                Some(Step::Yield)
+                Some(ProposerStep::Yield)
             }
-            Reply::Shown(showing, state) => {
+            VoterReply::Shown(showing, state) => {
                 self.promises.insert(from, (showing, state));
                 self.count_promises()
             }
-            Reply::Accepted if !self.accepts.contains(&from) => {
+            VoterReply::Accepted if !self.accepts.contains(&from) => {
                 self.accepts.push(from);
                 // The next proposal is decided on the own rows, so the own vote has to be among them.
                 if self.accepts.len() < self.roster.needed() || !self.accepts.contains(&self.seat) {
                     return None;
                 }
-                Some(Step::Chosen(self.ballot))
+                Some(ProposerStep::Chosen(self.ballot))
             }
             _ => None,
         }
@@ -172,7 +172,7 @@ impl<'a> Proposer<'a> {
         self.has_missed_writes
     }
 
-    fn count_promises(&mut self) -> Option<Step> {
+    fn count_promises(&mut self) -> Option<ProposerStep> {
         // Without its own promise on disk, this node could use the ballot again after a restart.
         let own = self.promises.get(&self.seat)?.0;
         if self.promises.len() < self.roster.needed() {
@@ -187,19 +187,19 @@ impl<'a> Proposer<'a> {
                 // A voter that has yet to answer may still have them.
                 return None;
             }
-            return Some(Step::Lost);
+            return Some(ProposerStep::Lost);
         }
         if newest.count < seen {
             // That write may have been chosen between two of the replies. Asking again will tell.
             self.chosen_before = seen;
-            return Some(Step::Yield);
+            return Some(ProposerStep::Yield);
         }
         let base = if newest.accepted == own.accepted {
             Base::Own(own.accepted)
         } else {
             Base::Sent(self.promises.get_mut(&source)?.1.take()?)
         };
-        Some(Step::Propose(self.ballot, base))
+        Some(ProposerStep::Propose(self.ballot, base))
     }
 }
 

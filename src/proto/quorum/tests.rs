@@ -28,21 +28,26 @@ impl Voters {
     }
 
     /// Delivers the question of `step` to some voters in turn, until the proposer has heard enough.
-    fn ask(&mut self, proposer: &mut Proposer<'_>, step: &Step, to: &[Seat]) -> Option<Step> {
+    fn ask(
+        &mut self,
+        proposer: &mut Proposer<'_>,
+        step: &ProposerStep,
+        to: &[Seat],
+    ) -> Option<ProposerStep> {
         let proposal = match step {
-            Step::Propose(ballot, base) => Some(self.write_once_more(*ballot, base)),
+            ProposerStep::Propose(ballot, base) => Some(self.write_once_more(*ballot, base)),
             _ => None,
         };
         to.iter().find_map(|seat| {
             let (vote, seen) = (&mut self.votes[usize::from(*seat)], self.seen[usize::from(*seat)]);
             let reply = match (step, &proposal) {
                 (_, Some(proposal)) => vote.accept(proposal),
-                (Step::Prepare(ballot), _) if vote.promise(*ballot) => {
+                (ProposerStep::Prepare(ballot), _) if vote.promise(*ballot) => {
                     let whole =
                         |ballot| Proposal { ballot, base: None, head: vote.head, rows: vec![] };
-                    Reply::Shown(vote.show(seen), vote.accepted.map(whole).map(Box::new))
+                    VoterReply::Shown(vote.show(seen), vote.accepted.map(whole).map(Box::new))
                 }
-                (Step::Prepare(_), _) => Reply::Refused(vote.promised),
+                (ProposerStep::Prepare(_), _) => VoterReply::Refused(vote.promised),
                 _ => panic!("{step:?} asks nothing"),
             };
             proposer.hear(*seat, reply)
@@ -65,8 +70,10 @@ impl Voters {
         let mut step = proposer.choose(&self.situation(majority[0], &[]));
         loop {
             step = match step {
-                Step::Chosen(ballot) => return ballot,
-                Step::Yield | Step::Pause => proposer.choose(&self.situation(majority[0], &[])),
+                ProposerStep::Chosen(ballot) => return ballot,
+                ProposerStep::Yield | ProposerStep::Pause => {
+                    proposer.choose(&self.situation(majority[0], &[]))
+                }
                 step => self.ask(&mut proposer, &step, majority).unwrap(),
             };
         }
@@ -87,11 +94,11 @@ fn the_first_write_takes_a_prepare_and_an_accept() {
     let (roster, mut voters) = (roster(), Voters::default());
     let mut a = Proposer::new(&roster, A, None);
     let prepare = a.choose(&voters.situation(A, &[B, C]));
-    let Step::Prepare(ballot) = prepare else { panic!("{prepare:?}") };
+    let ProposerStep::Prepare(ballot) = prepare else { panic!("{prepare:?}") };
     assert_eq!(voters.ask(&mut a, &prepare, &[A]), None);
     let propose = voters.ask(&mut a, &prepare, &[B]).unwrap();
-    assert_eq!(propose, Step::Propose(ballot, Base::Own(None)));
-    assert_eq!(voters.ask(&mut a, &propose, &[A, C]), Some(Step::Chosen(ballot)));
+    assert_eq!(propose, ProposerStep::Propose(ballot, Base::Own(None)));
+    assert_eq!(voters.ask(&mut a, &propose, &[A, C]), Some(ProposerStep::Chosen(ballot)));
 }
 
 #[test]
@@ -102,7 +109,7 @@ fn a_majority_counts_only_with_the_own_vote() {
     assert_eq!(voters.ask(&mut a, &prepare, &[B, C]), None);
     let propose = voters.ask(&mut a, &prepare, &[A]).unwrap();
     assert_eq!(voters.ask(&mut a, &propose, &[B, C, B]), None);
-    assert!(matches!(voters.ask(&mut a, &propose, &[A]), Some(Step::Chosen(_))));
+    assert!(matches!(voters.ask(&mut a, &propose, &[A]), Some(ProposerStep::Chosen(_))));
 }
 
 #[test]
@@ -110,7 +117,7 @@ fn the_keeper_skips_the_prepare_and_takes_the_next_step() {
     let (roster, mut voters) = (roster(), Voters::default());
     let kept = voters.write(&[A, B]);
     let step = Proposer::new(&roster, A, Some(kept)).choose(&voters.situation(A, &[B]));
-    assert_eq!(step, Step::Propose(Ballot { step: 1, ..kept }, Base::Own(Some(kept))));
+    assert_eq!(step, ProposerStep::Propose(Ballot { step: 1, ..kept }, Base::Own(Some(kept))));
 }
 
 #[test]
@@ -125,7 +132,7 @@ fn the_keeper_prepares_when_it_is_cut_off_needs_clocks_or_has_new_voters() {
     ] {
         assert!(matches!(
             Proposer::new(roster, A, Some(kept)).choose(&situation),
-            Step::Prepare(_)
+            ProposerStep::Prepare(_)
         ));
     }
 }
@@ -135,8 +142,10 @@ fn a_voter_forwards_to_the_keeper_once_and_then_proposes_itself() {
     let (roster, mut voters) = (roster(), Voters::default());
     let kept = voters.write(&[A, B]);
     let mut b = Proposer::new(&roster, B, None);
-    assert_eq!(b.choose(&voters.situation(B, &[A, C])), Step::Forward(A));
-    assert!(matches!(b.choose(&voters.situation(B, &[A, C])), Step::Prepare(it) if it > kept));
+    assert_eq!(b.choose(&voters.situation(B, &[A, C])), ProposerStep::Forward(A));
+    assert!(
+        matches!(b.choose(&voters.situation(B, &[A, C])), ProposerStep::Prepare(it) if it > kept)
+    );
 }
 
 #[test]
@@ -145,7 +154,10 @@ fn nothing_is_forwarded_to_a_far_keeper_or_for_a_guest() {
     voters.write(&[A, B]);
     let with_guest = Situation { has_guests: true, ..voters.situation(B, &[A, C]) };
     for situation in [voters.situation(B, &[C]), with_guest] {
-        assert!(matches!(Proposer::new(&roster, B, None).choose(&situation), Step::Prepare(_)));
+        assert!(matches!(
+            Proposer::new(&roster, B, None).choose(&situation),
+            ProposerStep::Prepare(_)
+        ));
     }
 }
 
@@ -157,21 +169,21 @@ fn a_keeper_that_is_outbid_forwards_to_the_winner() {
     voters.write(&[B, C]);
     let mut a = Proposer::new(&roster, A, Some(kept));
     let propose = a.choose(&voters.situation(A, &[B, C]));
-    assert_eq!(voters.ask(&mut a, &propose, &[A, C]), Some(Step::Yield));
-    assert_eq!(a.choose(&voters.situation(A, &[B, C])), Step::Forward(B));
+    assert_eq!(voters.ask(&mut a, &propose, &[A, C]), Some(ProposerStep::Yield));
+    assert_eq!(a.choose(&voters.situation(A, &[B, C])), ProposerStep::Forward(B));
 }
 
 #[test]
 fn a_proposer_pauses_from_its_second_refusal_and_bids_ever_higher() {
     let (roster, voters) = (roster(), Voters::default());
     let (mut a, alone) = (Proposer::new(&roster, A, None), voters.situation(A, &[]));
-    let rival = |round| Reply::Refused(Ballot { round, seat: B, ..roster.first_ballot() });
+    let rival = |round| VoterReply::Refused(Ballot { round, seat: B, ..roster.first_ballot() });
     a.choose(&alone);
     a.hear(B, rival(10));
-    assert!(matches!(a.choose(&alone), Step::Prepare(Ballot { round: 15, .. })));
+    assert!(matches!(a.choose(&alone), ProposerStep::Prepare(Ballot { round: 15, .. })));
     a.hear(B, rival(20));
-    assert_eq!(a.choose(&alone), Step::Pause);
-    assert!(matches!(a.choose(&alone), Step::Prepare(Ballot { round: 29, .. })));
+    assert_eq!(a.choose(&alone), ProposerStep::Pause);
+    assert!(matches!(a.choose(&alone), ProposerStep::Prepare(Ballot { round: 29, .. })));
 }
 
 #[test]
@@ -188,9 +200,12 @@ fn a_change_needs_its_base() {
     let mut voters = Voters::default();
     let kept = voters.write(&[A, B]);
     let change = voters.write_once_more(Ballot { step: 1, ..kept }, &Base::Own(Some(kept)));
-    assert_eq!(voters.votes[2].accept(&change), Reply::Behind);
-    assert_eq!(voters.votes[2].accept(&Proposal { base: None, ..change.clone() }), Reply::Accepted);
-    assert_eq!(voters.votes[2].accept(&change), Reply::Accepted, "it may be repeated");
+    assert_eq!(voters.votes[2].accept(&change), VoterReply::Behind);
+    assert_eq!(
+        voters.votes[2].accept(&Proposal { base: None, ..change.clone() }),
+        VoterReply::Accepted
+    );
+    assert_eq!(voters.votes[2].accept(&change), VoterReply::Accepted, "it may be repeated");
 }
 
 #[test]
@@ -206,11 +221,13 @@ fn a_copy_shows_that_a_disk_was_set_back() {
     assert_eq!(voters.ask(&mut c, &prepare, &[C, B]), None, "A may still have the write");
     assert!(c.has_missed_writes());
     let with_a = voters.ask(&mut c, &prepare, &[A]);
-    assert!(matches!(with_a, Some(Step::Propose(_, Base::Sent(it))) if it.head.count() == 2));
+    assert!(
+        matches!(with_a, Some(ProposerStep::Propose(_, Base::Sent(it))) if it.head.count() == 2)
+    );
 
     voters.votes[0] = snapshot;
     let prepare = c.choose(&voters.situation(C, &[]));
-    assert_eq!(voters.ask(&mut c, &prepare, &[C, B, A]), Some(Step::Lost));
+    assert_eq!(voters.ask(&mut c, &prepare, &[C, B, A]), Some(ProposerStep::Lost));
 }
 
 #[test]
@@ -218,10 +235,10 @@ fn a_write_that_only_another_copy_shows_is_asked_about_again() {
     let (roster, mut voters) = (roster(), Voters { seen: [0, 1, 0], ..Voters::default() });
     let mut a = Proposer::new(&roster, A, None);
     let prepare = a.choose(&voters.situation(A, &[]));
-    assert_eq!(voters.ask(&mut a, &prepare, &[A, B]), Some(Step::Yield));
+    assert_eq!(voters.ask(&mut a, &prepare, &[A, B]), Some(ProposerStep::Yield));
     assert!(!a.has_missed_writes());
     let prepare = a.choose(&voters.situation(A, &[]));
-    assert_eq!(voters.ask(&mut a, &prepare, &[A, B, C]), Some(Step::Lost));
+    assert_eq!(voters.ask(&mut a, &prepare, &[A, B, C]), Some(ProposerStep::Lost));
 }
 
 #[test]

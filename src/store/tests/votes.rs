@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::model::Timestamp;
-use crate::proto::quorum::{Base, Head, Proposal, Question, Register, Reply, Roster, Topic, Voter};
+use crate::proto::quorum::{
+    Base, Head, Proposal, Question, Register, Roster, Topic, Voter, VoterReply,
+};
 
 /// Makes the store the only voter of the next generation.
 async fn found(store: &Store) -> Roster {
@@ -15,7 +17,7 @@ async fn found(store: &Store) -> Roster {
     first
 }
 
-async fn ask(store: &Store, roster: &Roster, topic: Topic) -> Reply {
+async fn ask(store: &Store, roster: &Roster, topic: Topic) -> VoterReply {
     store.votes().answer(vec![Question { roster: roster.id(), topic }]).await.remove(0)
 }
 
@@ -46,17 +48,21 @@ async fn a_voter_serves_only_its_latest_roster() {
     let old = found(&opened.store).await;
     let new = old.followed_by(old.voters.clone());
     opened.store.votes().learn_roster(new.clone()).await.unwrap();
-    assert_eq!(ask(&opened.store, &new, accept(&new)).await, Reply::Unable, "it has not fetched");
+    assert_eq!(
+        ask(&opened.store, &new, accept(&new)).await,
+        VoterReply::Unable,
+        "it has not fetched"
+    );
     opened.store.votes().start_voting(new.id()).await.unwrap();
-    assert_eq!(ask(&opened.store, &old, accept(&new)).await, Reply::Unable);
-    assert_eq!(ask(&opened.store, &new, accept(&new)).await, Reply::Accepted);
+    assert_eq!(ask(&opened.store, &old, accept(&new)).await, VoterReply::Unable);
+    assert_eq!(ask(&opened.store, &new, accept(&new)).await, VoterReply::Accepted);
 }
 
 #[tokio::test]
 async fn votes_last_until_the_founder_of_the_next_generation_has_had_them() {
     let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
     let (store, old) = (&opened.store, found(&opened.store).await);
-    assert_eq!(ask(store, &old, accept(&old)).await, Reply::Accepted);
+    assert_eq!(ask(store, &old, accept(&old)).await, VoterReply::Accepted);
     let founder = Voter { name: "n2".to_owned(), id: NodeId::from_u128(2) };
     let founding = old.founding(founder, [2; 32], 9, Timestamp::ZERO);
     store.votes().learn_roster(founding.clone()).await.unwrap();

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Votes;
 use crate::proto::quorum::{
-    Ballot, Page, Proposal, Question, Register, Reply, Roster, RosterId, Topic, Vote, VoterStatus,
+    Ballot, Proposal, Question, Register, Roster, RosterId, StatePage, Topic, Vote, VoterReply,
+    VoterStatus,
 };
 use crate::store::families::Group;
 use crate::store::families::votes::{START, Standing};
@@ -81,14 +82,14 @@ impl Votes<'_> {
 
     /// Answers questions as a voter, once the votes are durable. If the replies would not fit in a
     /// frame, it answers only the first ones.
-    pub async fn answer(self, questions: Vec<Question>) -> Vec<Reply> {
+    pub async fn answer(self, questions: Vec<Question>) -> Vec<VoterReply> {
         let has_list = questions.iter().any(|it| matches!(it.topic, Topic::Registers(_)));
         let look_up = move |store: &Store| {
             let mut looked_up = Vec::new();
             let mut bytes = 0;
             for question in questions {
                 let reply = store.votes().look_up(&question);
-                bytes += reply.as_ref().map_or(0, Reply::size);
+                bytes += reply.as_ref().map_or(0, VoterReply::size);
                 looked_up.push((question, reply));
                 if bytes >= REPLIES_BYTES_MAX {
                     break;
@@ -106,7 +107,8 @@ impl Votes<'_> {
             let mut replies = Vec::new();
             let mut bytes = 0;
             for (question, reply) in looked_up {
-                let reply = reply.unwrap_or_else(|| group.vote(&question).unwrap_or(Reply::Unable));
+                let reply =
+                    reply.unwrap_or_else(|| group.vote(&question).unwrap_or(VoterReply::Unable));
                 bytes += reply.size();
                 replies.push(reply);
                 if bytes >= REPLIES_BYTES_MAX {
@@ -115,7 +117,7 @@ impl Votes<'_> {
             }
             Ok(replies)
         });
-        voted.await.unwrap_or_else(|_| vec![Reply::Unable; count])
+        voted.await.unwrap_or_else(|_| vec![VoterReply::Unable; count])
     }
 
     /// Returns this node's vote, and how many of the register's writes its copy had seen before.
@@ -175,7 +177,7 @@ impl Votes<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn take_page(self, roster: RosterId, page: Page) -> Result<(), WriteError> {
+    pub async fn take_page(self, roster: RosterId, page: StatePage) -> Result<(), WriteError> {
         let job = self.store.run(None, move |group| {
             if group.may_fetch(roster) {
                 for (register, state) in &page.proposals {
@@ -208,21 +210,21 @@ impl Votes<'_> {
     }
 
     /// Answers a question that needs no commit, and so does not have to wait for the writer.
-    fn look_up(self, question: &Question) -> Option<Reply> {
+    fn look_up(self, question: &Question) -> Option<VoterReply> {
         let me = self.store.shared.identity.node;
         match &question.topic {
             Topic::Read(register) => {
                 let seen = self.seen(&self.standing().roster, *register);
                 let votes = self.state().committed();
-                let shown = Reply::Shown(votes.get(*register).show(seen), None);
-                Some(if votes.serves(question.roster, me) { shown } else { Reply::Unable })
+                let shown = VoterReply::Shown(votes.get(*register).show(seen), None);
+                Some(if votes.serves(question.roster, me) { shown } else { VoterReply::Unable })
             }
             Topic::Registers(prefix) => {
                 // A context from after the votes were read could hide a write that a list must show.
                 let context = self.store.shared.knowledge().context.clone();
                 let votes = self.state().committed();
                 if !votes.serves(question.roster, me) {
-                    return Some(Reply::Unable);
+                    return Some(VoterReply::Unable);
                 }
                 let mut registers = BTreeSet::new();
                 for (register, vote) in &votes.all {
@@ -233,7 +235,7 @@ impl Votes<'_> {
                 drop(votes);
                 // A write that was published before the context was read is in the copy now.
                 registers.extend(self.state().keys.registers(prefix));
-                Some(Reply::Registers(registers.into_iter().collect()))
+                Some(VoterReply::Registers(registers.into_iter().collect()))
             }
             _ => None,
         }
@@ -241,36 +243,36 @@ impl Votes<'_> {
 }
 
 impl Group<'_> {
-    fn vote(&mut self, question: &Question) -> Result<Reply, StorageError> {
+    fn vote(&mut self, question: &Question) -> Result<VoterReply, StorageError> {
         let standing = self.standing();
         let Standing { roster, roster_id, ready } = &standing;
         if question.topic == Topic::Status {
             // Nobody may count on a node that is leaving, although it votes until it stops.
             if self.shared.admission.is_leaving() {
-                return Ok(Reply::Unable);
+                return Ok(VoterReply::Unable);
             }
             let votes_lost = !self.shared.votes.committed().lost.is_empty();
-            return Ok(Reply::Status(VoterStatus {
+            return Ok(VoterReply::Status(VoterStatus {
                 roster: *roster_id,
                 ready: *ready,
                 votes_lost,
             }));
         }
         if *roster_id != question.roster {
-            return Ok(Reply::Unable);
+            return Ok(VoterReply::Unable);
         }
         match &question.topic {
-            Topic::Fetch { from, known } => self.page(*from, known).map(Reply::Page),
-            _ if !standing.votes(self.shared.identity.node) => Ok(Reply::Unable),
+            Topic::Fetch { from, known } => self.page(*from, known).map(VoterReply::Page),
+            _ if !standing.votes(self.shared.identity.node) => Ok(VoterReply::Unable),
             Topic::Prepare { register, ballot, known } if roster.has_made(*ballot) => {
                 let mut vote = self.load_vote(*register);
                 if !vote.promise(*ballot) {
-                    return Ok(Reply::Refused(vote.promised));
+                    return Ok(VoterReply::Refused(vote.promised));
                 }
                 let state = if vote.accepted > *known { self.accepted(*register)? } else { None };
                 self.store_vote(*register, vote);
                 let seen = self.context.last(roster.actor(*register));
-                Ok(Reply::Shown(vote.show(seen), state.map(Box::new)))
+                Ok(VoterReply::Shown(vote.show(seen), state.map(Box::new)))
             }
             Topic::Accept(register, proposal) if roster.has_made(proposal.ballot) => {
                 let old = self.load_vote(*register);
@@ -281,13 +283,17 @@ impl Group<'_> {
                 }
                 Ok(reply)
             }
-            _ => Ok(Reply::Unable),
+            _ => Ok(VoterReply::Unable),
         }
     }
 
-    fn page(&mut self, from: Register, known: &[(Register, Ballot)]) -> Result<Page, StorageError> {
+    fn page(
+        &mut self,
+        from: Register,
+        known: &[(Register, Ballot)],
+    ) -> Result<StatePage, StorageError> {
         let known: BTreeMap<_, _> = known.iter().copied().collect();
-        let mut page = Page { proposals: Vec::new(), next: None };
+        let mut page = StatePage { proposals: Vec::new(), next: None };
         let mut bytes = 0;
         for register in self.voted_registers().split_off(&from) {
             if bytes >= PAGE_BYTES_MAX {
