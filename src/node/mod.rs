@@ -367,7 +367,7 @@ fn describe(
 /// Starts the store's background tasks.
 fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<RunningPart> {
     let mut parts = Vec::new();
-    start(&mut parts, "the audit log", |stop| store.clone().keep_audited(stop));
+    start(&mut parts, "the audit log", |stop| store.maintenance().keep_audited(stop));
     start(&mut parts, "the sweep", |stop| store.maintenance().keep_swept(stop));
     start(&mut parts, "the digest saver", |stop| store.maintenance().keep_digest_saved(stop));
     start(&mut parts, "the conflict log", |stop| store.maintenance().log_lost_writes(stop));

@@ -295,9 +295,9 @@ async fn load(
     } else {
         // Even an outline is read from the store, which withholds a write that may be restamped.
         let key = key.clone();
-        let read = move |store: &Store| match store.outline(&key, size_max)? {
+        let read = move |store: &Store| match store.sessions().outline(&key, size_max)? {
             Some(header) => Ok(Some((header, None))),
-            None => Ok(Replica::record(store, &key)?.map(|it| (it.header, Some(it.body)))),
+            None => Ok(store.sessions().record(&key)?.map(|it| (it.header, Some(it.body)))),
         };
         let read: Result<_, StorageError> = shared.store.blocking(read).await;
         let Some(record) = read? else { return Ok(None) };

@@ -185,7 +185,9 @@ impl Pull<'_> {
             transfer.fetch_if_many().await?;
             let report = shared.report();
             self.initiator.set_records_bytes_max(transfer.limits().records_bytes_max);
-            let step = self.on_store(move |initiator, store| initiator.poll(store, report)).await;
+            let step = self
+                .on_store(move |initiator, store| initiator.poll(&store.sessions(), report))
+                .await;
             transfer.exchange.check()?;
             match step {
                 Ok(Step::Apply(records)) => self.merge(transfer, records, Vec::new()).await?,
@@ -246,7 +248,7 @@ impl Pull<'_> {
 
     async fn handle_response(&mut self, transfer: &mut Outgoing<'_>) -> Result<(), StreamError> {
         let response = screen(transfer.receive().await?.0)?;
-        Ok(self.on_store(|initiator, store| initiator.handle(store, response)).await?)
+        Ok(self.on_store(|initiator, store| initiator.handle(&store.sessions(), response)).await?)
     }
 
     /// Runs `work` on a blocking thread, lending it the initiator.
@@ -356,7 +358,10 @@ async fn answer_requests(
             seen: transfer.exchange.theirs(),
             limits: transfer.limits(),
         };
-        let step = shared.store.blocking(move |store| responder.respond(request, store)).await?;
+        let step = shared
+            .store
+            .blocking(move |store| responder.respond(request, &store.sessions()))
+            .await?;
         transfer.exchange.check()?;
         let response = match step {
             Step::Send(response) => response,

@@ -62,7 +62,7 @@ pub(super) struct Shared {
 impl Shared {
     /// Summarizes the local store for peers.
     pub(super) fn report(&self) -> Report {
-        let root = self.store.root();
+        let root = self.store.sessions().root();
         let fingerprint = root.fingerprint();
         let syncing = self.is_syncing();
         Report {

@@ -280,7 +280,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
 
     async fn send_values(&mut self, wanted: Vec<WantedValue>) -> Result<(), StreamError> {
         for WantedValue { key, hash, offset } in wanted {
-            let record = self.shared.store.blocking(move |store| Replica::record(store, &key));
+            let record = self.shared.store.blocking(move |store| store.sessions().record(&key));
             let record = record.await.map_err(SessionError::Store)?;
             self.exchange.check()?;
             let Some(Record { header, body }) = record else {

@@ -285,7 +285,7 @@ fn describe(
     {
         let range = start.clone()..end.clone();
         // Listing an empty range costs less than its fingerprint, and saves a round trip.
-        let inventory = if *differs || store.sum(start, Some(end))?.count == 0 {
+        let inventory = if *differs || store.sessions().sum(start, Some(end))?.count == 0 {
             let list = store
                 .shared_ranges()
                 .find(&range, LISTED_MAX + 1, |key, it| Some(Holding::of(key, it)))?;

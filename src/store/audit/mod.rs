@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::families::Group;
 use super::pinned::Pinned;
-use super::{Store, lock};
+use super::{Maintenance, Store, lock};
 use crate::model::{Key, Timestamp, Version};
 use files::AuditFiles;
 pub use refusals::RejectedAccess;
@@ -127,16 +127,18 @@ impl Store {
             lock(&log.window).note(self.shared.clock.now(), address, rejection);
         }
     }
+}
 
+impl Maintenance {
     /// Flushes the audit log regularly, and once more when `stop` is cancelled.
     pub async fn keep_audited(self, stop: CancellationToken) {
-        if !self.is_audited() {
+        if !self.store.is_audited() {
             return stop.cancelled().await;
         }
-        while stop.run_until_cancelled(self.shared.clock.tick(FLUSH_EVERY)).await.is_some() {
-            self.blocking(flush).await;
+        while stop.run_until_cancelled(self.store.shared.clock.tick(FLUSH_EVERY)).await.is_some() {
+            self.store.blocking(flush).await;
         }
-        self.blocking(flush).await;
+        self.store.blocking(flush).await;
     }
 }
 

@@ -7,6 +7,7 @@ pub(super) mod children;
 pub(super) mod digest;
 pub(super) mod large;
 pub(super) mod recent;
+mod replica;
 mod scan;
 pub(super) mod site_reports;
 

@@ -1,4 +1,4 @@
-//! Range reads for clients and for sync sessions.
+//! Range reads for clients .
 
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering::SeqCst;
@@ -7,9 +7,8 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::digest::{self, RangeSums};
-use crate::model::{Header, Key, Prefix, Record, Timestamp};
-use crate::proto::digest::{BlockSum, ShortId, Sum, TreePlace};
-use crate::proto::reconcile::{ListedRecord, Replica};
+use crate::model::{Header, Key, Prefix, Timestamp};
+use crate::proto::digest::Sum;
 use crate::store::families::stored::{Body, Stored};
 use crate::store::feed::Scope;
 use crate::store::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
@@ -263,103 +262,5 @@ impl Store {
             }
         }
         Ok(page)
-    }
-}
-
-/// An unconfirmed record above the stored `high` may still be restamped, so it must not be sent.
-/// This has to be an error, because the peer would interpret a missing record as a delete.
-fn sendable(stored: Stored, high: Timestamp) -> Result<Header, StorageError> {
-    if stored.may_be_restamped(high) {
-        return Err(StorageError::Unconfirmed);
-    }
-    Ok(stored.header)
-}
-
-impl Replica for Store {
-    type Error = StorageError;
-
-    fn root(&self) -> Sum {
-        self.shared.tree().digest.root().all
-    }
-
-    fn place(&self, key: &[u8]) -> TreePlace {
-        self.shared.tree().digest.place(key)
-    }
-
-    fn height(&self) -> u8 {
-        self.shared.tree().digest.height()
-    }
-
-    fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
-        self.shared.tree().digest.boundaries(level, from, to, most)
-    }
-
-    fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, StorageError> {
-        Ok(self.sums(from, to)?.all)
-    }
-
-    fn pieces(
-        &self,
-        level: u8,
-        from: &[u8],
-        to: Option<&[u8]>,
-    ) -> Result<Vec<BlockSum>, StorageError> {
-        let tree = self.shared.tree();
-        let pieces = tree.digest.pieces(level, from, to, &mut |from, to| {
-            digest::leaf_sums(self.shared.engine.as_ref(), &tree.key, from, to)
-        })?;
-        Ok(pieces.into_iter().map(|(start, sums)| (start, sums.all)).collect())
-    }
-
-    fn list(
-        &self,
-        from: &[u8],
-        to: Option<&[u8]>,
-        visit: &mut dyn FnMut(ListedRecord<'_>) -> ControlFlow<()>,
-    ) -> Result<(), StorageError> {
-        let element_key = self.shared.tree().element_key();
-        digest::visit_headers(self.shared.engine.as_ref(), from, to, |key, summary| {
-            let id: ShortId = element_key.element(key, &summary.header.hash()).short();
-            visit(ListedRecord { key, id, bytes: summary.header.content.size() })
-        })
-    }
-
-    fn read_ahead(
-        &self,
-        from: &[u8],
-        to: Option<&[u8]>,
-        take: &mut dyn FnMut(Key, Record) -> bool,
-    ) -> Result<Option<Vec<u8>>, StorageError> {
-        let high = self.shared.knowledge().stored.high;
-        let mut rest = None;
-        digest::try_scan(self.shared.engine.as_ref(), from, to, |key, bytes| {
-            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
-            if let Body::Inline(body) = stored.body.clone()
-                && take(checked_key(key)?, Record { header: sendable(stored, high)?, body })
-            {
-                return Ok(ControlFlow::Continue(()));
-            }
-            rest = Some(key.to_vec());
-            Ok(ControlFlow::Break(()))
-        })?;
-        Ok(rest)
-    }
-
-    fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
-        let high = self.shared.knowledge().stored.high;
-        let Some((stored, body)) = self.shared.whole(key)? else { return Ok(None) };
-        Ok(Some(Record { header: sendable(stored, high)?, body }))
-    }
-
-    fn outline(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, StorageError> {
-        let high = self.shared.knowledge().stored.high;
-        let found = self.shared.stored(key)?;
-        let large = found.filter(|s| s.header.content.size() >= bytes_min);
-        large.map(|stored| sendable(stored, high)).transpose()
-    }
-
-    fn id(&self, key: &Key, header: &Header) -> ShortId {
-        let tree = self.shared.tree();
-        tree.digest.element(key.as_bytes(), &header.hash()).short()
     }
 }

@@ -85,7 +85,7 @@ impl SiteReports {
     pub fn update(&mut self, store: &Store) -> Result<(), StorageError> {
         let all = below(".kvs/lost");
         // Each sum is taken before its records are read, so the next call sees any later change.
-        let sum = store.sum(&all.start, Some(&all.end))?;
+        let sum = store.sessions().sum(&all.start, Some(&all.end))?;
         if sum == self.sum {
             return Ok(());
         }
@@ -116,7 +116,7 @@ impl SiteReports {
         share: usize,
     ) -> Result<(), StorageError> {
         let range = below(site.lost_prefix().as_str());
-        let state = (store.sum(&range.start, Some(&range.end))?, share);
+        let state = (store.sessions().sum(&range.start, Some(&range.end))?, share);
         let examined = self.sites.entry(site).or_default();
         if examined.state == state {
             return Ok(());

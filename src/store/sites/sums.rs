@@ -53,7 +53,7 @@ impl SharedRanges<'_> {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn public_fingerprint(self, range: &KeyRange) -> Result<[u8; 16], StorageError> {
-        let own = self.store.sum(&range.start, Some(&range.end))?;
+        let own = self.store.sessions().sum(&range.start, Some(&range.end))?;
         let (_, public) = self.both_sums(range, own)?;
         Ok(public.fingerprint().first_chunk().copied().unwrap_or_default())
     }
@@ -102,12 +102,13 @@ impl SharedRanges<'_> {
     /// Fails on a storage error or damaged data.
     pub fn split(self, range: &KeyRange) -> Result<Vec<(KeyRange, Sum)>, StorageError> {
         let (from, to) = (&*range.start, Some(&*range.end));
-        let has_enough =
-            |level: &u8| self.store.boundaries(*level, from, to, BOUNDARIES_MIN) == BOUNDARIES_MIN;
-        let level = (1..=self.store.height()).rfind(has_enough).unwrap_or(1);
+        let has_enough = |level: &u8| {
+            self.store.sessions().boundaries(*level, from, to, BOUNDARIES_MIN) == BOUNDARIES_MIN
+        };
+        let level = (1..=self.store.sessions().height()).rfind(has_enough).unwrap_or(1);
         let mut end = range.end.clone();
         let mut parts = Vec::new();
-        for (start, sum) in self.store.pieces(level, from, to)?.into_iter().rev() {
+        for (start, sum) in self.store.sessions().pieces(level, from, to)?.into_iter().rev() {
             let start = Bytes::from(start);
             parts.push((start.clone()..std::mem::replace(&mut end, start), sum));
         }

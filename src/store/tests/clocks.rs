@@ -128,12 +128,12 @@ async fn a_future_dated_write_is_not_sent_until_it_is_restamped() {
         assert!(store.sessions().open(at(START)).await.unwrap().is_none());
         let now = START + SECOND;
         clock.set(now);
-        assert!(matches!(Replica::record(store, &key("a")), Err(StorageError::Unconfirmed)));
-        assert!(matches!(store.outline(&key("a"), 1), Err(StorageError::Unconfirmed)));
+        assert!(matches!(store.sessions().record(&key("a")), Err(StorageError::Unconfirmed)));
+        assert!(matches!(store.sessions().outline(&key("a"), 1), Err(StorageError::Unconfirmed)));
         assert_eq!(stamp(store, delete("b")).await, now, "the future does not count");
 
         let opening = store.sessions().open(at(now)).await.unwrap().unwrap();
-        let Record { header, body } = Replica::record(store, &key("a")).unwrap().unwrap();
+        let Record { header, body } = store.sessions().record(&key("a")).unwrap().unwrap();
         let timestamp = header.version.timestamp;
         assert!(right.version.timestamp < timestamp && timestamp <= at(now));
         assert_eq!(header.version, Version { timestamp, ..wrong.version });

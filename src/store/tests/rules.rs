@@ -253,7 +253,7 @@ impl World {
     fn state(&self) -> impl PartialEq + use<> {
         self.nodes
             .iter()
-            .map(|n| (n.store.root(), n.store.sessions().context()))
+            .map(|n| (n.store.sessions().root(), n.store.sessions().context()))
             .collect::<Vec<_>>()
     }
 
@@ -285,7 +285,7 @@ impl World {
         if node.store.write(write).await.is_err() {
             return false;
         }
-        if let Ok(Some(record)) = Replica::record(&node.store, &key) {
+        if let Ok(Some(record)) = node.store.sessions().record(&key) {
             for to in (0..self.nodes.len()).filter(|to| *to != n) {
                 self.pushes.insert(0, (to, node.now(), (key.clone(), record.clone()), replaced));
             }
@@ -337,7 +337,7 @@ impl World {
             Some(Message::Fetch(side)) => {
                 let (mut records, mut absent) = (Vec::new(), Vec::new());
                 for key in lacking[side].drain(..) {
-                    match Replica::record([b, a][side], &key)? {
+                    match [b, a][side].sessions().record(&key)? {
                         Some(record) => records.push((key, record)),
                         None => absent.push((key, None)),
                     }
@@ -354,7 +354,7 @@ impl World {
             Some(Message::Request(request)) => {
                 let side = at_b.as_mut().unwrap();
                 let responder = Responder { report, seen: side.theirs(), limits: self.limits };
-                let response = match responder.respond(request, b)? {
+                let response = match responder.respond(request, &b.sessions())? {
                     Step::Send(response) => response,
                     Step::Done(_) => {
                         side.finish().await?;
@@ -374,11 +374,11 @@ impl World {
                 *under_way = Some(Message::Response(response));
                 return Ok(false);
             }
-            Some(Message::Response(response)) => initiator.handle(a, response)?,
+            Some(Message::Response(response)) => initiator.handle(&a.sessions(), response)?,
             None => {}
         }
         loop {
-            let (records, outlines) = match initiator.poll(a, report)? {
+            let (records, outlines) = match initiator.poll(&a.sessions(), report)? {
                 Step::Apply(records) => (records, Vec::new()),
                 Step::ApplyOutlines(outlines) => (Vec::new(), outlines),
                 Step::Send(Request::End { .. }) if !lacking[0].is_empty() => {
@@ -403,7 +403,11 @@ impl World {
     async fn sync(&mut self, a: usize, b: usize) -> Fallible<()> {
         let mut session = self.open(a, b).await?;
         while !self.step(&mut session).await? {}
-        assert_eq!(self.nodes[a].store.root(), self.nodes[b].store.root(), "after a whole session");
+        assert_eq!(
+            self.nodes[a].store.sessions().root(),
+            self.nodes[b].store.sessions().root(),
+            "after a whole session"
+        );
         Ok(())
     }
 

@@ -90,7 +90,7 @@ impl Side {
     }
 
     fn report(&self) -> Report {
-        let root = self.store.root();
+        let root = self.store.sessions().root();
         Report { fingerprint: root.fingerprint(), records: root.count, now: still(), ..report(0) }
     }
 
@@ -130,7 +130,7 @@ impl Side {
         self.engine.scan(Family::Records, &[], None, visit).expect("memory does not fail");
         let counts = self.store.counts();
         assert_eq!(counts.keys + counts.tombstones + internal, count);
-        assert_eq!(self.store.root().count, count);
+        assert_eq!(self.store.sessions().root().count, count);
         // Every blob must belong to a record or a revision.
         let mut owned = BTreeSet::new();
         for (family, behind_key) in [(Family::Records, 0), (Family::History, 2)] {
@@ -179,7 +179,7 @@ impl Merging {
     async fn fetch(&mut self, from: &Side) {
         let (mut records, mut absent) = (Vec::new(), Vec::new());
         for key in self.lacking.drain(..) {
-            match Replica::record(&from.store, &key).expect("readable") {
+            match from.store.sessions().record(&key).expect("readable") {
                 Some(record) => records.push((key, record)),
                 None => absent.push((key, None)),
             }
@@ -289,7 +289,7 @@ impl Session<'_> {
         let mut theirs = self.responder.exchange(&second, &first).await;
         let mut initiator = Initiator::new(self.initiator_limits, ours.exchange.theirs());
         loop {
-            let step = initiator.poll(&self.initiator.store, self.initiator.report());
+            let step = initiator.poll(&self.initiator.store.sessions(), self.initiator.report());
             let mut request = match step {
                 Ok(Step::Apply(records)) => {
                     initiator.tell_absent(&ours.merge(records, Vec::new()).await.absent);
@@ -329,7 +329,7 @@ impl Session<'_> {
             }
             let frame = frame_of_response(&response, changing);
             let Some(response) = changed(script, changing, &frame) else { return End::Refused };
-            if let Err(error) = initiator.handle(&self.initiator.store, response) {
+            if let Err(error) = initiator.handle(&self.initiator.store.sessions(), response) {
                 return refused(&error);
             }
         }
@@ -341,7 +341,7 @@ impl Session<'_> {
             seen: side.exchange.theirs(),
             limits: self.responder_limits,
         };
-        match responder.respond(request, &self.responder.store) {
+        match responder.respond(request, &self.responder.store.sessions()) {
             Ok(Step::Send(response)) => Some(response),
             Ok(Step::Done(_)) => {
                 side.fetch(self.initiator).await;
