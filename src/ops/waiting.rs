@@ -18,7 +18,7 @@ use super::memory::LARGE_BYTES_MIN;
 use crate::api::code::Code;
 use crate::config::LimitsConfig;
 use crate::model::{Key, NodeId};
-use crate::store::feed::{Changes, Scope};
+use crate::store::feed::{Scope, Subscription};
 
 const WAIT_MAX: Duration = Duration::from_secs(300);
 /// Estimated memory use of a waiting request, excluding its body.
@@ -83,7 +83,7 @@ pub(super) async fn keep_looking<T, E, F: Future<Output = Result<Look<T>, E>>>(
 ) -> Result<T, E> {
     // Subscribe before the first look, or a change right after it would be missed.
     let mut changes = ops.store().feed().changes(scope);
-    let mut followed: BTreeMap<Key, Changes> = BTreeMap::new();
+    let mut followed: BTreeMap<Key, Subscription> = BTreeMap::new();
     let mut abort = pin!(abort);
     loop {
         let (unchanged, wake) = match look().await? {

@@ -111,8 +111,8 @@ pub use system::StoredSystemSet;
 use system::SystemState;
 use votes::VoteState;
 pub use votes::{
-    Answer, Decision, Made, Refusal, Selection, StrongAttempt, StrongBatch, StrongRequest, Task,
-    Verdict, Votes,
+    Answer, Decision, Made, Selection, StrongAttempt, StrongBatch, StrongRefusal, StrongRequest,
+    Task, Verdict, Votes,
 };
 pub(crate) use write::crowding::Overrun;
 use write::job::Job;

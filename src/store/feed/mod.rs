@@ -16,7 +16,7 @@ pub use super::families::feed::{Cause, FeedEntry, FeedPosition};
 use super::{StorageError, Store, lock};
 pub use reader::{FeedReader, Missed};
 use watchers::Watchers;
-pub use watchers::{Changes, Scope, WatchedChange, Watcher};
+pub use watchers::{Scope, Subscription, WatchedChange, Watcher};
 
 /// What [`Feed`] keeps in memory.
 pub(super) struct FeedState {

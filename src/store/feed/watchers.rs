@@ -154,7 +154,7 @@ fn prefixes(key: &Key) -> impl Iterator<Item = &str> {
 }
 
 /// A subscription to the changes in a [`Scope`]. Unsubscribes when dropped.
-pub struct Changes {
+pub struct Subscription {
     store: Store,
     scope: Scope,
     /// Closed by the dispatcher if it overflows.
@@ -163,7 +163,7 @@ pub struct Changes {
     after: u64,
 }
 
-impl Changes {
+impl Subscription {
     fn subscribe(store: &Store, scope: Scope, capacity: usize) -> Self {
         let (sender, queue) = mpsc::channel(capacity);
         let mut registry = lock(&store.shared.feed.watchers);
@@ -181,7 +181,7 @@ impl Changes {
     }
 }
 
-impl Drop for Changes {
+impl Drop for Subscription {
     fn drop(&mut self) {
         // The dispatcher has already removed a queue that overflowed.
         if self.queue.is_closed() {
@@ -203,7 +203,7 @@ pub struct Watcher {
     /// Changes read from disk but not yet returned.
     backlog: VecDeque<Arc<WatchedChange>>,
     /// Changes between `read` and the start of this subscription have to come from disk.
-    live: Option<Changes>,
+    live: Option<Subscription>,
 }
 
 impl Feed<'_> {
@@ -216,8 +216,8 @@ impl Feed<'_> {
 
     /// Subscribes to changes in `scope`. Subscribe before reading, so that no change is missed.
     #[must_use]
-    pub fn changes(self, scope: Scope) -> Changes {
-        Changes::subscribe(self.store, scope, 1)
+    pub fn changes(self, scope: Scope) -> Subscription {
+        Subscription::subscribe(self.store, scope, 1)
     }
 }
 
@@ -271,7 +271,7 @@ impl Watcher {
     pub fn position(&mut self) -> FeedPosition {
         let dispatched = lock(&self.store.shared.feed.watchers).dispatched;
         // A closed queue may have missed changes, even if it is empty.
-        let is_drained = |live: &Changes| {
+        let is_drained = |live: &Subscription| {
             live.after <= self.read.position && live.queue.is_empty() && !live.queue.is_closed()
         };
         if self.backlog.is_empty() && self.live.as_ref().is_some_and(is_drained) {
@@ -286,7 +286,11 @@ impl Watcher {
         // The subscription is only kept once the read succeeds. If this future is cancelled, the
         // next call therefore validates the position again.
         let live = self.live.take().unwrap_or_else(|| {
-            Changes::subscribe(&self.store, Scope::Below(self.prefix.clone()), QUEUE_CHANGES_MAX)
+            Subscription::subscribe(
+                &self.store,
+                Scope::Below(self.prefix.clone()),
+                QUEUE_CHANGES_MAX,
+            )
         });
         let entries = self.store.feed().read_or_skip(&mut self.read, READ_ENTRIES).await?;
         if entries.is_empty() {

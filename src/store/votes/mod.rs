@@ -26,7 +26,7 @@ use crate::proto::quorum::{Register, RosterId, Vote};
 pub use attempt::Made;
 use index::StrongKeys;
 pub use propose::{Decision, StrongAttempt};
-pub use request::{Answer, Refusal, Selection, StrongBatch, StrongRequest, Task, Verdict};
+pub use request::{Answer, Selection, StrongBatch, StrongRefusal, StrongRequest, Task, Verdict};
 
 /// The quorum's view of the store: the roster, this node's votes and its copy of the strong keys.
 #[derive(Clone, Copy, Debug)]

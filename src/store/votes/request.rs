@@ -88,13 +88,13 @@ pub enum Verdict {
     /// Answers the other tasks.
     Done,
     /// Nothing was changed. In a transaction, this may name the operation that failed.
-    Refused(Option<(usize, Key)>, Refusal),
+    Refused(Option<(usize, Key)>, StrongRefusal),
 }
 
 /// The kinds of [`WriteError`] that a register can answer with.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "each is described at its `WriteError`")]
-pub enum Refusal {
+pub enum StrongRefusal {
     PreconditionFailed(Option<Box<Entry>>),
     TestFailed(usize, Option<Box<Entry>>),
     NotFound,
@@ -192,19 +192,21 @@ impl Verdict {
             error => (None, error),
         };
         let refusal = match error {
-            WriteError::PreconditionFailed { current } => Refusal::PreconditionFailed(current),
-            WriteError::TestFailed { operation, current } => {
-                Refusal::TestFailed(operation, current)
+            WriteError::PreconditionFailed { current } => {
+                StrongRefusal::PreconditionFailed(current)
             }
-            WriteError::NotFound => Refusal::NotFound,
-            WriteError::OtherRequest => Refusal::OtherRequest,
-            WriteError::UuidForgotten => Refusal::UuidForgotten,
-            WriteError::UuidAhead => Refusal::UuidAhead,
-            WriteError::ContentTooLarge => Refusal::ContentTooLarge,
-            WriteError::ValueTooLarge(bytes) => Refusal::ValueTooLarge(bytes),
-            WriteError::Patch(error) => Refusal::Patch(error),
-            WriteError::RegisterFull(keys) => Refusal::RegisterFull(keys),
-            WriteError::ReadOnly => Refusal::NotAdmitted,
+            WriteError::TestFailed { operation, current } => {
+                StrongRefusal::TestFailed(operation, current)
+            }
+            WriteError::NotFound => StrongRefusal::NotFound,
+            WriteError::OtherRequest => StrongRefusal::OtherRequest,
+            WriteError::UuidForgotten => StrongRefusal::UuidForgotten,
+            WriteError::UuidAhead => StrongRefusal::UuidAhead,
+            WriteError::ContentTooLarge => StrongRefusal::ContentTooLarge,
+            WriteError::ValueTooLarge(bytes) => StrongRefusal::ValueTooLarge(bytes),
+            WriteError::Patch(error) => StrongRefusal::Patch(error),
+            WriteError::RegisterFull(keys) => StrongRefusal::RegisterFull(keys),
+            WriteError::ReadOnly => StrongRefusal::NotAdmitted,
             error => return Err(error),
         };
         Ok(Self::Refused(operation, refusal))
@@ -217,19 +219,21 @@ impl Verdict {
     pub fn into_result(self) -> Result<Self, WriteError> {
         let Self::Refused(operation, refusal) = self else { return Ok(self) };
         let why = match refusal {
-            Refusal::PreconditionFailed(current) => WriteError::PreconditionFailed { current },
-            Refusal::TestFailed(operation, current) => {
+            StrongRefusal::PreconditionFailed(current) => {
+                WriteError::PreconditionFailed { current }
+            }
+            StrongRefusal::TestFailed(operation, current) => {
                 WriteError::TestFailed { operation, current }
             }
-            Refusal::NotFound => WriteError::NotFound,
-            Refusal::OtherRequest => WriteError::OtherRequest,
-            Refusal::UuidForgotten => WriteError::UuidForgotten,
-            Refusal::UuidAhead => WriteError::UuidAhead,
-            Refusal::ContentTooLarge => WriteError::ContentTooLarge,
-            Refusal::ValueTooLarge(bytes) => WriteError::ValueTooLarge(bytes),
-            Refusal::Patch(error) => WriteError::Patch(error),
-            Refusal::RegisterFull(keys) => WriteError::RegisterFull(keys),
-            Refusal::NotAdmitted => WriteError::ReadOnly,
+            StrongRefusal::NotFound => WriteError::NotFound,
+            StrongRefusal::OtherRequest => WriteError::OtherRequest,
+            StrongRefusal::UuidForgotten => WriteError::UuidForgotten,
+            StrongRefusal::UuidAhead => WriteError::UuidAhead,
+            StrongRefusal::ContentTooLarge => WriteError::ContentTooLarge,
+            StrongRefusal::ValueTooLarge(bytes) => WriteError::ValueTooLarge(bytes),
+            StrongRefusal::Patch(error) => WriteError::Patch(error),
+            StrongRefusal::RegisterFull(keys) => WriteError::RegisterFull(keys),
+            StrongRefusal::NotAdmitted => WriteError::ReadOnly,
         };
         Err(match operation {
             Some((operation, key)) => {
@@ -245,9 +249,10 @@ impl Verdict {
             Self::Values(values) => values.iter().map(|(_, it)| 256 + it.body.len()).sum(),
             Self::Written(receipt) => receipt.patched.as_ref().map_or(0, bytes::Bytes::len),
             Self::Ran(done) => 256 * done.results.len() + done.content_bytes(),
-            Self::Refused(_, Refusal::PreconditionFailed(it) | Refusal::TestFailed(_, it)) => {
-                it.as_deref().map_or(0, Entry::content_bytes)
-            }
+            Self::Refused(
+                _,
+                StrongRefusal::PreconditionFailed(it) | StrongRefusal::TestFailed(_, it),
+            ) => it.as_deref().map_or(0, Entry::content_bytes),
             Self::Done | Self::Refused(..) => 0,
         }
     }
