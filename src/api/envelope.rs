@@ -213,15 +213,18 @@ fn plain_text(body: &[u8], form: ContentForm) -> Option<&str> {
         _ => 0,
     });
     let growth_max = if form == ContentForm::Exact { body.len() / 3 } else { body.len() };
-    (growth.sum::<usize>() <= growth_max + ESCAPE_BYTES_FREE).then_some(text)
+    if growth.sum::<usize>() <= growth_max + ESCAPE_BYTES_FREE { Some(text) } else { None }
 }
 
 fn json_text(body: &[u8], form: ContentForm) -> Option<&RawValue> {
     json::check(body).ok()?;
     let text: &RawValue = serde_json::from_slice(body).ok()?;
+    if form == ContentForm::Readable {
+        return Some(text);
+    }
     // A client must be able to send an exact value back without exceeding the depth limit.
-    let round_trips = || text.get().len() == body.len() && json::fits_into(text.get(), NESTING_MAX);
-    (form == ContentForm::Readable || round_trips()).then_some(text)
+    let round_trips = text.get().len() == body.len() && json::fits_into(text.get(), NESTING_MAX);
+    if round_trips { Some(text) } else { None }
 }
 
 /// Returns the result of a patch, unless it is too large.

@@ -168,7 +168,8 @@ async fn receive(
     }
     let mut body = Body::from_stream(stream::try_unfold(stream, |mut stream| async move {
         match stream.receive_within(SILENCE_MAX).await {
-            Ok(Some(chunk)) => Ok((!chunk.is_empty()).then_some((chunk, stream))),
+            Ok(Some(chunk)) if chunk.is_empty() => Ok(None),
+            Ok(Some(chunk)) => Ok(Some((chunk, stream))),
             _ => Err("the hub's response was cut short"),
         }
     }));

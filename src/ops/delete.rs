@@ -52,19 +52,12 @@ async fn delete_atomically(
     tags: Tags,
 ) -> Result<u64, Error> {
     let keys_max = ops.config().limits.range_operations_max;
-    let too_large = || {
-        let detail = format!(
-            "the prefix has more than {keys_max} keys (limits.range_operations_max); use a \
-             narrower prefix, or omit If-Match to delete in batches"
-        );
-        Error::new(Code::TooManyOperations, detail)
-    };
     // The writer goes through the whole range while all other writes wait. So it is given one
     // such delete at a time, and none that the digest already shows to be in vain.
     let turn = Arc::clone(&ops.atomic_delete).lock_owned().await;
     let tag = ops.store().range_tag(&prefix).await?;
     if ops.store().count(Scope::Below(prefix.clone())).await? > keys_max {
-        return Err(too_large());
+        return Err(too_large(keys_max));
     }
     if matches!((&tags, tag), (Tags::These(tags), Some(tag)) if !tags.contains(&tag)) {
         return Err(range_changed());
@@ -75,7 +68,15 @@ async fn delete_atomically(
     });
     deleted.await?.map_err(|error| match error {
         WriteError::PreconditionFailed { .. } => range_changed(),
-        WriteError::RangeTooLarge => too_large(),
+        WriteError::RangeTooLarge => too_large(keys_max),
         error => error.into(),
     })
+}
+
+fn too_large(keys_max: usize) -> Error {
+    let detail = format!(
+        "the prefix has more than {keys_max} keys (limits.range_operations_max); use a \
+         narrower prefix, or omit If-Match to delete in batches"
+    );
+    Error::new(Code::TooManyOperations, detail)
 }

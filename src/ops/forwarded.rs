@@ -82,7 +82,11 @@ impl Ops {
         caller: &Caller,
         writes: Vec<(&Key, &Change)>,
     ) -> Result<Option<Permit>, Error> {
-        let Some(visit) = caller.visit().filter(|_| !caller.is_node) else { return Ok(None) };
+        let Some(visit) = caller.visit() else { return Ok(None) };
+        // Renewing a session or freeing a lock must work even if the site has no room left.
+        if caller.is_node {
+            return Ok(None);
+        }
         let mut replaced = BTreeSet::new();
         let mut bytes = 0;
         for (key, change) in writes {

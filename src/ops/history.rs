@@ -20,15 +20,13 @@ impl Ops {
         limit: Option<usize>,
     ) -> Result<Reserved<Vec<Revision>>, Error> {
         let limit = limit.unwrap_or(ITEMS_MAX);
-        let needs = |revisions: &Vec<Revision>| {
-            let sizes = revisions.iter().map(|revision| memory::value_bytes(&revision.header));
-            let shown: usize = sizes.filter(|size| *size <= SHOWN_BYTES_MAX).sum();
-            CONTENT_FACTOR * shown + revisions.len() * REVISION_BYTES_MAX
-        };
-        let bytes = needs(&self.revision_headers(caller, key, limit).await?);
+        let bytes = history_bytes(&self.revision_headers(caller, key, limit).await?);
         let read = || self.store().history(key, limit, CURRENT_BYTES_MAX);
-        let (revisions, permit) =
-            self.memory.responses.read(caller.address, bytes, read, needs).await?;
+        let (revisions, permit) = self
+            .memory
+            .responses
+            .read(caller.address, bytes, read, |found| history_bytes(found))
+            .await?;
         let sizes = revisions.iter().map(Revision::content_bytes);
         let text_bytes = sizes.map(memory::envelope_bytes).sum();
         Ok(Reserved::new(revisions, text_bytes, permit))
@@ -82,4 +80,11 @@ impl Ops {
         }
         Ok(revisions)
     }
+}
+
+/// The memory that a response with these revisions needs.
+fn history_bytes(revisions: &[Revision]) -> usize {
+    let sizes = revisions.iter().map(|revision| memory::value_bytes(&revision.header));
+    let shown: usize = sizes.filter(|size| *size <= SHOWN_BYTES_MAX).sum();
+    CONTENT_FACTOR * shown + revisions.len() * REVISION_BYTES_MAX
 }

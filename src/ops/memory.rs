@@ -317,6 +317,7 @@ impl BodyPermit {
     /// Records the `size` of the complete body, and releases everything beyond the `bytes` that
     /// it needs.
     pub(crate) fn complete(&mut self, size: usize, bytes: usize) {
+        debug_assert!(bytes <= self.bytes_max, "the address was charged too little");
         self.size = size;
         if bytes == self.bytes_max {
             return;
@@ -369,6 +370,7 @@ impl BodyMemory {
                 Ok(rest) = self.reserve.take(usize::MAX) => permit.rest = rest,
             }
         }
+        // The new permits cover the whole body, including its first bytes.
         permit.small = Permit::default();
         Ok(())
     }

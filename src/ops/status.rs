@@ -263,12 +263,14 @@ fn node_body(node: &Handles, member: api::Member, storage: StorageRoom) -> Node 
         let members = node.members.borrow();
         let at_seed = members.iter().filter(|(member, _)| seed.addresses.contains(&member.gossip));
         let is_gone = at_seed.map(|(_, state)| state.is_up()).max() == Some(false);
-        seed.error = is_gone.then(|| "no answer".to_owned());
+        if is_gone {
+            seed.error = Some("no answer".to_owned());
+        }
     }
     let syncing = *node.syncing.borrow();
     let clock_error = clock_error(node);
     // A wrong clock says nothing about the timestamps.
-    let high_ahead = node.store.clocks().high_ahead().filter(|_| clock_error.is_none());
+    let high_ahead = if clock_error.is_none() { node.store.clocks().high_ahead() } else { None };
     Node {
         member,
         syncing,

@@ -87,9 +87,12 @@ impl<'a> LostWrites<'a> {
             .reports()
             .page(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)
             .await?;
-        let report = |writes| LossReport { writes, site: None, is_unverified: false };
         let mut page = LossReports {
-            items: own.items.into_iter().map(report).collect(),
+            items: own
+                .items
+                .into_iter()
+                .map(|writes| LossReport { writes, site: None, is_unverified: false })
+                .collect(),
             next: ReportCursor { own: own.next, sites: since.and_then(|it| it.sites) },
             truncated: own.truncated,
         };

@@ -123,7 +123,9 @@ impl Contender<'_> {
         let waits = self.line(|line| {
             let is_taken = std::mem::replace(&mut line.is_turn_taken, true);
             let waits = is_taken && wait_until(line).is_some() && line.losers.len() < LINE_MAX;
-            line.losers.extend(waits.then_some(sender));
+            if waits {
+                line.losers.push_back(sender);
+            }
             waits
         });
         while waits
@@ -139,7 +141,7 @@ impl Contender<'_> {
             line.hot_until = Some(self.turns.clock.instant() + HOT + slack);
             let mut losers = std::iter::from_fn(|| line.losers.pop_front());
             line.is_turn_taken = losers.any(|loser| loser.send(()).is_ok());
-            line.winner = line.is_turn_taken.then_some(sender);
+            line.winner = if line.is_turn_taken { Some(sender) } else { None };
             line.is_turn_taken
         });
         if is_passed && timeout(TURN + slack, next_swap).await.is_err() {
@@ -202,7 +204,8 @@ mod tests {
 
     impl Rig {
         async fn new() -> Self {
-            let (engine, clock) = (Arc::new(Memory::default()), Clock::system());
+            let engine = Arc::new(Memory::default());
+            let clock = Clock::system();
             let (store, writer) =
                 Store::open(engine, clock.clone(), Metrics::new(), &Settings::default()).unwrap();
             tokio::spawn(writer.run(async |moment| {
@@ -240,11 +243,19 @@ mod tests {
     async fn clients_win_in_turn_and_lose_about_once_per_win() {
         let rig = Rig::new().await;
         let client = async |_| {
-            let (mut seen, mut wins, mut losses) = (0, 0, 0);
+            let mut seen = 0;
+            let mut wins = 0;
+            let mut losses = 0;
             while seen < 160 {
                 match rig.swap(seen, seen + 1).await {
-                    Ok(()) => (seen, wins) = (seen + 1, wins + 1),
-                    Err(current) => (seen, losses) = (current, losses + 1),
+                    Ok(()) => {
+                        seen += 1;
+                        wins += 1;
+                    }
+                    Err(current) => {
+                        seen = current;
+                        losses += 1;
+                    }
                 }
                 sleep(STEP).await;
             }
@@ -276,7 +287,8 @@ mod tests {
     async fn nobody_waits_longer_than_the_limit() {
         let rig = Rig::new().await;
         let client = async |_| {
-            let (began, mut seen) = (rig.0.clock.instant(), 0);
+            let began = rig.0.clock.instant();
+            let mut seen = 0;
             while let Err(current) =
                 timeout(WAIT_MAX + SLACK, rig.swap(seen, seen + 1)).await.unwrap()
             {

@@ -43,7 +43,10 @@ impl Ops {
     ) -> Result<Reserved<TxnOutcome>, Error> {
         self.check_txn(caller, &txn)?;
         let _room = self.reserve_for_txn(caller, &txn).await?;
-        options.wait = check_wait(options.wait)?.filter(|_| is_conditional(&txn));
+        check_wait(options.wait)?;
+        if !is_conditional(&txn) {
+            options.wait = None;
+        }
         if returns_values(&txn) {
             // While it waits, the memory for its reads has to be set aside too.
             options.body.size += WAITING_CONTENT_BYTES;

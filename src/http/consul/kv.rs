@@ -38,7 +38,11 @@ impl<'a> Pair<'a> {
             lock_index: item.lock_index,
             key: &item.name,
             flags: item.flags,
-            value: (!item.value.is_empty()).then(|| Base64(item.value.as_ref().into())),
+            value: if item.value.is_empty() {
+                None
+            } else {
+                Some(Base64(item.value.as_ref().into()))
+            },
             session: item.holder,
             create_index: item.create_index(),
             modify_index: item.modify_index(),

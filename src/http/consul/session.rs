@@ -105,9 +105,10 @@ fn parse_lock_delay(field: JsonField<'_>) -> Result<Duration, Error> {
             Duration::try_from_secs_f64(if number < 1e3 { number } else { number / 1e9 }).ok()
         }),
     };
-    let fits = |delay: &Duration| i64::try_from(delay.as_nanos()).is_ok();
     let invalid = "Request decode failed: `LockDelay` must be a duration such as `15s`";
-    delay.filter(fits).ok_or_else(|| Error::bad(invalid))
+    delay
+        .filter(|delay: &Duration| i64::try_from(delay.as_nanos()).is_ok())
+        .ok_or_else(|| Error::bad(invalid))
 }
 
 /// Returns the id in the path. A malformed one becomes the nil uuid, which no session has.
@@ -164,6 +165,7 @@ async fn respond_with(
 
 fn describe(info: &ConsulSessionInfo) -> Value {
     let session = &info.session;
+    let checks: &[&str] = if session.has_serf_check { &[SERF_CHECK] } else { &[] };
     json!({
         "ID": info.id,
         "Name": session.name,
@@ -171,7 +173,7 @@ fn describe(info: &ConsulSessionInfo) -> Value {
         "LockDelay": u64::try_from(session.lock_delay.as_nanos()).unwrap_or_default(),
         "Behavior": if session.deletes_keys { "delete" } else { "release" },
         "TTL": session.ttl_text,
-        "NodeChecks": Vec::from_iter(session.has_serf_check.then_some(SERF_CHECK)),
+        "NodeChecks": checks,
         "ServiceChecks": null,
         "CreateIndex": info.create_index,
         "ModifyIndex": info.create_index,

@@ -97,14 +97,19 @@ fn parse_verbs(body: &Bytes, limits: &LimitsConfig) -> Result<Vec<Parsed>, Error
     let counted: Vec<IgnoredAny> = serde_json::from_slice(body).map_err(|it| undecodable(&it))?;
     check_list_length("txn", counted.len(), limits)?;
     let all: Vec<&RawValue> = serde_json::from_slice(body).map_err(|it| undecodable(&it))?;
-    let parse = |(index, raw)| parse_verb(raw).map_err(|error| error.at(format!("[{index}]")));
-    all.into_iter().enumerate().map(parse).collect()
+    all.into_iter()
+        .enumerate()
+        .map(|(index, raw)| parse_verb(raw).map_err(|error| error.at(format!("[{index}]"))))
+        .collect()
 }
 
 fn parse_verb(operation: &RawValue) -> Result<Parsed, Error> {
     let [kv] = fields(operation.get().as_bytes(), ["KV"])?;
-    let only_kv = || Error::bad("kvs has no catalogue, so every operation must be a `KV` one");
-    let kv = kv.raw.ok_or_else(only_kv)?.get().as_bytes();
+    let kv = kv
+        .raw
+        .ok_or_else(|| Error::bad("kvs has no catalogue, so every operation must be a `KV` one"))?
+        .get()
+        .as_bytes();
     let [verb, name, value, flags, index, session] =
         fields(kv, ["Verb", "Key", "Value", "Flags", "Index", "Session"])?;
     let verb: String = verb.or_default()?;
@@ -112,8 +117,8 @@ fn parse_verb(operation: &RawValue) -> Result<Parsed, Error> {
     let mut value: String = value.or_default()?;
     // Go skips the line breaks that many encoders add.
     value.retain(|c| !matches!(c, '\r' | '\n'));
-    let invalid = |_| Error::bad("`Value` must be padded base64");
-    let value = STANDARD.decode(value).map_err(invalid)?.into();
+    let value =
+        STANDARD.decode(value).map_err(|_| Error::bad("`Value` must be padded base64"))?.into();
     let flags = flags.or_default()?;
     let index = index.or_default()?;
     let session: String = session.or_default()?;

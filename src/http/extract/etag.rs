@@ -64,7 +64,9 @@ fn list(
             }
             let weak = rest.strip_prefix(b"W/");
             let (opaque, after) = split_tag(weak.unwrap_or(rest)).ok_or_else(bad)?;
-            tags.extend(uuid_of(opaque).filter(|_| keep(weak.is_some())));
+            if keep(weak.is_some()) {
+                tags.extend(uuid_of(opaque));
+            }
             count += 1;
             rest = after;
         }
@@ -83,14 +85,18 @@ fn split_tag(list: &[u8]) -> Option<(&[u8], &[u8])> {
     let opaque = parts.next()?;
     let rest = parts.next()?.trim_ascii_start();
     let is_valid = opaque.iter().all(|b| matches!(b, 0x21 | 0x23..=0x7e | 0x80..));
-    (is_valid && (rest.is_empty() || rest.starts_with(b","))).then_some((opaque, rest))
+    if is_valid && (rest.is_empty() || rest.starts_with(b",")) {
+        Some((opaque, rest))
+    } else {
+        None
+    }
 }
 
 /// Accepts only the exact format that responses use, because tags are compared byte by byte.
 fn uuid_of(opaque: &[u8]) -> Option<Uuid> {
     let uuid = Uuid::try_parse_ascii(opaque).ok()?;
     let mut buffer = [0; 36];
-    (uuid.hyphenated().encode_lower(&mut buffer).as_bytes() == opaque).then_some(uuid)
+    if uuid.hyphenated().encode_lower(&mut buffer).as_bytes() == opaque { Some(uuid) } else { None }
 }
 
 #[cfg(test)]

@@ -113,8 +113,9 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<Uuid>, Error> {
     }
     let text = value.to_str().unwrap_or_default();
     let bare = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
-    let bad = || Error::bad("Idempotency-Key must be a UUID with hyphens, unique to each request");
-    parse_uuid(bare).map(Some).ok_or_else(bad)
+    parse_uuid(bare).map(Some).ok_or_else(|| {
+        Error::bad("Idempotency-Key must be a UUID with hyphens, unique to each request")
+    })
 }
 
 /// Rejects unsupported headers that would be unsafe to ignore.

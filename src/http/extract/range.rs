@@ -61,15 +61,15 @@ fn single(header: &str, size: usize) -> Option<Range<usize>> {
         (first, last) => {
             let first = position(first)?;
             let last = position(last)?;
-            (first <= last).then_some(first..last.saturating_add(1).min(size))
+            if first <= last { Some(first..last.saturating_add(1).min(size)) } else { None }
         }
     }
 }
 
 /// Parses a byte offset, saturating on overflow.
 fn position(digits: &str) -> Option<usize> {
-    let sane = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    sane.then(|| digits.parse().unwrap_or(usize::MAX))
+    let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+    if is_number { Some(digits.parse().unwrap_or(usize::MAX)) } else { None }
 }
 
 #[cfg(test)]

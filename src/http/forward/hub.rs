@@ -62,7 +62,8 @@ async fn answer(ops: Arc<Ops>, router: Router, forwarded: Forwarded) -> Option<(
     let RequestHead { method, target, mut headers, rights, body_bytes } =
         serde_json::from_slice(&head).ok()?;
     drop(head);
-    let (method, uri): (Method, Uri) = (method.parse().ok()?, target.parse().ok()?);
+    let method: Method = method.parse().ok()?;
+    let uri: Uri = target.parse().ok()?;
     let left = ended.child_token();
     let admitted = if Need::of(&method, &uri).is_some() && body_bytes <= BODY_BYTES_MAX {
         ops.gate().admit_forwarded(site, rights, body_bytes, left.clone())

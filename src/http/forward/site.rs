@@ -40,8 +40,12 @@ async fn read_and_send(
 ) -> Result<Response, Error> {
     let (mut parts, body) = request.into_parts();
     let caller = if consul::serves(&parts.uri) {
-        let token = ops.gate().asks_for_tokens().then(|| consul::token(&parts.headers, &parts.uri));
-        authenticate_with(ops, &parts, token.transpose()?.flatten())?
+        let token = if ops.gate().asks_for_tokens() {
+            consul::token(&parts.headers, &parts.uri)?
+        } else {
+            None
+        };
+        authenticate_with(ops, &parts, token)?
     } else {
         Caller::from_request_parts(&mut parts, ops).await?
     };

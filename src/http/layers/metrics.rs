@@ -69,8 +69,9 @@ impl RequestMetrics {
                     ("status", status),
                 ]
             };
-            let create = || self.metrics.http_requests.get_or_create(&labels()).clone();
-            counter.get_or_init(create).inc();
+            counter
+                .get_or_init(|| self.metrics.http_requests.get_or_create(&labels()).clone())
+                .inc();
         }
         if let Some(histogram) = self.seconds.get(route_at) {
             histogram.observe(seconds);

@@ -237,7 +237,7 @@ fn request_body(body: &Payload, schemas: &mut SchemaGenerator) -> Value {
             let example = serde_json::from_str(body.example).ok();
             // Generated clients pick a media type by the body's schema, and fail if two share one.
             let is_first = body.media_types.first() == Some(&media_type);
-            let schema = is_first.then(|| schema(schemas).into());
+            let schema = if is_first { Some(schema(schemas).into()) } else { None };
             content.insert(media_type.to_owned(), media(schema, example));
         }
     }
@@ -288,7 +288,9 @@ fn response(operation: &Endpoint, status: u16, schemas: &mut SchemaGenerator) ->
         when.push(reply.when.to_owned());
         headers.extend(reply.headers.iter().map(|field| header(field)));
         let is_raw = reply.media_types.contains(&ANY_TYPE);
-        content.extend(is_raw.then(binary));
+        if is_raw {
+            content.extend([binary()]);
+        }
         for &media_type in reply.media_types {
             let schema = match (media_type, reply.schema) {
                 (JSON, Some(schema)) => schema(schemas).into(),
@@ -297,7 +299,7 @@ fn response(operation: &Endpoint, status: u16, schemas: &mut SchemaGenerator) ->
                 _ => json!({ "type": "string" }),
             };
             let example = serde_json::from_str(operation.example).ok();
-            let example = example.filter(|_| has_example && media_type == JSON);
+            let example = if has_example && media_type == JSON { example } else { None };
             // If JSON were listed for a raw value, generated clients would parse every value.
             let name = if is_raw { ANY_TYPE } else { media_type };
             content.insert(name.to_owned(), media(Some(schema), example));
@@ -316,8 +318,8 @@ fn response(operation: &Endpoint, status: u16, schemas: &mut SchemaGenerator) ->
     }
     members([
         ("description", Some(when.join(" ").into())),
-        ("content", (!content.is_empty()).then(|| content.into())),
-        ("headers", (!headers.is_empty()).then(|| headers.into())),
+        ("content", if content.is_empty() { None } else { Some(content.into()) }),
+        ("headers", if headers.is_empty() { None } else { Some(headers.into()) }),
     ])
 }
 

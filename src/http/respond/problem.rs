@@ -67,7 +67,9 @@ impl Rejection {
                 let current = failed.current.as_ref();
                 problem.current =
                     Some(current.map(|(key, it)| Envelope::of_current(key, it, form)));
-                problem.swapped = self.is_swap.then_some(false);
+                if self.is_swap {
+                    problem.swapped = Some(false);
+                }
                 problem.failed = failed.test;
             }
             Extra::PatchOperation(index) => problem.failed = Some(*index),

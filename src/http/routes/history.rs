@@ -43,8 +43,11 @@ pub(in crate::http) async fn history(
     let form = query.exact.form();
     let unsent: Vec<_> = revisions.value.iter().map(|it| ops.is_unsent(&it.header)).collect();
     let text = ops.memory().render(revisions, move |revisions, to| {
-        let describe = |(it, unsent)| Revision { unsent, ..Revision::of(it, form) };
-        let revisions = revisions.iter().zip(unsent).map(describe).collect();
+        let revisions = revisions
+            .iter()
+            .zip(unsent)
+            .map(|(it, unsent)| Revision { unsent, ..Revision::of(it, form) })
+            .collect();
         respond::write_json(&History { key, revisions }, to)
     });
     Ok(respond::ok(JSON, text.await?))

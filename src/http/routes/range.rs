@@ -156,7 +156,9 @@ async fn array_response(ops: &Ops, values: Reserved<Vec<Bytes>>) -> Result<Respo
     let text = ops.memory().render(values, |values, to| {
         to.push(b'[');
         for (index, value) in values.iter().enumerate() {
-            to.extend((index > 0).then_some(b','));
+            if index > 0 {
+                to.push(b',');
+            }
             to.extend_from_slice(value);
         }
         to.push(b']');

@@ -214,7 +214,10 @@ impl ConnectionState {
             return true;
         }
         // Reading would send `100 Continue` and invite a body we don't want.
-        let Some(mut rest) = rest.filter(|_| !expects_continue) else { return false };
+        if expects_continue {
+            return false;
+        }
+        let Some(mut rest) = rest else { return false };
         if rest.size_hint().lower() > REST_BYTES_MAX {
             return false;
         }

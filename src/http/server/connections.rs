@@ -155,7 +155,8 @@ mod tests {
     async fn one_address_takes_its_share_and_no_more() {
         let connections = connections(100);
         let from = |address: &str| connections.enter(address.parse().unwrap());
-        let (first, second) = (from("2001:db8::1").unwrap(), from("2001:db8::2").unwrap());
+        let first = from("2001:db8::1").unwrap();
+        let second = from("2001:db8::2").unwrap();
         second.conn.begin();
         assert!(!from("2001:db8::3").unwrap().conn.is_surplus());
         assert_eq!(first.conn.activity(), Activity::Leaving, "its own idle one makes room");

@@ -189,7 +189,10 @@ impl Server {
             self.serve_requests(&mut socket, &exchanges).await
         };
         let tunnel = lock(&exchanges.tunnel).take();
-        if let Some(tunnel) = tunnel.filter(|_| error.is_none() && !conn.is_busy()) {
+        if let Some(tunnel) = tunnel
+            && error.is_none()
+            && !conn.is_busy()
+        {
             // A busy connection is never evicted.
             conn.begin();
             // The box keeps the tasks of all other connections small.
@@ -218,10 +221,11 @@ impl Server {
                 .serve_connection(TokioIo::new(socket), service_fn(|it| exchanges.respond(it)));
             let is_malformed = (&mut http).await.is_err_and(|error| error.is_parse());
             let is_tls = https::is_handshake(&http.into_parts().read_buf);
-            is_malformed.then(|| Error::bad(if is_tls { SPEAKS_HTTP } else { MALFORMED }))
+            let detail = if is_tls { SPEAKS_HTTP } else { MALFORMED };
+            if is_malformed { Some(Error::bad(detail)) } else { None }
         });
         // Only a client that has started a request expects a response.
-        let interrupt = |error| (conn.activity() == Activity::Head).then_some(error);
+        let interrupt = |error| if conn.activity() == Activity::Head { Some(error) } else { None };
         tokio::select! {
             biased;
             error = &mut serving => return error,
@@ -253,7 +257,9 @@ impl Server {
         error: Option<Error>,
     ) {
         let has_failed = error.is_some();
-        if let Some(error) = error.filter(|_| !conn.is_busy()) {
+        if let Some(error) = error
+            && !conn.is_busy()
+        {
             if matches!(error.code, Code::BadRequest | Code::RequestTimeout) {
                 self.metrics.http_bad_connections.inc();
             }

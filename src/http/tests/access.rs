@@ -308,7 +308,8 @@ fn rates_are_limited_by_token_or_else_by_address() {
 #[test]
 fn invalid_tokens_are_throttled_by_address() {
     let node = Fixture::new(|_| {});
-    let (known, new) = (node.token("read:app"), node.signed(|claims| claims.jti = "2".into()));
+    let known = node.token("read:app");
+    let new = node.signed(|claims| claims.jti = "2".into());
     let wrong = Fixture::new(|_| {}).token("admin");
     assert_eq!(limited(&node, 1, "192.0.2.1", &known), 0);
     assert_eq!(limited(&node, 10, "192.0.2.1", &wrong), 0);

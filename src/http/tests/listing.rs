@@ -75,7 +75,8 @@ async fn a_stream_continues_after_an_empty_batch() {
 
 /// A newer write from another node, concurrent with `lost`.
 fn winner(lost: &Header, body: Option<&'static [u8]>) -> Record {
-    let (origin, timestamp) = (NodeId::from_u128(9), lost.version.timestamp.next());
+    let origin = NodeId::from_u128(9);
+    let timestamp = lost.version.timestamp.next();
     let header = Header {
         version: Version { timestamp, origin_joined_at: Timestamp::ZERO, uuid: Uuid::from_u128(5) },
         dot: Dot::new(9, lost.dot.counter.get()),

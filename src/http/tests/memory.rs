@@ -36,8 +36,9 @@ async fn slow_readers_are_limited_without_blocking_writers() {
     let ops = ops();
     assert_eq!(put(&ops, "/kv/large", VALUE_BYTES).await, 201);
     assert_eq!(put(&ops, "/kv/small", 1000).await, 201);
-    let (first, second, third) =
-        (get(&ops, "/kv/large").await, get(&ops, "/kv/large").await, get(&ops, "/kv/large").await);
+    let first = get(&ops, "/kv/large").await;
+    let second = get(&ops, "/kv/large").await;
+    let third = get(&ops, "/kv/large").await;
     for path in ["/kv/large", "/kv/large?format=envelope", "/scan/?values=true", "/scan/"] {
         let rejected = get(&ops, path).await;
         assert_eq!(rejected.status(), 503, "{path}");

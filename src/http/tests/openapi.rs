@@ -81,7 +81,8 @@ fn visit(value: &Value, path: &str, look: &mut impl FnMut(&str, &serde_json::Map
 #[tokio::test]
 async fn every_object_and_response_is_fully_specified() {
     let document = document().await;
-    let (mut open, mut unanswered) = (Vec::new(), Vec::new());
+    let mut open = Vec::new();
+    let mut unanswered = Vec::new();
     visit(&document, "", &mut |path, members| {
         let is_schema = members.get("type").is_some_and(|name| name == "object");
         if is_schema && !members.contains_key("properties") {

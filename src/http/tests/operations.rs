@@ -122,7 +122,8 @@ async fn examples_match_real_responses() {
     // The API description and the tunnel are tested separately.
     for operation in operations().filter(|operation| !["openapi", "tunnel"].contains(&operation.id))
     {
-        let (id, status) = (operation.id, operation.replies[0].status);
+        let id = operation.id;
+        let status = operation.replies[0].status;
         let ops = match id {
             "leave" => {
                 rig::ops(Arc::new(Memory::default()), |config| config.clustering_enabled = true)

@@ -79,7 +79,10 @@ impl Caller {
 
     pub(in crate::ops) fn token_id(&self) -> Option<&str> {
         // A site could name any token, and use up that token's share of the limits.
-        self.claims().filter(|_| self.site().is_none()).map(|claims| claims.jti.as_str())
+        if self.site().is_some() {
+            return None;
+        }
+        self.claims().map(|claims| claims.jti.as_str())
     }
 
     pub(in crate::ops) fn is_admin(&self) -> bool {

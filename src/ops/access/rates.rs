@@ -45,7 +45,7 @@ pub(super) struct ClientRates {
 
 impl ClientRates {
     pub(super) fn new(limits: &LimitsConfig, clock: &Clock) -> Self {
-        let meter = |most: usize| (most > 0).then(|| Meter::new(most, clock));
+        let meter = |most: usize| if most > 0 { Some(Meter::new(most, clock)) } else { None };
         Self {
             secret: clock.random(),
             requests: meter(limits.requests_per_second),
@@ -152,8 +152,11 @@ impl Meter {
         let Some(slot) = self.slot(client, now) else { return Ok(()) };
         let taken = slot.refilled_at.fetch_update(SeqCst, SeqCst, |refilled_at| {
             let refilled_at = refilled_at.max(now);
-            (refilled_at.saturating_add(one) <= now + SECOND)
-                .then(|| refilled_at.saturating_add(cost))
+            if refilled_at.saturating_add(one) <= now + SECOND {
+                Some(refilled_at.saturating_add(cost))
+            } else {
+                None
+            }
         });
         let wait = |refilled_at: u64| refilled_at.saturating_add(one) - (now + SECOND);
         taken.map(drop).map_err(|refilled_at| Duration::from_nanos(wait(refilled_at)))

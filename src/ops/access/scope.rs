@@ -86,7 +86,13 @@ pub(super) fn covers_all(prefix: &Prefix, other: &Prefix) -> bool {
 
 /// Returns the narrower prefix if one covers the other.
 pub(super) fn overlap<'a>(a: &'a Prefix, b: &'a Prefix) -> Option<&'a Prefix> {
-    if covers_all(a, b) { Some(b) } else { covers_all(b, a).then_some(a) }
+    if covers_all(a, b) {
+        Some(b)
+    } else if covers_all(b, a) {
+        Some(a)
+    } else {
+        None
+    }
 }
 
 /// Returns the parts of `prefix` that scopes on `owned` cover. They do not overlap.

@@ -79,7 +79,7 @@ impl Caller {
 
     /// Drops the scope of this site, whose reports also cover keys that have left the scope.
     pub(crate) fn for_reports(&self) -> Self {
-        Self { bounds: self.bounds.clone().filter(|_| self.site().is_some()), ..self.clone() }
+        if self.site().is_some() { self.clone() } else { Self { bounds: None, ..self.clone() } }
     }
 
     pub(crate) fn check_in_scope(&self, key: &Key, is_write: bool) -> Result<(), Error> {

@@ -31,8 +31,12 @@ impl Consul<'_> {
     async fn delete_strong(self, caller: &Caller, scope: &Scope) -> Result<(), Error> {
         let pages = self.ops.promptly(strong_pages(self.ops, scope)).await?;
         let entries = pages.map_ok(|page| stream::iter(page).map(Ok::<_, Error>)).try_flatten();
-        let delete = |(key, _)| self.delete_if_there(caller, key);
-        entries.boxed().try_for_each_concurrent(keys_at_once(caller), delete).await
+        entries
+            .boxed()
+            .try_for_each_concurrent(keys_at_once(caller), |(key, _)| {
+                self.delete_if_there(caller, key)
+            })
+            .await
     }
 
     async fn delete_if_there(self, caller: &Caller, key: Key) -> Result<(), Error> {

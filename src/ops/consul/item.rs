@@ -114,8 +114,11 @@ impl Item {
 
     /// Returns the next version, which keeps the lock.
     pub(super) fn next(&self, value: Bytes, flags: u64) -> Self {
-        let created = self.stored.filter(|_| self.key.is_strong()).map(|_| self.create_index());
-        Self { value, flags, created: self.created.or(created), stored: None, ..self.clone() }
+        let mut next = Self { value, flags, stored: None, ..self.clone() };
+        if self.stored.is_some() && self.key.is_strong() {
+            next.created = Some(self.create_index());
+        }
+        next
     }
 
     pub(super) fn released(self) -> Self {
@@ -124,18 +127,22 @@ impl Item {
 
     /// Hashes the value, so a large one should not be passed on an async thread.
     pub(super) fn to_change(&self, lifetime: Lifetime) -> Change {
-        let parameters = [
-            ("flags", (self.flags > 0).then(|| self.flags.to_string())),
-            ("locks", (self.lock_index > 0).then(|| self.lock_index.to_string())),
-            ("session", self.holder.map(String::from)),
-            ("behavior", self.is_ephemeral.then(|| "delete".to_owned())),
-            ("created", self.created.map(|created| created.to_string())),
-        ];
+        debug_assert!(self.holder.is_none() || self.key.is_strong(), "only strong keys are locked");
         let mut text = String::from(ContentType::octet_stream());
-        for (name, value) in parameters {
-            if let Some(value) = value {
-                let _ = write!(text, "; consul-{name}={value}");
-            }
+        if self.flags > 0 {
+            let _ = write!(text, "; consul-flags={}", self.flags);
+        }
+        if self.lock_index > 0 {
+            let _ = write!(text, "; consul-locks={}", self.lock_index);
+        }
+        if let Some(holder) = self.holder {
+            let _ = write!(text, "; consul-session={holder}");
+        }
+        if self.is_ephemeral {
+            text.push_str("; consul-behavior=delete");
+        }
+        if let Some(created) = self.created {
+            let _ = write!(text, "; consul-created={created}");
         }
         let content_type = ContentType::parse(&text)
             .unwrap_or_else(|_| unreachable!("all parameters together have about 200 bytes"));

@@ -54,8 +54,12 @@ impl<'a> Locks<'a> {
 
     /// Frees these keys, unless their holders turn out to be live.
     pub(super) async fn free_all(self, caller: &Caller, keys: Vec<Key>) -> Result<(), Error> {
-        let free = |key| async move { self.freed(caller, &key).await.map(drop) };
-        stream::iter(keys).map(Ok).try_for_each_concurrent(keys_at_once(caller), free).await
+        stream::iter(keys)
+            .map(Ok)
+            .try_for_each_concurrent(keys_at_once(caller), |key| async move {
+                self.freed(caller, &key).await.map(drop)
+            })
+            .await
     }
 
     /// Reads a strong key from the majority, and frees it first if its holder is not live.
@@ -64,6 +68,7 @@ impl<'a> Locks<'a> {
             let Some(entry) = read_strong(self.ops, key).await? else { return Ok(Done(None)) };
             let item = Item::of(key.clone(), entry);
             let Some(holder) = item.holder else { return Ok(Done(Some(item))) };
+            // This node's copy may lack a new session, which would then seem to have ended.
             match self.sessions.read(holder, Consistency::Quorum).await? {
                 Some(info) if info.is_live() => return Ok(Done(Some(item))),
                 // The note comes first, so that nobody sees the key free without its delay.

@@ -198,6 +198,9 @@ fn enclosing(parts: &[Scope]) -> Scope {
 /// that: the prefix `a/.` covers the key of the folder mark `a/`, but not its name.
 fn cut(name: &str, prefix: &TextPrefix, separator: &str) -> Option<String> {
     let rest = name.strip_prefix(prefix.as_str())?;
-    let first = rest.split_inclusive(separator).next().filter(|_| !separator.is_empty());
+    if separator.is_empty() {
+        return Some(name.to_owned());
+    }
+    let first = rest.split_inclusive(separator).next();
     Some(format!("{}{}", prefix.as_str(), first.unwrap_or(rest)))
 }

@@ -316,7 +316,9 @@ impl<'a> Plan<'a> {
         for (mut item, with_value) in results {
             if !with_value {
                 item.value = Bytes::new();
-            } else if let Some(stored) = item.stored.filter(|_| !item.key.is_strong()) {
+            } else if let Some(stored) = item.stored
+                && !item.key.is_strong()
+            {
                 let found = self.ops.store().get(&item.key).await?;
                 let Some(found) = found.filter(|it| it.header.version.uuid == stored.uuid) else {
                     return Ok(Again);
@@ -362,7 +364,8 @@ impl<'a> Plan<'a> {
         ops.check_txn(caller, &txn)?;
         let _room = ops.reserve_for_txn(caller, &txn).await?;
         let keys: Vec<_> = txn.success.iter().map(Operation::key).cloned().collect();
-        let (owner, caller_copy) = (Arc::clone(ops), caller.clone());
+        let owner = Arc::clone(ops);
+        let caller_copy = caller.clone();
         let run =
             |store: Store, _| async move { owner.apply_txn(&store, &caller_copy, txn, None).await };
         let done = ops.commit(caller, WriteOptions::default(), run).await??;

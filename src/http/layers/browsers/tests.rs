@@ -32,7 +32,8 @@ fn code(policy: &OriginPolicy, method: &str, path: &str, headers: &[(&str, &str)
 
 #[test]
 fn a_loopback_listener_takes_only_hosts_of_its_machine() {
-    let (loopback, public) = (policy(true), policy(false));
+    let loopback = policy(true);
+    let public = policy(false);
     for (host, on_loopback, on_public) in [
         ("localhost:8080", "ok", "ok"),
         ("a.localhost", "ok", "ok"),
@@ -187,7 +188,8 @@ fn anonymous_requests_without_tls_need_a_known_host() {
     let mut config = Config::defaults().unwrap();
     config.auth.keys_dir = Some("keys".into());
     config.auth.allow_anonymous_read = true;
-    let (host, token) = (("host", "any.example"), ("authorization", "Bearer x"));
+    let host = ("host", "any.example");
+    let token = ("authorization", "Bearer x");
     let plain = OriginPolicy::new(&config, false);
     assert_eq!(code(&plain, "GET", "/ls", &[host]), "misdirected");
     assert_eq!(code(&plain, "GET", "/ls", &[host, token]), "ok");

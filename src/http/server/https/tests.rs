@@ -144,9 +144,11 @@ async fn keys_and_chains_of_every_form_work() {
 #[test]
 fn unusable_files_produce_helpful_errors() {
     let clock = Clock::from_source(Fixed::new(NOW, 1));
-    let (root, key) = (Authority::new("root", None), KeyPair::generate().unwrap());
+    let root = Authority::new("root", None);
+    let key = KeyPair::generate().unwrap();
     let other = KeyPair::generate().unwrap().serialize_pem();
-    let (pem, good) = (key.serialize_pem(), root.certify(&key, (2025, 2999)));
+    let pem = key.serialize_pem();
+    let good = root.certify(&key, (2025, 2999));
     for (cert, key, words) in [
         (good.clone(), &other, "n1-key.pem: does not match the certificate in"),
         (format!("{}{good}", root.1), &pem, "n1.pem: has its certificates in the wrong order"),
