@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
-use super::{Base64, Envelope, Revision, SupersededItem, Written};
+use super::{Base64, Envelope, RevisionBody, SupersededItem, Written};
 use crate::model::{Content, ContentType, Header, Key, Receipt, Timestamp, json};
 use crate::store::{self, CURRENT_BYTES_MAX, Entry, Outcome, Superseded};
 
@@ -133,7 +133,7 @@ impl Written<'_> {
     }
 }
 
-impl<'a> Revision<'a> {
+impl<'a> RevisionBody<'a> {
     pub(crate) fn of(revision: &'a store::Revision, form: ContentForm) -> Self {
         let header = &revision.header;
         let content_type = match &header.content {
@@ -417,7 +417,7 @@ mod tests {
     }
 
     fn shown_revision(revision: &store::Revision) -> String {
-        serde_json::to_string(&Revision::of(revision, ContentForm::Readable)).unwrap()
+        serde_json::to_string(&RevisionBody::of(revision, ContentForm::Readable)).unwrap()
     }
 
     const REVISION_HEAD: &str = concat!(
@@ -448,7 +448,7 @@ mod tests {
         let lined =
             revision(Content::value(ContentType::json(), b"1\n"), Some(b"1\n"), Outcome::Current);
         assert!(shown_revision(&lined).ends_with(r#""size":2,"data":1}"#));
-        let exact = serde_json::to_string(&Revision::of(&lined, ContentForm::Exact)).unwrap();
+        let exact = serde_json::to_string(&RevisionBody::of(&lined, ContentForm::Exact)).unwrap();
         assert!(exact.ends_with(r#""size":2,"data_base64":"MQo="}"#), "{exact}");
     }
 

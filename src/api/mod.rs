@@ -268,7 +268,8 @@ pub struct Child {
 
 /// A page of `/scan`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Page<'a> {
+#[schemars(rename = "Page")]
+pub struct ScanPage<'a> {
     pub prefix: String,
     pub items: Vec<Envelope<'a>>,
     /// Pass this as `after` to get the next page. Absent on the last page.
@@ -282,7 +283,7 @@ pub struct Page<'a> {
 #[serde(untagged)]
 #[expect(dead_code, reason = "it only describes the API")]
 pub enum Scanned<'a> {
-    Page(Page<'a>),
+    ScanPage(ScanPage<'a>),
     Values(Vec<AnySchema>),
 }
 
@@ -306,11 +307,12 @@ pub struct Erased {
 pub struct History<'a> {
     pub key: Key,
     /// Newest first.
-    pub revisions: Vec<Revision<'a>>,
+    pub revisions: Vec<RevisionBody<'a>>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Revision<'a> {
+#[schemars(rename = "Revision")]
+pub struct RevisionBody<'a> {
     pub uuid: Uuid,
     pub timestamp: Timestamp,
     /// The node that accepted the write.
@@ -359,7 +361,8 @@ pub struct Revision<'a> {
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct SupersededPage<'a> {
+#[schemars(rename = "SupersededPage")]
+pub struct SupersededBody<'a> {
     pub items: Vec<SupersededItem<'a>>,
     /// Pass this as `since` in the next request. Present even on the last page.
     pub next: String,
@@ -402,7 +405,7 @@ pub struct Cluster {
     pub cluster_id: Option<Uuid>,
     pub node: Node,
     /// All members, including this node, sorted by name.
-    pub members: Vec<Member>,
+    pub members: Vec<MemberBody>,
     /// The fingerprint of this node's store.
     #[schemars(with = "FingerprintSchema")]
     pub fingerprint: String,
@@ -448,7 +451,7 @@ pub struct OwnSite {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Node {
     #[serde(flatten)]
-    pub member: Member,
+    pub member: MemberBody,
     /// Whether the node is still waiting for its initial sync and cannot serve data.
     pub syncing: bool,
     /// Which members the initial sync is waiting for, and why.
@@ -474,7 +477,8 @@ pub struct Node {
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Member {
+#[schemars(rename = "Member")]
+pub struct MemberBody {
     pub id: Uuid,
     pub name: String,
     pub state: MemberState,
@@ -527,11 +531,12 @@ pub struct Left {
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Backups {
-    pub backups: Vec<Backup>,
+    pub backups: Vec<BackupBody>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Backup {
+#[schemars(rename = "Backup")]
+pub struct BackupBody {
     /// The backup's directory, relative to `backup.dir`.
     pub path: String,
     /// The backup contains every write acknowledged before this time.
@@ -551,7 +556,8 @@ pub struct Backup {
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Revocations {
+#[schemars(rename = "Revocations")]
+pub struct RevocationsBody {
     /// Sorted by `jti`.
     pub revocations: Vec<Revocation>,
 }

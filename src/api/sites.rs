@@ -39,12 +39,13 @@ pub struct SiteBody {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Sites {
     /// Sorted by name.
-    pub sites: Vec<Site>,
+    pub sites: Vec<SiteStatus>,
 }
 
 /// A node that is not trusted, and holds only the keys of its scope.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Site {
+#[schemars(rename = "Site")]
+pub struct SiteStatus {
     pub name: String,
     /// The `origin` of the site's writes.
     pub id: Uuid,

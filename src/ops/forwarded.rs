@@ -41,7 +41,7 @@ pub(super) struct Visitors {
 }
 
 /// A site's request in progress.
-pub(super) struct Visit {
+pub(super) struct ForwardedRequest {
     pub(super) site: Arc<SiteRecord>,
     _memory: Permit,
 }
@@ -51,11 +51,15 @@ impl Visitors {
         Self { memory: Shares::new(MEMORY_BYTES_MAX), writing: Shares::new(STRONG_BYTES_MAX) }
     }
 
-    pub(super) fn begin(&self, site: Arc<SiteRecord>, body_bytes: usize) -> Result<Visit, Error> {
+    pub(super) fn begin(
+        &self,
+        site: Arc<SiteRecord>,
+        body_bytes: usize,
+    ) -> Result<ForwardedRequest, Error> {
         let memory = self.memory.of(site.id).try_take(body_bytes.saturating_add(REQUEST_BYTES));
         let detail = "this site has too many requests in progress at its hub; retry with backoff";
         let memory = memory.ok_or(Error::fixed(Code::Overloaded, detail))?;
-        Ok(Visit { site, _memory: memory })
+        Ok(ForwardedRequest { site, _memory: memory })
     }
 }
 

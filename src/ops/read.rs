@@ -59,25 +59,25 @@ impl ReadConditions {
     }
 
     /// Evaluates the conditions against the header of the live value.
-    fn check(&self, header: Option<&Header>) -> Verdict {
+    fn check(&self, header: Option<&Header>) -> ReadVerdict {
         let current = header.map(|header| Current { header, displaced_twin: false, body: None });
         if let Some(tags) = &self.matches
             && !Condition::Match(tags.clone()).holds(current)
         {
-            return Verdict::Failed;
+            return ReadVerdict::Failed;
         }
         if let Some(tags) = &self.differs
             && let Some(header) = header
             && !Condition::NoneMatch(tags.clone()).holds(current)
         {
-            return Verdict::Unchanged(header.clone());
+            return ReadVerdict::Unchanged(header.clone());
         }
-        Verdict::Passed
+        ReadVerdict::Passed
     }
 }
 
 /// What a read's conditions say about the live value.
-enum Verdict {
+enum ReadVerdict {
     Passed,
     Failed,
     /// The caller already has this version.
@@ -156,9 +156,9 @@ impl Ops {
     async fn get_from_quorum(&self, caller: &Caller, read: &Read) -> Result<ReadOutcome, Error> {
         let found = self.node.quorum.read(&read.key).await?;
         match read.conditions.check(found.as_ref().map(|entry| &entry.header)) {
-            Verdict::Failed => return Err(failed_read(&read.key, found)),
-            Verdict::Unchanged(header) => return Ok(ReadOutcome::Unchanged(header)),
-            Verdict::Passed => {}
+            ReadVerdict::Failed => return Err(failed_read(&read.key, found)),
+            ReadVerdict::Unchanged(header) => return Ok(ReadOutcome::Unchanged(header)),
+            ReadVerdict::Passed => {}
         }
         let entry = found.ok_or_else(|| Error::key_not_found(&read.key))?;
         let permit = self.memory.responses.permit(caller.address, read.load.bytes(&entry)).await?;
@@ -173,9 +173,11 @@ impl Ops {
                 let header = self.store().head(key)?;
                 match conditions.check(header.as_ref()) {
                     // Boxed because it is rare, and would enlarge every read's future.
-                    Verdict::Failed => return Err(Box::pin(self.failed_local(key, header)).await?),
-                    Verdict::Unchanged(header) => return Ok(ReadOutcome::Unchanged(header)),
-                    Verdict::Passed => checked = header.map(|header| header.version.uuid),
+                    ReadVerdict::Failed => {
+                        return Err(Box::pin(self.failed_local(key, header)).await?);
+                    }
+                    ReadVerdict::Unchanged(header) => return Ok(ReadOutcome::Unchanged(header)),
+                    ReadVerdict::Passed => checked = header.map(|header| header.version.uuid),
                 }
             }
             let found = self.load(caller, key, read.load).await?;

@@ -164,7 +164,7 @@ async fn status(node: &Handles) -> Cluster {
     let now = clock.now();
     let describe = |member: &Member, member_state| {
         if member.id == me.id {
-            return api::Member {
+            return api::MemberBody {
                 fingerprint: Some(hex(&fingerprint)),
                 fingerprint_at: Some(now.rfc3339()),
                 unseen: Some(0),
@@ -173,7 +173,7 @@ async fn status(node: &Handles) -> Cluster {
         }
         let since = node.since.borrow().get(&member.id).copied().unwrap_or(now);
         let body = member_body(member, member_state, since, peers.get(&member.id));
-        api::Member { unseen: store.sessions().unseen(member.id), ..body }
+        api::MemberBody { unseen: store.sessions().unseen(member.id), ..body }
     };
     let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
     let cluster = Cluster {
@@ -255,7 +255,7 @@ fn converged(
     converged
 }
 
-fn node_body(node: &Handles, member: api::Member, storage: StorageRoom) -> Node {
+fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> Node {
     let Handles { waits_for, seeds, gossip_key, certificates, .. } = node;
     let mut seeds = seeds.borrow().clone();
     // Seeds are contacted rarely, so the member list is the first to show that one is gone.
@@ -290,14 +290,14 @@ fn member_body(
     state: MemberState,
     since: Timestamp,
     peer: Option<&PeerStatus>,
-) -> api::Member {
+) -> api::MemberBody {
     let report = peer.and_then(|peer| peer.report);
     let silence = match state {
         MemberState::Alive | MemberState::Stopped => None,
         MemberState::Suspect => Some("no recent response".to_owned()),
         MemberState::Down => Some("not responding".to_owned()),
     };
-    api::Member {
+    api::MemberBody {
         id: member.id.uuid(),
         name: member.name.clone(),
         state,
@@ -333,7 +333,7 @@ fn check_writable(node: &Handles, obstacle: Option<Obstacle>) -> Result<(), Erro
     clock_error(node).map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew)))
 }
 
-fn peer_figures(node: &Handles, member: api::Member) -> PeerFigures {
+fn peer_figures(node: &Handles, member: api::MemberBody) -> PeerFigures {
     let id = NodeId::from_u128(member.id.as_u128());
     let status = node.peers.borrow().get(&id).cloned().unwrap_or_default();
     PeerFigures {

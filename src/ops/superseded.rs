@@ -46,7 +46,7 @@ pub(crate) struct LossReport {
     pub(crate) is_unverified: bool,
 }
 
-pub(crate) struct LossReports {
+pub(crate) struct ReportPage {
     pub(crate) items: Vec<LossReport>,
     pub(crate) next: ReportCursor,
     pub(crate) truncated: bool,
@@ -70,7 +70,7 @@ impl<'a> LostWrites<'a> {
         prefix: &Prefix,
         since: Option<ReportCursor>,
         limit: Option<usize>,
-    ) -> Result<Reserved<LossReports>, Error> {
+    ) -> Result<Reserved<ReportPage>, Error> {
         caller.check_read_prefix(prefix)?;
         self.ops.check_serving()?;
         let limit = limit.unwrap_or(ITEMS_MAX);
@@ -87,7 +87,7 @@ impl<'a> LostWrites<'a> {
             .reports()
             .page(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)
             .await?;
-        let mut page = LossReports {
+        let mut page = ReportPage {
             items: own
                 .items
                 .into_iter()
@@ -110,11 +110,11 @@ impl<'a> LostWrites<'a> {
     async fn fill_from_sites(
         self,
         hub: Hub,
-        mut page: LossReports,
+        mut page: ReportPage,
         prefix: Prefix,
         limit: usize,
         bytes_max: usize,
-    ) -> Result<LossReports, StorageError> {
+    ) -> Result<ReportPage, StorageError> {
         self.with_site_reports(move |store, index| {
             let mut bytes: usize = page.items.iter().map(|it| it.writes.content_bytes()).sum();
             for (at, found) in index.after(page.next.sites).filter(|it| prefix.covers(&it.1.key)) {

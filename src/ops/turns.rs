@@ -36,12 +36,12 @@ const LINE_MAX: usize = 1024;
 /// The keys that are being swapped.
 pub(super) struct Turns {
     clock: Clock,
-    lines: Mutex<HashMap<Key, Line>>,
+    lines: Mutex<HashMap<Key, SwapLine>>,
 }
 
 /// The swaps in progress for one key. Dropping a sender releases its response.
 #[derive(Default)]
-struct Line {
+struct SwapLine {
     contenders: usize,
     hot_until: Option<Instant>,
     /// Whether a loser has been answered since the latest win.
@@ -89,7 +89,7 @@ impl Turns {
         Some(contender)
     }
 
-    fn lines(&self) -> MutexGuard<'_, HashMap<Key, Line>> {
+    fn lines(&self) -> MutexGuard<'_, HashMap<Key, SwapLine>> {
         lock(&self.lines)
     }
 }
@@ -116,7 +116,7 @@ impl Contender<'_> {
     async fn wait_for_turn(&self) -> bool {
         let clock = &self.turns.clock;
         let deadline = clock.instant() + WAIT_MAX;
-        let wait_until = |line: &mut Line| {
+        let wait_until = |line: &mut SwapLine| {
             Some(line.hot_until?.min(deadline)).filter(|at| *at > clock.instant())
         };
         let (sender, mut turn) = oneshot::channel();
@@ -145,7 +145,9 @@ impl Contender<'_> {
             line.is_turn_taken
         });
         if is_passed && timeout(TURN + slack, next_swap).await.is_err() {
-            self.line(|line| *line = Line { contenders: line.contenders, ..Line::default() });
+            self.line(|line| {
+                *line = SwapLine { contenders: line.contenders, ..SwapLine::default() }
+            });
         }
     }
 
@@ -167,7 +169,7 @@ impl Contender<'_> {
         }
     }
 
-    fn line<T>(&self, access: impl FnOnce(&mut Line) -> T) -> T {
+    fn line<T>(&self, access: impl FnOnce(&mut SwapLine) -> T) -> T {
         access(self.turns.lines().entry(self.write.key.clone()).or_default())
     }
 }

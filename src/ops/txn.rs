@@ -25,7 +25,7 @@ const WRITTEN_BYTES_MAX: usize = 256;
 /// In the worst case, JSON escapes each byte of a key as six characters.
 const KEY_TEXT_FACTOR: usize = 6;
 
-pub(crate) struct TxnOutcome {
+pub(crate) struct CommittedTxn {
     /// The indexes of the compares that failed. If there are none, `success` ran.
     pub(crate) failed: Vec<u32>,
     /// The key and result of each operation that ran.
@@ -40,7 +40,7 @@ impl Ops {
         caller: &Caller,
         txn: Txn,
         mut options: WriteOptions,
-    ) -> Result<Reserved<TxnOutcome>, Error> {
+    ) -> Result<Reserved<CommittedTxn>, Error> {
         self.check_txn(caller, &txn)?;
         let _room = self.reserve_for_txn(caller, &txn).await?;
         check_wait(options.wait)?;
@@ -191,7 +191,7 @@ fn outcome(
     txn: &Txn,
     done: TxnDone,
     permit: Option<ResponsePermit>,
-) -> Reserved<TxnOutcome> {
+) -> Reserved<CommittedTxn> {
     let operations = if done.failed.is_empty() { &txn.success } else { &txn.failure };
     let mut results = Vec::new();
     let mut text_bytes = WRITTEN_BYTES_MAX;
@@ -207,7 +207,7 @@ fn outcome(
     // The transaction is durable, so it must not fail now.
     let seen = Seen::of_records(store, writes.map(Operation::key));
     let seen = seen.unwrap_or_else(|_| Seen::so_far(store));
-    Reserved::new(TxnOutcome { failed: done.failed, results, seen }, text_bytes, permit)
+    Reserved::new(CommittedTxn { failed: done.failed, results, seen }, text_bytes, permit)
 }
 
 fn is_conditional(txn: &Txn) -> bool {

@@ -72,7 +72,7 @@ pub async fn backup(
     if made.is_empty() {
         return out.line("no backups yet; run `kvs backup` to create one");
     }
-    for api::Backup { path, at, keys, bytes, .. } in made {
+    for api::BackupBody { path, at, keys, bytes, .. } in made {
         let keys = count(keys, "live record");
         out.line(&printable(&format!("{path}  {at}  {keys}, {} MB", bytes.div_ceil(1_000_000))))?;
     }

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use super::{quorum, site};
 use crate::api::request::LeaveBody;
-use crate::api::{self, Cluster, Member, Sessions};
+use crate::api::{self, Cluster, MemberBody, Sessions};
 use crate::cli::client::{Client, LONG_TIMEOUT, NodeRequest, RESPONSE_TIMEOUT};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
@@ -32,7 +32,7 @@ const STATES: [(MemberState, &str); 4] = [
     (MemberState::Stopped, "stopped"),
 ];
 
-fn state_name(member: &Member) -> &'static str {
+fn state_name(member: &MemberBody) -> &'static str {
     STATES.iter().find(|(state, _)| *state == member.state).map_or("", |(_, name)| name)
 }
 
@@ -44,7 +44,7 @@ fn mode_name(mode: NodeMode) -> &'static str {
 }
 
 impl Cluster {
-    fn peers(&self) -> impl Iterator<Item = &Member> {
+    fn peers(&self) -> impl Iterator<Item = &MemberBody> {
         self.members.iter().filter(|member| member.id != self.node.member.id)
     }
 
@@ -56,7 +56,7 @@ impl Cluster {
 
     /// Returns the age of a member's fingerprint if it is stale. A connected member reports every
     /// change, so its fingerprint is current however rare its heartbeats are.
-    fn stale_for(&self, member: &Member) -> Option<Duration> {
+    fn stale_for(&self, member: &MemberBody) -> Option<Duration> {
         let age = self.now()?.since(Timestamp::from_rfc3339(member.fingerprint_at.as_ref()?)?);
         if member.connected { None } else { Some(age) }
     }
@@ -199,7 +199,7 @@ fn convergence(cluster: &Cluster) -> String {
     if reasons.is_empty() { verdict.to_owned() } else { format!("{verdict}{separator}{reasons}") }
 }
 
-fn why_not_converged(cluster: &Cluster, member: &Member) -> Option<String> {
+fn why_not_converged(cluster: &Cluster, member: &MemberBody) -> Option<String> {
     let name = printable(&member.name);
     match (&member.fingerprint, cluster.converged) {
         (None, _) => Some(format!("{name} has not reported yet")),
@@ -225,7 +225,7 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
         lines.push(("timestamps", format!("{seconds} s ahead of the clock; {advice}")));
     }
     let running = || cluster.peers().filter(|member| member.state.is_up());
-    for Member { name, error, .. } in running() {
+    for MemberBody { name, error, .. } in running() {
         lines.extend(error.as_ref().map(|error| ("no sync with", format!("{name}: {error}"))));
     }
     if running().next().is_none() && !node.seeds.is_empty() {
@@ -288,7 +288,7 @@ pub async fn members(client: &Client, out: &mut Output<'_>) -> Result {
     out.table(&mut grid.right(&["UNSEEN", "SKEW", "CLOCK SKEW"]), &rows)
 }
 
-fn member_row(cluster: &Cluster, member: &Member, wide: bool) -> Vec<String> {
+fn member_row(cluster: &Cluster, member: &MemberBody, wide: bool) -> Vec<String> {
     let age =
         cluster.stale_for(member).map(|age| format!(", {} ago", span(age))).unwrap_or_default();
     let is_local = member.id == cluster.node.member.id;
@@ -348,7 +348,7 @@ pub async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
 
 fn session_row(
     session: &SyncReport,
-    members: &[Member],
+    members: &[MemberBody],
     hub: Option<String>,
     wide: bool,
 ) -> Vec<String> {

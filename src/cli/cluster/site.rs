@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::api::Cluster;
-use crate::api::sites::{Site, SiteBody, Sites};
+use crate::api::sites::{SiteBody, SiteStatus, Sites};
 use crate::cli::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
@@ -191,17 +191,17 @@ async fn issue(
     condition: HeaderName,
     mut body: SiteBody,
     out: &mut Output<'_>,
-) -> Result<Site> {
+) -> Result<SiteStatus> {
     #[derive(Serialize)]
     struct Issued<'a> {
         #[serde(flatten)]
-        site: &'a Site,
+        site: &'a SiteStatus,
         join: &'a str,
     }
 
     let secret = Clock::system().random();
     body.public_key = Some(site_key(&secret).to_string());
-    let mut site: Site = client.parse(&put(client, name, condition, &body).await?)?;
+    let mut site: SiteStatus = client.parse(&put(client, name, condition, &body).await?)?;
     let prefix = site.join_prefix.take().ok_or_else(|| client.bad_response("no `join_prefix`"))?;
     let join = prefix + &URL_SAFE_NO_PAD.encode(secret);
     let printed = out.json_or_text(json!(Issued { site: &site, join: &join }).to_string(), &join);
@@ -212,8 +212,8 @@ async fn issue(
     Ok(site)
 }
 
-fn welcome(site: &Site) {
-    let Site { name, read, write, hubs, .. } = site;
+fn welcome(site: &SiteStatus) {
+    let SiteStatus { name, read, write, hubs, .. } = site;
     let read = prefixes(read);
     let write = prefixes(write);
     note(&format!("added {name} (read: {read}; write: {write}; hubs: {})", hubs.join(", ")));
@@ -231,9 +231,9 @@ async fn set(client: &Client, name: &str, change: &SiteBody, out: &mut Output<'_
     if *change == SiteBody::default() {
         return Err(CliError::usage("nothing to change; pass --read, --write, --hub or --quota"));
     }
-    let before: Site = client.parse(&client.get(&format!("/sites/{name}")).await?)?;
+    let before: SiteStatus = client.parse(&client.get(&format!("/sites/{name}")).await?)?;
     let body = put(client, name, IF_MATCH, change).await?;
-    let after: Site = client.parse(&body)?;
+    let after: SiteStatus = client.parse(&body)?;
     if out.is_json() {
         return out.json(&body);
     }
@@ -253,7 +253,7 @@ async fn set(client: &Client, name: &str, change: &SiteBody, out: &mut Output<'_
 }
 
 /// Such prefixes are valid, but rarely meant.
-fn warn_of_patterns(site: &Site) {
+fn warn_of_patterns(site: &SiteStatus) {
     if let Some(prefix) = site.read.iter().chain(&site.write).find(|it| it.contains(['*', ','])) {
         note(&format!(
             "`{prefix}` is taken literally, as one prefix; to correct that, run `kvs site set` \
@@ -280,7 +280,7 @@ fn prefixes(list: &[String]) -> String {
     }
 }
 
-fn setting_lines(site: &Site) -> [(&'static str, String); 4] {
+fn setting_lines(site: &SiteStatus) -> [(&'static str, String); 4] {
     let source = if site.default_hubs { ", as the members advertise" } else { "" };
     [
         ("read", prefixes(&site.read)),
@@ -290,7 +290,7 @@ fn setting_lines(site: &Site) -> [(&'static str, String); 4] {
     ]
 }
 
-fn synced(site: &Site) -> String {
+fn synced(site: &SiteStatus) -> String {
     if site.state == "never" {
         return "-".to_owned();
     }
@@ -298,7 +298,7 @@ fn synced(site: &Site) -> String {
 }
 
 fn show(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
-    let site: Site = client.parse(body)?;
+    let site: SiteStatus = client.parse(body)?;
     if out.is_json() {
         return out.json(body);
     }
@@ -340,7 +340,7 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result {
         .right(&["LOST", "USED", "QUOTA"])
         .whole(&["NAME", "STATE", "CONTACT"]);
     out.table(&mut grid, &sites.iter().map(|site| row(site, wide)).collect::<Vec<_>>())?;
-    for Site { name, error, .. } in &sites {
+    for SiteStatus { name, error, .. } in &sites {
         if errors_follow && let Some(error) = error {
             out.red_if(true, &printable(&format!("{name}: {error}")))?;
         }
@@ -348,7 +348,7 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result {
     Ok(())
 }
 
-fn row(site: &Site, wide: bool) -> Vec<String> {
+fn row(site: &SiteStatus, wide: bool) -> Vec<String> {
     vec![
         site.name.clone(),
         site.state.clone(),

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::cas::{OwnedSwap, expect_version};
 use super::write::{WaitOption, parse_id};
-use crate::api::{self, Revision};
+use crate::api::{self, RevisionBody};
 use crate::cli::client::{Client, NodeRequest, key_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
@@ -105,7 +105,7 @@ fn revision_path(key: &Key, uuid: Uuid) -> String {
     format!("{}?uuid={uuid}", key_path("history", key))
 }
 
-fn table(revisions: &[Revision<'_>], out: &mut Output<'_>) -> Result {
+fn table(revisions: &[RevisionBody<'_>], out: &mut Output<'_>) -> Result {
     if revisions.is_empty() {
         note("this node has no history for this key");
         return Ok(());
@@ -121,7 +121,7 @@ fn table(revisions: &[Revision<'_>], out: &mut Output<'_>) -> Result {
     out.table(&mut grid, &revisions.iter().map(|revision| row(revision, wide)).collect::<Vec<_>>())
 }
 
-fn row(revision: &Revision<'_>, wide: bool) -> Vec<String> {
+fn row(revision: &RevisionBody<'_>, wide: bool) -> Vec<String> {
     let touched = match revision.touched {
         None => String::new(),
         Some(1) => ", touched once".to_owned(),
@@ -146,7 +146,7 @@ async fn restore(
     client: &Client,
     key: &Key,
     uuid: Uuid,
-    revisions: &[Revision<'_>],
+    revisions: &[RevisionBody<'_>],
     out: &mut Output<'_>,
 ) -> Result {
     if revisions.iter().any(|revision| revision.deleted && revision.uuid == uuid) {

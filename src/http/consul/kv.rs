@@ -10,8 +10,8 @@ use bytes::Bytes;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::request::Client;
-use super::{Failure, Reply, TEXT, json_response, with_index};
+use super::request::ConsulRequest;
+use super::{ConsulError, ConsulResult, TEXT, json_response, with_index};
 use crate::api::Base64;
 use crate::http::extract::RequestBody;
 use crate::http::respond::{self, JSON};
@@ -50,7 +50,7 @@ impl<'a> Pair<'a> {
     }
 }
 
-pub(super) async fn get(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
+pub(super) async fn get(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> ConsulResult {
     let name = client.path_after(1)?;
     let options = client.read_options()?;
     let query = if client.has("keys") {
@@ -92,16 +92,16 @@ pub(super) async fn get(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
 
 pub(super) async fn put(
     State(ops): State<Arc<Ops>>,
-    client: Client,
+    client: ConsulRequest,
     body: Result<RequestBody, Error>,
-) -> Reply {
+) -> ConsulResult {
     let key = key_of(&client.path_after(1)?)?;
     client.check_exclusive(&["cas", "acquire", "release"])?;
     let flags = client.number("flags")?.unwrap_or_default();
     let index = client.number("cas")?;
     let session = client.text("acquire")?.or(client.text("release")?).map(String::from);
     if session.as_deref() == Some("") {
-        return Err(Failure::with_500("missing session"));
+        return Err(ConsulError::with_500("missing session"));
     }
     let verb = |value| match (key.clone(), session.clone()) {
         (key, Some(session)) if client.has("acquire") => Verb::Lock { key, value, flags, session },
@@ -113,7 +113,7 @@ pub(super) async fn put(
     apply(&ops, &client, verb(value), permit).await
 }
 
-pub(super) async fn delete(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
+pub(super) async fn delete(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> ConsulResult {
     let name = client.path_after(1)?;
     client.check_exclusive(&["cas", "recurse"])?;
     if client.has("recurse") {
@@ -124,11 +124,16 @@ pub(super) async fn delete(State(ops): State<Arc<Ops>>, client: Client) -> Reply
     apply(&ops, &client, verb, BodyPermit::default()).await
 }
 
-async fn apply(ops: &Arc<Ops>, client: &Client, verb: Verb, body: BodyPermit) -> Reply {
+async fn apply(
+    ops: &Arc<Ops>,
+    client: &ConsulRequest,
+    verb: Verb,
+    body: BodyPermit,
+) -> ConsulResult {
     let failures = Consul::new(ops).txn(&client.caller, vec![verb], body).await?.err();
     match failures.into_iter().flatten().next() {
         None => json_response(&true),
         Some((_, VerbFailure::Conflict(_))) => json_response(&false),
-        Some((_, VerbFailure::InvalidSession(text))) => Err(Failure::with_500(text)),
+        Some((_, VerbFailure::InvalidSession(text))) => Err(ConsulError::with_500(text)),
     }
 }

@@ -20,11 +20,11 @@ use axum::routing::{any, get, put};
 use serde::Serialize;
 use serde_json::json;
 
-use request::{Client, DATACENTER};
+use request::{ConsulRequest, DATACENTER};
 pub(super) use request::{parameter, token};
 
 use super::extract::Anyone;
-use super::respond::{self, JSON, Rejection};
+use super::respond::{self, JSON, ProblemResponse};
 use super::under;
 use crate::api::code::Code;
 use crate::model::shown;
@@ -57,17 +57,17 @@ pub(super) fn router() -> Router<Arc<Ops>> {
 }
 
 /// There is no leader, but clients ask for one to see whether the server works.
-async fn leader(State(ops): State<Arc<Ops>>, open: Result<Anyone, Error>) -> Reply {
+async fn leader(State(ops): State<Arc<Ops>>, open: Result<Anyone, Error>) -> ConsulResult {
     open?;
     json_response(&ops.member().http)
 }
 
-async fn peers(State(ops): State<Arc<Ops>>, open: Result<Anyone, Error>) -> Reply {
+async fn peers(State(ops): State<Arc<Ops>>, open: Result<Anyone, Error>) -> ConsulResult {
     open?;
     json_response(&[ops.member().http])
 }
 
-async fn agent(State(ops): State<Arc<Ops>>, _: Client) -> Reply {
+async fn agent(State(ops): State<Arc<Ops>>, _: ConsulRequest) -> ConsulResult {
     let me = ops.member();
     json_response(&json!({
         "Config": {
@@ -80,22 +80,22 @@ async fn agent(State(ops): State<Arc<Ops>>, _: Client) -> Reply {
     }))
 }
 
-async fn not_implemented(open: Result<Anyone, Error>) -> Reply {
+async fn not_implemented(open: Result<Anyone, Error>) -> ConsulResult {
     open?;
     let text = "kvs implements only /v1/kv, /v1/txn, /v1/session, /v1/status and /v1/agent/self; \
                 it has no catalogue, health checks or ACL routes";
-    Err(Failure::new(StatusCode::NOT_IMPLEMENTED, text))
+    Err(ConsulError::new(StatusCode::NOT_IMPLEMENTED, text))
 }
 
-async fn method_not_allowed(open: Result<Anyone, Error>, method: Method) -> Reply {
+async fn method_not_allowed(open: Result<Anyone, Error>, method: Method) -> ConsulResult {
     open?;
     let text = format!("method {} not allowed", shown(method.as_str()));
-    Err(Failure::new(StatusCode::METHOD_NOT_ALLOWED, text))
+    Err(ConsulError::new(StatusCode::METHOD_NOT_ALLOWED, text))
 }
 
-type Reply = Result<Response, Failure>;
+type ConsulResult = Result<Response, ConsulError>;
 
-fn json_response(body: &impl Serialize) -> Reply {
+fn json_response(body: &impl Serialize) -> ConsulResult {
     let mut text = Vec::new();
     respond::write_json(body, &mut text)?;
     Ok(respond::ok(JSON, text))
@@ -111,13 +111,13 @@ fn with_index(mut response: Response, index: u64) -> Response {
 }
 
 /// An error as Consul reports it.
-pub(super) struct Failure {
+pub(super) struct ConsulError {
     status: StatusCode,
     text: String,
     cause: Option<Box<Error>>,
 }
 
-impl Failure {
+impl ConsulError {
     fn new(status: StatusCode, text: impl Into<String>) -> Self {
         Self { status, text: text.into(), cause: None }
     }
@@ -128,7 +128,7 @@ impl Failure {
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for ConsulError {
     fn from(error: Error) -> Self {
         let info = error.code.info();
         let (status, lead) = match error.code {
@@ -158,7 +158,7 @@ impl From<Error> for Failure {
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for ConsulError {
     fn into_response(self) -> Response {
         let mut response = respond::ok(TEXT, self.text);
         *response.status_mut() = self.status;
@@ -166,7 +166,7 @@ impl IntoResponse for Failure {
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         if let Some(error) = self.cause {
             headers.extend(error.retry_after().map(|seconds| (RETRY_AFTER, seconds.into())));
-            Rejection::keep_behind(&mut response, *error);
+            ProblemResponse::keep_behind(&mut response, *error);
         }
         response
     }

@@ -12,7 +12,7 @@ use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
 use serde_json::value::RawValue;
 
-use super::Failure;
+use super::ConsulError;
 use crate::http::extract::{authenticate_with, bearer_token, unescape};
 use crate::model::shown;
 use crate::ops::consul::ReadOptions;
@@ -23,21 +23,21 @@ const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// The authenticated sender of a request, and the request's URL without `/v1`.
-pub(super) struct Client {
+pub(super) struct ConsulRequest {
     pub(super) caller: Caller,
     uri: Uri,
 }
 
-impl FromRequestParts<Arc<Ops>> for Client {
-    type Rejection = Failure;
+impl FromRequestParts<Arc<Ops>> for ConsulRequest {
+    type Rejection = ConsulError;
 
-    async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, ConsulError> {
         let token =
             if ops.gate().asks_for_tokens() { token(&parts.headers, &parts.uri)? } else { None };
         let client = Self { caller: authenticate_with(ops, parts, token)?, uri: parts.uri.clone() };
         match client.text("dc")?.as_deref() {
             None | Some("" | DATACENTER) => Ok(client),
-            Some(_) => Err(Failure::with_500("No path to datacenter; kvs has only `dc1`")),
+            Some(_) => Err(ConsulError::with_500("No path to datacenter; kvs has only `dc1`")),
         }
     }
 }
@@ -60,7 +60,7 @@ pub(in crate::http) fn parameter<'a>(uri: &'a Uri, name: &str) -> Option<&'a str
     pairs.find(|(given, _)| *given == name).map(|(_, value)| value)
 }
 
-impl Client {
+impl ConsulRequest {
     /// Returns the decoded path after the first `segments`.
     pub(super) fn path_after(&self, segments: usize) -> Result<Cow<'_, str>, Error> {
         let rest = self.uri.path().splitn(segments + 2, '/').nth(segments + 1);

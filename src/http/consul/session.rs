@@ -9,8 +9,8 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::request::{Client, JsonField, fields, go_duration};
-use super::{Failure, Reply, json_response, with_index};
+use super::request::{ConsulRequest, JsonField, fields, go_duration};
+use super::{ConsulError, ConsulResult, json_response, with_index};
 use crate::http::extract::RequestBody;
 use crate::http::respond::{self, JSON};
 use crate::model::shown;
@@ -25,14 +25,14 @@ const SERF_CHECK: &str = "serfHealth";
 
 pub(super) async fn create(
     State(ops): State<Arc<Ops>>,
-    client: Client,
+    client: ConsulRequest,
     body: Result<RequestBody, Error>,
-) -> Reply {
+) -> ConsulResult {
     Consul::new(&ops).sessions().admit(&client.caller)?;
     let (body, _permit) = body?.value(&client.caller).await?;
     if body.len() > BODY_BYTES_MAX {
         let text = format!("Request too large: a session is limited to {BODY_BYTES_MAX} bytes");
-        return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+        return Err(ConsulError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     let node = client.caller.site().map_or(&ops.member().name, |site| &site.name);
     let session = parse(if body.is_empty() { b"{}" } else { &body }, node)?;
@@ -40,13 +40,13 @@ pub(super) async fn create(
     json_response(&json!({ "ID": id }))
 }
 
-fn parse(body: &[u8], own_node: &str) -> Result<ConsulSession, Failure> {
+fn parse(body: &[u8], own_node: &str) -> Result<ConsulSession, ConsulError> {
     let [name, node, ttl, behavior, lock_delay, checks, node_checks, service_checks] = fields(
         body,
         ["Name", "Node", "TTL", "Behavior", "LockDelay", "Checks", "NodeChecks", "ServiceChecks"],
     )?;
     if !["", own_node].contains(&node.or_default::<String>()?.as_str()) {
-        return Err(Failure::with_500(format!(
+        return Err(ConsulError::with_500(format!(
             "Missing node registration; omit `Node`, or use this node's name, `{own_node}`"
         )));
     }
@@ -54,7 +54,10 @@ fn parse(body: &[u8], own_node: &str) -> Result<ConsulSession, Failure> {
         "" | "release" => false,
         "delete" => true,
         other => {
-            return Err(Failure::with_500(format!("Invalid Behavior setting '{}'", shown(other))));
+            return Err(ConsulError::with_500(format!(
+                "Invalid Behavior setting '{}'",
+                shown(other)
+            )));
         }
     };
     let has_default_checks = checks.raw.or(node_checks.raw).is_none();
@@ -63,7 +66,7 @@ fn parse(body: &[u8], own_node: &str) -> Result<ConsulSession, Failure> {
     named.append(&mut service_checks.or_default()?);
     if let Some(check) = named.iter().find(|check| *check != SERF_CHECK) {
         let check = shown(check.as_str().or(check.get("ID").and_then(Value::as_str)).unwrap_or(""));
-        return Err(Failure::with_500(format!(
+        return Err(ConsulError::with_500(format!(
             "Missing check '{check}' registration; kvs has no health checks, so use a TTL instead"
         )));
     }
@@ -80,16 +83,16 @@ fn parse(body: &[u8], own_node: &str) -> Result<ConsulSession, Failure> {
     })
 }
 
-fn parse_ttl(text: &str) -> Result<Option<Duration>, Failure> {
+fn parse_ttl(text: &str) -> Result<Option<Duration>, ConsulError> {
     match go_duration(text) {
         None if text.is_empty() => Ok(None),
         Some(Duration::ZERO) => Ok(None),
         Some(ttl) if TTLS.contains(&ttl) => Ok(Some(ttl)),
-        Some(ttl) => Err(Failure::with_500(format!(
+        Some(ttl) => Err(ConsulError::with_500(format!(
             "Invalid Session TTL '{}', must be between [10s=24h0m0s]",
             ttl.as_nanos()
         ))),
-        None => Err(Failure::with_500(format!(
+        None => Err(ConsulError::with_500(format!(
             "Session TTL '{}' invalid: use a duration such as `15s`",
             shown(text)
         ))),
@@ -112,49 +115,49 @@ fn parse_lock_delay(field: JsonField<'_>) -> Result<Duration, Error> {
 }
 
 /// Returns the id in the path. A malformed one becomes the nil uuid, which no session has.
-fn session_id(client: &Client) -> Result<Uuid, Error> {
+fn session_id(client: &ConsulRequest) -> Result<Uuid, Error> {
     match client.path_after(2)?.as_ref() {
         "" => Err(Error::bad("Missing session")),
         text => Ok(text.parse().unwrap_or_default()),
     }
 }
 
-pub(super) async fn renew(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
+pub(super) async fn renew(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> ConsulResult {
     let Some(info) =
         Consul::new(&ops).sessions().renew(&client.caller, session_id(&client)?).await?
     else {
         let text = format!("Session id '{}' not found", shown(&client.path_after(2)?));
-        return Err(Failure::new(StatusCode::NOT_FOUND, text));
+        return Err(ConsulError::new(StatusCode::NOT_FOUND, text));
     };
     json_response(&[describe(&info)])
 }
 
-pub(super) async fn destroy(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
+pub(super) async fn destroy(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> ConsulResult {
     Consul::new(&ops).sessions().destroy(&client.caller, session_id(&client)?).await?;
     json_response(&true)
 }
 
-pub(super) async fn info(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
+pub(super) async fn info(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> ConsulResult {
     respond_with(&ops, &client, Some(session_id(&client)?), None).await
 }
 
-pub(super) async fn of_node(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
+pub(super) async fn of_node(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> ConsulResult {
     match client.path_after(2)?.as_ref() {
         "" => Err(Error::bad("Missing node name").into()),
         node => respond_with(&ops, &client, None, Some(node)).await,
     }
 }
 
-pub(super) async fn list(State(ops): State<Arc<Ops>>, client: Client) -> Reply {
+pub(super) async fn list(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> ConsulResult {
     respond_with(&ops, &client, None, None).await
 }
 
 async fn respond_with(
     ops: &Arc<Ops>,
-    client: &Client,
+    client: &ConsulRequest,
     id: Option<Uuid>,
     node: Option<&str>,
-) -> Reply {
+) -> ConsulResult {
     let Indexed { index, found } =
         Consul::new(ops).sessions().list(&client.caller, id, node, client.read_options()?).await?;
     let text = ops.memory().render(found, |sessions, to| {

@@ -13,8 +13,8 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::kv::Pair;
-use super::request::{Client, fields, undecodable};
-use super::{Reply, json_response};
+use super::request::{ConsulRequest, fields, undecodable};
+use super::{ConsulResult, json_response};
 use crate::config::LimitsConfig;
 use crate::http::extract::RequestBody;
 use crate::http::relay::Relay;
@@ -41,10 +41,10 @@ type Parsed = Result<Verb, String>;
 
 pub(super) async fn txn(
     State(ops): State<Arc<Ops>>,
-    client: Client,
+    client: ConsulRequest,
     relay: Option<Extension<Relay>>,
     body: Result<RequestBody, Error>,
-) -> Reply {
+) -> ConsulResult {
     ops.admit(&client.caller, Intent::Txn)?;
     let parse =
         |text: &Bytes, limits: &LimitsConfig| Ok((parse_verbs(text, limits)?, text.clone()));
@@ -81,7 +81,7 @@ pub(super) async fn txn(
     }
 }
 
-fn rolled_back(failures: Vec<(usize, VerbFailure)>) -> Reply {
+fn rolled_back(failures: Vec<(usize, VerbFailure)>) -> ConsulResult {
     let describe = |(index, failure): (usize, VerbFailure)| {
         let (VerbFailure::Conflict(text) | VerbFailure::InvalidSession(text)) = failure;
         json!({ "OpIndex": index, "What": text })

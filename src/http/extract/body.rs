@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout_at;
 
 use super::headers::{check_encoding, content_type};
-use super::writes::{Swap, parse_swap, parse_txn};
+use super::writes::{ParsedSwap, parse_swap, parse_txn};
 use super::{json, patch};
 use crate::api::code::Code;
 use crate::config::LimitsConfig;
@@ -105,7 +105,10 @@ impl RequestBody {
         self.parse(caller, usize::from(is_list), parse).await
     }
 
-    pub(in crate::http) async fn swap(self, caller: &Caller) -> Result<(Swap, BodyPermit), Error> {
+    pub(in crate::http) async fn swap(
+        self,
+        caller: &Caller,
+    ) -> Result<(ParsedSwap, BodyPermit), Error> {
         self.parse(caller, 0, |body, _| parse_swap(body)).await
     }
 

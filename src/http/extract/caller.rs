@@ -11,7 +11,7 @@ use axum::http::{Extensions, HeaderMap, HeaderName, Method};
 use super::query::find_wait;
 use crate::config::TrustedProxies;
 use crate::http::respond::{KVS_SEEN, method_name};
-use crate::http::server::Client;
+use crate::http::server::ConnectionInfo;
 use crate::ops::{Caller, Error, Ops, Seen};
 use crate::store::audit::Author;
 
@@ -50,7 +50,7 @@ pub(in crate::http) fn authenticate_with(
     if let Some(Forwarder { caller, .. }) = parts.extensions.get() {
         return Ok(ops.gate().attribute(caller.clone(), author));
     }
-    ops.gate().authenticate(token, author, parts.extensions.get().map(Client::connection))
+    ops.gate().authenticate(token, author, parts.extensions.get().map(ConnectionInfo::connection))
 }
 
 /// Admits a request without a token, within the rate limits of its address.
@@ -85,7 +85,7 @@ pub(in crate::http) fn author(
     extensions: &Extensions,
 ) -> Author {
     let proxies = &ops.config().http.trusted_proxies;
-    let client = extensions.get::<Client>();
+    let client = extensions.get::<ConnectionInfo>();
     let address = client.map(|client| client_address(client.address, headers, proxies));
     let forwarder = extensions.get::<Forwarder>();
     Author {

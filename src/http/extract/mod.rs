@@ -21,7 +21,7 @@ pub(super) use caller::{Anyone, Forwarder, RouteName, authenticate_with, author,
 pub(super) use headers::{ReadHeaders, WriteHeaders, prefers_ndjson, range_conditions};
 pub(super) use path::unescape;
 pub(super) use query::{
-    AskedConsistency, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, Wait,
+    AskedConsistency, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, WaitParam,
 };
 pub(super) use range::byte_range;
 pub(super) use rights::{ReadKey, ReadPrefix, ReportPrefix, SwapKey, WriteKey, WritePrefix};

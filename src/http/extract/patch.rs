@@ -16,7 +16,7 @@ use crate::ops::{Error, check_list_length};
 /// are those that the operation does not use.
 #[derive(Deserialize)]
 #[serde(bound = "'de: 'a")]
-struct OperationBody<'a> {
+struct PatchFields<'a> {
     op: String,
     path: String,
     from: Option<&'a RawValue>,
@@ -55,7 +55,7 @@ pub(super) fn operations(
 }
 
 fn operation(entry: &RawValue, body: &Bytes) -> Result<PatchOperation, Error> {
-    let fields: OperationBody<'_> = json::object(entry.get().as_bytes())?;
+    let fields: PatchFields<'_> = json::object(entry.get().as_bytes())?;
     let path = pointer("path", &fields.path)?;
     let value = || {
         let value = fields.value.ok_or(Error::bad("`value` is missing"))?;

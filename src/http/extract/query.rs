@@ -95,9 +95,9 @@ impl TryFrom<String> for Limit {
 #[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
 #[schemars(with = "WaitSchema")]
-pub(in crate::http) struct Wait(pub(in crate::http) Option<Duration>);
+pub(in crate::http) struct WaitParam(pub(in crate::http) Option<Duration>);
 
-impl TryFrom<String> for Wait {
+impl TryFrom<String> for WaitParam {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -299,7 +299,7 @@ mod tests {
         b: Option<String>,
         flag: bool,
         limit: Limit,
-        wait: Wait,
+        wait: WaitParam,
     }
 
     #[test]

@@ -19,13 +19,13 @@ use crate::model::{Condition, ContentType, Expected, Key};
 use crate::ops::{Error, check_list_length};
 use crate::store::{Change, Lifetime, Operation, PatchChange, Txn};
 
-pub(in crate::http) struct Swap {
+pub(in crate::http) struct ParsedSwap {
     pub(in crate::http) condition: Condition,
     pub(in crate::http) change: Change,
     pub(in crate::http) uuid: Option<Uuid>,
 }
 
-pub(super) fn parse_swap(body: &Bytes) -> Result<Swap, Error> {
+pub(super) fn parse_swap(body: &Bytes) -> Result<ParsedSwap, Error> {
     let SwapBody { expected, data, text, data_base64, delete, content_type, ttl, uuid } =
         json::object(body)?;
     let condition = condition(expected, body)?;
@@ -37,9 +37,9 @@ pub(super) fn parse_swap(body: &Bytes) -> Result<Swap, Error> {
     if delete && (content_type.is_some() || ttl.is_some()) {
         return Err(Error::bad("`content_type` and `ttl` cannot be used with `delete`"));
     }
-    let value = NewValue { data, text, data_base64, content_type, ttl };
+    let value = ValueFields { data, text, data_base64, content_type, ttl };
     let change = if delete { Change::Delete } else { value.into_put(body)? };
-    Ok(Swap { condition, change, uuid })
+    Ok(ParsedSwap { condition, change, uuid })
 }
 
 pub(in crate::http) fn parse_txn(body: &Bytes, limits: &LimitsConfig) -> Result<Txn, Error> {
@@ -97,7 +97,7 @@ fn operations(
 
 fn put(fields: PutBody<'_>, body: &Bytes) -> Result<Operation, Error> {
     let PutBody { key, data, text, data_base64, content_type, ttl } = fields;
-    write(&key, NewValue { data, text, data_base64, content_type, ttl }.into_put(body)?)
+    write(&key, ValueFields { data, text, data_base64, content_type, ttl }.into_put(body)?)
 }
 
 fn patch(fields: &PatchBody<'_>, body: &Bytes, limits: &LimitsConfig) -> Result<Operation, Error> {
@@ -143,7 +143,7 @@ fn condition(expected: ExpectedBody<'_>, body: &Bytes) -> Result<Condition, Erro
 }
 
 /// The fields that swaps and puts share. serde cannot flatten a struct that has raw JSON in it.
-struct NewValue<'a> {
+struct ValueFields<'a> {
     data: Option<&'a RawValue>,
     text: Option<String>,
     data_base64: Option<Base64<'a>>,
@@ -151,7 +151,7 @@ struct NewValue<'a> {
     ttl: Option<Box<RawValue>>,
 }
 
-impl NewValue<'_> {
+impl ValueFields<'_> {
     fn into_put(self, body: &Bytes) -> Result<Change, Error> {
         if self.content_type.is_some() && self.data.is_some() {
             return Err(Error::bad("`content_type` can only be used with `text` or `data_base64`"));
@@ -190,7 +190,7 @@ mod tests {
 
     const U: &str = "00000000-0000-0000-0000-00000000000a";
 
-    fn swap(expected: &str, rest: &str) -> Result<Swap, Code> {
+    fn swap(expected: &str, rest: &str) -> Result<ParsedSwap, Code> {
         let body = Bytes::from(format!(r#"{{"expected":{expected},{rest}}}"#));
         json::check(&body).and_then(|()| parse_swap(&body)).map_err(|error| error.code)
     }

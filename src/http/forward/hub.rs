@@ -22,7 +22,7 @@ use crate::http::relay::{
     BODY_BYTES_MAX, CHUNK_BYTES, HEARTBEAT, REQUEST_HEADERS, RequestHead, ResponseHead,
     SILENCE_MAX, pack, unpack,
 };
-use crate::http::respond::{KVS_SEEN, Rejection};
+use crate::http::respond::{KVS_SEEN, ProblemResponse};
 use crate::http::router;
 use crate::ops::{Error, Ops};
 use crate::peer::Stream;
@@ -128,7 +128,9 @@ async fn run(
 
 /// Rewords the errors that name members, or that the site's client would take to mean the site.
 fn screen(uri: &Uri, response: Response) -> Response {
-    let Some(code) = Rejection::behind(&response).map(|error| error.code) else { return response };
+    let Some(code) = ProblemResponse::behind(&response).map(|error| error.code) else {
+        return response;
+    };
     let error = match code {
         Code::NoQuorum => Error::cut_off("no majority of the voters answered the hub"),
         Code::Syncing => Error::cut_off("the hub is not ready"),

@@ -67,7 +67,7 @@ impl Need {
 /// Words an error in the way of the API that `uri` belongs to.
 fn refusal(uri: &Uri, error: Error) -> Response {
     if consul::serves(uri) {
-        consul::Failure::from(error).into_response()
+        consul::ConsulError::from(error).into_response()
     } else {
         error.into_response()
     }

@@ -35,14 +35,14 @@ pub(super) struct LoadShedder {
     requests: AtomicU64,
     is_shedding: AtomicBool,
     /// Locked during a measurement.
-    turns: Mutex<Turns>,
+    turns: Mutex<SchedulerTurns>,
     /// The requests since the last measurement, by the hash of their sender. Only counted under
     /// overload.
     senders: std::sync::Mutex<HashMap<u64, u32>>,
 }
 
 #[derive(Default)]
-struct Turns {
+struct SchedulerTurns {
     measured_at: Option<Instant>,
     overrun: Overrun,
 }

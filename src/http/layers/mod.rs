@@ -29,7 +29,7 @@ use observe::{Observer, panicked};
 
 use crate::http::consul;
 use crate::http::extract::{author, bearer_token};
-use crate::http::server::{Client, TOO_MANY_CONNECTIONS};
+use crate::http::server::{ConnectionInfo, TOO_MANY_CONNECTIONS};
 use crate::model::client_network;
 use crate::ops::{Error, Ops};
 
@@ -53,7 +53,9 @@ async fn run(State(steps): State<Arc<Steps>>, mut request: Request, next: Next) 
             handled.catch_unwind().await.unwrap_or_else(|panic| panicked(&*panic).into_response())
         }
         Ok(Some(preflight)) => preflight,
-        Err(error) if consul::serves(&parts.uri) => consul::Failure::from(error).into_response(),
+        Err(error) if consul::serves(&parts.uri) => {
+            consul::ConsulError::from(error).into_response()
+        }
         Err(error) => error.into_response(),
     };
     // A page can only read an error if it has these headers too.
@@ -80,7 +82,7 @@ impl Guard {
     /// Rejects the request, answers it if it is a preflight, or returns `None` to let it pass.
     async fn intercept(&self, request: &Parts) -> Result<Option<Response>, Error> {
         let is_health = browsers::is_health(request.uri.path());
-        if !is_health && request.extensions.get().is_some_and(|it: &Client| it.is_surplus) {
+        if !is_health && request.extensions.get().is_some_and(|it: &ConnectionInfo| it.is_surplus) {
             return Err(TOO_MANY_CONNECTIONS);
         }
         if self.load.is_overloaded().await && self.is_flood(request) {
@@ -93,7 +95,8 @@ impl Guard {
     /// Whether a request under overload comes from a sender that has had its share.
     fn is_flood(&self, request: &Parts) -> bool {
         let Parts { method, uri, headers, extensions, .. } = request;
-        let is_pipelined = extensions.get().is_some_and(|client: &Client| client.is_pipelined);
+        let is_pipelined =
+            extensions.get().is_some_and(|client: &ConnectionInfo| client.is_pipelined);
         // Operators need these to diagnose an overload, but no probe pipelines its requests.
         if !is_pipelined && (browsers::is_health(uri.path()) || uri.path() == "/metrics") {
             return false;

@@ -14,7 +14,7 @@ use super::metrics::{RequestMetrics, label_index, route_label};
 use super::sent_token;
 use crate::clock::Clock;
 use crate::http::extract::{RouteName, author};
-use crate::http::respond::{REQUEST_ID, Rejection, add_common_headers, uuid_header};
+use crate::http::respond::{ProblemResponse, REQUEST_ID, add_common_headers, uuid_header};
 use crate::ops::{Error, Extra, Ops};
 use crate::store::audit::Author;
 
@@ -69,7 +69,7 @@ impl Observer {
     pub(super) fn finish(&self, observation: Observation, response: &mut Response) {
         let Observation { began, id, method, route, path, sender } = observation;
         let status = response.status().as_u16();
-        if let Some(error) = Rejection::behind(response) {
+        if let Some(error) = ProblemResponse::behind(response) {
             if let Extra::Cause(cause) = &error.extra {
                 let route = route_label(route);
                 tracing::error!(?id, %method, route, status, cause, "request failed");

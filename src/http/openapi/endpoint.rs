@@ -10,7 +10,7 @@ pub(in crate::http) struct Route {
     /// The path as it appears in the API description and the `route` metric label.
     pub(in crate::http) template: &'static str,
     /// The endpoint for each HTTP method. The `GET` endpoint also serves `HEAD`.
-    pub(in crate::http) endpoints: &'static [(&'static str, &'static Endpoint)],
+    pub(in crate::http) endpoints: &'static [(&'static str, &'static ApiEndpoint)],
 }
 
 impl Route {
@@ -57,7 +57,7 @@ impl Right {
 }
 
 /// One operation of the API. [`endpoint`] provides the defaults.
-pub(in crate::http) struct Endpoint {
+pub(in crate::http) struct ApiEndpoint {
     pub(in crate::http) id: &'static str,
     pub(in crate::http) right: Right,
     pub(in crate::http) summary: &'static str,
@@ -66,7 +66,7 @@ pub(in crate::http) struct Endpoint {
     pub(in crate::http) headers: &'static [&'static Field],
     pub(in crate::http) body: Option<Payload>,
     /// The successful responses.
-    pub(in crate::http) replies: &'static [Reply],
+    pub(in crate::http) replies: &'static [Success],
     /// Possible errors in addition to [`COMMON_ERRORS`].
     pub(in crate::http) errors: &'static [&'static [Code]],
     /// The path and query of the example request. Defaults to the route's base.
@@ -76,8 +76,8 @@ pub(in crate::http) struct Endpoint {
     pub(in crate::http) example: &'static str,
 }
 
-pub(super) const fn endpoint(id: &'static str, right: Right) -> Endpoint {
-    Endpoint {
+pub(super) const fn endpoint(id: &'static str, right: Right) -> ApiEndpoint {
+    ApiEndpoint {
         id,
         right,
         summary: "",
@@ -92,7 +92,7 @@ pub(super) const fn endpoint(id: &'static str, right: Right) -> Endpoint {
     }
 }
 
-impl Endpoint {
+impl ApiEndpoint {
     pub(in crate::http) fn all_errors(&self) -> impl Iterator<Item = Code> {
         COMMON_ERRORS.iter().chain(self.errors.iter().copied().flatten()).copied()
     }
@@ -118,7 +118,7 @@ impl Payload {
 }
 
 /// Describes a successful response.
-pub(in crate::http) struct Reply {
+pub(in crate::http) struct Success {
     pub(in crate::http) status: u16,
     pub(in crate::http) when: &'static str,
     /// Empty if there is no body. `*/*` stands for the value's own content type.
@@ -129,7 +129,7 @@ pub(in crate::http) struct Reply {
     pub(in crate::http) headers: &'static [&'static Field],
 }
 
-impl Reply {
+impl Success {
     pub(super) const fn raw(status: u16, media_types: &'static [&str], when: &'static str) -> Self {
         Self { status, when, media_types, schema: None, headers: &[] }
     }

@@ -2,16 +2,17 @@
 
 use schemars::json_schema;
 
-use super::endpoint::{Endpoint, Field, Payload, Reply, Right, Route, endpoint, field};
+use super::endpoint::{ApiEndpoint, Field, Payload, Right, Route, Success, endpoint, field};
 use crate::api::code::Code;
 use crate::api::request::{
     BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, TxnBody,
 };
 use crate::api::schema::{AnySchema, schema_of};
-use crate::api::sites::{Site, SiteBody, Sites};
+use crate::api::sites::{SiteBody, SiteStatus, Sites};
 use crate::api::{
-    Backup, Backups, Children, Cluster, Envelope, Erased, Health, History, Left, Mode,
-    QuorumStatus, Revocation, Revocations, Scanned, Sessions, SupersededPage, TxnOutcome, Written,
+    BackupBody, Backups, Children, Cluster, Envelope, Erased, Health, History, Left, Mode,
+    QuorumStatus, Revocation, RevocationsBody, Scanned, Sessions, SupersededBody, TxnOutcome,
+    Written,
 };
 use crate::http::extract::{PatchTtl, TouchTtl, Ttl};
 use crate::http::respond::{
@@ -46,7 +47,7 @@ pub(in crate::http) static ROUTES: &[Route] = &[
     route("/openapi.json", &[("GET", &OPENAPI)]),
 ];
 
-const fn route(template: &'static str, endpoints: &'static [(&str, &Endpoint)]) -> Route {
+const fn route(template: &'static str, endpoints: &'static [(&str, &ApiEndpoint)]) -> Route {
     Route { template, endpoints }
 }
 
@@ -104,7 +105,7 @@ const VALUE_HEADERS: &[&Field] =
 const PART_HEADERS: &[&Field] =
     &[&VERSION_TAG, &MODIFIED, &TIMESTAMP, &ORIGIN, &EXPIRES_AT, &RANGES, &PART, &POSITION, &SCOPE];
 
-static READ: Endpoint = Endpoint {
+static READ: ApiEndpoint = ApiEndpoint {
     summary: "Reads a key's value.",
     query: Some(schema_of::<kv::GetQuery>),
     headers: &[
@@ -115,13 +116,14 @@ static READ: Endpoint = Endpoint {
         &AFTER_SEEN,
     ],
     replies: &[
-        Reply {
+        Success {
             // A raw JSON value can have any shape.
             schema: Some(|all| json_schema!({ "anyOf": [schema_of::<Envelope<'_>>(all), {}] })),
-            ..Reply::raw(200, &["*/*", JSON], "The raw value or its envelope.").with(VALUE_HEADERS)
+            ..Success::raw(200, &["*/*", JSON], "The raw value or its envelope.")
+                .with(VALUE_HEADERS)
         },
-        Reply::raw(206, &["*/*"], "The requested byte range.").with(PART_HEADERS),
-        Reply::raw(304, &[], "The value has not changed.").with(VALUE_HEADERS),
+        Success::raw(206, &["*/*"], "The requested byte range.").with(PART_HEADERS),
+        Success::raw(304, &[], "The value has not changed.").with(VALUE_HEADERS),
     ],
     errors: &[
         KEY_ERRORS,
@@ -142,16 +144,16 @@ static READ: Endpoint = Endpoint {
     ..endpoint("read", Right::Read)
 };
 
-const UPDATED: Reply =
-    Reply::json::<Written<'_>>("The key was updated. The write is durable.").with(WRITTEN_HEADERS);
+const UPDATED: Success = Success::json::<Written<'_>>("The key was updated. The write is durable.")
+    .with(WRITTEN_HEADERS);
 
-const CREATED: Reply =
-    Reply { status: 201, when: "The key was created. The write is durable.", ..UPDATED };
+const CREATED: Success =
+    Success { status: 201, when: "The key was created. The write is durable.", ..UPDATED };
 
 const VALUE_TYPE: Field =
     field("Content-Type", "The value's type. Required if the value is empty.");
 
-static PUT: Endpoint = Endpoint {
+static PUT: ApiEndpoint = ApiEndpoint {
     summary: "Creates or replaces a value. Under `strong/`, a majority of the voters checks the \
               conditions. Elsewhere this node checks them alone, so two nodes can both accept a \
               write with the same condition.",
@@ -173,11 +175,11 @@ static PUT: Endpoint = Endpoint {
     ..endpoint("put", Right::WriteOrSwap)
 };
 
-static DELETE: Endpoint = Endpoint {
+static DELETE: ApiEndpoint = ApiEndpoint {
     summary: "Deletes a key. Outside `strong/`, only this node checks conditions.",
     query: Some(schema_of::<kv::WriteQuery>),
     headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &AFTER_SEEN],
-    replies: &[Reply::json::<Written<'_>>("The delete is durable.").with(WRITTEN_HEADERS)],
+    replies: &[Success::json::<Written<'_>>("The delete is durable.").with(WRITTEN_HEADERS)],
     errors: &[
         KEY_ERRORS,
         WRITE_ERRORS,
@@ -191,7 +193,7 @@ static DELETE: Endpoint = Endpoint {
     ..endpoint("delete", Right::WriteOrSwap)
 };
 
-static TOUCH: Endpoint = Endpoint {
+static TOUCH: ApiEndpoint = ApiEndpoint {
     summary: "Changes a value's time to live. This creates a new version without transferring or \
               storing the value again. Outside `strong/`, only this node checks conditions.",
     query: Some(schema_of::<kv::TtlQuery<TouchTtl>>),
@@ -213,7 +215,7 @@ static TOUCH: Endpoint = Endpoint {
 const PATCH_TYPE: Field =
     field("Content-Type", "`application/merge-patch+json` or `application/json-patch+json`.");
 
-static PATCH: Endpoint = Endpoint {
+static PATCH: ApiEndpoint = ApiEndpoint {
     summary: "Edits a JSON value atomically, so clients can change different fields or increment a \
               counter without losing updates: on any node under `strong/`, and elsewhere on one \
               node. Untouched parts keep their exact text. A missing key is treated as `{}`.",
@@ -233,7 +235,7 @@ static PATCH: Endpoint = Endpoint {
     ..endpoint("patch", Right::Patch)
 };
 
-static SWAP: Endpoint = Endpoint {
+static SWAP: ApiEndpoint = ApiEndpoint {
     summary: "Writes or deletes a key if it matches the expectation. Under `strong/`, the swap \
               is atomic in the whole cluster. Elsewhere it is atomic on this node only, so two nodes \
               can both accept a swap of the same version.",
@@ -243,7 +245,7 @@ static SWAP: Endpoint = Endpoint {
         r#"{"expected":{"absent":true},"data":{"node":"n1"},"ttl":"15s"}"#,
     )),
     replies: &[
-        Reply::json::<Written<'_>>("The swap succeeded and is durable.").with(WRITTEN_HEADERS)
+        Success::json::<Written<'_>>("The swap succeeded and is durable.").with(WRITTEN_HEADERS)
     ],
     errors: &[
         KEY_ERRORS,
@@ -260,7 +262,7 @@ static SWAP: Endpoint = Endpoint {
     ..endpoint("swap", Right::WriteOrSwap)
 };
 
-static TXN: Endpoint = Endpoint {
+static TXN: ApiEndpoint = ApiEndpoint {
     summary: "Checks conditions, then writes and reads several keys. The transaction is atomic on \
               this node only, so send all clients of these keys to one node. On the keys of one \
               group, `strong/@NAME/`, it is atomic for the whole cluster.",
@@ -272,8 +274,10 @@ static TXN: Endpoint = Endpoint {
             {"delete":{"key":"app/old"}},{"get":{"key":"app/config"}}],
             "failure":[{"get":{"key":"app/old"}}]}"#,
     )),
-    replies: &[Reply::json::<TxnOutcome<'_>>("Either `success` or `failure` ran and is durable.")
-        .with(&[&SEEN])],
+    replies: &[Success::json::<TxnOutcome<'_>>(
+        "Either `success` or `failure` ran and is durable.",
+    )
+    .with(&[&SEEN])],
     errors: &[
         KEY_ERRORS,
         BODY_ERRORS,
@@ -303,18 +307,18 @@ const IF_SAME: Field =
 const IF_CHANGED: Field =
     field("If-None-Match", "Returns 304 if the range has one of these ETags.");
 
-const UNCHANGED: Reply =
-    Reply::raw(304, &[], "The range has not changed.").with(&[&RANGE_TAG, &POSITION, &SCOPE]);
+const UNCHANGED: Success =
+    Success::raw(304, &[], "The range has not changed.").with(&[&RANGE_TAG, &POSITION, &SCOPE]);
 
 const PAGE_ERRORS: &[Code] =
     &[Code::BadCursor, Code::BadDuration, Code::PreconditionFailed, Code::TooManyOperations];
 
-static LIST: Endpoint = Endpoint {
+static LIST: ApiEndpoint = ApiEndpoint {
     summary: "Lists the keys and directories directly under a prefix.",
     query: Some(schema_of::<range::ListQuery>),
     headers: &[&IF_SAME, &IF_CHANGED, &AFTER_SEEN],
     replies: &[
-        Reply::json::<Children>("Up to `limit` children (default 1,000).")
+        Success::json::<Children>("Up to `limit` children (default 1,000).")
             .with(&[&RANGE_TAG, &POSITION, &SCOPE]),
         UNCHANGED,
     ],
@@ -330,19 +334,19 @@ const ACCEPT_LINES: Field =
 const SCAN_HEADERS: &[&Field] =
     &[&field("Vary", "Includes `accept`."), &RANGE_TAG, &POSITION, &SCOPE];
 
-static SCAN: Endpoint = Endpoint {
+static SCAN: ApiEndpoint = ApiEndpoint {
     summary: "Lists all keys under a prefix, in order.",
     query: Some(schema_of::<range::ScanQuery>),
     headers: &[&ACCEPT_LINES, &IF_SAME, &IF_CHANGED, &AFTER_SEEN],
     replies: &[
-        Reply::json::<Scanned<'_>>(
+        Success::json::<Scanned<'_>>(
             "Up to `limit` items (default 1,000), or with `format`, all values.",
         )
         .with(SCAN_HEADERS),
-        Reply {
+        Success {
             media_types: &[NDJSON],
             headers: SCAN_HEADERS,
-            ..Reply::json::<Envelope<'_>>(
+            ..Success::json::<Envelope<'_>>(
                 "With `Accept: application/x-ndjson`, one envelope per line and no default limit. \
                  The connection is reset if the scan fails partway.",
             )
@@ -359,12 +363,12 @@ static SCAN: Endpoint = Endpoint {
     ..endpoint("scan", Right::Read)
 };
 
-static DELETE_RANGE: Endpoint = Endpoint {
+static DELETE_RANGE: ApiEndpoint = ApiEndpoint {
     summary: "Deletes all keys under a prefix. With `If-Match` the delete is atomic. Otherwise it \
               runs in batches and skips keys written in the meantime.",
     query: Some(schema_of::<range::DeleteQuery>),
     headers: &[&field("If-Match", "Deletes atomically if the range has one of these ETags.")],
-    replies: &[Reply::json::<Erased>("The deletes are durable.").with(&[&SEEN])],
+    replies: &[Success::json::<Erased>("The deletes are durable.").with(&[&SEEN])],
     errors: &[
         KEY_ERRORS,
         WRITE_ERRORS,
@@ -376,12 +380,12 @@ static DELETE_RANGE: Endpoint = Endpoint {
     ..endpoint("delete_range", Right::Write)
 };
 
-static HISTORY: Endpoint = Endpoint {
+static HISTORY: ApiEndpoint = ApiEndpoint {
     summary: "Lists the revisions of a key that this node has seen, or reads one of them.",
     query: Some(schema_of::<history::HistoryQuery>),
     replies: &[
-        Reply::json::<History<'_>>("Without `uuid`, the revisions, newest first."),
-        Reply::raw(200, &["*/*"], "With `uuid`, the revision's raw value.").with(&[
+        Success::json::<History<'_>>("Without `uuid`, the revisions, newest first."),
+        Success::raw(200, &["*/*"], "With `uuid`, the revision's raw value.").with(&[
             &TIMESTAMP,
             &ORIGIN,
             &EXPIRES_AT,
@@ -401,13 +405,13 @@ static HISTORY: Endpoint = Endpoint {
     ..endpoint("history", Right::Read)
 };
 
-static SUPERSEDED: Endpoint = Endpoint {
+static SUPERSEDED: ApiEndpoint = ApiEndpoint {
     summary: "Lists writes under a prefix that this node acknowledged but that lost to a \
               concurrent write. Values that other nodes deleted while this node was away are \
               listed as `let_go`. A member also lists the reports of all sites, including writes \
               that a change of scope has `refused`.",
     query: Some(schema_of::<superseded::SupersededQuery>),
-    replies: &[Reply::json::<SupersededPage<'_>>(
+    replies: &[Success::json::<SupersededBody<'_>>(
         "Up to `limit` reports (default 1,000) in merge order, or fewer if they exceed \
          `limits.body_bytes_max`. An empty list means there are no more for now.",
     )],
@@ -426,11 +430,11 @@ static SUPERSEDED: Endpoint = Endpoint {
     ..endpoint("superseded", Right::Read)
 };
 
-static DISMISS: Endpoint = Endpoint {
+static DISMISS: ApiEndpoint = ApiEndpoint {
     summary: "Removes a resolved report and its lost value. The path is a single key, not a \
               prefix. The key's current value is not affected.",
     query: Some(schema_of::<superseded::DismissQuery>),
-    replies: &[Reply::json::<Erased>("The number of reports removed, which may be 0.")],
+    replies: &[Success::json::<Erased>("The number of reports removed, which may be 0.")],
     errors: &[KEY_ERRORS, READ_ERRORS],
     example_path: Some("/superseded/lost/config?uuid=6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10"),
     example: r#"{"deleted":1}"#,
@@ -440,14 +444,14 @@ static DISMISS: Endpoint = Endpoint {
 const LAST_EVENT_ID: Field =
     field("Last-Event-ID", "Overrides `since`. Browsers send it automatically when reconnecting.");
 
-static WATCH: Endpoint = Endpoint {
+static WATCH: ApiEndpoint = ApiEndpoint {
     summary: "Streams every change under a prefix, starting now or at `since`. `put`, `delete` \
               and `expire` events contain an envelope, and `superseded` events contain an item of \
               `/superseded`. A `reset` event means the client missed changes and must read the \
               keys again. Events are never coalesced.",
     query: Some(schema_of::<watch::WatchQuery>),
     headers: &[&LAST_EVENT_ID],
-    replies: &[Reply::raw(
+    replies: &[Success::raw(
         200,
         &[EVENT_STREAM],
         "A stream that stays open until either side closes it.",
@@ -458,9 +462,9 @@ static WATCH: Endpoint = Endpoint {
     ..endpoint("watch", Right::Read)
 };
 
-static CLUSTER: Endpoint = Endpoint {
+static CLUSTER: ApiEndpoint = ApiEndpoint {
     summary: "Returns this node's view of the cluster.",
-    replies: &[Reply::json::<Cluster>("The status of this node and all members.")],
+    replies: &[Success::json::<Cluster>("The status of this node and all members.")],
     example: r#"{"cluster_id":null,"node":{"id":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
         "name":"n1","state":"alive","since":"2023-11-14T22:00:00.000000Z",
         "joined_at":"2023-11-01T00:00:00.000000Z",
@@ -483,39 +487,39 @@ static CLUSTER: Endpoint = Endpoint {
     ..endpoint("cluster", Right::Token)
 };
 
-static TUNNEL: Endpoint = Endpoint {
+static TUNNEL: ApiEndpoint = ApiEndpoint {
     summary: "Opens the WebSocket through which a site reaches this member where UDP is blocked.",
-    replies: &[Reply::raw(101, &[], "Each binary message now carries one QUIC datagram.")],
+    replies: &[Success::raw(101, &[], "Each binary message now carries one QUIC datagram.")],
     ..endpoint("tunnel", Right::Open)
 };
 
-static LIVE: Endpoint = Endpoint {
+static LIVE: ApiEndpoint = ApiEndpoint {
     summary: "Checks that the process is running.",
-    replies: &[Reply::json::<Health>("The process is running.")],
+    replies: &[Success::json::<Health>("The process is running.")],
     example: r#"{"status":"live"}"#,
     ..endpoint("health_live", Right::Open)
 };
 
-static READY: Endpoint = Endpoint {
+static READY: ApiEndpoint = ApiEndpoint {
     summary: "Checks that this node can serve reads and writes.",
-    replies: &[Reply::json::<Health>("The node is ready, though it may be in `read_only` mode.")],
+    replies: &[Success::json::<Health>("The node is ready, though it may be in `read_only` mode.")],
     errors: &[READ_ERRORS],
     example: r#"{"status":"ready"}"#,
     ..endpoint("health_ready", Right::Open)
 };
 
-static READABLE: Endpoint = Endpoint {
+static READABLE: ApiEndpoint = ApiEndpoint {
     summary: "Checks that this node can serve reads, even if it cannot accept writes.",
-    replies: &[Reply::json::<Health>("Reads work. If writes do not, `unready` explains why.")],
+    replies: &[Success::json::<Health>("Reads work. If writes do not, `unready` explains why.")],
     errors: &[READ_ERRORS],
     example: r#"{"status":"readable"}"#,
     ..endpoint("health_readable", Right::Open)
 };
 
-static METRICS: Endpoint = Endpoint {
+static METRICS: ApiEndpoint = ApiEndpoint {
     summary: "Returns this node's metrics for Prometheus.",
     headers: &[&field("Accept", "Send `application/openmetrics-text` to get OpenMetrics.")],
-    replies: &[Reply::raw(200, &[PROMETHEUS, OPEN_METRICS], "The current metrics.")],
+    replies: &[Success::raw(200, &[PROMETHEUS, OPEN_METRICS], "The current metrics.")],
     example_headers: &[("accept", "application/openmetrics-text")],
     example: "# EOF\n",
     ..endpoint("metrics", Right::Metrics)
@@ -524,36 +528,36 @@ static METRICS: Endpoint = Endpoint {
 /// Errors common to the operations that read a JSON body and write to disk.
 const ADMIN_ERRORS: &[Code] = &[Code::BadJson, Code::BodyTooLarge, Code::StorageFull];
 
-static SYNC: Endpoint = Endpoint {
+static SYNC: ApiEndpoint = ApiEndpoint {
     summary: "Syncs with every alive peer and waits for all sessions to finish.",
-    replies: &[Reply::json::<Sessions>("One result per peer. Failed sessions have an `error`.")],
+    replies: &[Success::json::<Sessions>("One result per peer. Failed sessions have an `error`.")],
     example: r#"{"peers":[]}"#,
     ..endpoint("sync", Right::Admin)
 };
 
-static MODE: Endpoint = Endpoint {
+static MODE: ApiEndpoint = ApiEndpoint {
     summary: "Returns whether this node accepts client writes.",
-    replies: &[Reply::json::<Mode>("The current mode.")],
+    replies: &[Success::json::<Mode>("The current mode.")],
     example: r#"{"mode":"normal"}"#,
     ..endpoint("mode", Right::Token)
 };
 
-static SET_MODE: Endpoint = Endpoint {
+static SET_MODE: ApiEndpoint = ApiEndpoint {
     summary: "Sets this node's mode, which persists across restarts. In `read_only` mode the node \
               rejects client writes but still replicates from other members.",
     body: Some(Payload::json::<ModeBody>(r#"{"mode":"normal"}"#)),
-    replies: &[Reply::json::<Mode>("The mode is saved and applies to all later writes.")],
+    replies: &[Success::json::<Mode>("The mode is saved and applies to all later writes.")],
     errors: &[ADMIN_ERRORS],
     example: r#"{"mode":"normal"}"#,
     ..endpoint("set_mode", Right::Admin)
 };
 
-static LEAVE: Endpoint = Endpoint {
+static LEAVE: ApiEndpoint = ApiEndpoint {
     summary: "Removes this node from the cluster. The node stops accepting writes, syncs until \
               another member has all of its writes, announces its departure and exits. It rejoins \
               if you start it again.",
     body: Some(Payload::json::<LeaveBody>(r#"{"name":"n1"}"#)),
-    replies: &[Reply::json::<Left>("The node has left and is about to exit.")],
+    replies: &[Success::json::<Left>("The node has left and is about to exit.")],
     errors: &[ADMIN_ERRORS, &[Code::NotReplicated, Code::FeatureDisabled, Code::Syncing]],
     example: r#"{"superseded":0}"#,
     ..endpoint("leave", Right::Admin)
@@ -562,19 +566,19 @@ static LEAVE: Endpoint = Endpoint {
 const QUORUM_EXAMPLE: &str = r#"{"generation":1,"epoch":1,
     "voters":[{"name":"n1","state":"voting"}],"votes_lost":false}"#;
 
-static QUORUM: Endpoint = Endpoint {
+static QUORUM: ApiEndpoint = ApiEndpoint {
     summary: "Lists the voters that decide the keys under `strong/`, and asks each for its state.",
-    replies: &[Reply::json::<QuorumStatus>("The voters, as this node sees them.")],
+    replies: &[Success::json::<QuorumStatus>("The voters, as this node sees them.")],
     errors: &[&[Code::FeatureDisabled]],
     example: QUORUM_EXAMPLE,
     ..endpoint("quorum", Right::Token)
 };
 
-static SET_VOTERS: Endpoint = Endpoint {
+static SET_VOTERS: ApiEndpoint = ApiEndpoint {
     summary: "Changes the voters, or begins a quorum with `init` or `recover`. Nothing changes \
               unless each new voter reaches this node and a majority of the old and new voters.",
     body: Some(Payload::json::<QuorumBody>(r#"{"voters":["n1"]}"#)),
-    replies: &[Reply::json::<QuorumStatus>("All new voters are voting.")],
+    replies: &[Success::json::<QuorumStatus>("All new voters are voting.")],
     errors: &[ADMIN_ERRORS, QUORUM_ERRORS, &[Code::OutcomeUnknown, Code::Syncing]],
     example: QUORUM_EXAMPLE,
     ..endpoint("set_voters", Right::Admin)
@@ -597,24 +601,24 @@ macro_rules! site_example {
 
 const HUB_ERRORS: &[Code] = &[Code::FeatureDisabled, Code::Syncing, Code::StorageFull];
 
-static SITES: Endpoint = Endpoint {
+static SITES: ApiEndpoint = ApiEndpoint {
     summary: "Lists all sites, including those that are away or connected to another member.",
-    replies: &[Reply::json::<Sites>("The sites.")],
+    replies: &[Success::json::<Sites>("The sites.")],
     errors: &[HUB_ERRORS],
     example: concat!(r#"{"sites":["#, site_example!(""), "]}"),
     ..endpoint("sites", Right::Admin)
 };
 
-static SITE: Endpoint = Endpoint {
+static SITE: ApiEndpoint = ApiEndpoint {
     summary: "Returns a site's settings and state.",
-    replies: &[Reply::json::<Site>("The site.")],
+    replies: &[Success::json::<SiteStatus>("The site.")],
     errors: &[HUB_ERRORS, &[Code::SiteNotFound]],
     example_path: Some("/sites/shop-7"),
     example: site_example!(""),
     ..endpoint("site", Right::Admin)
 };
 
-static PUT_SITE: Endpoint = Endpoint {
+static PUT_SITE: ApiEndpoint = ApiEndpoint {
     summary: "Adds a site, or changes its key, scope, hubs or quota. The client makes the key pair \
               and sends only the public key. A change applies at once if the site is connected, \
               and otherwise when it next connects.",
@@ -627,8 +631,8 @@ static PUT_SITE: Endpoint = Endpoint {
         "read":["config"],"write":["shops/7"],"hubs":["a.example.com"]}"#,
     )),
     replies: &[
-        Reply { status: 201, ..Reply::json::<Site>("The site was added.") },
-        Reply::json::<Site>("The site was changed."),
+        Success { status: 201, ..Success::json::<SiteStatus>("The site was added.") },
+        Success::json::<SiteStatus>("The site was changed."),
     ],
     errors: &[
         HUB_ERRORS,
@@ -640,48 +644,50 @@ static PUT_SITE: Endpoint = Endpoint {
     ..endpoint("put_site", Right::Admin)
 };
 
-static REMOVE_SITE: Endpoint = Endpoint {
+static REMOVE_SITE: ApiEndpoint = ApiEndpoint {
     summary: "Locks a site out for good. Reachable members end its connection within a second; the \
               rest do so when they reconnect. Its writes stay, and its name can be used again.",
-    replies: &[Reply::json::<Erased>("The removal is durable and in effect on this node.")],
+    replies: &[Success::json::<Erased>("The removal is durable and in effect on this node.")],
     errors: &[HUB_ERRORS, &[Code::SiteNotFound]],
     example_path: Some("/sites/shop-7"),
     example: r#"{"deleted":1}"#,
     ..endpoint("remove_site", Right::Admin)
 };
 
-static BACKUPS: Endpoint = Endpoint {
+static BACKUPS: ApiEndpoint = ApiEndpoint {
     summary: "Lists the 100 most recent backups in `backup.dir`, newest first.",
-    replies: &[Reply::json::<Backups>("The backups. Each was verified when it was created.")],
+    replies: &[Success::json::<Backups>("The backups. Each was verified when it was created.")],
     errors: &[&[Code::FeatureDisabled]],
     example: r#"{"backups":[{"path":"2026-12-20T223000Z","at":"2026-12-20T22:30:00.000000Z",
         "keys":2,"bytes":104857,"scheduled":false}]}"#,
     ..endpoint("backups", Right::Admin)
 };
 
-static BACK_UP: Endpoint = Endpoint {
+static BACK_UP: ApiEndpoint = ApiEndpoint {
     summary: "Creates and verifies a consistent backup without blocking reads or writes. The \
               backup continues if the client disconnects. Use `kvs restore` to restore it.",
     body: Some(Payload::json::<BackupOptions>(r#"{"path":"before-the-upgrade"}"#).optional()),
-    replies: &[Reply::json::<Backup>("The backup is on disk and verified.")],
+    replies: &[Success::json::<BackupBody>("The backup is on disk and verified.")],
     errors: &[ADMIN_ERRORS, &[Code::FeatureDisabled]],
     example: r#"{"path":"before-the-upgrade","at":"2026-12-20T22:30:00.000000Z","keys":2,
         "bytes":104857,"scheduled":false,"duration_ms":31}"#,
     ..endpoint("back_up", Right::Admin)
 };
 
-static REVOCATIONS: Endpoint = Endpoint {
+static REVOCATIONS: ApiEndpoint = ApiEndpoint {
     summary: "Lists revoked tokens. An entry is removed once its token is certain to have expired.",
-    replies: &[Reply::json::<Revocations>("The revoked tokens.")],
+    replies: &[Success::json::<RevocationsBody>("The revoked tokens.")],
     example: r#"{"revocations":[]}"#,
     ..endpoint("revocations", Right::Admin)
 };
 
-static REVOKE: Endpoint = Endpoint {
+static REVOKE: ApiEndpoint = ApiEndpoint {
     summary: "Permanently revokes a token and ends its watches and blocking requests. Reachable \
               members reject the token within a second; the rest do so when they reconnect.",
     body: Some(Payload::json::<RevokeBody>(r#"{"jti":"019ae0c4-37a1-7c55-b1d2-2f0c6f1d9a3e"}"#)),
-    replies: &[Reply::json::<Revocation>("The revocation is durable and in effect on this node.")],
+    replies: &[Success::json::<Revocation>(
+        "The revocation is durable and in effect on this node.",
+    )],
     errors: &[&[Code::FeatureDisabled], ADMIN_ERRORS],
     example: r#"{"jti":"019ae0c4-37a1-7c55-b1d2-2f0c6f1d9a3e",
         "revoked_at":"2023-11-14T22:13:20.000001Z",
@@ -689,8 +695,8 @@ static REVOKE: Endpoint = Endpoint {
     ..endpoint("revoke", Right::Admin)
 };
 
-static OPENAPI: Endpoint = Endpoint {
+static OPENAPI: ApiEndpoint = ApiEndpoint {
     summary: "Describes this API.",
-    replies: &[Reply::json::<AnySchema>("An OpenAPI document.")],
+    replies: &[Success::json::<AnySchema>("An OpenAPI document.")],
     ..endpoint("openapi", Right::Open)
 };

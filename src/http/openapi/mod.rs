@@ -16,7 +16,7 @@ use schemars::transform::RecursiveTransform;
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-pub(super) use endpoint::Endpoint;
+pub(super) use endpoint::ApiEndpoint;
 #[cfg(test)]
 pub(super) use endpoint::{COMMON_ERRORS, Right, Route};
 use endpoint::{Field, Payload, field};
@@ -27,7 +27,7 @@ use crate::api::Problem;
 use crate::api::code::Code;
 use crate::api::schema::{NameSchema, schema_of};
 use crate::http::extract::{Anyone, NoParams, Params};
-use crate::http::respond::{self, JSON, OCTET_STREAM, PROBLEM_JSON, Rejection};
+use crate::http::respond::{self, JSON, OCTET_STREAM, PROBLEM_JSON, ProblemResponse};
 use crate::model::Key;
 use crate::ops::Error;
 
@@ -85,7 +85,7 @@ fn forbid_null(schema: &mut Schema) {
 }
 
 /// Returns the name, description and schema of each query parameter of `endpoint`.
-pub(super) fn query_parameters(endpoint: &Endpoint) -> Vec<(String, String, Value)> {
+pub(super) fn query_parameters(endpoint: &ApiEndpoint) -> Vec<(String, String, Value)> {
     let Some(query) = endpoint.query else { return Vec::new() };
     let mut settings = settings().for_deserialize();
     settings.inline_subschemas = true;
@@ -187,7 +187,7 @@ fn tag(base: &str) -> &'static str {
 
 fn describe_operation(
     base: &str,
-    operation: &Endpoint,
+    operation: &ApiEndpoint,
     responses: Value,
     schemas: &mut SchemaGenerator,
 ) -> Value {
@@ -272,14 +272,14 @@ fn media(schema: Option<Value>, example: Option<Value>) -> Value {
     members([("schema", schema), ("example", example)])
 }
 
-fn responses(operation: &Endpoint, schemas: &mut SchemaGenerator) -> Value {
+fn responses(operation: &ApiEndpoint, schemas: &mut SchemaGenerator) -> Value {
     let errors = operation.all_errors().map(|code| code.info().status);
     let statuses: BTreeSet<_> = operation.replies.iter().map(|a| a.status).chain(errors).collect();
     statuses.iter().map(|at| (at.to_string(), response(operation, *at, schemas))).collect()
 }
 
 /// Combines all replies and errors with the same status, as the format requires.
-fn response(operation: &Endpoint, status: u16, schemas: &mut SchemaGenerator) -> Value {
+fn response(operation: &ApiEndpoint, status: u16, schemas: &mut SchemaGenerator) -> Value {
     let mut when = Vec::new();
     let mut content = Map::new();
     let mut headers = Map::new();
@@ -334,7 +334,7 @@ fn header(field: &Field) -> (String, Value) {
 fn error_examples() -> Map<String, Value> {
     let mut examples = Map::new();
     for code in Code::ALL {
-        let body = Rejection::from(Error::new(*code, code.info().when)).body();
+        let body = ProblemResponse::from(Error::new(*code, code.info().when)).body();
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
         examples.insert(code.info().name.to_owned(), json!({ "value": body }));
     }

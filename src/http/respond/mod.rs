@@ -13,7 +13,7 @@ use httpdate::HttpDate;
 use serde::Serialize;
 use uuid::Uuid;
 
-pub(super) use problem::{PROBLEM_JSON, Rejection};
+pub(super) use problem::{PROBLEM_JSON, ProblemResponse};
 
 use crate::api::Written;
 use crate::model::{Content, Dot, Header, Timestamp};

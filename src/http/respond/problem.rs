@@ -16,19 +16,19 @@ use crate::ops::{Error, Extra, FailedCondition};
 pub(in crate::http) const PROBLEM_JSON: &str = "application/problem+json";
 
 /// An error, and how to show it if it is a failed condition.
-pub(in crate::http) struct Rejection {
+pub(in crate::http) struct ProblemResponse {
     error: Error,
     form: ContentForm,
     is_swap: bool,
 }
 
-impl From<Error> for Rejection {
+impl From<Error> for ProblemResponse {
     fn from(error: Error) -> Self {
         Self { error, form: ContentForm::Readable, is_swap: false }
     }
 }
 
-impl Rejection {
+impl ProblemResponse {
     /// For a request with conditional headers. `weak` has the weak tags in its `If-Match`.
     pub(in crate::http) fn of_conditional(
         mut error: Error,
@@ -91,7 +91,7 @@ impl Rejection {
     }
 }
 
-impl IntoResponse for Rejection {
+impl IntoResponse for ProblemResponse {
     fn into_response(self) -> Response {
         let mut response = with_scope(ok(PROBLEM_JSON, self.body()), self.error.by);
         let error = self.error;
@@ -110,7 +110,7 @@ impl IntoResponse for Rejection {
 
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        Rejection::from(self).into_response()
+        ProblemResponse::from(self).into_response()
     }
 }
 
@@ -129,24 +129,24 @@ fn challenge(error: &Error) -> Option<HeaderValue> {
 mod tests {
     use super::*;
 
-    fn text(rejection: &Rejection) -> String {
+    fn text(rejection: &ProblemResponse) -> String {
         String::from_utf8(rejection.body()).unwrap()
     }
 
     #[test]
     fn an_internal_error_does_not_leak_its_cause() {
-        let rejection = Rejection::from(Error::internal("secret path"));
+        let rejection = ProblemResponse::from(Error::internal("secret path"));
         assert!(!text(&rejection).contains("secret"));
         let response = rejection.into_response();
         assert_eq!(response.status(), 500);
-        let extra = &Rejection::behind(&response).unwrap().extra;
+        let extra = &ProblemResponse::behind(&response).unwrap().extra;
         assert!(matches!(extra, Extra::Cause(cause) if cause == "secret path"));
     }
 
     #[test]
     fn current_is_null_for_a_missing_key() {
         let failed = || Error::precondition_failed(FailedCondition::default());
-        let swap = text(&Rejection::of_swap(failed(), ContentForm::Readable));
+        let swap = text(&ProblemResponse::of_swap(failed(), ContentForm::Readable));
         assert!(swap.ends_with(r#""swapped":false,"current":null}"#), "{swap}");
         let put = text(&failed().into());
         assert!(!put.contains("swapped") && put.ends_with(r#""current":null}"#), "{put}");

@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::response::Json;
 
 use crate::api::request::{BackupOptions, LeaveBody, ModeBody, RevokeBody};
-use crate::api::{Backup, Backups, Left, Mode, Revocation, Revocations, Sessions};
+use crate::api::{BackupBody, Backups, Left, Mode, Revocation, RevocationsBody, Sessions};
 use crate::http::extract::{NoParams, Params, RequestBody};
 use crate::ops::{Admin, Caller, Error, NodeStatus, Ops};
 
@@ -55,13 +55,16 @@ pub(in crate::http) async fn back_up(
     admin: Admin,
     _: Params<NoParams>,
     body: RequestBody,
-) -> Result<Json<Backup>, Error> {
+) -> Result<Json<BackupBody>, Error> {
     let BackupOptions { path } = body.optional_json(admin.caller()).await?;
     admin.back_up(path).await.map(Json)
 }
 
-pub(in crate::http) async fn revocations(admin: Admin, _: Params<NoParams>) -> Json<Revocations> {
-    Json(Revocations { revocations: admin.revocations() })
+pub(in crate::http) async fn revocations(
+    admin: Admin,
+    _: Params<NoParams>,
+) -> Json<RevocationsBody> {
+    Json(RevocationsBody { revocations: admin.revocations() })
 }
 
 pub(in crate::http) async fn revoke(

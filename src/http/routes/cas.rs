@@ -9,7 +9,7 @@ use axum::response::Response;
 use super::kv::WriteQuery;
 use crate::api::{Previous, Written};
 use crate::http::extract::{Params, RequestBody, SwapKey, WriteHeaders};
-use crate::http::respond::{self, Rejection};
+use crate::http::respond::{self, ProblemResponse};
 use crate::ops::Ops;
 use crate::store::Write;
 
@@ -19,7 +19,7 @@ pub(in crate::http) async fn swap(
     Params(query): Params<WriteQuery>,
     headers: WriteHeaders,
     body: RequestBody,
-) -> Result<Response, Rejection> {
+) -> Result<Response, ProblemResponse> {
     headers.check_unconditional("expected")?;
     let (swap, permit) = body.swap(&caller).await?;
     let write = Write {
@@ -29,7 +29,7 @@ pub(in crate::http) async fn swap(
         uuid: headers.uuid_or(swap.uuid)?,
     };
     let written = ops.write(&caller, write, query.options(permit)).await;
-    let written = written.map_err(|error| Rejection::of_swap(error, query.exact.form()))?;
+    let written = written.map_err(|error| ProblemResponse::of_swap(error, query.exact.form()))?;
     let previous = written.previous.map(|(uuid, timestamp)| Previous { uuid, timestamp });
     let body = Written { swapped: true, previous: Some(previous), ..Written::of(key, &written) };
     Ok(respond::written(StatusCode::OK, &body, written.dot)?)

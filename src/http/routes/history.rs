@@ -11,7 +11,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use crate::api::request::parse_uuid;
-use crate::api::{History, Revision};
+use crate::api::{History, RevisionBody};
 use crate::http::extract::{Exact, Limit, Params, ReadKey};
 use crate::http::respond::{self, JSON};
 use crate::model::Key;
@@ -46,7 +46,7 @@ pub(in crate::http) async fn history(
         let revisions = revisions
             .iter()
             .zip(unsent)
-            .map(|(it, unsent)| Revision { unsent, ..Revision::of(it, form) })
+            .map(|(it, unsent)| RevisionBody { unsent, ..RevisionBody::of(it, form) })
             .collect();
         respond::write_json(&History { key, revisions }, to)
     });

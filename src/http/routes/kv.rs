@@ -13,9 +13,9 @@ use crate::api::envelope::{self, ContentForm};
 use crate::api::{Envelope, Written};
 use crate::http::extract::{
     AskedConsistency, Exact, Params, PatchTtl, ReadHeaders, ReadKey, RequestBody, TouchTtl, Ttl,
-    Wait, WriteHeaders, WriteKey, byte_range,
+    WaitParam, WriteHeaders, WriteKey, byte_range,
 };
-use crate::http::respond::{self, JSON, Rejection};
+use crate::http::respond::{self, JSON, ProblemResponse};
 use crate::model::Key;
 use crate::ops::{
     BodyPermit, Caller, Consistency, Error, Load, Ops, Read, ReadOutcome, Reserved, WriteOptions,
@@ -32,7 +32,7 @@ pub(in crate::http) struct GetQuery {
     format: Option<String>,
     consistency: AskedConsistency,
     exact: Exact,
-    wait: Wait,
+    wait: WaitParam,
 }
 
 pub(in crate::http) async fn get(
@@ -41,7 +41,7 @@ pub(in crate::http) async fn get(
     Params(query): Params<GetQuery>,
     ReadHeaders { conditions, weak }: ReadHeaders,
     request: Request,
-) -> Result<Response, Rejection> {
+) -> Result<Response, ProblemResponse> {
     let load = match query.format.as_deref() {
         None if request.method() == Method::HEAD => Load::Header,
         None => Load::Bytes,
@@ -51,7 +51,7 @@ pub(in crate::http) async fn get(
     let form = query.exact.form();
     let read = Read { key, consistency: query.consistency.0, load, conditions, wait: query.wait.0 };
     let outcome = ops.get(&caller, &read).await;
-    let outcome = outcome.map_err(|error| Rejection::of_conditional(error, form, &weak))?;
+    let outcome = outcome.map_err(|error| ProblemResponse::of_conditional(error, form, &weak))?;
     let response = match outcome.value {
         ReadOutcome::Unchanged(header) => {
             let mut headers = respond::value_headers(&header, ops.clock().now());
@@ -110,14 +110,14 @@ fn raw_response(ops: &Ops, found: Reserved<Entry>, load: Load, request: &HeaderM
 /// If `true`, takes turns with other clients that expect a version of this key. The response may
 /// then be held for up to 250 ms, until a retry with its `current` is likely to win.
 #[derive(Default, Deserialize, JsonSchema)]
-struct Queue(bool);
+struct QueueParam(bool);
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(in crate::http) struct WriteQuery {
     pub(super) exact: Exact,
-    wait: Wait,
-    queue: Queue,
+    wait: WaitParam,
+    queue: QueueParam,
 }
 
 impl WriteQuery {
@@ -133,8 +133,8 @@ impl WriteQuery {
 pub(in crate::http) struct TtlQuery<T> {
     ttl: T,
     exact: Exact,
-    wait: Wait,
-    queue: Queue,
+    wait: WaitParam,
+    queue: QueueParam,
 }
 
 impl<T> TtlQuery<T> {
@@ -149,7 +149,7 @@ pub(in crate::http) async fn put(
     Params(query): Params<TtlQuery<Ttl>>,
     headers: WriteHeaders,
     body: RequestBody,
-) -> Result<Response, Rejection> {
+) -> Result<Response, ProblemResponse> {
     let (ttl, query) = query.split();
     let (change, permit) = body.put(&caller, ttl.0).await?;
     write(&ops, &caller, key, change, headers, query, permit).await
@@ -161,7 +161,7 @@ pub(in crate::http) async fn patch(
     Params(query): Params<TtlQuery<PatchTtl>>,
     headers: WriteHeaders,
     body: RequestBody,
-) -> Result<Response, Rejection> {
+) -> Result<Response, ProblemResponse> {
     let (ttl, query) = query.split();
     let (change, permit) = body.patch(&caller, ttl.0.unwrap_or(Lifetime::Keep)).await?;
     write(&ops, &caller, key, change, headers, query, permit).await
@@ -172,7 +172,7 @@ pub(in crate::http) async fn delete(
     WriteKey(caller, key): WriteKey,
     Params(query): Params<WriteQuery>,
     headers: WriteHeaders,
-) -> Result<Response, Rejection> {
+) -> Result<Response, ProblemResponse> {
     write(&ops, &caller, key, Change::Delete, headers, query, BodyPermit::default()).await
 }
 
@@ -181,7 +181,7 @@ pub(in crate::http) async fn touch(
     WriteKey(caller, key): WriteKey,
     Params(query): Params<TtlQuery<TouchTtl>>,
     headers: WriteHeaders,
-) -> Result<Response, Rejection> {
+) -> Result<Response, ProblemResponse> {
     let (ttl, query) = query.split();
     let missing = Error::bad("`ttl` is required, such as `?ttl=10s`, or `?ttl=none` for no expiry");
     let change = Change::Touch(ttl.0.ok_or(missing)?);
@@ -196,13 +196,13 @@ async fn write(
     WriteHeaders { conditions, weak, uuid }: WriteHeaders,
     query: WriteQuery,
     permit: BodyPermit,
-) -> Result<Response, Rejection> {
+) -> Result<Response, ProblemResponse> {
     let is_patch = matches!(change, Change::Patch(_));
     let deleted = matches!(change, Change::Delete);
     let write = Write { key: key.clone(), change, conditions, uuid };
     let written = ops.write(caller, write, query.options(permit)).await;
-    let written =
-        written.map_err(|error| Rejection::of_conditional(error, query.exact.form(), &weak))?;
+    let written = written
+        .map_err(|error| ProblemResponse::of_conditional(error, query.exact.form(), &weak))?;
     let data = envelope::patched(written.patched.as_ref());
     let omitted = is_patch && data.is_none();
     let is_new = !deleted && written.previous.is_none();

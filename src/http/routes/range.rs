@@ -18,7 +18,7 @@ use serde::Deserialize;
 use crate::api::envelope::ContentForm;
 use crate::api::{self, Child, Children, EndLine, Envelope, Erased};
 use crate::http::extract::{
-    AskedConsistency, Exact, Limit, Params, ReadPrefix, Wait, WriteHeaders, WritePrefix,
+    AskedConsistency, Exact, Limit, Params, ReadPrefix, WaitParam, WriteHeaders, WritePrefix,
     prefers_ndjson, range_conditions,
 };
 use crate::http::respond::{self, JSON, NDJSON};
@@ -33,7 +33,7 @@ pub(in crate::http) struct ListQuery {
     /// The `next` cursor from the previous page of the same prefix.
     after: Option<String>,
     consistency: AskedConsistency,
-    wait: Wait,
+    wait: WaitParam,
 }
 
 pub(in crate::http) async fn list(
@@ -86,7 +86,7 @@ pub(in crate::http) struct ScanQuery {
     /// `true` ends an NDJSON response with a line such as `{"end":true,"items":12}`. If that line
     /// is missing, the response was truncated.
     end: bool,
-    wait: Wait,
+    wait: WaitParam,
 }
 
 pub(in crate::http) async fn scan(
@@ -140,7 +140,7 @@ async fn page_response(
     let unsent: Vec<_> = page.value.items.iter().map(|(_, it)| ops.is_unsent(&it.header)).collect();
     let text = ops.memory().render(page, move |page, to| {
         let items = page.items.iter().zip(unsent);
-        let body = api::Page {
+        let body = api::ScanPage {
             prefix: prefix.as_str().to_owned(),
             items: items
                 .map(|((key, entry), unsent)| Envelope { unsent, ..Envelope::of(key, entry, form) })

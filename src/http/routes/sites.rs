@@ -6,7 +6,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Json;
 
 use crate::api::Erased;
-use crate::api::sites::{Site, Sites};
+use crate::api::sites::{SiteStatus, Sites};
 use crate::http::extract::{NoParams, Params, RequestBody, WriteHeaders, unescape};
 use crate::model::{Condition, Tags};
 use crate::ops::{Admin, Error};
@@ -19,7 +19,7 @@ pub(in crate::http) async fn get(
     admin: Admin,
     _: Params<NoParams>,
     uri: Uri,
-) -> Result<Json<Site>, Error> {
+) -> Result<Json<SiteStatus>, Error> {
     admin.site_named(&name(&uri)).await.map(Json)
 }
 
@@ -29,7 +29,7 @@ pub(in crate::http) async fn put(
     uri: Uri,
     headers: WriteHeaders,
     body: RequestBody,
-) -> Result<(StatusCode, Json<Site>), Error> {
+) -> Result<(StatusCode, Json<SiteStatus>), Error> {
     let is_new = match headers.conditions.as_slice() {
         [] => None,
         [Condition::NoneMatch(Tags::Any)] => Some(true),

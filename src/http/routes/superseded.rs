@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::api::envelope::ContentForm;
 use crate::api::request::parse_uuid;
 use crate::api::schema::ReportCursorSchema;
-use crate::api::{Erased, SupersededItem, SupersededPage};
+use crate::api::{Erased, SupersededBody, SupersededItem};
 use crate::http::extract::{Exact, Limit, Params, ReportPrefix};
 use crate::http::respond::{self, JSON};
 use crate::model::Key;
@@ -38,7 +38,7 @@ pub(in crate::http) async fn list(
     let page = LostWrites::new(&ops).list(&caller, &prefix, since, query.limit.0).await?;
     let form = query.exact.form();
     let text = ops.memory().render(page, move |page, to| {
-        let body = SupersededPage {
+        let body = SupersededBody {
             items: page.items.iter().map(|item| describe(item, form)).collect(),
             next: page.next.to_string(),
             truncated: page.truncated,

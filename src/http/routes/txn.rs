@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::api::envelope::{self, ContentForm};
 use crate::api::{Envelope, TxnOutcome, TxnResult};
-use crate::http::extract::{Exact, Params, RequestBody, Wait, WriteHeaders};
+use crate::http::extract::{Exact, Params, RequestBody, WaitParam, WriteHeaders};
 use crate::http::relay::Relay;
 use crate::http::respond::{self, JSON};
 use crate::model::{Key, Version};
@@ -20,7 +20,7 @@ use crate::store::{Operation, OperationResult};
 #[serde(default)]
 pub(in crate::http) struct TxnQuery {
     exact: Exact,
-    wait: Wait,
+    wait: WaitParam,
 }
 
 pub(in crate::http) async fn txn(

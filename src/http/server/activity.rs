@@ -56,7 +56,7 @@ impl Activity {
 /// The state of one connection. Other tasks may read it and request eviction, but only the
 /// connection's own task makes any other change.
 #[derive(Debug)]
-pub(super) struct ConnectionState {
+pub(super) struct ConnectionActivity {
     pub(super) peer: IpAddr,
     pub(super) clock: Clock,
     opened: Instant,
@@ -71,7 +71,7 @@ pub(super) struct ConnectionState {
     eviction: Notify,
 }
 
-impl ConnectionState {
+impl ConnectionActivity {
     pub(super) fn new(clock: Clock, peer: IpAddr, is_surplus: bool) -> Self {
         Self {
             peer,
@@ -244,11 +244,11 @@ fn has_pending_input(stream: &TcpStream) -> bool {
 /// A request body that records whether it was fully read.
 pub(super) struct TrackedRequest {
     body: Option<Incoming>,
-    conn: Arc<ConnectionState>,
+    conn: Arc<ConnectionActivity>,
 }
 
 impl TrackedRequest {
-    pub(super) fn new(body: Incoming, conn: Arc<ConnectionState>) -> Self {
+    pub(super) fn new(body: Incoming, conn: Arc<ConnectionActivity>) -> Self {
         conn.has_unread_body.store(true, SeqCst);
         Self { body: Some(body), conn }
     }
@@ -297,7 +297,7 @@ impl Drop for TrackedRequest {
 /// A response body that records when hyper is done with it.
 pub(super) struct TrackedResponse {
     body: AxumBody,
-    conn: Arc<ConnectionState>,
+    conn: Arc<ConnectionActivity>,
 }
 
 impl Body for TrackedResponse {

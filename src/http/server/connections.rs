@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::activity::{Activity, ConnectionState};
+use super::activity::{Activity, ConnectionActivity};
 use crate::api::code::Code;
 use crate::clock::Clock;
 use crate::config::{Config, TrustedProxies};
@@ -27,24 +27,24 @@ pub(in crate::http) const TOO_MANY_CONNECTIONS: Error = Error::fixed(
 );
 
 /// The open connections.
-pub(super) struct Connections {
+pub(super) struct OpenConnections {
     max: usize,
     per_address_max: usize,
     proxies: TrustedProxies,
     clock: Clock,
     metrics: Arc<Metrics>,
     next_id: AtomicU64,
-    open: Mutex<HashMap<u64, Arc<ConnectionState>>>,
+    open: Mutex<HashMap<u64, Arc<ConnectionActivity>>>,
 }
 
 /// Keeps a connection registered until dropped.
 pub(super) struct ConnectionSlot {
-    connections: Arc<Connections>,
+    connections: Arc<OpenConnections>,
     id: u64,
-    pub(super) conn: Arc<ConnectionState>,
+    pub(super) conn: Arc<ConnectionActivity>,
 }
 
-impl Connections {
+impl OpenConnections {
     pub(super) fn new(config: &Config, clock: Clock, metrics: Arc<Metrics>) -> Arc<Self> {
         let max = config.limits.connections_max;
         assert!(max > 0, "the connection limit must be positive");
@@ -70,7 +70,7 @@ impl Connections {
     pub(super) fn enter(self: &Arc<Self>, peer: IpAddr) -> Option<ConnectionSlot> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let network = self.proxies.limited_network(peer);
-        let is_own = |conn: &ConnectionState| Some(client_network(conn.peer)) == network;
+        let is_own = |conn: &ConnectionActivity| Some(client_network(conn.peer)) == network;
         // Check the address limit first, so a greedy client cannot evict anyone else.
         let fits = (network.is_none() || make_room(&open, self.per_address_max, is_own))
             && make_room(&open, self.max, |_| true);
@@ -79,7 +79,7 @@ impl Connections {
             self.metrics.http_bad_connections.inc();
             return None;
         }
-        let conn = Arc::new(ConnectionState::new(self.clock.clone(), peer, !fits));
+        let conn = Arc::new(ConnectionActivity::new(self.clock.clone(), peer, !fits));
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         open.insert(id, Arc::clone(&conn));
         self.metrics.http_connections.inc();
@@ -97,9 +97,9 @@ impl Connections {
 /// Returns whether `group` has room for another connection, evicting an idle one if necessary.
 /// Surplus connections do not count towards `max`, so closing one frees nothing.
 fn make_room(
-    open: &HashMap<u64, Arc<ConnectionState>>,
+    open: &HashMap<u64, Arc<ConnectionActivity>>,
     max: usize,
-    group: impl Fn(&ConnectionState) -> bool,
+    group: impl Fn(&ConnectionActivity) -> bool,
 ) -> bool {
     let served = || open.values().filter(|conn| !conn.is_surplus() && group(conn));
     let leaving = served().filter(|conn| conn.activity() == Activity::Leaving);
@@ -140,14 +140,14 @@ mod tests {
 
     const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn connections(max: usize) -> Arc<Connections> {
+    fn connections(max: usize) -> Arc<OpenConnections> {
         let mut config = Config::defaults().unwrap();
         config.limits.connections_max = max;
         config.limits.connections_per_address_max = 2;
-        Connections::new(&config, Clock::system(), Metrics::new())
+        OpenConnections::new(&config, Clock::system(), Metrics::new())
     }
 
-    fn enter(connections: &Arc<Connections>) -> ConnectionSlot {
+    fn enter(connections: &Arc<OpenConnections>) -> ConnectionSlot {
         connections.enter(HERE).expect("loopback has no limit of its own")
     }
 

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tower::{Service, ServiceExt as _};
 
-use super::activity::{Activity, ConnectionState, TrackedRequest, TrackedResponse};
+use super::activity::{Activity, ConnectionActivity, TrackedRequest, TrackedResponse};
 use crate::ops::{ClientConnection, Tunnel};
 use crate::store::lock;
 
@@ -23,7 +23,7 @@ pub(super) const CLOSE: HeaderValue = HeaderValue::from_static("close");
 
 /// A request extension that describes the connection.
 #[derive(Clone)]
-pub(in crate::http) struct Client {
+pub(in crate::http) struct ConnectionInfo {
     pub(in crate::http) address: IpAddr,
     /// Whether the connection was accepted over the limit. See [`super::connections`].
     pub(in crate::http) is_surplus: bool,
@@ -32,7 +32,7 @@ pub(in crate::http) struct Client {
     stream: Arc<TcpStream>,
 }
 
-impl Client {
+impl ConnectionInfo {
     pub(in crate::http) fn connection(&self) -> Arc<dyn ClientConnection> {
         self.stream.clone()
     }
@@ -42,7 +42,7 @@ impl Client {
 pub(super) struct Exchanges<S> {
     pub(super) service: S,
     pub(super) stream: Arc<TcpStream>,
-    pub(super) conn: Arc<ConnectionState>,
+    pub(super) conn: Arc<ConnectionActivity>,
     /// The `Keep-Alive` header that advertises the idle timeout.
     pub(super) keep_alive: HeaderValue,
     pub(super) stop: CancellationToken,
@@ -72,7 +72,7 @@ impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Excha
             }
             Body::new(TrackedRequest::new(body, Arc::clone(conn)))
         });
-        request.extensions_mut().insert(Client {
+        request.extensions_mut().insert(ConnectionInfo {
             address: conn.peer,
             is_surplus: conn.is_surplus(),
             is_pipelined,

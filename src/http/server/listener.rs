@@ -24,8 +24,8 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
-use super::activity::{Activity, ConnectionState};
-use super::connections::{ConnectionSlot, Connections, TOO_MANY_CONNECTIONS};
+use super::activity::{Activity, ConnectionActivity};
+use super::connections::{ConnectionSlot, OpenConnections, TOO_MANY_CONNECTIONS};
 use super::exchange::{CLOSE, Exchanges};
 use super::https::{self, Https};
 use super::socket::{
@@ -35,7 +35,7 @@ use super::socket::{
 use crate::api::code::Code;
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::http::respond::{Rejection, add_common_headers, uuid_header};
+use crate::http::respond::{ProblemResponse, add_common_headers, uuid_header};
 use crate::model::NodeId;
 use crate::ops::{Error, Ops};
 use crate::store::lock;
@@ -88,7 +88,8 @@ impl Server {
         S: Clone + Send + Sync + 'static,
     {
         let server = Arc::new(self);
-        let open = Connections::new(&server.config, server.clock.clone(), server.metrics.clone());
+        let open =
+            OpenConnections::new(&server.config, server.clock.clone(), server.metrics.clone());
         let mut tasks = JoinSet::new();
         let mut warned_at = None;
         let start = |tasks: &mut JoinSet<()>, (stream, peer): (TcpStream, SocketAddr)| {
@@ -131,7 +132,7 @@ impl Server {
     async fn accept(
         &self,
         listener: &TcpListener,
-        open: &Connections,
+        open: &OpenConnections,
         warned_at: &mut Option<Instant>,
     ) -> (TcpStream, SocketAddr) {
         loop {
@@ -253,7 +254,7 @@ impl Server {
         &self,
         mut transport: Transport,
         stream: &TcpStream,
-        conn: &ConnectionState,
+        conn: &ConnectionActivity,
         error: Option<Error>,
     ) {
         let has_failed = error.is_some();
@@ -284,7 +285,7 @@ impl Server {
 
     /// Serializes the response to a request that hyper has not parsed.
     fn raw_response(&self, error: Error) -> Vec<u8> {
-        let rejection = Rejection::from(error);
+        let rejection = ProblemResponse::from(error);
         let body = rejection.body();
         let (mut head, _) = rejection.into_response().into_parts();
         head.headers.insert(CONTENT_LENGTH, body.len().into());
@@ -299,7 +300,7 @@ impl Server {
     }
 
     /// Returns the idle timeout and the timeout for a request head.
-    fn silence_max(&self, conn: &ConnectionState) -> (Duration, Duration) {
+    fn silence_max(&self, conn: &ConnectionActivity) -> (Duration, Duration) {
         let idle = self.config.limits.idle_timeout + IDLE_GRACE;
         let head = self.config.limits.request_timeout;
         if conn.is_surplus() { (SURPLUS_SILENCE, head.min(SURPLUS_SILENCE)) } else { (idle, head) }

@@ -16,7 +16,7 @@ mod socket;
 
 pub(crate) use connections::SURPLUS_MAX;
 pub(super) use connections::TOO_MANY_CONNECTIONS;
-pub(super) use exchange::Client;
+pub(super) use exchange::ConnectionInfo;
 pub use https::{Https, check_https_files};
 pub(super) use listener::Server;
 pub(super) use socket::BYTE_TIME;

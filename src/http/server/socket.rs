@@ -19,7 +19,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use super::activity::{Activity, ConnectionState};
+use super::activity::{Activity, ConnectionActivity};
 use crate::ops::ClientConnection;
 
 /// The average time a client may take to send or read one byte (1,000 bytes per second).
@@ -66,7 +66,7 @@ pub(super) fn prepare(stream: &TcpStream, silence_max: Duration) {
 /// A TCP stream that gives up on clients that do not read.
 pub(super) struct Wire {
     stream: Arc<TcpStream>,
-    conn: Arc<ConnectionState>,
+    conn: Arc<ConnectionActivity>,
     /// Credit is how long writes may stay blocked. The client earns it back by reading.
     credit_max: Duration,
     credit: Duration,
@@ -79,7 +79,7 @@ impl Wire {
     /// Longer pauses are caught by the socket timeout from [`prepare`].
     pub(super) fn new(
         stream: Arc<TcpStream>,
-        conn: Arc<ConnectionState>,
+        conn: Arc<ConnectionActivity>,
         silence_max: Duration,
     ) -> Self {
         let credit_max = silence_max + BYTE_TIME * STEP_BYTES_MAX;
@@ -193,11 +193,11 @@ pub(super) type Transport = Either<Wire, Box<TlsStream<Wire>>>;
 /// A connection as hyper sees it.
 pub(super) struct Socket {
     pub(super) transport: Transport,
-    conn: Arc<ConnectionState>,
+    conn: Arc<ConnectionActivity>,
 }
 
 impl Socket {
-    pub(super) fn new(transport: Transport, conn: Arc<ConnectionState>) -> Self {
+    pub(super) fn new(transport: Transport, conn: Arc<ConnectionActivity>) -> Self {
         Self { transport, conn }
     }
 
@@ -264,7 +264,7 @@ impl AsyncWrite for Socket {
 
 /// Completes when the connection has been idle for `idle_max` or has spent `head_max` on a request
 /// head. The same task must poll the connection first.
-pub(super) async fn silence(conn: &ConnectionState, idle_max: Duration, head_max: Duration) {
+pub(super) async fn silence(conn: &ConnectionActivity, idle_max: Duration, head_max: Duration) {
     let deadline = || match conn.activity() {
         Activity::Idle | Activity::Leaving => Some(conn.since() + idle_max),
         Activity::Head => Some(conn.since() + head_max),

@@ -17,14 +17,14 @@ use crate::api::Problem;
 use crate::api::code::Code;
 use crate::api::schema::{SchemaOf, schema_of};
 use crate::http::openapi::{
-    COMMON_ERRORS, Endpoint, ROUTES, Route, for_requests, query_parameters,
+    ApiEndpoint, COMMON_ERRORS, ROUTES, Route, for_requests, query_parameters,
 };
 use crate::http::respond::JSON;
 use crate::ops::Ops;
 use crate::store::memory::Memory;
 use crate::store::rocks::Rocks;
 
-fn operations() -> impl Iterator<Item = &'static Endpoint> {
+fn operations() -> impl Iterator<Item = &'static ApiEndpoint> {
     ROUTES.iter().flat_map(|route| route.endpoints.iter().map(|(_, op)| *op))
 }
 
@@ -71,7 +71,7 @@ fn has_schema(media_type: &&str) -> bool {
 #[test]
 fn every_error_code_belongs_to_an_operation_or_to_the_router() {
     let router = [Code::NoSuchRoute, Code::MethodNotAllowed];
-    let declared: Vec<_> = operations().flat_map(Endpoint::all_errors).chain(router).collect();
+    let declared: Vec<_> = operations().flat_map(ApiEndpoint::all_errors).chain(router).collect();
     for code in Code::ALL {
         assert!(declared.contains(code), "no operation declares {code:?}");
     }
@@ -101,7 +101,7 @@ async fn with_backup(home: &TempDir) -> Arc<Ops> {
     ops
 }
 
-fn request(operation: &Endpoint) -> Request<Body> {
+fn request(operation: &ApiEndpoint) -> Request<Body> {
     let mut routes = ROUTES.iter().flat_map(|r| r.endpoints.iter().map(|op| (r.base(), op)));
     let (base, (method, _)) = routes.find(|(_, (_, op))| op.id == operation.id).unwrap();
     let body = operation.body.as_ref().map_or("", |body| body.example);

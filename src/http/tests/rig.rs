@@ -15,7 +15,7 @@ use tower::ServiceExt as _;
 
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::http::openapi::{Endpoint, ROUTES};
+use crate::http::openapi::{ApiEndpoint, ROUTES};
 use crate::http::router;
 use crate::model::{Member, Timestamp};
 use crate::ops::{Caller, Handles, LeaveRequest, Ops};
@@ -136,7 +136,7 @@ pub(crate) async fn send(ops: &Arc<Ops>, request: Request<Body>) -> Response {
     Response::from_parts(parts, Body::from(body))
 }
 
-fn endpoint_of(request: &Request<Body>) -> Option<&'static Endpoint> {
+fn endpoint_of(request: &Request<Body>) -> Option<&'static ApiEndpoint> {
     let path = request.uri().path();
     let is_under = |base: &str| path.strip_prefix(base).is_some_and(|rest| rest.starts_with('/'));
     let route = ROUTES.iter().find(|route| {

@@ -126,11 +126,11 @@ struct Meter {
     per_second: u64,
     clock: Clock,
     began: Instant,
-    slots: Box<[Slot]>,
+    slots: Box<[RateSlot]>,
 }
 
 #[derive(Default)]
-struct Slot {
+struct RateSlot {
     client: AtomicU64,
     /// When the allowance will be full again, in nanoseconds since the meter was created.
     refilled_at: AtomicU64,
@@ -139,7 +139,7 @@ struct Slot {
 impl Meter {
     fn new(per_second: usize, clock: &Clock) -> Self {
         assert!(per_second > 0, "the rate must be positive");
-        let slots = std::iter::repeat_with(Slot::default).take(SLOTS).collect();
+        let slots = std::iter::repeat_with(RateSlot::default).take(SLOTS).collect();
         Self { per_second: per_second as u64, clock: clock.clone(), began: clock.instant(), slots }
     }
 
@@ -185,11 +185,11 @@ impl Meter {
     }
 
     /// Finds the client's slot or claims a free one.
-    fn slot(&self, client: u64, now: u64) -> Option<&Slot> {
+    fn slot(&self, client: u64, now: u64) -> Option<&RateSlot> {
         let bucket = usize::try_from(client % (SLOTS / SLOTS_PER_BUCKET) as u64).ok()?;
         let bucket = self.slots.chunks_exact(SLOTS_PER_BUCKET).nth(bucket)?;
-        let is_owned = |slot: &&Slot| slot.client.load(SeqCst) == client;
-        let claim = |slot: &&Slot| {
+        let is_owned = |slot: &&RateSlot| slot.client.load(SeqCst) == client;
+        let claim = |slot: &&RateSlot| {
             let other = slot.client.load(SeqCst);
             let is_free = slot.refilled_at.load(SeqCst) <= now;
             let swap = || slot.client.compare_exchange(other, client, SeqCst, SeqCst).is_ok();

@@ -11,7 +11,7 @@ use super::{AccessControl, Caller, Claims};
 use crate::api::code::Code;
 use crate::model::{Key, Prefix, SiteRecord, SiteScope, TextPrefix};
 use crate::ops::error::Error;
-use crate::ops::forwarded::Visit;
+use crate::ops::forwarded::ForwardedRequest;
 
 /// A session is rewritten with each renewal, and its owner's name is part of it.
 const NAME_BYTES_MAX: usize = 1024;
@@ -24,7 +24,7 @@ pub(in crate::ops) enum Bounds {
         syncing: Option<Error>,
     },
     /// This node is the hub, and lets the site reach only strong keys.
-    Forwarded(Visit),
+    Forwarded(ForwardedRequest),
 }
 
 /// What a site says about its client. The hub cannot verify this, but it only narrows the scope.
@@ -56,7 +56,7 @@ impl Bounds {
 }
 
 impl Caller {
-    pub(in crate::ops) fn visit(&self) -> Option<&Visit> {
+    pub(in crate::ops) fn visit(&self) -> Option<&ForwardedRequest> {
         match self.bounds.as_deref()? {
             Bounds::Forwarded(visit) => Some(visit),
             Bounds::Own { .. } => None,
@@ -135,7 +135,11 @@ impl Caller {
 
 impl AccessControl {
     /// Creates the caller of a forwarded request, and counts it against its site's rate limits.
-    pub(in crate::ops) fn admit_site(&self, visit: Visit, rights: Rights) -> Result<Caller, Error> {
+    pub(in crate::ops) fn admit_site(
+        &self,
+        visit: ForwardedRequest,
+        rights: Rights,
+    ) -> Result<Caller, Error> {
         if rights.claims.as_ref().is_some_and(|it| it.sub.len() + it.jti.len() > NAME_BYTES_MAX) {
             return Err(Error::bad("the token's `sub` is too long for a site; use a shorter one"));
         }

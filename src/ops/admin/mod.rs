@@ -17,7 +17,7 @@ use super::detached::run_to_completion;
 use super::error::Error;
 use super::handles::LeaveRequest;
 use crate::api::code::Code;
-use crate::api::{Backup, Left, Revocation};
+use crate::api::{BackupBody, Left, Revocation};
 use crate::model::member::SyncReport;
 use crate::model::{NodeId, Timestamp};
 use crate::proto::system::TokenId;
@@ -102,7 +102,7 @@ impl Admin {
     }
 
     /// Lists the most recent backups, newest first.
-    pub(crate) async fn backups(&self) -> Result<Vec<Backup>, Error> {
+    pub(crate) async fn backups(&self) -> Result<Vec<BackupBody>, Error> {
         let dir = self.backup_dir()?.to_owned();
         let found = self.ops.store().blocking(move |_| backup::list(&dir)).await;
         let recent = found.into_iter().take(BACKUPS_LISTED_MAX);
@@ -110,7 +110,7 @@ impl Admin {
     }
 
     /// Makes and verifies a backup at `path` under `backup.dir`.
-    pub(crate) async fn back_up(&self, path: Option<String>) -> Result<Backup, Error> {
+    pub(crate) async fn back_up(&self, path: Option<String>) -> Result<BackupBody, Error> {
         let dir = self.backup_dir()?;
         let path = path.unwrap_or_else(|| backup::name_at(self.ops.clock()));
         if !is_backup_path(&path) {
@@ -136,7 +136,7 @@ impl Admin {
         let took = self.ops.clock().instant() - began;
         tracing::info!(path, keys = made.keys, bytes = made.bytes(), ?took, "made a backup");
         let duration_ms = u64::try_from(took.as_millis()).ok();
-        Ok(Backup { duration_ms, ..describe_backup(path, &made) })
+        Ok(BackupBody { duration_ms, ..describe_backup(path, &made) })
     }
 
     fn backup_dir(&self) -> Result<&Path, Error> {
@@ -196,8 +196,8 @@ fn is_backup_path(path: &str) -> bool {
         && !path.contains('\0')
 }
 
-fn describe_backup(path: String, backup: &backup::Backup) -> Backup {
-    Backup {
+fn describe_backup(path: String, backup: &backup::Backup) -> BackupBody {
+    BackupBody {
         path,
         at: backup.made_at.rfc3339(),
         keys: backup.keys,

@@ -2,7 +2,7 @@
 
 use super::Admin;
 use crate::api::code::Code;
-use crate::api::sites::{Site, SiteBody};
+use crate::api::sites::{SiteBody, SiteStatus};
 use crate::model::site::SiteKey;
 use crate::model::{Member, Timestamp};
 use crate::ops::{Error, WriteOptions};
@@ -10,13 +10,13 @@ use crate::proto::site::Join;
 use crate::site::{Hub, SiteChange, SiteError, SiteState, SiteView};
 
 impl Admin {
-    pub(crate) async fn sites(&self) -> Result<Vec<Site>, Error> {
+    pub(crate) async fn sites(&self) -> Result<Vec<SiteStatus>, Error> {
         let hub = self.serving_hub()?;
         let views = hub.sites().await.map_err(|error| explain(error, ""))?;
         Ok(views.into_iter().map(|view| describe(hub, view)).collect())
     }
 
-    pub(crate) async fn site_named(&self, name: &str) -> Result<Site, Error> {
+    pub(crate) async fn site_named(&self, name: &str) -> Result<SiteStatus, Error> {
         check_name(name)?;
         let hub = self.serving_hub()?;
         Ok(describe(hub, hub.site(name).await.map_err(|error| explain(error, name))?))
@@ -28,7 +28,7 @@ impl Admin {
         name: &str,
         is_new: Option<bool>,
         body: SiteBody,
-    ) -> Result<(bool, Site), Error> {
+    ) -> Result<(bool, SiteStatus), Error> {
         check_name(name)?;
         let SiteBody { public_key, read, write, hubs, quota_bytes } = body;
         let key = public_key.as_deref().map(str::parse::<SiteKey>).transpose();
@@ -51,7 +51,7 @@ impl Admin {
             hubs: hub.hubs_for(&view.record),
             authorities: hub.authorities(),
         };
-        Ok((is_created, Site { join_prefix: Some(join.prefix()), ..describe(hub, view) }))
+        Ok((is_created, SiteStatus { join_prefix: Some(join.prefix()), ..describe(hub, view) }))
     }
 
     /// Locks a site out for good. What it has written stays.
@@ -106,14 +106,14 @@ fn explain(error: SiteError, name: &str) -> Error {
     }
 }
 
-fn describe(hub: &Hub, view: SiteView) -> Site {
+fn describe(hub: &Hub, view: SiteView) -> SiteStatus {
     let record = view.record;
     let state = match view.state {
         SiteState::Connected => "connected",
         SiteState::Away => "away",
         SiteState::Never => "never",
     };
-    Site {
+    SiteStatus {
         name: record.name.clone(),
         id: record.id.uuid(),
         public_key: record.key.to_string(),

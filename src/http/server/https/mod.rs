@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
-use super::activity::ConnectionState;
+use super::activity::ConnectionActivity;
 use super::socket::{STOP_GRACE, Transport, Wire};
 use crate::certificate::files::{CertifiedFiles, provider, unusable};
 use crate::certificate::renewal::{DoorFiles, Loaded, Renewal};
@@ -81,7 +81,7 @@ impl Https {
         &self,
         stream: &TcpStream,
         wire: Wire,
-        conn: &ConnectionState,
+        conn: &ConnectionActivity,
         limit: Duration,
         stop: &CancellationToken,
     ) -> Option<Transport> {
@@ -101,7 +101,7 @@ impl Https {
         &self,
         stream: &TcpStream,
         wire: Wire,
-        conn: &ConnectionState,
+        conn: &ConnectionActivity,
     ) -> Option<Transport> {
         let mut first = [0];
         if !matches!(stream.peek(&mut first).await, Ok(1..)) {
