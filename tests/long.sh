@@ -51,10 +51,9 @@
 #               Compares Consul's API with a live Consul, runs the recipes in deploy/CONSUL.md with
 #               the real programs, and cuts off KVS_TEST_SCALE (3) holders of `consul lock`. Requires
 #               micromamba, and access to conda-forge and PyPI.
-#   model       Checks the replication rules on KVS_RULES_RUNS (50000) random schedules and on every
-#               two-node schedule of up to KVS_RULES_DEPTH (6) actions. Then plays the model of the
-#               strong keys on KVS_QUORUM_RUNS (50000) fresh schedules, and those of contexts and sites
-#               on KVS_CONTEXT_RUNS (500000) and KVS_SITE_RUNS (300000) in each of their settings.
+#   model       Checks the replication rules on real stores, on random schedules and on every
+#               two-node schedule of up to KVS_RULES_DEPTH (6) actions. Then plays the models of
+#               contexts, strong keys and sites. Each gets KVS_SIM_SEEDS (50000 to 500000) schedules.
 #   mutants [OPTION | NAME ...]
 #               Checks that the tests catch each planted bug. See tests/mutants/run.py --help.
 #   fuzz [TARGET ...]
@@ -104,7 +103,7 @@ simulate() {
 }
 
 run_machine() {
-    KVS_MACHINE_FIRST=${KVS_MACHINE_FIRST:-$(fresh_seed)} \
+    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} \
         KVS_SIM_MINUTES=${KVS_SIM_MINUTES:-30} cargo test --locked --lib -- \
         --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
     # Fail if no test ran, for example after a rename.
@@ -307,15 +306,15 @@ run_hosts() {
 }
 
 run_model() {
-    KVS_RULES_RUNS=${KVS_RULES_RUNS:-50000} KVS_RULES_DEPTH=${KVS_RULES_DEPTH:-6} \
+    KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-50000} KVS_RULES_DEPTH=${KVS_RULES_DEPTH:-6} \
         cargo test --locked --lib -- --nocapture store::tests::rules | tee "$work/model"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. [1-9]' "$work/model" || return 1
-    KVS_CONTEXT_FIRST=${KVS_CONTEXT_FIRST:-$(fresh_seed)} KVS_CONTEXT_RUNS=${KVS_CONTEXT_RUNS:-500000} \
+    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-500000} \
         cargo test --locked --test context_model -- --nocapture || return 1
-    KVS_QUORUM_FIRST=${KVS_QUORUM_FIRST:-$(fresh_seed)} KVS_QUORUM_RUNS=${KVS_QUORUM_RUNS:-50000} \
+    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-50000} \
         cargo test --locked --test quorum_model -- --nocapture || return 1
-    KVS_SITE_FIRST=${KVS_SITE_FIRST:-$(fresh_seed)} KVS_SITE_RUNS=${KVS_SITE_RUNS:-300000} \
+    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-300000} \
         cargo test --locked --test site_model -- --nocapture
 }
 

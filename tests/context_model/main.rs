@@ -8,8 +8,8 @@
 //! Pushes are lost, late and repeated. Nodes restart, and drop tombstones at any time. Outnumbered
 //! clocks, corrected lifetimes, resumed snapshots and limits are left to the store's tests.
 //!
-//! - `KVS_CONTEXT_RUNS` (5000): the number of schedules in each [`Setting`] that must pass
-//! - `KVS_CONTEXT_FIRST` (0): the seed of the first
+//! - `KVS_SIM_SEEDS` (5000): the number of schedules in each [`Setting`] that must pass
+//! - `KVS_SIM_FIRST` (0): the seed of the first
 
 mod clocks;
 mod judge;
@@ -93,8 +93,8 @@ fn find_fault(
 
 #[test]
 fn the_rules_keep_the_promises() {
-    let first = number("KVS_CONTEXT_FIRST").unwrap_or_default();
-    let runs = number("KVS_CONTEXT_RUNS").unwrap_or(5000);
+    let first = number("KVS_SIM_FIRST").unwrap_or_default();
+    let runs = number("KVS_SIM_SEEDS").unwrap_or(5000);
     for setting in [Setting::Plain, Setting::OneClock, Setting::ManyClocks, Setting::Disks] {
         assert_eq!(find_fault(setting, None, first..first + runs), None);
         println!("{setting:?}: {runs} schedules from {first}");

@@ -8,8 +8,8 @@
 //! Sessions, foundings and reading a clock are atomic. Groups, lists, limits on size, retries
 //! across a recovery and two quorums that meet are left to the other tests.
 //!
-//! - `KVS_QUORUM_RUNS` (2000): the number of schedules that must pass with all rules
-//! - `KVS_QUORUM_FIRST` (0): the seed of the first
+//! - `KVS_SIM_SEEDS` (2000): the number of schedules that must pass with all rules
+//! - `KVS_SIM_FIRST` (0): the seed of the first
 
 mod attempt;
 mod copies;
@@ -152,8 +152,8 @@ fn find_fault(dropped: Option<Rule>, seeds: impl Iterator<Item = u64>) -> Option
 
 #[test]
 fn the_rules_keep_the_promises() {
-    let first = number("KVS_QUORUM_FIRST").unwrap_or_default();
-    let runs = number("KVS_QUORUM_RUNS").unwrap_or(2000);
+    let first = number("KVS_SIM_FIRST").unwrap_or_default();
+    let runs = number("KVS_SIM_SEEDS").unwrap_or(2000);
     assert_eq!(find_fault(None, first..first + runs), None);
     println!("{runs} schedules from {first}");
 }

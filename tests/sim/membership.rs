@@ -1,8 +1,8 @@
 //! Stress tests for membership: large clusters, heavy packet loss and known SWIM pitfalls.
 //!
 //! - `KVS_SIM_MEMBERS`: overrides the default cluster sizes (`tests/long.sh members` uses 200)
-//! - `KVS_SIM_MEMBERS_FIRST` (0): first seed
-//! - `KVS_SIM_MEMBERS_SEEDS` (1): seeds per test
+//! - `KVS_SIM_FIRST` (0): first seed
+//! - `KVS_SIM_SEEDS` (1): seeds per test
 
 mod net;
 
@@ -18,8 +18,8 @@ fn nodes(usual: u16) -> u16 {
 }
 
 fn seeds() -> impl Iterator<Item = u64> {
-    let first = number("KVS_SIM_MEMBERS_FIRST").unwrap_or(0);
-    let count = number("KVS_SIM_MEMBERS_SEEDS").unwrap_or(1);
+    let first = number("KVS_SIM_FIRST").unwrap_or(0);
+    let count = number("KVS_SIM_SEEDS").unwrap_or(1);
     assert!(count > 0, "without a seed the test proves nothing");
     first..first + count
 }

@@ -8,8 +8,8 @@
 //! Sessions between members are atomic. Lifetimes, wrong clocks, large values and limits are left
 //! to the simulator.
 //!
-//! - `KVS_SITE_RUNS` (5000): the number of schedules in each [`Setting`] that must pass
-//! - `KVS_SITE_FIRST` (0): the seed of the first
+//! - `KVS_SIM_SEEDS` (5000): the number of schedules in each [`Setting`] that must pass
+//! - `KVS_SIM_FIRST` (0): the seed of the first
 
 mod judge;
 mod schedule;
@@ -84,8 +84,8 @@ fn find_fault(
 #[test]
 fn the_rules_keep_the_promises() {
     use Setting::{Apart, Behind, Restore, Scopes, SetBack, Thief};
-    let first = number("KVS_SITE_FIRST").unwrap_or_default();
-    let runs = number("KVS_SITE_RUNS").unwrap_or(5000);
+    let first = number("KVS_SIM_FIRST").unwrap_or_default();
+    let runs = number("KVS_SIM_SEEDS").unwrap_or(5000);
     for setting in [Scopes, Thief, Restore, Behind, Apart, SetBack] {
         assert_eq!(find_fault(setting, None, first..first + runs), None);
         println!("{setting:?}: {runs} schedules from {first}");

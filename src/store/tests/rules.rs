@@ -4,7 +4,7 @@
 //! and no overwritten value may have come back. The highest write that was never overwritten must
 //! survive, and every other lost write must have been reported by its origin.
 //!
-//! `KVS_RULES_RUNS` sets the number of random schedules. Two-node schedules are tested exhaustively
+//! `KVS_SIM_SEEDS` sets the number of random schedules. Two-node schedules are tested exhaustively
 //! up to the length `KVS_RULES_DEPTH`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -498,7 +498,7 @@ fn draw(rng: &mut StdRng, world: &World) -> Event {
 
 #[tokio::test]
 async fn random_schedules_lose_nothing_and_bring_nothing_back() {
-    for seed in 0..number("KVS_RULES_RUNS", 1500) {
+    for seed in 0..number("KVS_SIM_SEEDS", 1500) {
         let mut rng = StdRng::seed_from_u64(seed);
         let (mut world, mut story) = (World::new(rng.random_range(2..=4), seed), Vec::new());
         for _ in 0..rng.random_range(20..160) {

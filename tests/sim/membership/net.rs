@@ -355,7 +355,7 @@ impl Drop for Net {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let (seed, now) = (self.seed, self.now);
-            eprintln!("seed {seed}, after {now:?}: set KVS_SIM_MEMBERS_FIRST={seed}");
+            eprintln!("seed {seed}, after {now:?}: set KVS_SIM_FIRST={seed}");
         }
     }
 }

@@ -2,7 +2,7 @@
 //! histories and must agree after every step.
 //!
 //! Each history is generated from a seed. `KVS_SIM_MINUTES` sets the least run time, and
-//! `KVS_MACHINE_FIRST` the first seed (default 0). A failure prints the seed and a minimized
+//! `KVS_SIM_FIRST` the first seed (default 0). A failure prints the seed and a minimized
 //! history. Replay it with `KVS_MACHINE_SEED=N cargo test --lib one_history`. For a longer run, use
 //! `tests/long.sh machine`.
 
@@ -797,7 +797,7 @@ fn number(name: &str) -> Option<u64> {
 fn both_engines_and_plain_maps_agree_on_long_histories() {
     let clock = Clock::system();
     let began = clock.instant();
-    let first = number("KVS_MACHINE_FIRST").unwrap_or_default();
+    let first = number("KVS_SIM_FIRST").unwrap_or_default();
     let time = Duration::from_secs(60 * number("KVS_SIM_MINUTES").unwrap_or_default());
     let (mut seed, mut total) = (first, Tally::new());
     let lacks = |total: &Tally, played| total.len() < KINDS && played < HISTORIES_MAX;
