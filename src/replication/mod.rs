@@ -54,7 +54,6 @@ use crate::quorum::Quorum;
 use crate::store::{Store, lock};
 use crate::telemetry::Metrics;
 use bootstrap::{Bootstrap, Candidate};
-use connection::PeerConnection;
 use dial::Dials;
 pub use leave::{LeaveError, leave};
 use names::{NameConflicts, check_name};

@@ -1,6 +1,7 @@
 //! Tests which connections count, and when sessions take turns.
 
 use super::*;
+use crate::replication::connection::PeerConnection;
 use crate::replication::connections::PeerConnections;
 use crate::replication::pacer::Pulse;
 
