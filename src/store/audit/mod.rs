@@ -15,10 +15,9 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::families::Group;
 use super::pinned::Pinned;
 use super::{Maintenance, Store, lock};
-use crate::model::{Key, Timestamp, Version};
+use crate::model::{Key, Timestamp};
 use files::AuditFiles;
 pub use refusals::RejectedAccess;
 use refusals::RejectionWindow;
@@ -57,13 +56,13 @@ pub struct Author {
 /// The line for one write.
 #[derive(Serialize)]
 pub(in crate::store) struct AuditedWrite {
-    at: String,
-    kind: &'static str,
+    pub at: String,
+    pub kind: &'static str,
     #[serde(flatten)]
-    author: Arc<Author>,
-    key: Key,
-    uuid: Uuid,
-    timestamp: Timestamp,
+    pub author: Arc<Author>,
+    pub key: Key,
+    pub uuid: Uuid,
+    pub timestamp: Timestamp,
 }
 
 /// Audit state shared by all handles of a store.
@@ -83,24 +82,6 @@ impl AuditLog {
 
     pub fn append(&self, writes: &[AuditedWrite]) {
         lock(&self.writes).append(writes);
-    }
-}
-
-impl Group<'_> {
-    /// Adds a line for an accepted write, if auditing is enabled.
-    pub fn audit(&mut self, kind: &'static str, key: &Key, version: Version) {
-        // The node's own bookkeeping would drown out the clients.
-        if self.shared.audit.is_none() || (key.is_internal() && self.author.is_none()) {
-            return;
-        }
-        self.audited.push(AuditedWrite {
-            at: self.now.rfc3339(),
-            kind,
-            author: self.author.clone().unwrap_or_default(),
-            key: key.clone(),
-            uuid: version.uuid,
-            timestamp: version.timestamp,
-        });
     }
 }
 

@@ -46,7 +46,7 @@ use super::audit::{AuditedWrite, Author};
 use super::engine::{Engine, Family};
 use super::read::digest::Summand;
 use super::{Causal, Shared, StorageError, lock};
-use crate::model::{Key, Timestamp};
+use crate::model::{Key, Timestamp, Version};
 use crate::proto::context::Context;
 use crate::proto::digest::Delta;
 use crate::proto::quorum::{Register, Vote};
@@ -80,7 +80,7 @@ pub struct Group<'a> {
     pub context: Arc<Context>,
     /// The client behind the current job, for the audit log.
     pub author: Option<Arc<Author>>,
-    pub(super) audited: Vec<AuditedWrite>,
+    audited: Vec<AuditedWrite>,
 }
 
 /// A group's changes to in-memory state. The writer publishes them after the commit.
@@ -195,6 +195,22 @@ impl<'a> Group<'a> {
             author: None,
             audited: Vec::new(),
         }
+    }
+
+    /// Adds a line for an accepted write, if auditing is enabled.
+    pub fn audit(&mut self, kind: &'static str, key: &Key, version: Version) {
+        // The node's own bookkeeping would drown out the clients.
+        if self.shared.audit.is_none() || (key.is_internal() && self.author.is_none()) {
+            return;
+        }
+        self.audited.push(AuditedWrite {
+            at: self.now.rfc3339(),
+            kind,
+            author: self.author.clone().unwrap_or_default(),
+            key: key.clone(),
+            uuid: version.uuid,
+            timestamp: version.timestamp,
+        });
     }
 
     pub fn has_changes(&self) -> bool {
