@@ -299,6 +299,7 @@ impl Node {
             cluster: Some(common.secret.cluster_id()),
             history_depth: common.config.revision_history_depth,
             idempotency_bytes_max: common.config.limits.idempotency_bytes_max,
+            audit: None,
             compared_bytes_max: common.config.limits.body_bytes_max,
         };
         let clock = Clock::from_source(self.clock.clone());
