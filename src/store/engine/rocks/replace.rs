@@ -2,10 +2,10 @@
 //!
 //! | directory | contents |
 //! |---|---|
-//! | `db-4.partial` | the new database, until it is complete |
-//! | `db-4.new` | the complete one, until the old one is out of the way |
-//! | `db-4.old` | the old one, until it is deleted or kept |
-//! | `db-4.damaged` | the last old one that may have had more than its replacement |
+//! | `db-5.partial` | the new database, until it is complete |
+//! | `db-5.new` | the complete one, until the old one is out of the way |
+//! | `db-5.old` | the old one, until it is deleted or kept |
+//! | `db-5.damaged` | the last old one that may have had more than its replacement |
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
