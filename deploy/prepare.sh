@@ -259,7 +259,7 @@ prepare_venv() {
 # schemathesis tests the API against its OpenAPI document.
 prepare_schemathesis() { prepare_venv schemathesis schemathesis==4.32.5; }
 
-# pytest runs the tests of the page and of Consul's API. Playwright drives the system's Chromium, and
+# pytest tests the page and the programs for Consul. Playwright drives the system's Chromium, and
 # axe-core checks the page's accessibility.
 prepare_pytest() {
     local dir="$kvs_tools/pytest"

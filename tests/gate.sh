@@ -169,16 +169,12 @@ phase "samples" "a sample in deploy/ does not work; run: tests/outside/samples.s
 phase "proxies" "a sample in deploy/proxy does not work; run: tests/outside/proxies.sh BIN" \
     tests/outside/proxies.sh "$CARGO_TARGET_DIR/debug/kvs"
 if [[ ! -x $kvs_tools/pytest/bin/pytest ]]; then
-    skip "consul and page" "pytest is not installed"
+    skip "page" "pytest is not installed"
+elif [[ -d $kvs_tools/pytest/node_modules/axe-core ]] && have_chromium; then
+    phase "page" "the page does not work; run: tests/outside/pytest.sh BIN page" \
+        tests/outside/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" page
 else
-    phase "consul" "Consul's API does not work; run: tests/outside/pytest.sh BIN consul/test_consul.py" \
-        tests/outside/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" consul/test_consul.py
-    if [[ -d $kvs_tools/pytest/node_modules/axe-core ]] && have_chromium; then
-        phase "page" "the page does not work; run: tests/outside/pytest.sh BIN page" \
-            tests/outside/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" page
-    else
-        skip "page" "Chromium or axe-core is not installed"
-    fi
+    skip "page" "Chromium or axe-core is not installed"
 fi
 skip "the programs in deploy/CONSUL.md" "they take minutes and come from conda-forge; run: tests/long.sh consul"
 if ! command -v python3 >/dev/null; then

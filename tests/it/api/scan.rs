@@ -278,3 +278,20 @@ async fn a_prefix_is_deleted_unconditionally_or_if_its_etag_matches() {
     assert_eq!(client.delete("/scan?all=true").await.expect(200).json(), json!({ "deleted": 2 }));
     assert_eq!(client.cluster().await["keys"], 0);
 }
+
+#[tokio::test]
+async fn a_scan_can_list_just_the_values_that_are_json() {
+    let node = Site::alone().set("quorum.timeout", "60s").node("n1", &[]).await;
+    let client = &node.client;
+    for (key, value) in [("b", r#"{"targets": ["b:1"]}"#), ("a", "{\"n\":\n1.10}"), ("c", "text")] {
+        client.put(&format!("/v1/kv/sd/{key}"), value).await.expect(200);
+    }
+    let path = "/scan/sd?format=values";
+    let listed = client.get(path).await.expect(200);
+    assert_eq!(listed.text(), "[{\"n\":\n1.10},{\"targets\": [\"b:1\"]}]");
+    let tag = listed.header("etag").unwrap();
+    assert_eq!(client.get("/scan/sd").await.header("etag"), Some(tag));
+    client.send(Method::GET, path, &[("if-none-match", tag)], "").await.expect(304);
+    client.get(&format!("{path}&limit=1")).await.expect(400);
+    assert_eq!(client.get("/scan/strong/none?format=values&consistency=quorum").await.text(), "[]");
+}

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Sends the requests in recorded.txt to a server.
+"""Sends the requests in recorded.txt to a real Consul.
 
 compare.py PORT    records the responses of an empty Consul named n1 in that file
 """
@@ -78,18 +78,18 @@ def is_request(line):
     return line[:1].isalpha()
 
 
-def differences(port, server):
-    """Returns the number of requests, and a text for each response that is not as recorded."""
+def differences(port):
+    """Returns a text for each response that is not as recorded."""
     expected = []
     for line in RECORDED.read_text().splitlines():
         name, _, response = line.strip().partition(": ")
         if is_request(line):
             expected.append([line, None])
-        elif name in ("consul", server):
+        elif name == "consul":
             expected[-1][1] = response
     conversation = Conversation(port)
     found = [(line, wanted, conversation.send(line)) for line, wanted in expected]
-    return len(found), [f"{line}\n  expected {a}\n  received {b}" for line, a, b in found if a != b]
+    return [f"{line}\n  expected {a}\n  received {b}" for line, a, b in found if a != b]
 
 
 def record(port):

@@ -46,7 +46,7 @@ def real_consul(node):
 
 def test_the_recording_is_what_consul_responds():
     with Cluster("n1") as cluster:
-        _, found = differences(real_consul(cluster.nodes[0]), "consul")
+        found = differences(real_consul(cluster.nodes[0]))
         assert not found, "\n".join(found)
 
 

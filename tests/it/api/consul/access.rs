@@ -1,0 +1,155 @@
+//! What a token with few rights can do, and what it must not cost others.
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::{acquire, create_session, index_of, patient_site, txn};
+use crate::support::client::text;
+use crate::support::guarded::Guarded;
+use crate::support::node::audited;
+use crate::support::{Client, SOON, Site, ensure, eventually};
+
+fn client_with(guarded: &Guarded, scopes: &[&str]) -> Client {
+    Client::new(guarded.node.http).with_token(&guarded.token(scopes, "1h"))
+}
+
+async fn session_ids(client: &Client, path: &str) -> Vec<String> {
+    let sessions = client.get(path).await.expect(200).json();
+    sessions.as_array().unwrap().iter().map(|session| text(&session["ID"])).collect()
+}
+
+#[tokio::test]
+async fn tokens_have_the_same_rights_as_in_the_native_api() {
+    let guarded = Guarded::at(patient_site()).await;
+    let admin = client_with(&guarded, &["admin"]);
+    for key in ["app", "app/a", "apple", "strong/secret"] {
+        admin.put(&format!("/kv/{key}"), "secret").await.expect(201);
+    }
+    let app = client_with(&guarded, &["read:app", "write:app"]);
+    assert_eq!(app.get("/v1/kv/?keys").await.json(), json!(["app", "app/a"]));
+    app.get("/v1/kv/strong/?recurse").await.expect(404);
+    for verb in ["get", "set", "cas", "delete", "check-index", "check-not-exists"] {
+        assert_eq!(txn(&app, verb, "apple", 1).await.status, 403, "{verb}");
+    }
+    app.put("/v1/session/create", "").await.expect(403);
+    app.get("/v1/session/list").await.expect(403);
+
+    let index = index_of(&app.get("/v1/kv/app?recurse").await);
+    admin.put("/kv/apple", "changed").await.expect(200);
+    assert_eq!(index_of(&app.get("/v1/kv/app?recurse").await), index, "a hidden change shows");
+
+    let swapper = client_with(&guarded, &["cas:app"]);
+    swapper.get("/v1/kv/app").await.expect(403);
+    swapper.put("/v1/kv/app/b", "x").await.expect(403);
+    swapper.put("/v1/kv/app/b?cas=0", "x").await.expect(200);
+    swapper.delete("/v1/kv/app?recurse").await.expect(403);
+}
+
+#[tokio::test]
+async fn locks_and_denials_are_audited_without_the_token() {
+    let mut guarded = Guarded::at(patient_site().set("audit.enabled", true)).await;
+    let token = guarded.token(&["read:strong/jobs", "write:strong/jobs"], "1h");
+    let anyone = Client::new(guarded.node.http);
+    let owner = anyone.clone().with_token(&token);
+    let session = create_session(&owner, &json!({})).await;
+    assert!(acquire(&owner, "strong/jobs/a", &session).await);
+    txn(&owner, "get", "secret", 1).await.expect(403);
+    anyone.put(&format!("/v1/kv/strong/b?acquire={session}&token={token}"), "").await.expect(403);
+
+    let path = "/v1/kv/strong/jobs/a";
+    anyone.send(Method::GET, path, &[("x-consul-token", &token)], "").await.expect(200);
+    anyone.get(&format!("{path}?token={token}")).await.expect(200);
+    anyone.get(path).await.expect(403);
+    anyone.with_token("bad").get(path).await.expect(403);
+
+    guarded.node.stop().await;
+    let lines = audited(&guarded.node.place.data_dir(), "");
+    let lines: Vec<_> = lines.iter().map(Value::to_string).collect();
+    let owner = r#""sub":""#;
+    for words in [[owner, "/v1/kv/{key}", "strong/jobs/a"], [owner, "/v1/txn", "forbidden"]] {
+        let is_audited = lines.iter().any(|line| words.iter().all(|word| line.contains(word)));
+        assert!(is_audited, "{words:?} in {lines:#?}");
+    }
+    assert!(!lines.concat().contains(&token) && !guarded.node.log().contains(&token));
+}
+
+#[tokio::test]
+async fn lists_and_deletes_are_cut_down_to_the_scopes_first() {
+    let guarded = Guarded::at(patient_site()).await;
+    let admin = client_with(&guarded, &["admin"]);
+    let names = ["app", "app-2/a", "app/a", "app/b/c", "apple", "other"];
+    for name in names {
+        admin.put(&format!("/kv/{name}"), "x").await.expect(201);
+        admin.put(&format!("/kv/strong/{name}"), "x").await.expect(201);
+    }
+    let stranger = client_with(&guarded, &["metrics"]);
+    stranger.get("/v1/kv/strong/?recurse").await.expect(404);
+    let asked = admin.metric("kvs_quorum_requests_total", &[("kind", "list")]).await;
+    assert_eq!(asked, 0, "the voters listed keys for a token that may read none");
+
+    for base in ["", "strong/"] {
+        let scopes = [("read", "app/b"), ("read", "app-2"), ("read", "app"), ("write", "app")];
+        let scopes = scopes.map(|(right, name)| format!("{right}:{base}{name}"));
+        let client = client_with(&guarded, &scopes.each_ref().map(String::as_str));
+        let assert_lists = async |client: &Client, prefix: &str, expected: &[&str]| {
+            let listed = client.get(&format!("/v1/kv/{base}{prefix}?keys")).await.expect(200);
+            let expected: Vec<_> = expected.iter().map(|name| format!("{base}{name}")).collect();
+            assert_eq!(listed.json(), json!(expected), "{base}{prefix}");
+        };
+        assert_lists(&client, "", &names[..4]).await;
+        assert_lists(&client, "app/", &names[2..4]).await;
+        assert_lists(&client, "app/b/", &names[3..4]).await;
+        client.get(&format!("/v1/kv/{base}appl?keys")).await.expect(404);
+        client.delete(&format!("/v1/kv/{base}app?recurse")).await.expect(200);
+        assert_lists(&admin, "a", &["app-2/a", "apple"]).await;
+    }
+}
+
+#[tokio::test]
+async fn each_token_owns_its_sessions_up_to_a_limit() {
+    let guarded = Guarded::at(patient_site().set("limits.sessions_per_owner_max", 2)).await;
+    let ann = client_with(&guarded, &["write:strong/ann"]);
+    let bob = client_with(&guarded, &["write:strong/bob"]);
+    let first = create_session(&ann, &json!({"LockDelay": "0s"})).await;
+    create_session(&ann, &json!({})).await;
+    let refused = ann.put("/v1/session/create", "").await.expect(429);
+    assert!(refused.text().contains("limits.sessions_per_owner_max"), "{}", refused.text());
+
+    let own = create_session(&bob, &json!({})).await;
+    for path in ["/v1/session/list", "/v1/session/node/n1"] {
+        assert_eq!(session_ids(&bob, path).await, [own.as_str()]);
+    }
+    for verb in ["renew", "destroy"] {
+        bob.put(&format!("/v1/session/{verb}/{first}"), "").await.expect(403);
+    }
+    let admin = client_with(&guarded, &["admin"]);
+    assert_eq!(session_ids(&admin, "/v1/session/list").await.len(), 3);
+
+    ann.put(&format!("/v1/session/destroy/{first}"), "").await.expect(200);
+    create_session(&ann, &json!({})).await;
+}
+
+#[tokio::test]
+async fn an_admin_can_destroy_any_session_but_cannot_touch_its_key() {
+    let guarded = Guarded::at(patient_site()).await;
+    let session = create_session(&client_with(&guarded, &["write:strong/a"]), &json!({})).await;
+    let admin = client_with(&guarded, &["admin"]);
+    let key = format!("strong/.consul/sessions/{session}");
+    admin.delete(&format!("/kv/{key}")).await.expect(403);
+    admin.delete(&format!("/v1/kv/{key}")).await.expect(403);
+    admin.get(&format!("/v1/kv/{key}")).await.expect(404);
+    admin.put(&format!("/v1/session/destroy/{session}"), "").await.expect(200);
+    assert!(session_ids(&admin, "/v1/session/list").await.is_empty());
+}
+
+#[tokio::test]
+async fn the_rate_limit_applies() {
+    let guarded = Guarded::at(Site::alone().set("limits.requests_per_second", 5)).await;
+    let client = client_with(&guarded, &["read:"]);
+    let limited = eventually(SOON, "a request is refused", async || {
+        let answer = client.get("/v1/kv/a").await;
+        ensure(answer.status == 429, || answer.text())?;
+        Ok(answer)
+    });
+    assert!(limited.await.header("retry-after").is_some());
+}

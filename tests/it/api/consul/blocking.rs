@@ -1,0 +1,74 @@
+//! Blocking queries.
+
+use reqwest::Method;
+
+use super::{hold, index_of, patient_site};
+use crate::support::Site;
+
+#[tokio::test]
+async fn a_query_wakes_only_for_its_own_changes() {
+    let node = patient_site().node("n1", &[]).await;
+    let client = &node.client;
+    client.put("/v1/kv/app/a", "1").await.expect(200);
+    for (query, method, path, body) in [
+        ("app/a?", Method::PUT, "/kv/app/a", "2"),
+        ("app/a?", Method::DELETE, "/v1/kv/app/a", ""),
+        ("app/a?", Method::PUT, "/v1/kv/app/a", "3"),
+        ("ap?recurse", Method::PUT, "/v1/kv/apple", "1"),
+        ("ap?recurse", Method::DELETE, "/kv/apple", ""),
+        ("app/?keys", Method::PUT, "/v1/kv/app/b/", ""),
+        ("strong/a?recurse", Method::PUT, "/kv/strong/ab", "1"),
+        ("strong/ab?", Method::DELETE, "/v1/kv/strong/ab", ""),
+    ] {
+        let (index, held) = hold(client, query).await;
+        client.put("/v1/kv/other", "x").await.expect(200);
+        assert!(!held.is_finished(), "{query}");
+        client.send(method, path, &[], body).await;
+        assert!(index_of(&held.await.unwrap()) > index, "{query}");
+    }
+    let index = client.put("/kv/brief?ttl=1s", "x").await.expect(201).timestamp();
+    client.get(&format!("/v1/kv/brief?index={index}")).await.expect(404);
+}
+
+#[tokio::test]
+async fn a_list_wakes_for_an_older_write_that_arrives_in_a_merge() {
+    let mut cluster = Site::clustered().cluster(2).await;
+    let mut n2 = cluster.nodes.remove(1);
+    let mut n1 = cluster.nodes.remove(0);
+    n1.stop().await;
+    n2.client.put("/v1/kv/routes/old", "written first").await.expect(200);
+    // Traefik sends `consistent`, and has to work on a node that is alone.
+    n2.client.get("/v1/kv/routes?recurse&consistent").await.expect(200);
+    n2.stop().await;
+    let n1 = n1.restart().await;
+    n1.client.put("/v1/kv/routes/new", "written later").await.expect(200);
+
+    let (index, held) = hold(&n1.client, "routes?recurse").await;
+    let n2 = n2.restart().await;
+    let merged = held.await.unwrap().expect(200);
+    assert_eq!(merged.json()[0]["Key"], "routes/new");
+    assert_eq!(merged.json()[1]["Key"], "routes/old");
+    assert!(index_of(&merged) > index);
+
+    n2.reads("/kv/routes/new", "written later").await;
+    let path = format!("/v1/kv/routes?recurse&index={}&wait=1ms", index_of(&merged));
+    assert_eq!(index_of(&n2.client.get(&path).await), index_of(&merged), "on another node");
+}
+
+#[tokio::test]
+async fn a_list_waits_on_its_newest_modify_index() {
+    let node = Site::alone().node("n1", &[]).await;
+    let client = &node.client;
+    let older = client.put("/kv/app/a", "x").await.expect(201).timestamp();
+    let newest = client.put("/kv/app/b", "x").await.expect(201).timestamp();
+    let list = async |index: u64, wait: &str| {
+        let began = tokio::time::Instant::now();
+        client.get(&format!("/v1/kv/app?recurse&index={index}&wait={wait}")).await.expect(200);
+        began.elapsed().as_millis()
+    };
+    assert!(list(older, "10m").await < 10_000, "there is news for this client");
+    assert!(list(newest, "300ms").await >= 300);
+    // A client that remembers the highest index it has seen must not spin either.
+    client.delete("/kv/app/b").await.expect(200);
+    assert!(list(newest, "300ms").await >= 300);
+}
