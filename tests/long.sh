@@ -8,6 +8,7 @@
 #               timeline.
 #   strong      The same for the strong keys, with changes of voters and a linearizability checker.
 #   sites       The same for sites, with changes of hub and scope, stale hubs and a thief.
+#   sessions    The same for Consul's sessions and locks.
 #   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
 #               killed, then 10,000 strong increments while each voter in turn is emptied.
 #   machine     Compares both storage engines with a model for KVS_SIM_MINUTES (30). A failure
@@ -91,6 +92,7 @@ fresh_seed() { echo $((RANDOM << 30 | RANDOM << 15 | RANDOM)); }
 run_sim() { simulate fresh_seeds_violate_no_promise; }
 run_strong() { simulate strong::fresh_seeds_are_linearizable; }
 run_sites() { simulate sites::fresh_seeds_keep_the_promises; }
+run_sessions() { simulate consul::fresh_seeds_keep_the_promises; }
 
 simulate() {
     local test=$1 binary

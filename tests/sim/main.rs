@@ -6,7 +6,7 @@
 //! violation. Replay a seed with `KVS_SIM_SEED=N cargo test --test sim one_seed`, and add
 //! regression tests to `kept`.
 //!
-//! - `KVS_SIM_SEEDS` (60, and 40 for the strong keys and for sites): number of seeds to run
+//! - `KVS_SIM_SEEDS` (60, or fewer for strong keys, sites and Consul): number of seeds to run
 //! - `KVS_SIM_MINUTES`: run for this long instead
 //! - `KVS_SIM_FIRST` (0; `tests/long.sh` draws one): first seed
 //! - `KVS_SIM_THREADS` (all cores): number of parallel runs
@@ -17,6 +17,7 @@
 mod audit;
 mod client;
 mod clock;
+mod consul;
 mod disk;
 mod faults;
 mod kept;

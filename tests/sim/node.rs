@@ -13,6 +13,7 @@ use kvs::gossip::seal::Keyring;
 use kvs::model::member::PeerStatus;
 use kvs::model::{CaHash, Key, Member, MemberState, NodeId, Version};
 use kvs::node::members;
+use kvs::ops::{Consul, Handles, Ops};
 use kvs::proto::reconcile::SessionLimits;
 use kvs::proto::secret::Secret;
 use kvs::proto::site::Join;
@@ -90,6 +91,14 @@ pub struct Up {
     tasks: JoinSet<()>,
     /// Triggers a graceful shutdown.
     stop: CancellationToken,
+}
+
+/// The HTTP API of a process, without a socket.
+#[derive(Clone)]
+pub struct Api {
+    pub router: axum::Router,
+    /// Cancelled when the process stops or is killed.
+    pub ended: CancellationToken,
 }
 
 /// A snapshot of a serving node and the identity of its process.
@@ -245,6 +254,31 @@ impl Node {
             stop,
         });
         true
+    }
+
+    /// Gives the running process its HTTP API, and the timers of Consul's sessions.
+    pub fn start_api(&mut self, common: &Common) -> Api {
+        let up = self.up.as_mut().expect("it is up");
+        let clock = Clock::from_source(self.clock.clone());
+        let me = member(self.slot, common.topology.advertised_ip(self.slot), up.identity, &clock);
+        let config = Arc::new(common.config.clone());
+        let metrics = up.metrics.clone();
+        let handles = Handles {
+            syncing: up.syncing.clone(),
+            ..Handles::standalone(up.store.clone(), up.quorum.clone(), config, metrics, clock, me)
+        };
+        if self.mirror.is_none() {
+            up.spawn(up.store.maintenance().keep_watched(up.stop.clone()));
+        }
+        let ended = up.stop.child_token();
+        let ops = Ops::new(handles, ended.clone());
+        let api = Api { router: kvs::http::router(ops.clone()), ended: ended.clone() };
+        let on_kill = ended.clone().drop_guard();
+        up.spawn(async move {
+            ended.run_until_cancelled(Consul::new(&ops).tend_sessions()).await;
+            drop(on_kill);
+        });
+        api
     }
 
     /// Makes the process that has just started a hub for sites.

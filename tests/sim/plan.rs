@@ -211,7 +211,7 @@ impl Plan {
         plan
     }
 
-    fn draw_events(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
+    pub fn draw_events(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
         let seconds = self.lasting.as_secs();
         let count = rng.random_range(0..=seconds.min(30));
         // Bias each seed towards a few kinds of fault, so that some runs stress them heavily.
