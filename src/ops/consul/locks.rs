@@ -22,6 +22,8 @@ use crate::store::{Change, Lifetime};
 
 /// The lifetime of the note that a key is in its lock delay. It outlasts the longest delay.
 const DELAY_NOTE_KEPT: Duration = Duration::from_secs(120);
+/// How often a request that waits for the end of a lock delay looks again.
+const DELAY_POLL: Duration = Duration::from_millis(500);
 
 /// The strong keys that name a session as their holder.
 #[derive(Clone, Copy)]
@@ -107,11 +109,27 @@ impl<'a> Locks<'a> {
 
     /// Whether the session that last lost `key` is still in its lock delay.
     pub(super) async fn is_delayed(self, key: &Key) -> Result<bool, Error> {
-        let note = read_strong(self.ops, &delay_key(key)).await?.and_then(|entry| entry.body);
-        match note.and_then(|note| serde_json::from_slice(&note).ok()) {
+        match self.last_loser(key).await? {
             Some(id) => Ok(self.sessions.read(id, Consistency::Quorum).await?.is_some()),
             None => Ok(false),
         }
+    }
+
+    /// Waits for the end of a lock delay that began while `key` was being acquired.
+    ///
+    /// A swap that expects an absent key also succeeds if another holder has come and gone since the
+    /// read. The swap may be part of a transaction and cannot be undone, so its response is held.
+    pub(super) async fn outwait_delay(self, key: &Key) -> Result<(), Error> {
+        let Some(id) = self.last_loser(key).await? else { return Ok(()) };
+        while self.sessions.read(id, Consistency::Quorum).await?.is_some() {
+            tokio::time::sleep(DELAY_POLL).await;
+        }
+        Ok(())
+    }
+
+    async fn last_loser(self, key: &Key) -> Result<Option<Uuid>, Error> {
+        let note = read_strong(self.ops, &delay_key(key)).await?.and_then(|entry| entry.body);
+        Ok(note.and_then(|note| serde_json::from_slice(&note).ok()))
     }
 }
 

@@ -134,13 +134,23 @@ impl Consul<'_> {
                  group, `strong/@NAME/`; send one request for each key",
             ));
         }
+        let locks = verbs.iter().filter(|verb| matches!(verb, Verb::Lock { .. }));
+        let locked: BTreeSet<_> = locks.map(Verb::key).cloned().collect();
         let ops = Arc::clone(self.ops);
         let caller = caller.clone();
         let work = async move {
             let _body = body;
             until_swapped(&ops, || Plan::new(&ops, &caller).run(&verbs)).await
         };
-        run_to_completion(&self.ops.detached, work).await
+        let results = run_to_completion(&self.ops.detached, work).await?;
+        if results.is_ok() {
+            for key in &locked {
+                // The lock is stored, so an error must not claim that nothing was written.
+                let waited = self.locks().outwait_delay(key).await;
+                waited.map_err(|error| Error::new(Code::OutcomeUnknown, error.detail))?;
+            }
+        }
+        Ok(results)
     }
 }
 
