@@ -128,7 +128,12 @@ impl RangeReader<'_> {
     }
 
     async fn whole_within(&self, limit: usize) -> Result<Option<WholeRange>, Error> {
-        let add = |range: &mut WholeRange, key, entry: Entry| {
+        let caller = self.caller.clone();
+        let add = move |range: &mut WholeRange, key: Key, entry: Entry| {
+            // The parts are not enough: no site may see the Consul sessions, whatever its scope.
+            if !caller.may_read(&key) {
+                return;
+            }
             range.bytes += entry.content_bytes();
             range.entries.insert(key, entry);
         };

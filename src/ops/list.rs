@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::access::Caller;
 use super::error::{Error, Extra};
-use super::gather::{RangeReader, WholeRange, by_key};
+use super::gather::{Naming, RangeReader, WholeRange};
 use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
 use super::strong::until_next_look;
 use super::waiting::{Look, Wake, check_wait, keep_looking};
@@ -152,9 +152,12 @@ impl<'a> Lists<'a> {
     ) -> Result<Answered<Listing<Reserved<Vec<Bytes>>>>, Error> {
         let consistency = conditions.consistency.unwrap_or(Consistency::Local);
         let reader = self.reader(prefix, consistency, true);
+        let caller = self.caller.clone();
+        let naming: Naming =
+            Arc::new(move |key| if caller.may_read(key) { Some(key.to_string()) } else { None });
         // The quorum lists twice here, but the first time only for the tag, without values.
         let read = async |_: PageSource| {
-            let found = reader.gather(&by_key()).await?;
+            let found = reader.gather(&naming).await?;
             let bytes = found.text_bytes;
             let select = move || {
                 found.map(|found| {
