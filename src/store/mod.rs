@@ -84,7 +84,6 @@ pub use error::WriteError;
 use families::check::Check;
 use families::context::Knowledge;
 use families::digest::SavedDigest;
-pub use families::expiry::Swept;
 use families::feed::Window;
 pub use families::identity;
 pub use families::meta::NodeMode;

@@ -113,7 +113,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn sweep(&self) -> Result<Swept, WriteError> {
+    pub(in crate::store) async fn sweep(&self) -> Result<Swept, WriteError> {
         let job = self.store.run(Some("sweep"), |group| {
             let mut swept = Swept::default();
             group.watch_clock();

@@ -74,7 +74,7 @@ impl Feed<'_> {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn read(
+    pub(super) fn read(
         self,
         after: FeedPosition,
         entries_max: usize,

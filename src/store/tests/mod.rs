@@ -25,6 +25,7 @@ use uuid::Uuid;
 use super::engine::Family;
 use super::engine::memory::Memory;
 use super::engine::rocks::Rocks;
+use super::families::expiry::Swept;
 use super::families::stored::{Marks, Stored, Touched};
 use super::*;
 use crate::clock::Fixed;

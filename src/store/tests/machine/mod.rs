@@ -22,10 +22,11 @@ use crate::proto::context::{Context, Run};
 use crate::store::engine::memory::Memory;
 use crate::store::engine::rocks::Rocks;
 use crate::store::engine::{Engine, Family};
+use crate::store::families::expiry::Swept;
 use crate::store::feed::{FeedEntry, FeedPosition, FeedReader};
 use crate::store::verify::tests::verified;
 use crate::store::{
-    Applied, Operation, OperationResult, Settings, Store, Superseded, Swept, WriteError, layout,
+    Applied, Operation, OperationResult, Settings, Store, Superseded, WriteError, layout,
 };
 use crate::telemetry::Metrics;
 use model::{Answer, Model, Request, Rules, Told, dies_at};
