@@ -70,3 +70,60 @@ async fn votes_last_until_the_founder_of_the_next_generation_has_had_them() {
     store.votes().learn_roster(founding.followed_by(old.voters)).await.unwrap();
     assert_eq!(store.votes().accepted_ballots().len(), 0);
 }
+
+fn batch(roster: &Roster, voter: NodeId, number: u64, write: Write) -> Arc<StrongBatch> {
+    let requests =
+        vec![StrongRequest { task: Task::Write(write), origin: voter, is_admitted: true }];
+    Arc::new(StrongBatch {
+        voter,
+        number: (1, number),
+        made_in: (roster.seed, roster.epoch),
+        requests,
+    })
+}
+
+#[tokio::test]
+async fn a_late_copy_of_a_batch_changes_nothing_even_if_the_first_was_refused() {
+    let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
+    let roster = Arc::new(found(&opened.store).await);
+    let [a, b] = [1, 2].map(NodeId::from_u128);
+    let refused = batch(&roster, a, 1, delete("strong/k"));
+    let first = batch(&roster, b, 1, put("strong/k", b"1"));
+    let second = batch(&roster, b, 2, put("strong/k", b"2"));
+    let now = Timestamp::saturating(START);
+    let attempt = StrongAttempt {
+        register: roster.register(&key("strong/k")),
+        ballot: roster.first_ballot(),
+        roster,
+        base: Base::Own(None),
+        batches: [&refused, &first, &first, &second, &first, &refused].map(Arc::clone).into(),
+        time: VoterTime { earliest: now, latest: now, date: now },
+    };
+    let decision = opened.store.votes().decide(attempt).await.unwrap().unwrap();
+    assert_eq!(decision.proposal.head.count(), 2, "each put writes once, and the delete never");
+    let [original, copy] =
+        [1, 2].map(|at| decision.answers[at][0].as_ref().unwrap().version.unwrap());
+    assert_eq!(original, copy);
+}
+
+#[tokio::test]
+async fn batch_numbers_rise_across_a_restart_within_one_second() {
+    let engine = Arc::new(Memory::default());
+    let clock = Fixed::still(START, 1);
+    let opened = Opened::new(engine.clone(), &clock);
+    let first = opened.store.votes().count_start().await.unwrap();
+    opened.close();
+    let opened = Opened::new(engine, &clock);
+    assert!(opened.store.votes().count_start().await.unwrap() > first);
+}
+
+#[test]
+fn a_batch_stays_void_when_its_voter_returns_without_a_mark() {
+    let [a, b] = [1, 2].map(|n| Voter { name: format!("n{n}"), id: NodeId::from_u128(n) });
+    let first = Roster::default().followed_by(vec![a.clone()]);
+    let late = batch(&first, a.id, 1, put("strong/k", b"1"));
+    let second = first.followed_by(vec![b.clone()]);
+    let third = second.followed_by(vec![b]);
+    let fourth = third.followed_by(vec![a]);
+    assert_eq!([second, third, fourth].map(|it| late.is_valid_under(&it)), [true, false, false]);
+}
