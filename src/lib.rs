@@ -1,6 +1,7 @@
 //! kvs: a masterless key-value store.
 //!
 //! New here? `src/TOUR.md` follows a write, a conflict and a delete through the source.
+//! `src/DESIGN.md` has the rules that keep the data safe, and the reason for each.
 //!
 //! # Modules, in reading order
 //! - [`model`]: keys, records, versions and the conflict rule.

@@ -9,6 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+mod design;
 mod direction;
 mod habits;
 mod names;
@@ -328,6 +329,10 @@ fn places<'a>(code: &'a str, path: &'a str) -> impl Iterator<Item = usize> + 'a 
 /// shares the target directory.
 fn root() -> PathBuf {
     PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs this"))
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_default()
 }
 
 /// Lists the repository's files relative to its root, excluding ignored ones if git is available.

@@ -55,10 +55,6 @@ fn missing_from(page: &str, names: &[&str], what: &str) -> Vec<String> {
     gone.map(|name| format!("deploy/OPERATE.md:1: {what} `{name}` is not described")).collect()
 }
 
-fn read(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap_or_default()
-}
-
 #[test]
 fn the_page_for_operators_describes_every_metric() {
     let telemetry = read("src/telemetry/mod.rs");
