@@ -115,8 +115,7 @@ codes! {
     Misdirected = "misdirected", 421, None, "Misdirected request",
         "`Host` is neither this node's address or name nor listed in `http.hosts`.";
     RateLimited = "rate_limited", 429, Some(1), "Rate limited",
-        "The client exceeded `limits.requests_per_second` or `limits.bytes_per_second`, or sent \
-         too many invalid tokens.";
+        "The client exceeded `limits.requests_per_second`, or sent too many invalid tokens.";
     FeatureDisabled = "feature_disabled", 501, None, "Feature disabled",
         "The feature is disabled on this node. `detail` says how to enable it.";
     Syncing = "syncing", 503, Some(1), "Syncing",

@@ -31,7 +31,6 @@ pub struct Config {
     pub revision_history_enabled: bool,
     pub revision_history_depth: u32,
     pub clustering_enabled: bool,
-    pub read_only: bool,
     pub node: NodeConfig,
     pub http: HttpConfig,
     pub auth: AuthConfig,
@@ -142,7 +141,6 @@ impl TryFrom<String> for Durability {
 pub struct StorageConfig {
     pub durability: Durability,
     pub cache_bytes: usize,
-    pub blob_threshold_bytes: usize,
     pub feed_bytes_max: usize,
     pub superseded_bytes_max: usize,
     pub free_bytes_min: u64,
@@ -180,7 +178,6 @@ pub struct LimitsConfig {
     pub range_operations_max: usize,
     pub idempotency_bytes_max: u64,
     pub requests_per_second: usize,
-    pub bytes_per_second: usize,
     pub connections_max: usize,
     pub connections_per_address_max: usize,
     pub waiting_max: usize,

@@ -317,10 +317,10 @@ fn one_mistake_causes_one_error() {
 fn sizes_may_have_units() {
     let file = "[storage]\ncache_bytes = \"32MiB\"";
     let env = [("KVS_AUDIT__BYTES_MAX", "2 GB")];
-    let config = load(file, &env, &[("limits.bytes_per_second", "1_000kib")]).unwrap();
+    let config = load(file, &env, &[("limits.value_bytes_max", "1_000kib")]).unwrap();
     assert_eq!(config.storage.cache_bytes, 32 << 20);
     assert_eq!(config.audit.bytes_max, 2_000_000_000);
-    assert_eq!(config.limits.bytes_per_second, 1_024_000);
+    assert_eq!(config.limits.value_bytes_max, 1_024_000);
     for bad in ["MiB", "64M", "1.5GiB", "-1", "9999999PiB"] {
         let error = load("", &[], &[("storage.cache_bytes", bad)]).unwrap_err();
         assert!(error.contains("is not a size"), "{error}");

@@ -41,7 +41,7 @@ use crate::store::identity::OpenError;
 use crate::store::repair::{check_commits, heal};
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::writer::Writer;
-use crate::store::{self, NodeMode, Pinned, Store};
+use crate::store::{self, Pinned, Store};
 use crate::telemetry::Metrics;
 use gossip_keys::KeyRotation;
 pub use gossip_keys::read_secret;
@@ -158,7 +158,7 @@ async fn serve(
     let bound = sockets.as_ref().map(|it| (it.gossip.local_addr(), it.peer.local_addr()));
     let me = describe(config, &store, clock.now(), http_address, bound);
     let mut writer = spawn_writer(writer)?;
-    store_initial_mode(config, &store).await?;
+    fill_if_standalone(config, &store).await?;
     let mut parts = store_parts(config, &store, &clock);
     let mut certificates = Vec::from_iter(sockets.as_ref().and_then(|s| s.peer.certificates()));
     let https = https.map(|(https, renewal)| {
@@ -287,7 +287,6 @@ fn open_store(
     let open = || -> Result<_, OpenError> {
         let engine = Rocks::open_checked(&database, rocks, check_commits)?;
         let settings = store::Settings {
-            blob_threshold_bytes: config.storage.blob_threshold_bytes,
             clock_drift_max: config.sync.clock_drift_max,
             clock_min: EARLIEST,
             name: config.node.name.clone(),
@@ -585,16 +584,13 @@ fn cannot_listen(key: &str, address: SocketAddr, error: &std::io::Error) -> Node
     NodeError::Start(format!("{key}: cannot listen on {address}: {error}; {advice} {key}"))
 }
 
-/// Stores the configured mode on first start, and marks a standalone node as filled. A full disk
-/// does not prevent startup.
-async fn store_initial_mode(config: &Config, store: &Store) -> Result<(), NodeError> {
-    let mode = if config.read_only { NodeMode::ReadOnly } else { NodeMode::Normal };
-    let mut done = store.admission().start_in(mode).await;
+/// Marks a standalone node as filled. A full disk does not prevent startup.
+async fn fill_if_standalone(config: &Config, store: &Store) -> Result<(), NodeError> {
     let is_standalone = !config.clustering_enabled && store.site().scope().is_none();
-    if done.is_ok() && is_standalone && !store.sessions().is_filled() {
-        done = store.sessions().set_filled().await;
+    if !is_standalone || store.sessions().is_filled() {
+        return Ok(());
     }
-    match done {
+    match store.sessions().set_filled().await {
         Err(_) if store.disk().obstacle().is_some() => Ok(()),
         done => done.map_err(|error| {
             NodeError::Start(format!("node.data_dir: the first write failed: {error}"))

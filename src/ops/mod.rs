@@ -169,11 +169,6 @@ impl Ops {
         &self.node.me
     }
 
-    /// Counts received bytes against `limits.bytes_per_second`.
-    pub(crate) fn charge_bytes(&self, caller: &Caller, bytes: usize) {
-        self.access.charge_bytes(caller, bytes);
-    }
-
     /// Waits for the writes whose clients have disconnected. Call this after the last request.
     pub async fn finish_writes(&self) {
         self.detached.close();

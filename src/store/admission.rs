@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::time::Instant;
 
-use super::families::meta::{self, MODE};
+use super::families::meta::MODE;
 use super::write::crowding::Cooldown;
 use super::{Change, NodeMode, Shared, Store, WriteError};
 
@@ -68,18 +68,6 @@ impl WriteAdmission<'_> {
             Ok(())
         });
         job.await
-    }
-
-    /// Applies the configured mode on the first start. After that, the stored mode takes
-    /// precedence.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn start_in(self, configured: NodeMode) -> Result<(), WriteError> {
-        match meta::get::<NodeMode>(self.store.shared.engine.as_ref(), MODE)? {
-            Some(_) => Ok(()),
-            None => self.set_mode(configured).await,
-        }
     }
 }
 

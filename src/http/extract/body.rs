@@ -186,7 +186,6 @@ impl RequestBody {
             let frame = frame
                 .map_err(|_| Error::bad("the body is truncated or malformed; send it again"))?;
             let Ok(data) = frame.into_data() else { continue };
-            ops.charge_bytes(caller, data.len());
             if data.len() > max - bytes.len() {
                 return Ok(None);
             }

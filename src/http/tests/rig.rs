@@ -46,7 +46,6 @@ pub(crate) fn handles(
         None
     };
     let settings = Settings {
-        blob_threshold_bytes: config.storage.blob_threshold_bytes,
         clock_drift_max: Duration::from_secs(60),
         feed_entries_max: 16,
         feed_bytes_max: 1 << 20,

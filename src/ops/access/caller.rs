@@ -34,8 +34,6 @@ pub(crate) struct Caller {
     pub(super) anyone_may_read: bool,
     pub(super) anyone_may_write: bool,
     pub(super) token: Option<Arc<Token>>,
-    /// The client id to charge for body bytes, if the request is rate limited.
-    pub(super) rate_client: Option<u64>,
     /// The key for per-address limits, unless the client is exempt.
     pub(crate) address: Option<IpAddr>,
     /// Who the audit log attributes the writes to, if it is enabled.
@@ -55,7 +53,6 @@ impl Caller {
             anyone_may_read: false,
             anyone_may_write: false,
             token: None,
-            rate_client: None,
             address: None,
             author: None,
             connection: None,

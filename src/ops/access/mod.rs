@@ -86,12 +86,12 @@ impl AccessControl {
             (Some(keys), Some(text)) => Some(self.verify(text, keys, address)?),
             _ => None,
         };
+        self.rates.count(token.as_deref(), address)?;
         let caller = Caller {
             is_node: false,
             may_do_anything: self.keys.is_none(),
             anyone_may_read: self.config.auth.allow_anonymous_read,
             anyone_may_write: self.config.auth.allow_anonymous_write,
-            rate_client: self.rates.count(token.as_deref(), address)?,
             token,
             address,
             author: None,
@@ -106,13 +106,7 @@ impl AccessControl {
 
     /// Counts a request that needs no token against the rate limits of its address.
     pub(super) fn admit_anyone(&self, client: Option<IpAddr>) -> Result<(), Error> {
-        self.rates.count(None, self.limited_address(client)).map(drop)
-    }
-
-    pub(super) fn charge_bytes(&self, caller: &Caller, bytes: usize) {
-        if let Some(client) = caller.rate_client {
-            self.rates.charge_bytes(client, bytes);
-        }
+        self.rates.count(None, self.limited_address(client))
     }
 
     /// Returns the claims of a correctly signed token, even if it is expired or revoked.

@@ -1,4 +1,4 @@
-//! Per-client rate limits for requests, body bytes and invalid tokens.
+//! Per-client rate limits for requests and invalid tokens.
 //!
 //! A client is identified by its token's `jti` (many tokens may share a `sub`), or by its address
 //! if it has no token. Per-address limits do not apply to loopback or trusted proxies.
@@ -25,8 +25,6 @@ const CHECKED_ONE_OF: u8 = 8;
 
 const TOO_MANY_REQUESTS: &str =
     "this token or address exceeded limits.requests_per_second; see Retry-After";
-const TOO_MANY_BYTES: &str =
-    "this token or address exceeded limits.bytes_per_second; see Retry-After";
 const TOO_MANY_WRONG_TOKENS: &str = "too many invalid tokens from your address; try again later. \
                                      Tokens that this node has already verified still work";
 
@@ -38,52 +36,37 @@ pub(super) struct ClientRates {
     /// Hash key that prevents clients from choosing their slots.
     secret: [u8; 32],
     requests: Option<Meter>,
-    bytes: Option<Meter>,
     wrong_tokens: Meter,
     clock: Clock,
 }
 
 impl ClientRates {
     pub(super) fn new(limits: &LimitsConfig, clock: &Clock) -> Self {
-        let meter = |most: usize| if most > 0 { Some(Meter::new(most, clock)) } else { None };
         Self {
             secret: clock.random(),
-            requests: meter(limits.requests_per_second),
-            bytes: meter(limits.bytes_per_second),
+            requests: match limits.requests_per_second {
+                0 => None,
+                most => Some(Meter::new(most, clock)),
+            },
             wrong_tokens: Meter::new(WRONG_TOKENS_MAX, clock),
             clock: clock.clone(),
         }
     }
 
-    /// Counts a request against its token or address, failing with `rate_limited` if it is over a
-    /// limit. Returns the client id, or `None` if no limit applies.
+    /// Counts a request against its token or address, failing with `rate_limited` if it is over the
+    /// limit.
     pub(super) fn count(
         &self,
         token: Option<&Token>,
         address: Option<IpAddr>,
-    ) -> Result<Option<u64>, Error> {
-        if self.requests.is_none() && self.bytes.is_none() {
-            return Ok(None);
-        }
+    ) -> Result<(), Error> {
+        let Some(requests) = &self.requests else { return Ok(()) };
         let client = match (token, address) {
             (Some(token), _) => self.client(&format!("token {}", token.claims.jti)),
             (None, Some(address)) => self.client(&address.to_string()),
-            (None, None) => return Ok(None),
+            (None, None) => return Ok(()),
         };
-        if let Some(bytes) = &self.bytes {
-            bytes.take(client, 0).map_err(|wait| limited(TOO_MANY_BYTES, wait))?;
-        }
-        if let Some(requests) = &self.requests {
-            requests.take(client, 1).map_err(|wait| limited(TOO_MANY_REQUESTS, wait))?;
-        }
-        Ok(Some(client))
-    }
-
-    /// Charges body bytes to a client id returned by [`Self::count`].
-    pub(super) fn charge_bytes(&self, client: u64, bytes: usize) {
-        if let Some(meter) = &self.bytes {
-            meter.charge(client, bytes);
-        }
+        requests.take(client, 1).map_err(|wait| limited(TOO_MANY_REQUESTS, wait))
     }
 
     /// Fails with `rate_limited` if signature checks for this address are being throttled.
@@ -143,7 +126,7 @@ impl Meter {
         Self { per_second: per_second as u64, clock: clock.clone(), began: clock.instant(), slots }
     }
 
-    /// Deducts `units` if the client has at least one left, possibly putting it in debt. Otherwise
+    /// Deducts `units` if the client has at least one left. Otherwise
     /// returns how long the client must wait.
     fn take(&self, client: u64, units: usize) -> Result<(), Duration> {
         let now = self.now();
@@ -160,18 +143,6 @@ impl Meter {
         });
         let wait = |refilled_at: u64| refilled_at.saturating_add(one) - (now + SECOND);
         taken.map(drop).map_err(|refilled_at| Duration::from_nanos(wait(refilled_at)))
-    }
-
-    /// Deducts `units` unconditionally.
-    fn charge(&self, client: u64, units: usize) {
-        let now = self.now();
-        let cost = self.cost(units);
-        if let Some(slot) = self.slot(client, now) {
-            // Cannot fail, because the closure always returns `Some`.
-            let _ = slot.refilled_at.fetch_update(SeqCst, SeqCst, |refilled_at| {
-                Some(refilled_at.max(now).saturating_add(cost))
-            });
-        }
     }
 
     fn now(&self) -> u64 {
@@ -232,21 +203,6 @@ mod tests {
             time.pass(Duration::from_secs(3600));
             assert_eq!(count(per_second + 50), per_second, "a pause saves up one second");
         }
-    }
-
-    #[test]
-    fn a_client_in_debt_must_wait() {
-        let (meter, time) = meter(1000);
-        assert!(meter.take(7, 0).is_ok());
-        meter.charge(7, 5000);
-        let wait = meter.take(7, 0).unwrap_err();
-        assert_eq!(wait, Duration::from_millis(4001));
-        assert!(meter.take(8, 0).is_ok(), "another client");
-        time.pass(wait);
-        assert!(meter.take(7, 0).is_ok());
-        // Huge debts saturate instead of overflowing.
-        (0..20).for_each(|_| meter.charge(7, usize::MAX));
-        assert!(meter.take(7, 0).is_err());
     }
 
     #[test]

@@ -146,13 +146,13 @@ impl AccessControl {
         // Many sites can be behind one address, and one site can use many. So each gets the share of
         // an address, under one that is made from its id.
         let address = Some(Ipv6Addr::from_bits(visit.site.id.uuid().as_u128()).into());
+        self.rates.count(None, address)?;
         Ok(Caller {
             is_node: false,
             may_do_anything: rights.anything,
             anyone_may_read: rights.read,
             anyone_may_write: rights.write,
             token: rights.claims.map(|claims| Arc::new(Token::new(claims, String::new(), 0))),
-            rate_client: self.rates.count(None, address)?,
             address,
             author: None,
             connection: None,

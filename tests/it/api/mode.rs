@@ -61,8 +61,9 @@ async fn read_only_mode_rejects_only_client_writes_and_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn the_configured_mode_applies_only_to_the_first_start() {
-    let mut node = Site::alone().set("read_only", true).node("n1", &[]).await;
+async fn the_command_shows_and_changes_the_mode() {
+    let mut node = Site::alone().node("n1", &[]).await;
+    set(&node, "read_only").await;
     shows(&node, "read_only").await;
     let url = node.url().to_owned();
     let mode = |word: &[&str]| kvs([&["--url", &url, "mode"], word].concat()).expect(0).text();

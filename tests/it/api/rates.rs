@@ -47,22 +47,6 @@ async fn each_address_has_a_limit_and_health_has_none() {
 }
 
 #[tokio::test]
-async fn the_bytes_of_bodies_count_whatever_their_form() {
-    let node = site().set("limits.bytes_per_second", 1000).node("n1", &[]).await;
-    let put = async |address: &str, bytes: usize| {
-        let headers = [("x-forwarded-for", address)];
-        node.client.send(Method::PUT, "/kv/a", &headers, vec![b'x'; bytes]).await
-    };
-    put("192.0.2.1", 1_000_000).await.expect(201);
-    let refused = put("192.0.2.1", 1).await.refused(429, "rate_limited");
-    let wait: u64 = refused.header("retry-after").expect("a time").parse().expect("seconds");
-    assert!((900..=1000).contains(&wait), "a thousand seconds' worth: {wait}");
-    put("192.0.2.2", 1).await.expect(200);
-    node.client.put("/kv/a", vec![b'x'; 1_000_000]).await.expect(200);
-    node.client.put("/kv/a", "x").await.expect(200);
-}
-
-#[tokio::test]
 async fn a_flood_of_invalid_tokens_is_throttled_without_affecting_others() {
     let door = Guarded::at(site()).await;
     let (known, new) = (door.token(&["read:"], "1h"), door.token(&["read:"], "1h"));

@@ -194,7 +194,7 @@ fn a_local_cluster_takes_nothing_from_its_callers_environment() {
     up.arg("deploy/local.sh").args(["up", "--nodes", "1", "--dir", at, "--http-base", &base]);
     up.arg("--bin").arg(&bin);
     up.env("KVS_NODE__NAME", "elsewhere").env("KVS_HTTP__LISTEN", "127.0.0.1:1");
-    up.env("KVS_URL", "http://127.0.0.1:1").env("KVS_READ_ONLY", "true");
+    up.env("KVS_URL", "http://127.0.0.1:1").env("KVS_CAS_ENABLED", "false");
     let said = finish(up, b"");
     let status = kvs(["--url", &format!("http://127.0.0.1:{base}"), "status"]);
     let mut wipe = clean("bash");

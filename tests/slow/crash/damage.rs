@@ -17,7 +17,7 @@ use crate::support::command::{Ended, kvs};
 use crate::support::node::{Surroundings, copy_directory};
 use crate::support::{Cluster, Node, SOON, Site, ensure, eventually, scale};
 
-/// Larger than `storage.blob_threshold_bytes`.
+/// Large enough to be stored apart from its header.
 const LARGE: usize = 20_000;
 
 /// Writes `count` incompressible values of `bytes` each under `prefix`.
