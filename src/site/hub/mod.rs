@@ -259,9 +259,9 @@ impl Hub {
         }
         for visit in self.guests().readers(&entry.key) {
             match entry.cause {
-                Cause::Client | Cause::Peer if !visit.share.owns(entry.header.dot.actor) => {
-                    visit.outbox.push(entry, self.clock().instant());
-                }
+                // A record of its own that comes through another hub may be from a copy of the site.
+                Cause::Client if visit.share.owns(entry.header.dot.actor) => {}
+                Cause::Client | Cause::Peer => visit.outbox.push(entry, self.clock().instant()),
                 Cause::LetGo => visit.outbox.request_session(),
                 _ => {}
             }

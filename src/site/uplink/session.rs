@@ -108,7 +108,10 @@ impl Session<'_> {
         };
         *lock(&connection.hub_clock) = (hub_time, site.clock().instant());
         if is_whole {
-            store.site().mark_sent(written).await?;
+            // A write may have lost at the hub since it was compared. It stays unsent until the next
+            // session brings the winner, and with it the report.
+            let settled = written.without(&connection.work().given);
+            store.site().mark_sent(settled).await?;
             site.state().uplink.last_sync_at = Some(now);
         } else if store.clocks().high_ahead().is_some() {
             self.adopt_high().await?;

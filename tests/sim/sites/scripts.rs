@@ -9,11 +9,13 @@ use super::fleet::{Fleet, scope};
 use super::{SECOND, faults, thief};
 use crate::kept;
 use crate::plan::{Plan, YEAR_US};
+use crate::topology::Site;
 use crate::world::in_virtual_time;
 
 const MEMBERS: [usize; 3] = [0, 1, 2];
 const SITE: usize = 3;
-const THIEF: usize = 4;
+/// The machine of a thief, or of a copy of the site.
+const SPARE: usize = 4;
 
 /// Three members and a site that reaches at most one of them. All writes are to one key.
 struct Script {
@@ -24,8 +26,12 @@ struct Script {
 
 impl Script {
     async fn begin() -> Self {
-        let mut fleet = Fleet::found(Plan { founders: 3, ..kept::plan(5, []) }).await;
-        fleet.add_site(SITE, &MEMBERS, false).await;
+        Self::begin_with(kept::plan(5, []), false).await
+    }
+
+    async fn begin_with(plan: Plan, is_metered: bool) -> Self {
+        let mut fleet = Fleet::found(Plan { founders: 3, ..plan }).await;
+        fleet.add_site(SITE, &MEMBERS, is_metered).await;
         let (key, cut) = (Key::parse("shop/1").expect("a key"), fleet.cut(&[], &[]));
         let mut script = Self { fleet, key, cut };
         script.visit(0).await;
@@ -109,6 +115,44 @@ fn a_key_that_has_left_the_scope_keeps_its_value() {
 }
 
 #[test]
+fn a_write_that_loses_during_a_session_is_reported_when_it_leaves_the_scope() {
+    in_virtual_time(1, async {
+        let mut plan = Plan { push: false, ..kept::plan(5, []) };
+        plan.topology.sites = vec![Site::default(); 5];
+        plan.topology.sites[SITE].distance = 4 * SECOND / 5;
+        let mut script = Script::begin_with(plan, false).await;
+        let site = script.fleet.sites[&SITE].site.clone();
+        site.sync().await.expect("the link is good");
+        // The hub writes after it has compared the key, and before the site's write arrives.
+        let (session, ()) = tokio::join!(site.sync(), async {
+            script.put(SITE, "lost").await;
+            script.fleet.pass(2 * SECOND).await;
+            script.put(0, "won").await;
+        });
+        assert_eq!(session.expect("the link is good").records_sent, 1);
+        script.leave().await;
+        script.fleet.change_site(0, SITE, scope(&["config"], &[]));
+        script.fleet.pass(30 * SECOND).await;
+        script.end_with(Some("won")).await;
+        assert_eq!(script.fleet.audit.counts.get("reports read on members"), Some(&1));
+    });
+}
+
+#[test]
+fn copies_of_a_metered_site_get_each_others_writes_at_once() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin_with(kept::plan(5, []), true).await;
+        script.fleet.cut(&[SPARE], &[0]);
+        script.fleet.install(SPARE, script.fleet.installs[&SITE].clone());
+        script.fleet.start(SPARE);
+        script.fleet.pass(60 * SECOND).await;
+        script.put(SITE, "shared").await;
+        let found = script.fleet.store(SPARE).expect("it is up").record_now(&script.key);
+        assert!(found.expect("the disk is good").is_some());
+    });
+}
+
+#[test]
 fn a_delete_outlasts_a_long_absence_and_reaches_a_hub_that_was_cut_off() {
     in_virtual_time(1, async {
         let mut script = Script::begin().await;
@@ -170,7 +214,7 @@ fn a_site_recovers_from_a_fast_clock_that_it_shared_with_its_hub() {
 fn a_thief_harms_only_its_own_keys() {
     in_virtual_time(1, async {
         let mut script = Script::begin().await;
-        thief::let_loose(&mut script.fleet, THIEF).await;
+        thief::let_loose(&mut script.fleet, SPARE).await;
         for slot in (0..=SITE).cycle().take(60) {
             script.put(slot, "honest").await;
         }
