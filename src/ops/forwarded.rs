@@ -1,10 +1,12 @@
 //! The limits on the requests that a hub runs for its sites. Reaching one affects that site alone.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::access::{Caller, ClientConnection};
@@ -16,7 +18,7 @@ use crate::model::patch::{Patch, PatchOperation};
 use crate::model::{Key, NodeId, Prefix, SiteRecord};
 use crate::proto::quorum::STRONG_VALUE_BYTES_MAX;
 use crate::proto::wire;
-use crate::store::{Change, Entry};
+use crate::store::{Change, Entry, lock};
 
 /// The memory for the requests of one site, and what each counts for besides its body.
 const MEMORY_BYTES_MAX: usize = 8 << 20;
@@ -26,6 +28,9 @@ const REQUEST_BYTES: usize = 64 << 10;
 const STRONG_BYTES_MAX: usize = 1 << 20;
 /// What a strong key counts for, besides its name and value.
 const STRONG_KEY_BYTES: usize = 512;
+/// A site may have the voters remember one response in this time, and save up for a burst.
+const REMEMBER_EVERY: Duration = Duration::from_millis(40);
+const REMEMBER_BURST: u32 = 1000;
 
 const STRONG_FULL: Error = Error::fixed(
     Code::StorageFull,
@@ -38,6 +43,8 @@ pub(super) struct Visitors {
     memory: Shares<NodeId>,
     /// Bytes of strong values that are being written.
     writing: Shares<NodeId>,
+    /// When each will have saved up a whole burst of uuids again. Its requests queue at the lock.
+    rested_at: Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<Option<Instant>>>>>,
 }
 
 /// A site's request in progress.
@@ -48,7 +55,11 @@ pub(super) struct ForwardedRequest {
 
 impl Visitors {
     pub(super) fn new() -> Self {
-        Self { memory: Shares::new(MEMORY_BYTES_MAX), writing: Shares::new(STRONG_BYTES_MAX) }
+        Self {
+            memory: Shares::new(MEMORY_BYTES_MAX),
+            writing: Shares::new(STRONG_BYTES_MAX),
+            rested_at: Mutex::default(),
+        }
     }
 
     pub(super) fn begin(
@@ -60,6 +71,14 @@ impl Visitors {
         let detail = "this site has too many requests in progress at its hub; retry with backoff";
         let memory = memory.ok_or(Error::fixed(Code::Overloaded, detail))?;
         Ok(ForwardedRequest { site, _memory: memory })
+    }
+}
+
+impl ForwardedRequest {
+    /// A site that may write every strong key has nobody else's to crowd out.
+    fn shares_registers(&self) -> bool {
+        let own = self.site.scope.write();
+        !own.contains(&Prefix::all()) && !own.contains(&Prefix::strong())
     }
 }
 
@@ -79,6 +98,37 @@ impl ClientConnection for CancellationToken {
 }
 
 impl Ops {
+    /// Waits until a site may make a strong request that has a uuid, and whose response has this many
+    /// `results`. A register remembers 10,000 responses, and turns away any uuid that is older than
+    /// one it has forgotten. So a flood could make other clients' writes fail.
+    pub(super) async fn pace_uuid(
+        &self,
+        caller: &Caller,
+        results: usize,
+        has_values: bool,
+    ) -> Result<(), Error> {
+        let Some(visit) = caller.visit().filter(|it| it.shares_registers()) else { return Ok(()) };
+        // The register counts each 256 bytes as a response. It keeps up to 1 KiB of the values, and
+        // all of their headers.
+        let responses = if has_values { 4 + 3 * results } else { 1 + results / 8 };
+        let cost = REMEMBER_EVERY * u32::try_from(responses).unwrap_or(u32::MAX);
+        let rested_at = lock(&self.visitors.rested_at).entry(visit.site.id).or_default().clone();
+        let turn = async {
+            let mut rested_at = rested_at.lock().await;
+            let now = self.clock().instant();
+            let debt = rested_at.unwrap_or(now).saturating_duration_since(now) + cost;
+            if let Some(excess) = debt.checked_sub(REMEMBER_EVERY * REMEMBER_BURST) {
+                sleep(excess).await;
+            }
+            *rested_at = Some(now + debt);
+        };
+        tokio::select! {
+            biased;
+            () = turn => Ok(()),
+            why = self.interrupted(caller) => Err(why),
+        }
+    }
+
     /// Reserves room for a site's strong writes until they are done. Deletes and touches always pass.
     /// The count is rough, since it comes from this node's copy.
     pub(super) async fn reserve_strong(
@@ -104,9 +154,7 @@ impl Ops {
             };
             bytes += STRONG_KEY_BYTES + key.as_str().len() + added;
         }
-        let own = visit.site.scope.write();
-        // A site that may write every strong key has nobody else's to crowd out.
-        if bytes == 0 || own.contains(&Prefix::all()) || own.contains(&Prefix::strong()) {
+        if bytes == 0 || !visit.shares_registers() {
             return Ok(None);
         }
         if bytes > STRONG_BYTES_MAX {

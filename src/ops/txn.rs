@@ -88,6 +88,10 @@ impl Ops {
         if caller.site().is_none() {
             return Ok(None);
         }
+        if txn.uuid.is_some() {
+            let results = txn.success.len().max(txn.failure.len());
+            Box::pin(self.pace_uuid(caller, results, returns_values(txn))).await?;
+        }
         let mut writes = Vec::new();
         for operation in txn.success.iter().chain(&txn.failure) {
             if let Operation::Write(key, change) = operation {

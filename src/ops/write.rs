@@ -105,6 +105,9 @@ impl Ops {
         self.check_write(caller, &write, &mut options)?;
         let key = write.key.clone();
         let is_hidden = !caller.may_read(&key);
+        if write.uuid.is_some() {
+            self.pace_uuid(caller, 1, matches!(write.change, Change::Patch(_))).await?;
+        }
         let _room = self.reserve_strong(caller, vec![(&key, &write.change)]).await?;
         let ops = Arc::clone(self);
         let author = caller.author.clone();

@@ -481,6 +481,28 @@ async fn a_stolen_site_gets_its_hub_to_run_nothing_but_requests_for_its_strong_k
 }
 
 #[tokio::test]
+async fn a_flood_of_uuids_from_a_site_does_not_turn_away_those_of_others() {
+    let hub = hub().await;
+    let (own, other) = ("strong/@jobs/shop/a", "strong/@jobs/other");
+    let txn = |uuid: uuid::Uuid, success: Vec<Value>| json!({"uuid": uuid, "success": success});
+    let put = |key| json!({"put": {"key": key, "data": 1}});
+    let thief = Thief::connect(&site::add(&hub, "shop", &["--write", "strong/@jobs/shop"])).await;
+    let clock = Clock::system();
+    let earlier = clock.uuid();
+    let first = txn(clock.uuid(), vec![put(own)]).to_string();
+    assert_eq!(thief.ask("POST /txn", &first).await["status"], 200);
+    // These responses are far more than a register remembers. The flood ends once it has to wait.
+    for _ in 0..1_000 {
+        let reads = txn(clock.uuid(), vec![json!({"get": {"key": own}}); 64]).to_string();
+        let asked = thief.ask("POST /txn", &reads);
+        let Ok(head) = tokio::time::timeout(Duration::from_secs(2), asked).await else { break };
+        assert_eq!(head["status"], 200);
+    }
+    let honest = txn(earlier, vec![put(other)]).to_string();
+    hub.client.post("/txn", honest).await.expect(200);
+}
+
+#[tokio::test]
 async fn a_site_keeps_its_id_and_the_hub_its_data_through_damage_and_a_reinstall() {
     let mut hub = hub().await;
     let large = noise(200_000, 2);
