@@ -51,6 +51,6 @@ impl Arriving {
     pub fn finish(self, header: &Header) -> Option<Bytes> {
         let is_complete =
             self.hash == hash_of(header) && self.bytes.len() as u64 == header.content.size();
-        is_complete.then(|| self.bytes.into())
+        if is_complete { Some(self.bytes.into()) } else { None }
     }
 }

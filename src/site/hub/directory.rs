@@ -115,7 +115,8 @@ impl Directory {
         let Some(found) = found else { return Ok(None) };
         let value = String::from_utf8_lossy(&found.body);
         let (site, number) = value.split_once('/').unwrap_or((&value, ""));
-        let (site, number) = (site.to_owned(), number.parse().ok());
+        let site = site.to_owned();
+        let number = number.parse().ok();
         if folder == REMOVED {
             self.removed.extend(name.parse().map(|number| (number, site.clone())));
         } else {

@@ -53,7 +53,8 @@ impl Visit {
     /// Fails if the visit has to end. Call this once in each [`TICK`]: counting ticks instead of time
     /// keeps a pause of this process from counting as silence.
     pub fn check(&self, hub: &Hub, authorities: &[CaHash]) -> Result<(), LinkError> {
-        let (received, mut heard) = (self.link.received(), lock(&self.heard));
+        let received = self.link.received();
+        let mut heard = lock(&self.heard);
         *heard = (received, if heard.0 == received { heard.1 + TICK } else { Duration::ZERO });
         if heard.1 > patience(self.hello.is_metered) + 4 * self.link.round_trip() {
             return Err(LinkError::Silent);
@@ -150,7 +151,8 @@ impl Guests {
         let away =
             self.all.values_mut().filter(|it| it.visit.is_none() && it.arriving_room.is_some());
         let Some(guest) = away.min_by_key(|it| it.arriving.progress().offset) else { return false };
-        (guest.arriving, guest.arriving_room) = (Arriving::default(), None);
+        guest.arriving = Arriving::default();
+        guest.arriving_room = None;
         true
     }
 }

@@ -230,7 +230,8 @@ impl Hub {
 
     /// Asks for a session with every member, at most once in `sync.interval`.
     fn catch_up(&self) {
-        let (now, mut asked_at) = (self.clock().instant(), lock(&self.0.asked_at));
+        let now = self.clock().instant();
+        let mut asked_at = lock(&self.0.asked_at);
         if asked_at.is_none_or(|at| now >= at + self.0.node.settings.interval) {
             *asked_at = Some(now);
             let _ = self.0.node.sync.try_send(oneshot::channel().0);
@@ -278,8 +279,10 @@ impl Hub {
             if visits.is_empty() {
                 continue;
             }
-            let (fit, authorities) = (self.check_fit(), self.authorities());
-            let (is_cut_off, system) = (self.is_cut_off(), self.store().system_set().current());
+            let fit = self.check_fit();
+            let authorities = self.authorities();
+            let is_cut_off = self.is_cut_off();
+            let system = self.store().system_set().current();
             for visit in visits {
                 visit.outbox.show(is_cut_off, &system);
                 if let Err(unfit) = &fit {

@@ -79,7 +79,8 @@ impl Outbox {
     pub fn show(&self, is_cut_off: bool, system: &Arc<SystemSet>) {
         let mut state = lock(&self.state);
         if state.is_cut_off != is_cut_off || !Arc::ptr_eq(&state.system, system) {
-            (state.is_cut_off, state.system) = (is_cut_off, system.clone());
+            state.is_cut_off = is_cut_off;
+            state.system = system.clone();
             self.changed.notify_one();
         }
     }
@@ -140,7 +141,8 @@ impl Outbox {
             queued.keys.finish(&key);
             Some((queued.only_touched.remove(&key), key))
         };
-        let (mut offers, mut bytes) = (Vec::new(), 0);
+        let mut offers = Vec::new();
+        let mut bytes = 0;
         while bytes < PART_BYTES
             && let Some((is_touch, key)) = take()
         {

@@ -82,10 +82,13 @@ impl Responder<'_> {
                 finish(self.hub, self.visit, now, is_whole, claim).await?;
                 HubResponse::Finished(self.hub.clock().now())
             }
+            SiteRequest::High if !self.hub.is_caught_up(self.visit.began) => {
+                HubResponse::High(None)
+            }
             SiteRequest::High => {
                 // An earlier time than now would tell the site when some other key was written.
-                let high = || self.hub.store().clocks().high().max(self.hub.clock().now());
-                HubResponse::High(self.hub.is_caught_up(self.visit.began).then(high))
+                let high = self.hub.store().clocks().high().max(self.hub.clock().now());
+                HubResponse::High(Some(high))
             }
         };
         send(&mut self.stream, &response).await
@@ -100,7 +103,8 @@ impl Responder<'_> {
         rest(&mut busy, Duration::ZERO).await;
         // The thread keeps the permit, since it goes on even if the site disconnects.
         let permit = self.hub.0.readers.clone().acquire_owned().await;
-        let (share, began) = (self.visit.share.clone(), self.hub.clock().instant());
+        let share = self.visit.share.clone();
+        let began = self.hub.clock().instant();
         let work = move |store: &Store| {
             let _permit = permit;
             work(store, &share)
@@ -128,7 +132,8 @@ impl Responder<'_> {
         let mut guests = self.hub.guests();
         let guest = guests.of(&self.visit.site);
         if piece.after.offset == 0 {
-            (guest.arriving, guest.arriving_room) = (Arriving::default(), None);
+            guest.arriving = Arriving::default();
+            guest.arriving_room = None;
             if piece.size > UNBUDGETED_BYTES_MAX {
                 guest.arriving_room =
                     crate::replication::reserve(&self.hub.0.arriving_room, piece.size);
@@ -142,7 +147,8 @@ impl Responder<'_> {
     }
 
     async fn take(&mut self, mut offers: Vec<Offer>) -> Result<Vec<Uptake>, LinkError> {
-        let (hub, visit @ Visit { site, share, link, .. }) = (self.hub, self.visit);
+        let hub = self.hub;
+        let visit @ Visit { site, share, link, .. } = self.visit;
         let mut room = None;
         if let (true, Some(offer)) = (std::mem::take(&mut self.has_pieces), offers.first_mut()) {
             let mut guests = hub.guests();
@@ -213,14 +219,16 @@ impl Responder<'_> {
         holding: Option<Holding>,
         progress: Progress,
     ) -> Result<Option<Difference>, LinkError> {
-        let (hub, visit) = (self.hub, self.visit);
+        let hub = self.hub;
+        let visit = self.visit;
         if !visit.share.holds(&key) {
             return Err(LinkError::malformed("a key is outside the scope"));
         }
         let _fetching = visit.fetching.lock().await;
         let is_caught_up = hub.is_caught_up(visit.began);
         loop {
-            let (range, holding) = (only(key.as_bytes()), holding.clone());
+            let range = only(key.as_bytes());
+            let holding = holding.clone();
             let read = self.in_turn(move |store, share| {
                 store.hub().differences(
                     share,

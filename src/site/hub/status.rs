@@ -115,7 +115,8 @@ impl Hub {
     /// # Errors
     /// Fails on a storage error.
     pub async fn sites(&self) -> Result<Vec<SiteView>, SiteError> {
-        let (hub, all) = (self.clone(), self.directory().records().cloned().collect::<Vec<_>>());
+        let hub = self.clone();
+        let all = self.directory().records().cloned().collect::<Vec<_>>();
         self.store().blocking(move |_| all.into_iter().map(|site| hub.view(site)).collect()).await
     }
 
@@ -124,12 +125,14 @@ impl Hub {
     /// # Errors
     /// Fails if there is no such site, or on a storage error.
     pub async fn site(&self, name: &str) -> Result<SiteView, SiteError> {
-        let (hub, site) = (self.clone(), self.directory().get(name).cloned());
+        let hub = self.clone();
+        let site = self.directory().get(name).cloned();
         self.store().blocking(move |_| hub.view(site.ok_or(SiteError::NotFound)?)).await
     }
 
     fn view(&self, record: Arc<SiteRecord>) -> Result<SiteView, SiteError> {
-        let (now, number) = (self.clock().now(), record.number());
+        let now = self.clock().now();
+        let number = record.number();
         let all = self.statuses(&record).map_err(WriteError::from)?;
         let heard = all.iter().filter(|it| it.heard_at.is_some());
         let latest = heard.max_by_key(|it| (it.presence.map(|it| it.since), it.heard_at));
@@ -222,15 +225,18 @@ impl Hub {
         software: String,
         is_cloned: bool,
     ) {
-        let (now, hub_started_at) = (self.clock().now(), self.0.node.me.started_at);
+        let now = self.clock().now();
+        let hub_started_at = self.0.node.me.started_at;
         if is_cloned {
             self.note_error(site, &Farewell::Replaced.to_string());
         }
         self.change_status(site, |status| {
             status.presence =
                 Some(Presence { visit, since: now, hub_started_at, process, is_metered });
-            (status.heard_at, status.judged_at) = (Some(now), now);
-            (status.is_up_to_date, status.error) = (false, None);
+            status.heard_at = Some(now);
+            status.judged_at = now;
+            status.is_up_to_date = false;
+            status.error = None;
             status.software = Some(software);
             if is_cloned {
                 status.cloned_at = Some(now);
@@ -245,7 +251,8 @@ impl Hub {
             if status.error.as_deref() == Some(why) {
                 return;
             }
-            (status.error, status.judged_at) = (Some(why.to_owned()), now);
+            status.error = Some(why.to_owned());
+            status.judged_at = now;
             if now.distance(status.logged_at) >= LOG_PAUSE {
                 status.logged_at = now;
                 tracing::warn!("site {}: {why}", site.name);

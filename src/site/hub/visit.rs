@@ -92,7 +92,8 @@ async fn serve(
     changed_at: Timestamp,
 ) -> Result<Infallible, LinkError> {
     let Visit { site, share, hello, outbox, site_clock, .. } = &**visit;
-    let (me, store) = (&hub.0.node.me, hub.store());
+    let me = &hub.0.node.me;
+    let store = hub.store();
     let actor = hello.actor.filter(|actor| share.owns(*actor));
     let welcome = Welcome {
         name: me.name.clone(),
@@ -133,7 +134,8 @@ async fn accept_streams(hub: &Hub, visit: &Arc<Visit>) -> Result<Infallible, Lin
                 streams.push(requests::serve(hub, visit, stream));
             }
             StreamKind::Forward => {
-                let (site, address) = (visit.site.clone(), visit.link.peer().address);
+                let site = visit.site.clone();
+                let address = visit.link.peer().address;
                 let forwarded = Forwarded { site, address, stream, ended: visit.ended.clone() };
                 // This only fails during shutdown.
                 let _ = hub.0.node.forwarded.send(forwarded).await;

@@ -111,7 +111,8 @@ impl Connection {
 
     /// Takes over the hub's time and terms, and corrects the writes that need it.
     pub async fn open(self: &Arc<Self>) -> Result<(), LinkError> {
-        let (site, store) = (&self.site, self.site.store());
+        let site = &self.site;
+        let store = self.site.store();
         let Welcome { name, id, terms, last_seen, .. } = &self.welcome;
         store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_disagree)?;
         if let Some(Run(Dot { actor, .. }, _)) = store.sessions().writes_so_far() {
@@ -120,17 +121,21 @@ impl Connection {
         }
         store.site().accept_terms(site.0.join_hash, terms.clone()).await?;
         store.site().drop_unshared(&self.share).await?;
-        let (name, address) = (printable(name), &self.link.peer().address);
+        let name = printable(name);
+        let address = &self.link.peer().address;
         tracing::info!("connected to the hub {name} at {address}");
         site.set_error(None);
         let mut state = site.state();
-        (state.terms, state.connection) = (terms.clone(), Some(self.clone()));
+        state.terms = terms.clone();
+        state.connection = Some(self.clone());
         // A wider scope may have keys that those writes changed.
         state.shown = Context::default();
         let uplink = &mut state.uplink;
-        (uplink.hub, uplink.hub_id, uplink.address) =
-            (Some(name), Some(*id), Some(address.clone()));
-        (uplink.last_contact_at, uplink.has_wrong_clock) = (Some(site.clock().now()), false);
+        uplink.hub = Some(name);
+        uplink.hub_id = Some(*id);
+        uplink.address = Some(address.clone());
+        uplink.last_contact_at = Some(site.clock().now());
+        uplink.has_wrong_clock = false;
         Ok(())
     }
 
@@ -182,15 +187,19 @@ impl Connection {
     /// Asks for heartbeats while nothing arrives, and fails when it is time to give up. It counts
     /// ticks instead of time, so that a pause of this process does not count.
     pub async fn watch(&self) -> Result<Infallible, LinkError> {
-        let (clock, is_metered) = (self.site.clock(), self.site.settings().metered);
-        let (mut received, mut silence, mut owed) = (0, Duration::ZERO, Duration::ZERO);
+        let clock = self.site.clock();
+        let is_metered = self.site.settings().metered;
+        let mut received = 0;
+        let mut silence = Duration::ZERO;
+        let mut owed = Duration::ZERO;
         loop {
             clock.tick(TICK).await;
             if !self.site.store().clocks().accepts_push(self.hub_time()) {
                 return Err(clocks_disagree());
             }
             if std::mem::replace(&mut received, self.link.received()) != received {
-                (silence, owed) = (Duration::ZERO, Duration::ZERO);
+                silence = Duration::ZERO;
+                owed = Duration::ZERO;
                 self.site.state().uplink.last_contact_at = Some(clock.now());
             }
             silence += TICK;
@@ -228,8 +237,8 @@ impl Connection {
             work.tally.records_received += count;
             work.downloads.lacking.extend(followed.lacking);
             if followed.is_full {
-                (work.has_missed, work.setback) =
-                    (true, Some("this site's disk is full".to_owned()));
+                work.has_missed = true;
+                work.setback = Some("this site's disk is full".to_owned());
             }
             if compared {
                 work.to_give.extend(followed.newer);

@@ -39,7 +39,8 @@ impl Size {
 
 /// Queues the unsent writes, oldest first. They need no comparison, so they leave at once.
 pub async fn queue_unsent(connection: &Connection) -> Result<(), StorageError> {
-    let (share, unsent) = (connection.share.clone(), connection.site.store().sessions().context());
+    let share = connection.share.clone();
+    let unsent = connection.site.store().sessions().context();
     if unsent.len() == 0 {
         return Ok(());
     }
@@ -84,7 +85,8 @@ pub async fn keep_pushing(
             connection.change(|work| work.is_session_due = true);
             continue;
         };
-        let (mut offers, mut bytes) = (Vec::new(), 0);
+        let mut offers = Vec::new();
+        let mut bytes = 0;
         for entry in std::iter::once(first).chain(std::iter::from_fn(|| feed.try_next())) {
             let Some(offer) = pushed(connection, &entry)? else { continue };
             bytes += offer.size();
@@ -135,13 +137,15 @@ pub async fn keep_giving(connection: &Connection, size: Size) -> Result<Infallib
             }
             () = connection.until(|work| size.is_ready(work)), if has_room => {}
         }
-        let (mut offers, mut bytes) = (Vec::new(), 0);
+        let mut offers = Vec::new();
+        let mut bytes = 0;
         while bytes < frame_bytes
             && let Some(mut offer) = next_offer(connection, size).await?
         {
             bytes += offer.size();
             if size == Size::Large {
-                let (hash, value) = (pieces::hash_of(&offer.header), offer.body.take());
+                let hash = pieces::hash_of(&offer.header);
+                let value = offer.body.take();
                 let has = std::mem::take(&mut progress);
                 for piece in pieces::cut(hash, value.unwrap_or_default(), has) {
                     giver.requests.send(&SiteRequest::Piece(piece)).await?;
@@ -215,7 +219,8 @@ impl<'a> Giver<'a> {
     }
 
     async fn acknowledged(&mut self, response: HubResponse) -> Result<(), LinkError> {
-        let (connection, size) = (self.connection, self.size);
+        let connection = self.connection;
+        let size = self.size;
         let (records, bytes) = self.in_flight.pop_front().ok_or_else(LinkError::unexpected)?;
         self.in_flight_bytes -= bytes;
         let uptakes = match response {
@@ -223,7 +228,8 @@ impl<'a> Giver<'a> {
             _ => return Err(LinkError::unexpected()),
         };
         self.was_postponed = uptakes.iter().any(|it| matches!(it, Uptake::Postponed(_)));
-        let (mut sent, mut held) = (Context::default(), Context::default());
+        let mut sent = Context::default();
+        let mut held = Context::default();
         for ((_, header), uptake) in records.iter().zip(&uptakes) {
             if matches!(uptake, Uptake::Held | Uptake::Outdated) {
                 sent.insert(header.dot);
@@ -277,5 +283,6 @@ fn note(work: &mut Work, size: Option<Size>, (key, header): (Key, &Header), upta
     };
     // A session shows the problem, and later ones try again.
     work.is_session_due |= work.is_whole;
-    (work.is_whole, work.setback) = (false, Some(format!("writes are waiting: {why}")));
+    work.is_whole = false;
+    work.setback = Some(format!("writes are waiting: {why}"));
 }

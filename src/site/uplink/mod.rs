@@ -219,7 +219,8 @@ impl Site {
 
     async fn keep_connected(&self) -> Infallible {
         let search = Search::new(self);
-        let (mut found, mut downloads) = (None, Downloads::default());
+        let mut found = None;
+        let mut downloads = Downloads::default();
         loop {
             let (link, mut news, welcome) = search.welcomed(found.take()).await;
             let connection = Arc::new(Connection::new(self.clone(), link, welcome, downloads));

@@ -125,7 +125,8 @@ impl<'a> Search<'a> {
                 hubs.push(hub.clone());
             }
         }
-        let (now, mut refusals) = (self.site.clock().instant(), lock(&self.refusals));
+        let now = self.site.clock().instant();
+        let mut refusals = lock(&self.refusals);
         refusals.retain(|hub, _| hubs.contains(hub));
         hubs.retain(|hub| refusals.get(hub).is_none_or(|refusal| refusal.until <= now));
         hubs
@@ -142,7 +143,8 @@ impl<'a> Search<'a> {
     async fn dial_any(&self) -> HubLink {
         let mut pause = PAUSE_MIN;
         loop {
-            let (hubs, began) = (self.hubs(), self.site.clock().instant());
+            let hubs = self.hubs();
+            let began = self.site.clock().instant();
             match self.dial(&hubs).await {
                 Some(Ok(link)) => return link,
                 Some(Err(error)) => {

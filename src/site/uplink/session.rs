@@ -76,16 +76,23 @@ impl Session<'_> {
     /// Runs one session, and returns whether it was whole.
     async fn run(&mut self) -> Result<bool, LinkError> {
         let connection @ Connection { site, share, .. } = self.connection;
-        let (store, began) = (site.store(), site.clock().instant());
+        let store = site.store();
+        let began = site.clock().instant();
         let orders = connection.change(|work| {
-            (work.setback, work.postponed_size, work.has_missed) = (None, None, false);
+            work.setback = None;
+            work.postponed_size = None;
+            work.has_missed = false;
             work.given = Context::default();
-            (work.tally, work.bytes_sent, work.bytes_received) = (SessionTally::default(), 0, 0);
+            work.tally = SessionTally::default();
+            work.bytes_sent = 0;
+            work.bytes_received = 0;
             std::mem::take(&mut work.orders)
         });
+        // The claim is fixed first, because the comparison may pass a key before it is written.
         let (written, mut claim) = store.site().begin_claim().await?;
         // A client may have written outside the scope just as that changed.
         store.site().drop_unshared(share).await?;
+        // Only what the hub has seen before the comparison is sure to be here after it.
         let seen = self.ask_seen().await?;
         self.compare_all().await?;
         // A record can move from the first queue to the second, so the order matters.
@@ -242,7 +249,8 @@ impl Session<'_> {
 
     /// Applies the next parts of an answer, and takes what they settle off the list.
     async fn take_parts(&mut self, asked: &mut VecDeque<KeyRange>) -> Result<(), LinkError> {
-        let (mut all, mut parts) = (Compared::default(), 0);
+        let mut all = Compared::default();
+        let mut parts = 0;
         let mut next = Some(self.requests.receive().await);
         while let Some(response) = next.take() {
             let HubResponse::Compared(part) = response? else {
@@ -282,7 +290,9 @@ fn describe(
     ranges: &mut BTreeMap<Bytes, (Bytes, bool)>,
     bytes_max: usize,
 ) -> Result<Vec<(KeyRange, Inventory)>, StorageError> {
-    let (mut described, mut bytes, mut from) = (Vec::new(), 0, Bytes::new());
+    let mut described = Vec::new();
+    let mut bytes = 0;
+    let mut from = Bytes::new();
     while bytes < bytes_max
         && let Some((start, (end, differs))) = ranges.range(from.clone()..).next()
     {

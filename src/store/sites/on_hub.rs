@@ -139,18 +139,21 @@ impl HubSide<'_> {
             let is_twin = held.is_some_and(|held| held.dot == theirs.dot);
             let is_let_go = context.contains(theirs.dot) && !is_twin;
             let is_foreign = !share.owns(theirs.dot.actor) || !share.may_write(&theirs.key);
-            (is_let_go || (is_foreign && is_caught_up)).then_some(theirs.dot)
+            if is_let_go || (is_foreign && is_caught_up) { Some(theirs.dot) } else { None }
         };
         let mut theirs: BTreeMap<_, _> =
             holdings.iter().map(|it| (it.key.as_bytes(), it)).collect();
-        let (mut found, mut bytes, mut reached) = (Vec::new(), 0, None);
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        let mut reached = None;
         try_scan(self.store.shared.engine.as_ref(), &range.start, Some(&range.end), |key, raw| {
             if bytes >= PART_BYTES as u64 {
                 reached = Some(Bytes::copy_from_slice(key));
                 return Ok(ControlFlow::Break(()));
             }
             let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw))?;
-            let (holding, key) = (theirs.remove(key), checked_key(key)?);
+            let holding = theirs.remove(key);
+            let key = checked_key(key)?;
             if holding.is_none_or(|it| *it != Holding::of(key.clone(), &stored.header)) {
                 bytes += charge_for(&key, &stored.header).min(PART_BYTES as u64);
                 found.push((key, holding.and_then(|it| goes(it, Some(&stored.header))), stored));
@@ -192,7 +195,8 @@ impl Group<'_> {
 
     /// The greatest timestamp that a site's record may have.
     fn latest_from_site(&mut self) -> Timestamp {
-        let (high, drift) = (self.totals().high, self.shared.settings.clock_drift_max);
+        let high = self.totals().high;
+        let drift = self.shared.settings.clock_drift_max;
         // After the members have shared a fast clock, a site counts on from their timestamps. No site
         // can take *high* this far by itself.
         if high.since(self.now) > 3 * drift {

@@ -101,7 +101,8 @@ impl SiteSide<'_> {
     /// Fails on shutdown or a storage error.
     pub async fn lose_hub(self) -> Result<(), WriteError> {
         let job = self.store.run(None, |group| {
-            (group.pending.stamps.peer_clock, group.is_confirmed) = (None, false);
+            group.pending.stamps.peer_clock = None;
+            group.is_confirmed = false;
             Ok(())
         });
         job.await
@@ -114,7 +115,8 @@ impl SiteSide<'_> {
     /// Fails on shutdown or a storage error.
     pub async fn lower_high(self, mut high: Timestamp) -> Result<(), WriteError> {
         let job = self.store.run(None, move |group| {
-            let (own, me) = (group.totals().high, group.shared.identity.node);
+            let own = group.totals().high;
+            let me = group.shared.identity.node;
             if own <= high.plus(LEEWAY) || !group.may_share() {
                 return Ok(());
             }
@@ -126,7 +128,8 @@ impl SiteSide<'_> {
                 false
             })?;
             if own > high.plus(LEEWAY) {
-                (group.totals().high, group.pending.stores_totals) = (high, true);
+                group.totals().high = high;
+                group.pending.stores_totals = true;
                 // If some are left, the next connection finishes the job.
                 if group.restamp_misdated()? {
                     let latest = group.totals().latest;
@@ -209,7 +212,8 @@ impl SiteSide<'_> {
         share: &Arc<Share>,
         differences: Vec<Difference>,
     ) -> Result<Followed, WriteError> {
-        let (mut rest, mut followed) = (differences.into_iter(), Followed::default());
+        let mut rest = differences.into_iter();
+        let mut followed = Followed::default();
         while rest.len() > 0 {
             let share = share.clone();
             let step = self.store.run(Some("merge"), move |group| {
@@ -260,14 +264,17 @@ impl Group<'_> {
             followed.is_full = true;
             return Ok(());
         }
-        let causal = match (ours, theirs) {
-            (Some(ours), Some(theirs)) => self.conflict(ours, theirs, is_unsent),
-            // A write that has reached a hub is not lost by leaving the scope.
-            (Some(ours), None) if is_refused || (share.holds(&key) && ours.is_live(self.now)) => {
-                self.is_at_stake(ours).then_some(Causal::Unknown)
-            }
-            _ => None,
-        };
+        let causal =
+            match (ours, theirs) {
+                (Some(ours), Some(theirs)) => self.conflict(ours, theirs, is_unsent),
+                // A write that has reached a hub is not lost by leaving the scope.
+                (Some(ours), None)
+                    if is_refused || (share.holds(&key) && ours.is_live(self.now)) =>
+                {
+                    if self.is_at_stake(ours) { Some(Causal::Unknown) } else { None }
+                }
+                _ => None,
+            };
         let causal = causal.map(|causal| if is_refused { Causal::Refused } else { causal });
         if let Some((header, body)) = held {
             let Some(value) = self.value_for(&key, current.as_deref(), &header, body)? else {

@@ -62,7 +62,8 @@ impl SharedRanges<'_> {
     /// describe the same records, even if some are written meanwhile.
     fn both_sums(self, range: &KeyRange, known: Sum) -> Result<(Sum, Sum), StorageError> {
         let sums = self.store.shared.sites.public_sums.get_or_init(PublicSums::new);
-        let (mut own, mut public) = (Sum::default(), Sum::default());
+        let mut own = Sum::default();
+        let mut public = Sum::default();
         if known.count == 0 {
             return Ok((own, public));
         }
@@ -101,7 +102,8 @@ impl SharedRanges<'_> {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn split(self, range: &KeyRange) -> Result<Vec<(KeyRange, Sum)>, StorageError> {
-        let (from, to) = (&*range.start, Some(&*range.end));
+        let from = &*range.start;
+        let to = Some(&*range.end);
         let has_enough = |level: &u8| {
             self.store.sessions().boundaries(*level, from, to, BOUNDARIES_MIN) == BOUNDARIES_MIN
         };
