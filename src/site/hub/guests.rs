@@ -1,7 +1,7 @@
 //! What a hub keeps in memory about the sites that have come to it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::outbox::Outbox;
 use super::status::Status;
 use super::{Hub, TICK};
-use crate::model::{CaHash, Key, Share, SiteNumber, SiteRecord};
+use crate::model::{CaHash, Key, Share, SiteNumber, SiteRecord, Timestamp};
 use crate::peer::{Link, SitePeer};
 use crate::proto::site::{Farewell, Hello};
 use crate::site::pieces::Arriving;
@@ -25,7 +25,7 @@ pub struct Visit {
     pub site: Arc<SiteRecord>,
     pub share: Arc<Share>,
     pub hello: Hello,
-    pub began: Instant,
+    pub first_request_at: OnceLock<Instant>,
     /// The CAs that the site was told of.
     pub authorities: Vec<CaHash>,
     pub outbox: Outbox,
@@ -48,6 +48,12 @@ impl Visit {
 
     pub fn site_clock(&self) -> ClockReading {
         *lock(&self.site_clock)
+    }
+
+    /// Whether the hub has seen all that the site can have got from other members. Call this only for
+    /// a request: between its hello and its first request, a site may still be using its old hub.
+    pub fn has_caught_up(&self, hub: &Hub) -> bool {
+        hub.is_caught_up(*self.first_request_at.get_or_init(|| hub.clock().instant()))
     }
 
     /// Fails if the visit has to end. Call this once in each [`TICK`]: counting ticks instead of time
@@ -80,8 +86,8 @@ pub struct Guest {
     pub greeting: CancellationToken,
     /// The earliest time for its next welcome.
     pub next_welcome: Option<Instant>,
-    /// Since when it has been turned away for knowing newer terms than this member.
-    pub ahead_since: Option<Instant>,
+    /// The date of its terms, if they are newer than this member's, and when it first showed them.
+    pub newer_terms: Option<(Timestamp, Instant)>,
     /// The last process that another one has pushed out.
     pub displaced: Option<u64>,
     /// Each site has its own, so that none can resume or spoil another's value.

@@ -82,9 +82,7 @@ impl Responder<'_> {
                 finish(self.hub, self.visit, now, is_whole, claim).await?;
                 HubResponse::Finished(self.hub.clock().now())
             }
-            SiteRequest::High if !self.hub.is_caught_up(self.visit.began) => {
-                HubResponse::High(None)
-            }
+            SiteRequest::High if !self.visit.has_caught_up(self.hub) => HubResponse::High(None),
             SiteRequest::High => {
                 // An earlier time than now would tell the site when some other key was written.
                 let high = self.hub.store().clocks().high().max(self.hub.clock().now());
@@ -193,7 +191,7 @@ impl Responder<'_> {
         if !ranges.iter().all(|(range, _)| self.visit.share.holds_all(range)) {
             return Err(LinkError::malformed("a range is outside the scope"));
         }
-        let is_caught_up = self.hub.is_caught_up(self.visit.began);
+        let is_caught_up = self.visit.has_caught_up(self.hub);
         while !ranges.is_empty() {
             let turn = self.in_turn(move |store, share| {
                 (compare_some(store, share, is_caught_up, &mut ranges), ranges)
@@ -225,7 +223,7 @@ impl Responder<'_> {
             return Err(LinkError::malformed("a key is outside the scope"));
         }
         let _fetching = visit.fetching.lock().await;
-        let is_caught_up = hub.is_caught_up(visit.began);
+        let is_caught_up = visit.has_caught_up(hub);
         loop {
             let range = only(key.as_bytes());
             let holding = holding.clone();
@@ -272,7 +270,7 @@ async fn finish(
     let mut busy = visit.busy.lock().await;
     *busy += REQUEST_COST * u32::try_from(claim.len()).unwrap_or_default();
     hub.store().hub().believe(&visit.share, claim).await?;
-    if !is_whole && !hub.is_caught_up(visit.began) {
+    if !is_whole && !visit.has_caught_up(hub) {
         hub.catch_up();
     }
     hub.change_status(&visit.site, |status| status.finish_session(is_whole, hub.clock().now()));

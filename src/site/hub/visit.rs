@@ -1,7 +1,7 @@
 //! A site's connection, from its hello to the hub's farewell.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -182,7 +182,7 @@ impl Hub {
             share: Arc::new(Share::new(site.id, site.scope.clone())),
             site_clock: Mutex::new((hello.now, began)),
             hello,
-            began,
+            first_request_at: OnceLock::new(),
             authorities: self.authorities(),
             outbox: Outbox::default(),
             heard: Mutex::default(),
@@ -220,7 +220,11 @@ impl Hub {
             return Err(Farewell::Refused("it is no better than the current hub".to_owned()));
         }
         if hello.terms_changed_at > changed_at {
-            let since = *self.guests().of(site).ahead_since.get_or_insert(self.clock().instant());
+            let since = match self.guests().of(site).newer_terms {
+                Some((shown, since)) if shown == hello.terms_changed_at => since,
+                _ => self.clock().instant(),
+            };
+            self.guests().of(site).newer_terms = Some((hello.terms_changed_at, since));
             // Once this member is caught up, the cluster must have been restored from a backup.
             if !self.is_caught_up(since) {
                 self.catch_up();
@@ -228,7 +232,7 @@ impl Hub {
                 return Err(Farewell::Refused(why.to_owned()));
             }
         }
-        self.guests().of(site).ahead_since = None;
+        self.guests().of(site).newer_terms = None;
         Ok(())
     }
 

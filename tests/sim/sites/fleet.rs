@@ -70,7 +70,7 @@ pub struct Fleet {
     pub rng: StdRng,
     pub installs: BTreeMap<usize, Install>,
     pub sites: BTreeMap<usize, SiteUp>,
-    hubs: BTreeMap<usize, Hub>,
+    pub hubs: BTreeMap<usize, Hub>,
     /// Stops the clients and the thief.
     pub no_more: CancellationToken,
     has_clients: bool,

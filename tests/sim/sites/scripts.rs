@@ -82,6 +82,35 @@ impl Script {
     }
 }
 
+/// Messages take long enough for a script to act between two of them.
+fn far_site() -> Plan {
+    let mut plan = kept::plan(5, []);
+    plan.topology.sites = vec![Site::default(); 5];
+    plan.topology.sites[SITE].distance = 4 * SECOND / 5;
+    plan
+}
+
+#[test]
+fn a_new_hub_takes_nothing_away_that_the_old_one_sent_during_the_move() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin_with(far_site(), false).await;
+        let isolation = script.fleet.cut(&[0], &MEMBERS);
+        script.cut_site_from(&[2]);
+        script.fleet.until("the site has said hello", |it| it.hubs[&1].counts().1 == 1).await;
+        // The welcome is held up while the new hub catches up, and then falls behind again.
+        script.cut_site_from(&[1, 2]);
+        script.fleet.network().uncut(isolation);
+        script.fleet.pass(4 * SECOND).await;
+        let (done, synced) = tokio::sync::oneshot::channel();
+        script.fleet.nodes[1].up.as_ref().expect("it is up").sync.try_send(done).expect("room");
+        assert!(synced.await.expect("it is up").iter().all(|report| report.error.is_none()));
+        script.fleet.cut(&[0], &MEMBERS);
+        script.put(0, "late").await;
+        script.visit(1).await;
+        script.end_with(Some("late")).await;
+    });
+}
+
 #[test]
 fn a_stale_hub_takes_nothing_away() {
     in_virtual_time(1, async {
@@ -117,10 +146,7 @@ fn a_key_that_has_left_the_scope_keeps_its_value() {
 #[test]
 fn a_write_that_loses_during_a_session_is_reported_when_it_leaves_the_scope() {
     in_virtual_time(1, async {
-        let mut plan = Plan { push: false, ..kept::plan(5, []) };
-        plan.topology.sites = vec![Site::default(); 5];
-        plan.topology.sites[SITE].distance = 4 * SECOND / 5;
-        let mut script = Script::begin_with(plan, false).await;
+        let mut script = Script::begin_with(Plan { push: false, ..far_site() }, false).await;
         let site = script.fleet.sites[&SITE].site.clone();
         site.sync().await.expect("the link is good");
         // The hub writes after it has compared the key, and before the site's write arrives.
