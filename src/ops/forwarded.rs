@@ -43,6 +43,7 @@ pub(super) struct Visitors {
     memory: Shares<NodeId>,
     /// Bytes of strong values that are being written.
     writing: Shares<NodeId>,
+    listing: Shares<NodeId>,
     /// When each will have saved up a whole burst of uuids again. Its requests queue at the lock.
     rested_at: Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<Option<Instant>>>>>,
 }
@@ -58,6 +59,7 @@ impl Visitors {
         Self {
             memory: Shares::new(MEMORY_BYTES_MAX),
             writing: Shares::new(STRONG_BYTES_MAX),
+            listing: Shares::new(1),
             rested_at: Mutex::default(),
         }
     }
@@ -98,6 +100,14 @@ impl ClientConnection for CancellationToken {
 }
 
 impl Ops {
+    /// One list keeps many reads in flight on the voters, so a site gets one at a time.
+    pub(super) async fn turn_to_list(&self, caller: &Caller) -> Result<Permit, Error> {
+        match caller.visit() {
+            Some(visit) => self.visitors.listing.of(visit.site.id).take(1).await,
+            None => Ok(Permit::default()),
+        }
+    }
+
     /// Waits until a site may make a strong request that has a uuid, and whose response has this many
     /// `results`. A register remembers 10,000 responses, and turns away any uuid that is older than
     /// one it has forgotten. So a flood could make other clients' writes fail.

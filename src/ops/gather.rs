@@ -61,6 +61,7 @@ impl RangeReader<'_> {
     /// Reads the keys that have a name, or fails with `body_too_large` beyond `limits.body_bytes_max`.
     pub(super) async fn gather(&self, naming: &Naming) -> Result<Reserved<Gathered>, Error> {
         let most = self.ops.config().limits.body_bytes_max;
+        let _turn = self.ops.turn_to_list(self.caller).await?;
         let found = self.ops.memory.responses.read_within(
             self.caller.address,
             0..=most,
@@ -111,6 +112,7 @@ impl RangeReader<'_> {
     /// Reads everything from the quorum, which lists in no order and so cannot start at a cursor.
     pub(super) async fn whole(&self) -> Result<WholeRange, Error> {
         debug_assert_eq!(self.consistency, Consistency::Quorum, "the store has its own pages");
+        let _turn = self.ops.turn_to_list(self.caller).await?;
         let found = self.ops.memory.responses.read_within(
             self.caller.address,
             PAGED_BYTES_MIN..=self.ops.config().limits.body_bytes_max,
