@@ -66,7 +66,7 @@ impl AuditFiles {
     /// Appends a line for each event. Lines that cannot be written are dropped and counted.
     pub fn append(&mut self, events: &[impl Serialize]) {
         for part in events.chunks(PART_LINES_MAX) {
-            if let Err(error) = self.write(part) {
+            if let Err(error) = self.note_loss().and_then(|()| self.write(part)) {
                 if self.lost == 0 {
                     let dir = unpin(&self.dir().display());
                     tracing::error!(
@@ -76,11 +76,18 @@ impl AuditFiles {
                     );
                 }
                 self.lost += part.len();
-            } else if self.lost > 0 {
-                tracing::warn!(lost_lines = self.lost, "the audit log is writable again");
-                self.lost = 0;
             }
         }
+    }
+
+    /// The numbers have no gaps, so a line has to tell the reader that others are missing.
+    fn note_loss(&mut self) -> io::Result<()> {
+        if self.lost > 0 {
+            self.write(&[serde_json::json!({"kind": "gap", "lost_lines": self.lost})])?;
+            tracing::warn!(lost_lines = self.lost, "the audit log is writable again");
+            self.lost = 0;
+        }
+        Ok(())
     }
 
     /// Returns the newest file if it has grown since the last call. The caller must sync it.
@@ -244,6 +251,7 @@ mod tests {
         files.append(&[json!({})]);
         assert_eq!(files.lost, 1);
         fs::remove_file(files.dir()).unwrap();
-        assert_eq!(append(&mut files, 1), [3]);
+        assert_eq!(append(&mut files, 1), [3, 4]);
+        assert!(text(&files).starts_with(r#"{"n":3,"kind":"gap","lost_lines":1}"#));
     }
 }
