@@ -25,7 +25,6 @@ pub use load::{DEFAULT_TOML, Examined};
 
 /// All settings of a node. See `default.toml` for each field's meaning, range and default.
 #[derive(Clone, Debug, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "mirrors the configuration file")]
 pub struct Config {
     pub cas_enabled: bool,
     pub revision_history_enabled: bool,

@@ -105,15 +105,15 @@ pub(super) async fn keep_looking<T, E, F: Future<Output = Result<Look<T>, E>>>(
             // A key that was not followed yet may have changed since the look.
             continue;
         }
-        let mut changed = vec![Box::pin(changes.next())];
+        let mut signals = vec![Box::pin(changes.next())];
         for subscription in followed.values_mut() {
-            changed.push(Box::pin(subscription.next()));
+            signals.push(Box::pin(subscription.next()));
         }
         let wake_at = wake.after.map_or(until, |pause| until.min(now + pause));
         tokio::select! {
             biased;
             why = &mut abort => return Err(why),
-            _ = select_all(changed) => {}
+            _ = select_all(signals) => {}
             () = tokio::time::sleep_until(wake_at) => {
                 if wake_at == until {
                     return Ok(unchanged);
