@@ -1,5 +1,7 @@
 //! What the clients and the operator of a site see.
 
+use std::time::Duration;
+
 use std::fs;
 use std::sync::Arc;
 
