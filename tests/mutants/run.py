@@ -78,7 +78,8 @@ def main():
         os.chdir(copy)
         os.environ.update(CARGO_MANIFEST_DIR=copy, KVS_SIM_FIRST="0", RUST_BACKTRACE="0")
         switch = Path(copy, "active-bug")
-        sources[Path("src/lib.rs")] += SWITCH % json.dumps(str(switch))
+        lib = Path("src/lib.rs")
+        sources[lib] = "#![allow(warnings)]\n" + sources[lib] + SWITCH % json.dumps(str(switch))
         for path, text in sources.items():
             path.write_text(text)
         selections = sorted({bug["tests"] for bug in bugs.values()})
