@@ -228,13 +228,13 @@ pub fn below(prefix: &str) -> KeyRange {
 }
 
 /// As in a token, a prefix also covers the key of that name.
-fn covers(prefix: &str, key: &Key) -> bool {
-    let rest = key.as_str().strip_prefix(prefix);
+fn covers(prefix: &str, path: &str) -> bool {
+    let rest = path.strip_prefix(prefix);
     prefix.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 fn is_withheld(key: &Key) -> bool {
-    WITHHELD.iter().any(|prefix| covers(prefix, key))
+    WITHHELD.iter().any(|prefix| covers(prefix, key.as_str()))
 }
 
 /// The prefixes that a site may read, and those that it may also write.
@@ -281,16 +281,49 @@ impl SiteScope {
         self.read.iter().chain(&self.write).map(Prefix::as_str)
     }
 
+    /// Whether this scope allows all that `other` does.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        let is_writable =
+            |it: &Prefix| self.write.iter().any(|own| covers(own.as_str(), it.as_str()));
+        other.prefixes().all(|it| self.reads_all(it)) && other.write.iter().all(is_writable)
+    }
+
+    /// The part of this scope whose keys a site already has if it holds those of `held`.
+    #[must_use]
+    pub fn within(&self, held: &Self) -> Self {
+        Self { read: held.readable_parts(&self.read), write: held.readable_parts(&self.write) }
+    }
+
+    fn reads_all(&self, prefix: &str) -> bool {
+        self.prefixes().any(|own| covers(own, prefix))
+    }
+
+    fn readable_parts(&self, wanted: &[Prefix]) -> Vec<Prefix> {
+        let mut parts = Vec::new();
+        for prefix in wanted {
+            if self.reads_all(prefix.as_str()) {
+                parts.push(prefix.clone());
+            } else {
+                let own = self.read.iter().chain(&self.write);
+                parts.extend(own.filter(|own| covers(prefix.as_str(), own.as_str())).cloned());
+            }
+        }
+        parts.sort_by(|a, b| a.as_str().cmp(b.as_str()));
+        parts.dedup();
+        parts
+    }
+
     /// Whether the site's clients may read `key`.
     #[must_use]
     pub fn reads(&self, key: &Key) -> bool {
-        self.prefixes().any(|prefix| covers(prefix, key)) && !is_withheld(key)
+        self.reads_all(key.as_str()) && !is_withheld(key)
     }
 
     /// Whether the site's clients may write `key`.
     #[must_use]
     pub fn writes(&self, key: &Key) -> bool {
-        self.write.iter().any(|prefix| covers(prefix.as_str(), key)) && !is_withheld(key)
+        self.write.iter().any(|prefix| covers(prefix.as_str(), key.as_str())) && !is_withheld(key)
     }
 }
 

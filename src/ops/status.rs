@@ -199,7 +199,7 @@ fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster 
         member.gossip.clear();
         member.peer.clear();
     }
-    let scope = node.store.site().scope().unwrap_or_default();
+    let scope = node.store.site().served_scope();
     let texts = |prefixes: &[Prefix]| prefixes.iter().map(|it| it.as_str().to_owned()).collect();
     let unsent = node.store.site().unsent();
     Cluster {

@@ -158,7 +158,16 @@ impl Ops {
         Ok(WaitingPlace::new(permits, &self.metrics().watchers))
     }
 
-    /// Waits until the client disconnects or its token becomes invalid, and returns the error.
+    /// Waits until this site loses a part of the caller's scope. It is about to drop those keys, and
+    /// a waiting request would take them for deleted.
+    pub(super) async fn scope_narrowed(&self, caller: &Caller) {
+        match caller.own_scope() {
+            Some(scope) => Box::pin(self.store().site().narrowed(scope)).await,
+            None => pending().await,
+        }
+    }
+
+    /// Waits until the client disconnects or loses some of its rights, and returns the error.
     pub(super) async fn interrupted(&self, caller: &Caller) -> Error {
         let closed = async {
             match &caller.connection {
@@ -169,6 +178,10 @@ impl Ops {
         let why = tokio::select! {
             biased;
             () = closed => return Error::bad(CLIENT_LEFT),
+            () = self.scope_narrowed(caller) => {
+                let detail = "the site's scope changed while the request was waiting; try again";
+                return Error::fixed(Code::Syncing, detail);
+            }
             why = self.access.invalidated(caller) => why,
         };
         let what = match why {

@@ -59,7 +59,7 @@ impl Ops {
 }
 
 impl Watch {
-    /// Returns the next event, or `None` if the node is stopping or the token is no longer valid.
+    /// Returns the next event, or `None` if the node is stopping or the caller has lost rights.
     ///
     /// A change is rendered once for all watchers, so they must all pass the same `render`.
     pub(crate) async fn next(
@@ -70,6 +70,7 @@ impl Watch {
             biased;
             () = self.ops.stop.cancelled() => return None,
             _ = self.ops.access.invalidated(&self.caller) => return None,
+            () = self.ops.scope_narrowed(&self.caller) => return None,
             next = self.watcher.next() => next,
             () = tokio::time::sleep(HEARTBEAT) => {
                 return Some(render(self.watcher.position(), Event::Heartbeat));

@@ -63,6 +63,14 @@ impl Caller {
         }
     }
 
+    /// On a site, the scope that the request was admitted under.
+    pub(in crate::ops) fn own_scope(&self) -> Option<&SiteScope> {
+        match self.bounds.as_deref()? {
+            Bounds::Own { scope, .. } => Some(scope),
+            Bounds::Forwarded(_) => None,
+        }
+    }
+
     /// The site that has forwarded the request to this node.
     pub(crate) fn site(&self) -> Option<&SiteRecord> {
         self.visit().map(|visit| &*visit.site)

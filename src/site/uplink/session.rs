@@ -181,6 +181,7 @@ impl Session<'_> {
     /// Lets clients rely on all that the hub had when the session began, such as the `seen` writes.
     async fn show(&mut self, seen: Vec<Run>) -> Result<(), LinkError> {
         let site = &self.connection.site;
+        site.store().site().serve_whole_scope().await?;
         site.store().sessions().set_filled().await?;
         if site.0.node.syncing.send_if_modified(std::mem::take) {
             site.0.node.metrics.syncing.set(0);

@@ -10,8 +10,8 @@ use super::Group;
 use super::check::{Check, REPAIR};
 pub use super::codec::encode;
 use super::codec::{self, DECODE_BYTES_MAX};
-use crate::model::NodeId;
 use crate::model::member::KnownMember;
+use crate::model::{NodeId, SiteScope};
 use crate::proto::site::Terms;
 use crate::proto::system::SystemSet;
 use crate::store::engine::{Engine, Family};
@@ -53,6 +53,8 @@ pub struct Grant {
     /// The hash of the join string that the terms were given for.
     pub join: [u8; 32],
     pub terms: Terms,
+    /// The part of the scope whose keys have all arrived.
+    pub served: SiteScope,
     /// The actors from before the last change of scope. No session compares all of their keys.
     pub unclaimed: BTreeSet<u64>,
 }

@@ -15,6 +15,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
+use tokio::sync::watch;
 
 use super::engine::Engine;
 use super::families::records::NewValue;
@@ -30,6 +31,7 @@ use crate::proto::site::Offer;
 pub(super) struct SitesState {
     /// `None` on a member.
     scope: Option<Mutex<Arc<SiteScope>>>,
+    served: watch::Sender<Arc<SiteScope>>,
     /// Created when it is first needed, since most members have no sites.
     public_sums: OnceLock<sums::PublicSums>,
 }
@@ -38,7 +40,11 @@ impl SitesState {
     pub fn load(engine: &dyn Engine, settings: &Settings) -> Result<Self, StorageError> {
         let grant: meta::Grant = meta::get(engine, meta::GRANT)?.unwrap_or_default();
         let scope = settings.site.map(|_| Arc::new(grant.terms.scope).into());
-        Ok(Self { scope, public_sums: OnceLock::new() })
+        Ok(Self {
+            scope,
+            served: watch::Sender::new(grant.served.into()),
+            public_sums: OnceLock::new(),
+        })
     }
 }
 

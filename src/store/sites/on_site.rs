@@ -42,6 +42,38 @@ impl SiteSide<'_> {
         self.store.shared.sites.scope.as_ref().map(|scope| lock(scope).clone())
     }
 
+    /// The part of the scope that clients may use. It lacks a new prefix until all of its keys have
+    /// arrived, or a client would take a part of them for the whole.
+    #[must_use]
+    pub fn served_scope(self) -> Arc<SiteScope> {
+        self.store.shared.sites.served.borrow().clone()
+    }
+
+    /// Waits until clients may no longer use all of `scope`.
+    pub async fn narrowed(self, scope: &SiteScope) {
+        let mut served = self.store.shared.sites.served.subscribe();
+        // This cannot fail, since the store has the sender.
+        let _ = served.wait_for(|served| !served.includes(scope)).await;
+    }
+
+    /// Serves the whole scope. Call this once a session has brought all of its keys.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn serve_whole_scope(self) -> Result<(), WriteError> {
+        if self.scope() == Some(self.served_scope()) {
+            return Ok(());
+        }
+        let job = self.store.run(None, |group| {
+            let mut grant: Grant = group.meta(meta::GRANT)?.unwrap_or_default();
+            grant.served = grant.terms.scope.clone();
+            group.put_meta(meta::GRANT, &grant);
+            Ok(grant.served)
+        });
+        self.store.shared.sites.served.send_replace(job.await?.into());
+        Ok(())
+    }
+
     /// Whether this is a site, and no hub has acknowledged this write of its own.
     #[must_use]
     pub fn is_unsent(self, dot: Dot) -> bool {
@@ -77,7 +109,8 @@ impl SiteSide<'_> {
         let scope = Arc::new(terms.scope.clone());
         let store = self.store.run(None, move |group| {
             let old: Grant = group.meta(meta::GRANT)?.unwrap_or_default();
-            let mut new = Grant { join, terms, unclaimed: old.unclaimed.clone() };
+            let served = terms.scope.within(&old.served);
+            let mut new = Grant { join, terms, served, unclaimed: old.unclaimed.clone() };
             if new.terms.scope != old.terms.scope {
                 let unsent = group.context.runs().chain(group.pending.seen.runs());
                 new.unclaimed = unsent.map(|Run(first, _)| first.actor).collect();
@@ -86,9 +119,9 @@ impl SiteSide<'_> {
             if new != old {
                 group.put_meta(meta::GRANT, &new);
             }
-            Ok(())
+            Ok(new.served)
         });
-        store.await?;
+        self.store.shared.sites.served.send_replace(store.await?.into());
         if let Some(shown) = &self.store.shared.sites.scope {
             *lock(shown) = scope;
         }

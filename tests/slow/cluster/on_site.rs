@@ -1,9 +1,8 @@
 //! What the clients and the operator of a site see.
 
-use std::time::Duration;
-
 use std::fs;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -210,6 +209,39 @@ async fn kvs_seen_holds_in_both_directions_and_a_refused_write_can_be_dismissed(
     shop.client.get("/kv/shops/7/late").await.refused(403, "out_of_scope");
     let dismissed = shop.client.delete(&format!("/superseded/shops/7/late?uuid={lost}")).await;
     assert_eq!(dismissed.expect(200).json()["deleted"], 1);
+}
+
+#[tokio::test]
+async fn clients_never_see_a_prefix_half_fetched_or_half_dropped() {
+    let hub = hub().await;
+    put_all(&hub, &["config/a", "prices/small"]).await;
+    hub.client.put("/kv/prices/large", noise(2_000_000, 1)).await.expect(201);
+    let shop = site::start(&hub, "shop", &SHOP).await;
+    let mut events = Events::open(shop.http, "/watch/config", None).await;
+
+    hub.client.put_json("/sites/shop", r#"{"read":[""]}"#).await.expect(200);
+    eventually(SOON, "the new prefix is served", async || {
+        shop.client.get("/kv/config/a").await.expect(200);
+        let listed = shop.client.get("/v1/kv/prices/?keys").await;
+        ensure(listed.status != 403, || listed.text())?;
+        assert_eq!(listed.expect(200).json(), json!(["prices/large", "prices/small"]));
+        Ok(())
+    })
+    .await;
+    put_all(&hub, &["config/b"]).await;
+    assert_eq!(events.next().await.expect("the watch goes on").data["key"], "config/b");
+
+    let read = shop.client.get("/kv/config/a").await;
+    let known = [("if-none-match", read.header("etag").expect("a tag"))];
+    let waiting = shop.client.send(Method::GET, "/kv/config/a?wait=25s", &known, "");
+    let (waited, ()) = tokio::join!(waiting, async {
+        has_waiting(&shop, 1).await;
+        hub.client.put_json("/sites/shop", r#"{"read":["prices"]}"#).await.expect(200);
+    });
+    waited.refused(503, "syncing");
+    assert!(events.next().await.is_none());
+    shop.client.get("/kv/config/a").await.refused(403, "out_of_scope");
+    shop.client.get("/kv/prices/small").await.expect(200);
 }
 
 #[tokio::test]
