@@ -55,8 +55,8 @@ pub enum OpenError {
     IsMember,
     /// The directory belongs to a different cluster.
     #[error(
-        "the data directory belongs to cluster {found}, but gossip.key_file is for cluster \
-         {configured}; use the matching secret or an empty node.data_dir"
+        "the data directory belongs to cluster {found}, but gossip.key_file or the join string is \
+         for cluster {configured}; use the matching secret or an empty node.data_dir"
     )]
     OtherCluster {
         /// The cluster recorded in the directory.
@@ -141,7 +141,11 @@ fn open_site(
                 return Err(OpenError::IsMember);
             }
         }
-        _ => {}
+        Some(_) => tracing::warn!(
+            "this data directory belonged to another site; its unsent writes will be reported as \
+             refused, see `kvs superseded`"
+        ),
+        None => {}
     }
     let mut entries = new.entries(engine)?;
     entries.push((meta::FILLED.into(), None));
