@@ -50,7 +50,7 @@ pub(crate) mod tests;
 /// The parts of the disk format that the simulator and fuzzers inspect.
 pub mod layout {
     pub use super::families::log::entry_number as report_number;
-    pub use super::families::meta::{decode as decode_meta, encode as encode_meta};
+    pub use super::families::meta::{GRANT, Grant, decode as decode_meta, encode as encode_meta};
     pub use super::families::records::blob_key;
     pub use super::families::stored::{Body, Marks, Revisions, Stored, Touched, decode_summary};
 }

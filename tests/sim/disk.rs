@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use kvs::clock::Source;
-use kvs::model::{Header, Key, NodeId, Timestamp};
+use kvs::model::{Header, Key, NodeId, SiteScope, Timestamp};
 use kvs::store::engine::{Changes, Engine, EngineEntry, Family, Fill, ScanVisitor, StorageError};
-use kvs::store::layout::{self, Stored};
+use kvs::store::layout::{self, GRANT, Grant, Stored};
 use kvs::store::memory::Memory;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -35,6 +35,8 @@ pub struct Commit {
     pub records: Vec<(Key, Option<Header>)>,
     /// Number of superseded-write reports.
     pub reports: usize,
+    /// The scope that a site has stored.
+    pub scope: Option<SiteScope>,
     /// The commit time, in simulated time and on the node's clock.
     pub at: Instant,
     pub now: Timestamp,
@@ -111,6 +113,7 @@ impl Disk {
     /// Describes the next commit for the auditor.
     fn commit_of(&self, state: &State, changes: &Changes) -> Commit {
         let (mut records, mut reports, mut has_strong) = (Vec::new(), 0, false);
+        let mut scope = None;
         for (family, key, value) in &changes.writes {
             if *family == Family::Records {
                 let header = |value| Stored::decode_for(key, value).expect("an entry").header;
@@ -120,8 +123,11 @@ impl Disk {
                 if !key.is_strong() {
                     records.push((key, value.as_ref().map(header)));
                 }
-            } else if (*family, key.as_slice()) == (Family::Meta, b"suspects") {
-                panic!("VIOLATION: the guard of node {} has tripped", self.host.slot);
+            } else if (*family, key.as_slice()) == (Family::Meta, GRANT.as_bytes())
+                && let Some(value) = value
+            {
+                scope =
+                    Some(layout::decode_meta::<Grant>(GRANT, value).expect("a grant").terms.scope);
             } else if *family == Family::Superseded && value.is_some() {
                 reports += usize::from(layout::report_number(key).is_some());
             }
@@ -131,7 +137,7 @@ impl Disk {
             reports = 0;
         }
         let (at, now) = (Instant::now(), self.host.clock.now());
-        Commit { slot: self.host.slot, number: state.commits + 1, records, reports, at, now }
+        Commit { slot: self.host.slot, number: state.commits + 1, records, reports, scope, at, now }
     }
 
     fn publish(&self, state: &mut State, commit: Commit) {

@@ -52,6 +52,7 @@ pub type MetaChanges = Vec<(Cow<'static, str>, Option<Vec<u8>>)>;
 pub struct Grant {
     /// The hash of the join string that the terms were given for.
     pub join: [u8; 32],
+    /// What the hub has given.
     pub terms: Terms,
     /// The part of the scope whose keys have all arrived.
     pub served: SiteScope,

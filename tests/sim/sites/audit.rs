@@ -70,8 +70,9 @@ impl Fate {
 /// A machine that runs a site.
 pub struct Seat {
     pub id: NodeId,
-    /// The scope that it showed at the previous check, and the one that it shows now.
-    pub scopes: [Arc<SiteScope>; 2],
+    /// The scope that it shows now, then the one at the previous check, and any that it stored in
+    /// between.
+    pub scopes: Vec<Arc<SiteScope>>,
 }
 
 pub struct Audit {
@@ -144,6 +145,9 @@ impl Audit {
     /// Checks the commits that were made since the last call.
     pub fn follow_commits(&mut self) {
         for commit in self.journal.take() {
+            if let Some(seat) = self.seats.get_mut(&commit.slot) {
+                seat.scopes.extend(commit.scope.clone().map(Arc::new));
+            }
             for (key, new) in &commit.records {
                 let (slot, new) = (commit.slot, new.as_ref());
                 let mut fate = self.fates.remove(key).unwrap_or_default();

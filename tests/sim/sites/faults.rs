@@ -175,7 +175,6 @@ pub async fn trouble(fleet: &mut Fleet, mut rng: StdRng) {
     let mut copies = BTreeMap::new();
     while start.elapsed() < lasting {
         agenda.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
-        // With one event in each step, the auditor sees every scope that a site has.
         if let Some((_, event)) = agenda.pop_if(|(at, _)| *at <= Instant::now()) {
             fleet.report(format!("{event:?}"));
             let next = act(fleet, &mut copies, event).into_iter();

@@ -159,7 +159,7 @@ impl Fleet {
     }
 
     pub fn install(&mut self, slot: usize, install: Install) {
-        self.audit.seats.insert(slot, Seat { id: install.join.id, scopes: Default::default() });
+        self.audit.seats.insert(slot, Seat { id: install.join.id, scopes: vec![Arc::default()] });
         self.installs.insert(slot, install);
     }
 
@@ -278,8 +278,9 @@ impl Fleet {
     fn look(&mut self) {
         for (slot, up) in &mut self.sites {
             let scope = up.store.site().scope().expect("it is a site");
-            let [before, now] = &mut self.audit.seats.get_mut(slot).expect("it has a seat").scopes;
-            *before = std::mem::replace(now, scope.clone());
+            let scopes = &mut self.audit.seats.get_mut(slot).expect("it has a seat").scopes;
+            *scopes = vec![scope.clone(), scopes[0].clone()];
+            let before = &scopes[1];
             if *before != scope {
                 let is_first = **before == SiteScope::default();
                 self.audit.count(if is_first { "first contacts" } else { "changes of scope" });
