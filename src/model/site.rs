@@ -228,7 +228,7 @@ pub fn below(prefix: &str) -> KeyRange {
 }
 
 /// As in a token, a prefix also covers the key of that name.
-fn covers(prefix: &str, path: &str) -> bool {
+pub(crate) fn covers(prefix: &str, path: &str) -> bool {
     let rest = path.strip_prefix(prefix);
     prefix.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }

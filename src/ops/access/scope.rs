@@ -4,7 +4,7 @@ use std::fmt;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use crate::model::{Key, Prefix, TextPrefix};
+use crate::model::{Key, Prefix, TextPrefix, site};
 use crate::store::feed::Scope;
 
 /// Characters to percent-encode in a prefix. Spaces are included because they separate scopes.
@@ -80,8 +80,7 @@ pub(super) fn covers(prefix: &Prefix, key: &Key) -> bool {
 
 /// Whether a scope on `prefix` covers every key under `other`.
 pub(super) fn covers_all(prefix: &Prefix, other: &Prefix) -> bool {
-    let rest = other.as_str().strip_prefix(prefix.as_str());
-    prefix.as_str().is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    site::covers(prefix.as_str(), other.as_str())
 }
 
 /// Returns the narrower prefix if one covers the other.
