@@ -655,8 +655,7 @@ def idle(cluster, what, nodes, target):
 
 @case("idle-mesh", 260)
 def idle_mesh(cluster):
-    # This includes SWIM's probe every second. Metered links are for sites, which do not gossip.
-    yield from idle(cluster, "a member in a mesh of 10", mesh(cluster, 10), 200)
+    yield from idle(cluster, "a member in a mesh of 10", mesh(cluster, 10), 80)
 
 
 @case("idle-star-metered", 260, settings=METERED, target=10)
