@@ -18,6 +18,7 @@ pub(crate) mod sites;
 use std::borrow::Cow;
 use std::fmt;
 use std::ops::Not;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::display::Base64Display;
@@ -33,6 +34,9 @@ use crate::model::member::{CertificateLife, SeedAnswer, SyncReport};
 use crate::model::{Key, MemberState, Timestamp};
 pub use crate::quorum::{QuorumStatus, VoterState};
 use crate::store::{NodeMode, StorageRoom};
+
+/// How often an idle watch shows its client that the node is alive.
+pub(crate) const WATCH_HEARTBEAT: Duration = Duration::from_secs(3);
 
 /// Bytes that appear in JSON as a base64 string.
 #[derive(Debug)]

@@ -156,7 +156,7 @@ enum Command {
     /// List all keys under a prefix in sorted order
     #[command(visible_alias = "list")]
     Scan(listing::ScanArgs),
-    /// Stream changes under a prefix
+    /// Stream changes to a key and to the keys under it
     #[command(after_help = watch::AFTER_HELP)]
     Watch {
         #[command(flatten)]

@@ -203,6 +203,12 @@ impl Prefix {
         self.0.is_empty() || rest.is_some_and(|rest| rest.starts_with('/'))
     }
 
+    /// Whether `key` is under this prefix or has its name. Tokens and watches cover both.
+    #[must_use]
+    pub fn names_or_covers(&self, key: &Key) -> bool {
+        self.as_str() == key.as_str() || self.covers(key)
+    }
+
     /// Returns the immediate subdirectory that contains `key`, or `None` if `key` is a direct
     /// child. The key must be under this prefix.
     #[must_use]

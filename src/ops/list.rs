@@ -127,18 +127,23 @@ impl<'a> Lists<'a> {
     ) -> Result<Answered<Listing<ScanStream>>, Error> {
         scan.check_cursor()?;
         let read = async |source| {
-            let mut stream = ScanStream {
-                ops: Arc::clone(self.ops),
-                caller: self.caller.clone(),
-                source,
-                scan: scan.clone(),
-                left: scan.limit.unwrap_or(usize::MAX),
-                first: None,
-            };
+            let mut stream = ScanStream { source, ..self.unchecked_stream(scan.clone()) };
             stream.first = Some(stream.read_batch().await?);
             Ok(stream)
         };
         self.read_range(&scan.prefix, scan.with_values, conditions, read).await
+    }
+
+    /// Returns a scan of this node's copy. The caller's rights must have been checked.
+    pub(super) fn unchecked_stream(self, scan: Scan) -> ScanStream {
+        ScanStream {
+            ops: Arc::clone(self.ops),
+            caller: self.caller.clone(),
+            source: PageSource::Store,
+            left: scan.limit.unwrap_or(usize::MAX),
+            scan,
+            first: None,
+        }
     }
 
     /// Reads the values under a prefix that are JSON, in key order.

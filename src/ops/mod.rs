@@ -73,7 +73,7 @@ use turns::Turns;
 pub(crate) use txn::check_list_length;
 pub(crate) use uplink::HubStream;
 use waiting::WaitLimits;
-pub(crate) use watch::Event;
+pub(crate) use watch::{Event, NOWHERE, WatchOptions};
 pub(crate) use write::{Intent, WriteOptions};
 
 use crate::api::code::Code;

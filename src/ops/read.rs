@@ -190,7 +190,7 @@ impl Ops {
         }
     }
 
-    async fn load(
+    pub(super) async fn load(
         &self,
         caller: &Caller,
         key: &Key,

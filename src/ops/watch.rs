@@ -1,94 +1,243 @@
 //! Following the changes under a prefix.
+//!
+//! A mirror first lists the current values. The list is not a snapshot, so it then replays the
+//! changes since the list began, and only then is ready. From there on, no value goes back in time.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::timeout;
 
-use super::Ops;
 use super::access::Caller;
 use super::error::Error;
-use super::memory::SHOWN_BYTES_MAX;
+use super::memory::{self, CONTENT_FACTOR, Reserved, SHOWN_BYTES_MAX};
 use super::waiting::WaitingPlace;
+use super::{Lists, Load, Ops, Scan, ScanStream};
+use crate::api::WATCH_HEARTBEAT;
 use crate::model::{Content, Header, Key, Prefix};
 use crate::store::feed::{Cause, FeedEntry, FeedPosition, Missed, WatchedChange, Watcher};
 use crate::store::{CURRENT_BYTES_MAX, Causal, Entry, StorageError, Superseded};
 
-const HEARTBEAT: Duration = Duration::from_secs(15);
+/// A position that belongs to no node, and therefore causes a `reset`. A mirror's list has it, so
+/// that a client that is cut off halfway starts over.
+pub(crate) const NOWHERE: FeedPosition = FeedPosition { epoch: 0, position: 0 };
 
 pub(crate) enum Event<'a> {
-    /// A new value. Its bytes are missing if they are large or no longer stored.
+    /// A new value. Except in a mirror, its bytes are missing if they are large or no longer stored.
     Put(&'a Key, Box<Entry>),
     /// A new value, for a watch without values.
     BarePut(&'a Key, &'a Header),
     Delete(&'a Key, &'a Header),
     Expire(&'a Key, &'a Header),
     Superseded(Box<Superseded>),
-    /// The watcher missed changes and must read the keys again.
+    /// The watcher must forget what it knows, and read the keys again unless it is a mirror.
     Reset,
+    /// A mirror has all current values.
+    Ready,
     /// Nothing has happened, but the position may have moved.
     Heartbeat,
+}
+
+pub(crate) struct WatchOptions {
+    pub(crate) prefix: Prefix,
+    /// By default, the watch starts now.
+    pub(crate) since: Option<FeedPosition>,
+    pub(crate) with_values: bool,
+    pub(crate) is_mirror: bool,
+    /// Appends an event. A change is rendered once for all watchers, so all must use the same one.
+    pub(crate) render: fn(FeedPosition, Event<'_>, &mut Vec<u8>),
+}
+
+/// What a watch sends next. A mirror goes through these in order.
+enum WatchStage {
+    Reset,
+    /// The key that has the prefix's name.
+    OwnKey,
+    List(Box<ScanStream>),
+    /// The changes up to this position.
+    Replay(FeedPosition),
+    Changes,
 }
 
 pub(crate) struct Watch {
     ops: Arc<Ops>,
     caller: Caller,
+    options: WatchOptions,
     watcher: Watcher,
-    with_values: bool,
-    /// The position that the watch began at.
+    stage: WatchStage,
+    /// The position to resume from until the first event.
     pub(crate) start: FeedPosition,
     _place: WaitingPlace,
 }
 
 impl Ops {
-    /// Starts a watch after `since`, or now.
     pub(crate) fn watch(
         self: &Arc<Self>,
         caller: Caller,
-        prefix: Prefix,
-        since: Option<FeedPosition>,
-        with_values: bool,
+        options: WatchOptions,
     ) -> Result<Watch, Error> {
-        caller.check_read_prefix(&prefix)?;
+        caller.check_read_prefix(&options.prefix)?;
         self.check_serving()?;
         let place = self.reserve_watch(&caller)?;
-        let start = since.unwrap_or_else(|| self.store().feed().position());
-        let watcher = self.store().feed().watch(prefix, Some(start));
-        Ok(Watch { ops: Arc::clone(self), caller, watcher, with_values, start, _place: place })
+        let now = self.store().feed().position();
+        let (stage, start) = match options.since {
+            None if options.is_mirror => (WatchStage::Reset, NOWHERE),
+            Some(since) if options.is_mirror => (WatchStage::Replay(now), since),
+            since => (WatchStage::Changes, since.unwrap_or(now)),
+        };
+        let watcher =
+            self.store().feed().watch(options.prefix.clone(), options.since.or(Some(now)));
+        Ok(Watch { ops: Arc::clone(self), caller, options, watcher, stage, start, _place: place })
     }
 }
 
 impl Watch {
-    /// Returns the next event, or `None` if the node is stopping or the caller has lost rights.
-    ///
-    /// A change is rendered once for all watchers, so they must all pass the same `render`.
-    pub(crate) async fn next(
-        &mut self,
-        render: fn(FeedPosition, Event<'_>) -> Bytes,
-    ) -> Option<Bytes> {
-        let next = tokio::select! {
-            biased;
-            () = self.ops.stop.cancelled() => return None,
-            _ = self.ops.access.invalidated(&self.caller) => return None,
-            () = self.ops.scope_narrowed(&self.caller) => return None,
-            next = self.watcher.next() => next,
-            () = tokio::time::sleep(HEARTBEAT) => {
-                return Some(render(self.watcher.position(), Event::Heartbeat));
-            }
-        };
-        match next {
-            Ok(change) => {
-                let WatchedChange { entry, at, whole, bare } = &*change;
-                let text = if self.with_values { whole } else { bare };
-                let text = text.get_or_init(|| async { render(*at, self.event(entry).await) });
-                Some(text.await.clone())
-            }
-            Err(Missed { entries }) => {
-                self.ops.metrics().watch_resets.inc();
-                tracing::debug!(entries, "a watcher missed changes; sending a reset");
-                Some(render(self.watcher.position(), Event::Reset))
+    /// Returns the next events, or `None` if the node is stopping, the caller has lost rights or a
+    /// mirror's values cannot be read.
+    pub(crate) async fn next(&mut self) -> Option<Bytes> {
+        let ops = Arc::clone(&self.ops);
+        let caller = self.caller.clone();
+        loop {
+            let step = tokio::select! {
+                biased;
+                () = ops.stop.cancelled() => return None,
+                _ = ops.access.invalidated(&caller) => return None,
+                () = ops.scope_narrowed(&caller) => return None,
+                step = self.step() => step,
+            };
+            match step {
+                Ok(text) if text.is_empty() => {}
+                Ok(text) => return Some(text),
+                Err(error) => {
+                    tracing::warn!(?error, "cannot read the values for a mirror; ending its watch");
+                    return None;
+                }
             }
         }
+    }
+
+    /// Returns the next events, if this step has any. What only mirrors do is boxed, to keep
+    /// thousands of idle watches small.
+    async fn step(&mut self) -> Result<Bytes, Error> {
+        let next = match &mut self.stage {
+            WatchStage::Reset => {
+                self.stage = WatchStage::OwnKey;
+                return Ok(self.render(NOWHERE, Event::Reset));
+            }
+            WatchStage::OwnKey => return Box::pin(self.begin_list()).await,
+            WatchStage::List(scan) => {
+                let Some(page) = Box::pin(scan.next()).await? else {
+                    let end = Box::pin(self.ops.store().feed().settled_position()).await;
+                    self.stage = WatchStage::Replay(end);
+                    return Ok(Bytes::new());
+                };
+                return Box::pin(self.render_puts(NOWHERE, page.map(|page| page.items))).await;
+            }
+            WatchStage::Replay(end) => {
+                timeout(WATCH_HEARTBEAT, self.watcher.next_until(*end)).await
+            }
+            WatchStage::Changes => {
+                timeout(WATCH_HEARTBEAT, async { self.watcher.next().await.map(Some) }).await
+            }
+        };
+        let event = match next {
+            Ok(Ok(Some(change))) => return self.render_change(&change).await,
+            Ok(Ok(None)) => {
+                self.stage = WatchStage::Changes;
+                Event::Ready
+            }
+            Ok(Err(Missed { entries })) => {
+                self.ops.metrics().watch_resets.inc();
+                tracing::debug!(entries, "a watcher missed changes; sending a reset");
+                if self.options.is_mirror {
+                    self.stage = WatchStage::Reset;
+                    return Ok(Bytes::new());
+                }
+                Event::Reset
+            }
+            Err(_) => Event::Heartbeat,
+        };
+        let position = self.watcher.position();
+        Ok(self.render(position, event))
+    }
+
+    /// Starts a mirror's list, and returns the value of the key that has the prefix's name.
+    async fn begin_list(&mut self) -> Result<Bytes, Error> {
+        // A node that is being filled again, as after a repair, would list too little.
+        self.ops.check_serving()?;
+        let WatchOptions { ref prefix, with_values, .. } = self.options;
+        let scan = Scan { prefix: prefix.clone(), after: None, limit: None, with_values };
+        let scan = Lists::new(&self.ops, &self.caller).unchecked_stream(scan);
+        self.stage = WatchStage::List(Box::new(scan));
+        let load = if with_values { Load::Envelope } else { Load::Header };
+        if let Ok(key) = Key::parse(prefix.as_str())
+            && self.caller.may_read(&key)
+            && let Some(found) = self.ops.load(&self.caller, &key, load).await?
+        {
+            return self.render_puts(NOWHERE, found.map(|entry| vec![(key, entry)])).await;
+        }
+        Ok(Bytes::new())
+    }
+
+    fn render(&self, position: FeedPosition, event: Event<'_>) -> Bytes {
+        let mut text = Vec::new();
+        (self.options.render)(position, event, &mut text);
+        text.into()
+    }
+
+    async fn render_puts(
+        &self,
+        position: FeedPosition,
+        values: Reserved<Vec<(Key, Entry)>>,
+    ) -> Result<Bytes, Error> {
+        let WatchOptions { with_values, render, .. } = self.options;
+        let text = self.ops.memory.render(values, move |values, to| {
+            for (key, entry) in values {
+                let event = if with_values {
+                    Event::Put(key, Box::new(entry.clone()))
+                } else {
+                    Event::BarePut(key, &entry.header)
+                };
+                render(position, event, to);
+            }
+            Ok(())
+        });
+        text.await
+    }
+
+    async fn render_change(&self, change: &WatchedChange) -> Result<Bytes, Error> {
+        let WatchedChange { entry, at, whole, bare } = change;
+        if !self.options.with_values {
+            let text = bare.get_or_init(|| async { self.render(*at, self.event(entry).await) });
+            return Ok(text.await.clone());
+        }
+        let text = whole.get_or_init(|| async {
+            match self.event(entry).await {
+                Event::Put(_, value) if value.body.is_none() => None,
+                event => Some(self.render(*at, event)),
+            }
+        });
+        match text.await {
+            Some(text) => Ok(text.clone()),
+            None if self.options.is_mirror => Box::pin(self.render_stored(*at, entry)).await,
+            None => {
+                let omitted = Entry { header: entry.header.clone(), body: None };
+                Ok(self.render(*at, Event::Put(&entry.key, Box::new(omitted))))
+            }
+        }
+    }
+
+    /// Gives a mirror a value that other watches omit.
+    async fn render_stored(&self, at: FeedPosition, change: &FeedEntry) -> Result<Bytes, Error> {
+        let FeedEntry { key, header, .. } = change;
+        let bytes = CONTENT_FACTOR * memory::value_bytes(header);
+        let permit = self.ops.memory.responses.permit(self.caller.address, bytes).await?;
+        let Some(body) = self.value(key, header).await? else {
+            // This version is gone, so a later event has what replaced it.
+            return Ok(self.render(at, Event::Heartbeat));
+        };
+        let found = Reserved::entry(Entry { header: header.clone(), body: Some(body) }, permit);
+        self.render_puts(at, found.map(|entry| vec![(key.clone(), entry)])).await
     }
 
     /// Describes a change. If its value cannot be read, the event is still sent without it.
@@ -100,24 +249,22 @@ impl Watch {
             }
             (Cause::Expiry, _) => Event::Expire(key, header),
             (Cause::LetGo, _) | (_, Content::Tombstone) => Event::Delete(key, header),
-            _ if !self.with_values => Event::BarePut(key, header),
+            _ if !self.options.with_values => Event::BarePut(key, header),
             _ => {
-                let body = match &entry.body {
-                    Some(body) => Some(body.clone()),
-                    None => self.value(key, header).await,
-                };
+                let mut body = entry.body.clone();
+                if body.is_none() && header.content.size() <= CURRENT_BYTES_MAX {
+                    body =
+                        self.value(key, header).await.inspect_err(log_unreadable).unwrap_or(None);
+                }
                 Event::Put(key, Box::new(Entry { header: header.clone(), body }))
             }
         }
     }
 
-    /// Loads the value of this exact version, if it is small and still stored.
-    async fn value(&self, key: &Key, header: &Header) -> Option<Bytes> {
-        if header.content.size() > CURRENT_BYTES_MAX {
-            return None;
-        }
-        let found = self.ops.store().revision(key, header.version.uuid).await;
-        found.inspect_err(log_unreadable).ok()?.filter(|revision| revision.header == *header)?.body
+    /// Loads the value of this exact version, if it is still stored.
+    async fn value(&self, key: &Key, header: &Header) -> Result<Option<Bytes>, StorageError> {
+        let found = self.ops.store().revision(key, header.version.uuid).await?;
+        Ok(found.filter(|revision| revision.header == *header).and_then(|revision| revision.body))
     }
 
     /// Loads the report of a lost write, omitting large values.
@@ -132,7 +279,7 @@ impl Watch {
             winner: None,
         });
         for entry in std::iter::once(&mut item.lost).chain(&mut item.winner) {
-            if !self.with_values || entry.header.content.size() > CURRENT_BYTES_MAX {
+            if !self.options.with_values || entry.header.content.size() > CURRENT_BYTES_MAX {
                 entry.body = None;
             }
         }

@@ -42,13 +42,15 @@ impl Events {
 
     /// The next event; `None` when the stream has ended.
     pub async fn next(&mut self) -> Option<Event> {
-        loop {
-            match timeout(SOON, self.block()).await.expect("an event") {
-                Some(None) => {}
-                Some(event) => return event,
-                None => return None,
+        // The deadline is for all blocks together, since heartbeats never stop.
+        let event = async {
+            loop {
+                if let Some(event) = self.block().await? {
+                    return Some(event);
+                }
             }
-        }
+        };
+        timeout(SOON, event).await.expect("an event")
     }
 
     /// The next event as `name key`, such as `put app/a`.

@@ -244,6 +244,22 @@ impl Client {
         Err(CliError::Cut { url: self.url().to_owned(), so_far: so_far(), reason })
     }
 
+    /// Reads the next chunk of a stream that has heartbeats. If nothing comes for `silence_max`, the
+    /// next request goes to another node.
+    pub async fn events(
+        &self,
+        response: &mut Response,
+        silence_max: Duration,
+    ) -> Result<Option<bytes::Bytes>> {
+        let so_far = || "some events".to_owned();
+        if let Ok(chunk) = tokio::time::timeout(silence_max, self.chunk(response, so_far)).await {
+            return chunk;
+        }
+        let url = self.url().to_owned();
+        self.move_on_from(self.current.load(Relaxed));
+        Err(CliError::Cut { url, so_far: so_far(), reason: silence(silence_max) })
+    }
+
     pub async fn body(&self, mut response: Response) -> Result<Vec<u8>> {
         let mut body = Vec::new();
         while let Some(chunk) =

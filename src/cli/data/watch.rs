@@ -1,10 +1,12 @@
 //! The `watch` command, which streams changes as Server-Sent Events and reconnects automatically.
 
+use std::time::Duration;
+
 use reqwest::header::HeaderName;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::api::Envelope;
+use crate::api::{Envelope, WATCH_HEARTBEAT};
 use crate::cli::client::retry::{RETRY_WAIT, RETRY_WAIT_MAX, retry_after};
 use crate::cli::client::{Client, NodeRequest, prefix_path};
 use crate::cli::error::{CliError, Result};
@@ -15,15 +17,18 @@ use crate::model::Prefix;
 
 /// How much of a value to show in a line.
 const PREVIEW_CHARS_MAX: usize = 60;
+/// A node that misses two heartbeats counts as dead.
+const SILENCE_MAX: Duration = Duration::from_secs(2 * WATCH_HEARTBEAT.as_secs() + 1);
 
 pub const AFTER_HELP: &str = "\
 Examples:
   kvs watch app
   kvs -o json watch flags | while read -r event; do ./reload; done
 
-If the connection drops or the node restarts, the watch resumes where it left off. If it has
-missed changes, it prints `reset`, and you should read the keys again with `kvs scan`. With -o
-json, each line includes a `position` that you can pass to --since.";
+If the connection drops or the node restarts, the watch resumes where it left off. If --url lists
+several nodes, it leaves one that has been silent for 7 s. If it may have missed changes, as after
+such a move, it prints `reset`, and you should read the keys again with `kvs scan`. With -o json,
+each line includes a `position` that you can pass to --since.";
 
 /// One line of `-o json` output.
 #[derive(Serialize)]
@@ -78,9 +83,9 @@ async fn follow(
     if let Some(position) = position {
         request = request.header(HeaderName::from_static("last-event-id"), position.as_str());
     }
-    let mut response = client.send(request).await?;
+    let mut response = client.send_within(request, SILENCE_MAX).await?;
     let mut buffer = Vec::new();
-    while let Some(chunk) = client.chunk(&mut response, || "some events".to_owned()).await? {
+    while let Some(chunk) = client.events(&mut response, SILENCE_MAX).await? {
         buffer.extend_from_slice(&chunk);
         while let Some(end) = buffer.windows(2).position(|pair| pair == b"\n\n") {
             let block = read(&String::from_utf8_lossy(buffer.drain(..end + 2).as_slice()));

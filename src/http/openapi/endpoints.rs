@@ -445,10 +445,11 @@ const LAST_EVENT_ID: Field =
     field("Last-Event-ID", "Overrides `since`. Browsers send it automatically when reconnecting.");
 
 static WATCH: ApiEndpoint = ApiEndpoint {
-    summary: "Streams every change under a prefix, starting now or at `since`. `put`, `delete` \
-              and `expire` events contain an envelope, and `superseded` events contain an item of \
-              `/superseded`. A `reset` event means the client missed changes and must read the \
-              keys again. Events are never coalesced.",
+    summary: "Streams every change under a prefix and to the key of that name, starting now or at \
+              `since`. `put`, `delete` and `expire` events contain an envelope, and `superseded` \
+              events contain an item of `/superseded`. After a `reset` event, the client must \
+              read the keys again, unless `mirror=true` sends them. An idle stream has a \
+              heartbeat every 3 s.",
     query: Some(schema_of::<watch::WatchQuery>),
     headers: &[&LAST_EVENT_ID],
     replies: &[Success::raw(

@@ -14,8 +14,8 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde_json::{json, to_string};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::superseded::parse_position;
 use crate::api::envelope::ContentForm::Readable;
@@ -23,13 +23,11 @@ use crate::api::schema::PositionSchema;
 use crate::api::{Envelope, SupersededItem};
 use crate::http::extract::{Params, ReadPrefix};
 use crate::http::respond::{self, EVENT_STREAM};
-use crate::ops::{Error, Event, Ops};
+use crate::ops::{Error, Event, NOWHERE, Ops, WatchOptions};
 use crate::store::feed::FeedPosition;
 
 /// How long clients should wait before reconnecting.
 const RETRY_MS: u32 = 1000;
-/// A position that belongs to no node, and therefore causes a `reset`.
-const NOWHERE: FeedPosition = FeedPosition { epoch: 0, position: 0 };
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -39,6 +37,9 @@ pub(in crate::http) struct WatchQuery {
     since: Option<String>,
     /// `false` omits the values.
     values: Option<bool>,
+    /// `true` starts with a `reset`, follows each `reset` with a `put` for every current value, and
+    /// sends `ready` once the client is up to date. No `put` omits its value.
+    mirror: bool,
 }
 
 pub(in crate::http) async fn watch(
@@ -52,25 +53,38 @@ pub(in crate::http) async fn watch(
     if let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) {
         since = Some(parse_position(id.to_str().unwrap_or_default()).unwrap_or(NOWHERE));
     }
-    let watch = ops.watch(caller, prefix, since, query.values.unwrap_or(true))?;
+    let with_values = query.values.unwrap_or(true);
+    let options = WatchOptions { prefix, since, with_values, is_mirror: query.mirror, render };
+    let watch = Box::new(ops.watch(caller, options)?);
     let first = Bytes::from(format!("id: {}\n\nretry: {RETRY_MS}\n\n", watch.start));
-    let events = stream::unfold(watch, async |mut watch| Some((watch.next(render).await?, watch)));
+    let events = stream::unfold(watch, async |mut watch| Some((watch.next().await?, watch)));
     let messages = stream::iter([first]).chain(events).map(Ok::<_, Infallible>);
     Ok(respond::ok(EVENT_STREAM, Body::from_stream(messages)))
 }
 
-fn render(position: FeedPosition, event: Event<'_>) -> Bytes {
-    let (name, data) = match event {
-        Event::Put(key, entry) => ("put", to_string(&Envelope::of_read(key, &entry, Readable))),
-        Event::BarePut(key, header) => ("put", to_string(&Envelope::bare(key, header))),
-        Event::Delete(key, header) => ("delete", to_string(&Envelope::of_delete(key, header))),
-        Event::Expire(key, header) => ("expire", to_string(&Envelope::bare(key, header))),
-        Event::Superseded(item) => ("superseded", to_string(&SupersededItem::of(&item, Readable))),
-        Event::Reset => ("reset", to_string(&json!({ "position": position.to_string() }))),
-        Event::Heartbeat => return format!("id: {position}\n\n").into(),
-    };
-    // Serializing strings and numbers cannot fail. JSON has line breaks only between tokens, so
-    // spaces can replace them.
-    let data = data.unwrap_or_default().replace(['\n', '\r'], " ");
-    format!("event: {name}\nid: {position}\ndata: {data}\n\n").into()
+fn render(at: FeedPosition, event: Event<'_>, to: &mut Vec<u8>) {
+    match event {
+        Event::Put(key, entry) => append("put", at, &Envelope::of_read(key, &entry, Readable), to),
+        Event::BarePut(key, header) => append("put", at, &Envelope::bare(key, header), to),
+        Event::Delete(key, header) => append("delete", at, &Envelope::of_delete(key, header), to),
+        Event::Expire(key, header) => append("expire", at, &Envelope::bare(key, header), to),
+        Event::Superseded(item) => {
+            append("superseded", at, &SupersededItem::of(&item, Readable), to);
+        }
+        Event::Reset => append("reset", at, &json!({ "position": at.to_string() }), to),
+        Event::Ready => append("ready", at, &json!({ "position": at.to_string() }), to),
+        Event::Heartbeat => to.extend(format!("id: {at}\n\n").as_bytes()),
+    }
+}
+
+fn append(name: &str, id: FeedPosition, data: &impl Serialize, to: &mut Vec<u8>) {
+    to.extend(format!("event: {name}\nid: {id}\ndata: ").as_bytes());
+    let start = to.len();
+    // Serializing strings and numbers cannot fail.
+    let _ = serde_json::to_writer(&mut *to, data);
+    // JSON has line breaks only between tokens, so spaces can replace them.
+    for byte in to.iter_mut().skip(start).filter(|byte| matches!(byte, b'\n' | b'\r')) {
+        *byte = b' ';
+    }
+    to.extend(b"\n\n");
 }

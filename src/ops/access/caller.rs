@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::scope::{TokenScope, covered_parts, covers, covers_all, escaped, overlap};
+use super::scope::{TokenScope, covered_parts, covers_all, escaped, overlap};
 use super::site::Bounds;
 use super::token::{Claims, Token};
 use crate::api::code::Code;
@@ -95,17 +95,23 @@ impl Caller {
             return false;
         }
         self.anyone_may_read
-            || self.has_scope(|scope| matches!(scope, TokenScope::Read(own) if covers(own, key)))
+            || self.has_scope(
+                |scope| matches!(scope, TokenScope::Read(own) if own.names_or_covers(key)),
+            )
     }
 
     fn may_write(&self, key: &Key) -> bool {
         self.anyone_may_write
-            || self.has_scope(|scope| matches!(scope, TokenScope::Write(own) if covers(own, key)))
+            || self.has_scope(
+                |scope| matches!(scope, TokenScope::Write(own) if own.names_or_covers(key)),
+            )
     }
 
     fn may_swap(&self, key: &Key) -> bool {
         self.may_write(key)
-            || self.has_scope(|scope| matches!(scope, TokenScope::Cas(own) if covers(own, key)))
+            || self.has_scope(
+                |scope| matches!(scope, TokenScope::Cas(own) if own.names_or_covers(key)),
+            )
     }
 
     /// Cuts `prefix` down to what the caller may read, so that nothing else has to be scanned.

@@ -73,11 +73,6 @@ pub(super) fn escaped(text: &str) -> impl fmt::Display {
     utf8_percent_encode(text, ESCAPED)
 }
 
-/// Whether a scope on `prefix` covers `key`.
-pub(super) fn covers(prefix: &Prefix, key: &Key) -> bool {
-    prefix.as_str() == key.as_str() || prefix.covers(key)
-}
-
 /// Whether a scope on `prefix` covers every key under `other`.
 pub(super) fn covers_all(prefix: &Prefix, other: &Prefix) -> bool {
     site::covers(prefix.as_str(), other.as_str())
@@ -141,6 +136,7 @@ mod tests {
     fn a_prefix_covers_whole_segments_and_the_key_of_its_name() {
         let prefix = |text| Prefix::parse(text).unwrap();
         let key = |text| Key::parse(text).unwrap();
+        let covers = Prefix::names_or_covers;
         assert!(covers(&prefix("app"), &key("app")) && covers(&prefix("app"), &key("app/x")));
         assert!(!covers(&prefix("app"), &key("apple")) && !covers(&prefix("app/x"), &key("app")));
         assert!(covers(&prefix(""), &key("apple")));

@@ -66,6 +66,14 @@ impl Feed<'_> {
         self.store.shared.feed.window().latest()
     }
 
+    /// A position that includes every change that a read has seen so far. A commit is visible a
+    /// moment before it is in the feed.
+    pub async fn settled_position(self) -> FeedPosition {
+        // The empty job is a barrier. It only fails if nothing can be committed.
+        let _ = self.store.run(None, |_| Ok(())).await;
+        self.position()
+    }
+
     /// Reads the changes that follow `after`, up to `entries_max` rounded up to a whole block. May
     /// block.
     ///

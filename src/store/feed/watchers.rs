@@ -30,8 +30,8 @@ pub struct WatchedChange {
     pub entry: Arc<FeedEntry>,
     /// Its position in the feed.
     pub at: FeedPosition,
-    /// The event including the value.
-    pub whole: OnceCell<Bytes>,
+    /// The event including the value, or `None` if that is large or no longer stored.
+    pub whole: OnceCell<Option<Bytes>>,
     /// The event without the value.
     pub bare: OnceCell<Bytes>,
 }
@@ -126,6 +126,8 @@ impl Watchers {
         let change = WatchedChange::new(entry, self.dispatched.epoch);
         let has_room = |queue: &WatchQueue| queue.try_send(Arc::clone(&change)).is_ok();
         retain(&mut self.of_key, key.as_str(), has_room);
+        // A watch covers the key of its own name. A list that waits merely looks again.
+        retain(&mut self.below, key.as_str(), has_room);
         for prefix in prefixes(&key) {
             retain(&mut self.below, prefix, has_room);
         }
@@ -194,7 +196,7 @@ impl Drop for Subscription {
     }
 }
 
-/// An ordered stream of the changes under a prefix.
+/// An ordered stream of the changes under a prefix, and to the key of that name.
 pub struct Watcher {
     store: Store,
     prefix: Prefix,
@@ -266,6 +268,23 @@ impl Watcher {
         }
     }
 
+    /// Like [`Self::next`], but returns `None` once it has returned all changes up to `end`, which
+    /// must be a position that the feed has reached.
+    ///
+    /// # Errors
+    /// Returns [`Missed`] if changes are no longer available.
+    pub async fn next_until(
+        &mut self,
+        end: FeedPosition,
+    ) -> Result<Option<Arc<WatchedChange>>, Missed> {
+        // Until there is a subscription, the position has not been checked, and may be another node's.
+        while self.backlog.is_empty() && (self.live.is_none() || self.read.position < end.position)
+        {
+            self.catch_up().await?;
+        }
+        Ok(self.backlog.pop_front())
+    }
+
     /// The position to resume from. It advances with the feed even if nothing changes under the
     /// prefix.
     pub fn position(&mut self) -> FeedPosition {
@@ -304,7 +323,7 @@ impl Watcher {
             }
             assert!(entry.position > self.read.position, "the window is read in order");
             self.read.position = entry.position;
-            if self.prefix.covers(&entry.key) && !entry.key.is_internal() {
+            if self.prefix.names_or_covers(&entry.key) && !entry.key.is_internal() {
                 self.backlog.push_back(WatchedChange::new(Arc::new(entry), self.read.epoch));
             }
         }

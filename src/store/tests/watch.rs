@@ -41,7 +41,7 @@ async fn a_watcher_sees_only_its_prefix_and_resumes_after_a_restart() {
     }
     let expected: [&[&str]; 3] = [
         &["a", "a/1", "a/b/2", "b/3", "ab/4", "a/b/5"],
-        &["a/1", "a/b/2", "a/b/5"],
+        &["a", "a/1", "a/b/2", "a/b/5"],
         &["a/b/2", "a/b/5"],
     ];
     for (watcher, expected) in watchers.iter_mut().zip(expected) {
@@ -52,12 +52,12 @@ async fn a_watcher_sees_only_its_prefix_and_resumes_after_a_restart() {
     let position = watchers[2].position();
     assert_eq!(position, node.0.store.feed().position());
     drop(watchers);
-    node.0.store.write(put("a/b/6", b"x")).await.unwrap();
+    node.0.store.write(put("a/b", b"x")).await.unwrap();
     close(node).await;
 
     let node = open(&rocks(dir.path()), 1 << 20);
     let mut watcher = watch(&node.0, "a/b", Some(position));
-    assert_eq!(next(&mut watcher).await, "a/b/6");
+    assert_eq!(next(&mut watcher).await, "a/b");
     node.0.store.write(put("a/b/7", b"x")).await.unwrap();
     assert_eq!(next(&mut watcher).await, "a/b/7");
     drop(watcher);

@@ -1,10 +1,13 @@
 //! Watch events and resumption.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 
 use crate::support::{Client, Events, Node, SOON, Site, ensure, eventually};
 
 const INVENTED: &str = "00000000000000ff-3";
+const MIRROR: &str = "/watch/app?mirror=true";
 
 /// Writes `count` keys under `prefix` using transactions.
 async fn write_many(client: &Client, prefix: &str, count: usize) {
@@ -24,7 +27,7 @@ async fn a_watch_reports_each_change_under_its_prefix_in_order() {
     let mut bare = Events::open(node.http, "/watch/app?values=false", None).await;
     client.put("/kv/other", "x").await.expect(201);
     let first = client.put_json("/kv/app/a", r#"{"n":1}"#).await.expect(201);
-    client.put("/kv/app", "not below it").await.expect(201);
+    client.put("/kv/apple", "not below it").await.expect(201);
     client.put("/kv/app/a?ttl=50ms", "text").await.expect(200);
     let told = events.next().await.unwrap();
     assert_eq!((told.name.as_str(), &told.data["data"]), ("put", &json!({ "n": 1 })));
@@ -35,16 +38,15 @@ async fn a_watch_reports_each_change_under_its_prefix_in_order() {
     assert_eq!((told.name.as_str(), &told.data["key"]), ("expire", &json!("app/a")));
     assert!(told.data.get("data_base64").is_none() && told.data["expires_at"].is_string());
 
-    client.put("/kv/app/large", vec![7; 100 << 10]).await.expect(201);
-    client.delete("/kv/app/large").await.expect(200);
+    client.put("/kv/app", vec![7; 100 << 10]).await.expect(201);
+    client.delete("/kv/app").await.expect(200);
     let told = events.next().await.unwrap();
     assert_eq!((told.name.as_str(), &told.data["omitted"]), ("put", &json!(true)));
     let told = events.next().await.unwrap();
     assert_eq!((told.name.as_str(), &told.data["deleted"]), ("delete", &json!(true)));
     assert_eq!(events.last_id, client.get("/kv/none").await.header("kvs-position").unwrap());
 
-    for expected in ["put app/a", "put app/a", "expire app/a", "put app/large", "delete app/large"]
-    {
+    for expected in ["put app/a", "put app/a", "expire app/a", "put app", "delete app"] {
         let told = bare.next().await.unwrap();
         assert_eq!(format!("{} {}", told.name, told.data["key"].as_str().unwrap()), expected);
         assert!(told.data.get("data").is_none() && told.data.get("data_base64").is_none());
@@ -100,37 +102,97 @@ async fn an_expired_or_foreign_position_causes_a_reset() {
     node.client.get("/watch?values=yes").await.refused(400, "bad_request");
 }
 
-/// Mirrors the `app` prefix using a scan followed by a watch.
+/// A copy of the `app` prefix.
 struct Mirror {
-    copy: std::collections::BTreeMap<String, Value>,
+    copy: BTreeMap<String, Value>,
     events: Events,
+    resets: usize,
 }
 
 impl Mirror {
     async fn begin(node: &Node) -> Self {
-        let answer = node.client.get("/scan/app?limit=1000&values=true").await.expect(200);
-        let since = answer.header("kvs-position").expect("a position").to_owned();
-        let page = answer.json();
-        assert!(page.get("next").is_none(), "one page");
-        let entry = |item: &Value| (item["key"].as_str().unwrap().to_owned(), item["data"].clone());
-        let copy = page["items"].as_array().unwrap().iter().map(entry).collect();
-        Self { copy, events: Events::open(node.http, "/watch/app", Some(&since)).await }
+        let events = Events::open(node.http, MIRROR, None).await;
+        let mut mirror = Self { copy: BTreeMap::new(), events, resets: 0 };
+        assert!(mirror.follow("ready").await);
+        mirror
     }
 
-    /// Applies events until `last` is written. Returns `false` if the node stops first.
+    async fn move_to(&mut self, node: &Node) {
+        self.events = Events::open(node.http, MIRROR, Some(&self.events.last_id)).await;
+    }
+
+    /// Applies events until one has the name `last`, or puts that key. Returns `false` if the node
+    /// stops first.
     async fn follow(&mut self, last: &str) -> bool {
         while let Some(event) = self.events.next().await {
             let key = event.data["key"].as_str().unwrap_or_default().to_owned();
+            assert!(event.data.get("omitted").is_none(), "{key}");
             match event.name.as_str() {
+                name if name == last => return true,
                 "put" if key == last => return true,
                 "put" => drop(self.copy.insert(key, event.data["data"].clone())),
                 "delete" | "expire" => drop(self.copy.remove(&key)),
-                "superseded" => {}
-                other => panic!("{other} although nothing was missed"),
+                "reset" => {
+                    self.copy.clear();
+                    self.resets += 1;
+                }
+                other => assert!(["superseded", "ready"].contains(&other), "{other}"),
             }
         }
         false
     }
+}
+
+#[tokio::test]
+async fn a_mirror_gets_all_values_and_starts_over_on_another_node() {
+    let site = Site::alone().set("revision_history_enabled", false);
+    let node = site.node("n1", &[]).await;
+    let large = |letter: &str| json!(letter.repeat(100 << 10));
+    write_many(&node.client, "app", 2500).await;
+    node.client.put_json("/kv/app", large("a").to_string()).await.expect(201);
+    node.client.put_json("/kv/apple", "1").await.expect(201);
+    let mut mirror = Mirror::begin(&node).await;
+    assert_eq!((mirror.copy.len(), &mirror.copy["app"]), (2501, &large("a")));
+
+    // It resumes without a new list, although the first of these versions is gone by then.
+    for letter in ["b", "c"] {
+        node.client.put_json("/kv/app", large(letter).to_string()).await.expect(200);
+    }
+    mirror.move_to(&node).await;
+    assert!(mirror.follow("ready").await);
+    assert_eq!((mirror.resets, &mirror.copy["app"]), (1, &large("c")));
+
+    let other = site.node("n2", &[]).await;
+    mirror.move_to(&other).await;
+    assert!(mirror.follow("ready").await);
+    assert!(mirror.copy.is_empty());
+
+    // A list that was cut off begins again.
+    mirror.move_to(&node).await;
+    assert!(mirror.follow("app/01200").await);
+    mirror.move_to(&node).await;
+    assert!(mirror.follow("ready").await);
+    assert_eq!(mirror.copy.len(), 2501);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_that_is_ready_never_goes_back_in_time() {
+    let node = Site::alone().node("n1", &[]).await;
+    write_many(&node.client, "app", 5000).await;
+    // This key is listed last, so it changes between the start of the list and its turn.
+    node.client.put_json("/kv/app/z", "0").await.expect(201);
+    let client = node.client.clone();
+    let writer = tokio::spawn(async move {
+        for n in 1..u32::MAX {
+            client.put_json("/kv/app/z", n.to_string()).await.expect(200);
+        }
+    });
+    for _ in 0..3 {
+        let mut mirror = Mirror::begin(&node).await;
+        let next = mirror.events.next().await.unwrap();
+        assert!(next.data["data"].as_u64() > mirror.copy["app/z"].as_u64(), "{next:?}");
+    }
+    writer.abort();
 }
 
 /// Sends random puts, TTLs and deletes to 20 keys.
@@ -158,7 +220,7 @@ async fn write_randomly(client: Client, seed: u64) {
 }
 
 #[tokio::test]
-async fn a_mirror_by_scan_and_watch_ends_equal_whatever_happens_to_its_node() {
+async fn a_mirror_ends_equal_whatever_happens_to_its_node() {
     let mut cluster = Site::clustered().cluster(2).await;
     let mut mirror = Mirror::begin(&cluster.nodes[0]).await;
     for round in 0..3 {
@@ -191,12 +253,11 @@ async fn a_mirror_by_scan_and_watch_ends_equal_whatever_happens_to_its_node() {
         let last = format!("app/last{round}");
         client.put_json(&format!("/kv/{last}"), "0").await.expect(201);
         while !mirror.follow(&last).await {
-            let since = mirror.events.last_id.clone();
-            let events = Events::open(cluster.nodes[0].http, "/watch/app", Some(&since)).await;
-            mirror.events = events;
+            mirror.move_to(&cluster.nodes[0]).await;
         }
         client.delete(&format!("/kv/{last}")).await.expect(200);
     }
+    assert_eq!(mirror.resets, 1, "nothing was missed");
     // If a value expired during the last scan, its event arrives slightly later.
     let client = &cluster.nodes[0].client;
     eventually(SOON, "the mirror is equal", async || {

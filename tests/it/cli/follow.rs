@@ -70,6 +70,23 @@ async fn watch_resumes_after_the_node_restarts() {
 }
 
 #[tokio::test]
+async fn watch_leaves_a_frozen_node() {
+    let site = Site::alone();
+    let first = site.node("n1", &[]).await;
+    let second = site.node("n2", &[]).await;
+    let mut command = clean(binary());
+    command.args(["--url", &format!("{},{}", first.url(), second.url()), "watch", "app"]);
+    let mut watch = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    metric(&first, "kvs_watchers", 1).await;
+    first.pause();
+    metric(&second, "kvs_watchers", 1).await;
+    first.resume();
+    watch.kill().unwrap();
+    let noted = String::from_utf8(watch.wait_with_output().unwrap().stderr).unwrap();
+    assert!(noted.contains("no response within 7 s"), "{noted}");
+}
+
+#[tokio::test]
 async fn wait_ends_when_its_condition_holds() {
     let node = Site::alone().node("n1", &[]).await;
     let ends = async |mut waits: Child| {
