@@ -12,6 +12,9 @@ pub const WEAK_TAG: &str = "If-Match has the current version as a weak tag (`W/\
                             matches. A proxy is compressing responses and weakening their ETags. \
                             Remove the `W/`, or make the proxy honor `Cache-Control: no-transform`";
 
+/// Begins the detail of a swap that failed because of the form in which it expected the value.
+pub const WRONG_FORM: &str = "the value has another form than expected: ";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CodeInfo {
     pub(crate) name: &'static str,

@@ -1,9 +1,8 @@
 //! Converts stored records to response bodies.
 //!
-//! A value is embedded as JSON if its content type is JSON and its bytes are valid. It is a string
-//! if its type is `text/*` and it is UTF-8. Otherwise it is encoded as base64. Embedding drops
-//! surrounding whitespace, and NDJSON also turns line breaks into spaces, so [`ContentForm::Exact`]
-//! falls back to base64 in those cases.
+//! A value is embedded as JSON if its content type is JSON and its bytes are valid. Any other value
+//! is a string if it is UTF-8, and base64 if not. Embedding drops surrounding whitespace, and NDJSON
+//! also turns line breaks into spaces, so [`ContentForm::Exact`] falls back to base64 in those cases.
 
 use std::borrow::Cow;
 
@@ -190,17 +189,14 @@ fn content<'a>(
     body: &'a [u8],
     form: ContentForm,
 ) -> (Option<Cow<'a, RawValue>>, Option<Cow<'a, str>>, Option<Base64<'a>>) {
-    if content_type.is_json()
-        && let Some(json) = json_text(body, form)
-    {
-        (Some(Cow::Borrowed(json)), None, None)
-    } else if content_type.is_text()
-        && let Some(text) = plain_text(body, form)
-    {
-        (None, Some(text.into()), None)
-    } else {
-        (None, None, Some(Base64(body.into())))
+    if content_type.is_json() && json::check(body).is_ok() {
+        if let Some(json) = json_text(body, form) {
+            return (Some(Cow::Borrowed(json)), None, None);
+        }
+    } else if let Some(text) = plain_text(body, form) {
+        return (None, Some(text.into()), None);
     }
+    (None, None, Some(Base64(body.into())))
 }
 
 /// Returns `None` if `body` is not UTF-8 or if escaping would bloat it. A response has memory for
@@ -217,7 +213,6 @@ fn plain_text(body: &[u8], form: ContentForm) -> Option<&str> {
 }
 
 fn json_text(body: &[u8], form: ContentForm) -> Option<&RawValue> {
-    json::check(body).ok()?;
     let text: &RawValue = serde_json::from_slice(body).ok()?;
     if form == ContentForm::Readable {
         return Some(text);
@@ -294,15 +289,12 @@ mod tests {
         for (content_type, body) in [
             ("text/plain", &b"\xff"[..]),
             ("text/plain", &[0; 1000]),
-            ("application/json", b"{"),
-            ("application/json", b""),
-            ("application/json", br#"{"a":1,"a":2}"#),
             ("application/json", b"\"\xff\""),
         ] {
             let text = text(&entry(content_type, body));
             assert!(text.contains("data_base64") && !text.contains("\"data\""), "{text}");
         }
-        assert!(text(&entry("a/b", b"hi")).ends_with(r#""data_base64":"aGk="}"#));
+        assert!(text(&entry("a/b", b"hi")).ends_with(r#""text":"hi"}"#));
     }
 
     #[test]
@@ -374,8 +366,7 @@ mod tests {
             data: Option<&'a RawValue>,
             data_base64: Option<String>,
         }
-        for body in [&b"[\r\n1,\n2]"[..], b"{\"a\":\r1}", b"[1, 2]", b"\"\\n\"", b"1\n", b" 1", b""]
-        {
+        for body in [&b"[\r\n1,\n2]"[..], b"{\"a\":\r1}", b"[1, 2]", b"\"\\n\"", b"1\n", b" 1"] {
             let line = line(&entry("application/json", body), ContentForm::Exact);
             let shown: Shown<'_> = serde_json::from_slice(&line).unwrap();
             let back = match (shown.data, shown.data_base64) {
@@ -443,7 +434,7 @@ mod tests {
             Some(b"hi"),
             Outcome::Current,
         ));
-        assert!(shown.ends_with(r#""size":2,"data_base64":"aGk="}"#), "{shown}");
+        assert!(shown.ends_with(r#""size":2,"text":"hi"}"#), "{shown}");
         assert!(!shown.contains("\"by\""), "{shown}");
         let lined =
             revision(Content::value(ContentType::json(), b"1\n"), Some(b"1\n"), Outcome::Current);

@@ -107,7 +107,7 @@ pub struct Envelope<'a> {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub data: Option<Cow<'a, RawValue>>,
-    /// The value, if its type is `text/*` and it is UTF-8 text.
+    /// The value, if it is UTF-8 text and not JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub text: Option<Cow<'a, str>>,
@@ -348,7 +348,7 @@ pub struct RevisionBody<'a> {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub data: Option<Cow<'a, RawValue>>,
-    /// The value, if its type is `text/*` and it is UTF-8 text.
+    /// The value, if it is UTF-8 text and not JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub text: Option<Cow<'a, str>>,

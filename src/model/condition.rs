@@ -127,6 +127,23 @@ impl Condition {
 }
 
 impl Expected {
+    /// For a `value` that does not match, says why if that is only a matter of form.
+    #[must_use]
+    pub fn wrong_form(&self, value: &[u8]) -> Option<&'static str> {
+        match self {
+            Self::Json(json) if is_quoted(json.as_str().as_bytes(), value.trim_ascii()) => {
+                Some("it has no quotes, unlike a JSON string in `data`; expect it as `text`")
+            }
+            Self::Bytes(bytes) if is_quoted(value, bytes) => {
+                Some("it is a JSON string, so the quotes are part of it; expect it with them")
+            }
+            Self::Bytes(bytes) if bytes.trim_ascii() == value.trim_ascii() => {
+                Some("spaces or line breaks at its start or end differ; expect the exact bytes")
+            }
+            _ => None,
+        }
+    }
+
     fn holds(&self, current: Option<Current<'_>>) -> bool {
         let Some(current) = current else { return matches!(self, Self::Absent) };
         let version = &current.header.version;
@@ -144,6 +161,13 @@ impl Expected {
             Self::Exists => true,
         }
     }
+}
+
+/// Whether `json` is `text` as a JSON string.
+fn is_quoted(json: &[u8], text: &[u8]) -> bool {
+    // An escape has at most six bytes, so a longer string is not worth parsing.
+    json.trim_ascii().len() <= 6 * text.len() + 2
+        && serde_json::from_slice::<String>(json).is_ok_and(|string| string.as_bytes() == text)
 }
 
 #[cfg(test)]

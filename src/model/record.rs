@@ -77,12 +77,6 @@ impl ContentType {
     pub fn text() -> Self {
         Self(Arc::from("text/plain; charset=utf-8"))
     }
-
-    /// Whether the type is `text/*`.
-    #[must_use]
-    pub fn is_text(&self) -> bool {
-        self.0.split_once('/').is_some_and(|(kind, _)| kind.eq_ignore_ascii_case("text"))
-    }
 }
 
 impl TryFrom<String> for ContentType {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::api::code::WEAK_TAG;
+use crate::api::code::{WEAK_TAG, WRONG_FORM};
 use crate::api::{Envelope, Problem};
 use crate::cli::error::ErrorResponse;
 
@@ -72,7 +72,10 @@ fn describe_problem(
     let is_text = current.bytes().is_some_and(|bytes| str::from_utf8(bytes).is_ok());
     let quote = if is_text && current.data.is_none() { "\"" } else { "" };
     let value = current.preview(CURRENT_CHARS_MAX);
-    format!("{summary}: the value is {quote}{value}{quote} (uuid={uuid} timestamp={timestamp})")
+    let why = detail.strip_prefix(WRONG_FORM).map(|why| format!("; {why}")).unwrap_or_default();
+    format!(
+        "{summary}: the value is {quote}{value}{quote} (uuid={uuid} timestamp={timestamp}){why}"
+    )
 }
 
 /// Explains a `WWW-Authenticate` challenge. A HEAD response has no body to take the reason from.

@@ -30,11 +30,11 @@ const PREVIEW_CHARS_MAX: usize = 40;
 pub const AFTER_HELP: &str = r#"Example file:
   {
     "compare": [
-      {"key": "app/stage", "expected": {"data_base64": "Z3JlZW4="}},
+      {"key": "app/stage", "expected": {"text": "green"}},
       {"key": "app/next", "expected": {"exists": true}}
     ],
     "success": [
-      {"put": {"key": "app/stage", "data": "blue"}},
+      {"put": {"key": "app/stage", "text": "blue"}},
       {"put": {"key": "app/notice", "data": {"by": "me"}, "ttl": "30m"}},
       {"delete": {"key": "app/next"}},
       {"get": {"key": "app/limits"}}

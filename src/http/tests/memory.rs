@@ -105,7 +105,7 @@ async fn a_history_omits_large_values_and_reserves_memory_for_the_rest() {
     });
     let mut uuids = Vec::new();
     for bytes in [64 << 10, (64 << 10) + 1, 3, 1 << 20] {
-        let put = rig::request("PUT", "/kv/k", vec![7; bytes]);
+        let put = rig::request("PUT", "/kv/k", vec![0xff; bytes]);
         let written = rig::json(rig::send(&ops, put).await).await;
         uuids.push(written["uuid"].as_str().unwrap().to_owned());
     }

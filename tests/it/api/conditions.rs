@@ -73,7 +73,7 @@ async fn writes_are_conditional() {
     let first = put("if-none-match", "*").await.expect(201);
     let problem = put("if-none-match", "*").await.refused(412, "precondition_failed").json();
     assert_eq!(problem["current"]["uuid"], first.json()["uuid"]);
-    assert_eq!(problem["current"]["data_base64"], "bmV3");
+    assert_eq!(problem["current"]["text"], "new");
     let first = quoted(&first.uuid());
     put("if-match", &format!("W/{first}")).await.refused(412, "precondition_failed");
     put("if-match", first.trim_matches('"')).await.refused(400, "bad_request");
@@ -210,7 +210,7 @@ async fn a_large_current_value_is_left_out_of_a_rejection() {
         let problem = client.post_json("/cas/large", &swap).await;
         let current = problem.refused(412, "precondition_failed").json()["current"].clone();
         assert_eq!(current["size"].as_u64(), Some(size as u64));
-        assert_eq!(current.get("data_base64").is_some(), shown);
+        assert_eq!(current.get("text").is_some(), shown);
         assert_eq!(current.get("omitted"), (!shown).then_some(&json!(true)));
     }
 }

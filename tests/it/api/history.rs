@@ -42,9 +42,9 @@ async fn each_revision_says_what_it_was_and_how_it_ended() {
     let text = client.get("/history/a/b").await.text();
     assert!(text.starts_with(r#"{"key":"a/b","revisions":[{"uuid":""#), "{text}");
     assert!(text.contains(r#""content_type":"application/json","size":10,"data":{"n": 1.0}}"#));
-    let bytes = r#""content_type":"application/octet-stream","size":3,"data_base64":"dHdv"}"#;
+    let bytes = r#""content_type":"application/octet-stream","size":3,"text":"two"}"#;
     assert!(text.contains(bytes), "{text}");
-    for member in ["content_type", "size", "data", "data_base64", "omitted"] {
+    for member in ["content_type", "size", "data", "text", "data_base64", "omitted"] {
         assert!(shown[1].get(member).is_none(), "a delete has no content: {}", shown[1]);
     }
     assert_eq!(client.head("/history/a/b").await.status, 200);
@@ -179,7 +179,7 @@ async fn an_expired_revision_is_shown_as_expired_and_keeps_its_bytes() {
     assert_eq!(client.get(&path).await.expect(200).text(), "mortal");
     let shown = revisions(client, "/history/k").await;
     assert_eq!((shown.len(), &shown[0]["outcome"]), (1, &json!("expired")));
-    assert_eq!((&shown[0]["data_base64"], &shown[0]["size"]), (&json!("bW9ydGFs"), &json!(6)));
+    assert_eq!((&shown[0]["text"], &shown[0]["size"]), (&json!("mortal"), &json!(6)));
     assert!(shown[0].get("by").is_none());
     let new = client.put("/kv/k", "new").await.expect(201);
     let shown = revisions(client, "/history/k").await;

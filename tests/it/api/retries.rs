@@ -290,7 +290,7 @@ async fn transactions_that_read_a_lot_are_remembered_without_it() {
     let again = txn(1).send(client).await.expect(200).json();
     let (again, was) = (&again["results"][0]["get"], &first.json()["results"][0]["get"]);
     assert_eq!(again["omitted"], json!(true), "it is no longer kept");
-    assert!(again.get("data_base64").is_none());
+    assert!(again.get("text").or(again.get("data_base64")).is_none());
     for member in ["uuid", "timestamp", "size", "content_type"] {
         assert_eq!(again[member], was[member], "{member}");
     }

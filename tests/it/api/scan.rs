@@ -51,7 +51,7 @@ async fn pages_cover_a_prefix_once_and_in_order() {
         assert_eq!((keys(&page), &page["prefix"]), (below.clone(), &json!("app")), "{prefix}");
         assert!(page.get("next").is_none());
         let item = &page["items"][0];
-        assert!(item.get("data").is_none() && item.get("data_base64").is_none());
+        assert!(item.get("data").is_none() && item.get("text").is_none());
         assert_eq!((&item["size"], &item["origin"]), (&json!(1), &json!(node.id)));
     }
     for limit in [1, 7, 27, 28, 29, 1000] {

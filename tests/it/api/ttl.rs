@@ -229,5 +229,5 @@ async fn a_clock_that_is_ahead_hides_values_and_loses_none() {
     let swap = json!({ "expected": { "absent": true }, "data": 1 });
     client.post_json("/cas/k", &swap).await.refused(412, "precondition_failed");
     let back = events.next().await.expect("an event");
-    assert_eq!((back.name.as_str(), &back.data["data_base64"]), ("put", &json!("eA==")));
+    assert_eq!((back.name.as_str(), &back.data["text"]), ("put", &json!("x")));
 }

@@ -265,7 +265,7 @@ async fn an_envelope_shows_every_field_and_loses_no_byte() {
         joined = joined,
     );
     assert_eq!(shown, expected);
-    // Values that are neither JSON nor text are returned as base64.
+    // Values that are not JSON are returned as text.
     for (content_type, value, data) in [
         ("application/json", " 1", Some("1")),
         ("application/json", "1\n", Some("1")),
@@ -284,13 +284,13 @@ async fn an_envelope_shows_every_field_and_loses_no_byte() {
         let envelope = shown.json();
         match data {
             Some(data) => assert!(shown.text().contains(&format!(r#""data":{data}}}"#)), "{data}"),
-            None => {
-                let encoded = BASE64_STANDARD.encode(value);
-                assert_eq!(envelope["data_base64"], Value::String(encoded));
-            }
+            None => assert_eq!(envelope["text"], value),
         }
         let both = |envelope: &Value| {
-            (envelope.get("data").is_some(), envelope.get("data_base64").is_some())
+            (
+                envelope.get("data").is_some(),
+                envelope.get("text").or(envelope.get("data_base64")).is_some(),
+            )
         };
         assert_eq!(both(&envelope), (data.is_some(), data.is_none()));
         // With `exact`, every route preserves the original bytes.
@@ -478,7 +478,10 @@ async fn text_is_shown_as_text_everywhere() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let mut events = Events::open(node.http, "/watch", None).await;
-    client.send(Method::PUT, "/kv/t", &[("content-type", "text/csv")], TEXT).await.expect(201);
+    client
+        .send(Method::PUT, "/kv/t", &[("content-type", "application/yaml")], TEXT)
+        .await
+        .expect(201);
     let line = client.get("/kv/t?format=envelope&exact=true").await.json();
     let swap = r#"{"expected":{"absent":true},"data":1}"#;
     let read = r#"{"success":[{"get":{"key":"t"}}]}"#;

@@ -33,10 +33,10 @@ async fn a_watch_reports_each_change_under_its_prefix_in_order() {
     assert_eq!((told.name.as_str(), &told.data["data"]), ("put", &json!({ "n": 1 })));
     assert_eq!(told.data["uuid"], first.json()["uuid"]);
     let told = events.next().await.unwrap();
-    assert_eq!((told.name.as_str(), &told.data["data_base64"]), ("put", &json!("dGV4dA==")));
+    assert_eq!((told.name.as_str(), &told.data["text"]), ("put", &json!("text")));
     let told = events.next().await.unwrap();
     assert_eq!((told.name.as_str(), &told.data["key"]), ("expire", &json!("app/a")));
-    assert!(told.data.get("data_base64").is_none() && told.data["expires_at"].is_string());
+    assert!(told.data.get("text").is_none() && told.data["expires_at"].is_string());
 
     client.put("/kv/app", vec![7; 100 << 10]).await.expect(201);
     client.delete("/kv/app").await.expect(200);
@@ -49,7 +49,7 @@ async fn a_watch_reports_each_change_under_its_prefix_in_order() {
     for expected in ["put app/a", "put app/a", "expire app/a", "put app", "delete app"] {
         let told = bare.next().await.unwrap();
         assert_eq!(format!("{} {}", told.name, told.data["key"].as_str().unwrap()), expected);
-        assert!(told.data.get("data").is_none() && told.data.get("data_base64").is_none());
+        assert!(told.data.get("data").is_none() && told.data.get("text").is_none());
     }
 }
 

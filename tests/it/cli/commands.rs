@@ -28,7 +28,7 @@ async fn put_get_and_delete_handle_one_key() {
     assert_eq!((&put["key"], &put["scope"]), (&json!("a/b c"), &json!("local")));
     assert_eq!(on(&node, &["get", "a/b c"]).expect(0).out, b"hello");
     let envelope = on(&node, &["get", "a/b c", "-o", "json"]).expect(0).json();
-    assert_eq!((&envelope["uuid"], &envelope["data_base64"]), (&put["uuid"], &json!("aGVsbG8=")));
+    assert_eq!((&envelope["uuid"], &envelope["text"]), (&put["uuid"], &json!("hello")));
     // Values from stdin are stored byte for byte.
     let value = noise(100_000, 1);
     for from in [&["put", "bytes"][..], &["put", "bytes", "-"]] {

@@ -115,3 +115,21 @@ async fn a_member_that_is_down_is_shown_in_red() {
         assert!(!on(node, &[command]).text().contains('\x1b'));
     }
 }
+
+#[tokio::test]
+async fn a_swap_that_expects_the_value_in_another_form_is_told_so() {
+    let node = Site::alone().node("n1", &[]).await;
+    for (stored, expected, why) in [
+        ("red", r#"{"data":"red"}"#, "expect it as `text`"),
+        ("10", r#"{"data":"10"}"#, "expect it as `text`"),
+        ("red\n", r#"{"text":"red"}"#, "line breaks"),
+        ("red", r#"{"data":"green"}"#, "the condition was not met"),
+        (r#""blue""#, r#"{"text":"blue"}"#, "the quotes are part of it"),
+    ] {
+        node.client.put("/kv/k", stored).await;
+        let swap = format!(r#"{{"expected":{expected},"delete":true}}"#);
+        let problem = node.client.post("/cas/k", swap).await.expect(412).text();
+        assert!(problem.contains(why), "{problem}");
+    }
+    on(&node, &["cas", "k", "red", "--expect-value", "blue"]).failed(1, &["quotes are part of it"]);
+}

@@ -287,6 +287,5 @@ fn saw(envelope: &Value) -> Told {
         origin_joined_at: Timestamp::from_rfc3339(text("origin_joined_at")).expect("a time"),
         uuid: text("uuid").parse().expect("a uuid"),
     };
-    let bytes = BASE64_STANDARD.decode(text("data_base64")).expect("base64");
-    Told::Saw { version, value: String::from_utf8(bytes).expect("text") }
+    Told::Saw { version, value: text("text").to_owned() }
 }
