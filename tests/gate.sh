@@ -176,6 +176,12 @@ elif [[ -d $kvs_tools/pytest/node_modules/axe-core ]] && have_chromium; then
 else
     skip "page" "Chromium or axe-core is not installed"
 fi
+if [[ -x $kvs_tools/pytest/bin/pytest ]]; then
+    phase "clients" "a client in deploy/clients does not work; run: tests/outside/pytest.sh BIN programs" \
+        tests/outside/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" programs
+else
+    skip "clients" "pytest is not installed"
+fi
 skip "the programs in deploy/CONSUL.md" "they take minutes and come from conda-forge; run: tests/long.sh consul"
 if ! command -v python3 >/dev/null; then
     skip "links" "python3 is not installed"

@@ -27,7 +27,7 @@ const READMES: [&str; 9] = [
 const RUN: &str = "sh";
 const NOT_RUN_HERE: [&str; 3] = ["sh gate", "sh long", "sh programs"];
 /// A file name may follow.
-const NO_COMMANDS: [&str; 6] = ["text", "json", "toml", "yaml", "hcl", "python"];
+const NO_COMMANDS: [&str; 8] = ["text", "json", "toml", "yaml", "hcl", "python", "js", "go"];
 
 /// Below the ephemeral port range.
 const FIRST_PORT: u16 = 20_000;

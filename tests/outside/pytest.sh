@@ -2,7 +2,7 @@
 # Runs the Python tests in tests/outside against a kvs binary. `deploy/prepare.sh --gate` installs
 # what they need.
 #
-#   tests/outside/pytest.sh BIN consul|page [PYTEST_OPTION ...]
+#   tests/outside/pytest.sh BIN consul|page|programs [PYTEST_OPTION ...]
 set -euo pipefail
 if (($# < 2)); then
     sed -n '2,/^set /p' "$0" | sed '$d; s/^# \{0,1\}//' >&2

@@ -8,6 +8,7 @@ import os
 import selectors
 import signal
 import socket
+import ssl
 import tempfile
 import threading
 from pathlib import Path
@@ -83,6 +84,14 @@ class Node(BaseNode):
         super().start()
         eventually(f"{self.name} listens", lambda: self.get("/health/live").status == 200)
         return self
+
+    def use_tls(self):
+        self.cluster.kvs("cert", "node", "--dir", ".", "--force", "--host", "127.0.0.1", self.name)
+        self.settings["http.tls.cert"] = f"{self.name}.pem"
+        self.settings["http.tls.key"] = f"{self.name}-key.pem"
+        self.tls = ssl.create_default_context(cafile=self.cluster.home / "ca.pem")
+        self.tls.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
+        self.url = f"https://{self.address}"
 
     def kill(self):
         self.stop(kill=True)

@@ -2,7 +2,6 @@
 
 pub mod access;
 pub mod audit;
-mod clients;
 mod conditions;
 mod connections;
 mod consul;

@@ -1,0 +1,78 @@
+// Uses one part of deploy/clients/kvs.go for test_clients.py.
+package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"reflect"
+	"sort"
+	"strings"
+	"time"
+
+	"example/kvs"
+)
+
+var ctx = context.Background()
+
+func main() {
+	db, err := kvs.FromEnv()
+	check(err)
+	switch key := os.Args[2]; os.Args[1] {
+	case "values":
+		object := map[string][]int{"n": {1}}
+		values := []any{"grün\n\u2028", "", []byte("hi"), []byte{255}, object, strings.Repeat("x", 100_000)}
+		for number, value := range values {
+			roundTrip(db, fmt.Sprint(key, "/", number), value)
+		}
+		if kvs.Code(db.Get(ctx, key, new(string))) != "key_not_found" {
+			panic(key)
+		}
+	case "append":
+		_, err = kvs.Update(ctx, db, key, func(text string) string { return text + "x" })
+	case "hold":
+		err = db.Lock(ctx, key, 15*time.Second, func(held context.Context, token int64) error {
+			fmt.Println(token)
+			<-held.Done()
+			return nil
+		})
+	case "follow":
+		var mirror *kvs.Mirror
+		for mirror, err = db.Mirror(ctx, key, printKeys); err == nil; _, err = mirror.All() {
+			time.Sleep(50 * time.Millisecond)
+		}
+	}
+	check(err)
+	fmt.Println("ok")
+}
+
+func roundTrip(db *kvs.Client, key string, value any) {
+	check(db.Put(ctx, key, value, 10*time.Minute))
+	mirror, err := db.Mirror(ctx, key, nil)
+	check(err)
+	read, mirrored := reflect.New(reflect.TypeOf(value)), reflect.New(reflect.TypeOf(value))
+	check(db.Get(ctx, key, read.Interface()))
+	check(mirror.Get(key, mirrored.Interface()))
+	if !reflect.DeepEqual([]any{read.Elem().Interface(), mirrored.Elem().Interface()}, []any{value, value}) {
+		panic(key)
+	}
+}
+
+func printKeys(mirror *kvs.Mirror) {
+	all, _ := mirror.All()
+	var keys []string
+	for key := range all {
+		keys = append(keys, key)
+	}
+	sort.Strings(keys)
+	fmt.Println(strings.Join(keys, " "))
+}
+
+func check(err error) {
+	if code := kvs.Code(err); code != "" {
+		fmt.Println(code)
+		os.Exit(0)
+	} else if err != nil {
+		panic(err)
+	}
+}

@@ -1,0 +1,37 @@
+// Uses one part of deploy/clients/kvs.mjs for test_clients.py.
+
+import assert from 'node:assert/strict';
+import { once } from 'node:events';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Client, KvsError } from './kvs.mjs';
+
+const db = new Client();
+const [action, key] = process.argv.slice(2);
+try {
+  if (action === 'values') {
+    const bytes = [Buffer.from('hi'), Buffer.of(255)];
+    const values = ['grün\n\u2028', '', ...bytes, { n: [1] }, 'x'.repeat(100_000)];
+    for (const [number, value] of values.entries()) {
+      await db.put(`${key}/${number}`, value, { ttl: 600 });
+      assert.deepEqual(await db.get(`${key}/${number}`), value);
+    }
+    const mirror = await db.mirror(key);
+    assert.deepEqual([...mirror.all().values()], values);
+    mirror.close();
+    assert.equal(await db.get(key), undefined);
+  } else if (action === 'append') {
+    await db.update(key, (text = '') => `${text}x`);
+  } else if (action === 'hold') {
+    await db.lock(key, ({ token, signal }) => {
+      console.log(token);
+      return once(signal, 'abort');
+    });
+  } else if (action === 'follow') {
+    const mirror = await db.mirror(key, (it) => console.log(...[...it.all().keys()].sort()));
+    while (mirror.all()) await sleep(50);
+  }
+  console.log('ok');
+} catch (error) {
+  if (!(error instanceof KvsError)) throw error;
+  console.log(error.code);
+}

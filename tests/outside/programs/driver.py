@@ -1,0 +1,32 @@
+"""Uses one part of deploy/clients/kvs.py for test_clients.py."""
+
+import sys
+import time
+
+import kvs
+
+db = kvs.Client()
+action, key = sys.argv[1:]
+try:
+    if action == "values":
+        values = ["grün\n\u2028", "", b"hi", b"\xff", {"n": [1]}, "x" * 100_000]
+        for number, value in enumerate(values):
+            db.put(f"{key}/{number}", value, ttl=600)
+            assert db.get(f"{key}/{number}") == value
+        assert list(db.mirror(key).all().values()) == values
+        assert db.get(key) is None
+    elif action == "append":
+        db.update(key, lambda text: text + "x", "")
+    elif action == "hold":
+        with db.lock(key) as lock:
+            print(lock.token, flush=True)
+            while lock.held:
+                time.sleep(0.05)
+    elif action == "follow":
+        mirror = db.mirror(key, lambda mirror: print(*sorted(mirror.all()), flush=True))
+        while True:
+            mirror.all()
+            time.sleep(0.05)
+    print("ok")
+except kvs.Error as error:
+    print(error.code)

@@ -1,0 +1,200 @@
+"""The clients in deploy/clients and the programs in deploy/USE.md, with TLS and tokens."""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+from rig import PATIENCE, Cluster, eventually
+
+HERE = Path(__file__).parent
+DEPLOY = HERE.parents[2] / "deploy"
+# Each command succeeds if the runtime is new enough.
+PROBES = {"py": "true", "mjs": "node -e fetch", "go": "go doc sync/atomic.Int64"}
+
+
+@pytest.fixture(scope="module", params=PROBES)
+def commands(request, tmp_path_factory):
+    """Copies a client next to the programs, as a user would. Returns the commands that run them."""
+    suffix = request.param
+    if subprocess.run(PROBES[suffix], shell=True, capture_output=True).returncode:
+        why = f"deploy/clients/kvs.{suffix}: its runtime is missing or too old"
+        with open(os.environ.get("KVS_TEST_SKIPPED", os.devnull), "a") as skipped:
+            print(why, file=skipped)
+        pytest.skip(why)
+    home = tmp_path_factory.mktemp(suffix)
+    block = re.search(rf"```\w+ worker\.{suffix}\n(.*?)```", (DEPLOY / "USE.md").read_text(), re.S)
+    (home / f"worker.{suffix}").write_text(block[1])
+    shutil.copy(HERE / f"driver.{suffix}", home)
+    names = ["worker", "driver"]
+    if suffix != "go":
+        shutil.copy(DEPLOY / f"clients/kvs.{suffix}", home)
+        runtime = sys.executable if suffix == "py" else "node"
+        return {name: [runtime, home / f"{name}.{suffix}"] for name in names}
+    (home / "kvs").mkdir()
+    shutil.copy(DEPLOY / "clients/kvs.go", home / "kvs")
+    (home / "go.mod").write_text("module example\n\ngo 1.19\n")
+    for name in names:
+        subprocess.run(["go", "build", f"{name}.go"], cwd=home, check=True)
+    return {name: [home / name] for name in names}
+
+
+@pytest.fixture
+def nodes():
+    with Cluster("n1", "n2", "n3", tokens=True) as cluster:
+        for node in cluster.nodes:
+            node.use_tls()
+        yield cluster.start()
+
+
+class Program:
+    def __init__(self, nodes, command, *arguments, **variables):
+        cluster = nodes[0].cluster
+        usual = {
+            "KVS_URL": ",".join(node.url for node in nodes),
+            "KVS_TOKEN": cluster.token("read:", "write:"),
+            "KVS_CA": "ca.pem",
+        }
+        self.log = cluster.home / f"program-{len(cluster.processes)}.log"
+        with open(self.log, "w") as log:
+            self.process = cluster.spawn([*command, *arguments], usual | variables, stdout=log)
+
+    def lines(self):
+        return self.log.read_text().split("\n")[:-1]
+
+    def prints(self, pattern):
+        def matches():
+            assert self.process.poll() is None, self.lines()
+            return [line for line in self.lines() if re.fullmatch(pattern, line)]
+
+        return eventually(f"it prints {pattern}", matches)[0]
+
+    def finish(self):
+        assert self.process.wait(PATIENCE) == 0
+        return self.lines()
+
+
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+def test_the_program_in_the_guide_outlives_its_first_node(commands, nodes, fault):
+    first, second, _ = nodes
+    first.put("/kv/config/stage", "green")
+    worker = Program(nodes, commands["worker"])
+    token = worker.prints(r"\d+ 3 green").split()[0]
+    rival = Program(nodes, commands["worker"])
+    first.process.send_signal(fault)
+    second.put("/kv/config/stage", "blue")
+    worker.prints(".* blue")
+    version = lambda: int(second.get("/kv/strong/leader").headers.get("kvs-timestamp", 0))
+    before = eventually("the lock is held", version)
+    eventually("the lock is renewed", lambda: version() > before)
+    assert rival.lines() == []
+    second.put("/kv/config/stage", "done")
+    assert {line.split()[0] for line in worker.finish()} == {token}
+    runs = [int(line.split()[1]) for line in worker.lines() + rival.finish()]
+    assert runs == list(range(1, second.get("/kv/strong/runs").json() + 1))
+    assert second.get("/kv/strong/leader").status == 404
+
+
+def test_values_keep_their_form_and_no_update_is_lost(commands, nodes):
+    driver = commands["driver"]
+    odd = "a b/%2F?#+ü"
+    assert Program(nodes, driver, "values", odd).finish() == ["ok"]
+    assert nodes[0].get(f"/kv/{quote(odd)}/4").json() == {"n": [1]}
+
+    before = nodes[0].put("/kv/text?ttl=1h", "", "application/yaml").json()
+    programs = [Program(nodes, driver, "append", "text") for _ in range(6)]
+    programs += [Program([node], driver, "append", "strong/text") for node in nodes * 2]
+    assert all(program.finish() == ["ok"] for program in programs)
+    assert nodes[0].get("/kv/strong/text").body == b"xxxxxx"
+    after = nodes[0].get("/kv/text?format=envelope").json()
+    assert (after["text"], after["content_type"]) == ("xxxxxx", "application/yaml")
+    assert after["expires_at"] == before["expires_at"]
+
+    for action in ["values", "append", "hold", "follow"]:
+        stranger = Program(nodes, driver, action, "strong/x", KVS_TOKEN="")
+        assert stranger.finish() == ["unauthenticated"]
+
+
+@contextmanager
+def losing_responses(node, meanwhile):
+    """Yields the URL of a proxy that passes a write on, calls `meanwhile`, and hangs up."""
+
+    class Proxy(BaseHTTPRequestHandler):
+        def do_GET(self):
+            response = node.get(self.path)
+            self.send_response(response.status)
+            self.send_header("Connection", "close")
+            self.end_headers()
+            self.wfile.write(response.body)
+
+        def do_PUT(self):
+            body = self.rfile.read(int(self.headers["content-length"]))
+            headers = {name.lower(): value for name, value in self.headers.items()}
+            assert node.request(self.command, self.path, body, headers).status < 300
+            meanwhile()
+
+        do_POST = do_PUT
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as server:
+        threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+def test_an_update_whose_response_is_lost_counts_once(commands, nodes):
+    first, second, _ = nodes
+
+    def append(key, meanwhile):
+        first.put(f"/kv/{key}", "-")
+        second.reads(key, "-")
+        with losing_responses(first, lambda: meanwhile(key)) as url:
+            urls = f"{url},{second.url}"
+            [outcome] = Program(nodes, commands["driver"], "append", key, KVS_URL=urls).finish()
+        return outcome, second.get(f"/kv/{key}").body
+
+    def bury(key):
+        second.reads(key, "-x")
+        for _ in range(10):
+            second.put(f"/kv/{key}", "later")
+
+    assert append("a", lambda key: second.reads(key, "-x")) == ("ok", b"-x")
+    assert append("b", bury) == ("outcome_unknown", b"later")
+    assert append("strong/c", bury) == ("ok", b"later")
+
+
+def test_a_holder_learns_that_it_has_lost_its_lock(commands, nodes):
+    with losing_responses(nodes[0], lambda: None) as url:
+        urls = f"{url},{nodes[1].url}"
+        robbed = Program(nodes, commands["driver"], "hold", "strong/l", KVS_URL=urls)
+        token = int(robbed.prints(r"\d+"))
+    cut_off = Program(nodes[2:], commands["driver"], "hold", "strong/l")
+    nodes[0].request("DELETE", "/kv/strong/l")
+    assert int(cut_off.prints(r"\d+")) > token
+    nodes[2].cut()
+    assert robbed.finish()[-1] == cut_off.finish()[-1] == "lock_lost"
+
+
+def test_a_mirror_takes_the_keys_of_its_next_node_and_ends_with_its_token(commands, nodes):
+    first, second, _ = nodes
+    token = first.cluster.token("read:app")
+    first.cut()
+    first.put("/kv/app/a")
+    second.put("/kv/app")
+    second.put("/kv/app/b")
+    follower = Program(nodes[:2], commands["driver"], "follow", "app", KVS_TOKEN=token)
+    follower.prints("app/a")
+    first.kill()
+    follower.prints("app app/b")
+    second.request("DELETE", "/kv/app/b")
+    follower.prints("app")
+    access = ["--url", second.url, "--ca", "ca.pem", "--token", second.cluster.admin]
+    second.cluster.kvs(*access, "token", "revoke", token)
+    assert follower.finish() == ["app/a", "app app/b", "app", "unauthenticated"]
