@@ -26,6 +26,9 @@
 #               Measures a release build on slow, brief and metered links, behind NAT and proxies,
 #               and prints each result next to its target. Takes about 7 minutes and needs an idle
 #               machine. Requires python3 and network namespaces. See tests/links.py --help.
+#   upgrade     Builds a next release from tests/releases/next.patch, upgrades three members to it
+#               under load, leaves a site behind and rolls a member back.
+#   record      Writes this version's fixtures to tests/releases. Run it once for each release.
 #   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_SEEDS (1) seeds.
 #   outside     Tests a release build with third-party clients, behind the sample proxies, in a
 #               container and with few file descriptors.
@@ -225,6 +228,39 @@ run_links() {
     tests/links.py --check || return 1
     cargo build --locked --release --bin kvs || return 1
     tests/links.py "$CARGO_TARGET_DIR/release/kvs" "$@"
+}
+
+# build_patched NAME: builds $work/NAME from the source with tests/releases/NAME.patch.
+build_patched() {
+    mkdir "$work/source" && cp -r .cargo Cargo.* README.md deploy src tests "$work/source" &&
+        git -C "$work/source" apply "tests/releases/$1.patch" || return 1
+    # Under the usual name, it would replace the real binary in the target directory.
+    sed -i '/^\[\[bin\]\]/{n;s/kvs/kvs-patched/}' "$work/source/Cargo.toml"
+    # With a test among its targets, cargo can reuse the dependencies that the gate has built.
+    KVS_COMMIT=$1 cargo build --locked --manifest-path "$work/source/Cargo.toml" --bin kvs-patched \
+        --test tidy --config=profile.dev.package.kvs.opt-level=0 &&
+        mv "$CARGO_TARGET_DIR/debug/kvs-patched" "$work/$1"
+}
+
+run_upgrade() {
+    build_patched next && count_tests cluster::upgrade:: &&
+        KVS_TEST_NEXT_BIN=$work/next slow_tests cluster::upgrade::
+}
+
+run_record() {
+    local into
+    into=$PWD/tests/releases/$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+    [[ ! -e $into ]] || stop "$into exists; delete it first, unless that version is published"
+    build_patched record || return 1
+    export KVS_TEST_BIN=$work/record KVS_TEST_SCALE=1
+    # These are only run for the variety of their messages. Their random keys must not be kept.
+    cargo test --locked --test slow -- cluster::{sessions,sites,strong}:: || return 1
+    sed -i '/^SystemSet/d' "$work/record.messages"
+    KVS_TEST_RECORD=$into slow_tests cluster::releases::this_build || return 1
+    # Keep the shortest message for each combination of variants and fields.
+    awk -F '\t' '!(($1 $2) in kept) || length < length(kept[$1 $2]) { kept[$1 $2] = $0 }
+        END { for (shape in kept) print kept[shape] }' "$work/record.messages" |
+        LC_ALL=C sort | cut -f 1,3,4 >"$into/messages.tsv"
 }
 
 run_members() {

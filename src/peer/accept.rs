@@ -90,7 +90,7 @@ fn rejection_of(error: &ConnectionError) -> Option<Rejection> {
     let tls = |said: String| Rejection::new(Reason::Tls, format!("{said}; {advice}"));
     match error {
         ConnectionError::TransportError(e) if is_protocol_mismatch(e.code) => {
-            Some(Rejection::new(Reason::Malformed, tls::OTHER_RELEASE))
+            Some(Rejection::new(Reason::Malformed, tls::no_shared_protocol()))
         }
         ConnectionError::TransportError(e) if is_crypto(e.code) => {
             Some(tls(format!("this node rejected the peer's certificate ({e})")))

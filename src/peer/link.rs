@@ -13,6 +13,7 @@ use super::limits::FrameBudget;
 use super::rejection::{Reason, Rejection, printable, turned_away};
 use super::{Closed, Link, PeerError, StreamKind, tls};
 use crate::model::Member;
+use crate::proto::release::PROTOCOLS;
 
 /// How long to wait for a free stream or for a stream's first byte, besides a few round trips.
 const STREAM_WAIT: Duration = Duration::from_secs(5);
@@ -21,6 +22,7 @@ pub(super) struct QuicLink {
     shared: Arc<EndpointShared>,
     connection: Connection,
     peer: Member,
+    protocol: u32,
     room: FrameBudget,
     /// `None` if this node dialed.
     accepted: Option<AcceptedConnection>,
@@ -38,7 +40,8 @@ impl QuicLink {
         tls::trust(&connection);
         let peer = peer.seen_at(connection.remote_address().ip().to_canonical());
         let room = accepted.as_ref().map_or_else(|| shared.room.share(), |it| it.room.clone());
-        let link = Self { shared, connection, peer, room, accepted };
+        let protocol = tls::protocol(&connection).unwrap_or(PROTOCOLS.oldest);
+        let link = Self { shared, connection, peer, protocol, room, accepted };
         link.count(1);
         link
     }
@@ -80,6 +83,10 @@ impl QuicLink {
 impl Link for QuicLink {
     fn peer(&self) -> &Member {
         &self.peer
+    }
+
+    fn protocol(&self) -> u32 {
+        self.protocol
     }
 
     fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>> {

@@ -27,6 +27,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::model::{CaHash, HubAddress, Member, SiteKey};
+use crate::proto::release::PROTOCOLS;
 pub use endpoint::{Bound, Endpoint};
 pub use framing::{Counters, FRAME_BYTES_MAX, Stream};
 pub use hello::{decode_member, encode_member};
@@ -95,6 +96,11 @@ pub type Dialed = Result<Arc<dyn Link>, PeerError>;
 pub trait Link<Peer = Member>: Send + Sync + 'static {
     /// Who is at the other end.
     fn peer(&self) -> &Peer;
+    /// The newest protocol that the handshake has shown both ends to speak. A site and its hub
+    /// choose theirs later, in the welcome.
+    fn protocol(&self) -> u32 {
+        PROTOCOLS.oldest
+    }
     /// Opens a stream. The peer doesn't see it until the first frame is sent.
     fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>>;
     /// Waits for the next stream that the peer opens, or for the end of the connection. Not

@@ -25,11 +25,8 @@ use crate::certificate::{self, CertificateError, FileFindings};
 use crate::clock::Clock;
 use crate::config;
 use crate::model::Timestamp;
+use crate::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
 
-/// The ALPN identifier. Increment it when a release changes the proof, the hello or the messages.
-const PROTOCOL: &[u8] = b"kvs-peer/6";
-pub(super) const OTHER_RELEASE: &str =
-    "the two nodes speak different protocols; run the same release of kvs on both";
 const NOT_A_CA: &str = "is not a CA certificate; set `peer.ca` to the cluster's `ca.pem`";
 /// The idle timeout. It is only a backstop, because replication closes a silent connection sooner.
 const IDLE_MS_MAX: u32 = 600_000;
@@ -234,6 +231,21 @@ pub(super) fn verifiers(
     Ok((server.build().map_err(unusable)?, client.build().map_err(unusable)?))
 }
 
+fn alpn(protocol: u32) -> Vec<u8> {
+    format!("kvs-peer/{protocol}").into()
+}
+
+/// Returns the protocol that the handshake has chosen.
+pub(super) fn protocol(connection: &quinn::Connection) -> Option<u32> {
+    let handshake: Box<quinn::crypto::rustls::HandshakeData> =
+        connection.handshake_data()?.downcast().ok()?;
+    PROTOCOLS.newest_first().find(|number| Some(alpn(*number)) == handshake.protocol)
+}
+
+pub(super) fn no_shared_protocol() -> String {
+    format!("the two nodes speak different protocols (this one has {PROTOCOLS}); {UPGRADE_ADVICE}")
+}
+
 /// Configures both sides with `material`, without checking that peers will accept it.
 pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error> {
     let Material { authorities, chain, key } = &material;
@@ -244,7 +256,8 @@ pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error>
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(client_verifier.clone())
         .with_single_cert(chain.clone(), key.clone_key())?;
-    server.alpn_protocols = vec![PROTOCOL.to_vec()];
+    // The server picks the first of these that the client has too.
+    server.alpn_protocols = PROTOCOLS.newest_first().map(alpn).collect();
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
     server.max_early_data_size = 0;

@@ -7,6 +7,7 @@
 //! - [`sketch`]: compact summaries for finding the difference between large sets.
 //! - [`reconcile`]: sessions that exchange differing records.
 //! - [`wire`]: the messages between peers.
+//! - [`release`]: which protocol two nodes use.
 //! - [`site`]: the join string, and the messages between a site and its hub.
 //! - [`probe`]: how a site finds out whether a hub is there.
 //! - [`context`]: the set of writes that a node has seen.
@@ -23,6 +24,7 @@ pub mod membership;
 pub mod probe;
 pub mod quorum;
 pub mod reconcile;
+pub mod release;
 pub mod secret;
 pub mod site;
 pub mod sketch;

@@ -15,6 +15,7 @@ use uuid::Uuid;
 use super::context::Run;
 use super::element::ShortId;
 use super::list::list;
+use super::release::Protocols;
 use super::system::TokenId;
 use super::wire;
 use crate::model::site::KeyRange;
@@ -22,8 +23,6 @@ use crate::model::{
     CaHash, Dot, Header, HubAddress, Key, Member, NodeId, Record, SiteNumber, SiteScope, Timestamp,
 };
 
-/// Increment this when a release changes the messages.
-pub const PROTOCOL: u32 = 1;
 /// The largest frame that a site may send.
 pub const FRAME_BYTES_MAX: usize = 64 << 10;
 /// A frame is closed once it has this much, and larger values travel in pieces of this size. A cut
@@ -111,13 +110,13 @@ impl fmt::Debug for Join {
 /// A site's first message. Its format never changes, so that both ends can name a mismatch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
-    /// The site's [`PROTOCOL`].
-    pub protocol: u32,
+    /// What the site speaks.
+    pub protocols: Protocols,
     /// The site's software version.
     pub software: String,
 }
 
-/// A site's second message.
+/// A site's second message. It is sent before the protocol is chosen, so it never changes either.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The site's clock.
@@ -152,6 +151,8 @@ pub struct Terms {
 /// A hub's answer to a site that it accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
+    /// The newest protocol that both speak.
+    pub protocol: u32,
     /// The hub's name.
     pub name: String,
     /// The hub's id.

@@ -68,7 +68,7 @@ impl From<QuorumError> for ErrandReport {
 }
 
 #[derive(Serialize, Deserialize)]
-enum Letter {
+pub(super) enum Letter {
     Errand {
         number: u64,
         roster: RosterId,
@@ -84,7 +84,7 @@ enum Letter {
 pub(super) type Sealed = (bytes::Bytes, OwnedSemaphorePermit);
 
 #[derive(Serialize, Deserialize)]
-struct Letters {
+pub(super) struct Letters {
     /// The sender's steady clock, in milliseconds since it started.
     uptime: u64,
     letters: Vec<bytes::Bytes>,

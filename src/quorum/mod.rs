@@ -11,6 +11,8 @@ mod channel;
 mod forward;
 mod queue;
 mod round;
+#[cfg(test)]
+mod tests;
 mod voters;
 
 use std::collections::BTreeSet;

@@ -1,5 +1,6 @@
 //! One node: a `kvs serve` process with its configuration, data directory and log.
 
+use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -29,6 +30,8 @@ pub struct Place {
     develops: Option<PathBuf>,
     /// The join string, if this is a site.
     pub join: Option<String>,
+    /// The build of kvs to run.
+    pub binary: OsString,
     /// How to start the process.
     surroundings: Surroundings,
     /// Logged errors that contain any of these strings are expected.
@@ -82,6 +85,7 @@ impl Place {
             settings,
             develops: None,
             join: None,
+            binary: command::binary(),
             surroundings: Surroundings::default(),
             bears: Vec::new(),
             trusted: None,
@@ -158,10 +162,10 @@ impl Place {
         let mut command = match self.surroundings.through.split_first() {
             Some((program, arguments)) => {
                 let mut command = command::clean(program);
-                command.args(arguments).arg(command::binary());
+                command.args(arguments).arg(&self.binary);
                 command
             }
-            None => command::clean(command::binary()),
+            None => command::clean(&self.binary),
         };
         command.envs(self.surroundings.environment.iter().cloned()).arg("serve");
         command.envs(self.join.iter().map(|join| ("KVS_JOIN", join)));

@@ -396,7 +396,7 @@ fn failure_of(error: &ConnectionError, to: &Member) -> ConnectError {
         quinn::TransportErrorCode::crypto(rustls::AlertDescription::CertificateExpired.into());
     match error {
         ConnectionError::ConnectionClosed(e) if is_protocol_mismatch(e.error_code) => {
-            ConnectError::RejectedByPeer(tls::OTHER_RELEASE.to_owned())
+            ConnectError::RejectedByPeer(tls::no_shared_protocol())
         }
         ConnectionError::TransportError(e) if e.code == out_of_date => {
             let detail = format!(

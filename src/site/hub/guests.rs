@@ -25,6 +25,8 @@ pub struct Visit {
     pub site: Arc<SiteRecord>,
     pub share: Arc<Share>,
     pub hello: Hello,
+    /// The newest protocol that both ends speak.
+    pub protocol: u32,
     pub first_request_at: OnceLock<Instant>,
     /// The CAs that the site was told of.
     pub authorities: Vec<CaHash>,

@@ -15,7 +15,8 @@ use super::{Forwarded, Hub, requests};
 use crate::model::member::SOFTWARE_BYTES_MAX;
 use crate::model::{Share, SiteRecord, Timestamp};
 use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
-use crate::proto::site::{Farewell, Hello, News, PROTOCOL, Release, Terms, Welcome};
+use crate::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
+use crate::proto::site::{Farewell, Hello, News, Release, Terms, Welcome};
 use crate::site::{LinkError, receive, send};
 use crate::store::lock;
 
@@ -96,6 +97,7 @@ async fn serve(
     let store = hub.store();
     let actor = hello.actor.filter(|actor| share.owns(*actor));
     let welcome = Welcome {
+        protocol: visit.protocol,
         name: me.name.clone(),
         id: me.id,
         now: hub.clock().now(),
@@ -155,18 +157,18 @@ impl Hub {
         site: &Arc<SiteRecord>,
         changed_at: Timestamp,
     ) -> Result<Leaving<'_>, LinkError> {
-        let Release { protocol, software } = receive(stream).await?;
+        let Release { protocols, software } = receive(stream).await?;
         let software: String =
             software.chars().filter(char::is_ascii_graphic).take(SOFTWARE_BYTES_MAX).collect();
-        if protocol != PROTOCOL {
+        let Some(protocol) = PROTOCOLS.shared_with(protocols) else {
             let why = format!(
-                "the site's version ({software}) speaks protocol {protocol}, and the hub's ({}) \
-                 speaks {PROTOCOL}; run the same release of kvs on both",
+                "the site's version ({software}) speaks {protocols}, and the hub's ({}) \
+                 speaks {PROTOCOLS}; {UPGRADE_ADVICE}",
                 self.0.node.me.software
             );
             self.note_error(site, &why);
             return Err(Farewell::Refused(why).into());
-        }
+        };
         let hello: Hello = receive(stream).await?;
         let began = self.clock().instant();
         self.check_clock(hello.now)?;
@@ -181,6 +183,7 @@ impl Hub {
             site: site.clone(),
             share: Arc::new(Share::new(site.id, site.scope.clone())),
             site_clock: Mutex::new((hello.now, began)),
+            protocol,
             hello,
             first_request_at: OnceLock::new(),
             authorities: self.authorities(),

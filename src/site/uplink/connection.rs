@@ -113,7 +113,7 @@ impl Connection {
     pub async fn open(self: &Arc<Self>) -> Result<(), LinkError> {
         let site = &self.site;
         let store = self.site.store();
-        let Welcome { name, id, terms, last_seen, .. } = &self.welcome;
+        let Welcome { protocol, name, id, terms, last_seen, .. } = &self.welcome;
         store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_disagree)?;
         if let Some(Run(Dot { actor, .. }, _)) = store.sessions().writes_so_far() {
             let seen = Context::from_iter([Run(Dot::new(actor, 1), *last_seen)]);
@@ -123,7 +123,7 @@ impl Connection {
         store.site().drop_unshared(&self.share).await?;
         let name = printable(name);
         let address = &self.link.peer().address;
-        tracing::info!("connected to the hub {name} at {address}");
+        tracing::info!(protocol, "connected to the hub {name} at {address}");
         site.set_error(None);
         let mut state = site.state();
         state.terms = terms.clone();

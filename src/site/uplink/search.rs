@@ -10,7 +10,8 @@ use super::Site;
 use super::connection::{Connection, HubLink};
 use crate::model::HubAddress;
 use crate::peer::{Closed, PeerError, Stream, StreamKind, printable};
-use crate::proto::site::{Farewell, Hello, News, PROTOCOL, Release, Welcome};
+use crate::proto::release::PROTOCOLS;
+use crate::proto::site::{Farewell, Hello, News, Release, Welcome};
 use crate::site::{LinkError, receive, send};
 use crate::store::lock;
 
@@ -163,7 +164,7 @@ impl<'a> Search<'a> {
 
     async fn greet(&self, link: &HubLink, has_hub: bool) -> Result<(Stream, Welcome), LinkError> {
         let site = self.site;
-        let release = Release { protocol: PROTOCOL, software: site.0.node.software.clone() };
+        let release = Release { protocols: PROTOCOLS, software: site.0.node.software.clone() };
         let terms_changed_at = site.state().terms.changed_at;
         let hello = Hello {
             now: site.clock().now(),

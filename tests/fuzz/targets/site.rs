@@ -14,9 +14,10 @@ use kvs::model::site::{ALL_KEYS, below, only};
 use kvs::model::{Content, ContentType, Dot, Header, Key, Prefix, SiteKey, SiteRecord, Timestamp};
 use kvs::peer::{Closed, Counters, Link, PeerError, SiteGate, SitePeer, Stream, StreamKind};
 use kvs::proto::context::{Context, Run};
+use kvs::proto::release::PROTOCOLS;
 use kvs::proto::site::{
-    Hello, Holding, HubResponse, Inventory, Offer, PROTOCOL, Piece, Progress, Release, Sign,
-    SiteRequest, Uptake,
+    Hello, Holding, HubResponse, Inventory, Offer, Piece, Progress, Release, Sign, SiteRequest,
+    Uptake,
 };
 use kvs::proto::wire;
 use kvs::site::{Hub, HubParts, SiteChange};
@@ -88,7 +89,7 @@ fn now() -> Timestamp {
 }
 
 fn greeting() -> [Vec<u8>; 2] {
-    let release = Release { protocol: PROTOCOL, software: "1".to_owned() };
+    let release = Release { protocols: PROTOCOLS, software: "1".to_owned() };
     [wire::encode(&release), wire::encode(&Hello { now: now(), ..Hello::default() })]
 }
 

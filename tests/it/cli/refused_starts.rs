@@ -146,9 +146,9 @@ fn listed(dir: &Path) -> BTreeMap<OsString, (SystemTime, u64)> {
 async fn a_directory_or_a_backup_of_another_format() {
     let node = filled(&Site::alone()).await;
     let data = node.place.data_dir();
-    let words = ["another version of kvs", "kvs export > data.ndjson", "kvs import data.ndjson"];
-    // Try an older and a newer format.
-    for name in ["db", "db-99"] {
+    let older = ["an older version of kvs", "kvs export > data.ndjson"];
+    let newer = ["a newer version of kvs", "run that version"];
+    for (name, words) in [("db", older), ("db-99", newer)] {
         let (ours, other) = (data.join(DATABASE_DIR), data.join(name));
         fs::rename(&ours, &other).expect("renamed");
         let before = (listed(&data), listed(&other));
@@ -158,6 +158,9 @@ async fn a_directory_or_a_backup_of_another_format() {
         assert_eq!((listed(&data), listed(&other)), before, "nothing was changed");
         fs::rename(&other, &ours).expect("renamed");
     }
+    fs::create_dir(data.join("db-99")).expect("a newer one beside ours");
+    node.place.start_in_vain().failed(2, &newer);
+    fs::remove_dir(data.join("db-99")).expect("removed");
     still_holds_its_value(node).await;
 }
 

@@ -11,8 +11,9 @@ use kvs::model::site::{ALL_KEYS, below, only};
 use kvs::model::{Ancestry, Content, ContentType, Dot, Header, Key, SiteKey, SiteNumber, Version};
 use kvs::peer::{HubDialer, Stream, StreamKind};
 use kvs::proto::context::Run;
+use kvs::proto::release::PROTOCOLS;
 use kvs::proto::site::{
-    Hello, HubResponse, Inventory, Join, News, Offer, PROTOCOL, Progress, Release, SiteRequest,
+    Hello, HubResponse, Inventory, Join, News, Offer, Progress, Release, SiteRequest,
 };
 use kvs::proto::wire;
 use rand::rngs::StdRng;
@@ -73,7 +74,7 @@ impl Thief {
         let hub = [pick(&mut self.rng, &self.join.hubs).clone()];
         let link = self.dialer.dial(&hub, &[]).await.ok()?;
         let mut first = link.open(StreamKind::System).await.ok()?;
-        let release = Release { protocol: PROTOCOL, software: "sim".to_owned() };
+        let release = Release { protocols: PROTOCOLS, software: "sim".to_owned() };
         first.send(&wire::encode(&release)).await.ok()?;
         first
             .send(&wire::encode(&Hello { now: self.clock.now(), ..Hello::default() }))

@@ -8,7 +8,8 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use kvs::clock::Clock;
 use kvs::peer::{HubDialer as _, HubPeer, Link, SiteDialer, Stream, StreamKind};
-use kvs::proto::site::{Hello, Join, News, PROTOCOL, Release};
+use kvs::proto::release::PROTOCOLS;
+use kvs::proto::site::{Hello, Join, News, Release};
 use kvs::proto::wire;
 use kvs::store::rocks::DATABASE_DIR;
 use kvs::telemetry::Metrics;
@@ -443,7 +444,7 @@ impl Thief {
             SiteDialer::new(join.secret, false, clock.clone(), Metrics::new()).expect("a key");
         let link = dialer.dial(&join.hubs, &join.authorities).await.expect("a hub");
         let mut news = link.open(StreamKind::System).await.expect("a stream");
-        let release = Release { protocol: PROTOCOL, software: "1".to_owned() };
+        let release = Release { protocols: PROTOCOLS, software: "1".to_owned() };
         let hello = Hello { now: clock.now(), is_metered: true, ..Hello::default() };
         for frame in [wire::encode(&release), wire::encode(&hello)] {
             news.send(&frame).await.expect("it is sent");

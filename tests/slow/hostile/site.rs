@@ -10,9 +10,10 @@ use kvs::model::{
 };
 use kvs::peer::{HubDialer, HubPeer, Link, SiteDialer, Stream, StreamKind};
 use kvs::proto::context::Run;
+use kvs::proto::release::{PROTOCOLS, Protocols};
 use kvs::proto::site::{
-    Hello, HubResponse, Inventory, Join, News, Offer, PART_BYTES, PROTOCOL, Piece, Progress,
-    Release, SiteRequest, Uptake,
+    Hello, HubResponse, Inventory, Join, News, Offer, PART_BYTES, Piece, Progress, Release,
+    SiteRequest, Uptake,
 };
 use kvs::proto::wire;
 use kvs::telemetry::Metrics;
@@ -61,7 +62,7 @@ impl Thief {
             SiteDialer::new(join.secret, false, clock.clone(), Metrics::new()).expect("a key");
         let link = dialer.dial(&join.hubs, &join.authorities).await.ok()?;
         let mut news = link.open(StreamKind::System).await.ok()?;
-        let release = Release { protocol: PROTOCOL, software: "\x1b[2J".repeat(99) };
+        let release = Release { protocols: PROTOCOLS, software: "\x1b[2J".repeat(99) };
         news.send(&wire::encode(&release)).await.ok()?;
         // A metered site may be silent for longer.
         let hello = Hello { now: clock.now(), is_metered: true, ..Hello::default() };
@@ -312,10 +313,11 @@ async fn both_ends_name_a_protocol_of_another_release() {
         SiteDialer::new(join.secret, false, Clock::system(), Metrics::new()).expect("a key");
     let link = dialer.dial(&join.hubs, &join.authorities).await.expect("the hub answers");
     let mut news = link.open(StreamKind::System).await.expect("a stream");
-    let release = Release { protocol: PROTOCOL + 1, software: "9.9.9".to_owned() };
+    let protocols = Protocols { oldest: PROTOCOLS.newest + 1, newest: u32::MAX };
+    let release = Release { protocols, software: "9.9.9".to_owned() };
     news.send(&wire::encode(&release)).await.expect("it is open");
     let Some(News::Farewell(why)) = receive(&mut news).await else { panic!("it is refused") };
     let why = why.to_string();
-    assert!(why.contains("9.9.9") && why.contains("run the same release"), "{why}");
+    assert!(why.contains("9.9.9") && why.contains("the older release"), "{why}");
     assert_eq!(hub.client.get("/sites/stolen").await.json()["error"], why);
 }

@@ -130,14 +130,21 @@ impl From<rocksdb::Error> for StorageError {
 pub fn database_dir(dir: &Path) -> Result<PathBuf, OpenError> {
     let ours = dir.join(DATABASE_DIR);
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let is_other = |path: &PathBuf| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // Early builds used an unversioned name.
-        name == "db" || name.strip_prefix("db-").is_some_and(|n| n.parse::<u32>().is_ok())
-    };
-    match entries.map(|entry| entry.path()).find(is_other) {
-        Some(other) if !ours.exists() => Err(OpenError::OtherFormat(other)),
+    // Ours may be a leftover from before an upgrade, so it does not count beside a newer one.
+    match entries.map(|entry| entry.path()).max_by_key(|path| format_of(path)) {
+        Some(other) if format_of(&other) > format_of(&ours) => Err(OpenError::NewerFormat(other)),
+        Some(other) if format_of(&other).is_some() && !ours.exists() => {
+            Err(OpenError::OlderFormat(other))
+        }
         _ => Ok(ours),
+    }
+}
+
+fn format_of(database: &Path) -> Option<u32> {
+    match database.file_name()?.to_str()? {
+        // Early builds used a name without a number.
+        "db" => Some(0),
+        name => name.strip_prefix("db-")?.parse().ok(),
     }
 }
 

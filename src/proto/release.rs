@@ -1,0 +1,44 @@
+//! Which protocol two nodes use. `DESIGN.md` says how a release may change it.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The protocols that this release speaks, with members and with sites. Version 0.1.0 has only 7.
+pub const PROTOCOLS: Protocols = Protocols { oldest: 7, newest: 7 };
+
+/// What to do about two nodes that share no protocol.
+pub const UPGRADE_ADVICE: &str = "upgrade the one that runs the older release";
+
+/// A range of protocol numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Protocols {
+    /// The first in the range.
+    pub oldest: u32,
+    /// The last in the range.
+    pub newest: u32,
+}
+
+impl Protocols {
+    /// Lists them in order of preference.
+    pub fn newest_first(self) -> impl Iterator<Item = u32> {
+        (self.oldest..=self.newest).rev()
+    }
+
+    /// Returns the newest protocol in both ranges.
+    #[must_use]
+    pub fn shared_with(self, other: Self) -> Option<u32> {
+        self.newest_first().find(|number| (other.oldest..=other.newest).contains(number))
+    }
+}
+
+impl fmt::Display for Protocols {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { oldest, newest } = self;
+        if oldest == newest {
+            write!(f, "protocol {oldest}")
+        } else {
+            write!(f, "protocols {oldest} to {newest}")
+        }
+    }
+}
