@@ -40,7 +40,8 @@ keys=keys program='' login=root
 names=() settings=()
 # `find_hosts` divides `names` into those that ssh can reach and those that it cannot.
 present=() absent=()
-declare -A address=() host=()
+# `programs` has a binary for each architecture, and `program` is the one that runs here.
+declare -A address=() host=() programs=()
 
 say() { printf '%s\n' "$*"; }
 fail() {
@@ -69,6 +70,25 @@ read_node() {
     names+=("$name")
 }
 
+# read_program PLACE BASE FILE ARCHITECTURE: adds a `program` line.
+read_program() {
+    local file=$3 architecture=${4/amd64/x86_64}
+    architecture=${architecture/arm64/aarch64}
+    [[ $file && $architecture =~ ^[a-z0-9_]+$ ]] || usage "$1: expected: program FILE [ARCHITECTURE]"
+    [[ -z ${programs[$architecture]:-} ]] ||
+        usage "$1: there is a program for $architecture already; name this one's architecture after it"
+    [[ $file == /* ]] || file=$2/$file
+    if [[ $file == *.deb ]]; then
+        # Use only the binary: the package's unit and configuration are for a standalone node.
+        mkdir "$ssh_dir/$architecture"
+        dpkg-deb --fsys-tarfile "$file" | tar -x -C "$ssh_dir/$architecture" ./usr/bin/kvs ||
+            usage "$1: $file does not contain kvs"
+        file=$ssh_dir/$architecture/usr/bin/kvs
+    fi
+    [[ -x $file ]] || usage "$1: $file is not executable; build it first"
+    programs[$architecture]=$file
+}
+
 read_inventory() {
     local word one two three number=0 base
     [[ -r $inventory ]] || usage "cannot read the inventory $inventory; see deploy/cluster.conf for a sample"
@@ -78,7 +98,7 @@ read_inventory() {
         case $word in
             '' | '#'*) ;;
             keys) keys=$one ;;
-            program) program=$one ;;
+            program) read_program "$inventory:$number" "$base" "$one" "${two:-$(uname -m)}" ;;
             login) login=$one ;;
             set) settings+=("$one=$two${three:+ $three}") ;;
             node) read_node "$inventory:$number" "$one" "$two" "$three" ;;
@@ -88,15 +108,9 @@ read_inventory() {
     done <"$inventory"
     ((${#names[@]} > 0)) || usage "$inventory lists no nodes"
     [[ $keys == /* ]] || keys=$base/$keys
-    [[ -z $program || $program == /* ]] || program=$base/$program
-    [[ -n $program ]] || program=$(command -v kvs || true)
-    if [[ $program == *.deb ]]; then
-        # Use only the binary: the package's unit and configuration are for a standalone node.
-        dpkg-deb --fsys-tarfile "$program" | tar -x -C "$ssh_dir" ./usr/bin/kvs ||
-            usage "$inventory: program: $program does not contain kvs"
-        program=$ssh_dir/usr/bin/kvs
-    fi
-    [[ -x $program ]] || usage "$inventory: program: ${program:-kvs} is not executable; build it first"
+    program=${programs[$(uname -m)]:-$(command -v kvs || true)}
+    [[ $program ]] || usage "$inventory: this machine needs kvs too; add a line: program FILE $(uname -m)"
+    ((${#programs[@]} > 0)) || programs[$(uname -m)]=$program
 }
 
 known() { [[ -n ${address[${1:-}]:-} ]] || usage "no node ${1:-} in $inventory; it has ${names[*]}"; }
@@ -288,6 +302,7 @@ check() {
             problems=$((problems + 1))
             printf '%-12s %s\n' "$name" "$line" >&2
         done <<<"$found"
+        (program_for "$name" >/dev/null) || problems=$((problems + 1))
     done
     ((problems == 0)) || fail "found $problems problem(s); nothing was changed"
 }
@@ -381,12 +396,20 @@ reload() {
     fail "$1 is not using its new certificates; see its status above"
 }
 
-sum() { sha256sum "$program" | cut -c 1-64; }
+# program_for NODE: prints the binary for the node's architecture.
+program_for() {
+    local architecture
+    architecture=$(on "$1" 'uname -m') || fail "$1 cannot be reached"
+    [[ ${programs[$architecture]:-} ]] ||
+        fail "$1 needs another binary; add a line to $inventory: program FILE $architecture"
+    say "${programs[$architecture]}"
+}
 
 # put_program NODE: installs the binary and keeps the old one.
 put_program() {
-    local sum
-    sum=$(sum)
+    local file sum
+    file=$(program_for "$1") || exit
+    sum=$(sha256sum <"$file" | cut -c 1-64)
     # shellcheck disable=SC2016 # expands on the host
     if on "$1" 'echo "$1  /usr/local/bin/kvs" | sha256sum --check --status 2>/dev/null' "$sum"; then
         return
@@ -397,7 +420,7 @@ put_program() {
         /usr/local/bin/kvs.new --version >/dev/null
         [[ ! -e /usr/local/bin/kvs ]] || cp -p /usr/local/bin/kvs /usr/local/bin/kvs.before
         echo binary >>/etc/kvs.restart
-        mv /usr/local/bin/kvs.new /usr/local/bin/kvs' "$sum" <"$program" ||
+        mv /usr/local/bin/kvs.new /usr/local/bin/kvs' "$sum" <"$file" ||
         fail "$1: cannot install the binary"
 }
 
@@ -517,7 +540,7 @@ upgrade() {
         must_be_ready "$name"
         fail "$name was rolled back; the remaining nodes were not upgraded"
     done
-    [[ $dry_run ]] || finish "all nodes run $("$program" --version)" upgrade
+    [[ $dry_run ]] || finish "all nodes run $(on "${present[0]}" 'kvs --version')" upgrade
 }
 
 # drop NODE: takes the node out of the inventory, so that no later command sends it new keys.

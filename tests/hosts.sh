@@ -282,7 +282,13 @@ for ((client = 0; client < clients; client++)); do
     writers+=($!)
 done
 printf '\n' >>"$work/kvs"
+# One host claims to have another architecture, and must get the program for that.
+printf '#!/bin/sh\necho riscv64\n' | on 4 'cat >/usr/local/bin/uname && chmod 755 /usr/local/bin/uname'
+in_vain 'program FILE riscv64' upgrade
+cp "$work/kvs" "$work/other" && printf 'other' >>"$work/other"
+printf 'program other riscv64\n' >>"$work/cluster.conf"
 cluster upgrade
+[[ $(on 4 'tail -c 5 /usr/local/bin/kvs') == other ]] || fail "edge-4 got the wrong program"
 said 'all nodes run'
 client 1 put strong/upgraded yes >/dev/null || fail "the upgraded cluster has no quorum"
 did "upgraded one by one; the longest client wait was $(sort -n "$work"/longest-* | tail -n 1) us"
