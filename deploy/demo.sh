@@ -10,7 +10,7 @@
 #   --down        stop the nodes at the end
 #
 # The demo writes keys under demo/ and strong/demo/, and adds and removes the site demo-shop.
-# The first build takes about 15 minutes on two cores.
+# The first build takes about 20 minutes on two cores.
 # Exit status: 0 success, 1 a step failed, 2 usage error or missing dependency.
 set -euo pipefail
 
@@ -153,7 +153,7 @@ heartbeat() {
 build() {
     local beat status=0
     step "Building kvs (release)"
-    say "The first build takes about 15 minutes on two cores."
+    say "The first build takes about 20 minutes on two cores."
     heartbeat &
     beat=$!
     (cd "$root" && cargo build --release --locked --bin kvs) || status=$?
@@ -388,7 +388,7 @@ farewell() {
     say "  curl $(url 3)/kv/demo/src/main.rs"
     say "  curl -X PUT -d hello $(url 1)/kv/greeting && curl $(url 2)/kv/greeting"
     say "  KVS_URL=$(url 1) $bin status"
-    say "Continue with the tour in README.md."
+    say "Continue with the tour in deploy/USE.md."
     say ""
     say "Stop:              deploy/local.sh down$option"
     say "Stop and delete:   deploy/local.sh wipe$option"
