@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
+use crate::clock::Clock;
 use crate::model::Key;
 use crate::peer::Stream;
 use crate::proto::element::ShortId;
@@ -52,14 +53,23 @@ struct Queued {
     bytes: usize,
 }
 
-impl Outbox {
-    pub fn push(&self, FeedEntry { key, is_touch, .. }: &FeedEntry, now: Instant) {
-        let State { queued, is_session_due, .. } = &mut *lock(&self.state);
+impl State {
+    /// Leaves a backlog to a session, which is not limited to one frame for each round trip.
+    fn drop_backlog(&mut self, now: Instant) {
+        let Self { queued, is_session_due, .. } = self;
         let is_late = queued.since.is_some_and(|since| now - since > PUSH_WAIT);
         if queued.keys.is_idle() || is_late || queued.bytes > QUEUED_BYTES_MAX {
             *is_session_due |= !queued.keys.is_idle();
             *queued = Queued { since: Some(now), ..Queued::default() };
         }
+    }
+}
+
+impl Outbox {
+    pub fn push(&self, FeedEntry { key, is_touch, .. }: &FeedEntry, now: Instant) {
+        let mut state = lock(&self.state);
+        state.drop_backlog(now);
+        let queued = &mut state.queued;
         if queued.keys.push(key.clone()) {
             queued.bytes += wire::record_bytes(key.as_bytes().len(), 0);
             queued.only_touched.insert(key.clone());
@@ -89,6 +99,7 @@ impl Outbox {
     pub async fn keep_sending(
         &self,
         store: &Store,
+        clock: &Clock,
         stream: &mut Stream,
         site_clock: &Mutex<ClockReading>,
         revocations: ShortId,
@@ -111,9 +122,6 @@ impl Outbox {
             if std::mem::replace(&mut was_cut_off, is_cut_off) != is_cut_off {
                 send(stream, &News::CutOff(is_cut_off)).await?;
             }
-            if std::mem::take(&mut lock(&self.state).is_session_due) {
-                send(stream, &News::SessionDue).await?;
-            }
             if in_flight.iter().sum::<usize>() < PART_BYTES {
                 let offers = self.take_frame(store)?;
                 if let Some(latest) = offers.iter().map(|it| it.header.version.timestamp).max() {
@@ -121,7 +129,12 @@ impl Outbox {
                     store.hub().release(latest, site_clock).await?;
                     in_flight.push_back(offers.iter().map(Offer::size).sum());
                     send(stream, &News::Records(offers)).await?;
+                    // Not sooner, or a single write would be dropped for waiting out one slow frame.
+                    lock(&self.state).drop_backlog(clock.instant());
                 }
+            }
+            if std::mem::take(&mut lock(&self.state).is_session_due) {
+                send(stream, &News::SessionDue).await?;
             }
             tokio::select! {
                 biased;

@@ -113,7 +113,7 @@ async fn serve(
     outbox.show(hub.is_cut_off(), &store.system_set().current());
     let tell = async {
         send(stream, &News::Welcome(welcome)).await?;
-        outbox.keep_sending(store, stream, site_clock, hello.revocations).await
+        outbox.keep_sending(store, hub.clock(), stream, site_clock, hello.revocations).await
     };
     tokio::select! {
         biased;
