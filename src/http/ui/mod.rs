@@ -29,6 +29,7 @@ const FILES: &[(&str, &str)] = files![
     "index.html",
     "icon.svg",
     "style.css",
+    "keys.css",
     "api.js",
     "app.js",
     "charts.js",

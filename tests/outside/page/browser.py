@@ -75,3 +75,17 @@ def shows(page, text):
 
 def value(page):
     return page.get_by_role("group", name="Value", exact=True)
+
+
+def row(page, name):
+    return page.get_by_role("treeitem", name=name, exact=True)
+
+
+def save(page, text):
+    page.get_by_role("textbox", name="Value").fill(text)
+    click(page, "Save")
+
+
+def sign_in(page, token):
+    page.get_by_label("Token").fill(token)
+    page.get_by_label("Token").press("Enter")

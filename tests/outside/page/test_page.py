@@ -5,45 +5,12 @@ import json
 import signal
 from urllib.parse import quote
 
-import pytest
-from browser import check_accessible, chromium, click, shows, tab, value
+from browser import check_accessible, click, row, save, shows, sign_in, tab, value
 from playwright.sync_api import expect
 from rig import Cluster, Uplink, binary, eventually
 
 JSON = "application/json"
 PIXEL = base64.b64decode("R0lGODlhAQABAIAAAAAAAP///yH5BAEAAAAALAAAAAABAAEAAAIBRAA7")
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with chromium() as browser:
-        yield browser
-
-
-@pytest.fixture
-def page(browser):
-    with tab(browser) as page:
-        yield page
-
-
-@pytest.fixture
-def node():
-    with Cluster("n1") as cluster:
-        yield cluster.start()[0]
-
-
-def row(page, name):
-    return page.get_by_role("treeitem", name=name, exact=True)
-
-
-def save(page, text):
-    page.get_by_role("textbox", name="Value").fill(text)
-    click(page, "Save")
-
-
-def sign_in(page, token):
-    page.get_by_label("Token").fill(token)
-    page.get_by_label("Token").press("Enter")
 
 
 def test_a_new_user_changes_a_key_undoes_it_and_resolves_a_lost_write(page):
@@ -508,7 +475,7 @@ def test_the_page_is_small_and_easy_to_find(page, node):
     page.on("response", lambda it: "/ui/" in it.url and sizes.append(len(it.body())))
     page.goto(f"{node.url}/ui/")
     shows(page, "This node is ready")
-    assert 50_000 < sum(sizes) < 150_000
+    assert 50_000 < sum(sizes) < 200_000
     assert (
         node.get("/ui/app.js", headers={"if-none-match": node.get("/ui/").headers["etag"]}).status
         == 304
