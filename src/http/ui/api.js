@@ -9,6 +9,8 @@ const BACK_OFF_MS = 5000;
 const READ_SILENCE_MS = 15_000;
 /** A watch has a heartbeat every 15 s, so this much silence means a dead connection. */
 const WATCH_SILENCE_MS = 40_000;
+export const PAGE_ITEMS_MAX = 1000;
+const NOT_A_KEY = ['key_not_found', 'bad_key', 'key_too_long'];
 
 /** An error from the node, or `unreachable` if there was no response. */
 export class Problem extends Error {
@@ -138,9 +140,9 @@ export function reloader(signal, load, onError) {
 }
 
 /**
- * Calls `onChange(kind, key)` for each change under `prefix`, and `onChange('reset')` whenever
- * changes may have been missed. Browsers open only six connections to a host, so a hidden tab
- * gives its own up.
+ * Calls `onChange(kind, key)` for each change of the key `prefix` or of one under it, and
+ * `onChange('reset')` whenever changes may have been missed. Browsers open only six connections to
+ * a host, so a hidden tab gives its own up.
  */
 export async function watch(prefix, signal, onChange) {
   await pause(0);
@@ -177,17 +179,32 @@ export async function watch(prefix, signal, onChange) {
   }
 }
 
-/** Like `watch` for a single key, which a watch of the prefix with that name does not cover. */
-export function pollKey(key, signal, onChange) {
-  let known = null;
-  poll(RETRY_MS, signal, async () => {
-    const response = await fetchAs(path('kv', key, { consistency: 'local' }), {
-      method: 'HEAD',
-      signal,
-    });
-    const version = response.headers.get('etag');
-    if (version === known || !(response.ok || response.status === 404)) return;
-    known = version;
-    onChange(version ? 'put' : 'delete', key);
-  });
+/** Lists the first keys and folders directly under `prefix`. A folder's `id` ends with `/`. */
+export async function listFolder(prefix, wanted, signal) {
+  const children = [];
+  let after;
+  do {
+    const limit = Math.min(wanted - children.length, PAGE_ITEMS_MAX);
+    const page = await getJson(path('ls', prefix, { limit, after }), signal);
+    for (const { name, kind, uuid, unsent } of page.children) {
+      const id = (prefix ? `${prefix}/${name}` : name) + (kind === 'dir' ? '/' : '');
+      children.push({ id, label: name, uuid, isUnsent: unsent });
+    }
+    after = page.next;
+  } while (after && children.length < wanted);
+  return { children, hasMore: Boolean(after) };
+}
+
+/** Whether this node has a value for `key`, which may be any text. */
+export async function hasKey(key, signal) {
+  const read = async () => request(path('kv', key, { consistency: 'local' }), { signal });
+  const response = await unless(NOT_A_KEY, read());
+  response?.body?.cancel();
+  return Boolean(response);
+}
+
+/** Whether this node has keys under `prefix`, which may be any text. */
+export async function hasFolder(prefix, signal) {
+  const listed = await unless(NOT_A_KEY, listFolder(prefix, 1, signal));
+  return Boolean(listed?.children.length);
 }

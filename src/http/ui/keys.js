@@ -1,6 +1,6 @@
 // The Keys view: a tree or search results on one side, and a key or a folder on the other.
 
-import { pollKey, watch } from './api.js';
+import { watch } from './api.js';
 import { empty, h, renewer, show } from './dom.js';
 import { editor } from './editor.js';
 import { visible } from './format.js';
@@ -59,7 +59,6 @@ export function keysView(place, signal) {
     };
     // One watch serves the whole view, as a browser has few connections to spare.
     watch(root, rootSignal, onChange);
-    if (root) pollKey(root, rootSignal, onChange);
   }
 
   function showList() {

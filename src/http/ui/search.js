@@ -1,7 +1,7 @@
 // Finds the keys that contain a text. The node has no index for that, so the page reads the keys
 // as a stream and shows the matches as they arrive.
 
-import { getJson, lines, path, reloader, request, unless } from './api.js';
+import { hasFolder, hasKey, lines, path, reloader, request } from './api.js';
 import { button, h, notice, show } from './dom.js';
 import { count, name, number } from './format.js';
 import { keyHref } from './links.js';
@@ -10,7 +10,6 @@ import { covers } from './session.js';
 const MATCHES_MAX = 200;
 /** About 30 MB. The user decides whether the link can carry more. */
 const KEYS_UNASKED_MAX = 100_000;
-const NOT_A_KEY = ['key_not_found', 'bad_key', 'key_too_long'];
 
 /** Returns the `element` with the results, and `onChange` to keep them current. */
 export function search(root, text, signal) {
@@ -38,7 +37,7 @@ export function search(root, text, signal) {
     signal,
     async () => {
       show(more);
-      if (await isKey(root, text, signal)) add(text);
+      if (covers(root, text) && (await hasKey(text, signal))) add(text);
       const folder = await namedFolder(root, text, signal);
       const headers = { accept: 'application/x-ndjson' };
       let read = 0;
@@ -74,17 +73,8 @@ export function search(root, text, signal) {
 
 const matches = (n) => (n === 1 ? '1 match' : `${n || 'No'} matches`);
 
-async function isKey(root, text, signal) {
-  const read = async () => request(path('kv', text, { consistency: 'local' }), { signal });
-  const response = covers(root, text) && (await unless(NOT_A_KEY, read()));
-  response?.body?.cancel();
-  return Boolean(response);
-}
-
 /** A text that starts with the path of a folder only needs that folder searched. */
 async function namedFolder(root, text, signal) {
   const folder = text.slice(0, Math.max(text.lastIndexOf('/'), 0));
-  const list = async () => getJson(path('ls', folder, { limit: 1 }), signal);
-  const page = folder && covers(root, folder) && (await unless(NOT_A_KEY, list()));
-  return page?.children?.length > 0 ? folder : root;
+  return folder && covers(root, folder) && (await hasFolder(folder, signal)) ? folder : root;
 }

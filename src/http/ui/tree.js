@@ -1,7 +1,7 @@
 // The tree of keys. It only loads the first children of the open folders, so its cost does not
 // depend on the size of the store. The keyboard follows the tree pattern of WAI-ARIA.
 
-import { getJson, path, reloader } from './api.js';
+import { PAGE_ITEMS_MAX, hasKey, listFolder, reloader } from './api.js';
 import { badge, empty, h, loading, notice, show } from './dom.js';
 import { name } from './format.js';
 import { keyHref } from './links.js';
@@ -9,9 +9,6 @@ import { covers } from './session.js';
 import { status } from './status.js';
 
 const FIRST_CHILDREN = 200;
-const PAGE_ITEMS_MAX = 1000;
-
-const join = (folder, child) => (folder ? `${folder}/${child}` : child);
 
 export class Tree {
   /** The open folders by path. Each has its `children` once they are loaded. */
@@ -19,8 +16,6 @@ export class Tree {
   /** The rows on screen by id: a key, a folder's path and `/`, or `//` for its "Show more". */
   #rows = new Map();
   #selected = null;
-  /** Whether there is a key with the root's name, which a token for that prefix covers too. */
-  #hasOwnKey = false;
   #signal;
   #state = h('div', {}, loading());
   #list = h('div', {
@@ -57,9 +52,8 @@ export class Tree {
   }
 
   onChange(kind, key) {
-    if (key === this.root) this.#hasOwnKey = kind === 'put';
     for (const [prefix, folder] of this.#folders) {
-      if (kind === 'reset' || key === this.root) {
+      if (key === undefined || (key === prefix && key === this.root)) {
         folder.reload();
       } else if (prefix !== key && covers(prefix, key)) {
         const child = key.slice(0, key.indexOf('/', prefix.length + 1) + 1) || key;
@@ -104,22 +98,11 @@ export class Tree {
   }
 
   async #children(prefix, wanted) {
-    const children = prefix === this.root && this.#hasOwnKey ? [{ id: prefix, label: prefix }] : [];
-    let after;
-    do {
-      const limit = Math.min(wanted - children.length, PAGE_ITEMS_MAX);
-      const page = await getJson(path('ls', prefix, { limit, after }), this.#signal);
-      for (const child of page.children) {
-        const slash = child.kind === 'dir' ? '/' : '';
-        children.push({
-          id: join(prefix, child.name) + slash,
-          label: child.name,
-          isUnsent: child.unsent,
-        });
-      }
-      after = page.next;
-    } while (after && children.length < wanted);
-    if (after) children.push({ id: `${prefix}//`, label: 'Show more' });
+    const { children, hasMore } = await listFolder(prefix, wanted, this.#signal);
+    // A token for a prefix also covers the key of that name, which no folder on screen contains.
+    if (prefix && prefix === this.root && (await hasKey(prefix, this.#signal)))
+      children.unshift({ id: prefix, label: prefix });
+    if (hasMore) children.push({ id: `${prefix}//`, label: 'Show more' });
     return children;
   }
 
