@@ -150,7 +150,7 @@ class Cluster(BaseCluster):
         self.admin = ""
         settings = {"clustering_enabled": len(names) > 1, **(settings or {})}
         if tokens:
-            self.kvs("token", "key", "--file", "keys/test")
+            self.kvs("token", "key", "--file", "keys/ops.key")
             self.admin = self.token("admin")
             settings["auth.keys_dir"] = "keys"
         self.nodes = [Node(self, name, settings) for name in names]
@@ -219,5 +219,5 @@ class Cluster(BaseCluster):
     def token(self, *scopes, sub="test", expires="1h"):
         options = [word for scope in scopes for word in ["--scope", scope]]
         return self.kvs(
-            "token", "new", "--key", "keys/test", "--sub", sub, "--expires", expires, *options
+            "token", "new", "--key", "keys/ops.key", "--sub", sub, "--expires", expires, *options
         )

@@ -56,7 +56,7 @@ function finding({ tone, title, text, command, link }) {
     { class: `notice finding ${tone}` },
     h('h2', {}, title),
     h('p', {}, text, ' ', link),
-    command && h('code', { class: 'command' }, command),
+    command,
   );
 }
 
@@ -144,6 +144,7 @@ function memberTable(cluster, quorum) {
         : `${span(Math.abs(skew))} ${skew > 0 ? 'ahead' : 'behind'}`;
     }),
     'Last sync': ofPeers((member) => member.last_sync_at && time(member.last_sync_at)),
+    Version: ({ software }) => software && name(software),
   };
   return table(columns, cluster.members);
 }

@@ -1,8 +1,10 @@
 // Says what is wrong with the cluster, and what to type.
 
+import { command, kvsCommand, quote } from './command.js';
 import { h } from './dom.js';
 import { count, now, sentence, span, time, visible } from './format.js';
-import { memberUrl } from './status.js';
+import { hasToken } from './session.js';
+import { memberUrl, servesHttps } from './status.js';
 
 const RENEW_BEFORE_MS = 30 * 86_400_000;
 const NAMES_MAX = 5;
@@ -43,8 +45,7 @@ function allIsWell(cluster, peers) {
   return { tone: 'good', title: `All ${peers.length + 1} nodes are up`, text };
 }
 
-/** Returns a command that asks the node that serves this page. */
-const kvs = (words) => `kvs ${words} --url ${new URL('..', location.href).href.replace(/\/$/, '')}`;
+const kvs = (words) => kvsCommand(words, { needsToken: hasToken(), needsCa: servesHttps() });
 
 function names(members) {
   const shown = members.slice(0, NAMES_MAX).map((member) => visible(member.name));
@@ -77,9 +78,8 @@ function* ofNode({ node, site }, unready) {
       title: 'This site is waiting for its first sync',
       text: [
         sentence(node.waits_for || 'it has no data yet'),
-        ' To see the other end, run this on a member:',
+        ' The Sites view on a member shows the other end.',
       ],
-      command: 'kvs site list',
     };
   } else if (node.syncing) {
     yield {
@@ -87,37 +87,36 @@ function* ofNode({ node, site }, unready) {
       title: 'This node is waiting for its first sync',
       text: [
         sentence(node.waits_for || 'it has no data yet'),
-        ' To serve without that data, start it with:',
+        ' To serve without that data, restart it with the setting sync.serve_alone = true.',
       ],
-      command: 'kvs serve --config kvs.toml --set sync.serve_alone=true',
     };
   } else if (node.clock_error) {
     yield {
       tone: 'bad',
       title: 'The clock of this node is wrong',
-      text: [sentence(node.clock_error), ' On its host, run:'],
-      command: 'timedatectl set-ntp true',
+      text: [sentence(node.clock_error), ' On its host, run as root:'],
+      command: command('timedatectl set-ntp true'),
     };
   } else if (unready?.code === 'storage_full') {
     yield {
       tone: 'bad',
       title: 'The disk is full',
       text: 'Free some space on this host, and the node recovers by itself. To see the disks, run:',
-      command: 'df -h',
+      command: command('df -h'),
     };
   } else if (unready?.detail.includes('kvs repair')) {
     yield {
       tone: 'bad',
       title: 'The data files are damaged',
-      text: 'The other nodes are not affected. If this one does not repair itself, stop it and run:',
-      command: 'kvs repair --data-dir DATA_DIR',
+      text: 'The other nodes are not affected. If this one does not repair itself, its log has the command that does. To read the log of the service, run as root:',
+      command: command('journalctl -u kvs -n 50'),
     };
   } else if (unready) {
     yield {
       tone: 'bad',
       title: 'This node is not ready',
-      text: 'Its log has the details:',
-      command: 'journalctl -u kvs',
+      text: 'Its log has the details. To read the log of the service, run as root:',
+      command: command('journalctl -u kvs -n 50'),
     };
   }
   if (node.high_ahead_ms) {
@@ -157,15 +156,18 @@ function* ofPeers(node, peers) {
         unseen > 0 && `This node has ${count(unseen, 'write')} to pass on. `,
         `To check whether ${visible(silent[0].name)} is running:`,
       ],
-      command: `kvs status --url ${memberUrl(silent[0])}`,
+      // Its certificate may not name its IP address, and this request carries nothing secret.
+      command: command(
+        `curl ${servesHttps() ? '-k ' : ''}${quote(`${memberUrl(silent[0])}/health/ready`)}`,
+      ),
     };
   }
   if (stopped.length > 0) {
     yield {
       tone: 'warn',
       title: `${is(stopped)} stopped`,
-      text: 'A node catches up by itself when it returns. To start it, run this on its host:',
-      command: 'systemctl start kvs',
+      text: 'A node catches up by itself when it returns. If it is installed as a service, run this as root on its host:',
+      command: command('systemctl start kvs'),
     };
   }
   for (const { name, error } of running.filter((member) => member.error).slice(0, NAMES_MAX)) {
@@ -207,7 +209,7 @@ function* ofQuorum(quorum) {
     text:
       quorum.epoch === 0
         ? 'The quorum is being founded. If that was interrupted, it has to be repeated. To see how far it is:'
-        : `Requests under strong/ fail until a majority is back. Missing: ${names(missing)}. This node may just be cut off, so ask another one too:`,
+        : `Requests under strong/ fail until a majority is back. Missing: ${names(missing)}. This node may just be cut off, so look at another node’s page too. To list the voters:`,
     command: kvs('quorum'),
   };
 }
@@ -221,7 +223,7 @@ function ofCertificate({ door, expires_at: expiry, error }) {
   return {
     tone: left > 0 ? 'warn' : 'bad',
     title: [title, left > 0 ? ' expires ' : ' expired ', time(expiry)],
-    text: 'Nodes pick up new certificates without a restart. To renew them all:',
-    command: 'deploy/cluster.sh rotate-certs',
+    text: 'Nodes pick up new certificates without a restart. To renew them all, run this where you installed the cluster from:',
+    command: command('deploy/cluster.sh renew-certs'),
   };
 }

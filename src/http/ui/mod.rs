@@ -34,6 +34,7 @@ const FILES: &[(&str, &str)] = files![
     "app.js",
     "charts.js",
     "cluster.js",
+    "command.js",
     "diagnose.js",
     "diff.js",
     "dom.js",

@@ -1,6 +1,7 @@
 // The token, and what it and a site's scope allow. The node enforces the rights; the page only
 // avoids offering more.
 
+import { NEW_TOKEN, command } from './command.js';
 import { button, h, notice, show, whileBusy } from './dom.js';
 import { sentence } from './format.js';
 
@@ -10,6 +11,8 @@ let scopes = [];
 let signingIn = null;
 /** The prefixes that this node may `read` and `write`, if it is a site. */
 let site;
+
+export const hasToken = () => Boolean(token);
 
 export function setSite(scope) {
   site = scope;
@@ -151,7 +154,7 @@ function signInForm(reason, accept) {
     h('label', {}, 'Token', input),
     submit,
     !token && scopes.length > 0 && button('Continue without a token', () => location.reload()),
-    h('p', { class: 'muted' }, 'An administrator can create one with:'),
-    h('code', { class: 'command' }, 'kvs token new --key KEY_FILE --scope admin --expires 12h'),
+    h('p', { class: 'muted' }, 'An administrator can create one where they ran deploy/cluster.sh:'),
+    command(`${NEW_TOKEN} 12h`),
   );
 }

@@ -1,6 +1,7 @@
 // One site: what the members know about it, and the forms that add, change and remove it.
 
 import { getJson, path, poll, request } from './api.js';
+import { command, quote } from './command.js';
 import {
   ask,
   badge,
@@ -235,8 +236,8 @@ async function issueKey(siteName, settings, condition) {
         h('a', { class: 'button', href, download: file }, 'Download'),
         outcome,
       ),
-      h('p', {}, 'Then run this on the site:'),
-      h('code', { class: 'command' }, `kvs serve --join ${file} --data-dir /var/lib/kvs`),
+      h('p', {}, 'Copy it to the site as ', name(file), ', and run this in the same directory:'),
+      command(`kvs serve --join ${quote(`./${file}`)} --data-dir ${quote(`./${siteName}`)}`),
     ],
     yes: 'Done',
     no: null,

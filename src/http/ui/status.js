@@ -88,7 +88,11 @@ export function nodeName(id) {
   );
 }
 
+/** Whether the node itself serves HTTPS. The page's own scheme may be a proxy's. */
+export const servesHttps = () =>
+  Boolean(status.cluster?.node.certificates.some(({ door }) => door === 'http'));
+
 /** Returns the base URL of a member, assuming that all members use the same scheme. */
 export function memberUrl(member) {
-  return `${location.protocol}//${member.http}`;
+  return `${servesHttps() ? 'https' : 'http'}://${member.http}`;
 }

@@ -1,5 +1,6 @@
 """Drives the page in headless Chromium, and watches for anything that must never happen."""
 
+import re
 import shutil
 import sys
 from contextlib import contextmanager
@@ -36,7 +37,7 @@ def tab(browser, **options):
     )
     # A token starts with `eyJ`.
     is_safe = lambda url: (
-        url.startswith("data:") or url.startswith("http://127.0.0.1:") and "eyJ" not in url
+        url.startswith("data:") or re.match(r"https?://127\.0\.0\.1:", url) and "eyJ" not in url
     )
     page.on("request", lambda request: is_safe(request.url) or faults.append(request.url))
     try:
