@@ -5,22 +5,25 @@ import { name, size, time } from './format.js';
 import { keyHref, trail } from './links.js';
 import { may, refusal } from './session.js';
 import {
+  BINARY,
+  TEXT,
+  checkJson,
   forms,
   indented,
-  isJsonType,
   isStrong,
   isWhollyLoaded,
-  jsonError,
+  newValue,
   textOf,
+  typeFor,
 } from './value.js';
 import { swap } from './write.js';
 
-const TEXT = 'text/plain; charset=utf-8';
-const BINARY = 'application/octet-stream';
 /** Far above the default of `limits.value_bytes_max`, but small enough to hold in a tab. */
 const FILE_BYTES_MAX = 256 << 20;
 /** A line with more characters outside ASCII can take a browser minutes to lay out. */
 const LINE_CHARS_MAX = 10_000;
+/** More than any window has room for. A value can have too many lines to number them all. */
+const LINE_NUMBERS = 300;
 
 /** Unsaved forms by key or folder. They survive a visit to another view, with their version. */
 const drafts = new Map();
@@ -34,9 +37,7 @@ export function editor(place, { key, value, folder }) {
   const id = key ?? folder;
   const form = drafts.get(id) ?? newForm(id, key, value);
   show(place, form.element);
-  const first = form.element.querySelector('.first');
-  first.focus();
-  if (!key) first.setSelectionRange(first.value.length, first.value.length);
+  form.onShown();
   return form.onLatest;
 }
 
@@ -46,6 +47,29 @@ function editableText(value) {
   const hasMixedBreaks = text?.includes('\r') && /\r(?!\n)|(?<!\r)\n/.test(text);
   const isSlow = (line) => line.replace(/[ -~]/g, '').length > LINE_CHARS_MAX;
   return hasMixedBreaks || text?.split('\n').some(isSlow) ? null : text;
+}
+
+/** Puts line numbers beside a text area whose lines do not wrap. */
+function numbered(area) {
+  const numbers = h('pre', {});
+  const update = () => {
+    const lines = area.value.split('\n').length;
+    const height = parseFloat(getComputedStyle(area).lineHeight);
+    const above = Math.max(Math.floor(area.scrollTop / height) - 1, 0);
+    const length = Math.min(lines - above, LINE_NUMBERS);
+    numbers.textContent = Array.from({ length }, (_, index) => above + index + 1).join('\n');
+    numbers.style.top = `${above * height - area.scrollTop}px`;
+    element.style.setProperty('--digits', String(String(lines).length));
+  };
+  area.addEventListener('input', update);
+  area.addEventListener('scroll', update);
+  const element = h(
+    'div',
+    { class: 'numbered' },
+    h('div', { 'aria-hidden': 'true' }, numbers),
+    area,
+  );
+  return { element, update };
 }
 
 function newForm(id, key, value) {
@@ -58,21 +82,19 @@ function newForm(id, key, value) {
       ...attributes,
     });
   // An input would drop a line break, and name another folder.
-  const keyInput = input({ value: /[\r\n]/.test(id) ? '' : id, required: true, class: 'first' });
-  const text = h('textarea', { spellcheck: 'false', rows: 12, class: key && 'first' }, original);
-  const file = h('input', {
-    type: 'file',
-    required: original === null,
-    class: original === null && 'first',
+  const keyInput = input({ value: /[\r\n]/.test(id) ? '' : id, required: true });
+  const text = h(
+    'textarea',
+    { 'aria-label': 'Value', spellcheck: 'false', autocapitalize: 'off', wrap: 'off' },
+    original,
+  );
+  const file = h('input', { type: 'file', required: original === null });
+  const type = input({ required: true, list: 'types', pattern: '[ -~]+' });
+  const ttl = input({
+    value: value?.expiresAt ? 'keep' : '',
+    placeholder: 'Never, or 30s, 10m, 12h, 7d',
   });
-  const type = input({
-    value: value?.type ?? TEXT,
-    required: true,
-    list: 'types',
-    pattern: '[ -~]+',
-  });
-  const ttl = input({ value: value?.expiresAt ? 'keep' : '', placeholder: 'Never' });
-  const textField = field('Value', text);
+  const lines = numbered(text);
   const news = h('div', { role: 'status' });
   const problem = h('div', { role: 'alert' });
   const submit = h('button', { class: 'primary' }, value ? 'Save' : 'Create');
@@ -82,33 +104,36 @@ function newForm(id, key, value) {
     original &&
     forms(value).includes('json') &&
     button('Indent JSON', () => {
-      const invalid = jsonError(text.value);
-      if (invalid) throw new Error(`The value is not valid JSON (${invalid}).`);
+      checkJson(text.value);
       text.value = indented(text.value).join('');
+      lines.update();
     });
 
+  // An input shows its default only until the user types in it.
+  const suggestType = () => {
+    const chosen = file.files?.[0];
+    type.defaultValue = typeFor(
+      key ?? keyInput.value,
+      chosen ? chosen.type || BINARY : (value?.type ?? TEXT),
+    );
+  };
+  suggestType();
+  keyInput.addEventListener('input', suggestType);
   file.addEventListener('change', () => {
-    const [chosen] = file.files;
-    textField.hidden = Boolean(chosen);
-    if (!chosen) return;
-    type.value = chosen.type || BINARY;
-    if (!key && /(^|\/)$/.test(keyInput.value)) keyInput.value += chosen.name;
+    const chosen = file.files?.[0];
+    lines.element.hidden = Boolean(chosen);
+    if (chosen && !key && /(^|\/)$/.test(keyInput.value)) keyInput.value += chosen.name;
+    suggestType();
   });
 
   async function content() {
-    const [chosen] = file.files;
-    if (chosen?.size > FILE_BYTES_MAX)
-      throw new Error(`The file is ${size(chosen.size)}, which is too large for a value.`);
-    if (chosen) return new Uint8Array(await chosen.arrayBuffer());
-    const invalid = isJsonType(type.value) && jsonError(text.value);
-    if (invalid)
-      throw new Error(
-        `The value is not valid JSON (${invalid}). Correct it, or change the content type.`,
-      );
+    const chosen = file.files?.[0];
     // A text area turns every line break into \n.
-    return new TextEncoder().encode(
-      original.includes('\r\n') ? text.value.replaceAll('\n', '\r\n') : text.value,
-    );
+    if (!chosen)
+      return original?.includes('\r\n') ? text.value.replaceAll('\n', '\r\n') : text.value;
+    if (chosen.size > FILE_BYTES_MAX)
+      throw new Error(`The file is ${size(chosen.size)}, which is too large for a value.`);
+    return new Uint8Array(await chosen.arrayBuffer());
   }
 
   const leave = (target) => {
@@ -119,8 +144,7 @@ function newForm(id, key, value) {
     show(problem);
     const target = key ?? keyInput.value;
     if (!may.swap(target)) throw new Error(refusal(target));
-    const bytes = await content();
-    const next = { bytes, size: bytes.length, type: type.value };
+    const next = newValue(await content(), type.value);
     // Whatever was typed during a slow write would be lost.
     const lock = (isLocked) =>
       [keyInput, text, type, ttl].forEach((control) =>
@@ -141,9 +165,21 @@ function newForm(id, key, value) {
 
   const element = h(
     'form',
-    { class: 'card stack', onsubmit, oninput: () => drafts.set(id, form) },
-    key ? trail(key, isStrong(key) && badge('strong', 'Strong')) : h('h1', {}, 'New key'),
+    { class: 'card stack editor', onsubmit, oninput: () => drafts.set(id, form) },
+    h(
+      'div',
+      { class: 'heading' },
+      key ? trail(key, isStrong(key) && badge('strong', 'Strong')) : h('h1', {}, 'New key'),
+      h(
+        'div',
+        { class: 'actions' },
+        indent,
+        button('Cancel', () => leave(id)),
+        submit,
+      ),
+    ),
     news,
+    problem,
     !key &&
       field('Key', keyInput, [
         'Use / for folders. Writes need a majority of the voters if the key starts with ',
@@ -152,32 +188,22 @@ function newForm(id, key, value) {
       ]),
     original === null
       ? notice('plain', 'This value cannot be edited as text. You can replace it with a file.')
-      : textField,
-    field(original === null ? 'Upload a file' : 'Or upload a file', file),
+      : lines.element,
     h(
       'div',
-      { class: 'pair' },
+      { class: 'options' },
       field('Content type', type),
       field(
         'Expires after',
         ttl,
-        value?.expiresAt
-          ? ['With “keep”, it expires ', time(value.expiresAt), '.']
-          : 'Such as 30s, 10m, 12h or 7d.',
+        value?.expiresAt && ['With “keep”, it expires ', time(value.expiresAt), '.'],
       ),
+      field(original === null ? 'Upload a file' : 'Or upload a file', file),
     ),
     h(
       'datalist',
       { id: 'types' },
       [TEXT, 'application/json', BINARY].map((type) => h('option', { value: type })),
-    ),
-    problem,
-    h(
-      'div',
-      { class: 'actions' },
-      submit,
-      button('Cancel', () => leave(id)),
-      indent,
     ),
   );
 
@@ -190,6 +216,12 @@ function newForm(id, key, value) {
           'This key has changed since you began. When you save, you will see both values and can choose.',
         ),
     );
-  const form = { element, onLatest };
+  const onShown = () => {
+    lines.update();
+    if (key) return (original === null ? file : text).focus();
+    keyInput.focus();
+    keyInput.setSelectionRange(keyInput.value.length, keyInput.value.length);
+  };
+  const form = { element, onLatest, onShown };
   return form;
 }

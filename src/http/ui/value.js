@@ -14,6 +14,11 @@ const COLOURED_PARTS_MAX = 5000;
 const INDENTS_MAX = 20;
 const JSON_TOKEN = /"(?:[^"\\]+|\\.)*"\s*:?|\{\s*\}|\[\s*\]|[^\s"{}[\],]+|\S/g;
 
+export const TEXT = 'text/plain; charset=utf-8';
+export const BINARY = 'application/octet-stream';
+/** The types that clients send when nobody has chosen one. */
+const DEFAULT_TYPE = /^(text\/plain|application\/(octet-stream|x-www-form-urlencoded))\b/i;
+
 export const isStrong = (key) => key.startsWith('strong/');
 
 /** Reads the beginning of a key's value, or returns `null` if it has none. */
@@ -122,16 +127,32 @@ export function textOf({ bytes, size }) {
 
 export const isWhollyLoaded = (value) => value.size <= LOADED_BYTES_MAX;
 
-export const isJsonType = (type) => /^[^;]*[/+]json\s*(;|$)/i.test(type);
+const isJsonType = (type) => /^[^;]*[/+]json\s*(;|$)/i.test(type);
 
 /** Returns why `text` is not JSON, or `null` if it is. */
-export function jsonError(text) {
+function jsonError(text) {
   try {
     JSON.parse(text);
     return null;
   } catch (error) {
     return error.message;
   }
+}
+
+/** Chooses the content type for `key`, whose content has had `type` so far. */
+export const typeFor = (key, type) =>
+  /\.json$/i.test(key) && DEFAULT_TYPE.test(type) ? 'application/json' : type;
+
+export function checkJson(text) {
+  const invalid = jsonError(text);
+  if (invalid) throw new Error(`The value is not valid JSON (${invalid}).`);
+}
+
+/** Makes a value to write. Fails if it only claims to be JSON. */
+export function newValue(content, type) {
+  const bytes = typeof content === 'string' ? new TextEncoder().encode(content) : content;
+  if (isJsonType(type)) checkJson(new TextDecoder().decode(bytes));
+  return { bytes, size: bytes.length, type };
 }
 
 /** Lists the ways in which a value can be shown, the best first. */
