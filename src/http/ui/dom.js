@@ -114,7 +114,7 @@ export function toast(text, tone = 'good') {
   const close = () => message.remove();
   const message = notice(tone, h('p', {}, text), tone === 'bad' && button('Dismiss', close));
   document.getElementById('toast').replaceChildren(message);
-  if (tone !== 'bad') setTimeout(close, 4000);
+  if (tone !== 'bad') setTimeout(close, tone === 'good' ? 4000 : 15_000);
 }
 
 /** Asks in a dialog, and resolves to whether the user chose `yes`. */

@@ -1,6 +1,6 @@
 // The form that creates or replaces a value, from typed text or from a file.
 
-import { badge, button, field, h, notice, show, toast, whileBusy } from './dom.js';
+import { badge, button, field, h, notice, show, whileBusy } from './dom.js';
 import { name, size, time } from './format.js';
 import { keyHref, trail } from './links.js';
 import { may, refusal } from './session.js';
@@ -16,7 +16,7 @@ import {
   textOf,
   typeFor,
 } from './value.js';
-import { swap } from './write.js';
+import { reportWrite, swap } from './write.js';
 
 /** Far above the default of `limits.value_bytes_max`, but small enough to hold in a tab. */
 const FILE_BYTES_MAX = 256 << 20;
@@ -155,7 +155,7 @@ function newForm(id, key, value) {
       !(await swap(target, value?.uuid, next, ttl.value.trim() || null).finally(() => lock(false)))
     )
       return;
-    toast(value ? 'Saved.' : 'Created.');
+    reportWrite(target, value ? 'Saved.' : 'Created.');
     leave(target);
   }
   const onsubmit = (event) => {

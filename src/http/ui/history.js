@@ -2,12 +2,12 @@
 
 import { path, request, unless } from './api.js';
 import { difference } from './diff.js';
-import { badge, button, card, h, show, toast } from './dom.js';
+import { badge, button, card, h, show } from './dom.js';
 import { name, size, time } from './format.js';
 import { may } from './session.js';
 import { nodeName } from './status.js';
 import { fromEnvelope, parseExactly, readWhole } from './value.js';
-import { restore } from './write.js';
+import { reportWrite, restore } from './write.js';
 
 const OUTCOMES = {
   current: ['good', 'Current'],
@@ -30,7 +30,7 @@ export function historyCard(key, signal) {
     const isCurrent = revision.outcome === 'current';
     const bringBack = (target, done) => async () => {
       const whole = target && (await readWhole(key, target));
-      if (await restore(key, current?.uuid, whole)) toast(done);
+      if (await restore(key, current?.uuid, whole)) reportWrite(key, done);
     };
     const action = isCurrent
       ? parent && button('Undo this change', bringBack(fromEnvelope(parent), 'Undone.'))

@@ -1,7 +1,7 @@
 // One key: its value, what is known about it, and its history.
 
-import { getJson, path, reloader, unless } from './api.js';
-import { ask, badge, button, empty, facts, h, loading, notice, show, toast } from './dom.js';
+import { getJson, path, pause, reloader, unless } from './api.js';
+import { ask, badge, button, empty, facts, h, loading, notice, show } from './dom.js';
 import { editor } from './editor.js';
 import { name, size, time, visible } from './format.js';
 import { historyCard } from './history.js';
@@ -9,9 +9,11 @@ import { keyHref, trail } from './links.js';
 import { may } from './session.js';
 import { learnNames, nodeName, status } from './status.js';
 import { forms, isStrong, readValue, readWhole, showValue } from './value.js';
-import { swap } from './write.js';
+import { reportWrite, swap } from './write.js';
 
 const FORM_LABELS = { json: 'JSON', text: 'Text', image: 'Image', hex: 'Hex' };
+/** How long the voters have to answer before the page shows this node's copy of a strong key. */
+const VOTERS_MS = 300;
 
 /** Shows a key. Returns a function to call with each key that changes, or none if any may have. */
 export function keyPane(place, key, query, signal) {
@@ -20,52 +22,56 @@ export function keyPane(place, key, query, signal) {
     return null;
   }
   const main = h('div', { class: 'card stack' }, trail(key), loading());
-  const fail = (error) => {
-    // Once there is a value, it stays, and the banner explains why it may be out of date.
-    if (shown === undefined) show(main, trail(key), notice('bad', error.message));
+  const history = historyCard(key, signal);
+  show(place, main, history.element);
+  /** Identifies what is on screen. */
+  let shown = '';
+  /** No watch tells when a write has been sent, or when the voters are back. */
+  let isPending = false;
+  let onLatest;
+
+  const edit = async (value) => {
+    onLatest ??= editor(place, { key, value });
+    onLatest(value);
   };
-  /** The version on screen, or `null` if the key has no value. */
-  let shown;
-  let reload;
-  if (query.has('edit') && may.swap(key)) {
-    show(place, main);
-    let onNewer;
-    reload = reloader(
-      signal,
-      async () => {
-        const value = await readValue(key, signal);
-        if (shown === undefined) onNewer = editor(place, { key, value });
-        shown = value?.uuid ?? null;
-        onNewer(value);
-      },
-      fail,
-    );
-  } else {
-    const history = historyCard(key, signal);
-    show(place, main, history.element);
-    // No watch tells when a write has been sent.
-    let isUnsent;
-    status.addEventListener('change', () => isUnsent && reload(), { signal });
-    reload = reloader(
-      signal,
-      async () => {
-        const value = await readValue(key, signal);
-        isUnsent = Boolean(value) && (await checkUnsent(key, signal));
-        const state = value && `${value.uuid} ${value.isCopy} ${isUnsent}`;
-        await learnNames([value?.origin]);
-        if (state !== shown)
-          show(
-            main,
-            value ? await present(key, { ...value, isUnsent }, query, signal) : absent(key),
-          );
-        shown = state;
-        await history.load(value);
-      },
-      fail,
-    );
-  }
+  const view = async (value, isCopy) => {
+    const isUnsent = Boolean(value) && (await checkUnsent(key, signal));
+    isPending = isUnsent || isCopy;
+    const state = `${value?.uuid} ${isCopy} ${isUnsent}`;
+    await learnNames([value?.origin]);
+    if (state !== shown) {
+      const [heading, ...rest] = value
+        ? await present(key, value, isUnsent, query, signal)
+        : absent(key);
+      const caveat =
+        'This is the copy on this node, which may be behind. No majority of the voters has answered yet.';
+      show(main, heading, isCopy && notice('warn', caveat), rest);
+    }
+    shown = state;
+    await history.load(value);
+  };
+  const reload = reloader(
+    signal,
+    () => read(key, signal, query.has('edit') && may.swap(key) ? edit : view),
+    // Once there is a value, it stays, and the banner explains why it may be out of date.
+    (error) => shown || show(main, trail(key), notice('bad', error.message)),
+  );
+  status.addEventListener('change', () => isPending && reload(), { signal });
   reload();
   return (changed) => (changed === undefined || changed === key) && reload();
+}
+
+/** Calls `use` with a key's value. If the voters are slow or away, this node's copy comes first. */
+async function read(key, signal, use) {
+  if (!isStrong(key)) return use(await readValue(key, { signal }), false);
+  const asked = unless(
+    ['no_quorum', 'feature_disabled'],
+    readValue(key, { signal }).then((value) => ({ value })),
+  );
+  if (!(await Promise.race([asked, pause(VOTERS_MS)])))
+    await use(await readValue(key, { signal, consistency: 'local' }), true);
+  const answer = await asked;
+  if (answer) await use(answer.value, false);
 }
 
 /** Whether this node is a site whose hub lacks the key's latest value. */
@@ -93,7 +99,7 @@ function absent(key) {
   ];
 }
 
-async function present(key, value, query, signal) {
+async function present(key, value, isUnsent, query, signal) {
   const offered = forms(value);
   const form = offered.includes(query.get('as')) ? query.get('as') : offered[0];
   const choice = (id) =>
@@ -107,7 +113,7 @@ async function present(key, value, query, signal) {
     h(
       'div',
       { class: 'heading' },
-      trail(key, scope(key), value.isUnsent && badge('warn', 'Not sent yet')),
+      trail(key, scope(key), isUnsent && badge('warn', 'Not sent yet')),
       h(
         'div',
         { class: 'actions', 'data-version': value.uuid },
@@ -117,11 +123,6 @@ async function present(key, value, query, signal) {
         may.swap(key) && button('Delete', () => remove(key, value), { class: 'danger' }),
       ),
     ),
-    value.isCopy &&
-      notice(
-        'warn',
-        'No majority of the voters is answering. This is the copy on this node, which may be behind.',
-      ),
     facts(
       ['Type', name(value.type)],
       ['Size', size(value.size)],
@@ -149,5 +150,5 @@ async function download(key, value) {
 async function remove(key, value) {
   const body = h('p', {}, name(key), ' will be deleted on every node.');
   if (!(await ask({ title: 'Delete this key?', body, yes: 'Delete', danger: true }))) return;
-  if (await swap(key, value.uuid, null)) toast('Deleted.');
+  if (await swap(key, value.uuid, null)) reportWrite(key, 'Deleted.');
 }

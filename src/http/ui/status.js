@@ -66,6 +66,15 @@ async function check() {
   announce({ isConnected: true, unready: health.unready ?? cluster.unready });
 }
 
+/** Whether this node has other members or a hub, and reaches none of them. */
+export function isCutOff() {
+  if (!status.cluster) return false;
+  const { site, members, node } = status.cluster;
+  if (site) return !site.connected;
+  const peers = members.filter(({ id }) => id !== node.id);
+  return peers.length > 0 && !peers.some(({ connected, state }) => connected && state === 'alive');
+}
+
 /** Only sites have version 8 UUIDs. */
 const isSiteId = (id) => id[14] === '8';
 const siteNames = new Map();

@@ -22,19 +22,15 @@ const DEFAULT_TYPE = /^(text\/plain|application\/(octet-stream|x-www-form-urlenc
 export const isStrong = (key) => key.startsWith('strong/');
 
 /** Reads the beginning of a key's value, or returns `null` if it has none. */
-export async function readValue(key, signal) {
-  const read = async (consistency) => {
+export function readValue(key, { signal, consistency, bytesMax = LOADED_BYTES_MAX } = {}) {
+  const read = async () => {
     const target = path('kv', key, { consistency });
-    const headers = { range: `bytes=0-${LOADED_BYTES_MAX - 1}` };
+    const headers = { range: `bytes=0-${bytesMax - 1}` };
     // An empty value has no range.
     const part = await unless(['range_not_satisfiable'], request(target, { headers, signal }));
     return fromResponse(part ?? (await request(target, { signal })));
   };
-  const readCopy = async () => ({ ...(await read('local')), isCopy: true });
-  const value = unless(['no_quorum', 'feature_disabled'], read()).then(
-    (value) => value ?? readCopy(),
-  );
-  return unless(['key_not_found'], value);
+  return unless(['key_not_found'], read());
 }
 
 /** Reads the rest of a value. The history serves it by version, even if it has just been replaced. */

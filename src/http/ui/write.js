@@ -2,9 +2,30 @@
 
 import { path, request, unless } from './api.js';
 import { sideBySide } from './diff.js';
-import { ask, h } from './dom.js';
+import { ask, h, toast } from './dom.js';
 import { name, now, time } from './format.js';
-import { readValue } from './value.js';
+import { isCutOff, status } from './status.js';
+import { isStrong, readValue } from './value.js';
+
+/** How long a node may take to notice that its links are dead. */
+const NOTICING_MS = 30_000;
+
+/** Reports that a write to a key or folder is `done`, and warns if only this node has it. */
+export function reportWrite(key, done) {
+  if (isStrong(key)) return toast(done);
+  if (isCutOff())
+    return toast(`${done} This node is cut off, so the change has not been sent yet.`, 'warn');
+  toast(done);
+  const settled = new AbortController();
+  setTimeout(() => settled.abort(), NOTICING_MS);
+  const recheck = () => {
+    if (!isCutOff()) return;
+    settled.abort();
+    if (status.cluster?.unreplicated !== 0)
+      toast('This node is cut off, so your last change may not have been sent yet.', 'warn');
+  };
+  status.addEventListener('change', recheck, { signal: settled.signal });
+}
 
 /**
  * Stores `value` under `key`, or deletes the key if it is `null`. `expected` is the version that

@@ -60,3 +60,33 @@ def test_a_key_named_json_is_stored_as_json(page, node):
     click(page, "Create")
     expect(value(page)).to_have_text("3")
     assert stored_type("FILE.JSON") == JSON
+
+
+def test_a_node_that_is_cut_off_says_what_only_it_knows(page):
+    with Cluster("n1", "n2") as cluster:
+        n1, _ = cluster.start()
+        n1.put("/kv/strong/leader", "anna")
+        eventually("n1 has a copy", lambda: n1.get("/kv/strong/leader?consistency=local").status == 200)
+        n1.put("/kv/a", "first")
+        page.goto(f"{n1.url}/ui/#/keys/a?edit")
+        n1.cut()
+        save(page, "before the node has noticed")
+        shows(page, "been sent yet")
+        click(page, "Edit", "link")
+        save(page, "after")
+        shows(page, "Saved. This node is cut off, so the change has not been sent yet")
+        click(page, "Delete")
+        click(page.get_by_role("dialog"), "Delete")
+        shows(page, "Deleted. This node is cut off")
+
+        # The voters' read gets no response at all, so the copy cannot have waited for one.
+        page.route("**/kv/strong/leader", lambda route: None)
+        page.goto(f"{n1.url}/ui/#/keys/strong/leader")
+        expect(value(page)).to_have_text("anna")
+        shows(page, "This is the copy on this node")
+        check_accessible(page)
+        page.goto(f"{n1.url}/ui/#/keys/strong/absent")
+        shows(page, "This key has no value")
+        shows(page, "This is the copy on this node")
+        n1.heal()
+        expect(page.get_by_text("This is the copy on this node")).to_be_hidden()

@@ -126,6 +126,9 @@ def test_a_site_is_added_cut_off_changed_and_removed(browser, page):
         shows(van_page, "3 writes to send")
         van_page.goto(f"{van.url}/ui/#/keys/vans/7/sale")
         expect(van_page.get_by_text("Not sent")).to_have_count(3)
+        click(van_page, "Edit", "link")
+        save(van_page, "corrected")
+        shows(van_page, "the change has not been sent yet")
         check_accessible(van_page)
 
         # Saving one field must not undo a colleague's change of another.
