@@ -9,6 +9,8 @@ const BACK_OFF_MS = 5000;
 const READ_SILENCE_MS = 15_000;
 /** A watch has a heartbeat every 15 s, so this much silence means a dead connection. */
 const WATCH_SILENCE_MS = 40_000;
+/** Of a browser's six connections, this leaves one for the watch and one for the status. */
+const REQUESTS_AT_ONCE = 4;
 export const PAGE_ITEMS_MAX = 1000;
 const NOT_A_KEY = ['key_not_found', 'bad_key', 'key_too_long'];
 
@@ -61,6 +63,11 @@ export async function request(target, options = {}) {
   };
   const body = await response.json().catch(() => ({}));
   const problem = new Problem({ ...(body.detail ? body : foreign), status: response.status });
+  if (problem.code === 'rate_limited' && options.method) {
+    // The write was not made, and may be one of many that belong together.
+    await pause(RETRY_MS);
+    return request(target, options);
+  }
   if (response.status !== 401) throw problem;
   await signIn(problem.message);
   return request(target, options);
@@ -71,6 +78,21 @@ export const getJson = async (target, signal) => (await request(target, { signal
 /** Resolves to `null` instead of failing with one of `codes`. */
 export function unless(codes, promise) {
   return promise.catch((error) => (codes.includes(error.code) ? null : Promise.reject(error)));
+}
+
+/** Runs `work` for a few items at a time, and starts no more after a failure. */
+export async function forEachItem(items, work) {
+  let next = 0;
+  const worker = async () => {
+    try {
+      while (next < items.length) await work(items[next++]);
+    } finally {
+      next = items.length;
+    }
+  };
+  const workers = Array.from({ length: REQUESTS_AT_ONCE }, worker);
+  await Promise.allSettled(workers);
+  await Promise.all(workers);
 }
 
 /** Yields the lines of a response as they arrive, several at a time. */

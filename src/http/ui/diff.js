@@ -171,3 +171,15 @@ export function sideBySide(left, right) {
     caveat(left.value, right.value),
   ];
 }
+
+/** Shows the `merged` value of two changes, compared with the `base` that both started from. */
+export function together(base, merged, action) {
+  return h(
+    'div',
+    { class: 'side together' },
+    h('h3', {}, 'Both changes'),
+    h('p', { class: 'muted' }, 'They touch different fields, so you can keep both.'),
+    difference(base, merged),
+    h('div', {}, action),
+  );
+}

@@ -117,13 +117,18 @@ export function toast(text, tone = 'good') {
   if (tone !== 'bad') setTimeout(close, tone === 'good' ? 4000 : 15_000);
 }
 
-/** Asks in a dialog, and resolves to whether the user chose `yes`. */
-export function ask({ title, body, yes, no = 'Cancel', danger = false }) {
+/** Asks in a dialog. Resolves to `yes`, to `better` if that is offered too, or to '' for no. */
+export function ask({ title, body, yes, better, no = 'Cancel', danger = false }) {
   const choices = h(
     'form',
     { method: 'dialog', class: 'actions' },
     no && h('button', { autofocus: true }, no),
-    h('button', { value: 'yes', class: danger ? 'primary danger' : 'primary' }, yes),
+    h(
+      'button',
+      { value: 'yes', class: `${better ? '' : 'primary'} ${danger ? 'danger' : ''}` },
+      yes,
+    ),
+    better && h('button', { value: 'better', class: 'primary' }, better),
   );
   const dialog = h('dialog', { 'aria-label': title }, h('h2', {}, title), body, choices);
   document.body.append(dialog);
@@ -131,7 +136,7 @@ export function ask({ title, body, yes, no = 'Cancel', danger = false }) {
   return new Promise((resolve) => {
     dialog.addEventListener('close', () => {
       dialog.remove();
-      resolve(dialog.returnValue === 'yes');
+      resolve(dialog.returnValue);
     });
   });
 }

@@ -33,7 +33,7 @@ addEventListener('beforeunload', (event) => drafts.size > 0 && event.preventDefa
  * Shows the form for the `value` of a `key`, or for a new key in a `folder`. Returns a function to
  * call with the key's latest value.
  */
-export function editor(place, { key, value, folder }) {
+export function editor(place, { key, value = null, folder = '' }) {
   const id = key ?? folder;
   const form = drafts.get(id) ?? newForm(id, key, value);
   show(place, form.element);
@@ -151,9 +151,7 @@ function newForm(id, key, value) {
         control.toggleAttribute('readonly', isLocked),
       );
     lock(true);
-    if (
-      !(await swap(target, value?.uuid, next, ttl.value.trim() || null).finally(() => lock(false)))
-    )
+    if (!(await swap(target, value, next, ttl.value.trim() || null).finally(() => lock(false))))
       return;
     reportWrite(target, value ? 'Saved.' : 'Created.');
     leave(target);

@@ -6,7 +6,7 @@ import { badge, button, card, h, show } from './dom.js';
 import { name, size, time } from './format.js';
 import { may } from './session.js';
 import { nodeName } from './status.js';
-import { fromEnvelope, parseExactly, readWhole } from './value.js';
+import { fromEnvelope, isWhollyLoaded, parseExactly, readWhole } from './value.js';
 import { reportWrite, restore } from './write.js';
 
 const OUTCOMES = {
@@ -14,6 +14,32 @@ const OUTCOMES = {
   superseded: ['warn', 'Lost a merge'],
   expired: ['plain', 'Expired'],
 };
+
+async function readHistory(key, signal) {
+  const response = await unless(
+    ['feature_disabled', 'key_not_found'],
+    request(path('history', key, { exact: true }), { signal }),
+  );
+  return response ? parseExactly(await response.text()).revisions : [];
+}
+
+/**
+ * Returns the latest value that two writes both descend from, or `null` if this node cannot trace
+ * it. With a guess, a merge could undo a change without showing it.
+ */
+export async function commonAncestor(one, other, signal) {
+  const revisions = new Map((await readHistory(one.key, signal)).map((it) => [it.uuid, it]));
+  const [ours, theirs] = [one, other].map(({ parent }) => {
+    const line = new Set();
+    // Clients can choose uuids, so the parents may form a loop.
+    for (let uuid = parent; uuid && !line.has(uuid); uuid = revisions.get(uuid)?.parent ?? null)
+      line.add(uuid);
+    return line;
+  });
+  const common = [...ours].find((uuid) => theirs.has(uuid));
+  const value = common && fromEnvelope(revisions.get(common));
+  return value && isWhollyLoaded(value) ? readWhole(one.key, value, signal) : null;
+}
 
 /** Returns the card's `element`, and a function to `load` it for the value on screen. */
 export function historyCard(key, signal) {
@@ -30,7 +56,7 @@ export function historyCard(key, signal) {
     const isCurrent = revision.outcome === 'current';
     const bringBack = (target, done) => async () => {
       const whole = target && (await readWhole(key, target));
-      if (await restore(key, current?.uuid, whole)) reportWrite(key, done);
+      if (await restore(key, current, whole)) reportWrite(key, done);
     };
     const action = isCurrent
       ? parent && button('Undo this change', bringBack(fromEnvelope(parent), 'Undone.'))
@@ -73,15 +99,10 @@ export function historyCard(key, signal) {
   }
 
   async function load(current) {
-    const response = await unless(
-      ['feature_disabled', 'key_not_found'],
-      request(path('history', key, { exact: true }), { signal }),
-    );
-    const text = await response?.text();
-    const state = `${current?.uuid} ${text}`;
+    const revisions = await readHistory(key, signal);
+    const state = JSON.stringify([current?.uuid, revisions]);
     if (state === shown) return;
     shown = state;
-    const revisions = text ? parseExactly(text).revisions : [];
     show(
       element,
       revisions.length > 0 &&

@@ -150,5 +150,5 @@ async function download(key, value) {
 async function remove(key, value) {
   const body = h('p', {}, name(key), ' will be deleted on every node.');
   if (!(await ask({ title: 'Delete this key?', body, yes: 'Delete', danger: true }))) return;
-  if (await swap(key, value.uuid, null)) reportWrite(key, 'Deleted.');
+  if (await swap(key, value, null)) reportWrite(key, 'Deleted.');
 }

@@ -1,14 +1,16 @@
 // The Lost writes view: writes that this node or a site accepted and that later lost a merge.
 
-import { path, poll, request } from './api.js';
-import { sideBySide } from './diff.js';
-import { button, empty, h, loading, notice, show, toast } from './dom.js';
-import { name, time } from './format.js';
+import { forEachItem, getJson, path, poll, request } from './api.js';
+import { sideBySide, together } from './diff.js';
+import { ask, button, empty, h, loading, notice, show, toast } from './dom.js';
+import { count, name, time } from './format.js';
+import { commonAncestor } from './history.js';
 import { keyHref } from './links.js';
+import { merge, objectText } from './merge.js';
 import { may, roots } from './session.js';
 import { announce, learnNames, memberUrl, status } from './status.js';
 import { fromEnvelope, parseExactly } from './value.js';
-import { restore } from './write.js';
+import { reportWrite, restore } from './write.js';
 
 const POLL_MS = 2000;
 const PAGE_ITEMS = 20;
@@ -25,12 +27,13 @@ export function lostView(place, signal) {
   const list = h('div', { class: 'stack' });
   const more = h('div', {});
   const dropped = h('div', {});
+  const all = button('Dismiss all', () => dismissAll(signal, onResolved), { hidden: true });
   show(
     place,
     h(
       'div',
       {},
-      h('h1', {}, 'Lost writes'),
+      h('div', { class: 'heading' }, h('h1', {}, 'Lost writes'), all),
       h(
         'p',
         { class: 'muted' },
@@ -65,12 +68,15 @@ export function lostView(place, signal) {
 
   /** Where the next page begins, by prefix. */
   const cursors = new Map();
-  /** A member that has restarted sends the sites' reports again. */
-  const shown = new Set();
+  /** The reports on screen, by id. A member that has restarted sends the sites' reports again. */
+  const shown = new Map();
+  /** A response that was on its way may still list these. */
+  const resolved = new Set();
   let wanted = PAGE_ITEMS;
   let hadLostWrites;
   const showState = () => {
     const hasLostWrites = list.children.length > 0;
+    all.hidden = shown.size < 2 || ![...shown.values()].some(({ key }) => may.write(key));
     show(
       state,
       !hasLostWrites &&
@@ -91,6 +97,12 @@ export function lostView(place, signal) {
     if (hasLostWrites !== hadLostWrites) announce({ hasLostWrites });
     hadLostWrites = hasLostWrites;
   };
+  function onResolved(id) {
+    shown.get(id)?.element.remove();
+    shown.delete(id);
+    resolved.add(id);
+    showState();
+  }
   async function load() {
     for (const root of roots()) {
       const limit = wanted - list.children.length;
@@ -103,9 +115,10 @@ export function lostView(place, signal) {
       await learnNames(page.items.flatMap(({ lost, winner }) => [lost.origin, winner?.origin]));
       cursors.set(root, page.next);
       for (const item of page.items) {
-        const id = JSON.stringify([item.key, item.lost.uuid, item.site]);
-        if (!shown.has(id)) list.append(report(item, showState));
-        shown.add(id);
+        const id = reportPath(item);
+        if (shown.has(id) || resolved.has(id)) continue;
+        const element = list.appendChild(report(item, signal, onResolved));
+        shown.set(id, { key: item.key, element });
       }
       if (page.truncated)
         show(
@@ -125,22 +138,45 @@ export function lostView(place, signal) {
   );
 }
 
-function report(item, onResolved) {
+/** A report's path in the API, which also serves as its id. */
+const reportPath = ({ key, lost, site }) => path('superseded', key, { uuid: lost.uuid, site });
+
+/** Counts the reports first, so that one that arrives after the question stays. */
+async function dismissAll(signal, onResolved) {
+  const ids = new Set();
+  for (const root of roots()) {
+    let page;
+    do {
+      page = await getJson(path('superseded', root, { since: page?.next }), signal);
+      for (const item of page.items) if (may.write(item.key)) ids.add(reportPath(item));
+    } while (page.items.length > 0);
+  }
+  const writes = count(ids.size, 'lost write');
+  const body = h('p', {}, 'Every key keeps its current value. You cannot undo this.');
+  if (!(await ask({ title: `Dismiss ${writes}?`, body, yes: 'Dismiss', danger: true }))) return;
+  await forEachItem([...ids], async (id) => {
+    await request(id, { method: 'DELETE' });
+    onResolved(id);
+  });
+  toast(`Dismissed ${writes}.`);
+}
+
+function report(item, signal, onResolved) {
   const lost = fromEnvelope(item.lost);
   const winner = fromEnvelope(item.winner);
-  const resolve = async (done) => {
-    await request(path('superseded', item.key, { uuid: item.lost.uuid, site: item.site }), {
-      method: 'DELETE',
-    });
-    (element.nextSibling ?? element.closest('main')).focus({ preventScroll: true });
-    element.remove();
-    toast(done);
-    onResolved();
+  const resolve = async () => {
+    await request(reportPath(item), { method: 'DELETE' });
+    const next = element.nextSibling ?? element.closest('main');
+    if (next instanceof HTMLElement) next.focus({ preventScroll: true });
+    onResolved(reportPath(item));
   };
-  const keepLost = async () => {
-    if (await restore(item.key, winner?.uuid, lost)) await resolve('Restored the lost write.');
+  const dismiss = (done) => resolve().then(() => toast(done));
+  const keep = async (value, done) => {
+    if (!(await restore(item.key, winner, value))) return;
+    await resolve();
+    reportWrite(item.key, done);
   };
-  const mayResolve = may.dismiss(item.key);
+  const mayResolve = may.write(item.key);
   // A stolen site could invent a report to get a value into a key that it may not write.
   const mayRestore = mayResolve && !item.unverified && may.swap(item.key) && (!lost || lost.bytes);
   const element = h(
@@ -171,7 +207,9 @@ function report(item, onResolved) {
       {
         title: 'Lost',
         value: lost,
-        action: mayRestore && button('Restore the lost write', keepLost),
+        action:
+          mayRestore &&
+          button('Restore the lost write', () => keep(lost, 'Restored the lost write.')),
       },
       {
         title: 'Won',
@@ -180,10 +218,30 @@ function report(item, onResolved) {
         action:
           mayResolve &&
           (item.unverified || item.causal === 'refused'
-            ? button('Dismiss', () => resolve('Dismissed the report.'))
-            : button('Keep the winner', () => resolve('Kept the winner.'))),
+            ? button('Dismiss', () => dismiss('Dismissed the report.'))
+            : button('Keep the winner', () => dismiss('Kept the winner.'))),
       },
     ),
   );
+  const offerBoth = (base) => {
+    const merged = merge(base, winner, lost);
+    if (merged) {
+      const keepBoth = () =>
+        keep({ ...merged, expiresAt: winner?.expiresAt }, 'Kept both changes.');
+      element.append(
+        together(base, merged, button('Keep both changes', keepBoth, { class: 'primary' })),
+      );
+    } else if (!base) {
+      element.append(
+        h(
+          'p',
+          { class: 'muted' },
+          'The page cannot combine these writes, because it cannot find a value that both started from.',
+        ),
+      );
+    }
+  };
+  if (mayRestore && item.winner && objectText(lost) && objectText(winner))
+    commonAncestor(item.lost, item.winner, signal).then(offerBoth, () => offerBoth(null));
   return element;
 }

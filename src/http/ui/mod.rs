@@ -46,6 +46,7 @@ const FILES: &[(&str, &str)] = files![
     "links.js",
     "lost.js",
     "map.js",
+    "merge.js",
     "search.js",
     "session.js",
     "site.js",

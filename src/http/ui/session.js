@@ -71,7 +71,7 @@ export const may = {
   read: (path) => allows(['read'], path),
   // Every write of the page names a version, which is all that the `cas` scope asks for.
   swap: (path) => allows(['write', 'cas'], path) && siteWrites(path),
-  dismiss: (key) => allows(['write'], key),
+  write: (path) => allows(['write'], path),
 };
 
 /** The widest prefixes that the user may read. */

@@ -12,7 +12,7 @@ const SHOWN_CHARS_MAX = 64 * 1024;
 export const HEX_BYTES_MAX = 16 * 1024;
 const COLOURED_PARTS_MAX = 5000;
 const INDENTS_MAX = 20;
-const JSON_TOKEN = /"(?:[^"\\]+|\\.)*"\s*:?|\{\s*\}|\[\s*\]|[^\s"{}[\],]+|\S/g;
+export const JSON_TOKEN = /"(?:[^"\\]+|\\.)*"\s*:?|\{\s*\}|\[\s*\]|[^\s"{}[\],]+|\S/g;
 
 export const TEXT = 'text/plain; charset=utf-8';
 export const BINARY = 'application/octet-stream';

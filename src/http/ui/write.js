@@ -1,9 +1,11 @@
 // Every write of the page is a swap, so it can never replace a value that the user has not seen.
 
 import { path, request, unless } from './api.js';
-import { sideBySide } from './diff.js';
+import { sideBySide, together } from './diff.js';
 import { ask, h, toast } from './dom.js';
 import { name, now, time } from './format.js';
+import { merge } from './merge.js';
+import { may } from './session.js';
 import { isCutOff, status } from './status.js';
 import { isStrong, readValue } from './value.js';
 
@@ -28,23 +30,14 @@ export function reportWrite(key, done) {
 }
 
 /**
- * Stores `value` under `key`, or deletes the key if it is `null`. `expected` is the version that
- * the user has seen, or `undefined` for none. If the key has changed, it shows both and asks.
- * Resolves to whether it wrote.
+ * Stores `value` under `key`, or deletes the key if it is `null`. `seen` is the value that the user
+ * started from, or `null` for none. If the key has changed, it shows both and asks. Resolves to
+ * whether it wrote.
  */
-export async function swap(key, expected, value, ttl) {
-  for (;;) {
-    const headers = expected ? { 'if-match': `"${expected}"` } : { 'if-none-match': '*' };
-    const options = value
-      ? {
-          method: 'PUT',
-          headers: { ...headers, 'content-type': value.type },
-          body: value.bytes,
-        }
-      : { method: 'DELETE', headers };
-    const sent = request(path('kv', key, { ttl: value && ttl }), options);
-    if (await unless(['precondition_failed', 'key_not_found'], sent)) return true;
-
+export async function swap(key, seen, value, ttl) {
+  let isWritten = await writeIf(key, seen?.uuid, value, ttl);
+  while (!isWritten) {
+    if (!may.read(key)) throw new Error('This key already exists, and your token cannot read it.');
     const current = await readValue(key);
     if (!current && !value) return true;
     if (ttl === 'keep' && !current?.expiresAt) {
@@ -52,31 +45,49 @@ export async function swap(key, expected, value, ttl) {
         'This key has changed, and no longer has an expiry to keep. Choose another lifetime.',
       );
     }
-    if (!(await confirmOverwrite(key, current, value))) return false;
-    expected = current?.uuid;
+    const merged = merge(seen, value, current);
+    const choice = await askAboutConflict(key, { seen, value, current, merged });
+    if (!choice) return false;
+    // An expiry that the other change added is a part of that change.
+    const addedTtl = current?.expiresAt && !seen?.expiresAt ? 'keep' : null;
+    isWritten =
+      choice === 'better'
+        ? await writeIf(key, current?.uuid, merged, ttl ?? addedTtl)
+        : await writeIf(key, current?.uuid, value, ttl);
   }
+  return true;
 }
 
-function confirmOverwrite(key, current, value) {
+/** Writes or deletes a key if it has the `expected` version, or none. Resolves to whether it did. */
+export async function writeIf(key, expected, value, ttl) {
+  const headers = { [expected ? 'if-match' : 'if-none-match']: expected ? `"${expected}"` : '*' };
+  if (value) headers['content-type'] = value.type;
+  const options = { method: value ? 'PUT' : 'DELETE', headers, body: value?.bytes };
+  const sent = request(path('kv', key, { ttl: value && ttl }), options);
+  return Boolean(await unless(['precondition_failed', 'key_not_found'], sent));
+}
+
+function askAboutConflict(key, { seen, value, current, merged }) {
+  const news = seen ? ' is not what it was when you last saw it.' : ' already has a value.';
   return ask({
-    title: 'This key has changed',
+    title: seen ? 'This key has changed' : 'This key already exists',
     body: [
-      h(
-        'p',
-        {},
-        name(key),
-        ' is not what it was when you last saw it. Nothing has been written yet.',
+      h('p', {}, name(key), news, ' Nothing has been written yet.'),
+      sideBySide(
+        { title: 'Current value', value: current },
+        { title: seen ? 'Your change' : 'Your value', value },
       ),
-      sideBySide({ title: 'Current value', value: current }, { title: 'Your change', value }),
+      merged && together(seen, merged),
     ],
     no: 'Keep the current value',
     yes: value ? 'Replace it with mine' : 'Delete it anyway',
+    better: merged && 'Keep both changes',
     danger: true,
   });
 }
 
 /** Writes an earlier value again, with its expiry. Resolves to whether it wrote. */
-export async function restore(key, expected, value) {
+export async function restore(key, seen, value) {
   const leftMs = value?.expiresAt ? Date.parse(value.expiresAt) - now() : 0;
   if (value?.expiresAt && leftMs <= 0) {
     const body = h(
@@ -88,5 +99,5 @@ export async function restore(key, expected, value) {
     );
     if (!(await ask({ title: 'Restore an expired value?', body, yes: 'Restore it' }))) return false;
   }
-  return swap(key, expected, value, leftMs > 0 ? `${Math.ceil(leftMs)}ms` : null);
+  return swap(key, seen, value, leftMs > 0 ? `${Math.ceil(leftMs)}ms` : null);
 }

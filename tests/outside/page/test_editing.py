@@ -90,3 +90,111 @@ def test_a_node_that_is_cut_off_says_what_only_it_knows(page):
         shows(page, "This is the copy on this node")
         n1.heal()
         expect(page.get_by_text("This is the copy on this node")).to_be_hidden()
+
+
+def test_creating_a_key_that_exists_says_so(page):
+    with Cluster("n1", tokens=True) as cluster:
+        (node,) = cluster.start()
+        for key in ["app/a", "inbox/a"]:
+            node.put(f"/kv/{key}", "theirs")
+        page.goto(node.url)
+        sign_in(page, cluster.token("read:app", "write:"))
+        shows(page, "This node is ready")
+        create(page, node, "inbox/a", "mine")
+        expect(page.get_by_role("alert")).to_contain_text("This key already exists")
+        create(page, node, "app/a", "mine")
+        expect(page.get_by_role("dialog", name="This key already exists")).to_contain_text("theirs")
+        assert node.get("/kv/app/a").body == b"theirs"
+        click(page, "Replace it with mine")
+        node.reads("app/a", "mine")
+
+
+def test_saving_offers_both_changes_of_different_fields(page, node):
+    text = '{\n  "id": 12345678901234567891,\n  "a": %d,\n  "b": %d\n}\n'
+    node.put("/kv/k", text % (0, 0), JSON)
+    page.goto(f"{node.url}/ui/#/keys/k?edit")
+    page.get_by_role("textbox", name="Value").fill(text % (1, 0))
+    node.put("/kv/k", text % (2, 0), JSON)
+    click(page, "Save")
+    choices = page.get_by_role("dialog").get_by_role("button")
+    expect(choices).to_have_text(["Keep the current value", "Replace it with mine"])
+    click(page, "Keep the current value")
+
+    node.put("/kv/k", text % (0, 2), JSON)
+    click(page, "Save")
+    expect(page.locator(".together ins")).to_have_text(['"a": 1,', '"b": 2'])
+    check_accessible(page)
+    node.put("/kv/k?ttl=1h", text % (0, 3), JSON)
+    click(page, "Keep both changes")
+    expect(page.locator(".together ins")).to_have_text(['"a": 1,', '"b": 3'])
+    click(page, "Keep both changes")
+    node.reads("k", text % (1, 3))
+    assert node.get("/kv/k").headers["kvs-expires-at"]
+
+
+def test_a_merge_keeps_every_digit_and_never_guesses(page, node):
+    page.goto(f"{node.url}/ui/")
+    merge = """async (texts) => {
+        const { merge } = await import('./merge.js');
+        const { newValue, textOf } = await import('./value.js');
+        const merged = merge(...texts.map((text) => newValue(text, 'text/plain')));
+        return merged && textOf(merged);
+    }"""
+    deep = lambda text: '{"a":' * 5000 + text + "}" * 5000
+    big = '{"n":900719925474099%d,"a":%s}'
+    for base, ours, theirs, merged in [
+        (big % (2, "1"), big % (2, "1.10"), big % (3, "1"), big % (3, "1.10")),
+        ('{"o":{}}', '{"o":{"2":1e999}}', '{"o":{"1":null}}', '{"o":{"2":1e999,"1":null}}'),
+        ('{"a":1,"b":2}', '{"b":2}', '{"a":1}', "{}"),
+        ('{"a":1,"b":2}', '{"a": 3, "b": 2}', '{"b":4,"\\u0061":1}', '{"a": 3, "b": 4}'),
+        ("{}", '{"__proto__":[1,{}]}', '{"\\":":"},"}', '{"__proto__":[1,{}],"\\":":"},"}'),
+        ('{"a":"x y"}', '{"a":"x y","b":1}', '{"a":"xy"}', '{"a":"xy","b":1}'),
+        ('{"a":{"b":1}}', '{"c":1}', '{"a":{"b":2}}', None),
+        ('{"a":[1,2]}', '{"a":[3,2]}', '{"a":[1,4]}', None),
+        ("{}", '{"a":1,"a":2}', '{"b":1}', None),
+        ("{}", '{"a":1,"b":1}', '{"b":1}', None),
+        ("{}", '{"a":', '{"b":1}', None),
+        (deep("{}"), deep('{"x":1}'), deep('{"y":1}'), None),
+    ]:
+        assert page.evaluate(merge, [base, ours, theirs]) == merged
+
+
+def test_lost_writes_are_merged_or_dismissed_together(page):
+    with Cluster("n1", "n2", tokens=True) as cluster:
+        n1, n2 = cluster.start()
+        text = '{"id": 12345678901234567891, "a": %d, "b": %d, "c": %d}'
+        n1.put("/kv/app/shared", text % (0, 0, 0), JSON)
+        n2.reads("app/shared", text % (0, 0, 0))
+        n2.cut()
+        # Both of these changes must survive, although the second one's parent is the first.
+        n2.put("/kv/app/shared", text % (1, 0, 0), JSON)
+        n2.put("/kv/app/shared", text % (1, 1, 0), JSON)
+        n1.put("/kv/app/shared", text % (0, 0, 1), JSON)
+
+        def lose(*keys, total):
+            n2.cut()
+            for node in [n2, n1]:
+                for key in keys:
+                    node.put(f"/kv/{key}", json.dumps({node.name: 1}), JSON)
+            n2.heal()
+            eventually("the writes have lost", lambda: len(reported()) == total)
+
+        reported = lambda: {it["key"] for it in n2.get("/superseded").json()["items"]}
+        lose("app/unrelated", "docs/a", total=3)
+        page.goto(f"{n2.url}/ui/#/lost")
+        sign_in(page, cluster.token("read:", "write:app"))
+        expect(page.locator("section", has_text="app/unrelated")).to_contain_text("cannot combine")
+        expect(page.locator(".together")).to_have_count(1)
+        check_accessible(page)
+        click(page, "Keep both changes")
+        shows(page, "Kept both changes")
+        n1.reads("app/shared", text % (1, 1, 1))
+
+        lose(*[f"app/{number}" for number in range(30)], total=32)
+        click(page, "Dismiss all")
+        shows(page, "Dismiss 31 lost writes?")
+        lose("app/late", total=33)
+        click(page, "Dismiss")
+        expect(page.locator("section h2")).to_have_text(["docs/a", "app/late"])
+        eventually("the rest is dismissed", lambda: reported() == {"docs/a", "app/late"})
+        n2.reads("app/0", '{"n1": 1}')
