@@ -1,11 +1,12 @@
 // The Keys view: a tree or search results on one side, and a key or a folder on the other.
 
 import { watch } from './api.js';
-import { empty, h, renewer, show } from './dom.js';
+import { h, renewer, show } from './dom.js';
 import { editor } from './editor.js';
+import { folderPane } from './folder.js';
 import { visible } from './format.js';
 import { keyPane } from './key.js';
-import { keyHref, trail } from './links.js';
+import { keyHref } from './links.js';
 import { search } from './search.js';
 import { covers, roots, writablePrefix } from './session.js';
 import { Tree } from './tree.js';
@@ -101,7 +102,7 @@ export function keysView(place, signal) {
     onPaneChange = null;
     if (!isFolder) onPaneChange = keyPane(content, path, query, paneSignal);
     else if (query.has('new') && !create.hidden) editor(content, { folder: path });
-    else show(content, h('div', { class: 'card' }, trail(path), invitation(create.hidden)));
+    else onPaneChange = folderPane(content, path, paneSignal);
     document.title = `${visible(path) || 'Keys'} · kvs`;
 
     // A phone has room for only one side, and the keyboard focus must not stay on the other.
@@ -111,9 +112,4 @@ export function keysView(place, signal) {
       pane.focus({ preventScroll: true });
     if (isListHidden) scrollTo(0, 0);
   };
-}
-
-function invitation(isReadOnly) {
-  const text = `Choose a key to see its value and history${isReadOnly ? '' : ', or create a new one'}.`;
-  return empty('No key selected', h('p', {}, text));
 }

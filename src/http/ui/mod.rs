@@ -39,6 +39,8 @@ const FILES: &[(&str, &str)] = files![
     "diff.js",
     "dom.js",
     "editor.js",
+    "erase.js",
+    "folder.js",
     "format.js",
     "history.js",
     "key.js",

@@ -60,9 +60,14 @@ const allows = (kinds, path) => prefixes(...kinds).some((prefix) => covers(prefi
 
 const siteWrites = (path) => !site || site.write.some((prefix) => covers(prefix, path));
 
+/** Only Consul's API writes its sessions. */
+const isReserved = (path) => covers('strong/.consul', path);
+
 /** Says why the user cannot write a key. */
 export const refusal = (key) =>
-  `${siteWrites(key) ? 'Your token' : 'This site'} cannot write this key.`;
+  isReserved(key)
+    ? 'This key is reserved for Consul’s sessions.'
+    : `${siteWrites(key) ? 'Your token' : 'This site'} cannot write this key.`;
 
 export const may = {
   seeCluster: () => Boolean(token) || scopes.includes('admin'),
@@ -70,7 +75,7 @@ export const may = {
   manageSites: () => scopes.includes('admin') && !site,
   read: (path) => allows(['read'], path),
   // Every write of the page names a version, which is all that the `cas` scope asks for.
-  swap: (path) => allows(['write', 'cas'], path) && siteWrites(path),
+  swap: (path) => allows(['write', 'cas'], path) && siteWrites(path) && !isReserved(path),
   write: (path) => allows(['write'], path),
 };
 

@@ -78,12 +78,15 @@ export function isCutOff() {
 /** Only sites have version 8 UUIDs. */
 const isSiteId = (id) => id[14] === '8';
 const siteNames = new Map();
+let listing = null;
 
 /** Looks up the sites among `ids` for `nodeName`. The list is long, so each id gets one try. */
 export async function learnNames(ids) {
   const unknown = ids.filter((id) => id && isSiteId(id) && !siteNames.has(id));
   if (unknown.length === 0 || !may.manageSites()) return;
-  const { sites } = await getJson('/sites').catch(() => ({ sites: [] }));
+  // The rows of a folder ask at the same time.
+  listing ??= getJson('/sites').finally(() => (listing = null));
+  const { sites } = await listing.catch(() => ({ sites: [] }));
   for (const id of unknown) siteNames.set(id, null);
   for (const site of sites) siteNames.set(site.id, site.name);
 }

@@ -129,6 +129,8 @@ def test_a_site_is_added_cut_off_changed_and_removed(browser, page):
         click(van_page, "Edit", "link")
         save(van_page, "corrected")
         shows(van_page, "the change has not been sent yet")
+        click(van_page, "7", "link")
+        expect(van_page.get_by_role("table").get_by_text("Not sent")).to_have_count(2)
         check_accessible(van_page)
 
         # Saving one field must not undo a colleague's change of another.
@@ -461,7 +463,7 @@ def test_anonymous_readers_need_no_token_on_a_phone(browser):
         (node,) = cluster.start()
         node.put("/kv/a", "public")
         page.goto(node.url)
-        row(page, "a").click()
+        click(page, "a", "link")
         expect(value(page)).to_have_text("public")
         expect(page.get_by_text("Edit")).to_be_hidden()
         check_accessible(page)

@@ -1,0 +1,90 @@
+// Deletes a folder. A value that is written after the question stays, unless the user says otherwise.
+
+import { forEachItem, getJson, path, request, unless } from './api.js';
+import { ask, h } from './dom.js';
+import { count, name, number } from './format.js';
+import { keyHref } from './links.js';
+import { may } from './session.js';
+import { isStrong } from './value.js';
+import { reportWrite, writeIf } from './write.js';
+
+const EXAMPLES = 5;
+
+export async function deleteFolder(prefix) {
+  const folder = `${prefix}/`;
+  const { hash } = location;
+  // The node refuses a prefix delete of strong keys, and from a token that may only swap.
+  const deleted = await (isStrong(folder) || !may.write(prefix)
+    ? keyByKey(prefix)
+    : atOnce(prefix));
+  if (deleted === null) return;
+  reportWrite(folder, `Deleted ${count(deleted, 'key')}.`);
+  if (location.hash === hash) location.assign(keyHref(prefix.replace(/[^/]*$/, '')));
+}
+
+function confirmDelete(prefix, { items, next }) {
+  const keys = `${next ? 'more than ' : ''}${count(items.length, 'key')}`;
+  const examples = items.slice(0, EXAMPLES).map(({ key }) => h('li', {}, name(key)));
+  return ask({
+    title: 'Delete this folder?',
+    body: [
+      h('p', {}, `This deletes ${keys} under `, name(`${prefix}/`), ' on every node.'),
+      h('ul', { class: 'value examples' }, examples, items.length > EXAMPLES && h('li', {}, '…')),
+    ],
+    yes: `Delete ${keys}`,
+    danger: true,
+  });
+}
+
+/** Resolves to the number of deleted keys, or to `null` if the user cancels. */
+async function atOnce(prefix) {
+  const target = path('scan', prefix);
+  const listed = await request(target);
+  if (!(await confirmDelete(prefix, await listed.json()))) return null;
+  // A proxy that compresses makes the tag weak, and a node with a full disk may send none.
+  const tag = listed.headers.get('etag')?.replace(/^W\//, '');
+  let response =
+    tag &&
+    (await unless(
+      ['precondition_failed', 'too_many_operations'],
+      request(target, { method: 'DELETE', headers: { 'if-match': tag } }),
+    ));
+  if (!response) {
+    const body = h(
+      'p',
+      {},
+      name(`${prefix}/`),
+      ' has just changed, or is too large to check for changes.',
+    );
+    if (
+      !(await ask({
+        title: 'Nothing has been deleted yet',
+        body,
+        yes: 'Delete it anyway',
+        danger: true,
+      }))
+    )
+      return null;
+    response = await request(target, { method: 'DELETE' });
+  }
+  return (await response.json()).deleted;
+}
+
+/** Like `atOnce`, but can fail halfway. */
+async function keyByKey(prefix) {
+  const items = [];
+  let page;
+  do {
+    page = await getJson(path('scan', prefix, { after: page?.next }));
+    items.push(...page.items.filter(({ key }) => may.swap(key)));
+  } while (page.next);
+  if (!(await confirmDelete(prefix, { items }))) return null;
+  let deleted = 0;
+  let why = 'The rest had changed in the meantime.';
+  await forEachItem(items, async ({ key, uuid }) => {
+    if (await writeIf(key, uuid, null)) deleted++;
+  }).catch((error) => (why = error.message));
+  if (deleted < items.length)
+    throw new Error(`Deleted ${number(deleted)} of ${count(items.length, 'key')}. ${why}`);
+  return deleted;
+}

@@ -1,0 +1,220 @@
+// A folder as a table of its keys, in which short values can be changed.
+//
+// A scan would also fetch all subfolders and whole values. So the table lists the folder, and reads
+// the beginning of each value whose version it does not have yet.
+
+import { forEachItem, hasFolder, hasKey, listFolder, reloader } from './api.js';
+import { badge, button, empty, h, loading, notice, show, whileBusy } from './dom.js';
+import { deleteFolder } from './erase.js';
+import { name, size, time, visible } from './format.js';
+import { keyHref, trail } from './links.js';
+import { covers, may, roots } from './session.js';
+import { isCutOff, learnNames, nodeName, status } from './status.js';
+import { isStrong, newValue, readValue, textOf, typeFor } from './value.js';
+import { reportWrite, swap } from './write.js';
+
+const PAGE_ROWS = 50;
+const SHORT_BYTES_MAX = 200;
+
+/** Shows a folder. Returns a function to call with each key that changes, or none if any may have. */
+export function folderPane(place, folder, signal) {
+  const prefix = folder.slice(0, -1);
+  const rows = new Map();
+  let wanted = PAGE_ROWS;
+  const body = h('tbody', {});
+  const titles = ['Key', 'Value', 'Written', 'By'].map((title) => h('th', { scope: 'col' }, title));
+  const table = h(
+    'table',
+    { class: 'folder', hidden: true },
+    h('thead', {}, h('tr', {}, titles)),
+    body,
+  );
+  const state = h('div', {}, loading());
+  const caveat = notice('warn', 'This node is cut off, so its copies of these keys may be behind.');
+  const remove = button('Delete folder', () => deleteFolder(prefix), {
+    class: 'danger',
+    hidden: true,
+  });
+  const heading = h(
+    'div',
+    { class: 'heading' },
+    trail(folder, isStrong(folder) && badge('strong', 'Strong')),
+    remove,
+  );
+  show(place, h('div', { class: 'card stack' }, heading, caveat, table, state));
+
+  /** Adds and removes single rows, so that the focus and anything that was typed stay. */
+  function arrange(children) {
+    const ids = new Set(children.map(({ id }) => id));
+    for (const [id, row] of rows) {
+      if (ids.has(id) || row.isEditing) continue;
+      row.element.remove();
+      rows.delete(id);
+    }
+    let previous;
+    for (const child of children) {
+      const row = rows.get(child.id) ?? new Row(child, reload);
+      row.child = child;
+      if (!rows.has(child.id))
+        body.insertBefore(row.element, previous ? previous.element.nextSibling : body.firstChild);
+      rows.set(child.id, row);
+      previous = row;
+    }
+  }
+
+  async function load() {
+    const isReadable = may.read(prefix);
+    const { children, hasMore } = await (isReadable
+      ? listFolder(prefix, wanted, signal)
+      : listRoots(prefix, signal));
+    arrange(children);
+    table.hidden = rows.size === 0;
+    remove.hidden = table.hidden || !prefix || !isReadable || !may.swap(folder);
+    show(
+      state,
+      table.hidden &&
+        empty(
+          isReadable ? 'This folder is empty' : 'There are no keys here that your token can read',
+        ),
+      hasMore &&
+        button('Show more', () => {
+          wanted += PAGE_ROWS;
+          reload();
+        }),
+    );
+    await forEachItem([...rows.values()], (row) => row.load(signal));
+  }
+  const reload = reloader(signal, load, (error) => {
+    // Once there are rows, they stay, and the banner explains why they may be out of date.
+    if (table.hidden || !error.isTemporary) show(state, notice('bad', error.message));
+  });
+  const onStatus = () => {
+    caveat.hidden = !(isStrong(folder) && isCutOff());
+    // No watch tells when a write has been sent.
+    if ([...rows.values()].some(({ child }) => child.isUnsent)) reload();
+  };
+  status.addEventListener('change', onStatus, { signal });
+  onStatus();
+  reload();
+  return (changed) => (changed === undefined || changed.startsWith(folder)) && reload();
+}
+
+/** Lists what the token can read under a prefix that it cannot read as a whole. */
+async function listRoots(prefix, signal) {
+  const children = [];
+  for (const root of roots().filter((root) => covers(prefix, root))) {
+    const label = prefix ? root.slice(prefix.length + 1) : root;
+    if (await hasKey(root, signal)) children.push({ id: root, label });
+    if (await hasFolder(root, signal)) children.push({ id: `${root}/`, label });
+  }
+  return { children, hasMore: false };
+}
+
+class Row {
+  isEditing = false;
+  #value = null;
+  #reload;
+  #mark = h('span', {});
+  #content = h('td', {});
+  #age = h('td', { class: 'muted' });
+  #writer = h('td', { class: 'muted' });
+
+  constructor(child, reload) {
+    this.child = child;
+    this.#reload = reload;
+    const link = h(
+      'a',
+      { href: keyHref(child.id) },
+      name(child.label),
+      child.id.endsWith('/') && '/',
+    );
+    this.element = h(
+      'tr',
+      {},
+      h('th', { scope: 'row' }, link, this.#mark),
+      this.#content,
+      this.#age,
+      this.#writer,
+    );
+  }
+
+  async load(signal) {
+    const { id, uuid, isUnsent } = this.child;
+    if (id.endsWith('/')) return;
+    show(this.#mark, isUnsent && badge('warn', 'Not sent'));
+    if (uuid && uuid === this.#value?.uuid) return;
+    const value = await readValue(id, { signal, consistency: 'local', bytesMax: SHORT_BYTES_MAX });
+    await learnNames([value?.origin]);
+    this.#value = value;
+    show(this.#age, value && time(value.timestamp));
+    show(this.#writer, value && name(nodeName(value.origin)));
+    if (!this.isEditing) this.#showValue();
+  }
+
+  #showValue() {
+    const value = this.#value;
+    // `show` would keep a button that looks the same, but edits an older version.
+    show(this.#content, value && h('div', { 'data-uuid': value.uuid }, this.#preview(value)));
+  }
+
+  #preview(value) {
+    const text = textOf(value);
+    if (text === null)
+      return h('span', { class: 'preview muted' }, name(value.type), ' · ', size(value.size));
+    // Values from `echo` or from a file end with a line break, which an edit keeps.
+    const line = text.replace(/\r?\n$/, '');
+    const isWhole = value.size <= SHORT_BYTES_MAX;
+    const shown = line
+      ? h('code', {}, visible(line.replace(/\s*[\n\t]\s*/g, ' ')), !isWhole && '…')
+      : h('span', { class: 'muted' }, 'Empty');
+    if (!isWhole || visible(line) !== line || !may.swap(this.child.id))
+      return h('span', { class: 'preview' }, shown);
+    return button(shown, () => this.#edit(value, line, text.slice(line.length)), {
+      class: 'preview',
+      title: 'Change this value',
+    });
+  }
+
+  #edit(value, line, ending) {
+    const { id: key, label } = this.child;
+    const input = h('input', {
+      value: line,
+      'aria-label': `Value of ${visible(label)}`,
+      spellcheck: 'false',
+      autocapitalize: 'off',
+    });
+    const submit = h('button', { class: 'primary' }, 'Save');
+    const problem = h('div', { role: 'alert' });
+    const close = () => {
+      const hadFocus = form.contains(document.activeElement);
+      this.isEditing = false;
+      this.#showValue();
+      if (hadFocus) this.element.querySelector('a')?.focus();
+      this.#reload();
+    };
+    const save = async () => {
+      const next = newValue(input.value + ending, typeFor(key, value.type));
+      input.readOnly = true;
+      if (await swap(key, value, next, value.expiresAt && 'keep')) {
+        reportWrite(key, 'Saved.');
+        // The old value must not come back until the table next loads.
+        this.#value = null;
+        await this.load().catch(() => {});
+      }
+      close();
+    };
+    const form = h('form', {}, input, submit, button('Cancel', close), problem);
+    form.addEventListener('keydown', (event) => event.key === 'Escape' && close());
+    form.addEventListener('submit', (event) => {
+      event.preventDefault();
+      whileBusy(submit, save).catch((error) => {
+        input.readOnly = false;
+        show(problem, notice('bad', error.message));
+      });
+    });
+    this.isEditing = true;
+    show(this.#content, form);
+    input.focus();
+    input.select();
+  }
+}
