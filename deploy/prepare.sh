@@ -239,6 +239,7 @@ prepare_gate_tools() {
     extract_optional caddy usr/bin/caddy version
     prepare_schemathesis
     prepare_pytest
+    prepare_typescript
 }
 
 # prepare_venv NAME PACKAGE...: installs Python packages into the gate's tools, unless the program
@@ -256,6 +257,21 @@ prepare_venv() {
     }
 }
 
+# prepare_npm DIR PACKAGE VERSION: installs an npm package into DIR, unless that version is there.
+prepare_npm() {
+    if grep -qsF "\"version\": \"$3\"" "$1/node_modules/$2/package.json"; then return 0; fi
+    if ((!prepare_install)); then return 0; fi
+    prepare_say "installing $2"
+    timeout 300 npm install --silent --ignore-scripts --prefix "$1" "$2@$3" \
+        >/dev/null 2>&1 </dev/null || {
+        rm -rf "$1/node_modules"
+        prepare_say "continuing without $2"
+    }
+}
+
+# TypeScript checks the page's JavaScript against its JSDoc.
+prepare_typescript() { prepare_npm "$kvs_tools/typescript" typescript 7.1.2; }
+
 # schemathesis tests the API against its OpenAPI document.
 prepare_schemathesis() { prepare_venv schemathesis schemathesis==4.32.5; }
 
@@ -264,9 +280,7 @@ prepare_schemathesis() { prepare_venv schemathesis schemathesis==4.32.5; }
 prepare_pytest() {
     local dir="$kvs_tools/pytest"
     prepare_venv pytest 'pytest>=8,<10' playwright==1.66.1 py-consul==1.8.0
-    if [[ ! -d $dir || -d $dir/node_modules/axe-core ]] || ((!prepare_install)); then return 0; fi
-    timeout 300 npm install --silent --ignore-scripts --prefix "$dir" axe-core@4.14.1 \
-        >/dev/null 2>&1 </dev/null || prepare_say "continuing without axe-core"
+    if [[ -d $dir ]]; then prepare_npm "$dir" axe-core 4.14.1; fi
 }
 
 # install_tool NAME VERSION: installs a cargo tool into the cache, using a throwaway target

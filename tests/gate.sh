@@ -119,6 +119,12 @@ if command -v shellcheck >/dev/null; then
 else
     skip "scripts" "shellcheck is not installed"
 fi
+tsc=$kvs_tools/typescript/node_modules/.bin/tsc
+if "$tsc" --version >/dev/null 2>&1; then
+    phase "page types" "fix the type errors above; run: $tsc -p src/http/ui" "$tsc" -p src/http/ui
+else
+    skip "page types" "TypeScript is not installed, or needs a newer Node"
+fi
 printf '\n(a first build takes about 25 minutes on two cores, with long pauses in the output)\n'
 if ((quick)); then
     phase "build" "fix the compiler errors above" cargo test --locked --no-run

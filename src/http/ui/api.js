@@ -16,6 +16,7 @@ const NOT_A_KEY = ['key_not_found', 'bad_key', 'key_too_long'];
 
 /** An error from the node, or `unreachable` if there was no response. */
 export class Problem extends Error {
+  /** @param {{code: string, detail: string, status?: number}} problem */
   constructor({ code, detail, status }) {
     super(sentence(detail));
     this.code = code;
@@ -23,9 +24,29 @@ export class Problem extends Error {
   }
 }
 
+/**
+ * Anything else that is thrown is treated as a connection that broke during a response.
+ * @param {unknown} error
+ */
+export const asProblem = (error) =>
+  error instanceof Problem
+    ? error
+    : new Problem({
+        code: 'unreachable',
+        detail: error instanceof Error ? error.message : String(error),
+      });
+
+/** @param {string} key */
 export const encodeKey = (key) => key.split('/').map(encodeURIComponent).join('/');
 
-/** Returns the path of a key or prefix under `route`. Parameters without a value are left out. */
+/**
+ * Returns the path of a key or prefix under `route`. Parameters without a value are left out.
+ * @template {string} Route
+ * @param {Route} route
+ * @param {string} key
+ * @param {Record<string, string | number | boolean | null | undefined>} query
+ * @returns {`/${Route}/${string}`}
+ */
 export function path(route, key, query = {}) {
   // The browser would resolve these, and send the request to another key or route.
   if (key.split('/').some((segment) => segment === '.' || segment === '..')) {
@@ -35,16 +56,23 @@ export function path(route, key, query = {}) {
       detail: 'a key cannot have `.` or `..` as a segment',
     });
   }
-  const given = new URLSearchParams(Object.entries(query).filter(([, value]) => value != null));
-  return `/${route}/${encodeKey(key)}?${given}`.replace(/\?$/, '');
+  const given = new URLSearchParams();
+  for (const [name, value] of Object.entries(query))
+    if (value != null) given.set(name, String(value));
+  return `/${route}/${encodeKey(key)}${given.size > 0 ? `?${given}` : ''}`;
 }
 
-/** Returns a successful response, or throws a `Problem`. Asks for a new token if it needs one. */
+/**
+ * Returns a successful response, or throws a `Problem`. Asks for a new token if it needs one.
+ * @param {string} target
+ * @param {RequestOptions} options
+ * @returns {Promise<Response>}
+ */
 export async function request(target, options = {}) {
   // A connection that has died in silence would hold a view up for minutes.
   const silence = new AbortController();
-  const timer = options.method ? null : setTimeout(() => silence.abort(), READ_SILENCE_MS);
-  const signal = AbortSignal.any([silence.signal, options.signal].filter(Boolean));
+  const timer = options.method ? undefined : setTimeout(() => silence.abort(), READ_SILENCE_MS);
+  const signal = AbortSignal.any([silence.signal, options.signal].filter((it) => it != null));
   const response = await fetchAs(target, { ...options, signal })
     .finally(() => clearTimeout(timer))
     .catch(() => {
@@ -73,14 +101,30 @@ export async function request(target, options = {}) {
   return request(target, options);
 }
 
+/**
+ * @template {string} Path
+ * @param {Path} target
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Api.Body<Path>>}
+ */
 export const getJson = async (target, signal) => (await request(target, { signal })).json();
 
-/** Resolves to `null` instead of failing with one of `codes`. */
+/**
+ * Resolves to `null` instead of failing with one of `codes`.
+ * @template T
+ * @param {string[]} codes
+ * @param {Promise<T>} promise
+ */
 export function unless(codes, promise) {
   return promise.catch((error) => (codes.includes(error.code) ? null : Promise.reject(error)));
 }
 
-/** Runs `work` for a few items at a time, and starts no more after a failure. */
+/**
+ * Runs `work` for a few items at a time, and starts no more after a failure.
+ * @template T
+ * @param {T[]} items
+ * @param {(item: T) => Promise<void>} work
+ */
 export async function forEachItem(items, work) {
   let next = 0;
   const worker = async () => {
@@ -95,14 +139,18 @@ export async function forEachItem(items, work) {
   await Promise.all(workers);
 }
 
-/** Yields the lines of a response as they arrive, several at a time. */
+/**
+ * Yields the lines of a response as they arrive, several at a time.
+ * @param {Response} response
+ */
 export async function* lines(response) {
+  if (!response.body) return;
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = '';
   try {
     for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
       const complete = (rest + chunk.value).split('\n');
-      rest = complete.pop();
+      rest = complete.pop() ?? '';
       yield complete;
     }
   } finally {
@@ -110,7 +158,10 @@ export async function* lines(response) {
   }
 }
 
-/** Waits for `ms`, and then until the tab is visible. */
+/**
+ * Waits for `ms`, and then until the tab is visible.
+ * @param {number} ms
+ */
 export async function pause(ms) {
   await new Promise((resolve) => setTimeout(resolve, ms));
   while (document.hidden) {
@@ -120,10 +171,16 @@ export async function pause(ms) {
   }
 }
 
+/** @param {Problem | undefined} error @param {number} ms */
 const pauseAfter = (error, ms) =>
-  pause(['rate_limited', 'overloaded'].includes(error?.code) ? BACK_OFF_MS : ms);
+  pause(['rate_limited', 'overloaded'].includes(error?.code ?? '') ? BACK_OFF_MS : ms);
 
-/** Runs `work` again and again until `signal` aborts. Failures are left to the banner. */
+/**
+ * Runs `work` again and again until `signal` aborts. Failures are left to the banner.
+ * @param {number} ms
+ * @param {AbortSignal | null} signal
+ * @param {() => Promise<unknown>} work
+ */
 export async function poll(ms, signal, work) {
   while (!signal?.aborted) {
     await work().then(
@@ -136,6 +193,9 @@ export async function poll(ms, signal, work) {
 /**
  * Returns a function that runs `load`. Calls during a run or the pause after it become one more
  * run, so a storm of changes costs one request a second. A temporary failure is retried.
+ * @param {AbortSignal} signal
+ * @param {() => Promise<void>} load
+ * @param {(problem: Problem) => void} onError
  */
 export function reloader(signal, load, onError) {
   let isWanted = false;
@@ -151,10 +211,10 @@ export function reloader(signal, load, onError) {
         await pause(RETRY_MS);
       } catch (error) {
         if (signal.aborted) return;
-        // Anything but a `Problem` is a connection that broke in the middle of a response.
-        isWanted ||= error.isTemporary ?? true;
-        onError(error);
-        await pauseAfter(error, RETRY_MS);
+        const problem = asProblem(error);
+        isWanted ||= problem.isTemporary;
+        onError(problem);
+        await pauseAfter(problem, RETRY_MS);
       }
     }
     isRunning = false;
@@ -165,6 +225,9 @@ export function reloader(signal, load, onError) {
  * Calls `onChange(kind, key)` for each change of the key `prefix` or of one under it, and
  * `onChange('reset')` whenever changes may have been missed. Browsers open only six connections to
  * a host, so a hidden tab gives its own up.
+ * @param {string} prefix
+ * @param {AbortSignal} signal
+ * @param {OnChange} onChange
  */
 export async function watch(prefix, signal, onChange) {
   await pause(0);
@@ -181,7 +244,7 @@ export async function watch(prefix, signal, onChange) {
       });
       // Reading again is cheaper than replaying everything that happened in the meantime.
       onChange('reset');
-      let kind;
+      let kind = '';
       for await (const batch of lines(response)) {
         clearTimeout(silence);
         silence = setTimeout(close, WATCH_SILENCE_MS);
@@ -191,7 +254,7 @@ export async function watch(prefix, signal, onChange) {
         }
       }
     } catch (error) {
-      failure = error;
+      failure = asProblem(error);
     }
     clearTimeout(silence);
     close();
@@ -201,23 +264,33 @@ export async function watch(prefix, signal, onChange) {
   }
 }
 
-/** Lists the first keys and folders directly under `prefix`. A folder's `id` ends with `/`. */
+/**
+ * Lists the first keys and folders directly under `prefix`. A folder's `id` ends with `/`.
+ * @param {string} prefix
+ * @param {number} wanted
+ * @param {AbortSignal} signal
+ */
 export async function listFolder(prefix, wanted, signal) {
+  /** @type {Child[]} */
   const children = [];
-  let after;
+  /** @type {Api.Routes['ls'] | undefined} */
+  let page;
   do {
     const limit = Math.min(wanted - children.length, PAGE_ITEMS_MAX);
-    const page = await getJson(path('ls', prefix, { limit, after }), signal);
+    page = await getJson(path('ls', prefix, { limit, after: page?.next }), signal);
     for (const { name, kind, uuid, unsent } of page.children) {
       const id = (prefix ? `${prefix}/${name}` : name) + (kind === 'dir' ? '/' : '');
       children.push({ id, label: name, uuid, isUnsent: unsent });
     }
-    after = page.next;
-  } while (after && children.length < wanted);
-  return { children, hasMore: Boolean(after) };
+  } while (page.next && children.length < wanted);
+  return { children, hasMore: Boolean(page.next) };
 }
 
-/** Whether this node has a value for `key`, which may be any text. */
+/**
+ * Whether this node has a value for `key`, which may be any text.
+ * @param {string} key
+ * @param {AbortSignal} signal
+ */
 export async function hasKey(key, signal) {
   const read = async () => request(path('kv', key, { consistency: 'local' }), { signal });
   const response = await unless(NOT_A_KEY, read());
@@ -225,7 +298,11 @@ export async function hasKey(key, signal) {
   return Boolean(response);
 }
 
-/** Whether this node has keys under `prefix`, which may be any text. */
+/**
+ * Whether this node has keys under `prefix`, which may be any text.
+ * @param {string} prefix
+ * @param {AbortSignal} signal
+ */
 export async function hasFolder(prefix, signal) {
   const listed = await unless(NOT_A_KEY, listFolder(prefix, 1, signal));
   return Boolean(listed?.children.length);

@@ -9,7 +9,7 @@
 
 import { pause } from './api.js';
 import { clusterView } from './cluster.js';
-import { badge, empty, h, notice, show } from './dom.js';
+import { badge, empty, focus, h, notice, part, show } from './dom.js';
 import { name, refreshTimes, sentence } from './format.js';
 import { keysView } from './keys.js';
 import { lostView } from './lost.js';
@@ -25,15 +25,18 @@ const VIEWS = [
   { id: 'lost', label: 'Lost writes', open: lostView, isAllowed: mayReadKeys },
 ];
 
-/** The open view: its `id`, how to `leave` it, and how it can `follow` the URL by itself. */
+/**
+ * The open view: its `id`, how to `leave` it, and how it can `follow` the URL by itself.
+ * @type {{id?: string, leave?: AbortController, follow?: Follow | void}}
+ */
 let current = {};
 
 function parseUrl() {
-  const [, id, encoded = '', query] = location.hash.match(/^#?\/?([^/?]*)\/?([^?]*)\??(.*)/);
+  const [, id, encoded = '', query] = location.hash.match(/^#?\/?([^/?]*)\/?([^?]*)\??(.*)/) ?? [];
   try {
     return { id, path: decodeURIComponent(encoded), query: new URLSearchParams(query) };
   } catch {
-    return { id: 'malformed' };
+    return { id: 'malformed', path: '', query: new URLSearchParams() };
   }
 }
 
@@ -45,15 +48,16 @@ function route() {
     current.leave?.abort();
     const leave = new AbortController();
     const place = h('div', { class: view?.id });
-    document.getElementById('view').replaceChildren(place);
+    part('#view').replaceChildren(place);
     document.title = `${view?.label ?? 'Not found'} · kvs`;
-    if (current.leave) document.querySelector('main').focus({ preventScroll: true });
+    if (current.leave) focus(part('main'));
     current = { id: view?.id, leave, follow: (view?.open ?? notFound)(place, leave.signal) };
   }
   current.follow?.(url);
   showHeader();
 }
 
+/** @param {Element} place */
 function notFound(place) {
   show(
     place,
@@ -63,6 +67,7 @@ function notFound(place) {
 }
 
 function showHeader() {
+  /** @param {{id: string, label: string}} view */
   const link = ({ id, label }) =>
     h(
       'a',
@@ -72,12 +77,12 @@ function showHeader() {
         status.hasLostWrites &&
         h('span', { class: 'dot', role: 'img', 'aria-label': '(unresolved)' }),
     );
-  show(document.querySelector('nav'), VIEWS.filter((view) => view.isAllowed()).map(link));
+  show(part('nav'), VIEWS.filter((view) => view.isAllowed()).map(link));
   const node = status.cluster?.node;
   const tone = !status.isConnected ? 'bad' : status.unready ? 'warn' : 'good';
   show(
-    document.getElementById('node'),
-    node && badge(tone, [status.cluster.site ? 'Site ' : 'Node ', name(node.name)]),
+    part('#node'),
+    node && badge(tone, [status.cluster?.site ? 'Site ' : 'Node ', name(node.name)]),
   );
 }
 
@@ -96,7 +101,7 @@ function showBanner() {
       sentence(status.unready.detail),
     );
   }
-  show(document.getElementById('banner'), banner);
+  show(part('#banner'), banner);
 }
 
 status.addEventListener('change', showBanner);
@@ -109,7 +114,7 @@ for (;;) {
     await pause(1000);
   }
 }
-show(document.getElementById('identity'), h('span', { id: 'node' }), account());
+show(part('#identity'), h('span', { id: 'node' }), account());
 await followStatus();
 status.addEventListener('change', showHeader);
 addEventListener('hashchange', route);

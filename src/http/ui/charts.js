@@ -10,6 +10,18 @@ const WINDOW_MS = 5 * 60_000;
 /** The routes for data. The others are mostly this page's own polling. */
 const DATA_ROUTE = /route="\/(kv|touch|cas|txn|ls|scan|history|v1)\b/;
 
+/**
+ * @typedef {object} Sample
+ * @property {number} at
+ * @property {number} [started]
+ * @property {number} requests
+ * @property {number} bytes
+ * @property {Map<number, number>} buckets How many requests took at most so many milliseconds.
+ */
+
+/**
+ * @type {{title: string, measure(from: Sample, to: Sample): number | null, label(n: number): string}[]}
+ */
 const CHARTS = [
   {
     title: 'Requests',
@@ -24,9 +36,10 @@ const CHARTS = [
   },
 ];
 
-/** Kept while the user visits other views. */
+/** @type {Sample[]} Kept while the user visits other views. */
 let samples = [];
 
+/** @param {AbortSignal} signal */
 export function charts(signal) {
   const place = h('div', { class: 'charts' }, CHARTS.map(draw));
   poll(POLL_MS, signal, async () => {
@@ -41,7 +54,9 @@ export function charts(signal) {
   return place;
 }
 
+/** @param {string} text */
 function parse(text) {
+  /** @type {Sample} */
   const sample = { at: performance.now(), requests: 0, bytes: 0, buckets: new Map() };
   for (const [, metric, labels, figure] of text.matchAll(/^(\w+)(\S*) (\S+)$/gm)) {
     const value = Number(figure);
@@ -51,18 +66,24 @@ function parse(text) {
     if (!DATA_ROUTE.test(labels)) continue;
     if (metric === 'kvs_http_requests_total') sample.requests += value;
     if (metric === 'kvs_http_request_seconds_bucket') {
-      const boundMs = 1000 * Number(labels.match(/le="(.*?)"/)[1].replace('+Inf', 'Infinity'));
+      const boundMs = 1000 * Number(labels.match(/le="(.*?)"/)?.[1].replace('+Inf', 'Infinity'));
       sample.buckets.set(boundMs, (sample.buckets.get(boundMs) ?? 0) + value);
     }
   }
   return sample;
 }
 
+/** @param {Sample} from @param {Sample} to @param {'requests' | 'bytes'} counter */
 const rate = (from, to, counter) => (1000 * (to[counter] - from[counter])) / (to.at - from.at);
 
-/** Estimates the 99th percentile in milliseconds, or returns `null` if there were no requests. */
+/**
+ * Estimates the 99th percentile in milliseconds, or returns `null` if there were no requests.
+ * @param {Sample} from
+ * @param {Sample} to
+ */
 function slowest(from, to) {
-  const added = (bound) => to.buckets.get(bound) - from.buckets.get(bound);
+  /** @param {number} bound */
+  const added = (bound) => (to.buckets.get(bound) ?? NaN) - (from.buckets.get(bound) ?? NaN);
   const rank = 0.99 * added(Infinity);
   if (!(rank > 0)) return null;
   let lower = { bound: 0, requests: 0 };
@@ -79,13 +100,16 @@ function slowest(from, to) {
   return lower.bound;
 }
 
+/** @param {typeof CHARTS[number]} chart */
 function draw({ title, measure, label }) {
   const points = samples
     .slice(1)
     .map((to, index) => ({ at: to.at, value: measure(samples[index], to) }));
+  /** @param {string} figure */
   const heading = (figure) =>
     h('figcaption', {}, h('span', { class: 'muted' }, title), h('strong', {}, figure));
-  if (points.length === 0)
+  const last = points.at(-1);
+  if (!last)
     return h(
       'figure',
       { class: 'card chart' },
@@ -93,10 +117,11 @@ function draw({ title, measure, label }) {
       h('p', { class: 'muted' }, 'Measuring…'),
     );
 
-  const last = points.at(-1);
   const peak = Math.max(...points.map(({ value }) => value ?? 0));
   const shownMs = last.at - samples[0].at;
+  /** @param {number} at */
   const x = (at) => (100 * (at - samples[0].at)) / shownMs;
+  /** @param {number | null} value */
   const y = (value) => 39 - (37 * (value ?? 0)) / (peak || 1);
   const line = `M0 ${y(points[0].value)}${points.map(({ at, value }) => `L${x(at)} ${y(value)}`).join('')}`;
   return h(

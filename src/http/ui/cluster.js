@@ -12,6 +12,7 @@ import { memberUrl, status } from './status.js';
 /** Asking for the quorum sends a message to each voter, so do it less often than the rest. */
 const QUORUM_POLL_MS = 4000;
 
+/** @param {Element} place @param {AbortSignal} signal */
 export function clusterView(place, signal) {
   const verdict = h('div', { class: 'stack' }, loading());
   const overview = h('div', { class: 'overview' });
@@ -25,13 +26,16 @@ export function clusterView(place, signal) {
     members,
   );
 
-  /** `undefined` until it is known, and `null` if there are no voters. */
+  /**
+   * `undefined` until it is known, and `null` if there are no voters.
+   * @type {Api.Quorum | null | undefined}
+   */
   let quorum;
   const render = () => {
     const { cluster } = status;
     if (!cluster) return;
     place.classList.toggle('stale', !status.isConnected);
-    show(verdict, status.isConnected && diagnose(status, quorum).map(finding));
+    show(verdict, status.isConnected && diagnose(cluster, quorum).map(finding));
     show(
       overview,
       cluster.site
@@ -50,6 +54,7 @@ export function clusterView(place, signal) {
   render();
 }
 
+/** @param {Finding} finding */
 function finding({ tone, title, text, command, link }) {
   return h(
     'div',
@@ -60,7 +65,9 @@ function finding({ tone, title, text, command, link }) {
   );
 }
 
+/** @param {Api.OwnSite} site */
 function siteFacts(site) {
+  /** @param {string[]} list */
   const prefixes = (list) =>
     list.length === 0
       ? 'Nothing'
@@ -75,6 +82,7 @@ function siteFacts(site) {
   );
 }
 
+/** @param {Api.Cluster} cluster @param {Api.Quorum | null} [quorum] */
 function nodeFacts({ node, keys, unreplicated, members, site }, quorum) {
   const { used_bytes: used, free_bytes: free, writable } = node.storage;
   const room = [used != null && `${size(used)} used`, free != null && `${size(free)} free`];
@@ -103,6 +111,7 @@ function nodeFacts({ node, keys, unreplicated, members, site }, quorum) {
   );
 }
 
+/** @param {Api.Quorum | null} [quorum] */
 function majority(quorum) {
   if (!quorum) return quorum === null ? 'No voters yet' : 'Asking the voters…';
   const voting = quorum.voters.filter(({ state }) => state === 'voting').length;
@@ -111,14 +120,19 @@ function majority(quorum) {
   return [verdict, ` ${voting} of ${count(quorum.voters.length, 'voter')}`];
 }
 
+/** @param {Api.Cluster} cluster @param {Api.Quorum | null} [quorum] */
 function memberTable(cluster, quorum) {
+  /** @param {Api.Member} member */
   const isSelf = (member) => member.id === cluster.node.id;
+  /** @type {(describe: (peer: Api.Member) => Content) => (member: Api.Member) => Content} */
   const ofPeers = (describe) => (member) => (isSelf(member) ? null : describe(member));
+  /** @type {Record<string, [Tone, string]>} */
   const votes = {
     voting: ['strong', 'Voting'],
     fetching: ['warn', 'Catching up'],
     absent: ['bad', 'Absent'],
   };
+  /** @type {Columns<Api.Member>} */
   const columns = {
     Node: (member) =>
       isSelf(member)

@@ -5,13 +5,21 @@ import { h } from './dom.js';
 /** deploy/cluster.sh keeps a cluster's keys in keys/. */
 export const NEW_TOKEN = 'kvs token new --key keys/ops.key --scope admin --expires';
 
-/** Makes one shell word of any text. */
+/**
+ * Makes one shell word of any text.
+ * @param {string} text
+ */
 export const quote = (text) =>
   /^[\w./:-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 
+/** @param {string} text */
 export const command = (text) => h('code', { class: 'command' }, text);
 
-/** Shows a command that asks the node that serves this page. */
+/**
+ * Shows a command that asks the node that serves this page.
+ * @param {string} words
+ * @param {{needsToken: boolean, needsCa: boolean}} node
+ */
 export function kvsCommand(words, { needsToken, needsCa }) {
   const defaults = [];
   if (needsToken) defaults.push(['KVS_TOKEN', `$(${NEW_TOKEN} 5m)`]);

@@ -4,13 +4,18 @@ import { command, kvsCommand, quote } from './command.js';
 import { h } from './dom.js';
 import { count, now, sentence, span, time, visible } from './format.js';
 import { hasToken } from './session.js';
-import { memberUrl, servesHttps } from './status.js';
+import { memberUrl, servesHttps, status } from './status.js';
 
 const RENEW_BEFORE_MS = 30 * 86_400_000;
 const NAMES_MAX = 5;
 
-/** Returns findings, the worst first. Each has a `tone`, a `title`, a `text` and maybe a `command`. */
-export function diagnose({ cluster, unready, hasLostWrites }, quorum) {
+/**
+ * Returns findings, the worst first.
+ * @param {Api.Cluster} cluster
+ * @param {Api.Quorum | null} [quorum]
+ */
+export function diagnose(cluster, quorum) {
+  const { unready, hasLostWrites } = status;
   const peers = cluster.members.filter((member) => member.id !== cluster.node.id);
   const findings = [
     ...ofNode(cluster, unready),
@@ -18,7 +23,7 @@ export function diagnose({ cluster, unready, hasLostWrites }, quorum) {
     ...ofQuorum(quorum),
     ...cluster.node.certificates.flatMap(ofCertificate),
   ];
-  if (cluster.site && !cluster.node.syncing) findings.push(uplink(cluster));
+  if (cluster.site && !cluster.node.syncing) findings.push(uplink(cluster.site, cluster));
   if (hasLostWrites) {
     findings.push({
       tone: 'warn',
@@ -28,9 +33,10 @@ export function diagnose({ cluster, unready, hasLostWrites }, quorum) {
     });
   }
   if (findings.length === 0) return [allIsWell(cluster, peers)];
-  return findings.sort((a, b) => (b.tone === 'bad') - (a.tone === 'bad'));
+  return findings.sort((a, b) => Number(b.tone === 'bad') - Number(a.tone === 'bad'));
 }
 
+/** @param {Api.Cluster} cluster @param {Api.Member[]} peers @returns {Finding} */
 function allIsWell(cluster, peers) {
   if (peers.length === 0) {
     return {
@@ -45,17 +51,24 @@ function allIsWell(cluster, peers) {
   return { tone: 'good', title: `All ${peers.length + 1} nodes are up`, text };
 }
 
+/** @param {string} words */
 const kvs = (words) => kvsCommand(words, { needsToken: hasToken(), needsCa: servesHttps() });
 
+/** @param {{name: string}[]} members */
 function names(members) {
   const shown = members.slice(0, NAMES_MAX).map((member) => visible(member.name));
   if (members.length > NAMES_MAX) shown.push(`${members.length - NAMES_MAX} more`);
   return new Intl.ListFormat('en').format(shown);
 }
 
-/** A site is made to work offline, so that alone is no warning. */
-function uplink({ site, unreplicated, converged }) {
-  const unsent = unreplicated > 0 && `It has ${count(unreplicated, 'write')} to send. `;
+/**
+ * A site is made to work offline, so that alone is no warning.
+ * @param {Api.OwnSite} site
+ * @param {Api.Cluster} cluster
+ * @returns {Finding}
+ */
+function uplink(site, { unreplicated, converged }) {
+  const unsent = unreplicated ? `It has ${count(unreplicated, 'write')} to send. ` : '';
   const error = site.error && sentence(site.error);
   if (!site.connected) {
     return {
@@ -66,11 +79,12 @@ function uplink({ site, unreplicated, converged }) {
   }
   return {
     tone: error ? 'warn' : 'good',
-    title: `This site is connected to ${visible(site.hub)}`,
+    title: `This site is connected to ${visible(site.hub ?? 'its hub')}`,
     text: [unsent, error || (converged ? 'It is up to date.' : 'It is catching up.')],
   };
 }
 
+/** @param {Api.Cluster} cluster @param {Api.Unready} [unready] @returns {Generator<Finding>} */
 function* ofNode({ node, site }, unready) {
   if (node.syncing && site) {
     yield {
@@ -138,10 +152,12 @@ function* ofNode({ node, site }, unready) {
     yield { tone: 'warn', title: 'Gossip key status', text: sentence(node.gossip_key) };
 }
 
+/** @param {Api.OwnNode} node @param {Api.Member[]} peers @returns {Generator<Finding>} */
 function* ofPeers(node, peers) {
   const silent = peers.filter(({ state }) => state === 'down' || state === 'suspect');
   const stopped = peers.filter(({ state }) => state === 'stopped');
   const running = peers.filter(({ state }) => state === 'alive');
+  /** @param {Api.Member[]} members */
   const is = (members) => `${names(members)} ${members.length === 1 ? 'is' : 'are'}`;
   if (silent.length > 0) {
     const unseen = Math.max(...silent.map((member) => member.unseen ?? 0));
@@ -170,7 +186,7 @@ function* ofPeers(node, peers) {
       command: command('systemctl start kvs'),
     };
   }
-  for (const { name, error } of running.filter((member) => member.error).slice(0, NAMES_MAX)) {
+  for (const { name, error = '' } of running.filter((member) => member.error).slice(0, NAMES_MAX)) {
     yield {
       tone: 'bad',
       title: `No sync with ${visible(name)}`,
@@ -191,6 +207,7 @@ function* ofPeers(node, peers) {
   }
 }
 
+/** @param {Api.Quorum | null} [quorum] @returns {Generator<Finding>} */
 function* ofQuorum(quorum) {
   if (!quorum) return;
   if (quorum.votes_lost) {
@@ -214,6 +231,7 @@ function* ofQuorum(quorum) {
   };
 }
 
+/** @param {Api.Certificate} certificate @returns {Finding | []} */
 function ofCertificate({ door, expires_at: expiry, error }) {
   const title = `The ${door === 'http' ? 'HTTPS' : 'peer'} certificate`;
   const left = Date.parse(expiry) - now();

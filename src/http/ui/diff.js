@@ -11,12 +11,23 @@ const ROWS_MAX = 300;
 const LINE_CHARS_MAX = 400;
 const CONTEXT_LINES = 3;
 
+const TAGS = /** @type {const} */ ({ same: 'span', old: 'del', new: 'ins' });
+
+/** @typedef {{kind: 'same' | 'old' | 'new', text: string}} Line */
+/** @typedef {Line | {kind: 'gap', lines: number}} Row */
+/** @typedef {{title: string, value: Value | Stored | null, action?: Content, absence?: Content}} Side */
+
+/** @param {Value | null} value */
 function comparable(value) {
   if (!value?.bytes || value.size === 0) return [];
   return linesOf(value) ?? hexLines(value.bytes);
 }
 
-/** Returns the lines of both as `{text, kind}`, where `kind` is `same`, `old` or `new`. */
+/**
+ * Returns the lines of both, each marked with where it occurs.
+ * @param {string[]} before
+ * @param {string[]} after
+ */
 function compare(before, after) {
   let start = 0;
   while (start < Math.min(before.length, after.length) && before[start] === after[start]) start++;
@@ -43,6 +54,7 @@ function compare(before, after) {
     }
   }
 
+  /** @param {string} text @returns {Line} */
   const same = (text) => ({ text, kind: 'same' });
   const rows = before.slice(0, start).map(same);
   for (let i = 0, j = 0; i < old.length || j < fresh.length;) {
@@ -59,7 +71,10 @@ function compare(before, after) {
   return rows.concat(before.slice(before.length - end).map(same));
 }
 
-/** Starts each long changed line shortly before it first differs from its counterpart. */
+/**
+ * Starts each long changed line shortly before it first differs from its counterpart.
+ * @param {Line[]} rows
+ */
 function aligned(rows) {
   const fresh = rows.filter(({ kind }) => kind === 'new');
   rows
@@ -75,28 +90,37 @@ function aligned(rows) {
   return rows;
 }
 
-/** Replaces each long run of unchanged lines with a `gap`. */
+/**
+ * Replaces each long run of unchanged lines with a `gap`.
+ * @param {Line[]} rows
+ */
 function folded(rows) {
+  /** @param {number} index */
   const isNearChange = (index) =>
     rows
       .slice(Math.max(index - CONTEXT_LINES, 0), index + CONTEXT_LINES + 1)
       .some((row) => row.kind !== 'same');
+  /** @type {Row[]} */
   const kept = [];
-  rows.forEach((row, index) => {
+  aligned(rows).forEach((row, index) => {
+    const last = kept.at(-1);
     if (rows.length <= 12 || isNearChange(index)) kept.push(row);
-    else if (kept.at(-1)?.kind === 'gap') kept.at(-1).lines++;
+    else if (last?.kind === 'gap') last.lines++;
     else kept.push({ kind: 'gap', lines: 1 });
   });
-  return aligned(kept);
+  return kept;
 }
 
+/** @param {Row[]} rows @param {string} label */
 function listing(rows, label) {
-  const line = ({ kind, text, lines }) => {
-    if (kind === 'gap') return h('span', { class: 'gap' }, count(lines, 'unchanged line'));
+  /** @param {Row} row */
+  const line = (row) => {
+    if (row.kind === 'gap') return h('span', { class: 'gap' }, count(row.lines, 'unchanged line'));
+    const { kind, text } = row;
     const shown =
       readable(text.slice(0, LINE_CHARS_MAX).replace(/\r$/, '')) +
       (text.length > LINE_CHARS_MAX ? '…' : '');
-    return h({ same: 'span', old: 'del', new: 'ins' }[kind], {}, shown || ' ');
+    return h(TAGS[kind], {}, shown || ' ');
   };
   return h(
     'pre',
@@ -107,16 +131,23 @@ function listing(rows, label) {
   );
 }
 
+/** @param {Content} text */
 const remark = (text) => h('p', { class: 'value muted' }, text);
 
+/** @param {(Value | null)[]} values */
 function caveat(...values) {
+  /** @param {Value | null} value */
   const isPartial = (value) =>
     value?.bytes &&
     (!isWhollyLoaded(value) || (linesOf(value) === null && value.size > HEX_BYTES_MAX));
   return values.some(isPartial) && h('p', { class: 'muted' }, 'Only the beginning is compared.');
 }
 
-/** Shows what changed from `before` to `after`. */
+/**
+ * Shows what changed from `before` to `after`.
+ * @param {Value | null} before
+ * @param {Value | null} after
+ */
 export function difference(before, after) {
   if ([before, after].some((value) => value && !value.bytes)) {
     return remark(
@@ -131,10 +162,16 @@ export function difference(before, after) {
   ];
 }
 
-/** Shows two values next to each other. Each side is `{title, value, action, absence}`. */
+/**
+ * Shows two values next to each other.
+ * @param {Side} left
+ * @param {Side} right
+ */
 export function sideBySide(left, right) {
   const rows = folded(compare(comparable(left.value), comparable(right.value)));
+  /** @param {Side} side @param {'old' | 'new'} otherKind */
   const side = ({ title, value, action, absence }, otherKind) => {
+    /** @type {Element} */
     let content = remark(absence || 'No value: the key is deleted.');
     if (value?.bytes && value.size > 0)
       content = listing(
@@ -152,13 +189,14 @@ export function sideBySide(left, right) {
       h(
         'p',
         { class: 'muted' },
-        value?.origin && [
-          'Written ',
-          time(value.timestamp),
-          ' on ',
-          name(nodeName(value.origin)),
-          ' · ',
-        ],
+        value &&
+          'origin' in value && [
+            'Written ',
+            time(value.timestamp),
+            ' on ',
+            name(nodeName(value.origin)),
+            ' · ',
+          ],
         value && [name(value.type), ' · ', size(value.size)],
         value?.expiresAt && [' · expiry ', time(value.expiresAt)],
       ),
@@ -172,7 +210,12 @@ export function sideBySide(left, right) {
   ];
 }
 
-/** Shows the `merged` value of two changes, compared with the `base` that both started from. */
+/**
+ * Shows the `merged` value of two changes, compared with the `base` that both started from.
+ * @param {Value | null} base
+ * @param {Value} merged
+ * @param {Content} [action]
+ */
 export function together(base, merged, action) {
   return h(
     'div',

@@ -25,13 +25,20 @@ const LINE_CHARS_MAX = 10_000;
 /** More than any window has room for. A value can have too many lines to number them all. */
 const LINE_NUMBERS = 300;
 
-/** Unsaved forms by key or folder. They survive a visit to another view, with their version. */
+/** @typedef {{element: Element, onLatest(latest: Stored | null): void, onShown(): void}} Draft */
+
+/**
+ * Unsaved forms by key or folder. They survive a visit to another view, with their version.
+ * @type {Map<string, Draft>}
+ */
 const drafts = new Map();
 addEventListener('beforeunload', (event) => drafts.size > 0 && event.preventDefault());
 
 /**
  * Shows the form for the `value` of a `key`, or for a new key in a `folder`. Returns a function to
  * call with the key's latest value.
+ * @param {Element} place
+ * @param {{key?: string, value?: Stored | null, folder?: string}} target
  */
 export function editor(place, { key, value = null, folder = '' }) {
   const id = key ?? folder;
@@ -41,15 +48,22 @@ export function editor(place, { key, value = null, folder = '' }) {
   return form.onLatest;
 }
 
-/** Returns the text of a value, or `null` if a text area would change it or choke on it. */
+/**
+ * Returns the text of a value, or `null` if a text area would change it or choke on it.
+ * @param {Value} value
+ */
 function editableText(value) {
   const text = isWhollyLoaded(value) ? textOf(value) : null;
   const hasMixedBreaks = text?.includes('\r') && /\r(?!\n)|(?<!\r)\n/.test(text);
+  /** @param {string} line */
   const isSlow = (line) => line.replace(/[ -~]/g, '').length > LINE_CHARS_MAX;
   return hasMixedBreaks || text?.split('\n').some(isSlow) ? null : text;
 }
 
-/** Puts line numbers beside a text area whose lines do not wrap. */
+/**
+ * Puts line numbers beside a text area whose lines do not wrap.
+ * @param {HTMLTextAreaElement} area
+ */
 function numbered(area) {
   const numbers = h('pre', {});
   const update = () => {
@@ -72,8 +86,10 @@ function numbered(area) {
   return { element, update };
 }
 
+/** @param {string} id @param {string | undefined} key @param {Stored | null} value */
 function newForm(id, key, value) {
   const original = value ? editableText(value) : '';
+  /** @param {Attributes} attributes */
   const input = (attributes) =>
     h('input', {
       spellcheck: 'false',
@@ -136,6 +152,7 @@ function newForm(id, key, value) {
     return new Uint8Array(await chosen.arrayBuffer());
   }
 
+  /** @param {string} target */
   const leave = (target) => {
     drafts.delete(id);
     if (element.isConnected) location.assign(keyHref(target));
@@ -146,6 +163,7 @@ function newForm(id, key, value) {
     if (!may.swap(target)) throw new Error(refusal(target));
     const next = newValue(await content(), type.value);
     // Whatever was typed during a slow write would be lost.
+    /** @param {boolean} isLocked */
     const lock = (isLocked) =>
       [keyInput, text, type, ttl].forEach((control) =>
         control.toggleAttribute('readonly', isLocked),
@@ -156,6 +174,7 @@ function newForm(id, key, value) {
     reportWrite(target, value ? 'Saved.' : 'Created.');
     leave(target);
   }
+  /** @param {Event} event */
   const onsubmit = (event) => {
     event.preventDefault();
     whileBusy(submit, save).catch((error) => show(problem, notice('bad', error.message)));
@@ -205,6 +224,7 @@ function newForm(id, key, value) {
     ),
   );
 
+  /** @param {Stored | null} latest */
   const onLatest = (latest) =>
     show(
       news,
@@ -220,6 +240,7 @@ function newForm(id, key, value) {
     keyInput.focus();
     keyInput.setSelectionRange(keyInput.value.length, keyInput.value.length);
   };
+  /** @type {Draft} */
   const form = { element, onLatest, onShown };
   return form;
 }

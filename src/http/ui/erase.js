@@ -10,6 +10,7 @@ import { reportWrite, writeIf } from './write.js';
 
 const EXAMPLES = 5;
 
+/** @param {string} prefix */
 export async function deleteFolder(prefix) {
   const folder = `${prefix}/`;
   const { hash } = location;
@@ -22,6 +23,7 @@ export async function deleteFolder(prefix) {
   if (location.hash === hash) location.assign(keyHref(prefix.replace(/[^/]*$/, '')));
 }
 
+/** @param {string} prefix @param {Api.ScanPage} page */
 function confirmDelete(prefix, { items, next }) {
   const keys = `${next ? 'more than ' : ''}${count(items.length, 'key')}`;
   const examples = items.slice(0, EXAMPLES).map(({ key }) => h('li', {}, name(key)));
@@ -36,7 +38,11 @@ function confirmDelete(prefix, { items, next }) {
   });
 }
 
-/** Resolves to the number of deleted keys, or to `null` if the user cancels. */
+/**
+ * Resolves to the number of deleted keys, or to `null` if the user cancels.
+ * @param {string} prefix
+ * @returns {Promise<number | null>}
+ */
 async function atOnce(prefix) {
   const target = path('scan', prefix);
   const listed = await request(target);
@@ -70,9 +76,13 @@ async function atOnce(prefix) {
   return (await response.json()).deleted;
 }
 
-/** Like `atOnce`, but can fail halfway. */
+/**
+ * Like `atOnce`, but can fail halfway.
+ * @param {string} prefix
+ */
 async function keyByKey(prefix) {
   const items = [];
+  /** @type {Api.ScanPage | undefined} */
   let page;
   do {
     page = await getJson(path('scan', prefix, { after: page?.next }));

@@ -16,9 +16,16 @@ import { reportWrite, swap } from './write.js';
 const PAGE_ROWS = 50;
 const SHORT_BYTES_MAX = 200;
 
-/** Shows a folder. Returns a function to call with each key that changes, or none if any may have. */
+/**
+ * Shows a folder. Returns a function to call with each key that changes, or none if any may have.
+ * @param {Element} place
+ * @param {string} folder
+ * @param {AbortSignal} signal
+ * @returns {(changed?: string) => void}
+ */
 export function folderPane(place, folder, signal) {
   const prefix = folder.slice(0, -1);
+  /** @type {Map<string, Row>} */
   const rows = new Map();
   let wanted = PAGE_ROWS;
   const body = h('tbody', {});
@@ -43,7 +50,10 @@ export function folderPane(place, folder, signal) {
   );
   show(place, h('div', { class: 'card stack' }, heading, caveat, table, state));
 
-  /** Adds and removes single rows, so that the focus and anything that was typed stay. */
+  /**
+   * Adds and removes single rows, so that the focus and anything that was typed stay.
+   * @param {Child[]} children
+   */
   function arrange(children) {
     const ids = new Set(children.map(({ id }) => id));
     for (const [id, row] of rows) {
@@ -99,7 +109,11 @@ export function folderPane(place, folder, signal) {
   return (changed) => (changed === undefined || changed.startsWith(folder)) && reload();
 }
 
-/** Lists what the token can read under a prefix that it cannot read as a whole. */
+/**
+ * Lists what the token can read under a prefix that it cannot read as a whole.
+ * @param {string} prefix
+ * @param {AbortSignal} signal
+ */
 async function listRoots(prefix, signal) {
   const children = [];
   for (const root of roots().filter((root) => covers(prefix, root))) {
@@ -112,6 +126,7 @@ async function listRoots(prefix, signal) {
 
 class Row {
   isEditing = false;
+  /** @type {Stored | null} */
   #value = null;
   #reload;
   #mark = h('span', {});
@@ -119,6 +134,7 @@ class Row {
   #age = h('td', { class: 'muted' });
   #writer = h('td', { class: 'muted' });
 
+  /** @param {Child} child @param {() => void} reload */
   constructor(child, reload) {
     this.child = child;
     this.#reload = reload;
@@ -138,6 +154,7 @@ class Row {
     );
   }
 
+  /** @param {AbortSignal} [signal] */
   async load(signal) {
     const { id, uuid, isUnsent } = this.child;
     if (id.endsWith('/')) return;
@@ -157,6 +174,7 @@ class Row {
     show(this.#content, value && h('div', { 'data-uuid': value.uuid }, this.#preview(value)));
   }
 
+  /** @param {Stored} value */
   #preview(value) {
     const text = textOf(value);
     if (text === null)
@@ -175,6 +193,7 @@ class Row {
     });
   }
 
+  /** @param {Stored} value @param {string} line @param {string} ending */
   #edit(value, line, ending) {
     const { id: key, label } = this.child;
     const input = h('input', {

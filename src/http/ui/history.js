@@ -9,12 +9,14 @@ import { nodeName } from './status.js';
 import { fromEnvelope, isWhollyLoaded, parseExactly, readWhole } from './value.js';
 import { reportWrite, restore } from './write.js';
 
+/** @type {Record<string, [Tone, string]>} */
 const OUTCOMES = {
   current: ['good', 'Current'],
   superseded: ['warn', 'Lost a merge'],
   expired: ['plain', 'Expired'],
 };
 
+/** @param {string} key @param {AbortSignal} signal @returns {Promise<Api.Revision[]>} */
 async function readHistory(key, signal) {
   const response = await unless(
     ['feature_disabled', 'key_not_found'],
@@ -26,10 +28,14 @@ async function readHistory(key, signal) {
 /**
  * Returns the latest value that two writes both descend from, or `null` if this node cannot trace
  * it. With a guess, a merge could undo a change without showing it.
+ * @param {Api.Envelope} one
+ * @param {Api.Envelope} other
+ * @param {AbortSignal} signal
  */
 export async function commonAncestor(one, other, signal) {
   const revisions = new Map((await readHistory(one.key, signal)).map((it) => [it.uuid, it]));
   const [ours, theirs] = [one, other].map(({ parent }) => {
+    /** @type {Set<string>} */
     const line = new Set();
     // Clients can choose uuids, so the parents may form a loop.
     for (let uuid = parent; uuid && !line.has(uuid); uuid = revisions.get(uuid)?.parent ?? null)
@@ -41,19 +47,31 @@ export async function commonAncestor(one, other, signal) {
   return value && isWhollyLoaded(value) ? readWhole(one.key, value, signal) : null;
 }
 
-/** Returns the card's `element`, and a function to `load` it for the value on screen. */
+/**
+ * Returns the card's `element`, and a function to `load` it for the value on screen.
+ * @param {string} key
+ * @param {AbortSignal} signal
+ */
 export function historyCard(key, signal) {
   const element = h('div', {});
-  /** Whether the user has opened or closed a revision, by uuid. */
+  /** @type {Map<string, boolean>} Whether the user has opened or closed a revision, by uuid. */
   const chosen = new Map();
+  /** @type {string | undefined} */
   let shown;
 
+  /**
+   * @param {Api.Revision} revision
+   * @param {number} index
+   * @param {Api.Revision[]} revisions
+   * @param {Stored | null} current
+   */
   function entry(revision, index, revisions, current) {
     const value = fromEnvelope(revision);
     // A write that lost a merge is not what the next one changed.
     const earlier = revisions.slice(index + 1);
     const parent = earlier.find(({ uuid }) => uuid === revision.parent) ?? earlier[0];
     const isCurrent = revision.outcome === 'current';
+    /** @param {Stored | null} target @param {string} done */
     const bringBack = (target, done) => async () => {
       const whole = target && (await readWhole(key, target));
       if (await restore(key, current, whole)) reportWrite(key, done);
@@ -98,6 +116,7 @@ export function historyCard(key, signal) {
     return details;
   }
 
+  /** @param {Stored | null} current */
   async function load(current) {
     const revisions = await readHistory(key, signal);
     const state = JSON.stringify([current?.uuid, revisions]);

@@ -15,7 +15,14 @@ const FORM_LABELS = { json: 'JSON', text: 'Text', image: 'Image', hex: 'Hex' };
 /** How long the voters have to answer before the page shows this node's copy of a strong key. */
 const VOTERS_MS = 300;
 
-/** Shows a key. Returns a function to call with each key that changes, or none if any may have. */
+/**
+ * Shows a key. Returns a function to call with each key that changes, or none if any may have.
+ * @param {Element} place
+ * @param {string} key
+ * @param {URLSearchParams} query
+ * @param {AbortSignal} signal
+ * @returns {((changed?: string) => void) | null}
+ */
 export function keyPane(place, key, query, signal) {
   if (!may.read(key)) {
     show(place, h('div', { class: 'card' }, trail(key), empty('Your token cannot read this key.')));
@@ -28,12 +35,15 @@ export function keyPane(place, key, query, signal) {
   let shown = '';
   /** No watch tells when a write has been sent, or when the voters are back. */
   let isPending = false;
+  /** @type {ReturnType<typeof editor> | undefined} */
   let onLatest;
 
+  /** @param {Stored | null} value */
   const edit = async (value) => {
     onLatest ??= editor(place, { key, value });
     onLatest(value);
   };
+  /** @param {Stored | null} value @param {boolean} isCopy */
   const view = async (value, isCopy) => {
     const isUnsent = Boolean(value) && (await checkUnsent(key, signal));
     isPending = isUnsent || isCopy;
@@ -61,7 +71,12 @@ export function keyPane(place, key, query, signal) {
   return (changed) => (changed === undefined || changed === key) && reload();
 }
 
-/** Calls `use` with a key's value. If the voters are slow or away, this node's copy comes first. */
+/**
+ * Calls `use` with a key's value. If the voters are slow or away, this node's copy comes first.
+ * @param {string} key
+ * @param {AbortSignal} signal
+ * @param {(value: Stored | null, isCopy: boolean) => Promise<void>} use
+ */
 async function read(key, signal, use) {
   if (!isStrong(key)) return use(await readValue(key, { signal }), false);
   const asked = unless(
@@ -74,7 +89,11 @@ async function read(key, signal, use) {
   if (answer) await use(answer.value, false);
 }
 
-/** Whether this node is a site whose hub lacks the key's latest value. */
+/**
+ * Whether this node is a site whose hub lacks the key's latest value.
+ * @param {string} key
+ * @param {AbortSignal} signal
+ */
 async function checkUnsent(key, signal) {
   if (!status.cluster?.site) return false;
   const latest = getJson(path('history', key, { limit: 1 }), signal);
@@ -82,10 +101,12 @@ async function checkUnsent(key, signal) {
   return Boolean(history?.revisions[0]?.unsent);
 }
 
+/** @param {string} key */
 function scope(key) {
   return isStrong(key) ? badge('strong', 'Strong') : badge('plain', 'Local');
 }
 
+/** @param {string} key */
 function absent(key) {
   const create =
     may.swap(key) && h('a', { class: 'button', href: keyHref(key, { edit: '' }) }, 'Create it');
@@ -99,9 +120,17 @@ function absent(key) {
   ];
 }
 
+/**
+ * @param {string} key
+ * @param {Stored} value
+ * @param {boolean} isUnsent
+ * @param {URLSearchParams} query
+ * @param {AbortSignal} signal
+ */
 async function present(key, value, isUnsent, query, signal) {
   const offered = forms(value);
-  const form = offered.includes(query.get('as')) ? query.get('as') : offered[0];
+  const form = offered.find((form) => form === query.get('as')) ?? offered[0];
+  /** @param {Form} id */
   const choice = (id) =>
     h(
       'a',
@@ -139,14 +168,16 @@ async function present(key, value, isUnsent, query, signal) {
   ];
 }
 
+/** @param {string} key @param {Stored} value */
 async function download(key, value) {
   const { bytes } = await readWhole(key, value);
   // With its own type, a value could be opened as a document of this origin.
   const href = URL.createObjectURL(new Blob([bytes], { type: 'application/octet-stream' }));
-  h('a', { href, download: visible(key.split('/').at(-1)) }).click();
+  h('a', { href, download: visible(key.split('/').at(-1) ?? key) }).click();
   setTimeout(() => URL.revokeObjectURL(href), 60_000);
 }
 
+/** @param {string} key @param {Stored} value */
 async function remove(key, value) {
   const body = h('p', {}, name(key), ' will be deleted on every node.');
   if (!(await ask({ title: 'Delete this key?', body, yes: 'Delete', danger: true }))) return;

@@ -13,7 +13,12 @@ import { Tree } from './tree.js';
 
 const TYPING_PAUSE_MS = 200;
 
-/** Returns a function that takes the view to a URL. */
+/**
+ * Returns a function that takes the view to a URL.
+ * @param {Element} place
+ * @param {AbortSignal} signal
+ * @returns {Follow}
+ */
 export function keysView(place, signal) {
   const filter = h('input', {
     type: 'search',
@@ -41,17 +46,24 @@ export function keysView(place, signal) {
   );
 
   const renew = { root: renewer(signal), list: renewer(signal), pane: renewer(signal) };
+  /** @type {Tree} */
   let tree;
+  /** @type {ReturnType<typeof search> | null} */
   let results;
+  /** @type {ReturnType<typeof keyPane>} */
   let onPaneChange;
+  /** @type {string | undefined} */
   let searched;
+  /** @type {number | undefined} */
   let typing;
 
+  /** @param {string} root */
   function openRoot(root) {
     const rootSignal = renew.root();
     tree = new Tree(root, rootSignal);
     rootChoice.value = root;
     searched = undefined;
+    /** @type {OnChange} */
     const onChange = (kind, key) => {
       if (kind === 'superseded') return;
       tree.onChange(kind, key);

@@ -4,14 +4,23 @@ import { encodeKey } from './api.js';
 import { h } from './dom.js';
 import { name } from './format.js';
 
-/** Returns the URL of a key, or of a folder if `path` ends with `/`. */
+/**
+ * Returns the URL of a key, or of a folder if `path` ends with `/`.
+ * @param {string} path
+ * @param {Record<string, string>} query
+ */
 export function keyHref(path, query = {}) {
   return `#/keys/${encodeKey(path)}?${new URLSearchParams(query)}`.replace(/=$|\?$/, '');
 }
 
-/** Shows a path as a heading, with a link to each folder above it. */
+/**
+ * Shows a path as a heading, with a link to each folder above it.
+ * @param {string} path
+ * @param {Content[]} badges
+ */
 export function trail(path, ...badges) {
   const segments = path.replace(/\/$/, '').split('/');
+  /** @param {string} segment @param {number} index */
   const folder = (segment, index) => [
     h('a', { href: keyHref(`${segments.slice(0, index + 1).join('/')}/`) }, name(segment)),
     ' / ',
@@ -21,7 +30,7 @@ export function trail(path, ...badges) {
     { class: 'trail' },
     path &&
       h('p', {}, h('a', { href: keyHref('') }, 'Keys'), ' / ', segments.slice(0, -1).map(folder)),
-    h('h1', {}, path ? name(segments.at(-1)) : 'Keys'),
+    h('h1', {}, path ? name(segments.at(-1) ?? path) : 'Keys'),
     badges,
   );
 }

@@ -2,7 +2,7 @@
 
 import { forEachItem, getJson, path, poll, request } from './api.js';
 import { sideBySide, together } from './diff.js';
-import { ask, button, empty, h, loading, notice, show, toast } from './dom.js';
+import { ask, button, empty, focus, h, loading, notice, show, toast } from './dom.js';
 import { count, name, time } from './format.js';
 import { commonAncestor } from './history.js';
 import { keyHref } from './links.js';
@@ -21,6 +21,7 @@ const CAUSES = {
   refused: 'The site’s scope changed before it sent this write, so its hub refused it.',
 };
 
+/** @param {Element} place @param {AbortSignal} signal */
 export function lostView(place, signal) {
   const others = h('p', { class: 'muted' });
   const state = h('div', {}, loading());
@@ -49,7 +50,8 @@ export function lostView(place, signal) {
 
   const showOthers = () => {
     const peers =
-      status.cluster?.members.filter((member) => member.id !== status.cluster.node.id) ?? [];
+      status.cluster?.members.filter((member) => member.id !== status.cluster?.node.id) ?? [];
+    /** @param {Api.Member} member @param {number} index */
     const link = (member, index) => [
       index > 0 && ', ',
       h('a', { href: `${memberUrl(member)}/ui/#/lost` }, name(member.name)),
@@ -66,13 +68,17 @@ export function lostView(place, signal) {
   status.addEventListener('change', showOthers, { signal });
   showOthers();
 
-  /** Where the next page begins, by prefix. */
+  /** @type {Map<string, string>} Where the next page begins, by prefix. */
   const cursors = new Map();
-  /** The reports on screen, by id. A member that has restarted sends the sites' reports again. */
+  /**
+   * The reports on screen, by id. A member that has restarted sends the sites' reports again.
+   * @type {Map<string, {key: string, element: Element}>}
+   */
   const shown = new Map();
-  /** A response that was on its way may still list these. */
+  /** @type {Set<string>} A response that was on its way may still list these. */
   const resolved = new Set();
   let wanted = PAGE_ITEMS;
+  /** @type {boolean | undefined} */
   let hadLostWrites;
   const showState = () => {
     const hasLostWrites = list.children.length > 0;
@@ -97,6 +103,7 @@ export function lostView(place, signal) {
     if (hasLostWrites !== hadLostWrites) announce({ hasLostWrites });
     hadLostWrites = hasLostWrites;
   };
+  /** @param {string} id */
   function onResolved(id) {
     shown.get(id)?.element.remove();
     shown.delete(id);
@@ -111,6 +118,7 @@ export function lostView(place, signal) {
         path('superseded', root, { limit, since: cursors.get(root), exact: true }),
         { signal },
       );
+      /** @type {Api.LostPage} */
       const page = parseExactly(await response.text());
       await learnNames(page.items.flatMap(({ lost, winner }) => [lost.origin, winner?.origin]));
       cursors.set(root, page.next);
@@ -138,13 +146,22 @@ export function lostView(place, signal) {
   );
 }
 
-/** A report's path in the API, which also serves as its id. */
+/**
+ * A report's path in the API, which also serves as its id.
+ * @param {Api.LostWrite} item
+ */
 const reportPath = ({ key, lost, site }) => path('superseded', key, { uuid: lost.uuid, site });
 
-/** Counts the reports first, so that one that arrives after the question stays. */
+/**
+ * Counts the reports first, so that one that arrives after the question stays.
+ * @param {AbortSignal} signal
+ * @param {(id: string) => void} onResolved
+ */
 async function dismissAll(signal, onResolved) {
+  /** @type {Set<string>} */
   const ids = new Set();
   for (const root of roots()) {
+    /** @type {Api.LostPage | undefined} */
     let page;
     do {
       page = await getJson(path('superseded', root, { since: page?.next }), signal);
@@ -161,16 +178,22 @@ async function dismissAll(signal, onResolved) {
   toast(`Dismissed ${writes}.`);
 }
 
+/**
+ * @param {Api.LostWrite} item
+ * @param {AbortSignal} signal
+ * @param {(id: string) => void} onResolved
+ */
 function report(item, signal, onResolved) {
   const lost = fromEnvelope(item.lost);
   const winner = fromEnvelope(item.winner);
   const resolve = async () => {
     await request(reportPath(item), { method: 'DELETE' });
-    const next = element.nextSibling ?? element.closest('main');
-    if (next instanceof HTMLElement) next.focus({ preventScroll: true });
+    focus(element.nextSibling ?? element.closest('main'));
     onResolved(reportPath(item));
   };
+  /** @param {string} done */
   const dismiss = (done) => resolve().then(() => toast(done));
+  /** @param {Value | null} value @param {string} done */
   const keep = async (value, done) => {
     if (!(await restore(item.key, winner, value))) return;
     await resolve();
@@ -223,6 +246,7 @@ function report(item, signal, onResolved) {
       },
     ),
   );
+  /** @param {Value | null} base */
   const offerBoth = (base) => {
     const merged = merge(base, winner, lost);
     if (merged) {

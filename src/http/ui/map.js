@@ -9,7 +9,16 @@ const HEIGHT = 260;
 const NAMED_MAX = 12;
 const NAME_CHARS_MAX = 13;
 
-/** Describes this node's link to a member. */
+/** @typedef {{tone: Tone, label: string, isCut?: boolean}} Standing */
+/** @typedef {{x: number, y: number, radius: number, side?: 'below' | 'left' | 'right'}} Spot */
+/** @typedef {Standing & Spot & {name: string, isVoter?: boolean}} Drawn */
+
+/**
+ * Describes this node's link to a member.
+ * @param {Api.Cluster} cluster
+ * @param {Api.Member} member
+ * @returns {Standing}
+ */
 export function standing(cluster, member) {
   if (member.id === cluster.node.id) return { tone: 'self', label: 'This node' };
   if (member.state === 'stopped') return { tone: 'plain', label: 'Stopped', isCut: true };
@@ -21,19 +30,22 @@ export function standing(cluster, member) {
     : { tone: 'warn', label: 'Connecting' };
 }
 
+/** @param {Api.Cluster} cluster @param {Api.Quorum | null} [quorum] */
 export function map(cluster, quorum) {
-  const nodes = cluster.members.map((member) => ({
-    ...member,
-    ...standing(cluster, member),
+  const peers = cluster.members.filter(({ id }) => id !== cluster.node.id);
+  const isCrowded = peers.length > NAMED_MAX;
+  /** @param {Api.Member} member @param {Spot} spot */
+  const place = (member, spot) => ({
+    name: member.name,
     isVoter: quorum?.voters.some((voter) => voter.name === member.name),
-  }));
-  const self = nodes.find((node) => node.tone === 'self');
-  const others = nodes.filter((node) => node !== self);
-  const isCrowded = others.length > NAMED_MAX;
-  Object.assign(self, { x: 0, y: 0, radius: 24, side: 'below' });
-  others.forEach((node, index) =>
-    Object.assign(node, (isCrowded ? inRing : inColumns)(index, others.length)),
+    ...standing(cluster, member),
+    ...spot,
+  });
+  const self = place(cluster.node, { x: 0, y: 0, radius: 24, side: 'below' });
+  const others = peers.map((peer, index) =>
+    place(peer, (isCrowded ? inRing : inColumns)(index, peers.length)),
   );
+  const nodes = [self, ...others];
 
   const summary = nodes.map((node) => `${visible(node.name)}: ${node.label}`).join('. ');
   const viewBox = `${-WIDTH / 2} ${-HEIGHT / 2} ${WIDTH} ${HEIGHT}`;
@@ -50,7 +62,12 @@ export function map(cluster, quorum) {
   );
 }
 
-/** Places members to the left and right of the middle, so that no link runs through a name. */
+/**
+ * Places members to the left and right of the middle, so that no link runs through a name.
+ * @param {number} index
+ * @param {number} count
+ * @returns {Spot}
+ */
 function inColumns(index, count) {
   const leftCount = Math.ceil(count / 2);
   const isLeft = index < leftCount;
@@ -64,6 +81,7 @@ function inColumns(index, count) {
   };
 }
 
+/** @param {number} index @param {number} count @returns {Spot} */
 function inRing(index, count) {
   const angle = (2 * Math.PI * index) / count;
   return {
@@ -73,6 +91,7 @@ function inRing(index, count) {
   };
 }
 
+/** @param {Drawn} from @param {Drawn} to @param {boolean} isCrowded */
 function drawLink(from, to, isCrowded) {
   const middle = `translate(${(from.x + to.x) / 2} ${(from.y + to.y) / 2})`;
   return svg(
@@ -90,10 +109,11 @@ function drawLink(from, to, isCrowded) {
   );
 }
 
+/** @param {Drawn} node @param {boolean} isCrowded */
 function drawNode({ name, label, tone, isVoter, x, y, radius, side }, isCrowded) {
   const whole = visible(name);
   const short = whole.length > NAME_CHARS_MAX ? `${whole.slice(0, NAME_CHARS_MAX - 1)}…` : whole;
-  const at = { below: [0, radius + 23], left: [-radius - 12, -2], right: [radius + 12, -2] }[side];
+  const at = { below: [0, radius + 23], left: [-radius - 12, -2], right: [radius + 12, -2] };
   return svg(
     'g',
     { class: `node ${tone}`, transform: `translate(${x} ${y})` },
@@ -104,7 +124,7 @@ function drawNode({ name, label, tone, isVoter, x, y, radius, side }, isCrowded)
     side &&
       svg(
         'g',
-        { class: side, transform: `translate(${at})` },
+        { class: side, transform: `translate(${at[side]})` },
         svg('text', {}, short),
         svg('text', { y: 16, class: 'state' }, label),
       ),

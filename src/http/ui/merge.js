@@ -7,7 +7,10 @@ import { JSON_TOKEN, forms, newValue, textOf } from './value.js';
 const DEPTH_MAX = 20;
 const CONFLICT = Symbol('conflict');
 
-/** Returns the text of a value if it is a whole JSON object. */
+/**
+ * Returns the text of a value if it is a whole JSON object.
+ * @param {Value | null} value
+ */
 export function objectText(value) {
   const text = value && forms(value).includes('json') ? textOf(value) : null;
   return text && /^\s*\{/.test(text) ? text : null;
@@ -16,6 +19,9 @@ export function objectText(value) {
 /**
  * Returns a value with the changes that `ours` and `theirs` each made to `base`, in our layout.
  * Returns `null` if they disagree about a field, or if one of them already has all the changes.
+ * @param {Value | null} base
+ * @param {Value | null} ours
+ * @param {Value | null} theirs
  */
 export function merge(base, ours, theirs) {
   const [baseText, ourText, theirText] = [base, ours, theirs].map(objectText);
@@ -25,17 +31,27 @@ export function merge(base, ours, theirs) {
   return newValue(text, ours.type === base.type ? theirs.type : ours.type);
 }
 
+/** @param {string} json */
 const compact = (json) => json.replace(/("(?:[^"\\]+|\\.)*")|\s+/gs, '$1');
 
+/** @param {string} one @param {string} other */
 const isSame = (one, other) => compact(one) === compact(other);
 
-/** Merges JSON texts. The empty text stands for a field that is absent. */
+/**
+ * Merges JSON texts. The empty text stands for a field that is absent.
+ * @param {string} base
+ * @param {string} ours
+ * @param {string} theirs
+ * @param {number} depth
+ * @returns {string | typeof CONFLICT}
+ */
 function combine(base, ours, theirs, depth) {
   if (isSame(base, theirs) || isSame(ours, theirs)) return ours;
   if (isSame(base, ours)) return theirs;
   const [old, our, their] = [base, ours, theirs].map(fieldsOf);
   if (!old || !our || !their || depth === DEPTH_MAX) return CONFLICT;
   const indents = [...our.values()].map(({ indent }) => indent);
+  /** @type {string[]} */
   const merged = [];
   for (const [name, field] of new Map([...our, ...their, ...our])) {
     const [before, mine, other] = [old, our, their].map((fields) => fields.get(name)?.text ?? '');
@@ -47,9 +63,13 @@ function combine(base, ours, theirs, depth) {
   return `{${merged.join(',')}${ours.slice(lastFieldEnd)}`;
 }
 
-/** Splits valid JSON into its fields by name, unless it isn't an object or repeats a name. */
+/**
+ * Splits valid JSON into its fields by name, unless it isn't an object or repeats a name.
+ * @param {string} json
+ */
 function fieldsOf(json) {
   if (!/^\s*\{/.test(json)) return null;
+  /** @type {Map<string, {indent: string, label: string, text: string}>} */
   const fields = new Map();
   let start = json.indexOf('{') + 1;
   let depth = 0;

@@ -11,19 +11,28 @@ const MATCHES_MAX = 200;
 /** About 30 MB. The user decides whether the link can carry more. */
 const KEYS_UNASKED_MAX = 100_000;
 
-/** Returns the `element` with the results, and `onChange` to keep them current. */
+/**
+ * Returns the `element` with the results, and `onChange` to keep them current.
+ * @param {string} root
+ * @param {string} text
+ * @param {AbortSignal} signal
+ */
 export function search(root, text, signal) {
   const progress = h('p', { class: 'muted', role: 'status' }, 'Searching…');
   const more = h('div', {});
   const list = h('ul', { class: 'matches' });
+  /** @type {Map<string, Element>} */
   const found = new Map();
+  /** @param {string} key */
   const add = (key) => {
     if (found.has(key) || found.size >= MATCHES_MAX) return;
-    found.set(key, h('li', {}, h('a', { href: keyHref(key, { filter: text }) }, name(key))));
-    list.append(found.get(key));
+    const link = h('a', { href: keyHref(key, { filter: text }) }, name(key));
+    found.set(key, list.appendChild(h('li', {}, link)));
   };
   const needle = text.toLowerCase();
+  /** @type {OnChange} */
   const onChange = (kind, key) => {
+    if (key === undefined) return;
     if (kind === 'put') {
       if (key.toLowerCase().includes(needle)) add(key);
     } else {
@@ -71,9 +80,15 @@ export function search(root, text, signal) {
   return { element: h('div', { class: 'search' }, progress, more, list), onChange };
 }
 
+/** @param {number} n */
 const matches = (n) => (n === 1 ? '1 match' : `${n || 'No'} matches`);
 
-/** A text that starts with the path of a folder only needs that folder searched. */
+/**
+ * A text that starts with the path of a folder only needs that folder searched.
+ * @param {string} root
+ * @param {string} text
+ * @param {AbortSignal} signal
+ */
 async function namedFolder(root, text, signal) {
   const folder = text.slice(0, Math.max(text.lastIndexOf('/'), 0));
   return folder && covers(root, folder) && (await hasFolder(folder, signal)) ? folder : root;

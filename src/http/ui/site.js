@@ -1,6 +1,6 @@
 // One site: what the members know about it, and the forms that add, change and remove it.
 
-import { getJson, path, poll, request } from './api.js';
+import { asProblem, getJson, path, poll, request } from './api.js';
 import { command, quote } from './command.js';
 import {
   ask,
@@ -19,6 +19,7 @@ import { count, name, sentence, size, time } from './format.js';
 
 const POLL_MS = 2000;
 const MIB = 1 << 20;
+/** @type {Record<Api.Site['state'], [Tone, string]>} */
 const STATES = {
   connected: ['good', 'Connected'],
   away: ['plain', 'Away'],
@@ -26,9 +27,10 @@ const STATES = {
 };
 const BLANK = { read: [], write: [], hubs: [] };
 
+/** @param {string} siteName */
 export const siteHref = (siteName) => `#/sites/${encodeURIComponent(siteName)}`;
 
-/** What the list and a site's own page both show, by title. */
+/** @type {Columns<Api.Site>} What the list and a site's own page both show, by title. */
 export const describe = {
   State: ({ state }) => badge(...STATES[state]),
   Hub: ({ hub }) => hub && name(hub),
@@ -38,12 +40,14 @@ export const describe = {
     ({
       connected: isUpToDate ? 'Up to date' : 'Catching up',
       away: isUpToDate ? 'Was up to date' : 'Was behind',
+      never: null,
     })[state],
   Version: ({ software }) => software && name(software),
   'Lost writes': ({ lost_writes: lost }) =>
     lost > 0 && h('a', { href: '#/lost' }, badge('warn', count(lost, 'write'))),
 };
 
+/** @param {Content} title @param {Content[]} actions */
 function heading(title, ...actions) {
   return h(
     'div',
@@ -58,8 +62,10 @@ function heading(title, ...actions) {
   );
 }
 
+/** @param {Element} place */
 export function newSitePane(place) {
   const input = h('input', { required: true, spellcheck: 'false', autocapitalize: 'none' });
+  /** @param {Partial<Api.SiteSettings>} settings */
   const add = async (settings) => {
     const siteName = input.value.trim();
     await issueKey(siteName, settings, 'if-none-match');
@@ -73,13 +79,16 @@ export function newSitePane(place) {
   input.focus();
 }
 
+/** @param {Element} place @param {string} siteName @param {AbortSignal} signal */
 export function sitePane(place, siteName, signal) {
   const about = h('div', { class: 'card stack pane' }, heading(name(siteName)), loading());
   show(place, about);
+  /** @param {Partial<Api.SiteSettings>} settings */
   const save = async (settings) => {
     await put(siteName, settings, 'if-match');
     toast('Saved. A site that is away gets the change when it connects.');
   };
+  /** @type {Element | undefined} */
   let form;
   poll(POLL_MS, signal, async () => {
     try {
@@ -87,13 +96,14 @@ export function sitePane(place, siteName, signal) {
       show(about, summary(site));
       form ??= place.appendChild(settingsForm(h('h2', {}, 'Settings'), site, 'Save', save));
     } catch (error) {
-      if (!form || error.isTemporary === false)
-        show(about, heading(name(siteName)), notice('bad', error.message));
+      const { isTemporary, message } = asProblem(error);
+      if (!form || !isTemporary) show(about, heading(name(siteName)), notice('bad', message));
       throw error;
     }
   });
 }
 
+/** @param {Api.Site} site */
 function summary(site) {
   const known = Object.entries(describe).map(([title, of]) => [title, of(site)]);
   return [
@@ -110,17 +120,27 @@ function summary(site) {
   ];
 }
 
-/** Calls `send` with only the fields that were edited, so that it undoes nobody else's change. */
+/**
+ * Calls `send` with only the fields that were edited, so that it undoes nobody else's change.
+ * @param {Content} top
+ * @param {Api.SiteSettings} site
+ * @param {string} verb
+ * @param {(edited: Partial<Api.SiteSettings>) => Promise<void>} send
+ */
 function settingsForm(top, site, verb, send) {
+  /** @param {string[]} list */
   const area = (list) =>
     h('textarea', { rows: 3, spellcheck: 'false', autocapitalize: 'none' }, list.join('\n'));
+  /** @param {string} text */
   const lines = (text) =>
     text
       .split('\n')
       .map((line) => line.trim())
       .filter(Boolean);
   // A blank line must not grant everything, so the empty prefix is spelled `/`.
+  /** @param {string[]} list */
   const prefixArea = (list) => area(list.map((prefix) => prefix || '/'));
+  /** @param {string} text */
   const prefixes = (text) => lines(text).map((line) => (line === '/' ? '' : line));
   const [read, write, hubs] = [
     prefixArea(site.read),
@@ -134,11 +154,12 @@ function settingsForm(top, site, verb, send) {
     required: true,
     value: (site.quota_bytes ?? 256 * MIB) / MIB,
   });
+  /** @type {[string, HTMLInputElement | HTMLTextAreaElement, (text: string) => unknown][]} */
   const settings = [
     ['read', read, prefixes],
     ['write', write, prefixes],
     ['hubs', hubs, lines],
-    ['quota_bytes', quota, (text) => Math.round(text * MIB)],
+    ['quota_bytes', quota, (text) => Math.round(Number(text) * MIB)],
   ];
   const problem = h('div', { role: 'alert' });
   const submit = h('button', { class: 'primary' }, verb);
@@ -150,6 +171,7 @@ function settingsForm(top, site, verb, send) {
     await send(Object.fromEntries(edited.map(({ key, parse, text }) => [key, parse(text)])));
     for (const { input, text } of edited) input.defaultValue = text;
   };
+  /** @param {Event} event */
   const onsubmit = (event) => {
     event.preventDefault();
     whileBusy(submit, save).catch((error) => show(problem, notice('bad', error.message)));
@@ -183,6 +205,12 @@ function settingsForm(top, site, verb, send) {
   );
 }
 
+/**
+ * @param {string} siteName
+ * @param {Partial<Api.SiteSettings>} settings
+ * @param {string} condition
+ * @returns {Promise<{join_prefix: string}>}
+ */
 async function put(siteName, settings, condition) {
   const response = await request(path('sites', siteName), {
     method: 'PUT',
@@ -207,7 +235,12 @@ async function newKey() {
   }
 }
 
-/** Gives a site a new key, and shows its join string. The private half never leaves the browser. */
+/**
+ * Gives a site a new key, and shows its join string. The private half never leaves the browser.
+ * @param {string} siteName
+ * @param {Partial<Api.SiteSettings>} settings
+ * @param {string} condition
+ */
 async function issueKey(siteName, settings, condition) {
   const { publicKey, seed } = await newKey();
   const site = await put(siteName, { ...settings, public_key: publicKey }, condition);
@@ -245,6 +278,7 @@ async function issueKey(siteName, settings, condition) {
   URL.revokeObjectURL(href);
 }
 
+/** @param {string} siteName */
 async function rekey(siteName) {
   const body = h(
     'p',
@@ -256,6 +290,7 @@ async function rekey(siteName) {
     await issueKey(siteName, {}, 'if-match');
 }
 
+/** @param {string} siteName */
 async function remove(siteName) {
   const body = h(
     'p',

@@ -1,6 +1,6 @@
 // The Sites view: a list of all sites, or one of them.
 
-import { getJson, poll } from './api.js';
+import { asProblem, getJson, poll } from './api.js';
 import { button, empty, h, loading, notice, renewer, show, table } from './dom.js';
 import { count, name, number, sentence } from './format.js';
 import { describe, newSitePane, siteHref, sitePane } from './site.js';
@@ -8,6 +8,7 @@ import { describe, newSitePane, siteHref, sitePane } from './site.js';
 /** The list of 1,000 sites is about 400 kB. */
 const POLL_MS = 4000;
 const PAGE_ROWS = 100;
+/** @type {Record<string, (site: Api.Site) => boolean>} */
 const GROUPS = {
   All: () => true,
   Connected: ({ state }) => state === 'connected',
@@ -16,6 +17,7 @@ const GROUPS = {
   // Being away is normal.
   'Needs attention': (site) => Boolean(site.error) || site.lost_writes > 0,
 };
+/** @type {Columns<Api.Site>} */
 const COLUMNS = {
   Site: (site) => [
     h('a', { href: siteHref(site.name) }, name(site.name)),
@@ -26,7 +28,14 @@ const COLUMNS = {
 /** Puts shop-9 before shop-10. */
 const order = new Intl.Collator('en', { numeric: true });
 
-/** Returns a function that takes the view to a URL. */
+/** @typedef {{text: string, group: string, rows: number}} Wanted */
+
+/**
+ * Returns a function that takes the view to a URL.
+ * @param {Element} place
+ * @param {AbortSignal} signal
+ * @returns {Follow}
+ */
 export function sitesView(place, signal) {
   const renew = renewer(signal);
   // The search survives a visit to one of its results.
@@ -42,8 +51,11 @@ export function sitesView(place, signal) {
   };
 }
 
+/** @param {Element} place @param {Wanted} wanted @param {AbortSignal} signal */
 function listPane(place, wanted, signal) {
+  /** @type {Api.Site[]} */
   let sites;
+  /** @param {Partial<Wanted>} change */
   const choose = (change) => {
     Object.assign(wanted, { rows: PAGE_ROWS }, change);
     if (sites) render();
@@ -77,6 +89,7 @@ function listPane(place, wanted, signal) {
       return show(list, empty('No sites yet', h('p', {}, text)));
     }
     const found = sites.filter(matcher(wanted.text));
+    /** @param {[string, (site: Api.Site) => boolean]} entry */
     const choice = ([group, has]) =>
       h(
         'button',
@@ -107,9 +120,9 @@ function listPane(place, wanted, signal) {
     try {
       ({ sites } = await getJson('/sites', signal));
     } catch (error) {
+      const { code, message } = asProblem(error);
       // Once there is a list, it stays, and the banner explains why it may be out of date.
-      if (!sites)
-        show(list, notice(error.code === 'feature_disabled' ? 'plain' : 'bad', error.message));
+      if (!sites) show(list, notice(code === 'feature_disabled' ? 'plain' : 'bad', message));
       throw error;
     }
     sites.sort((a, b) => order.compare(a.name, b.name));
@@ -117,6 +130,7 @@ function listPane(place, wanted, signal) {
   });
 }
 
+/** @param {string} text @returns {(site: Api.Site) => boolean} */
 function matcher(text) {
   const needle = text.trim().toLowerCase();
   return (site) =>

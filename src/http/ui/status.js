@@ -1,6 +1,6 @@
 // What every view knows about the node: its health, its cluster, and whether it has lost writes.
 
-import { getJson, path, poll } from './api.js';
+import { asProblem, getJson, path, poll } from './api.js';
 import { setNodeTime } from './format.js';
 import { may, roots, setSite } from './session.js';
 
@@ -9,16 +9,19 @@ const RECHECK_MS = 30_000;
 /** A frozen node or a dead link gives no error, only silence. */
 const SILENCE_MS = 5000;
 
-/** Dispatches `change` after each poll. */
-export const status = Object.assign(new EventTarget(), {
-  isConnected: true,
-  /** Why the node is not ready, as `{code, detail}`. */
-  unready: null,
-  /** The last response of `/cluster`. */
-  cluster: null,
-  hasLostWrites: false,
-});
+class Status extends EventTarget {
+  isConnected = true;
+  /** @type {Api.Unready | undefined} Why the node is not ready. */
+  unready;
+  /** @type {Api.Cluster | undefined} The last response of `/cluster`. */
+  cluster;
+  hasLostWrites = false;
+}
 
+/** Dispatches `change` after each poll. */
+export const status = new Status();
+
+/** @param {Partial<Status>} news */
 export function announce(news) {
   Object.assign(status, news).dispatchEvent(new Event('change'));
 }
@@ -45,25 +48,26 @@ export async function followStatus() {
 }
 
 async function check() {
-  const ask = async (target) => {
-    try {
-      return await getJson(target, AbortSignal.timeout(SILENCE_MS));
-    } catch (error) {
-      if (error.name === 'TimeoutError' || error.code === 'unreachable') throw error;
-      if (error.code === 'rate_limited') return {};
-      return { unready: { code: error.code, detail: error.message } };
-    }
+  /** @type {Api.Unready | undefined} */
+  let refusal;
+  /** @param {unknown} error */
+  const onError = (error) => {
+    const { code, message } = asProblem(error);
+    if (code === 'unreachable') throw error;
+    if (code !== 'rate_limited') refusal ??= { code, detail: message };
+    return null;
   };
+  const silence = AbortSignal.timeout(SILENCE_MS);
   const [health, cluster] = await Promise.all([
-    ask('/health/readable'),
-    may.seeCluster() && ask('/cluster'),
+    getJson('/health/readable', silence).catch(onError),
+    may.seeCluster() && getJson('/cluster', silence).catch(onError),
   ]);
-  if (cluster.node) {
+  if (cluster) {
     status.cluster = cluster;
     setSite(cluster.site);
     setNodeTime(cluster.node.fingerprint_at);
   }
-  announce({ isConnected: true, unready: health.unready ?? cluster.unready });
+  announce({ isConnected: true, unready: health?.unready ?? refusal });
 }
 
 /** Whether this node has other members or a hub, and reaches none of them. */
@@ -75,14 +79,24 @@ export function isCutOff() {
   return peers.length > 0 && !peers.some(({ connected, state }) => connected && state === 'alive');
 }
 
-/** Only sites have version 8 UUIDs. */
+/**
+ * Only sites have version 8 UUIDs.
+ * @param {string} id
+ */
 const isSiteId = (id) => id[14] === '8';
+/** @type {Map<string, string | null>} */
 const siteNames = new Map();
+/** @type {Promise<Api.Routes['sites']> | null} */
 let listing = null;
 
-/** Looks up the sites among `ids` for `nodeName`. The list is long, so each id gets one try. */
+/**
+ * Looks up the sites among `ids` for `nodeName`. The list is long, so each id gets one try.
+ * @param {(string | undefined)[]} ids
+ */
 export async function learnNames(ids) {
-  const unknown = ids.filter((id) => id && isSiteId(id) && !siteNames.has(id));
+  const unknown = ids
+    .filter((id) => id !== undefined)
+    .filter((id) => isSiteId(id) && !siteNames.has(id));
   if (unknown.length === 0 || !may.manageSites()) return;
   // The rows of a folder ask at the same time.
   listing ??= getJson('/sites').finally(() => (listing = null));
@@ -91,7 +105,10 @@ export async function learnNames(ids) {
   for (const site of sites) siteNames.set(site.id, site.name);
 }
 
-/** Returns the name of the node with this id, or the end of the id if that is not known. */
+/**
+ * Returns the name of the node with this id, or the end of the id if that is not known.
+ * @param {string} id
+ */
 export function nodeName(id) {
   return (
     status.cluster?.members.find((member) => member.id === id)?.name ??
@@ -104,7 +121,10 @@ export function nodeName(id) {
 export const servesHttps = () =>
   Boolean(status.cluster?.node.certificates.some(({ door }) => door === 'http'));
 
-/** Returns the base URL of a member, assuming that all members use the same scheme. */
+/**
+ * Returns the base URL of a member, assuming that all members use the same scheme.
+ * @param {Api.Member} member
+ */
 export function memberUrl(member) {
   return `${servesHttps() ? 'https' : 'http'}://${member.http}`;
 }

@@ -10,22 +10,36 @@ import { status } from './status.js';
 
 const FIRST_CHILDREN = 200;
 
+/**
+ * @typedef {object} Folder
+ * @property {Child[]} [children]
+ * @property {number} wanted How many children to load.
+ * @property {number} asked Counts the calls of `reload`.
+ * @property {number} loaded What `asked` was when `children` were requested.
+ * @property {() => void} reload
+ */
+
 export class Tree {
-  /** The open folders by path. Each has its `children` once they are loaded. */
+  /**
+   * The open folders by path. Each has its `children` once they are loaded.
+   * @type {Map<string, Folder>}
+   */
   #folders = new Map();
-  /** The rows on screen by id: a key, a folder's path and `/`, or `//` for its "Show more". */
+  /**
+   * The rows on screen by id: a key, a folder's path and `/`, or `//` for its "Show more".
+   * @type {Map<string, HTMLElement>}
+   */
   #rows = new Map();
-  #selected = null;
+  #selected = '';
   #signal;
   #state = h('div', {}, loading());
   #list = h('div', {
     role: 'tree',
     'aria-label': 'Keys',
     hidden: true,
-    onclick: (event) => this.#onClick(event),
-    onkeydown: (event) => this.#onKey(event),
   });
 
+  /** @param {string} root @param {AbortSignal} signal */
   constructor(root, signal) {
     this.root = root;
     this.#signal = signal;
@@ -40,7 +54,10 @@ export class Tree {
     status.addEventListener('change', recheck, { signal });
   }
 
-  /** Marks a key or folder, and opens the folders above it. */
+  /**
+   * Marks a key or folder, and opens the folders above it.
+   * @param {string} id
+   */
   select(id) {
     this.#selected = id;
     const segments = id.split('/').slice(0, id.endsWith('/') && this.#rows.has(id) ? -2 : -1);
@@ -51,6 +68,7 @@ export class Tree {
     this.#render();
   }
 
+  /** @param {string} kind @param {string} [key] */
   onChange(kind, key) {
     for (const [prefix, folder] of this.#folders) {
       if (key === undefined || (key === prefix && key === this.root)) {
@@ -70,14 +88,24 @@ export class Tree {
     }
   }
 
+  /** @param {string} prefix */
   #open(prefix) {
     if (this.#folders.has(prefix)) return;
-    const folder = { wanted: FIRST_CHILDREN, asked: 0, loaded: 0 };
+    /** @type {Folder} */
+    const folder = {
+      wanted: FIRST_CHILDREN,
+      asked: 0,
+      loaded: 0,
+      reload: () => {
+        folder.asked++;
+        reload();
+      },
+    };
     const load = async () => {
       const { asked } = folder;
       folder.children = await this.#children(prefix, folder.wanted);
       folder.loaded = asked;
-      const isEmpty = this.#folders.get(this.root).children?.length === 0;
+      const isEmpty = this.#folders.get(this.root)?.children?.length === 0;
       show(
         this.#state,
         isEmpty &&
@@ -89,14 +117,11 @@ export class Tree {
       // The banner explains why a list is not being updated.
       if (!folder.children) show(this.#state, notice('bad', error.message));
     });
-    folder.reload = () => {
-      folder.asked++;
-      reload();
-    };
     this.#folders.set(prefix, folder);
     folder.reload();
   }
 
+  /** @param {string} prefix @param {number} wanted */
   async #children(prefix, wanted) {
     const { children, hasMore } = await listFolder(prefix, wanted, this.#signal);
     // A token for a prefix also covers the key of that name, which no folder on screen contains.
@@ -106,6 +131,7 @@ export class Tree {
     return children;
   }
 
+  /** @param {string} prefix @param {number} level @returns {Generator<Child & {level: number}>} */
   *#visible(prefix, level) {
     for (const child of this.#folders.get(prefix)?.children ?? []) {
       yield { ...child, level };
@@ -117,7 +143,7 @@ export class Tree {
   #render() {
     const wanted = [...this.#visible(this.root, 1)];
     const ids = new Set(wanted.map(({ id }) => id));
-    const focusedAt = [...this.#list.children].indexOf(document.activeElement);
+    const focusedAt = [...this.#list.children].findIndex((row) => row === document.activeElement);
     for (const [id, row] of this.#rows) {
       if (ids.has(id)) continue;
       row.remove();
@@ -129,25 +155,26 @@ export class Tree {
       const isNew = !row.parentNode;
       if (row === next) next = row.nextSibling;
       else this.#list.insertBefore(row, next);
-      row.setAttribute('aria-selected', child.id === this.#selected);
+      row.setAttribute('aria-selected', String(child.id === this.#selected));
       const mark = row.querySelector('.badge');
       if (!child.isUnsent) mark?.remove();
       else if (!mark) row.prepend(badge('warn', 'Not sent'));
       if (isFolder(child.id))
-        row.setAttribute('aria-expanded', this.#folders.has(child.id.slice(0, -1)));
+        row.setAttribute('aria-expanded', String(this.#folders.has(child.id.slice(0, -1))));
       if (isNew && child.id === this.#selected) row.scrollIntoView({ block: 'nearest' });
     }
     this.#list.hidden = wanted.length === 0;
     const rows = this.#list.children;
     // The focus moves on from a row that is gone, and from "Show more" to the first new row.
     const focused = document.activeElement;
-    if (focusedAt >= 0 && (!this.#list.contains(focused) || isMore(focused.dataset.id))) {
+    if (focusedAt >= 0 && (!this.#list.contains(focused) || focused?.matches('.more'))) {
       this.#focus(rows[Math.min(focusedAt, rows.length - 1)]);
     } else if (focusedAt < 0) {
       this.#setTabStop(this.#rows.get(this.#selected) ?? rows[0]);
     }
   }
 
+  /** @param {Child & {level: number}} child @returns {HTMLElement} */
   #newRow({ id, label, level }) {
     const row = h(
       'a',
@@ -157,26 +184,30 @@ export class Tree {
         class: isMore(id) && 'more',
         tabindex: -1,
         'aria-level': level,
-        'data-id': id,
+        onclick: () => this.#onClick(id, row),
       },
       isMore(id) ? label : name(label),
     );
-    row.style.setProperty('--level', Math.min(level - 1, 12));
+    row.style.setProperty('--level', String(Math.min(level - 1, 12)));
+    row.addEventListener('keydown', (event) => this.#onKey(event, id, row));
     this.#rows.set(id, row);
     return row;
   }
 
+  /** @param {Element} [row] */
   #setTabStop(row) {
-    this.#list.querySelector('[tabindex="0"]')?.setAttribute('tabindex', -1);
-    row?.setAttribute('tabindex', 0);
+    this.#list.querySelector('[tabindex="0"]')?.setAttribute('tabindex', '-1');
+    row?.setAttribute('tabindex', '0');
   }
 
+  /** @param {Node | null} [row] */
   #focus(row) {
-    if (!row) return;
+    if (!(row instanceof HTMLElement)) return;
     this.#setTabStop(row);
     row.focus();
   }
 
+  /** @param {string} id */
   #toggle(id) {
     const prefix = id.slice(0, -1);
     if (!this.#folders.has(prefix)) {
@@ -189,22 +220,19 @@ export class Tree {
     this.#render();
   }
 
-  #onClick(event) {
-    const row = event.target.closest('[role="treeitem"]');
-    if (!row) return;
-    const { id } = row.dataset;
+  /** @param {string} id @param {HTMLElement} row */
+  #onClick(id, row) {
     this.#focus(row);
     if (isFolder(id)) this.#toggle(id);
-    if (isMore(id)) {
-      const folder = this.#folders.get(id.slice(0, -2));
+    const folder = isMore(id) && this.#folders.get(id.slice(0, -2));
+    if (folder && folder.children) {
       folder.wanted = folder.children.length + PAGE_ITEMS_MAX - 1;
       folder.reload();
     }
   }
 
-  #onKey(event) {
-    const row = event.target;
-    const { id } = row.dataset;
+  /** @param {KeyboardEvent} event @param {string} id @param {HTMLElement} row */
+  #onKey(event, id, row) {
     const isOpen = row.getAttribute('aria-expanded') === 'true';
     const parent = this.#rows.get(id.replace(/[^/]+\/?$|\/$/, ''));
     const action = {
@@ -223,5 +251,7 @@ export class Tree {
   }
 }
 
+/** @param {string} id */
 const isMore = (id) => id.endsWith('//');
+/** @param {string} id */
 const isFolder = (id) => id.endsWith('/') && !isMore(id);

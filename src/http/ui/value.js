@@ -1,6 +1,4 @@
 // Reads values, and shows them as text, JSON, an image or hex. None of them is ever executed.
-//
-// A value is `{bytes, size, type}` and its version. `bytes` may be only the beginning.
 
 import { path, request, unless } from './api.js';
 import { h, notice, show } from './dom.js';
@@ -19,9 +17,14 @@ export const BINARY = 'application/octet-stream';
 /** The types that clients send when nobody has chosen one. */
 const DEFAULT_TYPE = /^(text\/plain|application\/(octet-stream|x-www-form-urlencoded))\b/i;
 
+/** @param {string} key */
 export const isStrong = (key) => key.startsWith('strong/');
 
-/** Reads the beginning of a key's value, or returns `null` if it has none. */
+/**
+ * Reads the beginning of a key's value, or returns `null` if it has none.
+ * @param {string} key
+ * @param {{signal?: AbortSignal, consistency?: 'local', bytesMax?: number}} options
+ */
 export function readValue(key, { signal, consistency, bytesMax = LOADED_BYTES_MAX } = {}) {
   const read = async () => {
     const target = path('kv', key, { consistency });
@@ -33,9 +36,14 @@ export function readValue(key, { signal, consistency, bytesMax = LOADED_BYTES_MA
   return unless(['key_not_found'], read());
 }
 
-/** Reads the rest of a value. The history serves it by version, even if it has just been replaced. */
+/**
+ * Reads the rest of a value. The history serves it by version, even if it has just been replaced.
+ * @param {string} key
+ * @param {Stored} value
+ * @param {AbortSignal} [signal]
+ */
 export async function readWhole(key, value, signal) {
-  if (value.bytes?.length === value.size) return value;
+  if (value.bytes?.length === value.size) return { ...value, bytes: value.bytes };
   const headers = { 'if-match': `"${value.uuid}"` };
   const current = request(path('kv', key, { consistency: 'local' }), { headers, signal });
   const response =
@@ -44,23 +52,27 @@ export async function readWhole(key, value, signal) {
   return { ...value, bytes: new Uint8Array(await response.arrayBuffer()) };
 }
 
+/** @param {Response} response @returns {Promise<Stored>} */
 async function fromResponse(response) {
-  const header = (name) => response.headers.get(name);
+  /** @param {string} name */
+  const header = (name) => response.headers.get(name) ?? '';
   const bytes = new Uint8Array(await response.arrayBuffer());
   return {
     bytes,
-    size: Number(header('content-range')?.split('/')[1] ?? bytes.length),
+    size: Number(header('content-range').split('/')[1] ?? bytes.length),
     type: header('content-type'),
     uuid: header('etag').split('"')[1],
     timestamp: Number(header('kvs-timestamp')),
     origin: header('kvs-origin'),
-    expiresAt: header('kvs-expires-at'),
+    expiresAt: header('kvs-expires-at') || null,
   };
 }
 
 /**
  * Converts an envelope or a revision, or returns `null` for a delete. `JSON.parse` rounds large
  * numbers and drops the layout, so the envelope must come from `parseExactly`.
+ * @param {Api.Write | null} [envelope]
+ * @returns {Stored | null}
  */
 export function fromEnvelope(envelope) {
   if (!envelope || envelope.deleted) return null;
@@ -75,7 +87,10 @@ export function fromEnvelope(envelope) {
   return { bytes, size, type, uuid, timestamp, origin, expiresAt };
 }
 
-/** Parses a response, but leaves each envelope's `data` as the string of its JSON text. */
+/**
+ * Parses a response, but leaves each envelope's `data` as the string of its JSON text.
+ * @param {string} json
+ */
 export function parseExactly(json) {
   let quoted = '';
   let copied = 0;
@@ -106,7 +121,10 @@ export function parseExactly(json) {
   return JSON.parse(quoted + json.slice(copied));
 }
 
-/** Returns the beginning of a value as text, or `null` if it is binary or was not loaded. */
+/**
+ * Returns the beginning of a value as text, or `null` if it is binary or was not loaded.
+ * @param {Value} value
+ */
 export function textOf({ bytes, size }) {
   if (!bytes) return null;
   const part = bytes.subarray(0, LOADED_BYTES_MAX);
@@ -121,37 +139,55 @@ export function textOf({ bytes, size }) {
   }
 }
 
+/** @param {Value} value */
 export const isWhollyLoaded = (value) => value.size <= LOADED_BYTES_MAX;
 
+/** @param {string} type */
 const isJsonType = (type) => /^[^;]*[/+]json\s*(;|$)/i.test(type);
 
-/** Returns why `text` is not JSON, or `null` if it is. */
+/**
+ * Returns why `text` is not JSON, or `null` if it is.
+ * @param {string} text
+ */
 function jsonError(text) {
   try {
     JSON.parse(text);
     return null;
   } catch (error) {
-    return error.message;
+    return /** @type {SyntaxError} */ (error).message;
   }
 }
 
-/** Chooses the content type for `key`, whose content has had `type` so far. */
+/**
+ * Chooses the content type for `key`, whose content has had `type` so far.
+ * @param {string} key
+ * @param {string} type
+ */
 export const typeFor = (key, type) =>
   /\.json$/i.test(key) && DEFAULT_TYPE.test(type) ? 'application/json' : type;
 
+/** @param {string} text */
 export function checkJson(text) {
   const invalid = jsonError(text);
   if (invalid) throw new Error(`The value is not valid JSON (${invalid}).`);
 }
 
-/** Makes a value to write. Fails if it only claims to be JSON. */
+/**
+ * Makes a value to write. Fails if it only claims to be JSON.
+ * @param {string | Bytes} content
+ * @param {string} type
+ * @returns {Value}
+ */
 export function newValue(content, type) {
   const bytes = typeof content === 'string' ? new TextEncoder().encode(content) : content;
   if (isJsonType(type)) checkJson(new TextDecoder().decode(bytes));
   return { bytes, size: bytes.length, type };
 }
 
-/** Lists the ways in which a value can be shown, the best first. */
+/**
+ * Lists the ways in which a value can be shown, the best first.
+ * @param {Value} value
+ */
 export function forms(value) {
   const text = textOf(value);
   const mayBeJson =
@@ -159,35 +195,49 @@ export function forms(value) {
   const isImage = /^image\//i.test(value.type);
   // An SVG of a kilobyte can keep a browser drawing for hours, so it is only shown on request.
   const isRisky = /svg|xml/i.test(value.type);
-  return [
+  /** @type {(Form | false)[]} */
+  const offered = [
     isImage && !isRisky && 'image',
     mayBeJson && !jsonError(text) && 'json',
     text !== null && 'text',
     'hex',
     isImage && isRisky && 'image',
-  ].filter(Boolean);
+  ];
+  return offered.filter((form) => form !== false);
 }
 
-/** Returns the lines to compare for a value, or `null` if it is not text. */
+/**
+ * Returns the lines to compare for a value, or `null` if it is not text.
+ * @param {Value} value
+ */
 export function linesOf(value) {
   const text = textOf(value);
   if (text === null) return null;
   return (forms(value).includes('json') ? indented(text).join('') : text).split('\n');
 }
 
-/** Escapes hidden characters, except line breaks, tabs and the joiner within emoji. */
+/**
+ * Escapes hidden characters, except line breaks, tabs and the joiner within emoji.
+ * @param {string} text
+ */
 export const readable = (text) => visible(text.replaceAll('\r\n', '\n'), '\n\t\u200d');
 
-/** Some scripts take quadratic time to lay out, so this breaks long lines that are not ASCII. */
+/**
+ * Some scripts take quadratic time to lay out, so this breaks long lines that are not ASCII.
+ * @param {string} text
+ */
 const broken = (text) =>
   text.replace(/[^\n]{1000}/gu, (run) => (/^[ -~]*$/.test(run) ? run : `${run}\n`));
 
-/** Splits JSON into tokens and indents them. Unlike `JSON.stringify`, it keeps every digit. */
+/**
+ * Splits JSON into tokens and indents them. Unlike `JSON.stringify`, it keeps every digit.
+ * @param {string} json
+ */
 export function indented(json) {
   const parts = [];
   let depth = 0;
   const newLine = () => `\n${'  '.repeat(Math.min(depth, INDENTS_MAX))}`;
-  for (const token of json.match(JSON_TOKEN)) {
+  for (const token of json.match(JSON_TOKEN) ?? []) {
     if (token === '{' || token === '[') depth++;
     if (token === '}' || token === ']') depth--;
     if ('{[,'.includes(token)) parts.push(token + newLine());
@@ -198,13 +248,16 @@ export function indented(json) {
   return parts;
 }
 
+/** @param {string} part */
 function coloured(part) {
   const text = broken(readable(part));
   if (part.endsWith(': ')) return h('span', { class: 'member' }, text);
   return /^[\w-]/.test(part) ? h('span', { class: 'literal' }, text) : text;
 }
 
+/** @param {Bytes} bytes */
 export function hexLines(bytes) {
+  /** @param {number} n @param {number} width */
   const digits = (n, width) => n.toString(16).padStart(width, '0');
   const lines = [];
   for (let offset = 0; offset < Math.min(bytes.length, HEX_BYTES_MAX); offset += 16) {
@@ -220,16 +273,18 @@ export function hexLines(bytes) {
   return lines;
 }
 
+/** @param {Value} value @param {Form} form */
 export async function showValue(value, form) {
-  if (value.size === 0) return h('p', { class: 'value muted' }, 'The value is empty.');
-  if (form === 'image') return image(value);
+  if (!value.bytes?.length) return h('p', { class: 'value muted' }, 'The value is empty.');
+  if (form === 'image') return image(value.bytes, value.type);
   let content;
   let isCut;
   if (form === 'hex') {
     content = hexLines(value.bytes).join('\n');
     isCut = value.size > HEX_BYTES_MAX;
   } else {
-    const parts = form === 'json' ? indented(textOf(value)) : [textOf(value)];
+    const source = textOf(value) ?? '';
+    const parts = form === 'json' ? indented(source) : [source];
     const whole = parts.join('');
     const text = readable(whole.slice(0, SHOWN_CHARS_MAX));
     isCut = Math.max(whole.length, text.length) > SHOWN_CHARS_MAX;
@@ -247,7 +302,8 @@ export async function showValue(value, form) {
   ];
 }
 
-async function image({ bytes, type }) {
+/** @param {Bytes} bytes @param {string} type */
+async function image(bytes, type) {
   // An `img` runs no scripts. If the user opens it in a tab, a data URL has no origin, whereas a
   // blob URL would have ours.
   const reader = new FileReader();
@@ -258,7 +314,7 @@ async function image({ bytes, type }) {
   const frame = h(
     'div',
     { class: 'value image' },
-    h('img', { src: reader.result, alt: 'The value as an image', onerror }),
+    h('img', { src: String(reader.result), alt: 'The value as an image', onerror }),
   );
   return frame;
 }

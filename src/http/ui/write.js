@@ -12,7 +12,11 @@ import { isStrong, readValue } from './value.js';
 /** How long a node may take to notice that its links are dead. */
 const NOTICING_MS = 30_000;
 
-/** Reports that a write to a key or folder is `done`, and warns if only this node has it. */
+/**
+ * Reports that a write to a key or folder is `done`, and warns if only this node has it.
+ * @param {string} key
+ * @param {string} done
+ */
 export function reportWrite(key, done) {
   if (isStrong(key)) return toast(done);
   if (isCutOff())
@@ -33,6 +37,10 @@ export function reportWrite(key, done) {
  * Stores `value` under `key`, or deletes the key if it is `null`. `seen` is the value that the user
  * started from, or `null` for none. If the key has changed, it shows both and asks. Resolves to
  * whether it wrote.
+ * @param {string} key
+ * @param {Stored | null} seen
+ * @param {Value | null} value
+ * @param {string | null} [ttl]
  */
 export async function swap(key, seen, value, ttl) {
   let isWritten = await writeIf(key, seen?.uuid, value, ttl);
@@ -58,7 +66,13 @@ export async function swap(key, seen, value, ttl) {
   return true;
 }
 
-/** Writes or deletes a key if it has the `expected` version, or none. Resolves to whether it did. */
+/**
+ * Writes or deletes a key if it has the `expected` version, or none. Resolves to whether it did.
+ * @param {string} key
+ * @param {string | undefined} expected
+ * @param {Value | null} value
+ * @param {string | null} [ttl]
+ */
 export async function writeIf(key, expected, value, ttl) {
   const headers = { [expected ? 'if-match' : 'if-none-match']: expected ? `"${expected}"` : '*' };
   if (value) headers['content-type'] = value.type;
@@ -67,6 +81,10 @@ export async function writeIf(key, expected, value, ttl) {
   return Boolean(await unless(['precondition_failed', 'key_not_found'], sent));
 }
 
+/**
+ * @param {string} key
+ * @param {Record<'seen' | 'value' | 'current' | 'merged', Value | null>} values
+ */
 function askAboutConflict(key, { seen, value, current, merged }) {
   const news = seen ? ' is not what it was when you last saw it.' : ' already has a value.';
   return ask({
@@ -86,7 +104,12 @@ function askAboutConflict(key, { seen, value, current, merged }) {
   });
 }
 
-/** Writes an earlier value again, with its expiry. Resolves to whether it wrote. */
+/**
+ * Writes an earlier value again, with its expiry. Resolves to whether it wrote.
+ * @param {string} key
+ * @param {Stored | null} seen
+ * @param {Value | null} value
+ */
 export async function restore(key, seen, value) {
   const leftMs = value?.expiresAt ? Date.parse(value.expiresAt) - now() : 0;
   if (value?.expiresAt && leftMs <= 0) {
