@@ -18,7 +18,7 @@ from pathlib import Path
 sys.dont_write_bytecode = True
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from browser import chromium, click, shows, tab
+from browser import chromium, click, save, shows, sign_in, tab
 from rig import Cluster, Uplink
 
 WIDTHS = {390: 800, 820: 900, 1280: 860}
@@ -62,9 +62,18 @@ def screens(browser, directory):
         click(page, "Add")
 
     def collide(page):
-        page.get_by_role("textbox", name="Value").fill(settings(tax_percent=7)[0])
+        page.get_by_role("textbox", name="Value").fill(settings(tax_percent=7, self_checkout=True)[0])
         hub.put("/kv/shops/berlin/settings", *settings(self_checkout=True, currency="CHF"))
         click(page, "Save")
+
+    def change_in_table(page):
+        click(page, "Guten Tag!")
+        page.keyboard.type("Moin!")
+
+    def create_again(page):
+        page.get_by_label("Key", exact=True).fill("flags/dark-mode")
+        page.get_by_role("textbox", name="Value").fill("off")
+        click(page, "Create")
 
     with Cluster("depot", "berlin", "lyon", "porto", "oslo") as cluster:
         hub, *_, oslo = cluster.start()
@@ -72,17 +81,27 @@ def screens(browser, directory):
         for key in [
             "flags/dark-mode",
             "flags/new-checkout",
-            "shops/lyon/settings",
-            "shops/berlin/greeting",
+            "shops/berlin/tills/1",
+            "shops/berlin/delivery",
             "strong/nightly",
         ]:
             hub.put(f"/kv/{key}", "on")
         for changes in [{"tax_percent": 16}, {}, {"self_checkout": True}]:
             hub.put("/kv/shops/berlin/settings", *settings(**changes))
+        hub.put("/kv/shops/lyon/settings", *settings())
+        oslo.put("/kv/shops/berlin/greeting", "Guten Tag!")
+        hub.put("/kv/shops/berlin/logo.png", bytes(9000), "image/png")
+        prices = {f"item-{n}": {"cents": 99 + 50 * n, "in_stock": n % 3 > 0} for n in range(26)}
+        hub.put("/kv/shops/berlin/prices.json", json.dumps(prices, indent=2), "application/json")
+        folder = "#/keys/shops/berlin/"
+        shoot("folder", hub, folder, "tax_percent", linger=2)
+        shoot("folder-edit", hub, folder, "Save", change_in_table)
+        shoot("folder-delete", hub, folder, "This deletes", lambda it: click(it, "Delete folder"))
+        shoot("exists", hub, "#/keys/?new", "already exists", create_again)
         shoot("healthy", hub, "", "All 5 nodes are up")
         shoot("key", hub, "#/keys/shops/berlin/settings", "Undo this change")
-        shoot("edit", hub, "#/keys/shops/berlin/settings?edit", "Expires after")
-        shoot("conflict", hub, "#/keys/shops/berlin/settings?edit", "Replace it with mine", collide)
+        shoot("edit", hub, "#/keys/shops/berlin/prices.json?edit", "Expires after")
+        shoot("conflict", hub, "#/keys/shops/berlin/settings?edit", "Keep both changes", collide)
         oslo.cut()
         oslo.put("/kv/shops/lyon/settings", *settings(tax_percent=20))
         hub.put("/kv/shops/lyon/settings", *settings(self_checkout=True))
@@ -91,8 +110,12 @@ def screens(browser, directory):
         shoot("cut", hub, "", "oslo is not responding", linger=30)
         shoot("alone", oslo, "", "no majority")
         busy.join()
+        shoot("copy", oslo, "#/keys/strong/nightly", "copy on this node")
+        shoot("unsent", oslo, "#/keys/flags/dark-mode?edit", "sent yet", lambda it: save(it, "off"))
+        hub.put("/kv/flags/dark-mode", "auto")
         oslo.heal()
-        shoot("lost", oslo, "#/lost", "Keep the winner")
+        shoot("lost", oslo, "#/lost", "Keep both changes")
+        shoot("dismiss", oslo, "#/lost", "cannot undo", lambda it: click(it, "Dismiss all"))
     with Cluster("depot", "berlin") as cluster:
         hub, _ = cluster.start()
         hub.put("/kv/config/tax", "19")
@@ -117,7 +140,10 @@ def screens(browser, directory):
         shoot("site-join", hub, "#/sites?new", "shown only once", add_site)
         shoot("sites", hub, "#/sites", "of 1,000 sites")
     with Cluster("depot", tokens=True) as cluster:
-        shoot("sign-in", cluster.start()[0], "", "requires a token")
+        (hub,) = cluster.start()
+        shoot("sign-in", hub, "", "requires a token")
+        hub.put("/cluster/mode", '{"mode": "read_only"}')
+        shoot("command", hub, "", "mode normal", lambda it: sign_in(it, cluster.admin))
     print(f"the screenshots are in {directory}")
 
 
