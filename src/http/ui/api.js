@@ -1,7 +1,7 @@
 // Talks to the node through its public HTTP API, and keeps trying while the node is away.
 
 import { sentence } from './format.js';
-import { fetchAs, signIn } from './session.js';
+import { currentToken, fetchAs, signIn } from './session.js';
 
 const RETRY_MS = 1000;
 /** The pause after the node has asked for fewer requests. */
@@ -73,6 +73,7 @@ export async function request(target, options = {}) {
   const silence = new AbortController();
   const timer = options.method ? undefined : setTimeout(() => silence.abort(), READ_SILENCE_MS);
   const signal = AbortSignal.any([silence.signal, options.signal].filter((it) => it != null));
+  const token = currentToken();
   const response = await fetchAs(target, { ...options, signal })
     .finally(() => clearTimeout(timer))
     .catch(() => {
@@ -97,7 +98,8 @@ export async function request(target, options = {}) {
     return request(target, options);
   }
   if (response.status !== 401) throw problem;
-  await signIn(problem.message);
+  // The user may have signed in again while this request was on its way.
+  if (token === currentToken()) await signIn(problem.message);
   return request(target, options);
 }
 

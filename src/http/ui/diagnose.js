@@ -3,7 +3,7 @@
 import { command, kvsCommand, quote } from './command.js';
 import { h } from './dom.js';
 import { count, now, sentence, span, time, visible } from './format.js';
-import { hasToken } from './session.js';
+import { currentToken } from './session.js';
 import { memberUrl, servesHttps, status } from './status.js';
 
 const RENEW_BEFORE_MS = 30 * 86_400_000;
@@ -52,7 +52,8 @@ function allIsWell(cluster, peers) {
 }
 
 /** @param {string} words */
-const kvs = (words) => kvsCommand(words, { needsToken: hasToken(), needsCa: servesHttps() });
+const kvs = (words) =>
+  kvsCommand(words, { needsToken: Boolean(currentToken()), needsCa: servesHttps() });
 
 /** @param {{name: string}[]} members */
 function names(members) {

@@ -17,7 +17,7 @@ let signingIn = null;
  */
 let site;
 
-export const hasToken = () => Boolean(token);
+export const currentToken = () => token;
 
 /** @param {Api.Scope} [scope] */
 export function setSite(scope) {
