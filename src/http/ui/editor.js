@@ -108,7 +108,7 @@ function newForm(id, key, value) {
   const type = input({ required: true, list: 'types', pattern: '[ -~]+' });
   const ttl = input({
     value: value?.expiresAt ? 'keep' : '',
-    placeholder: 'Never, or 30s, 10m, 12h, 7d',
+    placeholder: 'Never (or 5m, 7d)',
   });
   const lines = numbered(text);
   const news = h('div', { role: 'status' });

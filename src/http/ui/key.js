@@ -54,7 +54,7 @@ export function keyPane(place, key, query, signal) {
         ? await present(key, value, isUnsent, query, signal)
         : absent(key);
       const caveat =
-        'This is the copy on this node, which may be behind. No majority of the voters has answered yet.';
+        'This is the copy on this node, which may be behind. The voters have not confirmed it yet.';
       show(main, heading, isCopy && notice('warn', caveat), rest);
     }
     shown = state;

@@ -91,11 +91,11 @@ function askAboutConflict(key, { seen, value, current, merged }) {
     title: seen ? 'This key has changed' : 'This key already exists',
     body: [
       h('p', {}, name(key), news, ' Nothing has been written yet.'),
+      merged && together(seen, merged),
       sideBySide(
         { title: 'Current value', value: current },
         { title: seen ? 'Your change' : 'Your value', value },
       ),
-      merged && together(seen, merged),
     ],
     no: 'Keep the current value',
     yes: value ? 'Replace it with mine' : 'Delete it anyway',
