@@ -92,8 +92,8 @@ export async function request(target, options = {}) {
   };
   const body = await response.json().catch(() => ({}));
   const problem = new Problem({ ...(body.detail ? body : foreign), status: response.status });
-  if (problem.code === 'rate_limited' && options.method) {
-    // The write was not made, and may be one of many that belong together.
+  if (problem.code === 'rate_limited' && !options.signal) {
+    // A view, which has a signal, tries again by itself. A user's action would stop halfway.
     await pause(RETRY_MS);
     return request(target, options);
   }

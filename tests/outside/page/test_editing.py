@@ -187,7 +187,7 @@ def test_lost_writes_are_merged_or_dismissed_together(page):
         expect(page.locator(".together")).to_have_count(1)
         check_accessible(page)
         click(page, "Keep both changes")
-        shows(page, "Kept both changes")
+        expect(page.locator(".together")).to_have_count(0)
         n1.reads("app/shared", text % (1, 1, 1))
 
         lose(*[f"app/{number}" for number in range(30)], total=32)
