@@ -4,7 +4,7 @@ import json
 
 from browser import check_accessible, click, save, shows, sign_in, value
 from playwright.sync_api import expect
-from rig import Cluster, eventually
+from rig import Cluster, Uplink, eventually
 
 JSON = "application/json"
 
@@ -198,3 +198,30 @@ def test_lost_writes_are_merged_or_dismissed_together(page):
         expect(page.locator("section h2")).to_have_text(["docs/a", "app/late"])
         eventually("the rest is dismissed", lambda: reported() == {"docs/a", "app/late"})
         n2.reads("app/0", '{"n1": 1}')
+
+
+def test_a_site_is_edited_offline_and_its_lost_write_is_merged_at_the_hub(page):
+    with Cluster("n1", "n2") as cluster:
+        hub, _ = cluster.start()
+        for key in ["van/plan", "van/old/a", "strong/leader"]:
+            hub.put(f"/kv/{key}", '{"a":0,"b":0}', JSON)
+        uplink = Uplink(hub)
+        terms = ["--write", "van", "--read", "strong", "--hub", uplink.address]
+        van = cluster.start_site("van", cluster.kvs("site", "add", "van", *terms, "--url", hub.url))
+        van.reads("strong/leader?consistency=local", '{"a":0,"b":0}')
+        uplink.is_cut = True
+        page.goto(f"{van.url}/ui/#/keys/strong/leader")
+        shows(page, "This is the copy on this node")
+        page.goto(f"{van.url}/ui/#/keys/van/old/")
+        click(page, "Delete folder")
+        click(page, "Delete 1 key")
+        click(page, "plan", "link")
+        click(page, "Edit", "link")
+        save(page, '{"a":1,"b":0}')
+        shows(page, "Not sent yet")
+        hub.put("/kv/van/plan", '{"a":0,"b":1}', JSON)
+        uplink.is_cut = False
+        page.goto(f"{hub.url}/ui/#/lost")
+        click(page, "Keep both changes")
+        van.reads("van/plan", '{"a":1,"b":1}')
+        eventually("the folder is deleted", lambda: hub.get("/kv/van/old/a").status == 404)
