@@ -93,20 +93,29 @@ fn far_site() -> Plan {
 #[test]
 fn a_new_hub_takes_nothing_away_that_the_old_one_sent_during_the_move() {
     in_virtual_time(1, async {
-        let mut script = Script::begin_with(far_site(), false).await;
+        // The site must not take the time in a late welcome for a wrong clock.
+        let plan = Plan { clock_drift_max: 60 * SECOND, ..far_site() };
+        let mut script = Script::begin_with(plan, false).await;
         let isolation = script.fleet.cut(&[0], &MEMBERS);
         script.cut_site_from(&[2]);
         script.fleet.until("the site has said hello", |it| it.hubs[&1].counts().1 == 1).await;
         // The welcome is held up while the new hub catches up, and then falls behind again.
         script.cut_site_from(&[1, 2]);
         script.fleet.network().uncut(isolation);
-        script.fleet.pass(4 * SECOND).await;
+        script.fleet.pass(2 * SECOND).await;
         let (done, synced) = tokio::sync::oneshot::channel();
         script.fleet.nodes[1].up.as_ref().expect("it is up").sync.try_send(done).expect("room");
-        assert!(synced.await.expect("it is up").iter().all(|report| report.error.is_none()));
+        let reports = synced.await.expect("it is up");
+        assert_eq!(reports.iter().filter(|report| report.error.is_none()).count(), 2);
         script.fleet.cut(&[0], &MEMBERS);
         script.put(0, "late").await;
-        script.visit(1).await;
+        script.cut_site_from(&[0, 2]);
+        let has_compared = |fleet: &Fleet| {
+            assert_eq!(fleet.hubs[&1].counts().1, 1, "a second hello would miss the race");
+            let error = fleet.sites[&SITE].site.status().error;
+            error.is_some_and(|error| error.contains("the hub is behind"))
+        };
+        script.fleet.until("the site finds that the new hub is behind", has_compared).await;
         script.end_with(Some("late")).await;
     });
 }
