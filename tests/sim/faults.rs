@@ -153,7 +153,11 @@ impl World {
                 self.take_down(at);
                 self.plan_after(absent, Action::Start(at));
             }
-            Event::PowerLost { at, absent } => self.lose_power(at, absent),
+            Event::PowerLost { at, absent } => {
+                let most = self.rng.random_range(0..8);
+                self.lose_power(at, most);
+                self.plan_after(absent, Action::Start(at));
+            }
             Event::Stopped { at, absent } => {
                 if let Some(up) = self.nodes[at].up.take() {
                     // Like a supervisor, kill the process if it hangs during shutdown.
@@ -233,11 +237,10 @@ impl World {
         }
     }
 
-    /// Kills the process and discards its unsynced commits.
-    fn lose_power(&mut self, slot: usize, absent: Duration) {
+    /// Kills the process and discards up to `most` of its unsynced commits.
+    pub fn lose_power(&mut self, slot: usize, most: usize) {
         self.take_down(slot);
         self.nodes[slot].power_losses += 1;
-        let most = self.rng.random_range(0..8);
         let lost = self.nodes[slot].disk.lose_power(most);
         if lost > 0 {
             self.report(format!("node {slot} loses {lost} commits that were not synced"));
@@ -245,7 +248,6 @@ impl World {
             let replay = audit.replay(slot, self.nodes[slot].disk.commits());
             audit.disk_lost(slot, replay);
         }
-        self.plan_after(absent, Action::Start(slot));
     }
 
     fn copy(&mut self, slot: usize) {

@@ -1,5 +1,5 @@
-//! Strong keys in the situations that an operator meets: distance, poor links, a wrong clock and a
-//! voter that was away.
+//! Strong keys in the situations that an operator meets: distance, poor links, a wrong clock, a
+//! power cut and a voter that was away.
 
 use std::time::Duration;
 
@@ -170,6 +170,55 @@ fn a_single_voter_that_is_a_day_ahead_gives_no_lock_away() {
         sleep(20 * SECOND).await;
         assert!(is_held(&cluster.write(1, lock()).await));
         assert!(cluster.0.up().all(|up| up.store.clocks().high_ahead().is_none()));
+    });
+}
+
+#[test]
+fn a_clock_that_is_slightly_wrong_ends_no_lock_early() {
+    // Just within `sync.clock_drift_max`, so that the node may still propose.
+    const ERROR_US: i64 = 4_000_000;
+    for (at_the_start, near_the_end) in [(-ERROR_US, 0), (0, ERROR_US)] {
+        with_quorum(3, calm(), async |cluster| {
+            cluster.0.nodes[0].clock.set(at_the_start);
+            cluster.write(0, lock()).await.expect("it is free");
+            cluster.0.nodes[0].clock.set(near_the_end);
+            sleep(58 * SECOND).await;
+            assert!(is_held(&cluster.write(0, lock()).await), "the lock has two holders");
+            sleep(3 * SECOND).await;
+            cluster.write(0, lock()).await.expect("it has expired");
+        });
+    }
+}
+
+#[test]
+fn a_lock_outlasts_a_power_cut_even_if_local_writes_are_not_synced() {
+    with_quorum(3, Plan { synced: false, ..calm() }, async |cluster| {
+        cluster.write(0, lock()).await.expect("it is free");
+        (0..4).for_each(|slot| cluster.0.lose_power(slot, usize::MAX));
+        (0..4).for_each(|slot| cluster.0.start(slot));
+        cluster.0.agree().await;
+        assert!(is_held(&cluster.write(1, lock()).await), "the lock has two holders");
+    });
+}
+
+#[test]
+fn a_voter_that_has_missed_a_write_fetches_it_before_it_votes_alone() {
+    // Its own stale votes are the first that it gets.
+    let mut sites = vec![Site::default(); 4];
+    sites[2].distance = SECOND / 50;
+    with_quorum(3, Plan { topology: Topology { sites }, ..calm() }, async |cluster| {
+        cluster.0.take_down(2);
+        let written = cluster.put(0, "strong/n", 1).await.expect("a majority is left");
+        cluster.0.start(2);
+        sleep(SECOND).await;
+        let (Up { quorum, store, .. }, alone) = (cluster.node(2), names([2]));
+        let change = async { quorum.set_voters(&alone).await.expect("all are up") };
+        tokio::join!(change, async {
+            store.votes().await_standing(|it| it.roster.voters.len() == 1).await;
+            assert_eq!(cluster.voted(2, "strong/n"), 0, "it has caught up before the change");
+        });
+        let kept = quorum.read(&key("strong/n")).await.expect("no write is lost");
+        assert_eq!(kept.map(|it| it.header.version.uuid), Some(written.uuid));
     });
 }
 
