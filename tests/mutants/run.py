@@ -6,6 +6,7 @@ Run this through `tests/long.sh mutants`, which sets up the build environment.
 """
 
 import argparse
+import functools
 import json
 import os
 import re
@@ -18,6 +19,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 # The switch is a file because tests start their nodes with an empty environment.
+SWITCH_FILE = "active-bug"
 SWITCH = """
 fn planted(bug: &str) -> bool {
     static ACTIVE: std::sync::OnceLock<String> = std::sync::OnceLock::new();
@@ -44,6 +46,7 @@ def plant(sources, name, bug):
     sources[path] = sources[path][: found.start()] + switched + sources[path][found.end() :]
 
 
+@functools.cache
 def build(suite):
     """Builds a suite without optimisation and returns its executable."""
     command = ["cargo", "test", "--locked", "--no-run", "--message-format=json-render-diagnostics"]
@@ -54,6 +57,33 @@ def build(suite):
         sys.exit(done.stderr)
     messages = map(json.loads, done.stdout.splitlines())
     return next(m["executable"] for m in messages if m.get("executable") and m["profile"]["test"])
+
+
+def select(selection):
+    """Returns the executable and the name of each test that a bug's `tests` selects."""
+    suite, *filters = selection.split()
+    listed = subprocess.check_output([build(suite), "--list", *filters], text=True)
+    tests = re.findall(r"^(\S+): test$", listed, re.M)
+    if not tests:
+        sys.exit(f"`{selection}` selects no test")
+    return [(build(suite), test) for test in tests]
+
+
+@functools.cache
+def run(program, test, bug=""):
+    """Runs one test, with the named bug switched on."""
+    Path(SWITCH_FILE).write_text(bug)
+    return subprocess.run([program, "--exact", test], capture_output=True, text=True, timeout=900)
+
+
+def find_catcher(bug, tests):
+    """Returns the first test that fails with the bug, after checking that it passes without."""
+    for program, test in tests:
+        if run(program, test, bug).returncode:
+            if (control := run(program, test)).returncode:
+                sys.exit(f"{control.stdout}`{test}` fails even without a bug")
+            return test
+    return None
 
 
 def main():
@@ -77,29 +107,19 @@ def main():
         shutil.copytree(ROOT, copy, ignore=ignore, dirs_exist_ok=True)
         os.chdir(copy)
         os.environ.update(CARGO_MANIFEST_DIR=copy, KVS_SIM_FIRST="0", RUST_BACKTRACE="0")
-        switch = Path(copy, "active-bug")
+        # Property tests play the same cases as in the gate, and need not shrink a failure.
+        os.environ.update(PROPTEST_RNG_SEED="1", PROPTEST_MAX_SHRINK_ITERS="0")
+        switch = Path(copy, SWITCH_FILE)
         lib = Path("src/lib.rs")
         sources[lib] = "#![allow(warnings)]\n" + sources[lib] + SWITCH % json.dumps(str(switch))
         for path, text in sources.items():
             path.write_text(text)
-        selections = sorted({bug["tests"] for bug in bugs.values()})
-        programs = {suite: build(suite) for suite in {tests.split()[0] for tests in selections}}
-
-        def run(name, tests):
-            switch.write_text(name)
-            suite, *filters = tests.split()
-            command = [programs[suite], *filters]
-            return subprocess.run(command, capture_output=True, text=True, timeout=900)
-
-        for tests in selections:
-            done = run("", tests)
-            if done.returncode or "running 0 tests" in done.stdout:
-                sys.exit(f"{done.stdout}`{tests}` must select tests that pass without a bug")
+        selections = {name: select(bug["tests"]) for name, bug in bugs.items()}
         survivors = 0
-        for name, bug in bugs.items():
-            failed = re.findall(r"^test (\S+) \.\.\. FAILED", run(name, bug["tests"]).stdout, re.M)
-            survivors += not failed
-            print(f"{name}: {'caught by ' + failed[0] if failed else 'SURVIVED'}", flush=True)
+        for name, tests in selections.items():
+            catcher = find_catcher(name, tests)
+            survivors += not catcher
+            print(f"{name}: {'caught by ' + catcher if catcher else 'SURVIVED'}", flush=True)
     print(f"{len(bugs) - survivors} of {len(bugs)} bugs caught")
     sys.exit(survivors > 0)
 
