@@ -92,7 +92,25 @@ pub(super) async fn file(uri: Uri, request: HeaderMap) -> Result<Response, Error
     if request.get(IF_NONE_MATCH).is_some_and(|tag| tag == TAG.as_str()) {
         return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
     }
-    Ok((headers, respond::ok(media_type, *text)).into_response())
+    Ok((headers, respond::ok(media_type, lean(text))).into_response())
+}
+
+/// Leaves out the indentation and the lines that are only JavaScript comments, which are a fifth of
+/// the page. Line numbers stay as they are.
+fn lean(text: &str) -> String {
+    let mut lean = String::with_capacity(text.len());
+    let mut is_in_comment = false;
+    for mut line in text.lines().map(str::trim_start) {
+        if is_in_comment || line.starts_with("/**") {
+            is_in_comment = !line.contains("*/");
+            line = line.split_once("*/").map_or("", |(_, code)| code);
+        }
+        if !line.starts_with("// ") {
+            lean.push_str(line);
+        }
+        lean.push('\n');
+    }
+    lean
 }
 
 /// Sends a browser that asks for `/` to the page. Programs get the list of routes instead.
