@@ -7,8 +7,8 @@ const RETRY_MS = 1000;
 /** The pause after the node has asked for fewer requests. */
 const BACK_OFF_MS = 5000;
 const READ_SILENCE_MS = 15_000;
-/** A watch has a heartbeat every 15 s, so this much silence means a dead connection. */
-const WATCH_SILENCE_MS = 40_000;
+/** A watch has a heartbeat every 3 s, so this much silence means a dead connection. */
+const WATCH_SILENCE_MS = 20_000;
 /** Of a browser's six connections, this leaves one for the watch and one for the status. */
 const REQUESTS_AT_ONCE = 4;
 export const PAGE_ITEMS_MAX = 1000;
