@@ -208,7 +208,7 @@ async fn no_address_or_token_can_use_all_waiting_slots() {
     let door = Guarded::at(site.set("http.trusted_proxies", vec!["127.0.0.0/8"])).await;
     let client = || door.node.client.clone().with_token(&door.token(&["admin"], "1h"));
     let (greedy, other) = (client(), client());
-    let (long, short) = ("/kv/k?wait=5m", "/kv/k?wait=1ms");
+    let (long, short) = ("/kv/k?wait=5m", "/kv/k?wait=20s");
     let first = waiting(&greedy, Method::GET, long, FIRST, "").await;
     other.send(Method::GET, short, FIRST, "").await.refused(503, "overloaded");
     let second = waiting(&greedy, Method::GET, long, SECOND, "").await;
