@@ -39,7 +39,7 @@ fi
 
 deny_version=0.20.2
 phases=()
-hosts=''
+hosts='' clients=''
 work=$(mktemp -d)
 trap 'wait; rm -rf "$work"' EXIT
 # The scripts and tests append a line to this file for each check that they skip.
@@ -86,10 +86,11 @@ check_dependencies() { cargo-deny --locked --log-level error check bans licenses
 # Offline: the gate has just fetched the database.
 check_advisories() { cargo-deny --locked --offline --log-level error check advisories; }
 
-await_hosts() {
+# await PID NAME: waits for a test that runs in the background, and prints its output.
+await() {
     local status=0
-    wait "$hosts" || status=$?
-    cat "$work/hosts"
+    wait "$1" || status=$?
+    cat "$work/$2"
     return "$status"
 }
 
@@ -168,7 +169,13 @@ else
     skip "api" "schemathesis is not installed"
 fi
 if [[ $hosts ]]; then
-    phase "hosts" "deploy/cluster.sh failed on three hosts; run: tests/hosts.sh --bin PATH" await_hosts
+    phase "hosts" "deploy/cluster.sh failed on three hosts; run: tests/hosts.sh --bin PATH" \
+        await "$hosts" hosts
+fi
+# The tests of the clients mostly wait for leases, so they run alongside the next phases too.
+if [[ -x $kvs_tools/pytest/bin/pytest ]]; then
+    tests/outside/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" programs >"$work/clients" 2>&1 &
+    clients=$!
 fi
 phase "samples" "a sample in deploy/ does not work; run: tests/outside/samples.sh BIN" \
     tests/outside/samples.sh "$CARGO_TARGET_DIR/debug/kvs"
@@ -182,9 +189,9 @@ elif [[ -d $kvs_tools/pytest/node_modules/axe-core ]] && have_chromium; then
 else
     skip "page" "Chromium or axe-core is not installed"
 fi
-if [[ -x $kvs_tools/pytest/bin/pytest ]]; then
+if [[ $clients ]]; then
     phase "clients" "a client in deploy/clients does not work; run: tests/outside/pytest.sh BIN programs" \
-        tests/outside/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" programs
+        await "$clients" clients
 else
     skip "clients" "pytest is not installed"
 fi
