@@ -1,8 +1,9 @@
 //! Following the changes under a prefix.
 //!
 //! A mirror first lists the current values. The list is not a snapshot, so it then replays the
-//! changes since the list began, and only then is ready. From there on, no value goes back in time.
+//! changes since the list began, and only then is ready. Otherwise values would go back in time.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use super::memory::{self, CONTENT_FACTOR, Reserved, SHOWN_BYTES_MAX};
 use super::waiting::WaitingPlace;
 use super::{Lists, Load, Ops, Scan, ScanStream};
 use crate::api::WATCH_HEARTBEAT;
+use crate::model::record::RecordHash;
 use crate::model::{Content, Header, Key, Prefix};
 use crate::store::feed::{Cause, FeedEntry, FeedPosition, Missed, WatchedChange, Watcher};
 use crate::store::{CURRENT_BYTES_MAX, Causal, Entry, StorageError, Superseded};
@@ -21,6 +23,8 @@ use crate::store::{CURRENT_BYTES_MAX, Causal, Entry, StorageError, Superseded};
 /// A position that belongs to no node, and therefore causes a `reset`. A mirror's list has it, so
 /// that a client that is cut off halfway starts over.
 pub(crate) const NOWHERE: FeedPosition = FeedPosition { epoch: 0, position: 0 };
+/// The limit of [`Watch::sent_early`]. Beyond it, a mirror that is catching up may see old values again.
+const SENT_EARLY_MAX: usize = 4096;
 
 pub(crate) enum Event<'a> {
     /// A new value. Except in a mirror, its bytes are missing if they are large or no longer stored.
@@ -65,6 +69,9 @@ pub(crate) struct Watch {
     options: WatchOptions,
     watcher: Watcher,
     stage: WatchStage,
+    /// The records that a mirror has been sent before their turn. Their keys' changes are skipped
+    /// until then.
+    sent_early: BTreeMap<Key, RecordHash>,
     /// The position to resume from until the first event.
     pub(crate) start: FeedPosition,
     _place: WaitingPlace,
@@ -87,7 +94,16 @@ impl Ops {
         };
         let watcher =
             self.store().feed().watch(options.prefix.clone(), options.since.or(Some(now)));
-        Ok(Watch { ops: Arc::clone(self), caller, options, watcher, stage, start, _place: place })
+        Ok(Watch {
+            ops: Arc::clone(self),
+            caller,
+            options,
+            watcher,
+            stage,
+            sent_early: BTreeMap::new(),
+            start,
+            _place: place,
+        })
     }
 }
 
@@ -121,6 +137,7 @@ impl Watch {
     async fn step(&mut self) -> Result<Bytes, Error> {
         let next = match &mut self.stage {
             WatchStage::Reset => {
+                self.sent_early.clear();
                 self.stage = WatchStage::OwnKey;
                 return Ok(self.render(NOWHERE, Event::Reset));
             }
@@ -205,8 +222,16 @@ impl Watch {
         text.await
     }
 
-    async fn render_change(&self, change: &WatchedChange) -> Result<Bytes, Error> {
+    async fn render_change(&mut self, change: &WatchedChange) -> Result<Bytes, Error> {
         let WatchedChange { entry, at, whole, bare } = change;
+        if let Some(sent) = self.sent_early.get(&entry.key)
+            && !matches!(entry.cause, Cause::Superseded { .. })
+        {
+            if *sent == entry.header.hash() {
+                self.sent_early.remove(&entry.key);
+            }
+            return Ok(self.render(*at, Event::Heartbeat));
+        }
         if !self.options.with_values {
             let text = bare.get_or_init(|| async { self.render(*at, self.event(entry).await) });
             return Ok(text.await.clone());
@@ -228,15 +253,28 @@ impl Watch {
     }
 
     /// Gives a mirror a value that other watches omit.
-    async fn render_stored(&self, at: FeedPosition, change: &FeedEntry) -> Result<Bytes, Error> {
+    async fn render_stored(
+        &mut self,
+        at: FeedPosition,
+        change: &FeedEntry,
+    ) -> Result<Bytes, Error> {
         let FeedEntry { key, header, .. } = change;
         let bytes = CONTENT_FACTOR * memory::value_bytes(header);
         let permit = self.ops.memory.responses.permit(self.caller.address, bytes).await?;
-        let Some(body) = self.value(key, header).await? else {
-            // This version is gone, so a later event has what replaced it.
-            return Ok(self.render(at, Event::Heartbeat));
+        let found = if let Some(body) = self.value(key, header).await? {
+            Reserved::entry(Entry { header: header.clone(), body: Some(body) }, permit)
+        } else {
+            drop(permit);
+            // This version is gone. Waiting for the next would leave the key out at `ready`, and on
+            // a busy key the next may be gone too.
+            let Some(current) = self.ops.load(&self.caller, key, Load::Envelope).await? else {
+                return Ok(self.render(at, Event::Heartbeat));
+            };
+            if current.value.header != *header && self.sent_early.len() < SENT_EARLY_MAX {
+                self.sent_early.insert(key.clone(), current.value.header.hash());
+            }
+            current
         };
-        let found = Reserved::entry(Entry { header: header.clone(), body: Some(body) }, permit);
         self.render_puts(at, found.map(|entry| vec![(key.clone(), entry)])).await
     }
 

@@ -175,6 +175,21 @@ async fn a_mirror_gets_all_values_and_starts_over_on_another_node() {
     assert_eq!(mirror.copy.len(), 2501);
 }
 
+#[tokio::test]
+async fn a_mirror_gets_the_current_value_for_a_version_that_is_gone() {
+    let node = Site::alone().node("n1", &[]).await;
+    let mut mirror = Mirror::begin(&node).await;
+    // The history keeps only the later ones.
+    for n in 0..=20 {
+        node.client.put_json("/kv/app/n", n.to_string()).await;
+    }
+    mirror.move_to(&node).await;
+    assert_eq!(mirror.events.next().await.unwrap().data["data"], 20);
+    assert_eq!(mirror.events.told().await, "ready -");
+    node.client.delete("/kv/app/n").await.expect(200);
+    assert_eq!(mirror.events.told().await, "delete app/n");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mirror_that_is_ready_never_goes_back_in_time() {
     let node = Site::alone().node("n1", &[]).await;
