@@ -15,6 +15,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log"
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
@@ -192,6 +193,9 @@ func (c *Client) Mirror(ctx context.Context, prefix string, onChange func(*Mirro
 			}
 			once.Do(func() { begun <- nil })
 		})
+		if m.values != nil && ctx.Err() == nil {
+			log.Println("a kvs mirror has stopped:", err)
+		}
 		m.mutex.Lock()
 		m.err = err
 		m.mutex.Unlock()
@@ -227,6 +231,9 @@ func (m *Mirror) All() (map[string][]byte, error) {
 func (m *Mirror) follow(ctx context.Context, c *Client, prefix string, changed func()) error {
 	deadline := time.Now().Add(patience)
 	r := request{method: "GET", path: "/watch/" + quote(prefix) + "?mirror=true", headers: headers{}}
+	// It follows the client to another node, but a broken stream must not move the writes.
+	node := c.node.Load()
+	followed := node
 	readEvents := func(body io.Reader) error {
 		for lines := bufio.NewReader(body); ; {
 			block, err := readBlock(lines)
@@ -243,13 +250,21 @@ func (m *Mirror) follow(ctx context.Context, c *Client, prefix string, changed f
 			if m.apply(block["event"], data) {
 				changed()
 			}
+			if current := c.node.Load(); current == node {
+				followed = node
+			} else if current != followed {
+				return io.EOF
+			}
 		}
 	}
-	// It moves between nodes by itself, so that a broken stream does not move the writes.
-	for node := c.node.Load(); ; node++ {
+	for {
 		failed := c.send(ctx, node, r, readEvents)
 		if !failed.temporary || (m.values == nil && time.Now().After(deadline)) {
 			return failed
+		}
+		node++
+		if current := c.node.Load(); current != followed {
+			node, followed = current, current
 		}
 		if !sleep(ctx, 5*pause) {
 			return ctx.Err()
@@ -460,6 +475,9 @@ func (c *Client) send(ctx context.Context, node int64, r request, read func(io.R
 			err = errors.New("no response")
 		}
 		detail := fmt.Sprintf("%s: %v", base, err)
+		if strings.Contains(detail, "certificate") {
+			detail += "; check KVS_CA"
+		}
 		return &Error{Code: "unavailable", Detail: detail, temporary: true, inDoubt: isSent.Load()}
 	}
 	message, err := http.NewRequestWithContext(try, r.method, base+r.path, bytes.NewReader(r.body))

@@ -83,30 +83,29 @@ export class Client {
    * closed. Calls `onChange(mirror)` once the copy is complete, and after each change.
    */
   mirror(prefix, onChange) {
-    // It moves between nodes by itself, so that a broken stream does not move the writes.
     return new Promise((resolve, reject) => {
       const changed = async (mirror) => {
         await onChange?.(mirror);
         resolve(mirror);
       };
-      new Mirror(new Nodes(this.#nodes), prefix, changed, reject);
+      new Mirror(this.#nodes, prefix, changed, reject);
     });
   }
 
   /**
-   * Waits for the lock `key`, and holds it while `work({ token, signal })` runs. If this process
-   * dies, the lock is free after `ttl` seconds.
+   * Waits for the lock `key`, and holds it while `work({ token, held, signal })` runs. If this
+   * process dies, the lock is free after `ttl` seconds.
    *
    * `token` is the fencing token, which is greater than that of any earlier holder. If the lock
-   * cannot be renewed, `signal` aborts while a third of the lease is left, and the call ends with
-   * `lock_lost`.
+   * cannot be renewed, `held()` turns false and `signal` aborts while a third of the lease is left,
+   * and the call ends with `lock_lost`.
    */
   async lock(key, work, { ttl = 15 } = {}) {
     const lock = new Lock(this.#nodes, key, ttl);
     while (!(await lock.acquire()));
     lock.keep();
     try {
-      return await work({ token: lock.token, signal: lock.lost.signal });
+      return await work({ token: lock.token, held: () => lock.isHeld(), signal: lock.lost.signal });
     } finally {
       await lock.release();
       lock.lost.signal.throwIfAborted();
@@ -141,8 +140,8 @@ export class Client {
 }
 
 class Nodes {
-  constructor({ urls, headers, ca, current = 0 }) {
-    Object.assign(this, { urls, headers, ca, current });
+  constructor({ urls, headers, ca }) {
+    Object.assign(this, { urls, headers, ca, current: 0 });
   }
 
   /** Repeats a request on one node after another, and returns the body of the response. */
@@ -192,7 +191,8 @@ class Nodes {
       }
     } catch (error) {
       if (error instanceof KvsError) throw error;
-      const detail = `${url.origin}: ${error.message || error.code}`;
+      const advice = error.message.includes('certificate') ? '; check KVS_CA' : '';
+      const detail = `${url.origin}: ${error.message || error.code}${advice}`;
       throw new KvsError('unavailable', detail, { isTemporary: true, inDoubt: isSent });
     } finally {
       clearTimeout(timer);
@@ -216,6 +216,7 @@ class Mirror {
   constructor(nodes, prefix, onChange, onError) {
     const events = this.#events(nodes, `/watch/${quote(prefix)}?mirror=true`);
     this.#follow(events, onChange).catch((error) => {
+      if (this.#values && !this.#end.signal.aborted) console.error('a kvs mirror stopped:', error);
       this.#end.abort(error);
       onError(error);
     });
@@ -253,19 +254,24 @@ class Mirror {
     const { signal } = this.#end;
     const deadline = performance.now() + PATIENCE_MS;
     const headers = {};
+    // It follows the client to another node, but a broken stream must not move the writes.
+    let node = nodes.current;
+    let followed = node;
     for (;;) {
-      const node = nodes.current;
       try {
         for await (const block of blocks(nodes.send(node, 'GET', path, { headers, signal }))) {
           signal.throwIfAborted();
           if (block.id) headers['last-event-id'] = block.id;
           if (block.event) yield [block.event, JSON.parse(block.data)];
+          if (nodes.current === node) followed = node;
+          if (nodes.current !== followed) break;
         }
         throw new KvsError('unavailable', 'the stream ended', { isTemporary: true });
       } catch (error) {
         if (!error.isTemporary || (!this.#values && performance.now() > deadline)) throw error;
       }
-      nodes.leave(node);
+      node = (node + 1) % nodes.urls.length;
+      if (nodes.current !== followed) node = followed = nodes.current;
       await sleep(5 * PAUSE_MS, null, { signal });
     }
   }
@@ -323,9 +329,14 @@ class Lock {
     }
   }
 
-  async release() {
-    // No timer fires during work that never yields.
+  isHeld() {
+    // The timer is late after a pause, or during work that never yields.
     if (this.until(2) === 0) this.lose();
+    return !this.lost.signal.aborted;
+  }
+
+  async release() {
+    this.isHeld();
     clearTimeout(this.expiry);
     this.released.abort();
     // If no node answers, the lock expires.

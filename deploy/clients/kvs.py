@@ -8,6 +8,7 @@ import base64
 import copy
 import http.client
 import json
+import logging
 import os
 import ssl
 import threading
@@ -80,8 +81,7 @@ class Client:
 
         That thread calls `on_change(mirror)` once the copy is complete, and after each change.
         """
-        # It moves between nodes by itself, so that a broken stream does not move the writes.
-        return Mirror(copy.copy(self), prefix, on_change)
+        return Mirror(self, prefix, on_change)
 
     @contextmanager
     def lock(self, key, ttl=15):
@@ -159,7 +159,10 @@ class Client:
             connection = http.client.HTTPConnection(url.netloc, timeout=silence)
 
         def send(method, path, body, headers):
-            connection.request(method, url.path + path, body, {**self._headers, **(headers or {})})
+            headers = {**self._headers, **(headers or {})}
+            # A node that refuses a large body hangs up, but has said why.
+            with suppress(ConnectionError, ssl.SSLEOFError):
+                connection.request(method, url.path + path, body, headers)
             return connection.getresponse()
 
         with closing(connection):
@@ -171,7 +174,8 @@ class Client:
             self._node = (node + 1) % len(self._nodes)
 
     def _unavailable(self, node, cause):
-        return Error("unavailable", f"{self._nodes[node].geturl()}: {cause}")
+        advice = "; check KVS_CA" if "certificate" in str(cause) else ""
+        return Error("unavailable", f"{self._nodes[node].geturl()}: {cause}{advice}")
 
 
 class Mirror:
@@ -223,6 +227,8 @@ class Mirror:
                         on_change(self)
                     self._begun.set()
         except Exception as error:
+            if self._begun.is_set() and not self._error:
+                logging.getLogger(__name__).exception("a kvs mirror has stopped")
             self._error = error
         events.close()
         self._begun.set()
@@ -230,8 +236,9 @@ class Mirror:
     def _events(self, client, path):
         deadline = time.monotonic() + PATIENCE
         position = ""
+        # It follows the client to another node, but a broken stream must not move the writes.
+        node = followed = client._node
         while not self._error:
-            node = client._node
             try:
                 with client._connect(node, SILENCE) as send:
                     response = send("GET", path, None, {"Last-Event-ID": position})
@@ -246,12 +253,18 @@ class Mirror:
                             position = block.get("id", position)
                             if "event" in block:
                                 yield block["event"], json.loads(block["data"])
+                            if client._node == node:
+                                followed = node
+                            if client._node != followed:
+                                break
                         error = client._unavailable(node, "the stream ended")
             except NETWORK_ERRORS as cause:
                 error = client._unavailable(node, cause)
             if self._values is None and time.monotonic() > deadline:
                 raise error
-            client._leave(node)
+            node = (node + 1) % len(client._nodes)
+            if client._node != followed:
+                node = followed = client._node
             time.sleep(5 * PAUSE)
 
 

@@ -19,6 +19,11 @@ HERE = Path(__file__).parent
 DEPLOY = HERE.parents[2] / "deploy"
 # Each command succeeds if the runtime is new enough.
 PROBES = {"py": "true", "mjs": "node -e fetch", "go": "go doc sync/atomic.Int64"}
+FAULTS = {
+    "killed": lambda node: node.kill(),
+    "frozen": lambda node: node.process.send_signal(signal.SIGSTOP),
+    "cut off": lambda node: node.cut(),
+}
 
 
 @pytest.fixture(scope="module", params=PROBES)
@@ -82,14 +87,14 @@ class Program:
         return self.lines()
 
 
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.parametrize("fault", FAULTS)
 def test_the_program_in_the_guide_outlives_its_first_node(commands, nodes, fault):
     first, second, _ = nodes
     first.put("/kv/config/stage", "green")
     worker = Program(nodes, commands["worker"])
     token = worker.prints(r"\d+ 3 green").split()[0]
     rival = Program(nodes, commands["worker"])
-    first.process.send_signal(fault)
+    FAULTS[fault](first)
     second.put("/kv/config/stage", "blue")
     worker.prints(".* blue")
     version = lambda: int(second.get("/kv/strong/leader").headers.get("kvs-timestamp", 0))
