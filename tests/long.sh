@@ -178,7 +178,8 @@ EOF
     (cd "$work" && "$kvs_tools/schemathesis/bin/schemathesis" --config-file "$config" run \
         "http://$address/openapi.json" --exclude-path-regex 'watch|leave|mode|quorum' \
         --seed 1 --max-examples 100000 --max-time "$seconds") || status=$?
-    kill "$node"
+    # It writes to $work until it has stopped.
+    kill "$node" && wait "$node" || status=$?
     return "$status"
 }
 

@@ -44,7 +44,7 @@ serving=''
 at_exit() {
     local status=$?
     local cluster=$work/user/.local/state/kvs-local
-    if [[ -n $serving ]]; then kill -KILL "$serving" 2>/dev/null || true; fi
+    if [[ -n $serving ]]; then { kill -KILL "$serving" && wait "$serving"; } 2>/dev/null || true; fi
     if ((status != 0)); then tail -n 20 "$work"/serve.log "$cluster"/n*/log >&2 2>/dev/null || true; fi
     if [[ -f $cluster/cluster ]]; then deploy/local.sh wipe --dir "$cluster" >/dev/null || true; fi
     rm -rf "$work"

@@ -20,8 +20,8 @@ fail() {
 }
 at_exit() {
     local status=$?
-    [[ -z $proxy ]] || kill "$proxy" 2>/dev/null || true
-    [[ -z $site ]] || kill "$site" 2>/dev/null || true
+    [[ -z $proxy ]] || { kill "$proxy" && wait "$proxy"; } 2>/dev/null || true
+    [[ -z $site ]] || { kill "$site" && wait "$site"; } 2>/dev/null || true
     deploy/local.sh wipe --dir "$work/cluster" >/dev/null 2>&1 || true
     rm -rf "$work"
     exit "$status"

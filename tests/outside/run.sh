@@ -18,7 +18,7 @@ pids=()
 container=kvs-outside-$$
 
 clean() {
-    for pid in "${pids[@]}"; do kill "$pid" 2>/dev/null || true; done
+    for pid in "${pids[@]}"; do { kill "$pid" && wait "$pid"; } 2>/dev/null || true; done
     if docker inspect "$container" >/dev/null 2>&1; then docker rm -f "$container" >/dev/null; fi
     rm -rf "$work"
 }

@@ -15,7 +15,7 @@ cp "$here"/scenario.* .
 mkfifo ready
 "$bin" serve --dev --set http.listen=127.0.0.1:0 >ready 2>log &
 node=$!
-trap 'kill "$node" || cat log; rm -rf "$work"' EXIT
+trap 'kill "$node" || cat log; wait; rm -rf "$work"' EXIT
 exec 3<ready
 read -r -t 60 -u 3 _ address _
 url=http://${address#http=}
