@@ -20,9 +20,9 @@ use serde::{Deserialize, Serialize};
 
 use super::respond;
 use crate::api::code::Code;
-use crate::ops::{Caller, Error, HubStream, Ops, Rights};
-use crate::peer::Stream;
+use crate::ops::{Caller, Error, Ops, Rights};
 use crate::proto::site::FRAME_BYTES_MAX;
+use crate::site::HubStream;
 
 pub(super) const CHUNK_BYTES: usize = FRAME_BYTES_MAX / 2;
 /// As much as a register can hold.
@@ -115,15 +115,16 @@ impl Relay {
             let detail = "a site forwards at most 32 KiB of headers and a body of 2 MiB; send less";
             return Err(Error::fixed(Code::BodyTooLarge, detail));
         }
-        let HubStream { mut stream, ended, position } = ops.open_to_hub(is_write).await?;
+        let (mut hub, position) = ops.open_to_hub(is_write).await?;
+        let ended = hub.ended.clone();
         let silent = || Error::cut_off("it stopped answering");
         for frame in [head.as_slice()].into_iter().chain(body.chunks(CHUNK_BYTES)) {
-            let idle = SILENCE_MAX + stream.sending_time(0);
+            let idle = SILENCE_MAX + hub.stream.sending_time(0);
             // The hub does nothing until it has the whole body.
-            let sent = ended.run_until_cancelled(stream.send_within(frame, idle)).await;
+            let sent = ended.run_until_cancelled(hub.stream.send_within(frame, idle)).await;
             sent.ok_or_else(silent)?.map_err(Error::cut_off)?;
         }
-        let received = ended.run_until_cancelled(receive(ops, caller, stream)).await;
+        let received = ended.run_until_cancelled(receive(ops, caller, hub)).await;
         match received.flatten() {
             // A waiting write may have been under way when it was cancelled.
             Some(Err(why)) if is_write && why.code == Code::ShuttingDown => Err(OUTCOME_UNKNOWN),
@@ -139,22 +140,22 @@ impl Relay {
 async fn receive(
     ops: &Ops,
     caller: &Caller,
-    mut stream: Stream,
+    mut hub: HubStream,
 ) -> Option<Result<Response, Error>> {
     let mut abandoned = pin!(ops.abandoned(caller));
     let mut reason = None;
     let head: ResponseHead = loop {
-        let idle = SILENCE_MAX + stream.sending_time(0);
+        let idle = SILENCE_MAX + hub.stream.sending_time(0);
         tokio::select! {
             biased;
-            frame = stream.receive_within(idle) => match frame.ok()?? {
+            frame = hub.stream.receive_within(idle) => match frame.ok()?? {
                 heartbeat if heartbeat.is_empty() => {}
                 head => break serde_json::from_slice(&head).ok()?,
             },
             why = &mut abandoned, if reason.is_none() => {
                 reason = Some(why);
                 // This fails if the hub has already answered.
-                let _ = stream.finish().await;
+                let _ = hub.stream.finish().await;
             }
         }
     };
@@ -166,10 +167,10 @@ async fn receive(
     {
         return Some(Err(why));
     }
-    let mut body = Body::from_stream(stream::try_unfold(stream, |mut stream| async move {
-        match stream.receive_within(SILENCE_MAX).await {
+    let mut body = Body::from_stream(stream::try_unfold(hub, |mut hub| async move {
+        match hub.stream.receive_within(SILENCE_MAX).await {
             Ok(Some(chunk)) if chunk.is_empty() => Ok(None),
-            Ok(Some(chunk)) => Ok(Some((chunk, stream))),
+            Ok(Some(chunk)) => Ok(Some((chunk, hub))),
             _ => Err("the hub's response was cut short"),
         }
     }));

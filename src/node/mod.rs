@@ -206,17 +206,11 @@ async fn serve(
     } else {
         tokio::spawn(sync_without_peers(requests));
     }
+    let hub = state.hub.clone();
     let syncing = state.syncing.clone();
     let waits_for = state.waits_for.clone();
-    start(&mut parts, "the HTTP server", |stop| async move {
-        let ops = Ops::new(state, stop.clone());
-        let sites = http::serve_sites(forwarded, Arc::clone(&ops), stop.clone());
-        let clients = http::serve(listener, Arc::clone(&ops), https, stop);
-        tokio::select! {
-            biased;
-            _ = futures_util::future::join(clients, sites) => {}
-            never = Consul::new(&ops).tend_sessions() => match never {},
-        }
+    start(&mut parts, "the HTTP server", |stop| {
+        serve_http(state, listener, https, forwarded, stop)
     });
     start(&mut parts, "the systemd notifier", |stop| {
         process::report_status(syncing.clone(), waits_for, stop)
@@ -242,7 +236,25 @@ async fn serve(
     tokio::select! {
         biased;
         () = signals.stop(&reload) => ended.and(Ok(End::Stop)),
-        stopped = shut_down(parts, writer, ended.is_ok()) => stopped.and(ended),
+        stopped = shut_down(hub, parts, writer, ended.is_ok()) => stopped.and(ended),
+    }
+}
+
+/// Serves clients, and the requests that sites forward.
+async fn serve_http(
+    state: Handles,
+    listener: TcpListener,
+    https: Option<Https>,
+    forwarded: mpsc::Receiver<Forwarded>,
+    stop: CancellationToken,
+) {
+    let ops = Ops::new(state, stop.clone());
+    let sites = http::serve_sites(forwarded, Arc::clone(&ops), stop.clone());
+    let clients = http::serve(listener, Arc::clone(&ops), https, stop);
+    tokio::select! {
+        biased;
+        _ = futures_util::future::join(clients, sites) => {}
+        never = Consul::new(&ops).tend_sessions() => match never {},
     }
 }
 
@@ -629,11 +641,15 @@ fn start<F: Future<Output = ()> + Send + 'static>(
 /// Stops the parts in reverse start order, so that HTTP can drain while its dependencies are still
 /// running.
 async fn shut_down(
+    hub: Option<Hub>,
     mut parts: Vec<RunningPart>,
     writer: oneshot::Receiver<()>,
     orderly: bool,
 ) -> Result<(), NodeError> {
-    // Announce the departure right away instead of after the last request.
+    if let Some(hub) = hub {
+        hub.hand_over().await;
+    }
+    // Announce the departure now instead of after the last request.
     parts.iter().filter(|part| part.name == GOSSIP).for_each(|part| part.stop.cancel());
     while let Some(part) = parts.pop() {
         part.stop.cancel();

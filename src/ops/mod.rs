@@ -71,7 +71,6 @@ pub(crate) use strong::Consistency;
 pub(crate) use superseded::{LossReport, LostWrites, ReportCursor};
 use turns::Turns;
 pub(crate) use txn::check_list_length;
-pub(crate) use uplink::HubStream;
 use waiting::WaitLimits;
 pub(crate) use watch::{Event, NOWHERE, WatchOptions};
 pub(crate) use write::{Intent, WriteOptions};

@@ -3,26 +3,17 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::Ops;
 use super::error::Error;
 use crate::api::code::Code;
 use crate::model::{Header, Key};
-use crate::peer::Stream;
+use crate::site::HubStream;
 use crate::store::feed::FeedPosition;
 use crate::store::{NodeMode, WriteError};
 
 /// How long a request waits while all streams to the hub are in use.
 const STREAM_WAIT: Duration = Duration::from_secs(5);
-
-pub(crate) struct HubStream {
-    pub(crate) stream: Stream,
-    /// Cancelled when the connection ends.
-    pub(crate) ended: CancellationToken,
-    /// This site's position from before the request, so that a watch from it misses nothing.
-    pub(crate) position: FeedPosition,
-}
 
 impl Ops {
     pub(crate) fn is_site(&self) -> bool {
@@ -50,8 +41,12 @@ impl Ops {
             && matches!(store.dot_of(key), Ok(Some(dot)) if store.site().is_unsent(dot))
     }
 
-    /// Opens a stream for a request that the hub has to run.
-    pub(crate) async fn open_to_hub(&self, is_write: bool) -> Result<HubStream, Error> {
+    /// Opens a stream for a request that the hub has to run. Also returns this site's position from
+    /// before the request, so that a watch from it misses nothing.
+    pub(crate) async fn open_to_hub(
+        &self,
+        is_write: bool,
+    ) -> Result<(HubStream, FeedPosition), Error> {
         self.check_running()?;
         if is_write && self.store().admission().mode() == NodeMode::ReadOnly {
             return Err(WriteError::ReadOnly.into());
@@ -60,7 +55,6 @@ impl Ops {
         let position = self.store().feed().position();
         let opened = timeout(STREAM_WAIT, site.forward()).await;
         let opened = opened.unwrap_or_else(|_| Err("too many requests are in progress".to_owned()));
-        let (stream, ended) = opened.map_err(Error::cut_off)?;
-        Ok(HubStream { stream, ended, position })
+        Ok((opened.map_err(Error::cut_off)?, position))
     }
 }

@@ -222,6 +222,8 @@ pub enum News {
     CutOff(bool),
     /// Revoked tokens. The last of a series has a tag for all of the hub's revocations.
     Revoked(#[serde(deserialize_with = "list")] Vec<(TokenId, Timestamp)>, ShortId),
+    /// The hub is about to stop. The site should finish its forwarded requests, and find another.
+    Stopping,
 }
 
 /// A message from the site on the first stream, after its hello.

@@ -22,10 +22,13 @@ use crate::proto::site::Farewell;
 use crate::proto::wire::{self, WireError};
 use crate::store::{StorageError, WriteError};
 pub use hub::{Forwarded, Hub, HubParts, HubRunner, SiteChange, SiteError, SiteState, SiteView};
-pub use uplink::{Site, SiteParts, SiteRunner, Uplink};
+pub use uplink::{HubStream, Site, SiteParts, SiteRunner, Uplink};
 
 /// Writes that have waited for this long are no longer pushed, so that the next one is prompt.
 const PUSH_WAIT: Duration = Duration::from_secs(2);
+/// How long a hub that is about to stop waits for its sites to leave.
+const HANDOVER_WAIT: Duration = Duration::from_secs(1);
+const HANDOVER_POLL: Duration = Duration::from_millis(10);
 
 /// How long a site lets its connection be idle. NAT routers forget a flow after 30 s at the earliest.
 fn heartbeat(is_metered: bool) -> Duration {
@@ -77,4 +80,8 @@ async fn send(stream: &mut Stream, message: &impl Serialize) -> Result<(), LinkE
 /// Cancel-safe.
 async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> Result<T, LinkError> {
     Ok(wire::decode(&stream.receive().await?.ok_or(LinkError::Closed)?)?)
+}
+
+fn stopping() -> Farewell {
+    Farewell::Refused("it is stopping".to_owned())
 }

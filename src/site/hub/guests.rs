@@ -106,6 +106,8 @@ pub struct Guests {
     by_prefix: BTreeMap<String, BTreeSet<SiteNumber>>,
     /// The sites whose status has changed since it was written.
     pub unwritten: BTreeMap<SiteNumber, Arc<SiteRecord>>,
+    /// Set once the hub has sent its sites away.
+    pub is_closed: bool,
 }
 
 impl Guests {

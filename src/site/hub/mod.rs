@@ -29,6 +29,7 @@ use crate::model::{CaHash, HubAddress, Member, MemberState, NodeId, SiteRecord};
 use crate::peer::{Link, SiteGate, SitePeer, Stream};
 use crate::proto::site::Farewell;
 use crate::replication::{Partials, SyncRequest, log_panic};
+use crate::site::{HANDOVER_POLL, HANDOVER_WAIT};
 use crate::store::feed::{Cause, FeedEntry, FeedReader};
 use crate::store::{Store, lock};
 use crate::telemetry::Metrics;
@@ -167,6 +168,17 @@ impl Hub {
     #[must_use]
     pub fn counts(&self) -> (usize, usize) {
         (self.directory().records().count(), self.guests().visits().count())
+    }
+
+    /// Asks the sites to move to other hubs, and gives them up to a second. Call this while the node
+    /// still serves: a site cannot know what became of a write that crossed with the shutdown.
+    pub async fn hand_over(self) {
+        self.guests().is_closed = true;
+        self.guests().visits().for_each(|visit| visit.outbox.announce_stop());
+        let until = self.clock().instant() + HANDOVER_WAIT;
+        while self.guests().visits().next().is_some() && self.clock().instant() < until {
+            sleep(HANDOVER_POLL).await;
+        }
     }
 
     fn store(&self) -> &Store {

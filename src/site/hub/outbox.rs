@@ -39,6 +39,7 @@ pub struct Outbox {
 struct State {
     queued: Queued,
     is_session_due: bool,
+    is_stop_due: bool,
     is_cut_off: bool,
     system: Arc<SystemSet>,
 }
@@ -85,6 +86,11 @@ impl Outbox {
         self.changed.notify_one();
     }
 
+    pub fn announce_stop(&self) {
+        lock(&self.state).is_stop_due = true;
+        self.changed.notify_one();
+    }
+
     /// Has the site told of these, if they have changed.
     pub fn show(&self, is_cut_off: bool, system: &Arc<SystemSet>) {
         let mut state = lock(&self.state);
@@ -111,6 +117,9 @@ impl Outbox {
         let mut was_cut_off = false;
         let mut in_flight = VecDeque::new();
         loop {
+            if std::mem::take(&mut lock(&self.state).is_stop_due) {
+                send(stream, &News::Stopping).await?;
+            }
             let (system, is_cut_off) = {
                 let state = lock(&self.state);
                 (state.system.clone(), state.is_cut_off)

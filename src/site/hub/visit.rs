@@ -17,7 +17,7 @@ use crate::model::{Share, SiteRecord, Timestamp};
 use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
 use crate::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
 use crate::proto::site::{Farewell, Hello, News, Release, Terms, Welcome};
-use crate::site::{LinkError, receive, send};
+use crate::site::{LinkError, receive, send, stopping};
 use crate::store::lock;
 
 const HELLO_WAIT: Duration = Duration::from_secs(20);
@@ -247,6 +247,9 @@ impl Hub {
             return Err(Farewell::Changed);
         }
         let mut guests = self.guests();
+        if guests.is_closed {
+            return Err(stopping());
+        }
         let old = guests.enter(&visit);
         let guest = guests.of(site);
         guest.next_welcome = Some(self.clock().instant() + WELCOME_PAUSE);

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::Site;
 use crate::model::member::SyncReport;
@@ -18,12 +20,14 @@ use crate::proto::reconcile::SessionTally;
 use crate::proto::site::{Difference, Farewell, HubResponse, SiteRequest, Welcome};
 use crate::site::pieces::Arriving;
 use crate::site::queue::KeyQueue;
-use crate::site::{LinkError, heartbeat, patience, receive, send};
+use crate::site::{HANDOVER_WAIT, LinkError, heartbeat, patience, receive, send, stopping};
 use crate::store::{ClockReading, lock};
 
 const TICK: Duration = Duration::from_millis(500);
 /// A hub counts as silent if it owes an answer for this long, besides a few round trips.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
+/// How long after a hub has announced its stop a request may wait for the next hub.
+const MOVE_WAIT: Duration = Duration::from_secs(4);
 
 pub type HubLink = Arc<dyn Link<HubPeer>>;
 
@@ -35,6 +39,8 @@ pub struct Connection {
     pub hub_clock: Mutex<ClockReading>,
     pub heartbeat_due: Notify,
     pub ended: CancellationToken,
+    /// The forwarded requests in progress.
+    pub forwards: TaskTracker,
     work: Mutex<Work>,
     changed: Notify,
 }
@@ -104,6 +110,7 @@ impl Connection {
             welcome,
             heartbeat_due: Notify::new(),
             ended: CancellationToken::new(),
+            forwards: TaskTracker::new(),
             work: Mutex::new(Work { downloads, ..Work::default() }),
             changed: Notify::new(),
         }
@@ -137,6 +144,20 @@ impl Connection {
         uplink.last_contact_at = Some(site.clock().now());
         uplink.has_wrong_clock = false;
         Ok(())
+    }
+
+    /// Holds new requests for the next hub, and waits for those that this one has. Returns the reason
+    /// to end the connection.
+    pub async fn drain(&self) -> LinkError {
+        {
+            let mut state = self.site.state();
+            state.connection = None;
+            state.moves_until = Some(self.site.clock().instant() + MOVE_WAIT);
+        }
+        self.forwards.close();
+        // The hub ends blocking requests once it has waited, and their responses have to travel.
+        let _ = timeout(2 * HANDOVER_WAIT + self.link.round_trip(), self.forwards.wait()).await;
+        stopping().into()
     }
 
     pub fn close(&self) {

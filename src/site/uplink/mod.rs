@@ -16,10 +16,11 @@ use std::time::Duration;
 
 use futures_util::future::try_join5;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::LinkError;
+use super::{HANDOVER_POLL, LinkError};
 use crate::clock::Clock;
 use crate::config::SyncConfig;
 use crate::model::member::SyncReport;
@@ -101,11 +102,23 @@ struct State {
     uplink: Uplink,
     terms: Terms,
     connection: Option<Arc<Connection>>,
+    /// Until when requests wait for a connection, because the last hub has sent the site away.
+    moves_until: Option<Instant>,
     /// The hub's tag for the revocations that this process has received.
     revocations: ShortId,
     /// Other nodes' writes that clients are waiting for, and those that the site is known to show.
     awaited: Vec<Run>,
     shown: Context,
+}
+
+/// A stream for a request that the hub runs.
+pub struct HubStream {
+    /// Nothing has been sent on it yet.
+    pub stream: Stream,
+    /// Cancelled when the connection ends.
+    pub ended: CancellationToken,
+    /// Keeps the site from leaving a hub that is about to stop.
+    _in_progress: TaskTrackerToken,
 }
 
 /// Runs the connection behind a [`Site`].
@@ -170,16 +183,26 @@ impl Site {
         }
     }
 
-    /// Opens a stream for a request that the hub runs. The token is cancelled when the connection
-    /// ends.
+    /// Opens a stream for a request that the hub runs.
     ///
     /// # Errors
     /// Fails if the site is not connected. Nothing has been sent then.
-    pub async fn forward(&self) -> Result<(Stream, CancellationToken), String> {
-        let connection = self.connection()?;
+    pub async fn forward(&self) -> Result<HubStream, String> {
+        let (connection, in_progress) = loop {
+            let connection = self.connection();
+            if connection.is_ok() || self.state().moves_until < Some(self.clock().instant()) {
+                let connection = connection?;
+                // The token comes first, so a drain either waits for it or has closed the tracker.
+                let in_progress = connection.forwards.token();
+                if !connection.forwards.is_closed() {
+                    break (connection, in_progress);
+                }
+            }
+            sleep(HANDOVER_POLL).await;
+        };
         let stream = connection.link.open(StreamKind::Forward).await.map_err(|e| e.to_string())?;
         connection.expect_answer();
-        Ok((stream, connection.ended.clone()))
+        Ok(HubStream { stream, ended: connection.ended.clone(), _in_progress: in_progress })
     }
 
     fn connection(&self) -> Result<Arc<Connection>, String> {

@@ -37,6 +37,7 @@ pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infa
                 site.store().system_set().change(|set, _| set.learn_revoked(&revoked)).await?;
                 site.state().revocations = tag;
             }
+            News::Stopping => return Err(connection.drain().await),
             News::Farewell(farewell) => return Err(farewell.into()),
             News::Welcome(_) => return Err(LinkError::unexpected()),
         }

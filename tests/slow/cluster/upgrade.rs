@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::{Duration, Instant};
 
 use reqwest::Method;
 use tokio::task::JoinHandle;
@@ -13,8 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::support::command::{binary, kvs};
 use crate::support::{Client, Node, SOON, Site, ensure, eventually, site, skip};
 
-/// How often a site's client has had to repeat a strong write, because the hub was stopping.
-static REPEATS: AtomicUsize = AtomicUsize::new(0);
+const SCOPE: [&str; 4] = ["--write", "app", "--write", "strong/count"];
 
 /// Clients of one node. Each round writes and reads a new local key, and increments a strong counter.
 struct Load {
@@ -25,32 +23,18 @@ struct Load {
 impl Load {
     fn start(node: &Node, rounds: &Arc<AtomicUsize>) -> Self {
         let stop = CancellationToken::new();
-        let is_site = node.place.join.is_some();
-        let clients =
-            (0..3).map(|_| Self::run(node.client.clone(), is_site, rounds.clone(), stop.clone()));
+        let clients = (0..3).map(|_| Self::run(node.client.clone(), rounds.clone(), stop.clone()));
         Self { clients: clients.map(tokio::spawn).collect(), stop }
     }
 
-    async fn run(client: Client, is_site: bool, rounds: Arc<AtomicUsize>, stop: CancellationToken) {
+    async fn run(client: Client, rounds: Arc<AtomicUsize>, stop: CancellationToken) {
         while !stop.is_cancelled() {
             let path = format!("/kv/app/{}", rounds.fetch_add(1, Relaxed));
             client.put(&path, "x").await.expect(201);
             client.get(&path).await.expect(200);
             let increment = r#"[{"op":"increment","path":""}]"#;
-            let uuid = uuid::Uuid::now_v7().to_string();
-            let headers =
-                [("content-type", "application/json-patch+json"), ("idempotency-key", &uuid)];
-            let send = || client.send(Method::PATCH, "/kv/strong/count", &headers, increment);
-            let mut answer = send().await;
-            if is_site && matches!(answer.status, 503 | 504) {
-                REPEATS.fetch_add(1, Relaxed);
-                let until = Instant::now() + SOON;
-                while matches!(answer.status, 503 | 504) && Instant::now() < until {
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                    answer = send().await;
-                }
-            }
-            answer.expect(200);
+            let headers = [("content-type", "application/json-patch+json")];
+            client.send(Method::PATCH, "/kv/strong/count", &headers, increment).await.expect(200);
         }
     }
 
@@ -77,7 +61,7 @@ async fn let_work(rounds: &AtomicUsize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_fail_no_request_and_nothing_is_lost() {
+async fn no_request_fails_and_nothing_is_lost() {
     let Some(new) = std::env::var_os("KVS_TEST_NEXT_BIN") else {
         return skip("an upgrade needs a second build; run: tests/long.sh upgrade");
     };
@@ -85,9 +69,8 @@ async fn members_fail_no_request_and_nothing_is_lost() {
     let mut cluster = Site::clustered().set("gossip.probe_period", "1s").cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
-    let scope = ["--write", "app", "--write", "strong/count"];
-    let behind = site::start(&cluster.nodes[0], "behind", &scope).await;
-    let ahead = replace_binary(site::start(&cluster.nodes[0], "ahead", &scope).await, &new).await;
+    let behind = site::start(&cluster.nodes[0], "behind", &SCOPE).await;
+    let ahead = replace_binary(site::start(&cluster.nodes[0], "ahead", &SCOPE).await, &new).await;
     site::settled(&ahead).await;
     let rounds = Arc::default();
     let nodes = cluster.nodes.iter().chain([&behind, &ahead]);
@@ -123,7 +106,23 @@ async fn members_fail_no_request_and_nothing_is_lost() {
         node.stop().await;
         kvs(["verify", "--data-dir", node.place.data_dir().to_str().unwrap()]).expect(0);
     }
-    println!("of {} requests, {REPEATS:?} strong writes on sites had to be repeated", 3 * rounds);
+    println!("none of {} requests failed", 3 * rounds);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopping_hub_hands_its_sites_over() {
+    let mut cluster = Site::clustered().set("gossip.probe_period", "1s").cluster(3).await;
+    cluster.nodes[0].init_quorum().await;
+    cluster.nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
+    let shop = site::start(&cluster.nodes[0], "shop", &SCOPE).await;
+    let rounds = Arc::default();
+    let mut load = Load::start(&shop, &rounds);
+    let_work(&rounds).await;
+    let is_hub = |node: &&mut Node| shop.log().contains(&format!("the hub {} at", node.place.name));
+    cluster.nodes.iter_mut().find(is_hub).expect("it has a hub").stop().await;
+    let_work(&rounds).await;
+    load.finish().await;
+    shop.reads("/kv/strong/count", &rounds.load(Relaxed).to_string()).await;
 }
 
 #[test]
