@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+
 use super::Ops;
 use super::access::Caller;
 use super::detached::run_to_completion;
@@ -164,12 +166,8 @@ impl Ops {
         let Some(wait) = options.wait else {
             let in_flight = self.in_flight.begin(caller);
             let store = if in_flight.is_within_share { store.never_shed() } else { store };
-            let written = write(store, None);
-            let work = async move {
-                let _in_flight = in_flight;
-                let _body = options.body;
-                written.await
-            };
+            // An async block would hold the write's future twice, and copy it.
+            let work = write(store, None).inspect(move |_| drop((in_flight, options.body)));
             return Ok(run_to_completion(&self.detached, work).await);
         };
         // From here on, the body counts against the memory for waiting requests.
