@@ -14,6 +14,15 @@ source=${*: -1}
 sources=rocksdb_lib_sources.txt
 [[ $source == rocksdb/*.cc && -f $sources && -r /proc/meminfo ]] || exec "${compiler[@]}" "$@"
 
+# An OptimisticTransactionDB fills 42 MB with locks, so that transactions can commit in parallel. kvs
+# has one writer. The rocksdb crate cannot set their number, so this uses a header with the minimum.
+header=utilities/transactions/optimistic_transaction_db_impl.h
+patched=$OUT_DIR/patched
+mkdir -p "$patched/${header%/*}"
+sed 's/occ_options.occ_lock_buckets/16u/' "rocksdb/$header" >"$patched/$$"
+mv "$patched/$$" "$patched/$header"
+set -- -I "$patched" "$@"
+
 # Prints the machine's memory and the limits of this cgroup and its parents (v1 or v2), in bytes.
 memory_limits() {
     local controller group

@@ -28,6 +28,8 @@ const DEV_KEYS: [&str; 2] = ["clustering_enabled", "node.data_dir"];
 const SERVICE_CONFIG: &str = "/etc/kvs/kvs.toml";
 /// Where a site that runs as a service keeps its data if that file is missing.
 const SERVICE_DATA_DIR: &str = "/var/lib/kvs/data";
+/// The default `storage.cache_bytes` on a site, which may be a small board.
+const SITE_CACHE_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("source").required(true).multiple(true))]
@@ -90,7 +92,7 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
             env.entry("KVS_NODE__DATA_DIR".to_owned()).or_insert(SERVICE_DATA_DIR.to_owned());
         }
     }
-    let (config, mut warnings) = configure(file, sets, temporary.as_ref(), &env)?;
+    let (config, mut warnings) = configure(file, sets, temporary.as_ref(), &env, join.is_some())?;
     if config.sync.metered && join.is_none() {
         warnings.push("sync.metered only affects sites; see `kvs site add --help`".to_owned());
     }
@@ -136,6 +138,7 @@ fn configure(
     mut sets: Vec<(String, String)>,
     temporary: Option<&TempDir>,
     env: &BTreeMap<String, String>,
+    is_site: bool,
 ) -> Result<(Config, Vec<String>)> {
     if temporary.is_some() {
         if let Some((key, _)) = sets.iter().find(|(key, _)| DEV_KEYS.contains(&key.as_str())) {
@@ -147,6 +150,9 @@ fn configure(
     }
     let mut examined = Config::examine(file, env, &sets)?;
     let warnings = std::mem::take(&mut examined.warnings);
+    if is_site && examined.is_default("storage.cache_bytes") {
+        examined.config.storage.cache_bytes = SITE_CACHE_BYTES;
+    }
     let mut config = examined.valid()?;
     if let Some(dir) = temporary {
         config.node.data_dir = dir.path().into();
@@ -173,7 +179,7 @@ mod tests {
         let dir = temporary.path().to_owned();
         let env = owned(&[("KVS_NODE__DATA_DIR", "/elsewhere")]).into_iter().collect();
         let sets = owned(&[("http.listen", "127.0.0.1:0")]);
-        let (config, _) = configure(None, sets, Some(&temporary), &env).unwrap();
+        let (config, _) = configure(None, sets, Some(&temporary), &env, false).unwrap();
         assert_eq!((config.node.data_dir.as_path(), config.http.listen.port()), (dir.as_path(), 0));
         assert!(!config.clustering_enabled);
         std::fs::write(dir.join("data"), "x").unwrap();
@@ -182,11 +188,20 @@ mod tests {
     }
 
     #[test]
+    fn a_site_has_a_small_cache_unless_one_is_set() {
+        for (set, bytes) in [("", SITE_CACHE_BYTES), ("64MiB", 64 << 20)] {
+            let sets = owned(&[("clustering_enabled", "false"), ("storage.cache_bytes", set)]);
+            let (config, _) = configure(None, sets, None, &BTreeMap::new(), true).unwrap();
+            assert_eq!(config.storage.cache_bytes, bytes);
+        }
+    }
+
+    #[test]
     fn dev_mode_rejects_settings_that_it_controls() {
         let temporary = dev_dir().unwrap();
         for key in DEV_KEYS {
             let sets = owned(&[(key, "true")]);
-            let error = configure(None, sets, Some(&temporary), &BTreeMap::new());
+            let error = configure(None, sets, Some(&temporary), &BTreeMap::new(), false);
             let error = error.expect_err("--dev sets it");
             assert!(error.to_string().contains(key) && error.exit_code() == 2, "{error}");
         }
@@ -202,7 +217,8 @@ mod tests {
     fn a_variable_that_looks_like_a_misspelt_key_is_named() {
         let temporary = dev_dir().unwrap();
         let env = owned(&[("KVS_HTTP_LISTEN", "127.0.0.1:1")]).into_iter().collect();
-        let (config, warnings) = configure(None, Vec::new(), Some(&temporary), &env).unwrap();
+        let (config, warnings) =
+            configure(None, Vec::new(), Some(&temporary), &env, false).unwrap();
         assert_eq!(config.http.listen.port(), 8080);
         assert!(warnings[0].contains("KVS_HTTP_LISTEN") && warnings[0].contains("HTTP__LISTEN?"));
     }

@@ -51,6 +51,12 @@ pub struct Examined {
 }
 
 impl Examined {
+    /// Whether no file, variable or option has set `key`.
+    #[must_use]
+    pub fn is_default(&self, key: &str) -> bool {
+        self.keys.iter().any(|known| known.key == key && known.place.is_none())
+    }
+
     /// Returns the configuration if it is valid.
     ///
     /// # Errors

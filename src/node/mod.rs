@@ -53,6 +53,10 @@ const INCOMING_MAX: usize = 64;
 const SYNC_REQUESTS_MAX: usize = 16;
 /// The capacity of the queue of requests that sites have forwarded.
 const FORWARDED_MAX: usize = 1024;
+/// The write buffers shrink with `storage.cache_bytes`, since they fill up on any node in time.
+/// Larger ones would slow down the restart after a crash.
+const BUFFER_BYTES_MIN: usize = 3 << 20;
+const BUFFER_BYTES_MAX: usize = 48 << 20;
 /// After a shutdown, the peer socket stays open until its last connection has drained.
 const REBIND_TRIES: usize = 300;
 const REBIND_PAUSE: Duration = Duration::from_millis(100);
@@ -291,9 +295,12 @@ fn open_store(
     let dir = &config.node.data_dir;
     let failed = |why: String| bad_data_dir(dir, &why);
     let sync = config.storage.durability == Durability::Sync;
-    // Split the budget evenly between the block cache and the record cache.
-    let cache_bytes = config.storage.cache_bytes / 2;
-    let rocks = RocksSettings { cache_bytes, data_files_max, sync };
+    // Records get most of the budget. Even with its block cached, a lookup in RocksDB costs several
+    // times as much.
+    let cache_bytes = config.storage.cache_bytes / 4;
+    let recent_bytes_max = config.storage.cache_bytes - cache_bytes;
+    let buffer_bytes = recent_bytes_max.clamp(BUFFER_BYTES_MIN, BUFFER_BYTES_MAX);
+    let rocks = RocksSettings { cache_bytes, buffer_bytes, data_files_max, sync };
     let database = database_dir(dir).map_err(|error| failed(error.to_string()))?;
     let audit = AuditSettings { data_dir, bytes_max: config.audit.bytes_max };
     let open = || -> Result<_, OpenError> {
@@ -308,7 +315,7 @@ fn open_store(
             superseded_bytes_max: config.storage.superseded_bytes_max as u64,
             free_bytes_min: config.storage.free_bytes_min,
             boot: if sync { None } else { Some(process::boot_id(clock)) },
-            recent_bytes_max: cache_bytes,
+            recent_bytes_max,
             // A standalone node never compares digests, so any key will do.
             digest_key: digest_key.unwrap_or_default(),
             cluster,

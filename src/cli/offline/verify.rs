@@ -14,7 +14,7 @@ use crate::store::verify::{ClusterKeys, Disagreement, REPAIR, Verified, verify a
 
 /// How offline commands open a database.
 pub const SETTINGS: RocksSettings =
-    RocksSettings { cache_bytes: 64 << 20, data_files_max: 256, sync: true };
+    RocksSettings { cache_bytes: 64 << 20, data_files_max: 256, ..RocksSettings::OFFLINE };
 
 pub const AFTER_HELP: &str = "\
 Examples:

@@ -35,7 +35,7 @@ const FORMAT: u32 = 1;
 /// The suffix of a directory that is still being backed up or restored.
 const PARTIAL: &str = ".partial";
 /// A copy is only read once, so a small cache will do and leaves memory for the running node.
-const COPY: RocksSettings = RocksSettings { cache_bytes: 8 << 20, data_files_max: 64, sync: true };
+const COPY: RocksSettings = RocksSettings::OFFLINE;
 
 /// A backup's manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -118,7 +118,8 @@ async fn filled(dir: &Path) -> Settings {
 }
 
 fn open_damaged(dir: &Path) -> Rocks {
-    let limits = rocks::RocksSettings { cache_bytes: 1 << 20, data_files_max: 64, sync: false };
+    let limits =
+        rocks::RocksSettings { cache_bytes: 1 << 20, sync: false, ..rocks::RocksSettings::OFFLINE };
     Rocks::open_damaged(dir, limits).unwrap()
 }
 

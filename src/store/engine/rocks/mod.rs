@@ -154,7 +154,8 @@ impl Rocks {
     /// # Errors
     /// See [`Self::open_with`].
     pub fn open(dir: &Path, cache_bytes: usize, sync: bool) -> Result<Self, StorageError> {
-        Self::open_with(dir, RocksSettings { cache_bytes, data_files_max: DATA_FILES_MAX, sync })
+        let usual = RocksSettings { data_files_max: DATA_FILES_MAX, ..RocksSettings::OFFLINE };
+        Self::open_with(dir, RocksSettings { cache_bytes, sync, ..usual })
     }
 
     /// Opens or creates the database in `dir`. If the disk is full, it is opened read-only and

@@ -18,13 +18,11 @@ use crate::store::lock;
 use crate::store::pinned::unpin;
 use crate::telemetry::EngineFigures;
 
-/// The memtable size for each family.
-pub(super) const WRITE_BUFFER_BYTES: usize = 16 << 20;
+/// A put fills three memtables: those of the records, the history and the feed.
+const BUSY_FAMILIES: usize = 3;
 /// The share of a memtable used for its Bloom filter. Most lookups miss the memtable, and searching
 /// it would dominate their cost.
 const BUFFER_FILTER_PART: f64 = 0.02;
-/// The total memtable size that triggers a flush.
-pub(super) const WRITE_BUFFERS_BYTES: usize = 48 << 20;
 /// The number of memtables per family, including the active one, before writes stall.
 const WRITE_BUFFERS_MAX: i32 = 2;
 /// RocksDB retains flushed memtables to detect transaction conflicts. A single writer has no
@@ -63,10 +61,18 @@ const OPEN_FILES_SHARD_BITS: i32 = 3;
 pub struct RocksSettings {
     /// The size of the block cache.
     pub cache_bytes: usize,
+    /// The total memtable size that triggers a flush.
+    pub buffer_bytes: usize,
     /// How many data files may be open at once.
     pub data_files_max: u32,
     /// Whether each commit is synced to disk.
     pub sync: bool,
+}
+
+impl RocksSettings {
+    /// For a database that is only read or filled once, and does not serve requests.
+    pub const OFFLINE: Self =
+        Self { cache_bytes: 8 << 20, buffer_bytes: 48 << 20, data_files_max: 64, sync: true };
 }
 
 impl Rocks {
@@ -80,7 +86,7 @@ impl Rocks {
         let cache = Cache::new_hyper_clock_cache(settings.cache_bytes, ANY_BLOCK_BYTES);
         // Only stall on the per-family limit. Stalling on the total could deadlock, because RocksDB
         // frees some buffers only during a later write.
-        let buffers = WriteBufferManager::new_write_buffer_manager(WRITE_BUFFERS_BYTES, false);
+        let buffers = WriteBufferManager::new_write_buffer_manager(settings.buffer_bytes, false);
         let mut statistics = Options::default();
         statistics.enable_statistics();
         // Timers would add two clock reads to every lookup.
@@ -216,6 +222,7 @@ impl Rocks {
         *self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner) = cutoff;
         Family::ALL.into_iter().map(move |family| {
             let mut options = family_options(family, &self.cache, cutoff);
+            options.set_write_buffer_size(self.settings.buffer_bytes / BUSY_FAMILIES);
             options.set_disable_auto_compactions(!compacts);
             ColumnFamilyDescriptor::new(family.name(), options)
         })
@@ -234,7 +241,6 @@ fn family_options(family: Family, cache: &Cache, blob_cutoff: f64) -> Options {
     table.set_pin_top_level_index_and_filter(true);
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
-    options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_memtable_prefix_bloom_ratio(BUFFER_FILTER_PART);
     options.set_memtable_whole_key_filtering(true);
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);

@@ -18,7 +18,7 @@ use crate::store::pinned::Pinned;
 /// Room for the logs and compactions of the new database.
 const SPARE_BYTES: u64 = 16 << 20;
 /// The new database is written once and flushed at the end.
-const NEW: RocksSettings = RocksSettings { cache_bytes: 8 << 20, data_files_max: 64, sync: false };
+const NEW: RocksSettings = RocksSettings { sync: false, ..RocksSettings::OFFLINE };
 
 /// Where a database is: the directory that contains it, and its name there.
 pub(super) struct DatabasePlace {

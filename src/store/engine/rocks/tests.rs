@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
-use super::open::{BUFFERED_MARKERS_MAX, LOG_BYTES_MAX, WRITE_BUFFER_BYTES};
+use super::open::{BUFFERED_MARKERS_MAX, LOG_BYTES_MAX};
 use super::{Arc, Changes, Engine, Family, Path, Rocks, StorageError};
 
 /// The total size of the write-ahead logs in `dir`.
@@ -102,7 +102,7 @@ fn write_ahead_logs_stay_bounded_together() {
         rocks.commit(&changes).unwrap();
         largest = largest.max(log_bytes(dir.path()));
     }
-    assert!(largest > 2 * WRITE_BUFFER_BYTES as u64, "{largest} bytes: the logs never grew");
+    assert!(largest > LOG_BYTES_MAX / 2, "{largest} bytes: the logs never grew");
     assert!(largest < LOG_BYTES_MAX * 2, "{largest} bytes");
 }
 
