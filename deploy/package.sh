@@ -1,20 +1,21 @@
 #!/usr/bin/env bash
 # Builds the release artifacts: a Debian package, an archive and their checksums.
 #
-#   deploy/package.sh [--out DIR] [--bin PATH] [--no-install]
+#   deploy/package.sh [--out DIR] [--arch ARCH] [--bin PATH] [--no-install]
 #
 #   --out DIR     output directory (default: dist)
-#   --bin PATH    package this binary instead of building one
+#   --arch ARCH   x86_64 or aarch64 (default: this machine's)
+#   --bin PATH    package this binary instead of building one with deploy/dist.sh
 #   --no-install  list missing dependencies and exit instead of installing them
 #
 # The package installs a systemd service with a dedicated user, a single-node configuration, man
-# pages and shell completions. The archive also includes the deployment scripts and samples. Builds
-# are reproducible given the same commit, compiler, directories and amount of memory per core.
+# pages and shell completions. The archive also includes the deployment scripts and samples. The same
+# commit and binary always give the same files.
 # Exit status: 0 success, 1 failure, 2 usage error or missing dependency.
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-out=dist program='' options=()
+out=dist arch=$(uname -m) program='' options=()
 while (($# > 0)); do
     case $1 in
         -h | --help)
@@ -22,12 +23,16 @@ while (($# > 0)); do
             exit 0
             ;;
         --no-install) options+=(--no-install) ;;
-        --out | --bin)
+        --out | --arch | --bin)
             [[ -n ${2:-} ]] || {
                 printf 'package.sh: %s needs a value\n' "$1" >&2
                 exit 2
             }
-            if [[ $1 == --out ]]; then out=$2; else program=$(realpath "$2"); fi
+            case $1 in
+                --out) out=$2 ;;
+                --arch) arch=$2 ;;
+                --bin) program=$(realpath "$2") ;;
+            esac
             shift
             ;;
         *)
@@ -44,34 +49,36 @@ out=$(realpath "$out")
 . "$root/deploy/prepare.sh"
 prepare "${options[@]}"
 cd "$root"
-if [[ -z $program ]]; then
-    cargo build --release --locked --bin kvs
-    program=$CARGO_TARGET_DIR/release/kvs
-fi
+prepare_architecture "$arch"
 prepare_cargo_deb
 PATH=$PATH:$HOME/.cache/kvs/tools/bin
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
+if [[ -z $program ]]; then
+    program=$work/program
+    deploy/dist.sh --arch "$arch" "${options[@]}" "$program"
+fi
 umask 022
 # cargo-deb looks for build output here.
 export CARGO_TARGET_DIR=$work
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || echo 0)}
 export SOURCE_DATE_EPOCH
-built=$work/release
+built=$work/$triple/release
 mkdir -p "$built/shell"
-strip -o "$built/kvs" "$program"
+"${cross}strip" -o "$built/kvs" "$program"
+make_runnable "$built/kvs" "$work/kvs"
 
-"$built/kvs" man | gzip -9n >"$built/kvs.1.gz"
-"$built/kvs" completions bash >"$built/shell/kvs"
-"$built/kvs" completions zsh >"$built/shell/_kvs"
-"$built/kvs" completions fish >"$built/shell/kvs.fish"
+"$work/kvs" man | gzip -9n >"$built/kvs.1.gz"
+"$work/kvs" completions bash >"$built/shell/kvs"
+"$work/kvs" completions zsh >"$built/shell/_kvs"
+"$work/kvs" completions fish >"$built/shell/kvs.fish"
 
-cargo deb --quiet --locked --no-build --no-strip --output "$out/"
+cargo deb --quiet --locked --no-build --no-strip --target "$triple" --output "$out/"
 
-version=$("$built/kvs" --version)
+version=$("$work/kvs" --version)
 version=${version#kvs } version=${version%%+*}
-name=kvs-$version-$(uname -m)-linux
+name=kvs-$version-$arch-linux
 mkdir "$work/$name"
 cp -r "$built/kvs" "$built/kvs.1.gz" "$built/shell" README.md CHANGELOG.md LICENSE-* certs deploy \
     "$work/$name"
@@ -80,5 +87,5 @@ find "$work/$name" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} 
 tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner -c "$name" | gzip -9n >"$out/$name.tar.gz"
 
 cd "$out"
-sha256sum ./*.deb "$name.tar.gz" >SHA256SUMS
+sha256sum -- *.deb *.tar.gz >SHA256SUMS
 cat SHA256SUMS

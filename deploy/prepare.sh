@@ -305,6 +305,49 @@ prepare_cargo_deb() {
     install_tool cargo-deb "$version" || prepare_stop "could not install cargo-deb" "$install"
 }
 
+# require PACKAGE COMMAND: installs PACKAGE unless COMMAND exists, or exits.
+require() {
+    install_optional "$@"
+    command -v "$2" >/dev/null || prepare_stop "missing: $2" "apt-get install $1"
+}
+
+# Installs the tools for architecture $1. Sets `triple` to its name in Rust, `cross` to the prefix of
+# its compilers and binutils, and `emulator` to the command that runs its programs here.
+prepare_architecture() {
+    [[ $1 == x86_64 || $1 == aarch64 ]] ||
+        prepare_stop "the architecture must be x86_64 or aarch64, not \"$1\""
+    triple=$1-unknown-linux-gnu cross='' emulator=''
+    if [[ $1 == "$(uname -m)" ]]; then return 0; fi
+    cross=$1-linux-gnu- emulator="qemu-$1 -L /usr/$1-linux-gnu"
+    require "g++-${1/_/-}-linux-gnu" "${cross}g++"
+    require qemu-user "qemu-$1"
+}
+
+# make_runnable BINARY SCRIPT: writes a script that runs a binary of the prepared architecture.
+make_runnable() {
+    printf '#!/usr/bin/env bash\nexec %s %q "$@"\n' "$emulator" "$1" >"$2"
+    chmod +x "$2"
+}
+
+# Installs Rust's standard library for the prepared architecture.
+prepare_rust_target() {
+    if [[ -d $(rustc --print target-libdir --target "$triple") ]]; then return 0; fi
+    if ((prepare_install)) && rustup target add "$triple"; then return 0; fi
+    prepare_stop "missing: Rust's standard library for $triple" "rustup target add $triple"
+}
+
+# Sets `profdata` to an llvm-profdata of the same version as rustc's LLVM; others may not read its
+# files.
+prepare_profdata() {
+    local version bundled
+    version=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+    bundled=$(rustc --print target-libdir)/../bin/llvm-profdata
+    profdata=llvm-profdata-$version
+    if command -v "$profdata" >/dev/null; then return 0; fi
+    if [[ ! -x $bundled ]] && ((prepare_install)); then rustup component add llvm-tools || true; fi
+    if [[ -x $bundled ]]; then profdata=$bundled; else require "llvm-$version" "$profdata"; fi
+}
+
 # Succeeds if the active toolchain is at least version $1.
 rust_is_new_enough() {
     local have

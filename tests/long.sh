@@ -34,6 +34,9 @@
 #               container and with few file descriptors.
 #   containers  Tests a release build's image, Compose file and pods in Docker, and its Debian
 #               package under systemd. Requires root, docker.io and docker-compose.
+#   packages [DIR]
+#               Builds the packages for x86-64 and arm64, unless DIR has them. Runs both as sites of an
+#               x86-64 cluster, one of them under qemu, and measures the other's memory.
 #   hosts       Tests deploy/cluster.sh with a release build on three simulated hosts. Requires
 #               root.
 #   bench [NAME ...]
@@ -64,6 +67,7 @@
 #               Runs libFuzzer on all or the named targets for KVS_FUZZ_SECONDS (600) each. Requires
 #               nightly Rust and cargo-fuzz.
 #
+# To test another binary, such as one from deploy/dist.sh, set KVS_TEST_BIN to its absolute path.
 # Nothing is retried. Exit status: 0 passed, 1 failed or skipped, 2 usage error or missing tool.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -88,6 +92,9 @@ test_binary() {
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
+
+release=${KVS_TEST_BIN:-$CARGO_TARGET_DIR/release/kvs}
+build_release() { [[ ${KVS_TEST_BIN:-} ]] || cargo build --locked --release --bin kvs; }
 
 # The gate uses fixed seeds, so that it never fails by chance. Fresh ones are tried here.
 fresh_seed() { echo $((RANDOM << 30 | RANDOM << 15 | RANDOM)); }
@@ -189,11 +196,11 @@ run_clients() {
 }
 
 run_page() {
-    (($# > 0)) || cargo build --locked --release --bin kvs || return 1
+    (($# > 0)) || build_release || return 1
     prepare_pytest
     local look=("$kvs_tools/pytest/bin/python3" tests/outside/page/look.py)
     [[ -x ${look[0]} ]] || stop "cannot install Playwright; it needs python3 with venv, and PyPI"
-    export KVS_TEST_BIN=${1:-$CARGO_TARGET_DIR/release/kvs}
+    export KVS_TEST_BIN=${1:-$release}
     "${look[@]}" screens "$CARGO_TARGET_DIR/page" && "${look[@]}" measure
 }
 
@@ -227,8 +234,8 @@ run_chaos() {
 run_links() {
     command -v python3 >/dev/null || stop "python3 is missing"
     tests/links.py --check || return 1
-    cargo build --locked --release --bin kvs || return 1
-    tests/links.py "$CARGO_TARGET_DIR/release/kvs" "$@"
+    build_release || return 1
+    tests/links.py "$release" "$@"
 }
 
 # build_patched NAME: builds $work/NAME from the source with tests/releases/NAME.patch.
@@ -328,20 +335,27 @@ run_fuzz() {
 
 run_outside() {
     PATH=$kvs_tools/bin:$PATH
-    cargo build --locked --release --bin kvs || return 1
-    tests/outside/run.sh "$CARGO_TARGET_DIR/release/kvs" &&
-        tests/outside/proxies.sh "$CARGO_TARGET_DIR/release/kvs"
+    build_release || return 1
+    tests/outside/run.sh "$release" &&
+        tests/outside/proxies.sh "$release"
 }
 
 run_containers() {
-    cargo build --locked --release --bin kvs || return 1
-    tests/outside/containers.sh --bin "$CARGO_TARGET_DIR/release/kvs" &&
-        tests/outside/package.sh --bin "$CARGO_TARGET_DIR/release/kvs"
+    build_release || return 1
+    tests/outside/containers.sh --bin "$release" &&
+        tests/outside/package.sh --bin "$release"
+}
+
+run_packages() {
+    if (($# == 0)); then
+        deploy/package.sh --out "$work" && deploy/package.sh --out "$work" --arch aarch64 || return 1
+    fi
+    tests/outside/architectures.sh "${1:-$work}"
 }
 
 run_hosts() {
-    cargo build --locked --release --bin kvs || return 1
-    tests/hosts.sh --bin "$CARGO_TARGET_DIR/release/kvs"
+    build_release || return 1
+    tests/hosts.sh --bin "$release"
 }
 
 run_model() {

@@ -1,5 +1,9 @@
-# Pushing a tag such as v0.1.0 builds the archive and the Debian package for x86-64 and arm64, and
-# attaches them to a draft release. A manual run only builds them.
+# Pushing a tag such as v0.1.0 builds the archive and the Debian package for x86-64 and arm64,
+# attaches them to a draft release, and publishes an image with the same binaries. A manual run only
+# builds the files.
+#
+# Set the repository variable IMAGE_REGISTRY to the host of a container registry. Unless that is
+# GitHub's own, also set the secrets IMAGE_USER and IMAGE_PASSWORD.
 name: Release
 
 on:
@@ -18,7 +22,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     # A binary needs a glibc at least as new as the one it was built with, so build on Debian 12.
     container: rust:1-bookworm
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
         with:
@@ -49,3 +53,36 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
+
+  image:
+    needs: release
+    runs-on: ubuntu-latest
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          merge-multiple: true
+          path: dist
+      - uses: docker/setup-qemu-action@v3
+      - uses: docker/login-action@v3
+        with:
+          registry: ${{ vars.IMAGE_REGISTRY }}
+          username: ${{ secrets.IMAGE_USER || github.actor }}
+          password: ${{ secrets.IMAGE_PASSWORD || github.token }}
+      - run: |
+          image=${REGISTRY:?set the variable IMAGE_REGISTRY}/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
+          for arch in amd64 arm64; do
+            dpkg-deb --extract dist/*_"$arch".deb "dist/$arch"
+            docker build --platform "linux/$arch" --file deploy/docker/Dockerfile \
+              --build-arg PROGRAM=built --tag "$image-$arch" "dist/$arch/usr/bin"
+            docker run --rm --platform "linux/$arch" "$image-$arch" --version
+            docker push "$image-$arch"
+          done
+          docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
+        env:
+          REGISTRY: ${{ vars.IMAGE_REGISTRY }}

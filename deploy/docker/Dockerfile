@@ -2,7 +2,7 @@
 #
 #   docker build -f deploy/docker/Dockerfile -t kvs .
 #
-# That takes about 20 minutes on two cores. To use a binary prebuilt for Debian 12 instead,
+# That takes about 35 minutes on two cores. To use a binary prebuilt for Debian 12 instead,
 # pass its directory as the build context:
 #
 #   docker build -f deploy/docker/Dockerfile -t kvs --build-arg PROGRAM=built DIRECTORY
@@ -20,7 +20,7 @@ COPY deploy/prepare.sh deploy/
 COPY Cargo.toml Cargo.lock ./
 RUN deploy/prepare.sh
 COPY . .
-RUN cargo build --release --locked --bin kvs && strip -o /program target/release/kvs
+RUN deploy/dist.sh /program && strip /program
 
 FROM scratch AS built
 COPY kvs /program
