@@ -8,8 +8,8 @@
 #                 trained under qemu
 #   --no-install  list missing dependencies and exit instead of installing them
 #
-# It builds kvs with counters, runs deploy/train.sh on that build, and builds kvs again using the
-# counts. They vary from run to run, so no two binaries are identical.
+# It runs deploy/train.sh on an instrumented build, and builds kvs again with the resulting profile.
+# That varies from run to run, so no two binaries are identical.
 # Exit status: 0 success, 1 failure, 2 usage error or missing dependency.
 set -euo pipefail
 

@@ -2,8 +2,8 @@
 # attaches them to a draft release, and publishes an image with the same binaries. A manual run only
 # builds the files.
 #
-# Set the repository variable IMAGE_REGISTRY to the host of a container registry. Unless that is
-# GitHub's own, also set the secrets IMAGE_USER and IMAGE_PASSWORD.
+# The image needs the host of a container registry in the repository variable IMAGE_REGISTRY. Unless
+# that is GitHub's own, also set the secrets IMAGE_USER and IMAGE_PASSWORD.
 name: Release
 
 on:
@@ -55,6 +55,7 @@ jobs:
           GH_REPO: ${{ github.repository }}
 
   image:
+    if: vars.IMAGE_REGISTRY != ''
     needs: release
     runs-on: ubuntu-latest
     permissions:
@@ -75,7 +76,7 @@ jobs:
           username: ${{ secrets.IMAGE_USER || github.actor }}
           password: ${{ secrets.IMAGE_PASSWORD || github.token }}
       - run: |
-          image=${REGISTRY:?set the variable IMAGE_REGISTRY}/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
+          image=$REGISTRY/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
           for arch in amd64 arm64; do
             dpkg-deb --extract dist/*_"$arch".deb "dist/$arch"
             docker build --platform "linux/$arch" --file deploy/docker/Dockerfile \
