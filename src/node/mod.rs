@@ -53,7 +53,7 @@ const INCOMING_MAX: usize = 64;
 const SYNC_REQUESTS_MAX: usize = 16;
 /// The capacity of the queue of requests that sites have forwarded.
 const FORWARDED_MAX: usize = 1024;
-/// The write buffers shrink with `storage.cache_bytes`, since they fill up on any node in time.
+/// The write buffers shrink with `storage.cache_bytes`, since they eventually fill up on any node.
 /// Larger ones would slow down the restart after a crash.
 const BUFFER_BYTES_MIN: usize = 3 << 20;
 const BUFFER_BYTES_MAX: usize = 48 << 20;
@@ -213,9 +213,9 @@ async fn serve(
     let hub = state.hub.clone();
     let syncing = state.syncing.clone();
     let waits_for = state.waits_for.clone();
-    start(&mut parts, "the HTTP server", |stop| {
-        serve_http(state, listener, https, forwarded, stop)
-    });
+    let stop_waiting = CancellationToken::new();
+    let ops = Ops::new(state, stop_waiting.clone());
+    start(&mut parts, "the HTTP server", |stop| serve_http(ops, listener, https, forwarded, stop));
     start(&mut parts, "the systemd notifier", |stop| {
         process::report_status(syncing.clone(), waits_for, stop)
     });
@@ -237,6 +237,8 @@ async fn serve(
     } else {
         tracing::info!("stopping; a second signal stops immediately");
     }
+    // Blocking requests end first, because a site only leaves once it has all its responses.
+    stop_waiting.cancel();
     tokio::select! {
         biased;
         () = signals.stop(&reload) => ended.and(Ok(End::Stop)),
@@ -246,13 +248,12 @@ async fn serve(
 
 /// Serves clients, and the requests that sites forward.
 async fn serve_http(
-    state: Handles,
+    ops: Arc<Ops>,
     listener: TcpListener,
     https: Option<Https>,
     forwarded: mpsc::Receiver<Forwarded>,
     stop: CancellationToken,
 ) {
-    let ops = Ops::new(state, stop.clone());
     let sites = http::serve_sites(forwarded, Arc::clone(&ops), stop.clone());
     let clients = http::serve(listener, Arc::clone(&ops), https, stop);
     tokio::select! {

@@ -171,7 +171,7 @@ impl Hub {
     }
 
     /// Asks the sites to move to other hubs, and gives them up to a second. Call this while the node
-    /// still serves: a site cannot know what became of a write that crossed with the shutdown.
+    /// still serves: a site cannot know what became of a write that raced with the shutdown.
     pub async fn hand_over(self) {
         self.guests().is_closed = true;
         self.guests().visits().for_each(|visit| visit.outbox.announce_stop());

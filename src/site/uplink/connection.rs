@@ -146,8 +146,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Holds new requests for the next hub, and waits for those that this one has. Returns the reason
-    /// to end the connection.
+    /// Holds new requests for the next hub, and waits for those already sent to this one. Returns the
+    /// reason to end the connection.
     pub async fn drain(&self) -> LinkError {
         {
             let mut state = self.site.state();
@@ -155,7 +155,7 @@ impl Connection {
             state.moves_until = Some(self.site.clock().instant() + MOVE_WAIT);
         }
         self.forwards.close();
-        // The hub ends blocking requests once it has waited, and their responses have to travel.
+        // The hub still finishes them after it has stopped waiting for its sites.
         let _ = timeout(2 * HANDOVER_WAIT + self.link.round_trip(), self.forwards.wait()).await;
         stopping().into()
     }
