@@ -75,7 +75,8 @@ build() {
 
 build "-Cprofile-generate=$work/counts"
 make_runnable "$built" "$work/kvs"
-deploy/train.sh "$work/kvs"
+# An emulator is about ten times slower.
+deploy/train.sh "$work/kvs" ${emulator:+1000}
 "$profdata" merge --output "$work/profile" "$work/counts"
 build "-Cprofile-use=$work/profile"
 install -D "$built" "$file"
