@@ -407,7 +407,7 @@ bench_table() {
                     if (all) printf "| %s | %s | | | NOT MEASURED |\n", name, aims[name]
                     continue
                 }
-                word = holds(median[name], aims[name]) ? "met" : "missed"
+                word = aims[name] == "-" ? "" : holds(median[name], aims[name]) ? "met" : "missed"
                 if (!holds(median[name], guards[name])) { word = "WORSE THAN BEFORE"; worse = 1 }
                 printf "| %s | %s | %s | %s | %s |\n", name, aims[name], shown(median[name]), runs[name], word
             }

@@ -2,7 +2,7 @@
 #
 #   docker build -f deploy/docker/Dockerfile -t kvs .
 #
-# That takes about 35 minutes on two cores. To use a binary prebuilt for Debian 12 instead,
+# That takes about 40 minutes on two cores. To use a binary prebuilt for Debian 12 instead,
 # pass its directory as the build context:
 #
 #   docker build -f deploy/docker/Dockerfile -t kvs --build-arg PROGRAM=built DIRECTORY
