@@ -38,13 +38,11 @@ fn keys(listing: &serde_json::Value) -> Vec<String> {
 async fn a_page_whose_values_die_while_it_is_read_is_not_the_end() {
     let engine = Arc::new(Racing::default());
     let ops = five(&engine).await;
-    engine.remove_after_scan(&[]);
     engine.remove_after_scan(&["p/1"]);
     let first = rig::request("GET", "/scan/p?values=true", Body::empty());
     let first = rig::json(rig::send(&ops, first).await).await;
     assert_eq!(keys(&first), ["p/0"]);
     let next = first["next"].as_str().expect("there is more");
-    engine.remove_after_scan(&[]);
     engine.remove_after_scan(&["p/2", "p/3"]);
     let path = format!("/scan/p?values=true&after={next}");
     let rest = rig::json(rig::send(&ops, rig::request("GET", &path, Body::empty())).await).await;
@@ -60,7 +58,6 @@ async fn a_stream_continues_after_an_empty_batch() {
         let put = rig::request("PUT", &format!("/kv/p/{n}"), vec![n; 512 << 10]);
         assert_eq!(rig::send(&ops, put).await.status(), 201);
     }
-    engine.remove_after_scan(&[]);
     engine.remove_after_scan(&["p/0", "p/1"]);
     let mut request = rig::request("GET", "/scan/p?values=true", Body::empty());
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static(NDJSON));

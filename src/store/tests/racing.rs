@@ -1,7 +1,7 @@
 //! An in-memory engine that simulates a race. It removes records after a scan has seen them but
 //! before their large values are read.
 
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use bytes::Bytes;
@@ -12,20 +12,21 @@ use crate::store::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
 #[derive(Debug, Default)]
 pub(crate) struct Racing {
     memory: Memory,
-    dying: Mutex<VecDeque<Vec<String>>>,
+    dying: Mutex<BTreeSet<Vec<u8>>>,
 }
 
 impl Racing {
-    /// Queues `keys` for removal after a scan. Each call applies to one scan, and a range read
-    /// makes two: one for the tag and one for the values.
+    /// Scans still find `keys`, but each is removed just before it is read on its own.
     pub(crate) fn remove_after_scan(&self, keys: &[&str]) {
-        let keys = keys.iter().map(|key| (*key).to_owned()).collect();
-        self.dying.lock().unwrap().push_back(keys);
+        self.dying.lock().unwrap().extend(keys.iter().map(|key| key.as_bytes().to_vec()));
     }
 }
 
 impl Engine for Racing {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if family == Family::Records && self.dying.lock().unwrap().remove(key) {
+            self.commit(&[(family, key.to_vec(), None)].into_iter().collect())?;
+        }
         self.memory.get(family, key)
     }
 
@@ -36,12 +37,7 @@ impl Engine for Racing {
         to: Option<&[u8]>,
         visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
-        self.memory.scan(family, from, to, visit)?;
-        if family != Family::Records {
-            return Ok(());
-        }
-        let keys = self.dying.lock().unwrap().pop_front().unwrap_or_default();
-        self.commit(&keys.into_iter().map(|key| (family, key.into(), None)).collect())
+        self.memory.scan(family, from, to, visit)
     }
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
