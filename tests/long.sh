@@ -41,7 +41,7 @@
 #               root.
 #   bench [NAME ...]
 #               Runs all or the named benchmarks and compares them with tests/bench/aims.tsv. Fails
-#               on a large regression. Takes about 20 minutes and needs an idle machine. Each file
+#               on a large regression. Takes about 30 minutes and needs an idle machine. Each file
 #               in tests/bench lists its settings. To repeat one comparison in reverse order:
 #               KVS_BENCH_REVERSE=1 KVS_BENCH_ONLY=put KVS_BENCH_STORES=redis long.sh bench peers
 #               `fleet`, a hub with 1,000 sites, only runs when it is named.
