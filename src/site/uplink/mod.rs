@@ -189,20 +189,26 @@ impl Site {
     /// Fails if the site is not connected. Nothing has been sent then.
     pub async fn forward(&self) -> Result<HubStream, String> {
         let (connection, in_progress) = loop {
-            let connection = self.connection();
-            if connection.is_ok() || self.state().moves_until < Some(self.clock().instant()) {
-                let connection = connection?;
-                // The token comes first, so a drain either waits for it or has closed the tracker.
-                let in_progress = connection.forwards.token();
-                if !connection.forwards.is_closed() {
-                    break (connection, in_progress);
+            match self.connection() {
+                Ok(connection) => {
+                    // The token comes first, so a drain either waits for it or has closed the tracker.
+                    let in_progress = connection.forwards.token();
+                    if !connection.forwards.is_closed() {
+                        break (connection, in_progress);
+                    }
                 }
+                Err(_) if self.is_moving() => {}
+                Err(why) => return Err(why),
             }
             sleep(HANDOVER_POLL).await;
         };
         let stream = connection.link.open(StreamKind::Forward).await.map_err(|e| e.to_string())?;
         connection.expect_answer();
         Ok(HubStream { stream, ended: connection.ended.clone(), _in_progress: in_progress })
+    }
+
+    fn is_moving(&self) -> bool {
+        self.state().moves_until.is_some_and(|until| self.clock().instant() <= until)
     }
 
     fn connection(&self) -> Result<Arc<Connection>, String> {
