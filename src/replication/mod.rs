@@ -144,6 +144,7 @@ impl Replication {
             partials: Partials::default(),
             runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             members: self.members.clone(),
+            syncing_members: self.syncing_members.clone(),
         }
     }
 

@@ -1,5 +1,6 @@
 //! What all replication tasks share: this node's handles, and what it tells its peers about itself.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -57,6 +58,8 @@ pub(super) struct Shared {
     pub(super) runs: Arc<Semaphore>,
     /// All members and their states, from gossip.
     pub(super) members: watch::Receiver<Vec<(Member, MemberState)>>,
+    /// The members that are in their initial sync, from gossip.
+    pub(super) syncing_members: watch::Receiver<BTreeSet<NodeId>>,
 }
 
 impl Shared {
@@ -106,6 +109,7 @@ impl Shared {
         let outset = Outset {
             is_dialed,
             is_syncing: self.is_syncing(),
+            is_peer_syncing: self.syncing_members.borrow().contains(&link.peer().id),
             heartbeat: self.heartbeat,
             round_trip: link.round_trip(),
             received: link.received(),

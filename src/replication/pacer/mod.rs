@@ -40,6 +40,8 @@ pub(super) struct Outset {
     pub(super) is_dialed: bool,
     /// Whether this node is in its initial sync, and so has much to fetch.
     pub(super) is_syncing: bool,
+    /// The same for the peer, as far as gossip knows.
+    pub(super) is_peer_syncing: bool,
     /// The interval between heartbeats.
     pub(super) heartbeat: Duration,
     pub(super) round_trip: Duration,
@@ -158,7 +160,10 @@ pub(super) struct Pacer {
 
 impl Pacer {
     pub(super) fn new(now: Instant, outset: Outset) -> Self {
-        // The dialer starts the first session. Two at once would cost a brief contact a round trip.
+        // One side starts the first session, since two at once would cost a brief contact a round
+        // trip. Fetching is much faster than giving, so a new node goes before the dialer.
+        let Outset { is_dialed, is_syncing, is_peer_syncing, .. } = outset;
+        let goes_first = if is_syncing == is_peer_syncing { is_dialed } else { is_syncing };
         let head_start = LAN_ROUND_TRIP + 2 * outset.round_trip;
         Self {
             outset,
@@ -168,12 +173,12 @@ impl Pacer {
             pulse: Pulse::Heard,
             requests: 0,
             synced: None,
-            paused_until: if outset.is_dialed { now } else { now + head_start },
+            paused_until: if goes_first { now } else { now + head_start },
             orders_deferred: 0,
             backoff: SHORT_PAUSE,
             failures: 0,
             moving: Moving::No,
-            has_backlog: outset.is_syncing,
+            has_backlog: is_syncing,
             is_fast: false,
             window_bytes: WINDOW_BYTES_MIN,
             in_flight_bytes: 0,

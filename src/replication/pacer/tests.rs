@@ -12,6 +12,7 @@ const ROUND_TRIP: Duration = ms(10);
 const DIALER: Outset = Outset {
     is_dialed: true,
     is_syncing: false,
+    is_peer_syncing: false,
     heartbeat: ms(2000),
     round_trip: ROUND_TRIP,
     received: 0,
@@ -79,6 +80,18 @@ fn the_acceptor_leaves_the_first_session_to_the_dialer() {
     let dialers = pacer.session_start(now + ms(10));
     pacer.session_completed(dialers);
     assert_eq!(pacer.next_session(now + ms(40), 0), NotDue);
+}
+
+#[test]
+fn a_new_node_starts_the_first_session_even_if_it_was_dialed() {
+    let (mut new, now) = open(Outset { is_syncing: true, ..ACCEPTOR });
+    new.request_session();
+    new.first_report_arrived();
+    assert_eq!(new.next_session(now, 0), Now);
+
+    let (mut old, now) = open(Outset { is_peer_syncing: true, ..DIALER });
+    old.request_session();
+    assert_eq!(old.next_session(now, 0), At(now + ms(40)));
 }
 
 #[test]
