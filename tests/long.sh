@@ -262,7 +262,7 @@ run_record() {
     build_patched record || return 1
     export KVS_TEST_BIN=$work/record KVS_TEST_SCALE=1
     # These are only run for the variety of their messages. Their random keys must not be kept.
-    cargo test --locked --test slow -- cluster::{sessions,sites,strong}:: || return 1
+    cargo test --locked --test slow -- cluster::{sessions,sites,strong,upgrade}:: || return 1
     sed -i '/^SystemSet/d' "$work/record.messages"
     KVS_TEST_RECORD=$into slow_tests cluster::releases::this_build || return 1
     # Keep the shortest message for each combination of variants and fields.

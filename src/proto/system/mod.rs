@@ -9,7 +9,7 @@ pub mod revocations;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use super::list::{ITEMS_MAX, LIST_ITEMS_MAX, map};
 use crate::model::{NodeId, Timestamp};
@@ -43,14 +43,8 @@ pub struct SystemSet {
     pub revocations: Revocations,
     /// Gossip keys and their rotation state.
     pub gossip_keys: GossipKeys,
-    /// This must stay the last field, because older data directories end before it.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "if_present")]
+    #[serde(deserialize_with = "map")]
     pub(crate) first_hand: FirstHand,
-}
-
-#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
-fn if_present<'de, D: Deserializer<'de>>(from: D) -> Result<FirstHand, D::Error> {
-    Ok(map(from).unwrap_or_default())
 }
 
 impl SystemSet {
@@ -240,12 +234,12 @@ mod tests {
     }
 
     #[test]
-    fn a_set_without_first_hand_revocations_has_the_previous_format() {
+    fn a_truncated_set_is_refused() {
         let mut set = SystemSet::default();
-        set.revocations.insert(&id("a"), NOW, 1);
-        let previous = (&set.revocations, &set.gossip_keys);
-        assert_eq!(wire::encode(&set), wire::encode(&previous));
-        let stored = crate::store::layout::encode_meta(&previous);
-        assert_eq!(crate::store::layout::decode_meta::<SystemSet>("system", &stored).unwrap(), set);
+        set.revoke(id("a"), NOW, 1).unwrap();
+        let bytes = wire::encode(&set);
+        for length in 0..bytes.len() {
+            assert!(wire::decode::<SystemSet>(&bytes[..length]).is_err(), "{length} bytes");
+        }
     }
 }

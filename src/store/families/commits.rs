@@ -61,7 +61,7 @@ impl Marker {
             found = Some(Self { number, records: meta::decode("marker", value)? });
             Ok(true)
         })?;
-        // The first commit stores the identity. Directories of earlier builds have no marker.
+        // The first commit stores the identity.
         if engine.get(Family::Meta, meta::IDENTITY.as_bytes())?.is_none() {
             let missing = StorageError::Corrupt("the node's identity is missing".to_owned());
             if found.is_some() {
