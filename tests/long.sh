@@ -65,7 +65,7 @@
 #               Checks that the tests catch each planted bug. See tests/mutants/run.py --help.
 #   fuzz [TARGET ...]
 #               Runs libFuzzer on all or the named targets for KVS_FUZZ_SECONDS (600) each. Requires
-#               nightly Rust and cargo-fuzz.
+#               cargo-fuzz.
 #
 # To test another binary, such as one from deploy/dist.sh, set KVS_TEST_BIN to its absolute path.
 # Nothing is retried. Exit status: 0 passed, 1 failed or skipped, 2 usage error or missing tool.
@@ -314,15 +314,13 @@ fuzz_target() {
 run_fuzz() {
     local name status=0 names=("$@") triple
     export PATH="$HOME/.cache/kvs/tools/bin:$PATH"
-    cargo +nightly --version >/dev/null 2>&1 ||
-        stop "nightly Rust is missing; run: rustup toolchain install nightly --component rust-src"
     cargo fuzz --version >/dev/null 2>&1 ||
         stop "cargo-fuzz is missing; run: cargo install cargo-fuzz --locked --root ~/.cache/kvs/tools"
     [[ ${KVS_FUZZ_SECONDS:-600} =~ ^[1-9][0-9]*$ ]] || stop "KVS_FUZZ_SECONDS must be a whole number"
     fuzz_dir=$CARGO_TARGET_DIR/fuzz
     # Disable AddressSanitizer: its clang-only flag would be passed to RocksDB's compiler.
-    cargo +nightly fuzz build -s none --fuzz-dir tests/fuzz --target-dir "$fuzz_dir" >&2 || return 1
-    triple=$(rustc +nightly -vV | sed -n 's/^host: //p')
+    cargo fuzz build -s none --fuzz-dir tests/fuzz --target-dir "$fuzz_dir" >&2 || return 1
+    triple=$(rustc -vV | sed -n 's/^host: //p')
     ((${#names[@]} > 0)) || mapfile -t names < <(cargo fuzz list --fuzz-dir tests/fuzz)
     for name in "${names[@]}"; do
         [[ -x $fuzz_dir/$triple/release/$name ]] || stop "unknown fuzz target $name"
