@@ -37,6 +37,7 @@ use crate::quorum::Quorum;
 use crate::replication::{Replication, SyncRequest};
 use crate::site::{Forwarded, Hub, HubParts, Site, SiteParts};
 use crate::store::audit::AuditSettings;
+use crate::store::backup::refuse_backup;
 use crate::store::identity::OpenError;
 use crate::store::repair::{check_commits, heal};
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
@@ -264,6 +265,7 @@ async fn serve_http(
 }
 
 fn pin_data_dir(dir: &Path) -> Result<Pinned, NodeError> {
+    refuse_backup(dir).map_err(|error| NodeError::Start(format!("node.data_dir {error}")))?;
     std::fs::create_dir_all(dir)
         .map_err(|error| bad_data_dir(dir, &format!("cannot create the directory: {error}")))?;
     Pinned::open(dir).map_err(|error| bad_data_dir(dir, &error.to_string()))

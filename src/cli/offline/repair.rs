@@ -10,6 +10,7 @@ use crate::cli::error::{CliError, Result};
 use crate::cli::output::Output;
 use crate::cli::words::count;
 use crate::clock::Clock;
+use crate::store::backup::refuse_backup;
 use crate::store::repair::repair as repair_all;
 use crate::store::rocks::Rocks;
 
@@ -27,6 +28,7 @@ may come back.";
 
 pub fn repair(data_dir: &Path, out: &mut Output<'_>) -> Result {
     let fail = |problem: String| CliError::Usage(format!("cannot repair: {problem}"));
+    refuse_backup(data_dir).map_err(|error| fail(error.to_string()))?;
     let database = database(data_dir).map_err(fail)?;
     let owner = database.metadata().map_err(|error| fail(error.to_string()))?.uid();
     if owner != rustix::process::geteuid().as_raw() {

@@ -9,6 +9,7 @@ use crate::cli::error::{CliError, Result};
 use crate::cli::output::{Counter, Output};
 use crate::cli::words::count;
 use crate::store::StorageError;
+use crate::store::backup::check_manifest;
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::verify::{ClusterKeys, Disagreement, REPAIR, Verified, verify as verify_all};
 
@@ -30,6 +31,8 @@ Exit status: 0 if the data is consistent, 1 if problems were found, 2 if it cann
 pub fn verify(data_dir: &Path, key_file: Option<&Path>, out: &mut Output<'_>) -> Result {
     let keys = key_file.map(cluster_keys).transpose()?;
     let engine = open(data_dir, "verify")?;
+    check_manifest(data_dir)
+        .map_err(|error| CliError::Failed { code: "disagrees", message: error.to_string() })?;
     let counter = Counter::of("verified", "entries");
     let mut printed = Ok(());
     let verified =

@@ -109,6 +109,12 @@ pub enum BackupError {
          use a directory created by `kvs backup`"
     )]
     NoBackup(PathBuf),
+    /// A backup was given in place of a data directory.
+    #[error(
+        "{0} is a backup, and changing it would ruin it; run `kvs restore {0} --data-dir DIR`, or \
+         if it is damaged, run `kvs repair` on a copy without `backup.json`"
+    )]
+    IsBackup(PathBuf),
     /// A file in the backup does not match the manifest.
     #[error("{0} is {1}; use another backup")]
     Damaged(PathBuf, &'static str),
@@ -160,6 +166,20 @@ impl Backup {
         let text = fs::read(dir.join(MANIFEST)).ok()?;
         serde_json::from_slice(&text).ok().filter(|found: &Self| found.format == FORMAT)
     }
+}
+
+/// Fails if `dir` is a backup. Call this before opening a directory for writing.
+pub(crate) fn refuse_backup(dir: &Path) -> Result<(), BackupError> {
+    if dir.join(MANIFEST).exists() { Err(BackupError::IsBackup(dir.to_owned())) } else { Ok(()) }
+}
+
+/// Fails if `dir` is a backup with damage that reading its database does not reveal.
+pub(crate) fn check_manifest(dir: &Path) -> Result<(), BackupError> {
+    if !dir.join(MANIFEST).exists() {
+        return Ok(());
+    }
+    let backup = Backup::of(dir).ok_or_else(|| BackupError::NoBackup(dir.to_owned()))?;
+    backup.damaged_logs(dir).pop().map_or(Ok(()), |log| Err(BackupError::Damaged(log, "damaged")))
 }
 
 /// Lists the backups in `dir` with their names, newest first.

@@ -165,6 +165,31 @@ async fn a_directory_or_a_backup_of_another_format() {
 }
 
 #[tokio::test]
+async fn a_backup_in_place_of_the_data_directory() {
+    let backups = tempfile::tempdir().expect("a directory");
+    let site = Site::alone().set("backup.dir", backups.path().to_str().expect("UTF-8"));
+    let mut node = site.node("n1", &[]).await;
+    kvs(["--url", node.url(), "backup", "monday"]).expect(0);
+    node.stop().await;
+    let data = node.place.data_dir();
+    fs::remove_dir_all(&data).expect("removed");
+    std::os::unix::fs::symlink(backups.path().join("monday"), &data).expect("linked");
+    let run = |command| kvs([OsStr::new(command), OsStr::new("--data-dir"), data.as_os_str()]);
+
+    let words = ["is a backup", "kvs restore"];
+    node.place.start_in_vain().failed(2, &words);
+    run("repair").failed(2, &words);
+    run("verify").expect(0);
+
+    // Without its manifest it can be opened, and then no longer matches that manifest.
+    let [manifest, hidden] = ["backup.json", "hidden"].map(|name| data.join(name));
+    fs::rename(&manifest, &hidden).expect("renamed");
+    run("repair").expect(0);
+    fs::rename(&hidden, &manifest).expect("renamed");
+    run("verify").failed(1, &["is damaged", "use another backup"]);
+}
+
+#[tokio::test]
 async fn a_directory_of_another_cluster() {
     let site = Site::clustered();
     let mut node = filled(&site).await;
