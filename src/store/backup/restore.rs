@@ -6,7 +6,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use uuid::Uuid;
 
@@ -36,7 +36,9 @@ pub fn restore(
         return Err(BackupError::SameCluster);
     }
     let source = database_dir(from)?;
-    let database = database_dir(data_dir).ok().filter(|database| !database.exists());
+    // A repair may have been interrupted just before its new database took the old one's place.
+    let is_vacant = |path: &PathBuf| !path.exists() && !path.with_extension("new").exists();
+    let database = database_dir(data_dir).ok().filter(is_vacant);
     let database = database.ok_or_else(|| BackupError::NotEmpty(data_dir.to_owned()))?;
     let partial = data_dir.join(format!("{DATABASE_DIR}{PARTIAL}"));
     let _ = fs::remove_dir_all(&partial);

@@ -93,6 +93,8 @@ async fn a_damaged_truncated_or_missing_backup_is_rejected() {
     refused(&elsewhere, "not a valid manifest");
     let other = |dir: &Path| fs::rename(dir.join(DATABASE_DIR), dir.join("db")).unwrap();
     refused(&other, "run `kvs export > data.ndjson`");
+    fs::create_dir(data.join(DATABASE_DIR).with_extension("new")).unwrap();
+    refused(&|_| (), "already contains a node's data");
 }
 
 #[tokio::test]

@@ -133,6 +133,7 @@ pub fn database_dir(dir: &Path) -> Result<PathBuf, OpenError> {
     // Ours may be a leftover from before an upgrade, so it does not count beside a newer one.
     match entries.map(|entry| entry.path()).max_by_key(|path| format_of(path)) {
         Some(other) if format_of(&other) > format_of(&ours) => Err(OpenError::NewerFormat(other)),
+        Some(other) if format_of(&other) == format_of(&ours) => Ok(ours),
         Some(other) if format_of(&other).is_some() && !ours.exists() => {
             Err(OpenError::OlderFormat(other))
         }
@@ -144,7 +145,8 @@ fn format_of(database: &Path) -> Option<u32> {
     match database.file_name()?.to_str()? {
         // Early builds used a name without a number.
         "db" => Some(0),
-        name => name.strip_prefix("db-")?.parse().ok(),
+        // An interrupted repair can leave the only database under a name that ends in `.new`.
+        name => name.strip_prefix("db-")?.trim_end_matches(".new").parse().ok(),
     }
 }
 
