@@ -22,7 +22,8 @@ fn flood(revocations: usize, keys: u8, at: Timestamp) -> Vec<u8> {
     let nobody: &[u8] = &[];
     let retired = (Some(at), None::<u8>, nobody, nobody);
     let keys: Vec<_> = (0..keys).map(|n| ([n; 16], retired)).collect();
-    wire::encode(&(revocations, keys))
+    let first_hand: &[u8] = &[];
+    wire::encode(&(revocations, keys, first_hand))
 }
 
 /// Waits until `node` lists `jti`, and returns the dates of all its revocations.
