@@ -46,6 +46,8 @@ pub(crate) fn nearest_name<'a>(
 ) -> Option<&'a str> {
     /// Below this similarity a suggestion would mislead.
     const SIMILARITY_MIN: f64 = 0.8;
+    // A comparison takes 24 bytes for each character, and a client can send megabytes.
+    let given = &shown(given);
     let similarity = |name: &str| {
         // Jaro-Winkler underrates short names with a single typo.
         let is_typo = given.len() > 1 && strsim::damerau_levenshtein(name, given) == 1;
