@@ -37,8 +37,9 @@ pub fn run(data: &[u8]) {
             let bytes = script.rest();
             let (members, taken) =
                 peak(|| layout::decode_meta::<Vec<KnownMember>>("members", bytes));
+            // Both the list and a name in it can declare a false length.
             assert!(
-                taken <= 64 * bytes.len() + HINTED_BYTES,
+                taken <= 64 * bytes.len() + 2 * HINTED_BYTES,
                 "{taken} bytes taken for {}",
                 bytes.len()
             );
