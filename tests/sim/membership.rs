@@ -94,7 +94,7 @@ fn total_isolation_and_return_of_one_node() {
         net.part(&[9]);
         net.run(cut);
         assert!(cut < long || net.active_at(9).len() == 1, "it is alone");
-        net.heal();
+        net.reconnect();
         let took = net.run_until(30, "all are members to all", Net::is_full);
         println!("seed {seed}, {cut} s away: back after {took:?}");
     }
@@ -144,7 +144,7 @@ fn a_node_that_hears_nobody_or_that_nobody_hears_comes_back() {
         let lacking: Vec<u16> =
             others.filter(|port| net.active_at(*port).len() + 1 < net.ports().len()).collect();
         assert!(lacking.is_empty(), "the nodes at {lacking:?} lost more than the one");
-        net.heal();
+        net.reconnect();
         let took = net.run_until(30, "all are members to all", Net::is_full);
         println!("seed {seed}, deaf {deaf}: back after {took:?}");
     }
@@ -267,7 +267,7 @@ fn two_clusters_with_old_peer_lists_become_one() {
         net.part(&half);
         net.run(60);
         assert_eq!(net.active_at(1).len(), half.len(), "each half is alone");
-        net.heal();
+        net.reconnect();
         let took = net.run_until(60, "all are members to all", Net::is_full);
         println!("seed {seed}: one cluster after {took:?}");
     }
@@ -279,6 +279,9 @@ fn the_traffic_of_a_node_is_bounded() {
     for count in [3, nodes(50)] {
         for (loss, bytes_max) in [(0.0, 2_000), (LOSS, 15_000)] {
             let mut net = Net::cluster(count, 0, loss);
+            net.reconnect();
+            // The news of 200 joins takes a while to die down.
+            net.run(20);
             let before = net.sent;
             net.run(60);
             let node_seconds = u64::from(count) * 60;

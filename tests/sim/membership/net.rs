@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use kvs::model::member::Connected;
 use kvs::model::{Member, NodeId, Timestamp};
 use kvs::proto::membership::{DATAGRAM_BYTES_MAX, Membership, MembershipError};
 use rand::rngs::StdRng;
@@ -34,9 +35,17 @@ struct Node {
     ticks: usize,
     /// The earliest scheduled wake-up.
     wake: Option<Duration>,
+    /// `None` until [`Net::reconnect`], so that gossip alone has to judge the members.
+    connected: Option<Connected>,
 }
 
 impl Node {
+    fn connect(&mut self, now: Duration, peers: impl IntoIterator<Item = Member>) {
+        let connected = self.connected.get_or_insert_default();
+        connected.extend(peers.into_iter().map(|peer| (peer.id, peer)));
+        self.machine.set_connected(now.checked_sub(self.started).unwrap(), connected);
+    }
+
     /// Returns the seeds to knock at in this period. A real node that isn't alone is connected.
     fn due_seeds(&self) -> Vec<u16> {
         let is_alone = self.machine.is_alone();
@@ -53,6 +62,7 @@ enum Event {
     Arrive { from: u16, to: u16, bytes: Vec<u8> },
     Wake { port: u16, life: u64 },
     Seeds { port: u16, life: u64 },
+    Connect { port: u16, peer: Member },
 }
 
 /// Datagram and byte counts, including encryption but not IP and UDP headers.
@@ -151,7 +161,16 @@ impl Net {
         self.number += 1;
         let life = self.number;
         let seeds = seeds.iter().copied().filter(|seed| *seed != port).collect();
-        let node = Node { me, machine, life, started: self.now, seeds, ticks: 0, wake: None };
+        let node = Node {
+            me,
+            machine,
+            life,
+            started: self.now,
+            seeds,
+            ticks: 0,
+            wake: None,
+            connected: None,
+        };
         self.nodes.insert(port, node);
         self.schedule(self.now, Event::Seeds { port, life });
         self.settle(port);
@@ -195,6 +214,20 @@ impl Net {
         self.cut.clear();
     }
 
+    /// Heals the network, and adds connections as real nodes have them. Pairs that were not cut have
+    /// one already, and the others need a probe period after one has found the other.
+    pub fn reconnect(&mut self) {
+        let cut = std::mem::take(&mut self.cut);
+        let all = self.latest();
+        for port in self.ports() {
+            let is_linked = |other| !cut.contains(&(port, other)) && !cut.contains(&(other, port));
+            let peers = all.iter().filter(|peer| is_linked(peer.gossip.port()));
+            let node = self.nodes.get_mut(&port).unwrap();
+            node.connect(self.now, peers.cloned());
+            self.settle(port);
+        }
+    }
+
     /// Asserts from now on that no running node is declared down or renews its identity.
     pub fn all_must_stay(&mut self) {
         let life = |node: &Node| (node.me.id, node.machine.incarnation());
@@ -213,9 +246,15 @@ impl Net {
             assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
             self.send(port, to.port(), bytes);
         }
+        while let Some(found) = self.nodes.get_mut(&port).unwrap().machine.poll_found() {
+            let Node { me, connected, .. } = &self.nodes[&port];
+            if connected.as_ref().is_some_and(|peers| !peers.contains_key(&found.member.id)) {
+                for (port, peer) in [(found.at.port(), me.clone()), (port, found.member)] {
+                    self.schedule(self.now + PERIOD, Event::Connect { port, peer });
+                }
+            }
+        }
         let node = self.nodes.get_mut(&port).unwrap();
-        // Nobody dials here, so gossip alone has to judge the members.
-        while node.machine.poll_found().is_some() {}
         let (life, started) = (node.life, node.started);
         if let Some(due) = node.machine.next_timeout().map(|due| started + due)
             && node.wake.is_none_or(|wake| due < wake)
@@ -271,7 +310,9 @@ impl Net {
         let now = self.now;
         let port = match &event {
             Event::Arrive { to, .. } => *to,
-            Event::Wake { port, .. } | Event::Seeds { port, .. } => *port,
+            Event::Wake { port, .. } | Event::Seeds { port, .. } | Event::Connect { port, .. } => {
+                *port
+            }
         };
         let Some(node) = self.nodes.get_mut(&port) else { return };
         let at = now.checked_sub(node.started).unwrap();
@@ -282,6 +323,7 @@ impl Net {
                 Ok(None) | Err(MembershipError::SameId(_) | MembershipError::Misdirected) => {}
                 Err(error) => panic!("{error}"),
             },
+            Event::Connect { peer, .. } => node.connect(now, [peer]),
             Event::Wake { life, .. } if life != node.life || node.wake != Some(now) => return,
             Event::Wake { .. } => node.wake = None,
             Event::Seeds { life, .. } if life != node.life => return,
