@@ -28,6 +28,7 @@ struct Node {
     store: Store,
     /// How many seconds its clock is ahead.
     skew: i64,
+    has_met_peer: bool,
     /// Every write the node has ever stored, so that the checks need not trust its context.
     held: BTreeSet<Dot>,
 }
@@ -36,7 +37,7 @@ impl Node {
     fn new(seed: u64, settings: &Settings) -> Self {
         let (engine, clock) = (Arc::new(Memory::default()), Fixed::still(START, seed));
         let store = start(&engine, &clock, settings);
-        Self { engine, clock, store, skew: 0, held: BTreeSet::new() }
+        Self { engine, clock, store, skew: 0, has_met_peer: false, held: BTreeSet::new() }
     }
 
     fn header(&self, at: &str) -> Option<Header> {
@@ -127,8 +128,8 @@ struct World {
     writes: BTreeMap<Dot, Made>,
     pushes: Vec<Pushed>,
     sessions: Vec<Session>,
-    /// Two nodes agreed on a wrong time, so values with a TTL may have looked expired in a merge.
-    shared_wrong_clock: bool,
+    /// Two nodes agreed on a wrong time, or a lone one went by it, so values may have expired early.
+    believed_wrong_clock: bool,
     /// For how many seconds some clock has been far off.
     wrong_for: u64,
 }
@@ -159,7 +160,7 @@ impl World {
             writes: BTreeMap::new(),
             pushes: Vec::new(),
             sessions: Vec::new(),
-            shared_wrong_clock: false,
+            believed_wrong_clock: false,
             wrong_for: 0,
         }
     }
@@ -174,7 +175,13 @@ impl World {
                 self.write(n, plain(KEYS[k], Change::put(ContentType::json(), body, life))).await
             }
             Event::Delete(n, k) => self.write(n, delete(KEYS[k])).await,
-            Event::Sweep(n) => self.nodes[n].store.maintenance().sweep().await.unwrap().dropped > 0,
+            Event::Sweep(n) => {
+                let node = &self.nodes[n];
+                let has_dropped = node.store.maintenance().sweep().await.unwrap().dropped > 0;
+                // A node that has never had a peer has only its own clock to go by.
+                self.believed_wrong_clock |= has_dropped && node.is_far_off() && !node.has_met_peer;
+                has_dropped
+            }
             Event::Push(at) => {
                 let Some((to, now, record, replaced)) = self.pushes.get(at).cloned() else {
                     return false;
@@ -182,7 +189,7 @@ impl World {
                 let node = &self.nodes[to];
                 let before = node.store.sessions().context();
                 if node.store.clocks().accepts_push(now) {
-                    self.shared_wrong_clock |= node.is_far_off();
+                    self.believed_wrong_clock |= node.is_far_off();
                     node.store
                         .sessions()
                         .apply_pushed(vec![record], Vec::new(), Vec::from_iter(replaced))
@@ -298,7 +305,7 @@ impl World {
         let [x, y] = [&self.nodes[a], &self.nodes[b]];
         let of_y = y.store.sessions().open(x.now()).await?.ok_or("clocks")?;
         let of_x = x.store.sessions().open(y.now()).await?.ok_or("clocks")?;
-        self.shared_wrong_clock |= x.is_far_off() || y.is_far_off();
+        self.believed_wrong_clock |= x.is_far_off() || y.is_far_off();
         let at_x = x
             .store
             .sessions()
@@ -309,6 +316,8 @@ impl World {
             .sessions()
             .exchange(x.store.identity().node, &of_y, of_x.context, of_x.high)
             .await?;
+        self.nodes[a].has_met_peer = true;
+        self.nodes[b].has_met_peer = true;
         let initiator = Initiator::new(self.limits, at_x.theirs());
         let mut session = Session {
             ends: [a, b],
@@ -422,7 +431,7 @@ impl World {
                 self.sync(0, n).await.map_err(|e| e.to_string())?;
             }
         }
-        let soon = if self.shared_wrong_clock && self.wrong_for >= KEPT {
+        let soon = if self.believed_wrong_clock && self.wrong_for >= KEPT {
             Timestamp::MAX
         } else {
             self.nodes[0].now().plus(Duration::from_secs(DRIFT))
@@ -451,7 +460,7 @@ impl World {
                 if greatest == Some(header.version) {
                     return Err(format!("the greatest write of {key} is lost: {header:?}"));
                 }
-                if self.shared_wrong_clock && header.expires_at.is_some() {
+                if self.believed_wrong_clock && header.expires_at.is_some() {
                     continue;
                 }
                 if !self.nodes[*node].reports().iter().any(|report| report.lost.header == *header) {
