@@ -30,9 +30,9 @@ impl World {
             votes = Default::default();
         }
         let values = [0, 1].map(|it| self.surviving_values(founder, it, &votes[it].state));
-        let copied = self.nodes[founder].disk.store.records.iter().flatten().map(|it| it.timestamp);
-        let known = copied.chain(votes.iter().map(|vote| vote.state.head.latest)).max();
-        let floor = known.filter(|_| self.obeys(Rule::Floor)).unwrap_or_default();
+        let high = self.nodes[founder].disk.store.high;
+        let known = votes.iter().map(|vote| vote.state.head.latest).fold(high, i64::max);
+        let floor = if self.obeys(Rule::Floor) { known } else { 0 };
         let generation = self.roster(founder).generation + 1;
         let voters = vec![self.voter(founder)];
         let roster = Rc::new(Roster { generation, epoch: 1, floor, voters, previous: Vec::new() });

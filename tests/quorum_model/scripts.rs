@@ -8,7 +8,7 @@ use crate::world::World;
 
 type Script = fn(&mut World);
 
-pub const ALL: [(&str, Script); 9] = [
+pub const ALL: [(&str, Script); 10] = [
     ("new voters fetch a write that was never chosen", fetch_an_unchosen_write),
     ("an old ballot is higher than the new ones", outlive_an_epoch),
     ("a page arrives after a promise", receive_a_late_page),
@@ -18,6 +18,7 @@ pub const ALL: [(&str, Script); 9] = [
     ("only a vote is left of a write", recover_from_a_vote),
     ("only a copy is left of a write", recover_from_a_copy),
     ("a voter returns after a recovery", return_after_a_recovery),
+    ("the founder has dropped the latest tombstone", recover_after_a_collection),
 ];
 
 impl World {
@@ -181,4 +182,18 @@ fn return_after_a_recovery(world: &mut World) {
     world.set_voters(2, &[0, 2]);
     world.drain();
     world.act(2, Get, &[0, 2], &[0, 2]);
+}
+
+fn recover_after_a_collection(world: &mut World) {
+    world.begin_with_a_value();
+    world.nodes[1].offset = DRIFT / 2;
+    world.act(1, Delete(None), &[0, 1], &[0, 1]);
+    world.publish_alone(1);
+    world.sync(1, 2, true);
+    world.collect(2, 0);
+    world.found(2, &[]);
+    world.act(2, Put(2000), &[2], &[2]);
+    world.work_off(2);
+    world.drain();
+    world.sync(1, 2, true);
 }

@@ -151,6 +151,8 @@ pub struct Store {
     pub records: [Option<Record>; KEYS],
     /// The dots of the records that have been replaced or are here.
     pub context: BTreeSet<Dot>,
+    /// The latest timestamp that this copy or a peer has had, even if its record is gone.
+    pub high: i64,
 }
 
 #[derive(Clone, Default)]
