@@ -128,10 +128,12 @@ struct World {
     writes: BTreeMap<Dot, Made>,
     pushes: Vec<Pushed>,
     sessions: Vec<Session>,
-    /// Two nodes agreed on a wrong time, or a lone one went by it, so values may have expired early.
-    believed_wrong_clock: bool,
+    /// Two nodes agreed on a wrong time, so values with a TTL may have looked expired in a merge.
+    shared_wrong_clock: bool,
     /// For how many seconds some clock has been far off.
     wrong_for: u64,
+    /// The values that a node dropped by a clock that no peer had ever checked.
+    dropped_alone: BTreeSet<Dot>,
 }
 
 impl World {
@@ -160,8 +162,9 @@ impl World {
             writes: BTreeMap::new(),
             pushes: Vec::new(),
             sessions: Vec::new(),
-            believed_wrong_clock: false,
+            shared_wrong_clock: false,
             wrong_for: 0,
+            dropped_alone: BTreeSet::new(),
         }
     }
 
@@ -175,13 +178,7 @@ impl World {
                 self.write(n, plain(KEYS[k], Change::put(ContentType::json(), body, life))).await
             }
             Event::Delete(n, k) => self.write(n, delete(KEYS[k])).await,
-            Event::Sweep(n) => {
-                let node = &self.nodes[n];
-                let has_dropped = node.store.maintenance().sweep().await.unwrap().dropped > 0;
-                // A node that has never had a peer has only its own clock to go by.
-                self.believed_wrong_clock |= has_dropped && node.is_far_off() && !node.has_met_peer;
-                has_dropped
-            }
+            Event::Sweep(n) => self.sweep(n).await,
             Event::Push(at) => {
                 let Some((to, now, record, replaced)) = self.pushes.get(at).cloned() else {
                     return false;
@@ -189,7 +186,7 @@ impl World {
                 let node = &self.nodes[to];
                 let before = node.store.sessions().context();
                 if node.store.clocks().accepts_push(now) {
-                    self.believed_wrong_clock |= node.is_far_off();
+                    self.shared_wrong_clock |= node.is_far_off();
                     node.store
                         .sessions()
                         .apply_pushed(vec![record], Vec::new(), Vec::from_iter(replaced))
@@ -300,12 +297,26 @@ impl World {
         true
     }
 
+    async fn sweep(&mut self, n: usize) -> bool {
+        let node = &self.nodes[n];
+        let before = KEYS.map(|key| (key, node.header(key)));
+        let has_dropped = node.store.maintenance().sweep().await.unwrap().dropped > 0;
+        // A node that has never had a peer has only its own clock to go by.
+        if !node.has_met_peer && self.wrong_for >= KEPT {
+            let gone = before.into_iter().filter(|(key, _)| node.header(key).is_none());
+            let expired =
+                gone.filter_map(|(_, header)| header).filter(|it| !it.is_live(node.now()));
+            self.dropped_alone.extend(expired.map(|header| header.dot));
+        }
+        has_dropped
+    }
+
     /// Opens a session and compares the roots.
     async fn open(&mut self, a: usize, b: usize) -> Fallible<Session> {
         let [x, y] = [&self.nodes[a], &self.nodes[b]];
         let of_y = y.store.sessions().open(x.now()).await?.ok_or("clocks")?;
         let of_x = x.store.sessions().open(y.now()).await?.ok_or("clocks")?;
-        self.believed_wrong_clock |= x.is_far_off() || y.is_far_off();
+        self.shared_wrong_clock |= x.is_far_off() || y.is_far_off();
         let at_x = x
             .store
             .sessions()
@@ -431,7 +442,7 @@ impl World {
                 self.sync(0, n).await.map_err(|e| e.to_string())?;
             }
         }
-        let soon = if self.believed_wrong_clock && self.wrong_for >= KEPT {
+        let soon = if self.shared_wrong_clock && self.wrong_for >= KEPT {
             Timestamp::MAX
         } else {
             self.nodes[0].now().plus(Duration::from_secs(DRIFT))
@@ -454,13 +465,13 @@ impl World {
             let greatest = last().map(|write| write.header.version).max();
             let is_live = |write: &&Made| write.header.is_live(soon.plus(write.ahead));
             for Made { node, header, .. } in last().filter(is_live) {
-                if left.as_ref() == Some(header) {
+                if left.as_ref() == Some(header) || self.dropped_alone.contains(&header.dot) {
                     continue;
                 }
                 if greatest == Some(header.version) {
                     return Err(format!("the greatest write of {key} is lost: {header:?}"));
                 }
-                if self.believed_wrong_clock && header.expires_at.is_some() {
+                if self.shared_wrong_clock && header.expires_at.is_some() {
                     continue;
                 }
                 if !self.nodes[*node].reports().iter().any(|report| report.lost.header == *header) {
