@@ -17,6 +17,11 @@ fn nodes(usual: u16) -> u16 {
         .expect("ports are numbered by nodes")
 }
 
+/// Without connections, each node knocks at all the others, which only a small cluster can afford.
+fn heal(net: &mut Net) {
+    if net.ports().len() <= 50 { net.heal() } else { net.reconnect() }
+}
+
 fn seeds() -> impl Iterator<Item = u64> {
     let first = number("KVS_SIM_FIRST").unwrap_or(0);
     let count = number("KVS_SIM_SEEDS").unwrap_or(1);
@@ -94,7 +99,7 @@ fn total_isolation_and_return_of_one_node() {
         net.part(&[9]);
         net.run(cut);
         assert!(cut < long || net.active_at(9).len() == 1, "it is alone");
-        net.reconnect();
+        heal(&mut net);
         let took = net.run_until(30, "all are members to all", Net::is_full);
         println!("seed {seed}, {cut} s away: back after {took:?}");
     }
@@ -144,7 +149,7 @@ fn a_node_that_hears_nobody_or_that_nobody_hears_comes_back() {
         let lacking: Vec<u16> =
             others.filter(|port| net.active_at(*port).len() + 1 < net.ports().len()).collect();
         assert!(lacking.is_empty(), "the nodes at {lacking:?} lost more than the one");
-        net.reconnect();
+        heal(&mut net);
         let took = net.run_until(30, "all are members to all", Net::is_full);
         println!("seed {seed}, deaf {deaf}: back after {took:?}");
     }
@@ -267,7 +272,7 @@ fn two_clusters_with_old_peer_lists_become_one() {
         net.part(&half);
         net.run(60);
         assert_eq!(net.active_at(1).len(), half.len(), "each half is alone");
-        net.reconnect();
+        heal(&mut net);
         let took = net.run_until(60, "all are members to all", Net::is_full);
         println!("seed {seed}: one cluster after {took:?}");
     }
@@ -279,7 +284,7 @@ fn the_traffic_of_a_node_is_bounded() {
     for count in [3, nodes(50)] {
         for (loss, bytes_max) in [(0.0, 2_000), (LOSS, 15_000)] {
             let mut net = Net::cluster(count, 0, loss);
-            net.reconnect();
+            heal(&mut net);
             // The news of 200 joins takes a while to die down.
             net.run(20);
             let before = net.sent;
