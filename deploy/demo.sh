@@ -181,11 +181,12 @@ start_cluster() {
 import_step() {
     local begin before
     step "1. Import a directory on one node and watch it replicate"
-    show "kvs import src --prefix demo/src --private        (on node 2)"
+    show "kvs import deploy/clients --prefix demo/clients --private    (on node 2)"
     begin=$(now_ms)
     before=$(pushed_records 3)
     # Without --private, a clone made with a strict umask would have nothing to import.
-    at 2 import "$root/src" --prefix demo/src --private >"$work/import" || fail "the import failed"
+    at 2 import "$root/deploy/clients" --prefix demo/clients --private >"$work/import" ||
+        fail "the import failed"
     wait_for fingerprints_agree || fail "the fingerprints differ after $deadline_s s"
     sed 's/^/   /' "$work/import"
     (($(cluster_field 1 keys) > 0)) || fail "there are no keys"
@@ -385,7 +386,7 @@ farewell() {
     say "See them in a browser: $(url 1)/ui/"
     say ""
     say "Try:"
-    say "  curl $(url 3)/kv/demo/src/main.rs"
+    say "  curl $(url 3)/kv/demo/clients/kvs.py"
     say "  curl -X PUT -d hello $(url 1)/kv/greeting && curl $(url 2)/kv/greeting"
     say "  KVS_URL=$(url 1) $bin status"
     say "Continue with the tour in deploy/USE.md."

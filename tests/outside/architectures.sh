@@ -67,6 +67,9 @@ report_memory() {
 
 (cd "$packages" && sha256sum --check SHA256SUMS)
 unpack x86_64 amd64
+# The archive has no source, so its scripts must not need any.
+"$(echo kvs-*-x86_64-linux)"/deploy/demo.sh --bin "$work/x86_64" --dir "$work/demo" \
+    --http-base "$base" --down &>>log || fail "the demo in the archive does not work"
 unpack aarch64 arm64
 head -c 100 /dev/urandom >small
 head -c 3000000 /dev/urandom >large
