@@ -181,11 +181,11 @@ start_cluster() {
 import_step() {
     local begin before
     step "1. Import a directory on one node and watch it replicate"
-    show "kvs import deploy/clients --prefix demo/clients --private    (on node 2)"
+    show "kvs import src/clients --prefix demo/clients --private    (on node 2)"
     begin=$(now_ms)
     before=$(pushed_records 3)
     # Without --private, a clone made with a strict umask would have nothing to import.
-    at 2 import "$root/deploy/clients" --prefix demo/clients --private >"$work/import" ||
+    at 2 import "$root/src/clients" --prefix demo/clients --private >"$work/import" ||
         fail "the import failed"
     wait_for fingerprints_agree || fail "the fingerprints differ after $deadline_s s"
     sed 's/^/   /' "$work/import"
@@ -389,7 +389,7 @@ farewell() {
     say "  curl $(url 3)/kv/demo/clients/kvs.py"
     say "  curl -X PUT -d hello $(url 1)/kv/greeting && curl $(url 2)/kv/greeting"
     say "  KVS_URL=$(url 1) $bin status"
-    say "Continue with the tour in deploy/USE.md."
+    say "Continue with the tour in deploy/docs/USE.md."
     say ""
     say "Stop:              deploy/local.sh down$option"
     say "Stop and delete:   deploy/local.sh wipe$option"
@@ -405,8 +405,8 @@ main() {
         bin=$(realpath "$bin")
     else
         step "Preparing this machine"
-        # shellcheck source=deploy/prepare.sh
-        . "$root/deploy/prepare.sh"
+        # shellcheck source=deploy/release/prepare.sh
+        . "$root/deploy/release/prepare.sh"
         prepare "${prepare_options[@]}"
         build
     fi

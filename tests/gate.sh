@@ -24,8 +24,8 @@ for option in "$@"; do
     if [[ $option == --quick ]]; then quick=1; else options+=("$option"); fi
 done
 
-# shellcheck source=deploy/prepare.sh
-. deploy/prepare.sh
+# shellcheck source=deploy/release/prepare.sh
+. deploy/release/prepare.sh
 # shellcheck source=tests/skip.sh
 . tests/skip.sh
 export CARGO_TERM_PROGRESS_WHEN=never
@@ -179,7 +179,7 @@ if [[ -x $kvs_tools/pytest/bin/pytest ]]; then
 fi
 phase "samples" "a sample in deploy/ does not work; run: tests/outside/samples.sh BIN" \
     tests/outside/samples.sh "$CARGO_TARGET_DIR/debug/kvs"
-phase "proxies" "a sample in deploy/proxy does not work; run: tests/outside/proxies.sh BIN" \
+phase "proxies" "a sample in deploy/examples/proxy does not work; run: tests/outside/proxies.sh BIN" \
     tests/outside/proxies.sh "$CARGO_TARGET_DIR/debug/kvs"
 if [[ ! -x $kvs_tools/pytest/bin/pytest ]]; then
     skip "page" "pytest is not installed"
@@ -190,12 +190,12 @@ else
     skip "page" "Chromium or axe-core is not installed"
 fi
 if [[ $clients ]]; then
-    phase "clients" "a client in deploy/clients does not work; run: tests/outside/pytest.sh BIN programs" \
+    phase "clients" "a client in src/clients does not work; run: tests/outside/pytest.sh BIN programs" \
         await "$clients" clients
 else
     skip "clients" "pytest is not installed"
 fi
-skip "the programs in deploy/CONSUL.md" "they take minutes and come from conda-forge; run: tests/long.sh consul"
+skip "the programs in deploy/docs/CONSUL.md" "they take minutes and come from conda-forge; run: tests/long.sh consul"
 if ! command -v python3 >/dev/null; then
     skip "links" "python3 is not installed"
 elif tests/links.py --check; then

@@ -55,7 +55,7 @@
 #               directory. Then measures its first view with KVS_PAGE_KEYS (1000000) keys, and its
 #               memory during KVS_PAGE_SECONDS (600) of 1,000 changes a second. Requires Chromium.
 #   consul [BIN [PYTEST_OPTION ...]]
-#               Compares Consul's API with a live Consul, runs the recipes in deploy/CONSUL.md with
+#               Compares Consul's API with a live Consul, runs the recipes in deploy/docs/CONSUL.md with
 #               the real programs, and cuts off KVS_TEST_SCALE (3) holders of `consul lock`. Requires
 #               micromamba, and access to conda-forge and PyPI.
 #   model       Checks the replication rules on real stores, on random schedules and on every
@@ -67,13 +67,13 @@
 #               Runs libFuzzer on all or the named targets for KVS_FUZZ_SECONDS (600) each. Requires
 #               cargo-fuzz.
 #
-# To test another binary, such as one from deploy/dist.sh, set KVS_TEST_BIN to its absolute path.
+# To test another binary, such as one from deploy/release/dist.sh, set KVS_TEST_BIN to its absolute path.
 # Nothing is retried. Exit status: 0 passed, 1 failed or skipped, 2 usage error or missing tool.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-# shellcheck source=deploy/prepare.sh
-. deploy/prepare.sh
+# shellcheck source=deploy/release/prepare.sh
+. deploy/release/prepare.sh
 build_environment
 
 stop() {
@@ -346,7 +346,7 @@ run_containers() {
 
 run_packages() {
     if (($# == 0)); then
-        deploy/package.sh --out "$work" && deploy/package.sh --out "$work" --arch aarch64 || return 1
+        deploy/release/package.sh --out "$work" && deploy/release/package.sh --out "$work" --arch aarch64 || return 1
     fi
     tests/outside/architectures.sh "${1:-$work}"
 }

@@ -9,15 +9,15 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// When you add a README or a page in `deploy`, list it here and add a test below. The commands in
+/// When you add a README or a page in `deploy/docs`, list it here and add a test below. The commands in
 /// CONSUL.md need other programs, so `tests/long.sh consul` runs them.
 const READMES: [&str; 9] = [
     "README.md",
     "deploy/README.md",
-    "deploy/OPERATE.md",
-    "deploy/RUNBOOKS.md",
-    "deploy/USE.md",
-    "deploy/CONSUL.md",
+    "deploy/docs/OPERATE.md",
+    "deploy/docs/RUNBOOKS.md",
+    "deploy/docs/USE.md",
+    "deploy/docs/CONSUL.md",
     "certs/README.md",
     "tests/README.md",
     "tests/bench/README.md",
@@ -79,17 +79,17 @@ fn the_commands_for_installing_work() {
 
 #[test]
 fn the_commands_for_operating_work() {
-    run("deploy/OPERATE.md");
+    run("deploy/docs/OPERATE.md");
 }
 
 #[test]
 fn the_commands_in_the_runbooks_work() {
-    run("deploy/RUNBOOKS.md");
+    run("deploy/docs/RUNBOOKS.md");
 }
 
 #[test]
 fn the_commands_in_the_longer_tour_work() {
-    run("deploy/USE.md");
+    run("deploy/docs/USE.md");
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn every_readme_has_a_test() {
                     walk(&path, found);
                 }
             } else if name.eq_ignore_ascii_case("readme.md")
-                || (dir == Path::new("./deploy") && path.extension() == Some("md".as_ref()))
+                || (dir == Path::new("./deploy/docs") && path.extension() == Some("md".as_ref()))
             {
                 found.push(path.strip_prefix(".").unwrap().display().to_string());
             }

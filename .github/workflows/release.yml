@@ -29,7 +29,7 @@ jobs:
           persist-credentials: false
       # The container's user does not own the checkout, and the build reads the commit from git.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: deploy/package.sh --out dist
+      - run: deploy/release/package.sh --out dist
       - uses: actions/upload-artifact@v4
         with:
           name: kvs-${{ runner.arch }}

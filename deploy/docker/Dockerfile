@@ -16,11 +16,11 @@ ARG PROGRAM=compiled
 
 FROM rust:1-bookworm AS compiled
 WORKDIR /kvs
-COPY deploy/prepare.sh deploy/
+COPY deploy/release/prepare.sh deploy/release/
 COPY Cargo.toml Cargo.lock ./
-RUN deploy/prepare.sh
+RUN deploy/release/prepare.sh
 COPY . .
-RUN deploy/dist.sh /program && strip /program
+RUN deploy/release/dist.sh /program && strip /program
 
 FROM scratch AS built
 COPY kvs /program

@@ -3,13 +3,13 @@
 #
 #   tests/outside/architectures.sh DIR
 #
-# DIR has the output of deploy/package.sh for both. Requires an x86-64 machine.
+# DIR has the output of deploy/release/package.sh for both. Requires an x86-64 machine.
 # Exit status: 0 passed, 1 failed, 2 usage error or missing tool.
 set -euo pipefail
 [[ $# == 1 && -d $1 ]] || { printf 'usage: tests/outside/architectures.sh DIR\n' >&2; exit 2; }
 packages=$(realpath "$1")
-# shellcheck source=deploy/prepare.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/prepare.sh"
+# shellcheck source=deploy/release/prepare.sh
+. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/release/prepare.sh"
 
 work=$(mktemp -d) base=18381 site=''
 idle_megabytes_max=40

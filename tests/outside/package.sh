@@ -46,8 +46,8 @@ $docker run --detach --name "$machine" --cap-add SYS_ADMIN --cap-add SYS_PTRACE 
 for _ in {1..60}; do ! on 'systemctl is-system-running' >/dev/null 2>&1 || break; sleep 0.5; done
 on 'systemctl is-system-running' >/dev/null || cannot "systemd does not start in a container"
 
-deploy/package.sh --out "$work/one" --bin "$bin" >/dev/null
-deploy/package.sh --out "$work/two" --bin "$bin" >/dev/null
+deploy/release/package.sh --out "$work/one" --bin "$bin" >/dev/null
+deploy/release/package.sh --out "$work/two" --bin "$bin" >/dev/null
 cmp "$work/one/SHA256SUMS" "$work/two/SHA256SUMS" || fail "the build is not reproducible"
 # Fake the next release by repackaging the same binary with a higher version.
 dpkg-deb --raw-extract "$work"/one/*.deb "$work/later"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the sample nginx and Caddy configurations in deploy/proxy against a cluster.
+# Tests the sample nginx and Caddy configurations in deploy/examples/proxy against a cluster.
 #
 #   tests/outside/proxies.sh BIN     BIN is the kvs binary
 #
@@ -100,7 +100,7 @@ if command -v nginx >/dev/null; then
         for kind in client_body proxy fastcgi uwsgi scgi; do
             printf '%s_temp_path %s/%s;\n' "$kind" "$work" "$kind"
         done
-        sample deploy/proxy/nginx.conf | sed "s/listen 80;/listen 127.0.0.1:$port;/"
+        sample deploy/examples/proxy/nginx.conf | sed "s/listen 80;/listen 127.0.0.1:$port;/"
         echo '}'
     } >"$work/nginx.conf"
     nginx -c "$work/nginx.conf" -p "$work" 2>"$work/nginx.log" &
@@ -110,16 +110,16 @@ if command -v nginx >/dev/null; then
     wait "$proxy" || true
     proxy=''
 else
-    skip deploy/proxy/nginx.conf "nginx is not installed"
+    skip deploy/examples/proxy/nginx.conf "nginx is not installed"
 fi
 if [[ $(caddy help 2>/dev/null) == *adapt* ]]; then
     {
         printf '{\n\tadmin off\n\tauto_https off\n}\n'
-        sample deploy/proxy/Caddyfile | sed "s|^kvs.example.org |http://localhost:$port |"
+        sample deploy/examples/proxy/Caddyfile | sed "s|^kvs.example.org |http://localhost:$port |"
     } >"$work/Caddyfile"
     HOME=$work caddy run --adapter caddyfile --config "$work/Caddyfile" 2>"$work/caddy.log" &
     proxy=$!
     scenario Caddy
 else
-    skip deploy/proxy/Caddyfile "Caddy 2 is not installed"
+    skip deploy/examples/proxy/Caddyfile "Caddy 2 is not installed"
 fi

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the Python tests in tests/outside against a kvs binary. `deploy/prepare.sh --gate` installs
+# Runs the Python tests in tests/outside against a kvs binary. `deploy/release/prepare.sh --gate` installs
 # what they need.
 #
 #   tests/outside/pytest.sh BIN consul|page|programs [PYTEST_OPTION ...]

@@ -20,7 +20,7 @@ check() {
     "$bin" config check "$work/kvs.toml"
 }
 
-check deploy/debian/kvs.toml
+check deploy/release/debian/kvs.toml
 
 # kvs.yaml mounts these files and sets these variables.
 "$bin" cluster init --dir "$work/etc/keys" --node kvs-0=kvs-0.kvs-nodes >/dev/null
@@ -33,8 +33,8 @@ KVS_NODE__NAME=kvs-0 KVS_PEER__CERT=$work/etc/keys/kvs-0.pem KVS_PEER__KEY=$work
 isolated=(unshare --net)
 if [[ $(id -u) != 0 ]]; then isolated+=(--user --map-root-user); fi
 if "${isolated[@]}" nft add table inet probe 2>/dev/null; then
-    "${isolated[@]}" nft -f deploy/firewall/kvs.nft
-    printf 'deploy/firewall/kvs.nft: loaded\n'
+    "${isolated[@]}" nft -f deploy/examples/firewall/kvs.nft
+    printf 'deploy/examples/firewall/kvs.nft: loaded\n'
 else
-    skip deploy/firewall/kvs.nft "nft does not work in a new network namespace"
+    skip deploy/examples/firewall/kvs.nft "nft does not work in a new network namespace"
 fi

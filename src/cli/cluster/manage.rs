@@ -221,7 +221,7 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
     }
     lines.extend(node.clock_error.clone().map(|error| ("not ready", error)));
     if let Some(seconds) = node.high_ahead_ms.map(|ms| ms / 1000) {
-        let advice = "see \"Timestamps are in the future\" in deploy/RUNBOOKS.md";
+        let advice = "see \"Timestamps are in the future\" in deploy/docs/RUNBOOKS.md";
         lines.push(("timestamps", format!("{seconds} s ahead of the clock; {advice}")));
     }
     let running = || cluster.peers().filter(|member| member.state.is_up());

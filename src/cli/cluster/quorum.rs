@@ -109,7 +109,7 @@ fn verdict(status: &QuorumStatus) -> &'static str {
             "being founded: if that was interrupted, repeat `kvs quorum init` or `recover`"
         }
         QuorumStatus { votes_lost: true, .. } => {
-            "votes were lost: see \"Votes were lost\" in deploy/RUNBOOKS.md"
+            "votes were lost: see \"Votes were lost\" in deploy/docs/RUNBOOKS.md"
         }
         _ if is_available(status) => "strong keys are available",
         _ => "no majority: start or reconnect the absent voters",

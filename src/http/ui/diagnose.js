@@ -138,7 +138,7 @@ function* ofNode({ node, site }, unready) {
     yield {
       tone: 'warn',
       title: `Timestamps are ${span(node.high_ahead_ms)} in the future`,
-      text: 'Some clocks were wrong. See “Timestamps are in the future” in deploy/RUNBOOKS.md.',
+      text: 'Some clocks were wrong. See “Timestamps are in the future” in deploy/docs/RUNBOOKS.md.',
     };
   }
   if (node.mode === 'read_only') {

@@ -1,4 +1,4 @@
-//! Checks the metrics against the dashboard and alerts in `deploy/grafana`.
+//! Checks the metrics against the dashboard and alerts in `deploy/examples/grafana`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,7 +22,7 @@ fn promtool() -> Option<PathBuf> {
     };
     let found = found.into_iter().find(is_recent);
     if found.is_none() {
-        skip("checking the samples in deploy/grafana needs promtool 2.33 or newer");
+        skip("checking the samples in deploy/examples/grafana needs promtool 2.33 or newer");
     }
     found
 }
@@ -57,10 +57,10 @@ async fn prometheus_and_the_dashboard_find_the_metrics_that_they_expect() {
     let mut known: BTreeSet<String> = described.map(str::to_owned).collect();
     known.extend(text.lines().filter_map(|line| line.split(['{', ' ']).next().map(str::to_owned)));
     // Metrics without samples are not exported, so also accept the documented ones.
-    known.extend(named(&fs::read_to_string("deploy/OPERATE.md").unwrap()));
+    known.extend(named(&fs::read_to_string("deploy/docs/OPERATE.md").unwrap()));
 
-    let alerts = fs::read_to_string("deploy/grafana/alerts.yml").unwrap();
-    let dashboard = fs::read_to_string("deploy/grafana/dashboard.json").unwrap();
+    let alerts = fs::read_to_string("deploy/examples/grafana/alerts.yml").unwrap();
+    let dashboard = fs::read_to_string("deploy/examples/grafana/dashboard.json").unwrap();
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter();
     let targets = panels.filter_map(|panel| panel["targets"].as_array()).flatten();
@@ -72,9 +72,9 @@ async fn prometheus_and_the_dashboard_find_the_metrics_that_they_expect() {
 
     let Some(tool) = promtool() else { return };
     check(&tool, &["metrics"], text.as_bytes());
-    check(&tool, &["rules", "deploy/grafana/alerts.yml"], b"");
+    check(&tool, &["rules", "deploy/examples/grafana/alerts.yml"], b"");
     // Only check the syntax, since the referenced files do not exist here.
-    check(&tool, &["config", "--syntax-only", "deploy/grafana/prometheus.yml"], b"");
+    check(&tool, &["config", "--syntax-only", "deploy/examples/grafana/prometheus.yml"], b"");
     // Wrap the queries in recording rules so that promtool parses them.
     let rule = |(at, expr): (usize, &&str)| {
         let expr = expr.replace("$__rate_interval", "5m").replace("$instance", ".*");

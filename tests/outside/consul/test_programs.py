@@ -1,4 +1,4 @@
-"""Real programs against real nodes: the recipes of deploy/CONSUL.md, and then the same under faults.
+"""Real programs against real nodes: the recipes of deploy/docs/CONSUL.md, and then the same under faults.
 
 `tests/long.sh consul` installs the programs.
 """
@@ -16,7 +16,7 @@ import pytest
 from compare import differences
 from rig import ENVIRONMENT, Cluster, binary, eventually, free_port, request
 
-PAGE = Path(__file__).parents[3].joinpath("deploy/CONSUL.md").read_text()
+PAGE = Path(__file__).parents[3].joinpath("deploy/docs/CONSUL.md").read_text()
 BLOCK = re.compile(r"```(\w+) (\S+)\n(.*?)```\n(?:→ `(.*?)`)?", re.S)
 INTRODUCTION, *SECTIONS = PAGE.split("\n## ")
 RECIPES = {section.split("\n")[0]: section for section in SECTIONS if "```sh programs" in section}

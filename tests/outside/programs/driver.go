@@ -1,4 +1,4 @@
-// Uses one part of deploy/clients/kvs.go for test_clients.py.
+// Uses one part of src/clients/kvs.go for test_clients.py.
 package main
 
 import (

@@ -1,4 +1,4 @@
-// Uses one part of deploy/clients/kvs.mjs for test_clients.py.
+// Uses one part of src/clients/kvs.mjs for test_clients.py.
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';

@@ -1,4 +1,4 @@
-"""Uses one part of deploy/clients/kvs.py for test_clients.py."""
+"""Uses one part of src/clients/kvs.py for test_clients.py."""
 
 import sys
 import time

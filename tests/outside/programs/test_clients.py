@@ -1,4 +1,4 @@
-"""The clients in deploy/clients and the programs in deploy/USE.md, with TLS and tokens."""
+"""The clients in src/clients and the programs in deploy/docs/USE.md, with TLS and tokens."""
 
 import os
 import re
@@ -16,7 +16,7 @@ import pytest
 from rig import PATIENCE, Cluster, eventually
 
 HERE = Path(__file__).parent
-DEPLOY = HERE.parents[2] / "deploy"
+ROOT = HERE.parents[2]
 # Each command succeeds if the runtime is new enough.
 PROBES = {"py": "true", "mjs": "node -e fetch", "go": "go doc sync/atomic.Int64"}
 FAULTS = {
@@ -31,21 +31,21 @@ def commands(request, tmp_path_factory):
     """Copies a client next to the programs, as a user would. Returns the commands that run them."""
     suffix = request.param
     if subprocess.run(PROBES[suffix], shell=True, capture_output=True).returncode:
-        why = f"deploy/clients/kvs.{suffix}: its runtime is missing or too old"
+        why = f"src/clients/kvs.{suffix}: its runtime is missing or too old"
         with open(os.environ.get("KVS_TEST_SKIPPED", os.devnull), "a") as skipped:
             print(why, file=skipped)
         pytest.skip(why)
     home = tmp_path_factory.mktemp(suffix)
-    block = re.search(rf"```\w+ worker\.{suffix}\n(.*?)```", (DEPLOY / "USE.md").read_text(), re.S)
+    block = re.search(rf"```\w+ worker\.{suffix}\n(.*?)```", (ROOT / "deploy/docs/USE.md").read_text(), re.S)
     (home / f"worker.{suffix}").write_text(block[1])
     shutil.copy(HERE / f"driver.{suffix}", home)
     names = ["worker", "driver"]
     if suffix != "go":
-        shutil.copy(DEPLOY / f"clients/kvs.{suffix}", home)
+        shutil.copy(ROOT / f"src/clients/kvs.{suffix}", home)
         runtime = sys.executable if suffix == "py" else "node"
         return {name: [runtime, home / f"{name}.{suffix}"] for name in names}
     (home / "kvs").mkdir()
-    shutil.copy(DEPLOY / "clients/kvs.go", home / "kvs")
+    shutil.copy(ROOT / "src/clients/kvs.go", home / "kvs")
     (home / "go.mod").write_text("module example\n\ngo 1.19\n")
     for name in names:
         subprocess.run(["go", "build", f"{name}.go"], cwd=home, check=True)

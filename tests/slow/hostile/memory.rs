@@ -12,9 +12,9 @@ use crate::support::guarded::Guarded;
 use crate::support::peer::Peer;
 use crate::support::{Node, Site, raw, scale};
 
-/// Reads the 512 MiB sample configuration from `deploy/OPERATE.md`.
+/// Reads the 512 MiB sample configuration from `deploy/docs/OPERATE.md`.
 fn sample() -> toml::Table {
-    let page = include_str!("../../../deploy/OPERATE.md");
+    let page = include_str!("../../../deploy/docs/OPERATE.md");
     let section = page.split("### A machine with 512 MiB").nth(1).expect("a section");
     let block = section.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
     block.expect("the page shows a sample").parse().expect("it is TOML")

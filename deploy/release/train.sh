@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs the load that deploy/dist.sh optimises for: three members and a site on loopback, with tokens.
+# Runs the load that deploy/release/dist.sh optimises for: three members and a site on loopback, with tokens.
 #
-#   deploy/train.sh BIN [KEYS]
+#   deploy/release/train.sh BIN [KEYS]
 #
 # KEYS (default: 8000) scales the load. The compiler optimises for size wherever this load does not
 # reach, so it must cover everything that has to be fast.
@@ -12,7 +12,7 @@ export no_proxy='*'
 
 keys=${2:-8000}
 if [[ ! -x ${1:-} || ! $keys =~ ^[1-9][0-9][0-9]+$ ]]; then
-    printf 'usage: deploy/train.sh BIN [KEYS], with at least 100 keys\n' >&2
+    printf 'usage: deploy/release/train.sh BIN [KEYS], with at least 100 keys\n' >&2
     exit 2
 fi
 bin=$(realpath "$1")

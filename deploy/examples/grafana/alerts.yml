@@ -41,7 +41,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has found that the voters lack acknowledged writes"
-          description: "Some strong keys fail. A voter's disk was probably set back. See \"Votes were lost\" in deploy/RUNBOOKS.md."
+          description: "Some strong keys fail. A voter's disk was probably set back. See \"Votes were lost\" in deploy/docs/RUNBOOKS.md."
 
       - alert: KvsVoterMissing
         expr: kvs_quorum_voters_voting < kvs_quorum_voters and 2 * kvs_quorum_voters_voting > kvs_quorum_voters
@@ -121,7 +121,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Timestamps on {{ $labels.instance }} are far ahead of its clock"
-          description: "Conflicts are no longer decided by time. See 'Timestamps are in the future' in deploy/RUNBOOKS.md."
+          description: "Conflicts are no longer decided by time. See 'Timestamps are in the future' in deploy/docs/RUNBOOKS.md."
 
       - alert: KvsDiskFills
         expr: kvs_storage_free_bytes < 2e9 or predict_linear(kvs_storage_free_bytes[6h], 86400) < 0

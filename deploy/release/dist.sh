@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Builds the binary for packages and images, with link-time and profile-guided optimisation.
 #
-#   deploy/dist.sh [--arch ARCH] [--no-install] FILE
+#   deploy/release/dist.sh [--arch ARCH] [--no-install] FILE
 #
 #   FILE          where to write the binary
 #   --arch ARCH   x86_64 or aarch64 (default: this machine's); the other one is cross-compiled, and
 #                 trained under qemu
 #   --no-install  list missing dependencies and exit instead of installing them
 #
-# It runs deploy/train.sh on an instrumented build, and builds kvs again with the resulting profile.
+# It runs deploy/release/train.sh on an instrumented build, and builds kvs again with the resulting profile.
 # That varies from run to run, so no two binaries are identical.
 # Exit status: 0 success, 1 failure, 2 usage error or missing dependency.
 set -euo pipefail
@@ -21,7 +21,7 @@ if [[ ${KVS_DIST_FLAG:-} ]]; then
 fi
 
 usage() {
-    printf 'dist.sh: %s (deploy/dist.sh --help)\n' "$*" >&2
+    printf 'dist.sh: %s (deploy/release/dist.sh --help)\n' "$*" >&2
     exit 2
 }
 
@@ -44,7 +44,7 @@ while (($# > 0)); do
 done
 [[ $file && ! -d $file ]] || usage "name the file to write"
 
-# shellcheck source=deploy/prepare.sh
+# shellcheck source=deploy/release/prepare.sh
 . "$(dirname "${BASH_SOURCE[0]}")/prepare.sh"
 prepare "${options[@]}"
 cd "$kvs_root"
@@ -54,7 +54,7 @@ prepare_profdata
 
 if [[ $arch != "$(uname -m)" ]]; then
     linker=CARGO_TARGET_${arch^^}_UNKNOWN_LINUX_GNU_LINKER
-    export "$linker=${cross}gcc" CXX=${cross}g++ TARGET_CXX=$kvs_root/deploy/unity.sh
+    export "$linker=${cross}gcc" CXX=${cross}g++ TARGET_CXX=$kvs_root/deploy/release/unity.sh
 fi
 # jemalloc refuses to start if the kernel's pages are larger than those it was built for, and arm64
 # kernels use up to 64 KiB.
@@ -69,14 +69,14 @@ build() {
     local selected=(--locked --profile dist --target "$triple")
     # Cargo does not know that the flag has changed.
     cargo clean --quiet "${selected[@]}" --package kvs
-    KVS_DIST_FLAG=$1 RUSTC_WORKSPACE_WRAPPER=$kvs_root/deploy/dist.sh \
+    KVS_DIST_FLAG=$1 RUSTC_WORKSPACE_WRAPPER=$kvs_root/deploy/release/dist.sh \
         cargo build "${selected[@]}" --bin kvs
 }
 
 build "-Cprofile-generate=$work/counts"
 make_runnable "$built" "$work/kvs"
 # An emulator is about ten times slower.
-deploy/train.sh "$work/kvs" ${emulator:+1000}
+deploy/release/train.sh "$work/kvs" ${emulator:+1000}
 "$profdata" merge --output "$work/profile" "$work/counts"
 build "-Cprofile-use=$work/profile"
 install -D "$built" "$file"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the build dependencies on Debian or Ubuntu and sets up the build environment.
 #
-#   deploy/prepare.sh [--no-install] [--gate]
+#   deploy/release/prepare.sh [--no-install] [--gate]
 #
 # Packages that are already installed are left alone.
 #   --no-install   list missing dependencies and exit instead of installing them
@@ -12,7 +12,7 @@
 # Exit status: 0 ready, 2 a dependency is missing (the output shows how to install it).
 set -euo pipefail
 
-kvs_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+kvs_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 kvs_tools=${HOME:-}/.cache/kvs/tools
 prepare_install=1
 prepare_gate=0

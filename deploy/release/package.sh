@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Builds the release artifacts: a Debian package, an archive and their checksums.
 #
-#   deploy/package.sh [--out DIR] [--arch ARCH] [--bin PATH] [--no-install]
+#   deploy/release/package.sh [--out DIR] [--arch ARCH] [--bin PATH] [--no-install]
 #
 #   --out DIR     output directory (default: dist)
 #   --arch ARCH   x86_64 or aarch64 (default: this machine's)
-#   --bin PATH    package this binary instead of building one with deploy/dist.sh
+#   --bin PATH    package this binary instead of building one with deploy/release/dist.sh
 #   --no-install  list missing dependencies and exit instead of installing them
 #
 # The package installs a systemd service with a dedicated user, a single-node configuration, man
@@ -14,7 +14,7 @@
 # Exit status: 0 success, 1 failure, 2 usage error or missing dependency.
 set -euo pipefail
 
-root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 out=dist arch=$(uname -m) program='' options=()
 while (($# > 0)); do
     case $1 in
@@ -36,7 +36,7 @@ while (($# > 0)); do
             shift
             ;;
         *)
-            printf 'package.sh: unknown option "%s" (deploy/package.sh --help)\n' "$1" >&2
+            printf 'package.sh: unknown option "%s" (deploy/release/package.sh --help)\n' "$1" >&2
             exit 2
             ;;
     esac
@@ -45,8 +45,8 @@ done
 mkdir -p "$out"
 out=$(realpath "$out")
 
-# shellcheck source=deploy/prepare.sh
-. "$root/deploy/prepare.sh"
+# shellcheck source=deploy/release/prepare.sh
+. "$root/deploy/release/prepare.sh"
 prepare "${options[@]}"
 cd "$root"
 prepare_architecture "$arch"
@@ -57,7 +57,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 if [[ -z $program ]]; then
     program=$work/program
-    deploy/dist.sh --arch "$arch" "${options[@]}" "$program"
+    deploy/release/dist.sh --arch "$arch" "${options[@]}" "$program"
 fi
 umask 022
 # cargo-deb looks for build output here.
@@ -82,6 +82,7 @@ name=kvs-$version-$arch-linux
 mkdir "$work/$name"
 cp -r "$built/kvs" "$built/kvs.1.gz" "$built/shell" README.md CHANGELOG.md LICENSE-* certs deploy \
     "$work/$name"
+cp -r --parents src/clients "$work/$name"
 rm -f "$work/$name"/{certs,deploy/kubernetes/keys}/*.{pem,key,join}
 find "$work/$name" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} +
 tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner -c "$name" | gzip -9n >"$out/$name.tar.gz"
