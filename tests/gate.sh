@@ -26,8 +26,8 @@ done
 
 # shellcheck source=deploy/release/prepare.sh
 . deploy/release/prepare.sh
-# shellcheck source=tests/skip.sh
-. tests/skip.sh
+# shellcheck source=tests/e2e/skip.sh
+. tests/e2e/skip.sh
 export CARGO_TERM_PROGRESS_WHEN=never
 # Most tests wait for other processes, so one thread per core would leave the cores idle.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
@@ -137,10 +137,10 @@ if ((quick)); then
 fi
 phase "build" "fix the compiler errors above" cargo test --locked --no-run --lib --test '*'
 # The hosts test mostly waits, so it runs alongside the next phases.
-if tests/hosts.sh --check; then
+if tests/e2e/hosts.sh --check; then
     # It copies and hashes the binary many times, and most of that is debug information.
     strip -o "$work/kvs" "$CARGO_TARGET_DIR/debug/kvs"
-    tests/hosts.sh --bin "$work/kvs" --short >"$work/hosts" 2>&1 &
+    tests/e2e/hosts.sh --bin "$work/kvs" --short >"$work/hosts" 2>&1 &
     hosts=$!
 fi
 lint_phase
@@ -169,28 +169,28 @@ else
     skip "api" "schemathesis is not installed"
 fi
 if [[ $hosts ]]; then
-    phase "hosts" "deploy/cluster.sh failed on three hosts; run: tests/hosts.sh --bin PATH" \
+    phase "hosts" "deploy/cluster.sh failed on three hosts; run: tests/e2e/hosts.sh --bin PATH" \
         await "$hosts" hosts
 fi
 # The tests of the clients mostly wait for leases, so they run alongside the next phases too.
 if [[ -x $kvs_tools/pytest/bin/pytest ]]; then
-    tests/outside/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" programs >"$work/clients" 2>&1 &
+    tests/e2e/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" programs >"$work/clients" 2>&1 &
     clients=$!
 fi
-phase "samples" "a sample in deploy/ does not work; run: tests/outside/samples.sh BIN" \
-    tests/outside/samples.sh "$CARGO_TARGET_DIR/debug/kvs"
-phase "proxies" "a sample in deploy/examples/proxy does not work; run: tests/outside/proxies.sh BIN" \
-    tests/outside/proxies.sh "$CARGO_TARGET_DIR/debug/kvs"
+phase "samples" "a sample in deploy/ does not work; run: tests/e2e/samples.sh BIN" \
+    tests/e2e/samples.sh "$CARGO_TARGET_DIR/debug/kvs"
+phase "proxies" "a sample in deploy/examples/proxy does not work; run: tests/e2e/proxies.sh BIN" \
+    tests/e2e/proxies.sh "$CARGO_TARGET_DIR/debug/kvs"
 if [[ ! -x $kvs_tools/pytest/bin/pytest ]]; then
     skip "page" "pytest is not installed"
 elif [[ -d $kvs_tools/pytest/node_modules/axe-core ]] && have_chromium; then
-    phase "page" "the page does not work; run: tests/outside/pytest.sh BIN page" \
-        tests/outside/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" page
+    phase "page" "the page does not work; run: tests/e2e/pytest.sh BIN page" \
+        tests/e2e/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" page
 else
     skip "page" "Chromium or axe-core is not installed"
 fi
 if [[ $clients ]]; then
-    phase "clients" "a client in src/clients does not work; run: tests/outside/pytest.sh BIN programs" \
+    phase "clients" "a client in src/clients does not work; run: tests/e2e/pytest.sh BIN programs" \
         await "$clients" clients
 else
     skip "clients" "pytest is not installed"
@@ -198,14 +198,14 @@ fi
 skip "the programs in deploy/docs/CONSUL.md" "they take minutes and come from conda-forge; run: tests/long.sh consul"
 if ! command -v python3 >/dev/null; then
     skip "links" "python3 is not installed"
-elif tests/links.py --check; then
-    phase "links" "a site behind NAT or a proxy does not work; run: tests/links.py BIN gate" \
-        tests/links.py "$CARGO_TARGET_DIR/debug/kvs" gate
+elif tests/e2e/links.py --check; then
+    phase "links" "a site behind NAT or a proxy does not work; run: tests/e2e/links.py BIN gate" \
+        tests/e2e/links.py "$CARGO_TARGET_DIR/debug/kvs" gate
 fi
 skip "the Dockerfile, Compose file, pods and Debian package" \
     "they need a Docker engine and a release build; run: tests/long.sh containers"
 test_phase
-for suite in context_model quorum_model readme sim site_model slow; do
+for suite in context_model quorum_model sim site_model; do
     phase "tests: $suite" "run the failing test alone with: cargo test --test $suite NAME" \
         cargo test --locked --test "$suite"
 done

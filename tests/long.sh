@@ -14,7 +14,7 @@
 #   machine     Compares both storage engines with a model for KVS_SIM_MINUTES (30). A failure
 #               prints its seed and a minimal history.
 #   crash [MODULE]
-#               Runs all of tests/slow/crash, or one module, KVS_TEST_SCALE (5) times as long as the
+#               Runs all of tests/it/crash, or one module, KVS_TEST_SCALE (5) times as long as the
 #               gate does. Every system call fails in turn, and every file is damaged in turn.
 #   limits      Stores a million records and 300 maximum-size values under `ulimit -n 256`, opens
 #               1,100 idle connections under `ulimit -n 1024`, and scales the 512 MiB memory test by
@@ -25,10 +25,10 @@
 #   links [CASE ...]
 #               Measures a release build on slow, brief and metered links, behind NAT and proxies,
 #               and prints each result next to its target. Takes about 7 minutes and needs an idle
-#               machine. Requires python3 and network namespaces. See tests/links.py --help.
-#   upgrade     Builds a next release from tests/releases/next.patch, upgrades three members to it
+#               machine. Requires python3 and network namespaces. See tests/e2e/links.py --help.
+#   upgrade     Builds a next release from tests/fixtures/next.patch, upgrades three members to it
 #               under load, leaves a site behind and rolls a member back.
-#   record      Writes this version's fixtures to tests/releases. Run it once for each release.
+#   record      Writes this version's fixtures to tests/fixtures. Run it once for each release.
 #   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_SEEDS (1) seeds.
 #   outside     Tests a release build with third-party clients, behind the sample proxies, in a
 #               container and with few file descriptors.
@@ -122,20 +122,20 @@ run_machine() {
     grep -q '^test result: ok. 1 passed' "$work/machine"
 }
 
-# Builds tests/slow and counts the tests whose path starts with $1. Exits if there are none, or if
+# Builds tests/it and counts the tests whose path starts with $1. Exits if there are none, or if
 # the filter also matches in the middle of another test's path.
 count_tests() {
     local binary names
-    binary=$(test_binary slow)
+    binary=$(test_binary it)
     [[ -x $binary ]] || stop "the tests could not be built; see above"
     names=$("$binary" "$1" --list 2>/dev/null | sed -n 's/: test$//p')
-    [[ -n $names ]] || stop "no test in tests/slow starts with $1"
+    [[ -n $names ]] || stop "no test in tests/it starts with $1"
     if grep -qv "^$1" <<<"$names"; then stop "$1 also selects: $(grep -v "^$1" <<<"$names")"; fi
     printf '%d tests\n' "$(wc -l <<<"$names")"
 }
 
 # Runs through cargo, which also builds the kvs binary that these tests start.
-slow_tests() { KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test slow -- "$1" --nocapture; }
+slow_tests() { KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test it -- "$1" --nocapture; }
 
 run_crash() { count_tests "crash::${1:-}" && slow_tests "crash::${1:-}"; }
 
@@ -180,7 +180,7 @@ EOF
     done
     address=$(sed -n 's/^ready http=\([^ ]*\).*/\1/p' "$work/ready")
     "$kvs" --url "http://$address" quorum init n1 --force >/dev/null || status=$?
-    local config=$PWD/tests/outside/schemathesis.toml
+    local config=$PWD/tests/e2e/schemathesis.toml
     # schemathesis writes its findings to the working directory.
     (cd "$work" && "$kvs_tools/schemathesis/bin/schemathesis" --config-file "$config" run \
         "http://$address/openapi.json" --exclude-path-regex 'watch|leave|mode|quorum' \
@@ -192,13 +192,13 @@ EOF
 
 run_clients() {
     (($# > 0)) || cargo test --locked --no-run --test it || return 1
-    tests/outside/generated/run.sh "${1:-$CARGO_TARGET_DIR/debug/kvs}"
+    tests/e2e/generated/run.sh "${1:-$CARGO_TARGET_DIR/debug/kvs}"
 }
 
 run_page() {
     (($# > 0)) || build_release || return 1
     prepare_pytest
-    local look=("$kvs_tools/pytest/bin/python3" tests/outside/page/look.py)
+    local look=("$kvs_tools/pytest/bin/python3" tests/e2e/page/look.py)
     [[ -x ${look[0]} ]] || stop "cannot install Playwright; it needs python3 with venv, and PyPI"
     export KVS_TEST_BIN=${1:-$release}
     "${look[@]}" screens "$CARGO_TARGET_DIR/page" && "${look[@]}" measure
@@ -217,7 +217,7 @@ run_consul() {
     "$kvs_tools/pytest/bin/pip" download --quiet --no-deps --no-binary py-consul -d "$work" \
         py-consul==1.8.0 && tar -C "$work" -xf "$work"/py_consul-*.tar.gz || return 1
     KVS_PY_CONSUL_SOURCE=$work/py_consul-1.8.0 PATH=$programs/bin:$PATH \
-        tests/outside/pytest.sh "${1:-$CARGO_TARGET_DIR/debug/kvs}" consul -rP "${@:2}"
+        tests/e2e/pytest.sh "${1:-$CARGO_TARGET_DIR/debug/kvs}" consul -rP "${@:2}"
 }
 
 run_chaos() {
@@ -233,15 +233,15 @@ run_chaos() {
 
 run_links() {
     command -v python3 >/dev/null || stop "python3 is missing"
-    tests/links.py --check || return 1
+    tests/e2e/links.py --check || return 1
     build_release || return 1
-    tests/links.py "$release" "$@"
+    tests/e2e/links.py "$release" "$@"
 }
 
-# build_patched NAME: builds $work/NAME from the source with tests/releases/NAME.patch.
+# build_patched NAME: builds $work/NAME from the source with tests/fixtures/NAME.patch.
 build_patched() {
     mkdir "$work/source" && cp -r .cargo Cargo.* README.md deploy src tests "$work/source" &&
-        git -C "$work/source" apply "tests/releases/$1.patch" || return 1
+        git -C "$work/source" apply "tests/fixtures/$1.patch" || return 1
     # Under the usual name, it would replace the real binary in the target directory.
     sed -i '/^\[\[bin\]\]/{n;s/kvs/kvs-patched/}' "$work/source/Cargo.toml"
     # With a test among its targets, cargo can reuse the dependencies that the gate has built.
@@ -257,12 +257,12 @@ run_upgrade() {
 
 run_record() {
     local into
-    into=$PWD/tests/releases/$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+    into=$PWD/tests/fixtures/$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
     [[ ! -e $into ]] || stop "$into exists; delete it first, unless that version is published"
     build_patched record || return 1
     export KVS_TEST_BIN=$work/record KVS_TEST_SCALE=1
     # These are only run for the variety of their messages. Their random keys must not be kept.
-    cargo test --locked --test slow -- cluster::{sessions,sites,strong,upgrade}:: || return 1
+    cargo test --locked --test it -- cluster::{sessions,sites,strong,upgrade}:: || return 1
     sed -i '/^SystemSet/d' "$work/record.messages"
     KVS_TEST_RECORD=$into slow_tests cluster::releases::this_build || return 1
     # Keep the shortest message for each combination of variants and fields.
@@ -334,26 +334,26 @@ run_fuzz() {
 run_outside() {
     PATH=$kvs_tools/bin:$PATH
     build_release || return 1
-    tests/outside/run.sh "$release" &&
-        tests/outside/proxies.sh "$release"
+    tests/e2e/run.sh "$release" &&
+        tests/e2e/proxies.sh "$release"
 }
 
 run_containers() {
     build_release || return 1
-    tests/outside/containers.sh --bin "$release" &&
-        tests/outside/package.sh --bin "$release"
+    tests/e2e/containers.sh --bin "$release" &&
+        tests/e2e/package.sh --bin "$release"
 }
 
 run_packages() {
     if (($# == 0)); then
         deploy/release/package.sh --out "$work" && deploy/release/package.sh --out "$work" --arch aarch64 || return 1
     fi
-    tests/outside/architectures.sh "${1:-$work}"
+    tests/e2e/architectures.sh "${1:-$work}"
 }
 
 run_hosts() {
     build_release || return 1
-    tests/hosts.sh --bin "$release"
+    tests/e2e/hosts.sh --bin "$release"
 }
 
 run_model() {

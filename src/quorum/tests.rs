@@ -21,7 +21,7 @@ fn check<T: DeserializeOwned + Serialize>(bytes: &[u8], json: &str) {
 
 #[test]
 fn the_messages_of_every_release_keep_their_meaning() {
-    let releases = fs::read_dir("tests/releases").unwrap().map(|entry| entry.unwrap().path());
+    let releases = fs::read_dir("tests/fixtures").unwrap().map(|entry| entry.unwrap().path());
     let files = releases.filter(|path| path.is_dir()).map(|path| path.join("messages.tsv"));
     let recorded: String = files.map(|file| fs::read_to_string(file).unwrap()).collect();
     assert!(recorded.lines().count() > 50);

@@ -10,8 +10,13 @@
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
 #[path = "../support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "tests/slow uses the rest")]
 mod support;
 
 mod api;
+mod chaos;
 mod cli;
+mod cluster;
+mod crash;
+mod guides;
+mod hostile;
+mod load;

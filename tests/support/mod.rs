@@ -7,7 +7,6 @@ pub mod command;
 pub mod events;
 pub mod faults;
 pub mod guarded;
-#[allow(dead_code, reason = "tests/slow uses it")]
 pub mod history;
 pub mod impostor;
 pub mod netns;

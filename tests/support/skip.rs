@@ -1,4 +1,4 @@
-//! Reports checks that cannot run on this machine. `tests/skip.sh` does the same for the scripts.
+//! Reports checks that cannot run on this machine. `tests/e2e/skip.sh` does the same for the scripts.
 
 use std::fs::File;
 use std::io::Write;

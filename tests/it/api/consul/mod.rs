@@ -1,4 +1,4 @@
-//! Consul's API. `tests/sim/consul.rs` runs its locks under faults, and `tests/outside/consul` runs
+//! Consul's API. `tests/sim/consul.rs` runs its locks under faults, and `tests/e2e/consul` runs
 //! programs that were written for Consul.
 
 mod access;

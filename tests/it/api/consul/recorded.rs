@@ -6,7 +6,7 @@ use super::{pair, patient_site};
 use crate::support::client::text;
 use crate::support::{Answer, Client};
 
-const RECORDING: &str = include_str!("../../../outside/consul/recorded.txt");
+const RECORDING: &str = include_str!("../../../e2e/consul/recorded.txt");
 
 /// The part of a response that is recorded.
 #[derive(Debug, PartialEq)]

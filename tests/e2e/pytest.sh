@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Runs the Python tests in tests/outside against a kvs binary. `deploy/release/prepare.sh --gate` installs
+# Runs the Python tests in tests/e2e against a kvs binary. `deploy/release/prepare.sh --gate` installs
 # what they need.
 #
-#   tests/outside/pytest.sh BIN consul|page|programs [PYTEST_OPTION ...]
+#   tests/e2e/pytest.sh BIN consul|page|programs [PYTEST_OPTION ...]
 set -euo pipefail
 if (($# < 2)); then
     sed -n '2,/^set /p' "$0" | sed '$d; s/^# \{0,1\}//' >&2

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # Tests the sample nginx and Caddy configurations in deploy/examples/proxy against a cluster.
 #
-#   tests/outside/proxies.sh BIN     BIN is the kvs binary
+#   tests/e2e/proxies.sh BIN     BIN is the kvs binary
 #
 # Covers writes, conditional writes, watches, a site and failover. Proxies that are not installed
 # are reported as skipped. Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-# shellcheck source=tests/skip.sh
-. tests/skip.sh
-[[ $# == 1 && -x $1 ]] || { printf 'usage: tests/outside/proxies.sh BIN\n' >&2; exit 2; }
+# shellcheck source=tests/e2e/skip.sh
+. tests/e2e/skip.sh
+[[ $# == 1 && -x $1 ]] || { printf 'usage: tests/e2e/proxies.sh BIN\n' >&2; exit 2; }
 
 bin=$(realpath "$1")
 work=$(mktemp -d) base=18281 port=18290 proxy='' site=''

@@ -135,7 +135,7 @@ async fn start_in(mut place: Place, data_dir: &str) -> Node {
 
 #[tokio::test]
 async fn the_files_of_every_release_can_be_read() {
-    let releases = fs::read_dir("tests/releases").unwrap().map(|entry| entry.unwrap().path());
+    let releases = fs::read_dir("tests/fixtures").unwrap().map(|entry| entry.unwrap().path());
     let releases: Vec<_> = releases.filter(|path| path.is_dir()).collect();
     assert!(!releases.is_empty());
     for release in releases {

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Runs the packages for x86-64 and arm64 as sites of an x86-64 cluster.
 #
-#   tests/outside/architectures.sh DIR
+#   tests/e2e/architectures.sh DIR
 #
 # DIR has the output of deploy/release/package.sh for both. Requires an x86-64 machine.
 # Exit status: 0 passed, 1 failed, 2 usage error or missing tool.
 set -euo pipefail
-[[ $# == 1 && -d $1 ]] || { printf 'usage: tests/outside/architectures.sh DIR\n' >&2; exit 2; }
+[[ $# == 1 && -d $1 ]] || { printf 'usage: tests/e2e/architectures.sh DIR\n' >&2; exit 2; }
 packages=$(realpath "$1")
 # shellcheck source=deploy/release/prepare.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../../deploy/release/prepare.sh"

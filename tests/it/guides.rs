@@ -1,6 +1,6 @@
 //! Runs the commands in every README against the current binary.
 //!
-//! `tests/readme.sh` does the work. This file assigns ports and checks that no README or command is
+//! `tests/e2e/readme.sh` does the work. This file assigns ports and checks that no README or command is
 //! missed. These tests need bash and curl, and are never skipped.
 
 use std::fmt::Write as _;
@@ -23,7 +23,7 @@ const READMES: [&str; 9] = [
     "tests/bench/README.md",
 ];
 
-/// Info strings of fenced blocks. `tests/readme.sh --help` says what it does with each.
+/// Info strings of fenced blocks. `tests/e2e/readme.sh --help` says what it does with each.
 const RUN: &str = "sh";
 const NOT_RUN_HERE: [&str; 3] = ["sh gate", "sh long", "sh programs"];
 /// A file name may follow.
@@ -55,7 +55,7 @@ fn run(readme: &str) {
     let base = free_base(u16::try_from(lane).unwrap()).to_string();
     // Use relative paths, since the package may have moved after it was compiled.
     let output = Command::new("bash")
-        .args(["tests/readme.sh", "--bin", env!("CARGO_BIN_EXE_kvs"), "--http-base", &base, readme])
+        .args(["tests/e2e/readme.sh", "--bin", env!("CARGO_BIN_EXE_kvs"), "--http-base", &base, readme])
         .stdin(Stdio::null())
         .output()
         .expect("bash runs");
@@ -149,7 +149,7 @@ fn is_command(line: &str) -> bool {
     WORDS.iter().any(|word| line.trim_start().starts_with(word))
 }
 
-/// Reports commands that `tests/readme.sh` would miss.
+/// Reports commands that `tests/e2e/readme.sh` would miss.
 fn unrun(readme: &str) -> Result<(), String> {
     let text = take_apart(readme)?;
     let mut found = String::new();

@@ -77,7 +77,7 @@ def last_line(text):
 
 
 def skip(what, reason):
-    """Does the same as `skip` in tests/skip.sh."""
+    """Does the same as `skip` in tests/e2e/skip.sh."""
     print(f"SKIPPED {what}: {reason}")
     with open(os.environ.get("KVS_TEST_SKIPPED", os.devnull), "a") as summary:
         print(f"{what}: {reason}", file=summary)

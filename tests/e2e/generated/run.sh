@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Generates a Python and a TypeScript client from a node's /openapi.json and uses both.
 #
-#   tests/outside/generated/run.sh BIN     BIN is the kvs binary
+#   tests/e2e/generated/run.sh BIN     BIN is the kvs binary
 #
 # Exit status: 0 passed, 2 usage error, anything else failed.
 set -euo pipefail
-[[ $# == 1 && -x $1 ]] || { printf 'usage: tests/outside/generated/run.sh BIN\n' >&2; exit 2; }
+[[ $# == 1 && -x $1 ]] || { printf 'usage: tests/e2e/generated/run.sh BIN\n' >&2; exit 2; }
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 bin=$(realpath "$1")
 work=$(mktemp -d)

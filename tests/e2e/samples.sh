@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Loads the sample configurations in deploy/ that no other test in the gate runs.
 #
-#   tests/outside/samples.sh BIN     BIN is the kvs binary
+#   tests/e2e/samples.sh BIN     BIN is the kvs binary
 #
 # Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-# shellcheck source=tests/skip.sh
-. tests/skip.sh
-[[ $# == 1 && -x $1 ]] || { printf 'usage: tests/outside/samples.sh BIN\n' >&2; exit 2; }
+# shellcheck source=tests/e2e/skip.sh
+. tests/e2e/skip.sh
+[[ $# == 1 && -x $1 ]] || { printf 'usage: tests/e2e/samples.sh BIN\n' >&2; exit 2; }
 
 bin=$1
 work=$(mktemp -d)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests a node with third-party clients in common deployment setups.
 #
-#   tests/outside/run.sh BIN     BIN is the kvs binary
+#   tests/e2e/run.sh BIN     BIN is the kvs binary
 #
 # Runs the same scenario with curl, Python, Node, Java and Go: directly, through a default nginx and
 # through a compressing nginx. Then tests a node with 1,024 descriptors and 1,100 idle connections,
@@ -11,7 +11,7 @@
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 
-[[ $# == 1 && -x $1 ]] || { printf 'usage: tests/outside/run.sh BIN\n' >&2; exit 2; }
+[[ $# == 1 && -x $1 ]] || { printf 'usage: tests/e2e/run.sh BIN\n' >&2; exit 2; }
 bin=$(realpath "$1")
 work=$(mktemp -d)
 pids=()

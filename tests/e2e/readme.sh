@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs every command in a README in a clean environment and checks the output.
 #
-#   tests/readme.sh --bin PATH [--http-base 18081] README
+#   tests/e2e/readme.sh --bin PATH [--http-base 18081] README
 #
 # A code block's info string determines how it is handled:
 #   ```sh         One command per line, run in order in a single shell. Each must succeed. If the
@@ -17,13 +17,13 @@
 # 1000..1007.
 # Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 bin='' http_base=18081 readme=''
 while (($# > 0)); do
     case $1 in
         -h | --help)
-            sed -n '2,/^set /p' tests/readme.sh | sed '$d; s/^# \{0,1\}//'
+            sed -n '2,/^set /p' tests/e2e/readme.sh | sed '$d; s/^# \{0,1\}//'
             exit 0
             ;;
         --bin) bin=${2:-} && shift ;;
@@ -34,7 +34,7 @@ while (($# > 0)); do
     shift || true
 done
 if [[ ! -x $bin || ! -f $readme || ! $http_base =~ ^[1-9][0-9]{3,4}$ ]]; then
-    printf 'usage: tests/readme.sh --bin PATH [--http-base PORT] README\n' >&2
+    printf 'usage: tests/e2e/readme.sh --bin PATH [--http-base PORT] README\n' >&2
     exit 2
 fi
 bin=$(realpath "$bin")

@@ -1,7 +1,7 @@
 """Starts real kvs nodes for the tests that need Python: browsers, foreign programs and shaped links.
 
 `nodes` runs the processes. `loopback` puts them all on this machine's loopback interface, and
-tests/links gives each a host of its own.
+tests/e2e/links gives each a host of its own.
 """
 
 from .loopback import Cluster, Uplink, binary, free_port

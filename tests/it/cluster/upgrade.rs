@@ -127,7 +127,7 @@ async fn a_stopping_hub_hands_its_sites_over() {
 
 #[test]
 fn the_patches_still_fit_the_source() {
-    for patch in ["tests/releases/next.patch", "tests/releases/record.patch"] {
+    for patch in ["tests/fixtures/next.patch", "tests/fixtures/record.patch"] {
         let applies = Command::new("git").args(["apply", "--check", patch]).status().unwrap();
         assert!(applies.success(), "{patch}");
     }

@@ -133,7 +133,7 @@ class Cluster(BaseCluster):
         """Returns the environment of a process whose clock is ahead by `seconds`."""
         if not shutil.which("cc"):
             raise Unavailable("a C compiler is missing")
-        source, library = Path(__file__).parent.parent / "support/skew.c", self.home / "skew.so"
+        source, library = Path(__file__).parents[2] / "support/skew.c", self.home / "skew.so"
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
         (self.home / "skew").write_bytes(struct.pack("q", seconds * 1000))
         return {"LD_PRELOAD": str(library), "KVS_SKEW_FILE": str(self.home / "skew")}

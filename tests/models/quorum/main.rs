@@ -13,7 +13,7 @@
 
 mod attempt;
 mod copies;
-#[path = "../support/history.rs"]
+#[path = "../../support/history.rs"]
 mod history;
 mod operator;
 mod proposer;

@@ -3,8 +3,8 @@
 # /usr/local, /var/lib and sshd. Four are members, and one is a site. Installs a cluster, upgrades
 # it under load, replaces a host, locks out a stolen one, then backs it up, wipes it and restores it.
 #
-#   tests/hosts.sh --bin PATH [--short]
-#   tests/hosts.sh --check
+#   tests/e2e/hosts.sh --bin PATH [--short]
+#   tests/e2e/hosts.sh --check
 #
 #   --bin PATH   the kvs binary to install
 #   --short      test only install, status, upgrade, backup and the stolen host
@@ -14,9 +14,9 @@
 # restarts it on failure, so the unit's sandboxing is not tested here.
 # Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-# shellcheck source=tests/skip.sh
-. tests/skip.sh
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+# shellcheck source=tests/e2e/skip.sh
+. tests/e2e/skip.sh
 
 bin='' short='' check=''
 while (($# > 0)); do
@@ -29,7 +29,7 @@ while (($# > 0)); do
     shift
 done
 [[ -x $bin || $check ]] || {
-    printf 'usage: tests/hosts.sh --bin PATH [--short] | --check\n' >&2
+    printf 'usage: tests/e2e/hosts.sh --bin PATH [--short] | --check\n' >&2
     exit 2
 }
 
@@ -54,7 +54,7 @@ if [[ -z ${HOSTS_INSIDE:-} ]]; then
     [[ -z $problem ]] || cannot "namespaces, bridges or overlay mounts do not work here: ${problem%%$'\n'*}"
     [[ -z $check ]] || exit 0
     HOSTS_INSIDE=1 exec unshare --net --mount --pid --fork --mount-proc --kill-child \
-        tests/hosts.sh --bin "$(realpath "$bin")" ${short:+--short}
+        tests/e2e/hosts.sh --bin "$(realpath "$bin")" ${short:+--short}
 fi
 
 work=$(mktemp -d)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests the image, Compose file and Kubernetes pods from deploy/ in Docker.
 #
-#   tests/outside/containers.sh --bin PATH
+#   tests/e2e/containers.sh --bin PATH
 #
 #   --bin PATH  the binary to put in the image, built for Debian 12
 #
@@ -37,8 +37,8 @@ eventually() {
 }
 
 work=$(mktemp -d)
-# shellcheck source=tests/outside/engine.sh
-. tests/outside/engine.sh
+# shellcheck source=tests/e2e/engine.sh
+. tests/e2e/engine.sh
 export COMPOSE_PROJECT_NAME=kvs-test KVS_IMAGE=kvs-test
 compose() { docker-compose -f deploy/docker/compose.yaml "$@"; }
 at_exit() {
@@ -154,7 +154,7 @@ for version in 1.28 1.37; do
         fail "the manifests are invalid for Kubernetes $version"
 done
 $docker network create --subnet 10.213.0.0/24 kvs-pods >/dev/null
-"$work/python/bin/python" tests/outside/pods.py "$work/manifest" "$work/pods" kvs-test >"$work/commands"
+"$work/python/bin/python" tests/e2e/pods.py "$work/manifest" "$work/pods" kvs-test >"$work/commands"
 pods() { docker=$docker bash -e "$work/commands" >/dev/null; }
 # Start them together, like podManagementPolicy: Parallel.
 pods

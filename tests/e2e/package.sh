@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests the Debian package in a container that runs systemd as PID 1.
 #
-#   tests/outside/package.sh --bin PATH
+#   tests/e2e/package.sh --bin PATH
 #
 # Builds the package twice to check that it is reproducible. Then installs it, writes data, kills
 # the node, upgrades the package, purges it and makes it a site. Requires root and docker.io.
@@ -9,12 +9,12 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 [[ ${1:-} == --bin && -x ${2:-} ]] || {
-    printf 'usage: tests/outside/package.sh --bin PATH\n' >&2
+    printf 'usage: tests/e2e/package.sh --bin PATH\n' >&2
     exit 2
 }
 bin=$(realpath "$2") work=$(mktemp -d) machine=kvs-machine
-# shellcheck source=tests/outside/engine.sh
-. tests/outside/engine.sh
+# shellcheck source=tests/e2e/engine.sh
+. tests/e2e/engine.sh
 fail() {
     printf 'package.sh: %s\n' "$*" >&2
     on 'journalctl -u kvs --no-pager | tail -n 20' >&2 || true

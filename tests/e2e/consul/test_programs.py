@@ -236,7 +236,7 @@ def test_py_consul_passes_its_own_tests(tmp_path):
     variables = {
         **ENVIRONMENT,
         "KVS_TEST_BIN": binary(),
-        "PYTHONPATH": f"{Path(__file__).parents[2]}:{source}",
+        "PYTHONPATH": f"{Path(__file__).parents[1]}:{source}",
     }
     ended = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "--tb=line"],

@@ -1,0 +1,1 @@
+"""The networks, nodes and cases of tests/e2e/links.py."""

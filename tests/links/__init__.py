@@ -1,1 +1,0 @@
-"""The networks, nodes and cases of tests/links.py."""
