@@ -11,17 +11,22 @@ if [[ ${compiler[0]} != *ccache ]] && command -v ccache >/dev/null; then
     compiler=(ccache "${compiler[@]}")
 fi
 source=${*: -1}
-sources=rocksdb_lib_sources.txt
-[[ $source == rocksdb/*.cc && -f $sources && -r /proc/meminfo ]] || exec "${compiler[@]}" "$@"
+[[ $source == rocksdb/*.cc ]] || exec "${compiler[@]}" "$@"
 
-# An OptimisticTransactionDB fills 42 MB with locks, so that transactions can commit in parallel. kvs
-# has one writer. The rocksdb crate cannot set their number, so this uses a header with the minimum.
+# Other projects share the crate's source, so patch a copy of the header.
 header=utilities/transactions/optimistic_transaction_db_impl.h
+patch=$(dirname "${BASH_SOURCE[0]}")/rocksdb.patch
 patched=$OUT_DIR/patched
 mkdir -p "$patched/${header%/*}"
-sed 's/occ_options.occ_lock_buckets/16u/' "rocksdb/$header" >"$patched/$$"
+patch --quiet --force --fuzz=0 --reject-file=- --output="$patched/$$" "rocksdb/$header" "$patch" >&2 || {
+    echo "unity.sh: cannot apply $patch; install \`patch\`, or update the file if RocksDB has changed" >&2
+    exit 1
+}
 mv "$patched/$$" "$patched/$header"
 set -- -I "$patched" "$@"
+
+sources=rocksdb_lib_sources.txt
+[[ -f $sources && -r /proc/meminfo ]] || exec "${compiler[@]}" "$@"
 
 # Prints the machine's memory and the limits of this cgroup and its parents (v1 or v2), in bytes.
 memory_limits() {
