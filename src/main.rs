@@ -1,4 +1,4 @@
-//! The `kvs` binary. It sets the global allocator and leaves the rest to the library.
+//! The `kvs` binary. It sets the global allocator and leaves the rest to `kvs_cli`.
 
 use std::process::ExitCode;
 
@@ -9,5 +9,5 @@ use tikv_jemallocator::Jemalloc;
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 fn main() -> ExitCode {
-    kvs::cli::main()
+    kvs_cli::main()
 }

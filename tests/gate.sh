@@ -122,7 +122,7 @@ else
 fi
 tsc=$kvs_tools/typescript/node_modules/.bin/tsc
 if "$tsc" --version >/dev/null 2>&1; then
-    phase "page types" "fix the type errors above; run: $tsc -p src/http/ui" "$tsc" -p src/http/ui
+    phase "page types" "fix the type errors above; run: $tsc -p src/server/http/ui" "$tsc" -p src/server/http/ui
 else
     skip "page types" "TypeScript is not installed, or needs a newer Node"
 fi
@@ -205,8 +205,8 @@ fi
 skip "the Dockerfile, Compose file, pods and Debian package" \
     "they need a Docker engine and a release build; run: tests/long.sh containers"
 test_phase
-for suite in context_model quorum_model sim site_model; do
+for suite in context quorum site; do
     phase "tests: $suite" "run the failing test alone with: cargo test --test $suite NAME" \
-        cargo test --locked --test "$suite"
+        cargo test --locked -p kvs-models --test "$suite"
 done
 summary

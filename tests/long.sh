@@ -362,11 +362,11 @@ run_model() {
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. [1-9]' "$work/model" || return 1
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-500000} \
-        cargo test --locked --test context_model -- --nocapture || return 1
+        cargo test --locked -p kvs-models --test context -- --nocapture || return 1
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-50000} \
-        cargo test --locked --test quorum_model -- --nocapture || return 1
+        cargo test --locked -p kvs-models --test quorum -- --nocapture || return 1
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-300000} \
-        cargo test --locked --test site_model -- --nocapture
+        cargo test --locked -p kvs-models --test site -- --nocapture
 }
 
 run_bench() {

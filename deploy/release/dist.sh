@@ -13,10 +13,10 @@
 # Exit status: 0 success, 1 failure, 2 usage error or missing dependency.
 set -euo pipefail
 
-# Cargo calls this script in place of rustc, but only for kvs itself. RUSTFLAGS would also rebuild
+# Cargo calls this script in place of rustc, but only for our crates. RUSTFLAGS would also rebuild
 # every dependency for the second build.
 if [[ ${KVS_DIST_FLAG:-} ]]; then
-    if [[ " $* " == *' --crate-name kvs '* ]]; then exec "$@" "$KVS_DIST_FLAG"; fi
+    if [[ " $* " == *' --crate-name kvs'* ]]; then exec "$@" "$KVS_DIST_FLAG"; fi
     exec "$@"
 fi
 
@@ -67,8 +67,8 @@ built=$CARGO_TARGET_DIR/$triple/dist/kvs
 # build FLAG: builds $built, passing FLAG to rustc.
 build() {
     local selected=(--locked --profile dist --target "$triple")
-    # Cargo does not know that the flag has changed.
-    cargo clean --quiet "${selected[@]}" --package kvs
+    # Cargo does not know that the flag has changed. Every other crate of ours depends on this one.
+    cargo clean --quiet "${selected[@]}" --package kvs-core
     KVS_DIST_FLAG=$1 RUSTC_WORKSPACE_WRAPPER=$kvs_root/deploy/release/dist.sh \
         cargo build "${selected[@]}" --bin kvs
 }

@@ -10,9 +10,9 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::words::count;
-use crate::api::code::UUID_FORGOTTEN;
-use crate::config::ConfigError;
-use crate::node::NodeError;
+use kvs_runtime::config::ConfigError;
+use kvs_server::api::code::UUID_FORGOTTEN;
+use kvs_server::node::NodeError;
 
 pub type Result<T = (), E = CliError> = std::result::Result<T, E>;
 

@@ -5,7 +5,7 @@ use clap_complete::Shell;
 use super::error::{CliError, Result};
 use super::output::{Output, terminal_width};
 use super::{command, hints, usage};
-use crate::http;
+use kvs_server::http;
 
 /// Maximum width of the API reference.
 const COLUMNS: usize = 100;

@@ -10,10 +10,10 @@ use tempfile::TempDir;
 use super::error::{CliError, Result};
 use super::note;
 use super::output::Output;
-use crate::config::Config;
-use crate::node;
-use crate::proto::site::Join;
-use crate::telemetry::{self, LogFormat};
+use kvs_core::proto::site::Join;
+use kvs_runtime::config::Config;
+use kvs_runtime::telemetry::{self, LogFormat};
+use kvs_server::node;
 
 /// How long to wait for blocking tasks after a graceful shutdown.
 const EXIT_WAIT: Duration = Duration::from_secs(5);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::model::Timestamp;
-use crate::model::duration::{self, DURATION_MAX};
+use kvs_core::model::Timestamp;
+use kvs_core::model::duration::{self, DURATION_MAX};
 
 /// Formats a count with a noun, e.g. `1 record` or `2 records`.
 pub fn count(n: u64, noun: &str) -> String {

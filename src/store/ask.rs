@@ -9,9 +9,9 @@ use uuid::Uuid;
 
 use super::WriteError;
 use super::feed::FeedPosition;
-use crate::model::patch::{Allowance, Patch, PatchError};
-use crate::model::record::RecordHash;
-use crate::model::{Condition, Content, ContentType, Header, Key, Timestamp};
+use kvs_core::model::patch::{Allowance, Patch, PatchError};
+use kvs_core::model::record::RecordHash;
+use kvs_core::model::{Condition, Content, ContentType, Header, Key, Timestamp};
 
 /// The lifetime of a new value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +100,7 @@ impl Change {
     }
 
     /// Returns a patch's `test` operations as a condition.
-    pub(crate) fn tests(&self) -> Option<Condition> {
+    pub fn tests(&self) -> Option<Condition> {
         match self {
             Self::Patch(change) if change.patch.has_test() => {
                 Some(Condition::Tests(change.patch.clone(), change.allowance()))

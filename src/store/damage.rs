@@ -16,8 +16,8 @@ use super::families::commits::Marker;
 use super::families::records::read_value;
 use super::families::stored::Stored;
 use super::{Entry, Maintenance, StorageError, checked_key};
-use crate::model::key::KEY_BYTES_MAX;
-use crate::model::{Key, Prefix, Timestamp};
+use kvs_core::model::key::KEY_BYTES_MAX;
+use kvs_core::model::{Key, Prefix, Timestamp};
 
 /// Sorts after every key, because this byte does not occur in UTF-8.
 const END: u8 = 0xff;

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::engine::Family;
 use super::families::meta;
 use super::{Maintenance, Shared, StorageError, Store, WriteError, lock};
-use crate::telemetry::{EngineFigures, Metrics};
+use kvs_runtime::telemetry::{EngineFigures, Metrics};
 
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The writer also checks the disk after writing this much.

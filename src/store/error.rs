@@ -2,8 +2,8 @@
 
 use super::ask::{CURRENT_BYTES_MAX, Entry};
 use super::engine::StorageError;
-use crate::model::Key;
-use crate::model::patch::PatchError;
+use kvs_core::model::Key;
+use kvs_core::model::patch::PatchError;
 
 /// Why a write failed. Nothing was changed, except possibly for [`Self::OutcomeUnknown`].
 #[derive(Debug, thiserror::Error)]

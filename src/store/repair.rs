@@ -29,12 +29,12 @@ use super::families::stored::{Body, Revisions, Stored};
 use super::families::{expiry, history, records, reports, requests, scan_while, votes};
 use super::sites::quota::{Usage, payer};
 use super::{Counts, StorageError};
-use crate::clock::Clock;
-use crate::model::member::KnownMember;
-use crate::model::{Key, NodeId, SiteNumber};
-use crate::proto::digest::{ElementKey, Sum};
-use crate::proto::quorum::Roster;
-use crate::proto::system::SystemSet;
+use kvs_core::model::member::KnownMember;
+use kvs_core::model::{Key, NodeId, SiteNumber};
+use kvs_core::proto::digest::{ElementKey, Sum};
+use kvs_core::proto::quorum::Roster;
+use kvs_core::proto::system::SystemSet;
+use kvs_runtime::clock::Clock;
 
 /// The copy is committed in steps of this size.
 const STEP_BYTES: usize = 1 << 20;

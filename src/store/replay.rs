@@ -10,7 +10,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::{Operation, Txn, Write, WriteError};
-use crate::model::Timestamp;
+use kvs_core::model::Timestamp;
 
 /// The client's uuid, plus a hash of the request that detects reuse of the uuid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,17 +14,17 @@ use super::engine::Engine;
 use super::families::meta;
 use super::write::merge::Via;
 use super::{Applied, Shared, StorageError, Store, WriteError, lock};
-use crate::model::{Dot, Header, Key, NodeId, Record, Timestamp};
-use crate::proto::context::{Context, Run};
-use crate::proto::membership::MEMBERS_MAX;
-use crate::proto::wire::Outline;
+use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
+use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::membership::MEMBERS_MAX;
+use kvs_core::proto::wire::Outline;
 
 /// The state that each side sends before comparing records.
 #[derive(Clone, Debug)]
 pub struct Opening {
     /// A copy of its context.
     pub context: Arc<Context>,
-    /// See [`Clocks::high`](crate::store::Clocks::high).
+    /// See [`Clocks::high`](crate::Clocks::high).
     pub high: Timestamp,
     /// The actor at the time of the copy.
     actor: Option<u64>,

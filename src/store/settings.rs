@@ -5,7 +5,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::audit::AuditSettings;
-use crate::model::{NodeId, Timestamp};
+use kvs_core::model::{NodeId, Timestamp};
 
 /// Store settings. Disk limits apply to uncompressed sizes.
 #[derive(Clone, Debug)]

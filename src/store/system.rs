@@ -8,8 +8,8 @@ use tokio::sync::{Mutex, watch};
 use super::engine::Engine;
 use super::families::meta::{self, SYSTEM, decode, encode};
 use super::{StorageError, Store, WriteError};
-use crate::model::{NodeId, Timestamp};
-use crate::proto::system::{MEMBER_REVOCATIONS_MAX, SystemSet, TokenId};
+use kvs_core::model::{NodeId, Timestamp};
+use kvs_core::proto::system::{MEMBER_REVOCATIONS_MAX, SystemSet, TokenId};
 
 /// What [`StoredSystemSet`] keeps in memory.
 pub(super) struct SystemState {
@@ -88,5 +88,38 @@ impl StoredSystemSet<'_> {
         let shared = &self.store.shared;
         let latest = shared.clocks.rules.latest_revocation(shared.clock.now());
         self.change(|set, _| set.learn(theirs, peer, latest, members)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvs_core::proto::list::LIST_ITEMS_MAX;
+    use kvs_core::proto::wire;
+
+    const NOW: Timestamp = Timestamp::saturating(crate::tests::START);
+
+    /// A full list of relayed revocations and `own` others, with the longest ids.
+    fn flood(name: &str, own: usize) -> SystemSet {
+        let id = |kind, n| format!("{:0>128}", format!("{name}{kind}{n}")).try_into().unwrap();
+        let mut set = SystemSet::default();
+        for n in 0..LIST_ITEMS_MAX {
+            set.learn_revoked(&[(id("relayed", n), NOW)]);
+        }
+        for n in 0..own {
+            set.revoke(id("own", n), NOW, usize::MAX).unwrap();
+        }
+        set
+    }
+
+    #[test]
+    fn the_fullest_set_can_be_read() {
+        let mut set = flood("own", MEMBER_REVOCATIONS_MAX);
+        for name in ["a", "b", "c"] {
+            set.learn(&flood(name, LIST_ITEMS_MAX), name, NOW, &BTreeSet::new());
+        }
+        assert_eq!(set.revoked().len(), 40_959);
+        assert!(wire::decode::<SystemSet>(&wire::encode(&set)).unwrap() == set);
+        assert!(meta::decode::<SystemSet>(meta::SYSTEM, &meta::encode(&set)).unwrap() == set);
     }
 }

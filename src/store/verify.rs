@@ -9,7 +9,7 @@ use super::families::check::Check;
 pub use super::families::check::{Disagreement, REPAIR, Verified};
 use super::families::identity::{Identity, OpenError};
 use super::families::{context, digest, expiry, feed, meta, records, reports, requests, votes};
-use crate::proto::digest::ElementKey;
+use kvs_core::proto::digest::ElementKey;
 
 type Pass = fn(&mut Check<'_>) -> Result<(), StorageError>;
 
@@ -75,11 +75,11 @@ pub(super) mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::clock::Fixed;
-    use crate::store::families::stored::Stored;
-    use crate::store::memory::Memory;
-    use crate::store::tests::{Opened, START, delete, foreign, key, plain, put};
-    use crate::store::{Change, Lifetime};
+    use crate::families::stored::Stored;
+    use crate::memory::Memory;
+    use crate::tests::{Opened, START, delete, foreign, key, plain, put};
+    use crate::{Change, Lifetime};
+    use kvs_runtime::clock::Fixed;
 
     const SECOND: u64 = 1_000_000;
 
@@ -100,7 +100,11 @@ pub(super) mod tests {
             let lifetime = Lifetime::For(std::time::Duration::from_secs(seconds));
             plain(
                 at,
-                Change::put(crate::model::ContentType::json(), Bytes::from_static(b"1"), lifetime),
+                Change::put(
+                    kvs_core::model::ContentType::json(),
+                    Bytes::from_static(b"1"),
+                    lifetime,
+                ),
             )
         };
         for at in ["a", "a/b", "large", "often", "often", "often", "often", "often"] {
@@ -112,7 +116,7 @@ pub(super) mod tests {
         store.write(delete("a/b")).await.unwrap();
         store.write(short("swept", 1)).await.unwrap();
         store.write(short("expires", 1000)).await.unwrap();
-        let once = crate::store::Write { uuid: Some(Uuid::from_u128(7)), ..put("once", b"once") };
+        let once = crate::Write { uuid: Some(Uuid::from_u128(7)), ..put("once", b"once") };
         store.write(once).await.unwrap();
         store.write(put("lost", &[9; 900])).await.unwrap();
         let winner = foreign(START + 50 * SECOND, 9, Some(b"won"));
@@ -126,7 +130,7 @@ pub(super) mod tests {
 
     fn change(engine: &Memory, family: Family, at: &[u8], value: Option<&[u8]>) -> Option<Bytes> {
         let before = engine.get(family, at).unwrap();
-        let mut changes = crate::store::engine::Changes::default();
+        let mut changes = crate::engine::Changes::default();
         match value {
             Some(value) => changes.put(family, at, value),
             None => changes.delete(family, at),

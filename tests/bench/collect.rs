@@ -17,13 +17,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use figure::figure;
-use kvs::clock::Clock;
-use kvs::model::{
+use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Prefix, Record, Timestamp, Version,
 };
-use kvs::store::rocks::Rocks;
-use kvs::store::{Change, Lifetime, Settings, Store, Write};
-use kvs::telemetry::Metrics;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::rocks::Rocks;
+use kvs_store::{Change, Lifetime, Settings, Store, Write};
 use settings::number;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use kvs::store::engine::{Changes, Engine, Family};
-use kvs::store::rocks::Rocks;
+use kvs_store::engine::{Changes, Engine, Family};
+use kvs_store::rocks::Rocks;
 use tempfile::TempDir;
 
 /// Opens an empty, syncing database in a temporary directory.

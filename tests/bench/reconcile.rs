@@ -20,15 +20,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use figure::figure;
-use kvs::model::member::Report;
-use kvs::model::record::RecordHash;
-use kvs::model::{
+use kvs_core::model::member::Report;
+use kvs_core::model::record::RecordHash;
+use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
-use kvs::proto::context::{Context, Run};
-use kvs::proto::digest::{BlockSum, Delta, Digest, ElementKey, ShortId, Sum, TreePlace};
-use kvs::proto::reconcile::{Initiator, ListedRecord, Replica, Responder, SessionLimits, Step};
-use kvs::proto::wire::{self, Request, Response};
+use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::digest::{BlockSum, Delta, Digest, ElementKey, ShortId, Sum, TreePlace};
+use kvs_core::proto::reconcile::{
+    Initiator, ListedRecord, Replica, Responder, SessionLimits, Step,
+};
+use kvs_core::proto::wire::{self, Request, Response};
 use settings::number;
 use uuid::Uuid;
 

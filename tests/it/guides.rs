@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 
 /// When you add a README or a page in `deploy/docs`, list it here and add a test below. The commands in
 /// CONSUL.md need other programs, so `tests/long.sh consul` runs them.
-const READMES: [&str; 9] = [
+const READMES: [&str; 10] = [
     "README.md",
     "deploy/README.md",
     "deploy/docs/OPERATE.md",
@@ -19,6 +19,7 @@ const READMES: [&str; 9] = [
     "deploy/docs/USE.md",
     "deploy/docs/CONSUL.md",
     "certs/README.md",
+    "src/README.md",
     "tests/README.md",
     "tests/bench/README.md",
 ];
@@ -31,7 +32,7 @@ const NO_COMMANDS: [&str; 8] = ["text", "json", "toml", "yaml", "hcl", "python",
 
 /// Below the ephemeral port range.
 const FIRST_PORT: u16 = 20_000;
-const GROUPS: u16 = 83;
+const GROUPS: u16 = 75;
 /// Each README needs 4 TCP ports and, 1,000 higher, 8 UDP ports.
 const TCP_PORTS: u16 = 4;
 const UDP_PORTS: u16 = 8;
@@ -55,7 +56,14 @@ fn run(readme: &str) {
     let base = free_base(u16::try_from(lane).unwrap()).to_string();
     // Use relative paths, since the package may have moved after it was compiled.
     let output = Command::new("bash")
-        .args(["tests/e2e/readme.sh", "--bin", env!("CARGO_BIN_EXE_kvs"), "--http-base", &base, readme])
+        .args([
+            "tests/e2e/readme.sh",
+            "--bin",
+            env!("CARGO_BIN_EXE_kvs"),
+            "--http-base",
+            &base,
+            readme,
+        ])
         .stdin(Stdio::null())
         .output()
         .expect("bash runs");

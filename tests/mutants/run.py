@@ -110,7 +110,7 @@ def main():
         # Property tests play the same cases as in the gate, and need not shrink a failure.
         os.environ.update(PROPTEST_RNG_SEED="1", PROPTEST_MAX_SHRINK_ITERS="0")
         switch = Path(copy, SWITCH_FILE)
-        lib = Path("src/lib.rs")
+        lib = Path("src/README.md")
         sources[lib] = "#![allow(warnings)]\n" + sources[lib] + SWITCH % json.dumps(str(switch))
         for path, text in sources.items():
             path.write_text(text)

@@ -40,9 +40,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvs::clock::Source as _;
-use kvs::model::{Content, Dot, Header, Key, Record, Timestamp, Version};
-use kvs::store::{Change, WriteError};
+use kvs_core::model::{Content, Dot, Header, Key, Record, Timestamp, Version};
+use kvs_runtime::clock::Source as _;
+use kvs_store::{Change, WriteError};
 use tokio::time::Instant;
 use uuid::Uuid;
 

@@ -6,8 +6,8 @@ pub use draw::{LARGE_BYTES, READ_BYTES_MAX};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use kvs::model::{Header, Key, NodeId, Record, Timestamp};
-use kvs::store::{Store, WriteError};
+use kvs_core::model::{Header, Key, NodeId, Record, Timestamp};
+use kvs_store::{Store, WriteError};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::sync::watch;

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use kvs::clock::Source;
-use kvs::model::Timestamp;
+use kvs_core::model::Timestamp;
+use kvs_runtime::clock::Source;
 use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ const LATEST_US: u64 = 7_258_118_400_000_000;
 
 /// Returns whether a node would trust this clock reading.
 pub fn is_plausible(now: Timestamp) -> bool {
-    kvs::clock::EARLIEST <= now && now.micros() <= LATEST_US
+    kvs_runtime::clock::EARLIEST <= now && now.micros() <= LATEST_US
 }
 
 pub struct SimClock {

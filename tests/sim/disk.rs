@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use kvs::clock::Source;
-use kvs::model::{Header, Key, NodeId, SiteScope, Timestamp};
-use kvs::store::engine::{Changes, Engine, EngineEntry, Family, Fill, ScanVisitor, StorageError};
-use kvs::store::layout::{self, GRANT, Grant, Stored};
-use kvs::store::memory::Memory;
+use kvs_core::model::{Header, Key, NodeId, SiteScope, Timestamp};
+use kvs_runtime::clock::Source;
+use kvs_store::engine::{Changes, Engine, EngineEntry, Family, Fill, ScanVisitor, StorageError};
+use kvs_store::layout::{self, GRANT, Grant, Stored};
+use kvs_store::memory::Memory;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::Instant;

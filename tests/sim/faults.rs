@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kvs::clock::Clock;
-use kvs::replication::leave;
+use kvs_cluster::replication::leave;
+use kvs_runtime::clock::Clock;
 use rand::RngExt;
 use tokio::time::Instant;
 

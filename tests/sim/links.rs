@@ -5,8 +5,8 @@ mod slow;
 
 use std::time::Duration;
 
-use kvs::model::{ContentType, Key};
-use kvs::store::{Change, Lifetime, Write};
+use kvs_core::model::{ContentType, Key};
+use kvs_store::{Change, Lifetime, Write};
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 

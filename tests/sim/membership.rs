@@ -6,7 +6,7 @@
 
 mod net;
 
-use kvs::model::Member;
+use kvs_core::model::Member;
 
 use self::net::{EPOCH, Net, member};
 use crate::number;

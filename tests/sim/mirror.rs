@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use kvs::model::{Content, Key, Prefix, Version};
-use kvs::store::Store;
-use kvs::store::feed::{Cause, FeedPosition, WatchedChange, Watcher};
+use kvs_core::model::{Content, Key, Prefix, Version};
+use kvs_store::Store;
+use kvs_store::feed::{Cause, FeedPosition, WatchedChange, Watcher};
 
 /// How often an idle mirror updates its position.
 const HEARTBEAT: Duration = Duration::from_secs(15);

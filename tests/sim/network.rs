@@ -13,9 +13,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use kvs::gossip::{Datagrams, Received};
-use kvs::model::Member;
-use kvs::peer::{Dialer, Link, SiteGate};
+use kvs_cluster::gossip::{Datagrams, Received};
+use kvs_cluster::peer::{Dialer, Link, SiteGate};
+use kvs_core::model::Member;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;

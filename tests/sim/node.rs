@@ -6,27 +6,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kvs::clock::Clock;
-use kvs::config::{self, Config};
-use kvs::gossip::Gossip;
-use kvs::gossip::seal::Keyring;
-use kvs::model::member::PeerStatus;
-use kvs::model::{CaHash, Key, Member, MemberState, NodeId, Version};
-use kvs::node::members;
-use kvs::ops::{Consul, Handles, Ops};
-use kvs::proto::reconcile::SessionLimits;
-use kvs::proto::secret::Secret;
-use kvs::proto::site::Join;
-use kvs::quorum::Quorum;
-use kvs::replication::{Replication, SyncRequest};
-use kvs::site::{Hub, HubParts};
-use kvs::store::engine::Engine;
-use kvs::store::identity::Identity;
-use kvs::store::identity::OpenError;
-use kvs::store::repair::repair;
-use kvs::store::writer::{Moment, Writer};
-use kvs::store::{Settings, Store};
-use kvs::telemetry::Metrics;
+use kvs_cluster::gossip::Gossip;
+use kvs_cluster::gossip::seal::Keyring;
+use kvs_cluster::quorum::Quorum;
+use kvs_cluster::replication::{Replication, SyncRequest};
+use kvs_cluster::site::{Hub, HubParts};
+use kvs_core::model::member::PeerStatus;
+use kvs_core::model::{CaHash, Key, Member, MemberState, NodeId, Version};
+use kvs_core::proto::reconcile::SessionLimits;
+use kvs_core::proto::secret::Secret;
+use kvs_core::proto::site::Join;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::{self, Config};
+use kvs_runtime::telemetry::Metrics;
+use kvs_server::node::members;
+use kvs_server::ops::{Consul, Handles, Ops};
+use kvs_store::engine::Engine;
+use kvs_store::identity::Identity;
+use kvs_store::identity::OpenError;
+use kvs_store::repair::repair;
+use kvs_store::writer::{Moment, Writer};
+use kvs_store::{Settings, Store};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::{mpsc, watch};
@@ -272,7 +272,7 @@ impl Node {
         }
         let ended = up.stop.child_token();
         let ops = Ops::new(handles, ended.clone());
-        let api = Api { router: kvs::http::router(ops.clone()), ended: ended.clone() };
+        let api = Api { router: kvs_server::http::router(ops.clone()), ended: ended.clone() };
         let on_kill = ended.clone().drop_guard();
         up.spawn(async move {
             ended.run_until_cancelled(Consul::new(&ops).tend_sessions()).await;
@@ -317,7 +317,7 @@ impl Node {
         let settings = Settings {
             blob_threshold_bytes: BLOB_THRESHOLD_BYTES,
             clock_drift_max: common.config.sync.clock_drift_max,
-            clock_min: kvs::clock::EARLIEST,
+            clock_min: kvs_runtime::clock::EARLIEST,
             tombstones_kept: common.config.storage.tombstones_kept,
             dead_bytes_max: common.config.storage.dead_bytes_max,
             name: format!("n{}", self.slot),

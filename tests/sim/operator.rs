@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvs::model::{ContentType, Key};
-use kvs::store::{Change, Lifetime, Write, WriteError};
+use kvs_core::model::{ContentType, Key};
+use kvs_store::{Change, Lifetime, Write, WriteError};
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use kvs::model::Key;
+use kvs_core::model::Key;
 use tokio::time::Instant;
 
 /// Only this many of the most recent lines are printed.

@@ -15,11 +15,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kvs::clock::Clock;
-use kvs::model::{Content, Key};
-use kvs::proto::quorum::Voter;
-use kvs::store::Standing;
-use kvs::store::repair::repair;
+use kvs_core::model::{Content, Key};
+use kvs_core::proto::quorum::Voter;
+use kvs_runtime::clock::Clock;
+use kvs_store::Standing;
+use kvs_store::repair::repair;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kvs::clock::Source as _;
-use kvs::config::Config;
-use kvs::model::{Content, Header, Key, MemberState, Timestamp, Version};
-use kvs::proto::reconcile::SessionLimits;
-use kvs::proto::secret::Secret;
+use kvs_core::model::{Content, Header, Key, MemberState, Timestamp, Version};
+use kvs_core::proto::reconcile::SessionLimits;
+use kvs_core::proto::secret::Secret;
+use kvs_runtime::clock::Source as _;
+use kvs_runtime::config::Config;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tokio::time::Instant;

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kvs::clock::Clock;
-use kvs::config::Config;
-use kvs::gossip::seal::Keyring;
-use kvs::gossip::{Gossip, GossipSocket};
-use kvs::model::member::Report;
-use kvs::model::{Member, MemberState, NodeId};
-use kvs::peer::{Bound, Endpoint, Link, Stream, StreamKind};
-use kvs::proto::wire::{self, Push, Request, Response};
-use kvs::telemetry::Metrics;
+use kvs_cluster::gossip::seal::Keyring;
+use kvs_cluster::gossip::{Gossip, GossipSocket};
+use kvs_cluster::peer::{Bound, Endpoint, Link, Stream, StreamKind};
+use kvs_core::model::member::Report;
+use kvs_core::model::{Member, MemberState, NodeId};
+use kvs_core::proto::wire::{self, Push, Request, Response};
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::Config;
+use kvs_runtime::telemetry::Metrics;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -46,7 +46,7 @@ impl Impostor {
             id: NodeId::from_bytes(*clock.uuid().as_bytes()),
             name: name.to_owned(),
             joined_at: clock.now(),
-            started_at: kvs::model::Timestamp::ZERO,
+            started_at: kvs_core::model::Timestamp::ZERO,
             gossip: socket.local_addr(),
             peer: bound.local_addr(),
             http: socket.local_addr(),

@@ -8,15 +8,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvs::clock::Clock;
-use kvs::model::{
+use kvs_cluster::peer::encode_member;
+use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, Member, NodeId, Timestamp, Version,
 };
-use kvs::peer::encode_member;
-use kvs::proto::context::Context;
-use kvs::proto::secret::{Secret, Side};
-use kvs::proto::wire::bulk::{self, Bulk};
-use kvs::proto::wire::{self, Push, PushAnswer, Pushed, Request, Response, WireRecord};
+use kvs_core::proto::context::Context;
+use kvs_core::proto::secret::{Secret, Side};
+use kvs_core::proto::wire::bulk::{self, Bulk};
+use kvs_core::proto::wire::{self, Push, PushAnswer, Pushed, Request, Response, WireRecord};
+use kvs_runtime::clock::Clock;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use rustls::pki_types::pem::PemObject;

@@ -27,7 +27,7 @@ use self::rejection::read_rejection;
 pub use self::request::NodeRequest;
 use super::error::{CliError, Result};
 use super::output::{self, Output};
-use crate::model::{ContentType, Key, Prefix};
+use kvs_core::model::{ContentType, Key, Prefix};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shorter than the node's idle timeout, so the node never closes a connection just as we reuse it.
@@ -396,8 +396,8 @@ fn root_cause(error: &reqwest::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, NODE, open, response, run, stranger};
+    use crate::output::Format;
+    use crate::tests::canned::{Canned, NODE, open, response, run, stranger};
 
     fn key(text: &str) -> String {
         key_path("kv", &Key::parse(text).unwrap())

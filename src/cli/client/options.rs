@@ -7,7 +7,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use reqwest::Url;
 use reqwest::header::{AUTHORIZATION, HeaderName, HeaderValue};
 
-use crate::cli::error::{CliError, Result};
+use crate::error::{CliError, Result};
 
 const DEFAULT_URL: &str = "http://127.0.0.1:8080";
 

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::api::code::{WEAK_TAG, WRONG_FORM};
-use crate::api::{Envelope, Problem};
-use crate::cli::error::ErrorResponse;
+use crate::error::ErrorResponse;
+use crate::output::envelope::EnvelopeExt;
+use kvs_server::api::code::{WEAK_TAG, WRONG_FORM};
+use kvs_server::api::{Envelope, Problem};
 
 /// How much of an error body to quote if it is not a problem document.
 const RAW_BODY_CHARS_MAX: usize = 200;
@@ -89,7 +90,7 @@ fn token_problem(challenge: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::tests::canned::{UUID, conflict, problem, version};
+    use crate::tests::canned::{UUID, conflict, problem, version};
 
     #[test]
     fn every_form_of_rejection_is_read() {

@@ -5,9 +5,9 @@ use reqwest::header::{HeaderName, IF_MATCH};
 use reqwest::{Method, RequestBuilder};
 use uuid::Uuid;
 
-use crate::cli::error::CliError;
-use crate::clock::Clock;
-use crate::model::Key;
+use crate::error::CliError;
+use kvs_core::model::Key;
+use kvs_runtime::clock::Clock;
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 

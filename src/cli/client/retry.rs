@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cli::error::{CliError, Result};
+use crate::error::{CliError, Result};
 
 const RETRIES_MAX: u32 = 6;
 /// The initial backoff, which doubles after each attempt. A longer `Retry-After` takes precedence.

@@ -8,9 +8,9 @@ use rustls::pki_types::UnixTime;
 use rustls::{CertificateError as Verdict, ClientConfig, Error, InvalidMessage, RootCertStore};
 use rustls_platform_verifier::BuilderVerifierExt as _;
 
-use crate::certificate::files::{provider, read_certificates};
-use crate::cli::error::{CliError, Result};
-use crate::model::Timestamp;
+use crate::error::{CliError, Result};
+use kvs_core::model::Timestamp;
+use kvs_runtime::certificate::files::{provider, read_certificates};
 
 /// Builds a TLS configuration that trusts the CAs in `ca`, or the system's CAs by default.
 pub fn client(urls: &[String], ca: Option<&Path>) -> Result<ClientConfig> {

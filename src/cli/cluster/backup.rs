@@ -8,17 +8,17 @@ use clap::Args;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::api;
-use crate::cli::client::{Client, LONG_TIMEOUT, NodeRequest};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::offline::files;
-use crate::cli::offline::identity::{new_secret, read_secret};
-use crate::cli::output::{Counter, Output, printable};
-use crate::cli::words::count;
-use crate::clock::Clock;
-use crate::proto::secret::Secret;
-use crate::store::backup::restore as restore_all;
+use crate::client::{Client, LONG_TIMEOUT, NodeRequest};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::offline::files;
+use crate::offline::identity::{new_secret, read_secret};
+use crate::output::{Counter, Output, printable};
+use crate::words::count;
+use kvs_core::proto::secret::Secret;
+use kvs_runtime::clock::Clock;
+use kvs_server::api;
+use kvs_store::backup::restore as restore_all;
 
 const RESTORE_HELP: &str = "\
 Examples:

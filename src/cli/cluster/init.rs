@@ -11,16 +11,17 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::cli::error::{CliError, Result};
-use crate::cli::offline::files;
-use crate::cli::offline::identity::{self, new_secret};
-use crate::cli::offline::token;
-use crate::cli::output::{Output, printable};
-use crate::clock::Clock;
-use crate::config::PeerConfig;
-use crate::model::Timestamp;
-use crate::model::member::RENEW_BEFORE;
-use crate::{certificate, peer};
+use crate::error::{CliError, Result};
+use crate::offline::files;
+use crate::offline::identity::{self, new_secret};
+use crate::offline::token;
+use crate::output::{Output, printable};
+use kvs_cluster::peer;
+use kvs_core::model::Timestamp;
+use kvs_core::model::member::RENEW_BEFORE;
+use kvs_runtime::certificate;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::PeerConfig;
 
 const UNIT: &str = include_str!("../../../deploy/systemd/kvs.service");
 /// The unit's line about the network, and its replacement for a node that has to resolve a name.
@@ -237,13 +238,13 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::config::Config;
+    use kvs_runtime::config::Config;
 
     fn init(dir: &Path, nodes: &[&str]) -> Result {
         let parse = |texts: &[&str]| texts.iter().map(|text| parse_node(text).unwrap()).collect();
         let command =
             ClusterCommand::Init { nodes: parse(nodes), hosts: Vec::new(), dir: dir.to_owned() };
-        cluster(&command, &mut Output::new(&mut Vec::new(), crate::cli::output::Format::Text))
+        cluster(&command, &mut Output::new(&mut Vec::new(), crate::output::Format::Text))
     }
 
     fn load(dir: &Path, host: &str) -> Config {
@@ -269,7 +270,7 @@ mod tests {
         assert_eq!(run("a=::1").issuer, certificate::describe(&read("ca.pem")).unwrap().subject);
 
         let long_ago = Clock::system().now().micros() - 720 * 86_400_000_000;
-        let clock = Clock::from_source(crate::clock::Fixed::new(long_ago, 1));
+        let clock = Clock::from_source(kvs_runtime::clock::Fixed::new(long_ago, 1));
         let hosts = ["::1".to_owned(), "balancer".to_owned()];
         let made =
             certificate::make_node(&clock, &read("ca.pem"), &read("ca-key.pem"), "a", &hosts);

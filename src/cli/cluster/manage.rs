@@ -8,18 +8,18 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::{quorum, site};
-use crate::api::request::LeaveBody;
-use crate::api::{self, Cluster, MemberBody, Sessions};
-use crate::cli::client::{Client, LONG_TIMEOUT, NodeRequest, RESPONSE_TIMEOUT};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::output::envelope::{or_dash, short_time};
-use crate::cli::output::{Grid, Output, printable, short_id, size};
-use crate::cli::words::{count, span};
-use crate::model::member::RENEW_BEFORE;
-use crate::model::member::{CertificateLife, SeedAnswer, SyncReport};
-use crate::model::{MemberState, Timestamp};
-use crate::store::NodeMode;
+use crate::client::{Client, LONG_TIMEOUT, NodeRequest, RESPONSE_TIMEOUT};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::envelope::{or_dash, short_time};
+use crate::output::{Grid, Output, printable, short_id, size};
+use crate::words::{count, span};
+use kvs_core::model::member::RENEW_BEFORE;
+use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncReport};
+use kvs_core::model::{MemberState, Timestamp};
+use kvs_server::api::request::LeaveBody;
+use kvs_server::api::{self, Cluster, MemberBody, Sessions};
+use kvs_store::NodeMode;
 
 /// Enough digits to tell two fingerprints apart.
 const FINGERPRINT_CHARS_MAX: usize = 12;
@@ -43,23 +43,21 @@ fn mode_name(mode: NodeMode) -> &'static str {
     }
 }
 
-impl Cluster {
-    fn peers(&self) -> impl Iterator<Item = &MemberBody> {
-        self.members.iter().filter(|member| member.id != self.node.member.id)
-    }
+fn peers(cluster: &Cluster) -> impl Iterator<Item = &MemberBody> {
+    cluster.members.iter().filter(|member| member.id != cluster.node.member.id)
+}
 
-    /// Returns the time on the node's clock, which may differ from this machine's.
-    fn now(&self) -> Option<Timestamp> {
-        let local = self.members.iter().find(|member| member.id == self.node.member.id)?;
-        Timestamp::from_rfc3339(local.fingerprint_at.as_ref()?)
-    }
+/// Returns the time on the node's clock, which may differ from this machine's.
+fn node_time(cluster: &Cluster) -> Option<Timestamp> {
+    let local = cluster.members.iter().find(|member| member.id == cluster.node.member.id)?;
+    Timestamp::from_rfc3339(local.fingerprint_at.as_ref()?)
+}
 
-    /// Returns the age of a member's fingerprint if it is stale. A connected member reports every
-    /// change, so its fingerprint is current however rare its heartbeats are.
-    fn stale_for(&self, member: &MemberBody) -> Option<Duration> {
-        let age = self.now()?.since(Timestamp::from_rfc3339(member.fingerprint_at.as_ref()?)?);
-        if member.connected { None } else { Some(age) }
-    }
+/// Returns the age of a member's fingerprint if it is stale. A connected member reports every
+/// change, so its fingerprint is current however rare its heartbeats are.
+fn stale_for(cluster: &Cluster, member: &MemberBody) -> Option<Duration> {
+    let age = node_time(cluster)?.since(Timestamp::from_rfc3339(member.fingerprint_at.as_ref()?)?);
+    if member.connected { None } else { Some(age) }
 }
 
 pub async fn health(client: &Client, state: &str, out: &mut Output<'_>) -> Result {
@@ -126,7 +124,7 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
         let writes = cluster.unreplicated.map_or("unknown".to_owned(), |n| n.to_string());
         lines.push(("unreplicated", writes));
     }
-    for member in cluster.peers().filter(|member| !member.state.is_up()) {
+    for member in peers(cluster).filter(|member| !member.state.is_up()) {
         let mut text = format!("{} since {}", member.name, short_time(&member.since, false));
         if let Some(writes @ 1..) = member.unseen {
             text = format!("{text}; has not seen {} from this node", count(writes, "write"));
@@ -178,12 +176,12 @@ fn short(fingerprint: &str) -> String {
 }
 
 fn convergence(cluster: &Cluster) -> String {
-    let alive = cluster.peers().filter(|member| member.state == MemberState::Alive);
+    let alive = peers(cluster).filter(|member| member.state == MemberState::Alive);
     let compared: Vec<_> = alive.collect();
     let (verdict, separator) = match cluster.converged {
         Some(true) if compared.is_empty() => {
             // Members that did not shut down may be accepting writes on the other side of a cut.
-            let is_cut_off = cluster.peers().any(|member| member.state != MemberState::Stopped);
+            let is_cut_off = peers(cluster).any(|member| member.state != MemberState::Stopped);
             let verdict = if is_cut_off { "unknown," } else { "yes, but" };
             return format!("{verdict} no other member is alive");
         }
@@ -204,7 +202,7 @@ fn why_not_converged(cluster: &Cluster, member: &MemberBody) -> Option<String> {
     match (&member.fingerprint, cluster.converged) {
         (None, _) => Some(format!("{name} has not reported yet")),
         (Some(_), None) => {
-            cluster.stale_for(member).map(|age| format!("{name} reported {} ago", span(age)))
+            stale_for(cluster, member).map(|age| format!("{name} reported {} ago", span(age)))
         }
         (Some(theirs), _) if *theirs == cluster.fingerprint => None,
         (Some(_), _) => Some(name + " differs"),
@@ -224,7 +222,7 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
         let advice = "see \"Timestamps are in the future\" in deploy/docs/RUNBOOKS.md";
         lines.push(("timestamps", format!("{seconds} s ahead of the clock; {advice}")));
     }
-    let running = || cluster.peers().filter(|member| member.state.is_up());
+    let running = || peers(cluster).filter(|member| member.state.is_up());
     for MemberBody { name, error, .. } in running() {
         lines.extend(error.as_ref().map(|error| ("no sync with", format!("{name}: {error}"))));
     }
@@ -247,7 +245,7 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
             lines.push(("certificate", format!("{door}: the new files are not in use: {error}")));
         }
         let expiry = Timestamp::from_rfc3339(expires_at);
-        let verb = match expiry.zip(cluster.now()).map(|(expiry, now)| expiry.since(now)) {
+        let verb = match expiry.zip(node_time(cluster)).map(|(expiry, now)| expiry.since(now)) {
             Some(Duration::ZERO) => "expired",
             Some(left) if left < RENEW_BEFORE => "expires",
             _ => continue,
@@ -290,7 +288,7 @@ pub async fn members(client: &Client, out: &mut Output<'_>) -> Result {
 
 fn member_row(cluster: &Cluster, member: &MemberBody, wide: bool) -> Vec<String> {
     let age =
-        cluster.stale_for(member).map(|age| format!(", {} ago", span(age))).unwrap_or_default();
+        stale_for(cluster, member).map(|age| format!(", {} ago", span(age))).unwrap_or_default();
     let is_local = member.id == cluster.node.member.id;
     let data = match &member.fingerprint {
         _ if is_local => "(this node)".to_owned(),
@@ -411,8 +409,8 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, UUID, response, run};
+    use crate::output::Format;
+    use crate::tests::canned::{Canned, UUID, response, run};
 
     fn id(n: u128) -> String {
         Uuid::from_u128(n).to_string()

@@ -4,11 +4,11 @@ use clap::{Args, Subcommand};
 use reqwest::Method;
 use serde_json::json;
 
-use crate::api::request::QuorumBody;
-use crate::api::{QuorumStatus, VoterState};
-use crate::cli::client::{Client, LONG_TIMEOUT, NodeRequest};
-use crate::cli::error::Result;
-use crate::cli::output::{Grid, Output, printable};
+use crate::client::{Client, LONG_TIMEOUT, NodeRequest};
+use crate::error::Result;
+use crate::output::{Grid, Output, printable};
+use kvs_server::api::request::QuorumBody;
+use kvs_server::api::{QuorumStatus, VoterState};
 
 const AFTER_HELP: &str = "\
 Examples:

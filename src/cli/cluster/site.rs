@@ -10,19 +10,19 @@ use reqwest::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::api::Cluster;
-use crate::api::sites::{SiteBody, SiteStatus, Sites};
-use crate::cli::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::output::envelope::{or_dash, short_time};
-use crate::cli::output::{Grid, Output, printable, size};
-use crate::cli::words::count;
-use crate::clock::Clock;
-use crate::config::parse_size;
-use crate::model::site::HubAddress;
-use crate::model::{Member, Prefix};
-use crate::peer::site_key;
+use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::envelope::{or_dash, short_time};
+use crate::output::{Grid, Output, printable, size};
+use crate::words::count;
+use kvs_cluster::peer::site_key;
+use kvs_core::model::site::HubAddress;
+use kvs_core::model::{Member, Prefix};
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::parse_size;
+use kvs_server::api::Cluster;
+use kvs_server::api::sites::{SiteBody, SiteStatus, Sites};
 
 pub const AFTER_HELP: &str = "\
 Examples:

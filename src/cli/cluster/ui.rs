@@ -4,10 +4,10 @@ use std::process::{Command, Stdio};
 
 use serde_json::json;
 
-use crate::cli::client::Client;
-use crate::cli::error::Result;
-use crate::cli::note;
-use crate::cli::output::Output;
+use crate::client::Client;
+use crate::error::Result;
+use crate::note;
+use crate::output::Output;
 
 pub async fn ui(client: &Client, out: &mut Output<'_>) -> Result {
     // This also moves on to a node that responds.

@@ -13,13 +13,13 @@ use uuid::Uuid;
 use super::write::{
     Life, Retry, TtlOption, TypeOptions, WaitOption, parse_uuid, read_value, send_write,
 };
-use crate::api::Base64;
-use crate::api::request::{ExpectedBody, SwapBody};
-use crate::cli::client::{Client, NodeRequest, key_path};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::output::Output;
-use crate::model::{ContentType, Key, Timestamp};
+use crate::client::{Client, NodeRequest, key_path};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::Output;
+use kvs_core::model::{ContentType, Key, Timestamp};
+use kvs_server::api::Base64;
+use kvs_server::api::request::{ExpectedBody, SwapBody};
 
 const AFTER_HELP: &str = r#"Examples:
   kvs cas app/stage blue --expect-uuid UUID         replace only the version you read
@@ -109,22 +109,22 @@ pub fn expect_version(uuid: Option<Uuid>) -> ExpectedBody<'static> {
     ExpectedBody { absent: uuid.is_none(), uuid, ..ExpectedBody::default() }
 }
 
-pub type OwnedSwap = SwapBody<'static>;
+pub struct OwnedSwap(pub SwapBody<'static>);
 
 impl OwnedSwap {
     pub fn of_bytes(expected: ExpectedBody<'static>, value: &[u8], kind: &ContentType) -> Self {
         let data_base64 = Some(Base64(value.to_vec().into()));
         let content_type = Some(kind.as_str().to_owned());
-        Self { expected, data_base64, content_type, ..Self::default() }
+        Self(SwapBody { expected, data_base64, content_type, ..SwapBody::default() })
     }
 
     pub fn of_delete(expected: ExpectedBody<'static>) -> Self {
-        Self { expected, delete: true, ..Self::default() }
+        Self(SwapBody { expected, delete: true, ..SwapBody::default() })
     }
 
     pub fn with_ttl(self, ttl: Option<TtlOption>) -> Self {
         // Serializing a string cannot fail.
-        Self { ttl: ttl.and_then(|ttl| to_raw_value(&ttl).ok()), ..self }
+        Self(SwapBody { ttl: ttl.and_then(|ttl| to_raw_value(&ttl).ok()), ..self.0 })
     }
 
     /// Builds the swap, along with a warning if it changes the type of the key.
@@ -151,11 +151,11 @@ impl OwnedSwap {
             // JSON is sent as base64 too, because `data` would lose surrounding whitespace.
             (Self::of_bytes(expected, &value.bytes, &content_type), warning)
         };
-        Ok((Self { uuid: args.retry.uuid, ..swap.with_ttl(args.life.ttl) }, warning))
+        Ok((Self(SwapBody { uuid: args.retry.uuid, ..swap.with_ttl(args.life.ttl).0 }), warning))
     }
 
     fn body(&self) -> Result<Vec<u8>> {
-        serde_json::to_vec(self)
+        serde_json::to_vec(&self.0)
             .map_err(|e| CliError::Usage(format!("cannot send this value: {e}")))
     }
 
@@ -170,9 +170,9 @@ impl OwnedSwap {
     ) -> Result {
         let mut request = NodeRequest::write_key(Method::POST, &wait.on(key_path("cas", key)), key)
             .header(CONTENT_TYPE, ContentType::json().as_str())
-            .uuid(self.uuid)
+            .uuid(self.0.uuid)
             .body(self.body()?);
-        if self.expected.uuid.is_some() || self.expected.timestamp.is_some() {
+        if self.0.expected.uuid.is_some() || self.0.expected.timestamp.is_some() {
             request = request.replacing_one_version();
         }
         send_write(client, request, wait, verb, out).await
@@ -186,8 +186,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, UUID, conflict, response, run, version};
+    use crate::output::Format;
+    use crate::tests::canned::{Canned, UUID, conflict, response, run, version};
 
     fn swap() -> Cas {
         Cas {

@@ -11,10 +11,10 @@ use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 
 use super::write::{WaitOption, send_write, type_of, with_charset};
-use crate::cli::client::{Client, NodeRequest, content_type, header_text, key_path};
-use crate::cli::error::{CliError, Result};
-use crate::cli::output::{Output, printable};
-use crate::model::{ContentType, Key, json};
+use crate::client::{Client, NodeRequest, content_type, header_text, key_path};
+use crate::error::{CliError, Result};
+use crate::output::{Output, printable};
+use kvs_core::model::{ContentType, Key, json};
 
 pub const AFTER_HELP: &str = "\
 Examples:

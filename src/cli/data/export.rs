@@ -7,18 +7,18 @@ use serde::Serialize;
 use tempfile::TempDir;
 
 use super::listing::Under;
-use crate::api::envelope::ContentForm;
-use crate::api::{EndLine, Envelope};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::offline::verify;
-use crate::cli::output::{Counter, Output, printable};
-use crate::cli::words::count;
-use crate::model::{Prefix, Timestamp};
-use crate::store::backup::Backup;
-use crate::store::engine::Engine;
-use crate::store::rocks::{DATABASE_DIR, Rocks};
-use crate::store::{StorageError, visit_values};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::offline::verify;
+use crate::output::{Counter, Output, printable};
+use crate::words::count;
+use kvs_core::model::{Prefix, Timestamp};
+use kvs_server::api::envelope::ContentForm;
+use kvs_server::api::{EndLine, Envelope};
+use kvs_store::backup::Backup;
+use kvs_store::engine::Engine;
+use kvs_store::rocks::{DATABASE_DIR, Rocks};
+use kvs_store::{StorageError, visit_values};
 
 /// Problems beyond this number are counted but not listed.
 const PROBLEM_LINES_MAX: usize = 20;

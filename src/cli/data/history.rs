@@ -9,13 +9,13 @@ use uuid::Uuid;
 
 use super::cas::{OwnedSwap, expect_version};
 use super::write::{WaitOption, parse_id};
-use crate::api::{self, RevisionBody};
-use crate::cli::client::{Client, NodeRequest, key_path};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::output::envelope::{or_dash, preview, preview_chars, short_time, value};
-use crate::cli::output::{Grid, Output, size};
-use crate::model::{ContentType, Key};
+use crate::client::{Client, NodeRequest, key_path};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::envelope::{or_dash, preview, preview_chars, short_time, value};
+use crate::output::{Grid, Output, size};
+use kvs_core::model::{ContentType, Key};
+use kvs_server::api::{self, RevisionBody};
 
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;
@@ -182,8 +182,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cli::output::Format;
-    use crate::cli::tests::canned::{
+    use crate::output::Format;
+    use crate::tests::canned::{
         Canned, ORIGIN, Request, UUID, conflict, problem, response, run, version,
     };
 

@@ -30,8 +30,8 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::timeout;
 
-use crate::cli::error::{CliError, Result};
-use crate::cli::output::Format;
+use crate::error::{CliError, Result};
+use crate::output::Format;
 
 const LAUNCH: &str = "--internal-launch";
 const RETURN_TERMINAL: &str = "--internal-return-terminal";

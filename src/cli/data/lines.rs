@@ -13,9 +13,9 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
 use super::write::TtlOption;
-use crate::api::{EndLine, present};
-use crate::cli::error::Result;
-use crate::model::{ContentType, Key, Timestamp, nearest_name};
+use crate::error::Result;
+use kvs_core::model::{ContentType, Key, Timestamp, nearest_name};
+use kvs_server::api::{EndLine, present};
 
 /// Maximum line length, enough for the largest value in base64 plus its key and metadata.
 pub const LINE_BYTES_MAX: usize = 24 << 20;

@@ -8,14 +8,14 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::lines::{LINE_BYTES_MAX, end_of_export};
-use crate::api::{Child, Envelope};
-use crate::cli::client::{Client, NodeRequest, header_text, prefix_path, query_value};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::output::envelope::{or_dash, preview_chars, short_time};
-use crate::cli::output::{Counter, Grid, Output, printable, size};
-use crate::cli::words::count;
-use crate::model::{Prefix, Timestamp};
+use crate::client::{Client, NodeRequest, header_text, prefix_path, query_value};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::envelope::{EnvelopeExt, or_dash, preview_chars, short_time};
+use crate::output::{Counter, Grid, Output, printable, size};
+use crate::words::count;
+use kvs_core::model::{Prefix, Timestamp};
+use kvs_server::api::{Child, Envelope};
 
 const NDJSON: &str = "application/x-ndjson";
 /// The largest page size the API accepts.
@@ -231,8 +231,8 @@ mod tests {
     use std::fmt::Write as _;
 
     use super::*;
-    use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, NODE, ORIGIN, Request, UUID, response, run, version};
+    use crate::output::Format;
+    use crate::tests::canned::{Canned, NODE, ORIGIN, Request, UUID, response, run, version};
 
     #[test]
     fn names_are_listed_page_by_page_and_directories_have_a_slash() {

@@ -15,15 +15,15 @@ use uuid::Uuid;
 
 use super::job::{ChildJob, die_of_interrupt};
 use super::write::{WAIT_MAX, WaitOption};
-use crate::api::{Problem, Written};
-use crate::cli::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
-use crate::cli::client::{Client, NodeRequest, key_path};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::output::Format;
-use crate::cli::words::parse_duration;
-use crate::clock::Clock;
-use crate::model::{Key, duration};
+use crate::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
+use crate::client::{Client, NodeRequest, key_path};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::Format;
+use crate::words::parse_duration;
+use kvs_core::model::{Key, duration};
+use kvs_runtime::clock::Clock;
+use kvs_server::api::{Problem, Written};
 
 /// A shorter lease could not be renewed reliably.
 const TTL_MIN: Duration = Duration::from_secs(1);
@@ -298,7 +298,7 @@ mod tests {
     use std::sync::{Arc, OnceLock};
 
     use super::*;
-    use crate::cli::tests::canned::{Canned, conflict, overloaded, response, version};
+    use crate::tests::canned::{Canned, conflict, overloaded, response, version};
 
     fn args(ttl: u64, wait: Option<Duration>) -> Lock {
         Lock {

@@ -12,15 +12,13 @@ use uuid::Uuid;
 use super::cas::{OwnedSwap, expect_version};
 use super::listing::{PAGE_ITEMS_MAX, RawPage, Under};
 use super::write::{Life, TtlOption, WaitOption, parse_uuid, read_value, with_charset};
-use crate::api::{Envelope, SupersededItem};
-use crate::cli::client::{
-    Client, NodeRequest, RESPONSE_TIMEOUT, key_path, prefix_path, query_value,
-};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::output::envelope::{or_dash, preview_chars, short_time};
-use crate::cli::output::{Grid, Output, size};
-use crate::model::{ContentType, Key, Prefix};
+use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path, prefix_path, query_value};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::envelope::{EnvelopeExt, or_dash, preview_chars, short_time};
+use crate::output::{Grid, Output, size};
+use kvs_core::model::{ContentType, Key, Prefix};
+use kvs_server::api::{Envelope, SupersededItem};
 
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;
@@ -114,44 +112,42 @@ fn keep(text: &str) -> Result<Keep, String> {
     }
 }
 
-impl SupersededItem<'_> {
-    fn side(&self, side: ConflictSide) -> Result<&Envelope<'_>> {
-        let write = match side {
-            ConflictSide::Lost => Some(&self.lost),
-            ConflictSide::Winner => self.winner.as_ref(),
-        };
-        write.ok_or_else(|| CliError::usage("the node does not know which write won"))
-    }
+fn write_of<'a>(report: &'a SupersededItem<'a>, side: ConflictSide) -> Result<&'a Envelope<'a>> {
+    let write = match side {
+        ConflictSide::Lost => Some(&report.lost),
+        ConflictSide::Winner => report.winner.as_ref(),
+    };
+    write.ok_or_else(|| CliError::usage("the node does not know which write won"))
+}
 
-    /// Returns the version the key had right after the merge, or `None` if it had no value.
-    fn winning_uuid(&self) -> Option<Uuid> {
-        self.winner.as_ref().filter(|winner| !winner.deleted).map(|winner| winner.uuid)
-    }
+/// Returns the version the key had right after the merge, or `None` if it had no value.
+fn winning_uuid(report: &SupersededItem<'_>) -> Option<Uuid> {
+    report.winner.as_ref().filter(|winner| !winner.deleted).map(|winner| winner.uuid)
+}
 
-    async fn value(
-        &self,
-        client: &Client,
-        key: &Key,
-        side: ConflictSide,
-    ) -> Result<(Vec<u8>, ContentType)> {
-        let write = self.side(side)?;
-        let bytes = match (write.bytes(), side) {
-            _ if write.deleted => {
-                return Err(CliError::usage("this write is a delete and has no value"));
-            }
-            (Some(bytes), _) => bytes.to_vec(),
-            (None, ConflictSide::Lost) => {
-                return Err(CliError::usage("this value was corrupted on disk and cannot be read"));
-            }
-            // Reports omit large winning values, so read it from the key.
-            (None, ConflictSide::Winner) => {
-                let request = NodeRequest::get(&key_path("kv", key)).if_uuid(Some(write.uuid));
-                let response = client.send(request).await;
-                client.value(response.map_err(|error| explain_conflict(key, error))?).await?
-            }
-        };
-        Ok((bytes, write.media_type().unwrap_or_else(ContentType::octet_stream)))
-    }
+async fn value_of(
+    report: &SupersededItem<'_>,
+    client: &Client,
+    key: &Key,
+    side: ConflictSide,
+) -> Result<(Vec<u8>, ContentType)> {
+    let write = write_of(report, side)?;
+    let bytes = match (write.bytes(), side) {
+        _ if write.deleted => {
+            return Err(CliError::usage("this write is a delete and has no value"));
+        }
+        (Some(bytes), _) => bytes.to_vec(),
+        (None, ConflictSide::Lost) => {
+            return Err(CliError::usage("this value was corrupted on disk and cannot be read"));
+        }
+        // Reports omit large winning values, so read it from the key.
+        (None, ConflictSide::Winner) => {
+            let request = NodeRequest::get(&key_path("kv", key)).if_uuid(Some(write.uuid));
+            let response = client.send(request).await;
+            client.value(response.map_err(|error| explain_conflict(key, error))?).await?
+        }
+    };
+    Ok((bytes, write.media_type().unwrap_or_else(ContentType::octet_stream)))
 }
 
 pub async fn superseded(client: &Client, args: SupersededArgs, out: &mut Output<'_>) -> Result {
@@ -163,7 +159,7 @@ pub async fn superseded(client: &Client, args: SupersededArgs, out: &mut Output<
     let report: SupersededItem<'_> = client.parse(&json)?;
     match (args.get, &args.keep) {
         (Some(side), _) => {
-            let (bytes, content_type) = report.value(client, key, side).await?;
+            let (bytes, content_type) = value_of(&report, client, key, side).await?;
             if out.is_terminal() {
                 out.text_value(&bytes, content_type.as_str())
             } else {
@@ -356,7 +352,7 @@ async fn show(
     };
     let mut rows = vec![row("lost", &report.lost)];
     rows.extend(report.winner.as_ref().map(|winner| row("winner", winner)));
-    let unchanged = current.as_ref().map(|current| current.uuid) == report.winning_uuid();
+    let unchanged = current.as_ref().map(|current| current.uuid) == winning_uuid(report);
     let expect = match current {
         _ if unchanged => String::new(),
         Some(current) => {
@@ -396,11 +392,11 @@ async fn resolution(
     args: &SupersededArgs,
 ) -> Result<OwnedSwap> {
     let expects_winner = args.expect_uuid.is_none() && !args.expect_absent;
-    let uuid = if expects_winner { report.winning_uuid() } else { args.expect_uuid };
+    let uuid = if expects_winner { winning_uuid(report) } else { args.expect_uuid };
     let expected = expect_version(uuid);
     let ttl = args.life.ttl;
     match keep {
-        Keep::Side(side) if report.side(*side)?.deleted => {
+        Keep::Side(side) if write_of(report, *side)?.deleted => {
             if expected.absent {
                 Err(CliError::usage("the key is already deleted; use --dismiss to accept that"))
             } else if ttl.is_some() {
@@ -410,7 +406,7 @@ async fn resolution(
             }
         }
         Keep::Side(side) => {
-            let (bytes, content_type) = report.value(client, key, *side).await?;
+            let (bytes, content_type) = value_of(report, client, key, *side).await?;
             // Rewriting the current value should not clear its expiry.
             let same = if *side == ConflictSide::Winner && expects_winner {
                 Some(TtlOption::Keep)
@@ -449,10 +445,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cli::output::Format;
-    use crate::cli::tests::canned::{
-        Canned, ORIGIN, Request, UUID, conflict, response, run, version,
-    };
+    use crate::output::Format;
+    use crate::tests::canned::{Canned, ORIGIN, Request, UUID, conflict, response, run, version};
 
     const LOST: &str = "00000000-0000-7000-8000-000000000001";
     const WINNER: &str = "00000000-0000-7000-8000-000000000002";

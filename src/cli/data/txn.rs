@@ -15,12 +15,12 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::write::{WaitOption, read_all};
-use crate::api::{TxnOutcome, TxnResult};
-use crate::cli::client::{Client, NodeRequest};
-use crate::cli::error::{CliError, Result};
-use crate::cli::output::envelope::{Keyed, or_dash, start};
-use crate::cli::output::{Grid, Output, printable};
-use crate::model::{ContentType, Key, Timestamp, json};
+use crate::client::{Client, NodeRequest};
+use crate::error::{CliError, Result};
+use crate::output::envelope::{EnvelopeExt, Keyed, or_dash, start};
+use crate::output::{Grid, Output, printable};
+use kvs_core::model::{ContentType, Key, Timestamp, json};
+use kvs_server::api::{TxnOutcome, TxnResult};
 
 /// The highest allowed setting of `limits.body_bytes_max`.
 const TXN_BYTES_MAX: usize = 64 << 20;
@@ -171,8 +171,8 @@ mod tests {
     use std::io::Write;
 
     use super::*;
-    use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, UUID, response, run, version};
+    use crate::output::Format;
+    use crate::tests::canned::{Canned, UUID, response, run, version};
 
     const TXN: &str = r#"{ "compare": [{"key":"a","expected":{"absent":true}},
         {"key":"b\u001b","expected":{"exists":true}}, {"key":"c","expected":{"data":1.0e0}}],

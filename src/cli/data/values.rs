@@ -15,13 +15,13 @@ use super::write::{
     Life, Retry, TtlOption, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
     send_write,
 };
-use crate::api::{Envelope, Erased, Written};
-use crate::cli::client::{Client, LONG_TIMEOUT, NodeRequest, key_path, prefix_path};
-use crate::cli::error::{CliError, Result};
-use crate::cli::output::Output;
-use crate::cli::words::{count, parse_duration};
-use crate::cli::{note, report};
-use crate::model::{Key, Prefix, duration, json};
+use crate::client::{Client, LONG_TIMEOUT, NodeRequest, key_path, prefix_path};
+use crate::error::{CliError, Result};
+use crate::output::Output;
+use crate::words::{count, parse_duration};
+use crate::{note, report};
+use kvs_core::model::{Key, Prefix, duration, json};
+use kvs_server::api::{Envelope, Erased, Written};
 
 const PUT_HELP: &str = r#"Examples:
   kvs put app/name hello
@@ -305,9 +305,9 @@ pub async fn touch(client: &Client, args: &Touch, out: &mut Output<'_>) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, UUID, problem, response, run, version};
-    use crate::model::ContentType;
+    use crate::output::Format;
+    use crate::tests::canned::{Canned, UUID, problem, response, run, version};
+    use kvs_core::model::ContentType;
 
     fn key() -> Key {
         Key::parse("app/x y").unwrap()

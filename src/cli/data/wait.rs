@@ -8,12 +8,12 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::write::{WAIT_MAX, WaitOption, parse_uuid};
-use crate::cli::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
-use crate::cli::client::{Client, NodeRequest, key_path};
-use crate::cli::error::{CliError, Result};
-use crate::cli::words::parse_duration;
-use crate::clock::Clock;
-use crate::model::Key;
+use crate::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
+use crate::client::{Client, NodeRequest, key_path};
+use crate::error::{CliError, Result};
+use crate::words::parse_duration;
+use kvs_core::model::Key;
+use kvs_runtime::clock::Clock;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -85,7 +85,7 @@ pub async fn wait(client: &Client, args: &WaitFor) -> Result {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::tests::canned::{Canned, overloaded, response};
+    use crate::tests::canned::{Canned, overloaded, response};
 
     #[tokio::test]
     async fn waiting_pauses_between_requests_and_reports_a_busy_node() {

@@ -6,14 +6,14 @@ use reqwest::header::HeaderName;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::api::{Envelope, WATCH_HEARTBEAT};
-use crate::cli::client::retry::{RETRY_WAIT, RETRY_WAIT_MAX, retry_after};
-use crate::cli::client::{Client, NodeRequest, prefix_path};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::output::envelope::{Keyed, preview_chars};
-use crate::cli::output::{Output, printable};
-use crate::model::Prefix;
+use crate::client::retry::{RETRY_WAIT, RETRY_WAIT_MAX, retry_after};
+use crate::client::{Client, NodeRequest, prefix_path};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::envelope::{EnvelopeExt, Keyed, preview_chars};
+use crate::output::{Output, printable};
+use kvs_core::model::Prefix;
+use kvs_server::api::{Envelope, WATCH_HEARTBEAT};
 
 /// How much of a value to show in a line.
 const PREVIEW_CHARS_MAX: usize = 60;

@@ -12,12 +12,12 @@ use clap::Args;
 use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
-use crate::api::Written;
-use crate::cli::client::{Client, NodeRequest, RESPONSE_TIMEOUT, content_type, key_path};
-use crate::cli::error::{CliError, Result};
-use crate::cli::output::{Output, SHORT_ID_CHARS};
-use crate::cli::words::parse_duration;
-use crate::model::{ContentType, Key, duration, json};
+use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, content_type, key_path};
+use crate::error::{CliError, Result};
+use crate::output::{Output, SHORT_ID_CHARS};
+use crate::words::parse_duration;
+use kvs_core::model::{ContentType, Key, duration, json};
+use kvs_server::api::Written;
 
 /// The highest allowed setting of `limits.value_bytes_max`.
 pub const VALUE_BYTES_MAX: usize = 16 << 20;

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::certificate::files::open_to_others;
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::output::{Output, printable};
-use crate::cli::serve::{environment, pair};
-use crate::clock::Clock;
-use crate::config::{Config, ConfigError, DEFAULT_TOML, Examined, KeyInForce};
-use crate::http;
-use crate::node;
-use crate::ops::PublicKeys;
-use crate::peer;
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::{Output, printable};
+use crate::serve::{environment, pair};
+use kvs_cluster::peer;
+use kvs_runtime::certificate::files::open_to_others;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::{Config, ConfigError, DEFAULT_TOML, Examined, KeyInForce};
+use kvs_server::http;
+use kvs_server::node;
+use kvs_server::ops::PublicKeys;
 
 /// `show` aligns its source comments at this column.
 const SOURCE_COLUMN: usize = 40;
@@ -187,7 +187,7 @@ fn show_lines(keys: &[KeyInForce]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::output::Format;
+    use crate::output::Format;
 
     fn run(command: &ConfigCommand, format: Format) -> (String, Result) {
         let mut bytes = Vec::new();

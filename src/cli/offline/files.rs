@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::cli::error::{CliError, Result};
+use crate::error::{CliError, Result};
 
 /// Far larger than any real certificate or key.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -6,13 +6,13 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::files;
-use crate::certificate;
-use crate::cli::error::{CliError, Result};
-use crate::cli::output::{Output, printable};
-use crate::clock::Clock;
-use crate::model::Member;
-use crate::proto::secret::Secret;
-use crate::proto::system;
+use crate::error::{CliError, Result};
+use crate::output::{Output, printable};
+use kvs_core::model::Member;
+use kvs_core::proto::secret::Secret;
+use kvs_core::proto::system;
+use kvs_runtime::certificate;
+use kvs_runtime::clock::Clock;
 
 #[derive(Debug, Subcommand)]
 pub enum Cert {
@@ -204,7 +204,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::cli::output::Format;
+    use crate::output::Format;
 
     fn run(command: Cert, format: Format) -> Result<String> {
         let mut bytes = Vec::new();

@@ -6,13 +6,13 @@ use std::path::Path;
 use serde_json::json;
 
 use super::verify::{SETTINGS, database};
-use crate::cli::error::{CliError, Result};
-use crate::cli::output::Output;
-use crate::cli::words::count;
-use crate::clock::Clock;
-use crate::store::backup::refuse_backup;
-use crate::store::repair::repair as repair_all;
-use crate::store::rocks::Rocks;
+use crate::error::{CliError, Result};
+use crate::output::Output;
+use crate::words::count;
+use kvs_runtime::clock::Clock;
+use kvs_store::backup::refuse_backup;
+use kvs_store::repair::repair as repair_all;
+use kvs_store::rocks::Rocks;
 
 pub const AFTER_HELP: &str = "\
 Example:

@@ -8,17 +8,17 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::files;
-use crate::api::Revocation;
-use crate::api::request::RevokeBody;
-use crate::certificate::files::readable_by_others;
-use crate::cli::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
-use crate::cli::error::{CliError, Result};
-use crate::cli::output::{Output, printable};
-use crate::cli::words::parse_duration;
-use crate::cli::{block_on, note};
-use crate::clock::Clock;
-use crate::model::{Timestamp, duration};
-use crate::ops::{Claims, SigningKey, TokenScope, read_token, sign_token};
+use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
+use crate::error::{CliError, Result};
+use crate::output::{Output, printable};
+use crate::words::parse_duration;
+use crate::{block_on, note};
+use kvs_core::model::{Timestamp, duration};
+use kvs_runtime::certificate::files::readable_by_others;
+use kvs_runtime::clock::Clock;
+use kvs_server::api::Revocation;
+use kvs_server::api::request::RevokeBody;
+use kvs_server::ops::{Claims, SigningKey, TokenScope, read_token, sign_token};
 
 /// The default of `auth.token_lifetime_max`.
 const LIFETIME_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);

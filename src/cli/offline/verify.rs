@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 
 use super::identity::read_secret;
-use crate::cli::error::{CliError, Result};
-use crate::cli::output::{Counter, Output};
-use crate::cli::words::count;
-use crate::store::StorageError;
-use crate::store::backup::check_manifest;
-use crate::store::rocks::{Rocks, RocksSettings, database_dir};
-use crate::store::verify::{ClusterKeys, Disagreement, REPAIR, Verified, verify as verify_all};
+use crate::error::{CliError, Result};
+use crate::output::{Counter, Output};
+use crate::words::count;
+use kvs_store::StorageError;
+use kvs_store::backup::check_manifest;
+use kvs_store::rocks::{Rocks, RocksSettings, database_dir};
+use kvs_store::verify::{ClusterKeys, Disagreement, REPAIR, Verified, verify as verify_all};
 
 /// How offline commands open a database.
 pub const SETTINGS: RocksSettings =

@@ -3,9 +3,9 @@
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::api::{Base64, Envelope};
-use crate::cli::output::printable;
-use crate::model::ContentType;
+use crate::output::printable;
+use kvs_core::model::ContentType;
+use kvs_server::api::{Base64, Envelope};
 
 /// Maximum length of a value in a `--wide` table.
 const WIDE_CHARS_MAX: usize = 4096;
@@ -52,20 +52,28 @@ pub fn preview(value: Option<&[u8]>, deleted: bool, chars_max: usize) -> String 
     }
 }
 
-impl Envelope<'_> {
-    pub(in crate::cli) fn bytes(&self) -> Option<&[u8]> {
+/// Reads an envelope that a node has sent.
+pub trait EnvelopeExt {
+    fn bytes(&self) -> Option<&[u8]>;
+    fn media_type(&self) -> Option<ContentType>;
+    fn expiry(&self) -> Option<&str>;
+    fn preview(&self, chars_max: usize) -> String;
+}
+
+impl EnvelopeExt for Envelope<'_> {
+    fn bytes(&self) -> Option<&[u8]> {
         value(self.data.as_deref(), self.text.as_deref(), self.data_base64.as_ref())
     }
 
-    pub(in crate::cli) fn media_type(&self) -> Option<ContentType> {
+    fn media_type(&self) -> Option<ContentType> {
         ContentType::parse(self.content_type.as_ref()?).ok()
     }
 
-    pub(in crate::cli) fn expiry(&self) -> Option<&str> {
+    fn expiry(&self) -> Option<&str> {
         self.expires_at.as_ref()?.as_deref()
     }
 
-    pub(in crate::cli) fn preview(&self, chars_max: usize) -> String {
+    fn preview(&self, chars_max: usize) -> String {
         preview(self.bytes(), self.deleted, chars_max)
     }
 }
@@ -88,7 +96,7 @@ pub fn start(text: &str, chars_max: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::tests::canned::version;
+    use crate::tests::canned::version;
 
     fn show(content: &str) -> String {
         let text = version("k", content);

@@ -14,7 +14,7 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use super::error::{CliError, Result};
 use super::words::relative_time;
-use crate::clock::Clock;
+use kvs_runtime::clock::Clock;
 
 /// A shortened UUID keeps its last digits, because the first ones are a timestamp.
 pub const SHORT_ID_CHARS: usize = 8;

@@ -4,9 +4,9 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use crate::cli::client::{Client, ClientOptions};
-use crate::cli::error::Result;
-use crate::cli::output::{Format, Output};
+use crate::client::{Client, ClientOptions};
+use crate::error::Result;
+use crate::output::{Format, Output};
 
 #[derive(Clone, Debug, Default)]
 pub struct Request {
@@ -120,7 +120,7 @@ where
 {
     let mut bytes = Vec::new();
     let mut out = Output::new(&mut bytes, format);
-    let ended = crate::cli::block_on(work(&mut out));
+    let ended = crate::block_on(work(&mut out));
     (String::from_utf8_lossy(&bytes).into_owned(), ended)
 }
 

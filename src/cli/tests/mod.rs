@@ -165,7 +165,7 @@ fn every_command_and_every_flag_has_help() {
         walk(inner, "kvs");
     }
     assert!(command.render_long_help().to_string().contains("Exit status: 0 success"));
-    assert_eq!(command.get_version(), Some(env!("KVS_VERSION")));
+    assert_eq!(command.get_version(), Some(kvs_server::VERSION));
 }
 
 #[test]

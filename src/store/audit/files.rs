@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::store::pinned::{Pinned, unpin};
+use crate::pinned::{Pinned, unpin};
 
 /// A full log has about this many files. Space is reclaimed by deleting the oldest one.
 const FILES: u64 = 8;

@@ -17,8 +17,8 @@ use uuid::Uuid;
 
 use super::pinned::Pinned;
 use super::{Maintenance, Store, lock};
-use crate::model::{Key, Timestamp};
 use files::AuditFiles;
+use kvs_core::model::{Key, Timestamp};
 pub use refusals::RejectedAccess;
 use refusals::RejectionWindow;
 
@@ -55,7 +55,7 @@ pub struct Author {
 
 /// The line for one write.
 #[derive(Serialize)]
-pub(in crate::store) struct AuditedWrite {
+pub(crate) struct AuditedWrite {
     pub at: String,
     pub kind: &'static str,
     #[serde(flatten)]
@@ -66,7 +66,7 @@ pub(in crate::store) struct AuditedWrite {
 }
 
 /// Audit state shared by all handles of a store.
-pub(in crate::store) struct AuditLog {
+pub(crate) struct AuditLog {
     writes: Mutex<AuditFiles>,
     refusals: Mutex<AuditFiles>,
     window: Mutex<RejectionWindow>,

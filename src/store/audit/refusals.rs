@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use serde::Serialize;
 
 use super::Author;
-use crate::model::Timestamp;
+use kvs_core::model::Timestamp;
 
 /// The maximum number of individual lines per address and flush.
 const ADDRESS_LINES_MAX: u64 = 10;

@@ -25,9 +25,9 @@ use super::engine::StorageError;
 use super::identity::OpenError;
 use super::rocks::{DATABASE_DIR, Rocks, RocksSettings};
 use super::verify::verify;
-use crate::clock::Clock;
-use crate::model::Timestamp;
-use crate::store::Disk;
+use crate::Disk;
+use kvs_core::model::Timestamp;
+use kvs_runtime::clock::Clock;
 
 const MANIFEST: &str = "backup.json";
 /// The manifest's format version.
@@ -69,7 +69,7 @@ mod rfc3339 {
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use crate::model::Timestamp;
+    use kvs_core::model::Timestamp;
 
     #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
     pub fn serialize<S: Serializer>(at: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
@@ -162,19 +162,26 @@ impl Backup {
     }
 
     /// Reads the manifest in `dir`. Returns `None` if it is missing, corrupt or unsupported.
-    pub(crate) fn of(dir: &Path) -> Option<Self> {
+    #[must_use]
+    pub fn of(dir: &Path) -> Option<Self> {
         let text = fs::read(dir.join(MANIFEST)).ok()?;
         serde_json::from_slice(&text).ok().filter(|found: &Self| found.format == FORMAT)
     }
 }
 
-/// Fails if `dir` is a backup. Call this before opening a directory for writing.
-pub(crate) fn refuse_backup(dir: &Path) -> Result<(), BackupError> {
+/// Checks that a directory may be opened for writing.
+///
+/// # Errors
+/// Fails if `dir` is a backup.
+pub fn refuse_backup(dir: &Path) -> Result<(), BackupError> {
     if dir.join(MANIFEST).exists() { Err(BackupError::IsBackup(dir.to_owned())) } else { Ok(()) }
 }
 
+/// Compares a backup with its manifest.
+///
+/// # Errors
 /// Fails if `dir` is a backup with damage that reading its database does not reveal.
-pub(crate) fn check_manifest(dir: &Path) -> Result<(), BackupError> {
+pub fn check_manifest(dir: &Path) -> Result<(), BackupError> {
     if !dir.join(MANIFEST).exists() {
         return Ok(());
     }

@@ -11,13 +11,13 @@ use std::path::{Component, Path, PathBuf};
 use uuid::Uuid;
 
 use super::{Backup, BackupError, COPY, FileSum, MANIFEST, PARTIAL, at, sync_and_hash, sync_dir};
-use crate::clock::Clock;
-use crate::proto::system::{GossipKeys, SystemSet};
-use crate::store::engine::Engine;
-use crate::store::families::commits::commit_meta;
-use crate::store::families::meta;
-use crate::store::identity::{Identity, OpenError};
-use crate::store::rocks::{DATABASE_DIR, Rocks, database_dir};
+use crate::engine::Engine;
+use crate::families::commits::commit_meta;
+use crate::families::meta;
+use crate::identity::{Identity, OpenError};
+use crate::rocks::{DATABASE_DIR, Rocks, database_dir};
+use kvs_core::proto::system::{GossipKeys, SystemSet};
+use kvs_runtime::clock::Clock;
 
 /// Restores the backup in `from` into `data_dir`. The node rejoins its old cluster unless
 /// `new_cluster` is set. `progress` receives the number of bytes copied so far.
@@ -86,7 +86,10 @@ fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Res
     let mut entries = Identity::renew(old, clock, cluster).entries(engine)?;
     if new_cluster.is_some() {
         let system: Option<SystemSet> = meta::get(engine, meta::SYSTEM)?;
-        let keyless = |set| meta::encode(&SystemSet { gossip_keys: GossipKeys::default(), ..set });
+        let keyless = |mut set: SystemSet| {
+            set.gossip_keys = GossipKeys::default();
+            meta::encode(&set)
+        };
         entries.push((meta::SYSTEM.into(), system.map(keyless)));
         entries.extend([(meta::MEMBERS.into(), None), (meta::NAME.into(), None)]);
     }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::*;
-use crate::clock::Fixed;
-use crate::model::Key;
-use crate::store::Store;
-use crate::store::tests::{Opened, put, rocks};
+use crate::Store;
+use crate::tests::{Opened, put, rocks};
+use kvs_core::model::Key;
+use kvs_runtime::clock::Fixed;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

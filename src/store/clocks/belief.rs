@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::Timestamp;
+use kvs_core::model::Timestamp;
 
 /// The two clocks are read one after the other, so a smaller difference between them is noise.
 pub const STEP_MIN: Duration = Duration::from_secs(1);

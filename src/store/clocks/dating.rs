@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::belief::STEP_MIN;
 use super::trust::ClockRules;
-use crate::model::{Header, Timestamp, Version};
-use crate::store::families::context::Stamps;
-use crate::store::families::records::{Draft, NewValue};
-use crate::store::families::stored::{Marks, Stored};
+use crate::families::context::Stamps;
+use crate::families::records::{Draft, NewValue};
+use crate::families::stored::{Marks, Stored};
+use kvs_core::model::{Header, Timestamp, Version};
 
 impl ClockRules {
     /// Dates a write that is made at `time`. It beats the record that it has `replaced`, and
@@ -22,7 +22,7 @@ impl ClockRules {
 
 impl Stored {
     /// Whether its date may still be corrected. It has then never left this node, and must not.
-    pub(in crate::store) fn may_be_restamped(&self, high: Timestamp) -> bool {
+    pub(crate) fn may_be_restamped(&self, high: Timestamp) -> bool {
         self.marks.unconfirmed && self.header.version.timestamp > high
     }
 }

@@ -3,10 +3,10 @@
 use super::belief::trial;
 use super::dating::Dating;
 use super::trust::ClockReading;
-use crate::model::Timestamp;
-use crate::store::StorageError;
-use crate::store::families::Group;
-use crate::store::families::feed::Cause;
+use crate::StorageError;
+use crate::families::Group;
+use crate::families::feed::Cause;
+use kvs_core::model::Timestamp;
 
 /// The most records to correct in one transaction.
 const RESTAMPED_MAX: usize = 32_768;

@@ -25,10 +25,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Settings, Shared, Store, lock};
-use crate::clock::Clock;
-use crate::model::{Member, MemberState, NodeId, Timestamp};
 use belief::Belief;
 use dating::Dating;
+use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
+use kvs_runtime::clock::Clock;
 pub use trust::{ClockReading, ClockVote};
 use trust::{ClockRules, ClockTally, advanced};
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::clock::EARLIEST;
-use crate::model::Timestamp;
+use kvs_core::model::Timestamp;
+use kvs_runtime::clock::EARLIEST;
 
 /// How long the first sessions after a start wait for the clocks of the other members.
 const VOTE_WAIT: Duration = Duration::from_secs(3);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use crate::telemetry::EngineFigures;
+use kvs_runtime::telemetry::EngineFigures;
 
 /// A separate key space, stored as a column family in RocksDB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

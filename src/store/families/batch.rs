@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::store::StorageError;
-use crate::store::engine::{Changes, Engine, Family};
+use crate::StorageError;
+use crate::engine::{Changes, Engine, Family};
 
 pub struct Batch<'a> {
     engine: &'a dyn Engine,

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::scan_while;
-use crate::proto::context::Context;
-use crate::proto::digest::ElementKey;
-use crate::store::engine::{Engine, Family};
-use crate::store::{Counts, StorageError};
+use crate::engine::{Engine, Family};
+use crate::{Counts, StorageError};
+use kvs_core::proto::context::Context;
+use kvs_core::proto::digest::ElementKey;
 
 /// The number of entries between progress reports.
 const PROGRESS_ENTRIES: u64 = 1000;

@@ -4,8 +4,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::model::Timestamp;
-use crate::store::StorageError;
+use crate::StorageError;
+use kvs_core::model::Timestamp;
 
 pub const FORMAT: u8 = 1;
 /// The allocation limit for decoding a meta entry or a report.

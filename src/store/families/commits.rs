@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 use super::batch::Batch;
 use super::stored::Stored;
 use super::{Group, codec, meta, scan_while};
-use crate::proto::digest::{Delta, ElementKey, ShortId, Sum};
-use crate::store::StorageError;
-use crate::store::engine::{Engine, Family, LAST_COMMIT};
-use crate::store::read::digest::Summand;
+use crate::StorageError;
+use crate::engine::{Engine, Family, LAST_COMMIT};
+use crate::read::digest::Summand;
+use kvs_core::proto::digest::{Delta, ElementKey, ShortId, Sum};
 
 const PREFIX: u8 = b'#';
 

@@ -17,17 +17,17 @@ use super::batch::Batch;
 use super::check::{Check, REPAIR};
 use super::stored::Stored;
 use super::{Group, Pending, meta, scan_while};
-use crate::model::site::SITE_ACTOR;
-use crate::model::{Dot, Key, SiteNumber, Timestamp};
-use crate::proto::context::{Context, RUNS_STORED_MAX, Run, SITE_RUNS_MAX};
-use crate::store::StorageError;
-use crate::store::clocks::belief::Belief;
-use crate::store::clocks::trust::ClockReading;
-use crate::store::engine::{Engine, Family};
+use crate::StorageError;
+use crate::clocks::belief::Belief;
+use crate::clocks::trust::ClockReading;
+use crate::engine::{Engine, Family};
+use kvs_core::model::site::SITE_ACTOR;
+use kvs_core::model::{Dot, Key, SiteNumber, Timestamp};
+use kvs_core::proto::context::{Context, RUNS_STORED_MAX, Run, SITE_RUNS_MAX};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// See [`Clocks::high`](crate::store::Clocks::high).
+    /// See [`Clocks::high`](crate::Clocks::high).
     pub high: Timestamp,
     /// An upper bound on the timestamps of all records.
     pub latest: Timestamp,
@@ -308,8 +308,8 @@ pub fn verify_totals(check: &mut Check<'_>, actual: Totals) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::START;
-    use crate::store::verify::tests::{filled, plant, stored};
+    use crate::tests::START;
+    use crate::verify::tests::{filled, plant, stored};
 
     #[tokio::test]
     async fn verify_finds_wrong_runs_and_totals() {

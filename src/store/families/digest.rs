@@ -17,10 +17,10 @@ use tokio_util::sync::CancellationToken;
 use super::check::{Check, REPAIR};
 use super::codec::{self, DECODE_BYTES_MAX};
 use super::{Group, scan_while};
-use crate::proto::digest::{BlockSum, ElementKey, ShortId, Sum};
-use crate::store::engine::{Engine, Family};
-use crate::store::read::digest::{KeyBounds, RangeSums, Tree, read_leaves};
-use crate::store::{Maintenance, Shared, StorageError, WriteError, lock};
+use crate::engine::{Engine, Family};
+use crate::read::digest::{KeyBounds, RangeSums, Tree, read_leaves};
+use crate::{Maintenance, Shared, StorageError, WriteError, lock};
+use kvs_core::proto::digest::{BlockSum, ElementKey, ShortId, Sum};
 
 /// About 64 records. Longer spans need less memory, but each write discards more.
 const SPAN_LEAVES: usize = 4;
@@ -320,13 +320,13 @@ mod tests {
     use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
-    use crate::clock::{Clock, Fixed};
-    use crate::store::Settings;
-    use crate::store::Store;
-    use crate::store::memory::Memory;
-    use crate::store::tests::{Opened, START, foreign, key, put, rocks, settings};
-    use crate::store::verify::tests::{plant, verified};
-    use crate::telemetry::Metrics;
+    use crate::Settings;
+    use crate::Store;
+    use crate::memory::Memory;
+    use crate::tests::{Opened, START, foreign, key, put, rocks, settings};
+    use crate::verify::tests::{plant, verified};
+    use kvs_runtime::clock::{Clock, Fixed};
+    use kvs_runtime::telemetry::Metrics;
 
     const KEYS: u64 = 300;
 

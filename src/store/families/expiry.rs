@@ -9,7 +9,7 @@
 //! Whether a value has expired depends only on its header and the clock. The sweep marks it for the
 //! feed, the counts and range tags, and clears the mark if the clock goes back. A fast clock
 //! therefore hides values but never loses them. Dropping a record is permanent, so it goes by the
-//! time that has lasted ([`Clocks::believed_time`](crate::store::Clocks::believed_time)) instead.
+//! time that has lasted ([`Clocks::believed_time`](crate::Clocks::believed_time)) instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +20,9 @@ use super::check::Check;
 use super::feed::Cause;
 use super::stored::Stored;
 use super::{Group, scan_while};
-use crate::model::{Content, Key, Timestamp};
-use crate::store::engine::Family;
-use crate::store::{Causal, Maintenance, Shared, StorageError, WriteError};
+use crate::engine::Family;
+use crate::{Causal, Maintenance, Shared, StorageError, WriteError};
+use kvs_core::model::{Content, Key, Timestamp};
 
 /// The most values that one sweep marks, and roughly the most records and revisions it drops.
 pub const SWEEP_MAX: usize = 256;
@@ -49,7 +49,7 @@ type IndexEntry = (Timestamp, Key, Family);
 
 impl Stored {
     /// The index that lists this record, if any, and the time it is listed under.
-    pub(in crate::store) fn index(&self) -> Option<(Family, Timestamp)> {
+    pub(crate) fn index(&self) -> Option<(Family, Timestamp)> {
         if self.header.content == Content::Tombstone {
             return Some((Family::Tombstones, self.header.version.timestamp));
         }
@@ -58,7 +58,7 @@ impl Stored {
     }
 
     /// Whether the value has expired but the sweep has not marked it yet.
-    pub(in crate::store) fn is_due(&self, now: Timestamp) -> bool {
+    pub(crate) fn is_due(&self, now: Timestamp) -> bool {
         !self.marks.expired && self.header.expires_at.is_some_and(|at| at <= now)
     }
 }
@@ -113,7 +113,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub(in crate::store) async fn sweep(&self) -> Result<Swept, WriteError> {
+    pub(crate) async fn sweep(&self) -> Result<Swept, WriteError> {
         let job = self.store.run(Some("sweep"), |group| {
             let mut swept = Swept::default();
             group.watch_clock();
@@ -129,7 +129,7 @@ impl Maintenance {
     }
 
     /// Drops the earlier revisions of all dead records, and returns how many keys had any.
-    pub(in crate::store) async fn drop_dead_histories(&self) -> Result<u64, WriteError> {
+    pub(crate) async fn drop_dead_histories(&self) -> Result<u64, WriteError> {
         let mut dropped = 0;
         for family in [Family::Tombstones, Family::Expired] {
             let mut next = Some(Vec::new());
@@ -464,8 +464,8 @@ pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::key;
-    use crate::store::verify::tests::{filled, plant, stored};
+    use crate::tests::key;
+    use crate::verify::tests::{filled, plant, stored};
 
     #[tokio::test]
     async fn verify_finds_missing_and_stale_index_entries() {

@@ -16,10 +16,10 @@ use super::commits::commit_meta;
 use super::log::{self, Log};
 use super::stored::Stored;
 use super::{Group, Pending, header, meta};
-use crate::clock::Clock;
-use crate::model::{Content, Dot, Header, Key};
-use crate::store::engine::{Engine, Family};
-use crate::store::{Shared, StorageError};
+use crate::engine::{Engine, Family};
+use crate::{Shared, StorageError};
+use kvs_core::model::{Content, Dot, Header, Key};
+use kvs_runtime::clock::Clock;
 
 /// The most changes in one block, which bounds the cost of decoding it. This is part of the disk
 /// format.
@@ -370,11 +370,11 @@ fn verify_last_change(check: &mut Check<'_>, entry: &FeedEntry) -> Result<(), St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::verify::tests::{filled, plant};
+    use crate::verify::tests::{filled, plant};
 
     #[test]
     fn blocks_round_trip_and_damaged_ones_cause_no_panic() {
-        use crate::store::tests::{START, foreign, key};
+        use crate::tests::{START, foreign, key};
         use Cause::{Client, Expiry, LetGo, Peer, Revival, Superseded};
         let causes = [Client, Peer, Expiry, Revival, LetGo, Superseded { report: 300 }];
         // The third and fourth keys share half a character.

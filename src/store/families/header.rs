@@ -7,7 +7,7 @@ use bytes::BufMut;
 use uuid::Uuid;
 
 use super::codec::{Reader, put_number, put_slice, put_timestamp};
-use crate::model::{Ancestry, Content, ContentType, Dot, Header, NodeId, Timestamp, Version};
+use kvs_core::model::{Ancestry, Content, ContentType, Dot, Header, NodeId, Timestamp, Version};
 
 /// The origin, its join time and the actor are present. Otherwise they match the previous header.
 const SOURCE: u8 = 1;
@@ -123,8 +123,23 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::ancestry::ANCESTRY_ENTRIES_MAX;
-    use crate::model::record::tests::any_header;
+    use kvs_core::model::ancestry::ANCESTRY_ENTRIES_MAX;
+
+    fn any_header() -> impl Strategy<Value = Header> {
+        let content = prop_oneof![
+            Just(Content::Tombstone),
+            Just(Content::value(ContentType::octet_stream(), b"0")),
+            Just(Content::value(ContentType::json(), b"1")),
+        ];
+        (0..4_u64, 0..3_u128, content, proptest::option::of(0..3_u64), [0..3_u64, 1..3]).prop_map(
+            |(timestamp, origin, content, expires, [actor, counter])| Header {
+                dot: Dot::new(actor, counter),
+                expires_at: expires.map(Timestamp::saturating),
+                content,
+                ..crate::tests::foreign(timestamp, origin, None).header
+            },
+        )
+    }
 
     proptest! {
         #[test]

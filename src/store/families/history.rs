@@ -12,9 +12,9 @@ use uuid::Uuid;
 use super::Group;
 use super::check::{Check, HARMLESS};
 use super::stored::{Revisions, Stored};
-use crate::model::Key;
-use crate::store::engine::{Engine, Family};
-use crate::store::{Outcome, Revision, Shared, StorageError, Store};
+use crate::engine::{Engine, Family};
+use crate::{Outcome, Revision, Shared, StorageError, Store};
+use kvs_core::model::Key;
 
 /// How many times to read a history that keeps changing during the read.
 const ATTEMPTS_MAX: u32 = 8;
@@ -269,7 +269,7 @@ pub fn verify(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::verify::tests::{filled, plant, stored};
+    use crate::verify::tests::{filled, plant, stored};
 
     #[tokio::test]
     async fn verify_finds_missing_extra_and_damaged_revisions() {

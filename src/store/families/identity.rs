@@ -10,12 +10,12 @@ use super::context::Totals;
 use super::meta::{self, FEED_EPOCH, FORMER_IDS, IDENTITY, MetaChanges, NAME};
 use super::stored::decode_summary;
 use super::{scan_while, votes};
-use crate::clock::Clock;
-use crate::model::{Content, NodeId, Prefix, SiteNumber, Timestamp};
-use crate::proto::quorum::Roster;
-use crate::store::Settings;
-use crate::store::StorageError;
-use crate::store::engine::{Engine, Family};
+use crate::Settings;
+use crate::StorageError;
+use crate::engine::{Engine, Family};
+use kvs_core::model::{Content, NodeId, Prefix, SiteNumber, Timestamp};
+use kvs_core::proto::quorum::Roster;
+use kvs_runtime::clock::Clock;
 
 /// The persistent identity of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,12 +161,12 @@ fn open_site(
 }
 
 impl Identity {
-    pub(in crate::store) fn is_site(&self) -> bool {
+    pub(crate) fn is_site(&self) -> bool {
         SiteNumber::of_node(self.node).is_some()
     }
 
     /// The identity after a repair or a restore. Only a site keeps its `old` one.
-    pub(in crate::store) fn renew(old: Option<Self>, clock: &Clock, cluster: Option<Uuid>) -> Self {
+    pub(crate) fn renew(old: Option<Self>, clock: &Clock, cluster: Option<Uuid>) -> Self {
         old.filter(Self::is_site).unwrap_or_else(|| Self::draw(clock, cluster))
     }
 
@@ -177,10 +177,7 @@ impl Identity {
 
     /// Returns the changes that store this identity. The previous id is remembered, so that its
     /// writes are still reported if they lose a merge, but its votes are dropped.
-    pub(in crate::store) fn entries(
-        &self,
-        engine: &dyn Engine,
-    ) -> Result<MetaChanges, StorageError> {
+    pub(crate) fn entries(&self, engine: &dyn Engine) -> Result<MetaChanges, StorageError> {
         let mut entries = vec![(IDENTITY.into(), Some(meta::encode(self)))];
         let Some(stored) = meta::get::<Self>(engine, IDENTITY)?.filter(|stored| stored != self)
         else {
@@ -224,8 +221,8 @@ fn has_strong_values(engine: &dyn Engine) -> Result<bool, StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Fixed;
-    use crate::store::memory::Memory;
+    use crate::memory::Memory;
+    use kvs_runtime::clock::Fixed;
 
     #[test]
     fn another_name_takes_a_new_id_and_remembers_the_former_ones() {

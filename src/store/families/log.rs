@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::batch::Batch;
 use super::check::Check;
 use super::scan_while;
-use crate::store::StorageError;
-use crate::store::engine::{Engine, Family};
+use crate::StorageError;
+use crate::engine::{Engine, Family};
 
 const ENTRY: u8 = 0;
 pub const ATTACHMENT: u8 = 1;

@@ -10,13 +10,13 @@ use super::Group;
 use super::check::{Check, REPAIR};
 pub use super::codec::encode;
 use super::codec::{self, DECODE_BYTES_MAX};
-use crate::model::member::KnownMember;
-use crate::model::{NodeId, SiteScope};
-use crate::proto::site::Terms;
-use crate::proto::system::SystemSet;
-use crate::store::engine::{Engine, Family};
-use crate::store::{StorageError, Store, WriteError};
-use crate::telemetry::Metrics;
+use crate::engine::{Engine, Family};
+use crate::{StorageError, Store, WriteError};
+use kvs_core::model::member::KnownMember;
+use kvs_core::model::{NodeId, SiteScope};
+use kvs_core::proto::site::Terms;
+use kvs_core::proto::system::SystemSet;
+use kvs_runtime::telemetry::Metrics;
 
 pub const IDENTITY: &str = "identity";
 /// The `node.name` that last used this data directory.
@@ -72,6 +72,10 @@ pub enum NodeMode {
     ReadOnly,
 }
 
+kvs_core::schemas! {
+    NodeMode = { "type": "string", "enum": [Self::Normal, Self::ReadOnly] };
+}
+
 impl NodeMode {
     /// Logs a switch to this mode and updates the metric.
     pub(super) fn report(self, metrics: &Metrics) {
@@ -115,7 +119,7 @@ impl Group<'_> {
 }
 
 impl Store {
-    pub(in crate::store) async fn put_meta(
+    pub(crate) async fn put_meta(
         &self,
         name: &'static str,
         value: Vec<u8>,
@@ -171,7 +175,7 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::verify::tests::{filled, plant};
+    use crate::verify::tests::{filled, plant};
 
     #[tokio::test]
     async fn verify_finds_damaged_entries() {

@@ -19,10 +19,10 @@ use super::context::{self, Totals};
 use super::feed::Cause;
 use super::stored::{Body, Marks, Stored, Touched, ValueName, matches_content};
 use super::{Group, expiry, history, scan_while};
-use crate::model::{Content, Header, Key};
-use crate::proto::digest::Sum;
-use crate::store::engine::{Engine, Family};
-use crate::store::{StorageError, checked_key, missing_value};
+use crate::engine::{Engine, Family};
+use crate::{StorageError, checked_key, missing_value};
+use kvs_core::model::{Content, Header, Key};
+use kvs_core::proto::digest::Sum;
 
 /// Returns the key of a large value. NUL is a safe separator because keys cannot contain it.
 #[must_use]
@@ -368,8 +368,8 @@ fn verify_values(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::key;
-    use crate::store::verify::tests::{filled, plant, stored};
+    use crate::tests::key;
+    use crate::verify::tests::{filled, plant, stored};
 
     #[tokio::test]
     async fn verify_finds_damaged_records_and_values() {

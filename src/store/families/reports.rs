@@ -18,13 +18,13 @@ use super::feed::{Cause, FeedPosition};
 use super::log::{self, KEY_BYTES, Log};
 use super::stored::{Stored, matches_content};
 use super::{Bookkeeping, Group, meta, scan_while};
-use crate::model::{Content, Header, Key, Prefix, Record, Timestamp};
-use crate::store::LostWrite;
-use crate::store::engine::{Engine, Family, or_damage};
-use crate::store::{
+use crate::LostWrite;
+use crate::engine::{Engine, Family, or_damage};
+use crate::{
     CURRENT_BYTES_MAX, Causal, Entry, Maintenance, Shared, StorageError, Store, Superseded,
     SupersededPage, WriteError,
 };
+use kvs_core::model::{Content, Header, Key, Prefix, Record, Timestamp};
 
 const FAMILY: Family = Family::Superseded;
 /// How often to check for lost writes, and the pause after a warning about them.
@@ -207,7 +207,7 @@ impl Group<'_> {
 /// The reports of acknowledged writes that have lost a merge.
 #[derive(Clone, Copy, Debug)]
 pub struct LossReports<'a> {
-    pub(in crate::store) store: &'a Store,
+    pub(crate) store: &'a Store,
 }
 
 impl LossReports<'_> {
@@ -469,7 +469,7 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::verify::tests::{filled, plant};
+    use crate::verify::tests::{filled, plant};
 
     #[tokio::test]
     async fn verify_finds_missing_and_damaged_reports() {

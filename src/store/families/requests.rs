@@ -10,13 +10,11 @@ use uuid::Uuid;
 use super::check::Check;
 use super::stored::Stored;
 use super::{Group, codec, log, meta, scan_while};
-use crate::model::{Content, Key, Receipt};
-use crate::store::ask::charge;
-use crate::store::engine::Family;
-use crate::store::replay::{self, RequestId, Screened};
-use crate::store::{
-    CURRENT_BYTES_MAX, Change, OperationResult, StorageError, Txn, TxnDone, WriteError,
-};
+use crate::ask::charge;
+use crate::engine::Family;
+use crate::replay::{self, RequestId, Screened};
+use crate::{CURRENT_BYTES_MAX, Change, OperationResult, StorageError, Txn, TxnDone, WriteError};
+use kvs_core::model::{Content, Key, Receipt};
 
 /// The most value bytes stored with one response. A retry reads the rest from the history.
 const CONTENT_BYTES_MAX: usize = 1024;
@@ -198,7 +196,7 @@ fn describe(at: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::verify::tests::{filled, plant};
+    use crate::verify::tests::{filled, plant};
 
     #[tokio::test]
     async fn verify_finds_missing_and_damaged_requests() {

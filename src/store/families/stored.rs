@@ -8,10 +8,10 @@ use bytes::Bytes;
 
 use super::codec::{FORMAT, Reader, put_number, put_timestamp};
 use super::header;
-use crate::model::record::RecordHash;
-use crate::model::{Content, Header, Timestamp};
-use crate::proto::wire::record_bytes;
-use crate::store::StorageError;
+use crate::StorageError;
+use kvs_core::model::record::RecordHash;
+use kvs_core::model::{Content, Header, Timestamp};
+use kvs_core::proto::wire::record_bytes;
 
 /// Identifies a large value within its key. This is the hash of the record that first stored it,
 /// unless that name was already taken. A touch keeps the name.
@@ -198,7 +198,7 @@ impl Stored {
         Ok(stored)
     }
 
-    pub(in crate::store) fn inline(&self) -> Option<&[u8]> {
+    pub(crate) fn inline(&self) -> Option<&[u8]> {
         match &self.body {
             Body::Inline(value) => Some(value),
             Body::Apart(_) => None,

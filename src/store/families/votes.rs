@@ -19,10 +19,10 @@ use bytes::Bytes;
 use super::check::{Check, REPAIR};
 use super::meta::{self, MetaChanges};
 use super::{Group, scan_while};
-use crate::model::NodeId;
-use crate::proto::quorum::{Ballot, Proposal, Register, Roster, RosterId, Row, Vote};
-use crate::store::engine::{Engine, Family};
-use crate::store::{Shared, StorageError};
+use crate::engine::{Engine, Family};
+use crate::{Shared, StorageError};
+use kvs_core::model::NodeId;
+use kvs_core::proto::quorum::{Ballot, Proposal, Register, Roster, RosterId, Row, Vote};
 
 pub const ROSTER: &str = "roster";
 pub const START: &str = "start";
@@ -45,7 +45,7 @@ pub struct Standing {
 }
 
 impl Standing {
-    pub(in crate::store) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+    pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let roster = meta::get(engine, ROSTER)?.unwrap_or_default();
         Ok(Self::new(roster, meta::get(engine, READY)?.unwrap_or_default()))
     }

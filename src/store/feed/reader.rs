@@ -8,7 +8,7 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 
 use super::{Feed, FeedEntry, FeedPosition};
-use crate::store::Store;
+use crate::Store;
 
 /// The number of changes per disk read.
 const READ_ENTRIES: usize = 1024;

@@ -12,8 +12,8 @@ use tokio::sync::{OnceCell, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::{FeedEntry, FeedPosition, FeedReader, Missed};
-use crate::model::{Key, Prefix, TextPrefix};
-use crate::store::{Feed, Maintenance, Store, lock};
+use crate::{Feed, Maintenance, Store, lock};
+use kvs_core::model::{Key, Prefix, TextPrefix};
 
 /// The capacity of a watcher's queue.
 const QUEUE_CHANGES_MAX: usize = 256;
@@ -58,7 +58,7 @@ pub enum Scope {
 
 impl Scope {
     /// Returns the inclusive lower bound of its keys, and the exclusive upper one if there is any.
-    pub(in crate::store) fn bounds(&self) -> (Vec<u8>, Option<Vec<u8>>) {
+    pub(crate) fn bounds(&self) -> (Vec<u8>, Option<Vec<u8>>) {
         match self {
             Self::Key(key) => (key.as_bytes().to_vec(), Some([key.as_bytes(), &[0]].concat())),
             Self::Below(prefix) => (prefix.first(), prefix.end()),

@@ -2,8 +2,8 @@
 
 use std::ops::ControlFlow;
 
-use crate::model::{Key, Prefix, Version};
-use crate::store::{Page, StorageError, Store};
+use crate::{Page, StorageError, Store};
+use kvs_core::model::{Key, Prefix, Version};
 
 /// A child's position in a listing. Keys sort as `name` and directories as `name/`. The same name
 /// can appear as both.
@@ -25,7 +25,8 @@ impl ChildPlace {
     }
 
     /// The smallest key that sorts after this child.
-    pub(crate) fn end(&self) -> Vec<u8> {
+    #[must_use]
+    pub fn end(&self) -> Vec<u8> {
         match self {
             Self::Key(path) => [path.as_bytes(), &[0]].concat(),
             Self::Dir(path) => [path.as_bytes(), &[b'/' + 1]].concat(),

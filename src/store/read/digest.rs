@@ -8,11 +8,11 @@ use std::thread;
 
 use uuid::Uuid;
 
-use crate::model::Key;
-use crate::proto::digest::{BlockSum, Delta, Digest, Element, ElementKey, Sum, Total};
-use crate::store::engine::{Engine, Family};
-use crate::store::families::stored::{self, Summary};
-use crate::store::{Counts, StorageError};
+use crate::engine::{Engine, Family};
+use crate::families::stored::{self, Summary};
+use crate::{Counts, StorageError};
+use kvs_core::model::Key;
+use kvs_core::proto::digest::{BlockSum, Delta, Digest, Element, ElementKey, Sum, Total};
 
 /// The keys in `[from, to)`. `None` means no upper bound.
 pub type KeyBounds<'a> = (&'a [u8], Option<&'a [u8]>);
@@ -230,11 +230,11 @@ pub fn tag_of(sum: &Sum) -> Uuid {
 }
 
 impl Counts {
-    pub(in crate::store) fn add(&mut self, key: &[u8], is_dead: bool) {
+    pub(crate) fn add(&mut self, key: &[u8], is_dead: bool) {
         *self.of(is_dead) += u64::from(!Key::names_internal(key));
     }
 
-    pub(in crate::store) fn remove(&mut self, key: &[u8], is_dead: bool) {
+    pub(crate) fn remove(&mut self, key: &[u8], is_dead: bool) {
         if Key::names_internal(key) {
             return;
         }

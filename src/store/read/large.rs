@@ -11,7 +11,7 @@ const LARGE_BYTES_MIN: u64 = 1 << 20;
 const READS_MAX: usize = 2;
 
 #[derive(Debug, Default)]
-pub(in crate::store) struct LargeReads {
+pub(crate) struct LargeReads {
     slots: [Mutex<()>; READS_MAX],
     turn: AtomicUsize,
 }

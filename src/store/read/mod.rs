@@ -17,7 +17,7 @@ use super::engine::Family;
 use super::families::records::blob_key;
 use super::families::stored::{Body, Stored};
 use super::{Entry, Shared, StorageError, Store, missing_value};
-use crate::model::{Dot, Header, Key, Record, Timestamp};
+use kvs_core::model::{Dot, Header, Key, Record, Timestamp};
 
 impl Store {
     /// Returns the live value of `key`. Large values are read on a blocking thread.

@@ -12,17 +12,17 @@ use bytes::Bytes;
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
 
-use crate::clock::Clock;
-use crate::model::Key;
-use crate::store::StorageError;
-use crate::store::engine::{Engine, Family};
+use crate::StorageError;
+use crate::engine::{Engine, Family};
+use kvs_core::model::Key;
+use kvs_runtime::clock::Clock;
 
 /// The bookkeeping overhead per entry.
 const ENTRY_BYTES: usize = 160;
 /// The typical entry size, used to estimate the number of entries.
 const USUAL_BYTES: u64 = 512;
 
-pub(in crate::store) struct Recent {
+pub(crate) struct Recent {
     records: Cache<Key, Bytes, RecordWeigher, Seeded, DefaultLifecycle<Key, Bytes>>,
     /// Set from the start of a commit until it is published.
     changes: AtomicBool,

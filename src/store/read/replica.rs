@@ -5,11 +5,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::digest::{self};
-use crate::model::{Header, Key, Record, Timestamp};
-use crate::proto::digest::{BlockSum, ShortId, Sum, TreePlace};
-use crate::proto::reconcile::{ListedRecord, Replica};
-use crate::store::families::stored::{Body, Stored};
-use crate::store::{StorageError, SyncSessions, checked_key};
+use crate::families::stored::{Body, Stored};
+use crate::{StorageError, SyncSessions, checked_key};
+use kvs_core::model::{Header, Key, Record, Timestamp};
+use kvs_core::proto::digest::{BlockSum, ShortId, Sum, TreePlace};
+use kvs_core::proto::reconcile::{ListedRecord, Replica};
 
 /// An unconfirmed record above the stored `high` may still be restamped, so it must not be sent.
 /// This has to be an error, because the peer would interpret a missing record as a delete.

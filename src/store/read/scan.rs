@@ -7,11 +7,11 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::digest::{self, RangeSums};
-use crate::model::{Header, Key, Prefix, Timestamp};
-use crate::proto::digest::Sum;
-use crate::store::families::stored::{Body, Stored};
-use crate::store::feed::Scope;
-use crate::store::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
+use crate::families::stored::{Body, Stored};
+use crate::feed::Scope;
+use crate::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
+use kvs_core::model::{Header, Key, Prefix, Timestamp};
+use kvs_core::proto::digest::Sum;
 
 /// After this many dead records in a row, a scan asks the digest where to continue.
 const DEAD_RUN_MAX: usize = 128;
@@ -21,7 +21,7 @@ impl Shared {
     /// After a long run of dead records, it continues in a newer snapshot.
     ///
     /// Every list and prefix delete comes through here, so this is where internal keys are hidden.
-    pub(in crate::store) fn visit_live(
+    pub(crate) fn visit_live(
         &self,
         end: Option<&[u8]>,
         from: &[u8],
@@ -183,11 +183,7 @@ impl Store {
         Ok(())
     }
 
-    pub(in crate::store) fn sums(
-        &self,
-        from: &[u8],
-        to: Option<&[u8]>,
-    ) -> Result<RangeSums, StorageError> {
+    pub(crate) fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
         let tree = self.shared.tree();
         let engine = self.shared.engine.as_ref();
         tree.digest.sum(from, to, &mut |from, to| digest::leaf_sums(engine, &tree.key, from, to))

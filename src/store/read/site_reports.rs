@@ -11,13 +11,13 @@ use std::ops::ControlFlow;
 use uuid::Uuid;
 
 use super::digest::visit_headers;
-use crate::model::Key;
-use crate::model::record::RecordHash;
-use crate::model::site::{KeyRange, SiteNumber, below};
-use crate::proto::digest::Sum;
-use crate::proto::reconcile::Replica as _;
-use crate::store::feed::FeedPosition;
-use crate::store::{CURRENT_BYTES_MAX, LostWrite, StorageError, Store, Superseded};
+use crate::feed::FeedPosition;
+use crate::{CURRENT_BYTES_MAX, LostWrite, StorageError, Store, Superseded};
+use kvs_core::model::Key;
+use kvs_core::model::record::RecordHash;
+use kvs_core::model::site::{KeyRange, SiteNumber, below};
+use kvs_core::proto::digest::Sum;
+use kvs_core::proto::reconcile::Replica as _;
 
 /// How many reports of one site are listed at a time.
 const SITE_REPORTS_MAX: usize = 1000;

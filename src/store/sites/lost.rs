@@ -7,11 +7,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::model::site::below;
-use crate::model::{Header, Key, Record, SiteNumber, Timestamp};
-use crate::proto::wire;
-use crate::store::families::Group;
-use crate::store::{Causal, Entry, HubSide, StorageError, Superseded};
+use crate::families::Group;
+use crate::{Causal, Entry, HubSide, StorageError, Superseded};
+use kvs_core::model::site::below;
+use kvs_core::model::{Header, Key, Record, SiteNumber, Timestamp};
+use kvs_core::proto::wire;
 
 /// The value of such a record.
 #[derive(Clone, Debug, Serialize, Deserialize)]

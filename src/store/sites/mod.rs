@@ -23,9 +23,9 @@ use super::families::stored::Stored;
 use super::families::{Group, meta};
 use super::read::digest::visit_headers;
 use super::{Settings, StorageError, Store, WriteError};
-use crate::model::site::KeyRange;
-use crate::model::{Content, ContentType, Header, Key, SiteScope};
-use crate::proto::site::Offer;
+use kvs_core::model::site::KeyRange;
+use kvs_core::model::{Content, ContentType, Header, Key, SiteScope};
+use kvs_core::proto::site::Offer;
 
 /// What the three handles of this module keep in memory.
 pub(super) struct SitesState {

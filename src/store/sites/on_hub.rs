@@ -12,17 +12,17 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::quota::charge_for;
-use crate::model::site::KeyRange;
-use crate::model::{Content, Header, Share, Timestamp};
-use crate::proto::context::{Context, Run};
-use crate::proto::site::{Difference, Holding, Offer, PART_BYTES, Uptake};
-use crate::store::clocks::ClockReading;
-use crate::store::families::Group;
-use crate::store::families::feed::Cause;
-use crate::store::families::records::has_value;
-use crate::store::families::stored::Stored;
-use crate::store::read::digest::try_scan;
-use crate::store::{HubSide, StorageError, WriteError, checked_key};
+use crate::clocks::ClockReading;
+use crate::families::Group;
+use crate::families::feed::Cause;
+use crate::families::records::has_value;
+use crate::families::stored::Stored;
+use crate::read::digest::try_scan;
+use crate::{HubSide, StorageError, WriteError, checked_key};
+use kvs_core::model::site::KeyRange;
+use kvs_core::model::{Content, Header, Share, Timestamp};
+use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::site::{Difference, Holding, Offer, PART_BYTES, Uptake};
 
 /// The largest `limits.value_bytes_max`. Only a report, which contains a value, may be larger.
 const VALUE_BYTES_MAX: u64 = 16 << 20;

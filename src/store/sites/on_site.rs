@@ -7,15 +7,15 @@
 use std::sync::Arc;
 
 use super::on_hub::LEEWAY;
-use crate::model::site::ALL_KEYS;
-use crate::model::{Content, Dot, Header, Key, Share, SiteScope, Timestamp};
-use crate::proto::context::{Context, Run, SITE_RUNS_MAX};
-use crate::proto::site::{Difference, Terms};
-use crate::store::families::feed::Cause;
-use crate::store::families::meta::Grant;
-use crate::store::families::stored::Stored;
-use crate::store::families::{Group, meta};
-use crate::store::{Causal, SiteSide, StorageError, WriteError, lock};
+use crate::families::feed::Cause;
+use crate::families::meta::Grant;
+use crate::families::stored::Stored;
+use crate::families::{Group, meta};
+use crate::{Causal, SiteSide, StorageError, WriteError, lock};
+use kvs_core::model::site::ALL_KEYS;
+use kvs_core::model::{Content, Dot, Header, Key, Share, SiteScope, Timestamp};
+use kvs_core::proto::context::{Context, Run, SITE_RUNS_MAX};
+use kvs_core::proto::site::{Difference, Terms};
 
 /// The most records that one job drops.
 const DROPPED_MAX: usize = 256;

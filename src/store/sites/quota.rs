@@ -7,11 +7,11 @@ use std::cell::Cell;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Header, Key, SiteNumber};
-use crate::proto::wire::record_bytes;
-use crate::store::families::stored::Stored;
-use crate::store::families::{Group, meta};
-use crate::store::{HubSide, StorageError};
+use crate::families::stored::Stored;
+use crate::families::{Group, meta};
+use crate::{HubSide, StorageError};
+use kvs_core::model::{Header, Key, SiteNumber};
+use kvs_core::proto::wire::record_bytes;
 
 /// The bytes of one site's live and dead records.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

@@ -10,13 +10,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quick_cache::sync::Cache;
 
-use crate::model::site::KeyRange;
-use crate::model::{Header, Key};
-use crate::proto::digest::{ElementKey, Sum};
-use crate::proto::reconcile::Replica;
-use crate::proto::site::Holding;
-use crate::store::read::digest::visit_headers;
-use crate::store::{SharedRanges, StorageError};
+use crate::read::digest::visit_headers;
+use crate::{SharedRanges, StorageError};
+use kvs_core::model::site::KeyRange;
+use kvs_core::proto::digest::{ElementKey, Sum};
+use kvs_core::proto::reconcile::Replica;
 
 /// Up to this many records are read instead of divided further.
 const SCANNED_MAX: u64 = 256;
@@ -35,15 +33,6 @@ pub struct PublicSums {
 impl PublicSums {
     fn new() -> Self {
         Self { key: ElementKey::new(&[0; 32]), cache: Cache::new(CACHED_MAX) }
-    }
-}
-
-impl Holding {
-    /// Describes a record.
-    #[must_use]
-    pub fn of(key: Key, header: &Header) -> Self {
-        let id = header.hash().first_chunk().copied().unwrap_or_default();
-        Self { key, id, dot: header.dot }
     }
 }
 

@@ -2,9 +2,9 @@
 
 use super::lives::{SECOND, YEAR, lasting, seconds, value};
 use super::*;
-use crate::model::Prefix;
-use crate::proto::reconcile::Replica;
-use crate::store::verify::tests::verified;
+use crate::verify::tests::verified;
+use kvs_core::model::Prefix;
+use kvs_core::proto::reconcile::Replica;
 
 fn at(micros: u64) -> Timestamp {
     Timestamp::saturating(micros)
@@ -33,7 +33,7 @@ impl Rig {
     }
 
     fn open(engine: &Arc<Memory>, clock: &Arc<Fixed>) -> Opened {
-        let settings = Settings { clock_min: crate::clock::EARLIEST, ..settings() };
+        let settings = Settings { clock_min: kvs_runtime::clock::EARLIEST, ..settings() };
         Opened::with(engine.clone(), clock, &settings)
     }
 
@@ -152,7 +152,7 @@ async fn a_future_dated_write_is_not_sent_until_it_is_restamped() {
 async fn with_an_implausible_clock_writes_continue_from_the_records_and_no_session_opens() {
     for wrong in [5 * SECOND, START + 200 * YEAR, START + 300 * YEAR] {
         let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
-        let settings = Settings { clock_min: crate::clock::EARLIEST, ..settings() };
+        let settings = Settings { clock_min: kvs_runtime::clock::EARLIEST, ..settings() };
         let opened = Opened::with(engine.clone(), &clock, &settings);
         opened.store.write(put("a", b"1")).await.unwrap();
         opened.close();

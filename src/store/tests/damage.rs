@@ -3,11 +3,11 @@
 use std::os::unix::fs::FileExt as _;
 
 use super::*;
-use crate::model::{NodeId, Prefix};
-use crate::proto::context::{Context, RUNS_STORED_MAX, Run};
-use crate::store::damage::{all_keys, survey};
-use crate::store::engine::{Changes, ScanVisitor};
-use crate::store::repair::{Kept, heal, repair};
+use crate::damage::{all_keys, survey};
+use crate::engine::{Changes, ScanVisitor};
+use crate::repair::{Kept, heal, repair};
+use kvs_core::model::{NodeId, Prefix};
+use kvs_core::proto::context::{Context, RUNS_STORED_MAX, Run};
 
 /// An engine that records its commits and counts the entries that scans visit.
 #[derive(Default)]

@@ -2,7 +2,7 @@
 
 use super::lives::{SECOND, YEAR, entries, lasting, seconds};
 use super::*;
-use crate::store::verify::tests::verified;
+use crate::verify::tests::verified;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -67,7 +67,7 @@ async fn dead_records_are_dropped_after_a_day_and_never_return() {
 
 #[tokio::test]
 async fn excess_tombstones_are_dropped_oldest_first_in_bounded_steps() {
-    let each = crate::proto::wire::record_bytes(3, 0) as u64;
+    let each = kvs_core::proto::wire::record_bytes(3, 0) as u64;
     let settings = Settings { dead_bytes_max: 100 * each, ..settings() };
     let opened = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);
     let store = &opened.store;

@@ -1,10 +1,10 @@
 //! Tests for feed retention, lagging readers and epoch changes.
 
 use super::*;
-use crate::clock::Fixed;
-use crate::store::engine::Engine;
-use crate::store::feed::{Cause, FeedEntry, FeedPosition, Missed};
-use crate::store::memory::Memory;
+use crate::engine::Engine;
+use crate::feed::{Cause, FeedEntry, FeedPosition, Missed};
+use crate::memory::Memory;
+use kvs_runtime::clock::Fixed;
 
 /// Opens a store with the given feed size and boot id.
 fn open(engine: &Arc<dyn Engine>, feed_bytes_max: u64, boot: Option<&str>) -> Opened {

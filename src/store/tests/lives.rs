@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::model::{Condition, ContentType, Expected, Prefix, Tags, Timestamp, json};
-use crate::store::feed::Cause;
-use crate::store::verify::tests::verified;
+use crate::feed::Cause;
+use crate::verify::tests::verified;
+use kvs_core::model::{Condition, ContentType, Expected, Prefix, Tags, Timestamp, json};
 
 pub(super) const SECOND: u64 = 1_000_000;
 pub(super) const YEAR: u64 = 365 * 24 * 3600 * SECOND;
@@ -326,13 +326,14 @@ async fn a_retried_transaction_shows_what_it_read_as_long_as_that_is_kept() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_jump_does_not_evict_a_request() {
-    let moves: [fn(&crate::clock::Fixed, u64); 3] = [
+    let moves: [fn(&kvs_runtime::clock::Fixed, u64); 3] = [
         |clock, n| clock.set(START + n * YEAR),
         |clock, n| clock.set(START - n * YEAR),
         |clock, _| clock.pass(Duration::from_micros(YEAR)),
     ];
     for move_clock in moves {
-        let (engine, clock) = (Arc::new(Memory::default()), crate::clock::Fixed::new(START, 1));
+        let (engine, clock) =
+            (Arc::new(Memory::default()), kvs_runtime::clock::Fixed::new(START, 1));
         let opened = Opened::new(engine.clone(), &clock);
         let ask = || named(put("a", b"1"), 5);
         let first = opened.store.write(ask()).await.unwrap();
@@ -458,7 +459,7 @@ async fn a_retried_transaction_is_applied_once_and_its_writes_use_its_uuid() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_expiry_marks_and_history_survive_a_restart() {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), crate::clock::Fixed::new(START, 1));
+    let (dir, clock) = (tempfile::tempdir().unwrap(), kvs_runtime::clock::Fixed::new(START, 1));
     let open = || Opened::new(tests::rocks(dir.path()), &clock);
     let opened = open();
     let first = opened.store.write(named(put("a", &[1; 100]), 5)).await.unwrap();

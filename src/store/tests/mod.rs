@@ -6,7 +6,6 @@ mod dead;
 mod feed;
 mod lives;
 mod machine;
-pub(crate) mod racing;
 mod ranges;
 mod rules;
 mod superseded;
@@ -27,25 +26,15 @@ use super::engine::memory::Memory;
 use super::engine::rocks::Rocks;
 use super::families::expiry::Swept;
 use super::families::stored::{Marks, Stored, Touched};
+pub(super) use super::testing::{Racing, expecting, header_of, key, plain, put, write_header};
 use super::*;
-use crate::clock::Fixed;
-use crate::model::{
+use kvs_core::model::{
     Ancestry, Condition, Content, ContentType, Dot, Expected, Header, Timestamp, Version, json,
 };
-use crate::model::{Receipt, Record};
+use kvs_core::model::{Receipt, Record};
+use kvs_runtime::clock::Fixed;
 
 pub(super) const START: u64 = 1_800_000_000_000_000;
-
-fn header_of(store: &Store, at: &str) -> Header {
-    store.record_now(&key(at)).unwrap().unwrap().header
-}
-
-/// Makes a write and returns the header that it has stored.
-pub(crate) async fn write_header(store: &Store, write: Write) -> Header {
-    let key = write.key.clone();
-    store.write(write).await.unwrap();
-    header_of(store, key.as_str())
-}
 
 pub(super) fn settings() -> Settings {
     Settings {
@@ -95,27 +84,8 @@ pub(super) fn rocks(dir: &Path) -> Arc<dyn Engine> {
     Arc::new(Rocks::open(dir, 1 << 20, false).unwrap())
 }
 
-pub(super) fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
-}
-
-pub(crate) fn put(at: &str, body: &[u8]) -> Write {
-    let content_type = ContentType::octet_stream();
-    let body = Bytes::copy_from_slice(body);
-    plain(at, Change::put(content_type, body, Lifetime::Unbounded))
-}
-
-pub(super) fn plain(at: &str, change: Change) -> Write {
-    Write { key: key(at), change, conditions: Vec::new(), uuid: None }
-}
-
 pub(super) fn delete(at: &str) -> Write {
     plain(at, Change::Delete)
-}
-
-pub(crate) fn expecting(mut write: Write, expected: Expected) -> Write {
-    write.conditions.push(Condition::Expect(expected));
-    write
 }
 
 /// A remote record with a fresh dot.
@@ -272,7 +242,7 @@ async fn a_page_respects_its_limits_and_the_next_resumes_after_it() {
         }
         store.write(put("p", b"not below p")).await.unwrap();
         store.write(delete("p/3")).await.unwrap();
-        let prefix = crate::model::Prefix::parse("p").unwrap();
+        let prefix = kvs_core::model::Prefix::parse("p").unwrap();
         let names = |page: &Page| page.items.iter().map(|(k, _)| k.to_string()).collect::<Vec<_>>();
         let page = store.scan(&prefix, None, 3, None).await.unwrap();
         assert_eq!(
@@ -298,14 +268,14 @@ async fn a_page_respects_its_limits_and_the_next_resumes_after_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_page_has_a_cursor_even_if_its_values_vanish_during_the_read() {
-    let engine = Arc::new(racing::Racing::default());
+    let engine = Arc::new(Racing::default());
     // Disable the cache, since the engine removes records behind the store's back.
     let forgetful = Settings { recent_bytes_max: 0, ..settings() };
     let opened = Opened::with(engine.clone(), &Fixed::new(START, 1), &forgetful);
     for n in 0..4 {
         opened.store.write(put(&format!("p/{n}"), &[0; 100])).await.unwrap();
     }
-    let prefix = crate::model::Prefix::parse("p").unwrap();
+    let prefix = kvs_core::model::Prefix::parse("p").unwrap();
     engine.remove_after_scan(&["p/0", "p/1"]);
     let page = opened.store.scan(&prefix, None, 2, Some(1000)).await.unwrap();
     assert_eq!((page.items.len(), page.next.as_ref()), (0, Some(&key("p/1"))));

@@ -8,8 +8,8 @@ use rand::{RngExt, SeedableRng};
 use super::damage::Recording;
 use super::lives::{lasting, seconds};
 use super::*;
-use crate::model::Prefix;
-use crate::store::{ChildEntry, ChildPlace};
+use crate::{ChildEntry, ChildPlace};
+use kvs_core::model::Prefix;
 
 const PREFIXES: [&str; 6] = ["", "a", "a/b", "a.b", "b", "none"];
 

@@ -13,10 +13,10 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::model::member::Report;
-use crate::model::{Dot, Prefix};
-use crate::proto::reconcile::{Initiator, Replica, Responder, SessionLimits, Step};
-use crate::proto::wire::{Outline, Request, Response};
+use kvs_core::model::member::Report;
+use kvs_core::model::{Dot, Prefix};
+use kvs_core::proto::reconcile::{Initiator, Replica, Responder, SessionLimits, Step};
+use kvs_core::proto::wire::{Outline, Request, Response};
 
 const DRIFT: u64 = 6;
 const KEPT: u64 = 20;

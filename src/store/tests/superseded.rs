@@ -1,11 +1,11 @@
 //! Tests which superseded writes are reported, and how long reports are kept.
 
 use super::*;
-use crate::clock::Fixed;
-use crate::model::Prefix;
-use crate::store::engine::Engine;
-use crate::store::feed::{Cause, FeedPosition};
-use crate::store::memory::Memory;
+use crate::engine::Engine;
+use crate::feed::{Cause, FeedPosition};
+use crate::memory::Memory;
+use kvs_core::model::Prefix;
+use kvs_runtime::clock::Fixed;
 
 const SECOND: u64 = 1_000_000;
 

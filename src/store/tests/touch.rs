@@ -1,8 +1,8 @@
 //! Tests that a touch renews a value's TTL without copying it or adding a revision.
 
 use super::*;
-use crate::store::engine::Family;
-use crate::store::tests::lives::entries;
+use crate::engine::Family;
+use crate::tests::lives::entries;
 
 const SECOND: u64 = 1_000_000;
 

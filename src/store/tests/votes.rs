@@ -1,8 +1,8 @@
 //! The rules of a voter that random schedules rarely put to the test.
 
 use super::*;
-use crate::model::Timestamp;
-use crate::proto::quorum::{
+use kvs_core::model::Timestamp;
+use kvs_core::proto::quorum::{
     Base, Head, Proposal, Question, Register, Roster, Topic, Voter, VoterReply,
 };
 

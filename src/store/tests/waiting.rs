@@ -4,7 +4,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::model::patch::{Patch, PatchOperation, Pointer};
+use kvs_core::model::patch::{Patch, PatchOperation, Pointer};
 
 /// Longer than any test.
 const LONG: Duration = Duration::from_secs(120);

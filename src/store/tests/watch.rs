@@ -1,8 +1,8 @@
 //! Tests that watchers receive every matching change in order, even after lagging or a restart.
 
 use super::*;
-use crate::model::Prefix;
-use crate::store::feed::{FeedPosition, Missed, Watcher};
+use crate::feed::{FeedPosition, Missed, Watcher};
+use kvs_core::model::Prefix;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Opens a store and runs its dispatcher until the guard is dropped.

@@ -8,20 +8,20 @@ use uuid::Uuid;
 
 use super::request::{Answer, StrongBatch, StrongRequest, Task, Verdict};
 use super::state::{Mark, RegisterState, RememberedVerdict, size};
-use crate::model::patch::Allowance;
-use crate::model::{Content, Dot, Key, NodeId, Receipt, Record, Timestamp, Version};
-use crate::proto::quorum::{Register, Roster, STRONG_VALUE_BYTES_MAX};
-use crate::store::ask::charge;
-use crate::store::clocks::VoterTime;
-use crate::store::families::identity::Identity;
-use crate::store::families::records::NewValue;
-use crate::store::families::stored::{Body, Marks, Stored};
-use crate::store::replay::{self, RequestId, Screened};
-use crate::store::write::decide::{self, Evaluation, InspectionLimit, Stamp};
-use crate::store::{
+use crate::ask::charge;
+use crate::clocks::VoterTime;
+use crate::families::identity::Identity;
+use crate::families::records::NewValue;
+use crate::families::stored::{Body, Marks, Stored};
+use crate::replay::{self, RequestId, Screened};
+use crate::write::decide::{self, Evaluation, InspectionLimit, Stamp};
+use crate::{
     Change, Entry, Operation, OperationResult, Shared, StorageError, Txn, TxnDone, Write,
     WriteError,
 };
+use kvs_core::model::patch::Allowance;
+use kvs_core::model::{Content, Dot, Key, NodeId, Receipt, Record, Timestamp, Version};
+use kvs_core::proto::quorum::{Register, Roster, STRONG_VALUE_BYTES_MAX};
 
 /// No write may grow the values of a register beyond this size.
 const REGISTER_BYTES_MAX: u64 = 2 << 20;

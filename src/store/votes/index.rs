@@ -8,11 +8,11 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::{Arc, Mutex};
 
 use super::Votes;
-use crate::model::{Content, Header, Key, Prefix, TextPrefix, Timestamp};
-use crate::proto::quorum::{Register, Roster};
-use crate::store::engine::Engine;
-use crate::store::read::digest::visit_headers;
-use crate::store::{StorageError, WriteError, lock};
+use crate::engine::Engine;
+use crate::read::digest::visit_headers;
+use crate::{StorageError, WriteError, lock};
+use kvs_core::model::{Content, Header, Key, Prefix, TextPrefix, Timestamp};
+use kvs_core::proto::quorum::{Register, Roster};
 
 #[derive(Default)]
 pub struct StrongKeys(Mutex<Index>);

@@ -21,10 +21,10 @@ use super::families::Pending;
 use super::families::records::has_value;
 use super::families::votes::{Standing, read_votes};
 use super::{StorageError, Store, lock};
-use crate::model::{Header, Key, NodeId};
-use crate::proto::quorum::{Register, RosterId, Vote};
 pub use attempt::Made;
 use index::StrongKeys;
+use kvs_core::model::{Header, Key, NodeId};
+use kvs_core::proto::quorum::{Register, RosterId, Vote};
 pub use propose::{Decision, StrongAttempt};
 pub use request::{Answer, Selection, StrongBatch, StrongRefusal, StrongRequest, Task, Verdict};
 

@@ -10,14 +10,14 @@ use super::attempt::{Made, RegisterAttempt};
 use super::index::is_stray;
 use super::request::{Answer, Selection, StrongBatch, Task, Verdict};
 use super::state::RegisterState;
-use crate::model::{Content, Key, Record, Timestamp};
-use crate::proto::context::Context;
-use crate::proto::quorum::{Ballot, Base, Head, Proposal, Register, Roster, Vote};
-use crate::store::clocks::VoterTime;
-use crate::store::families::Group;
-use crate::store::families::feed::Cause;
-use crate::store::write::merge::Via;
-use crate::store::{Causal, Change, StorageError, Store, WriteError};
+use crate::clocks::VoterTime;
+use crate::families::Group;
+use crate::families::feed::Cause;
+use crate::write::merge::Via;
+use crate::{Causal, Change, StorageError, Store, WriteError};
+use kvs_core::model::{Content, Key, Record, Timestamp};
+use kvs_core::proto::context::Context;
+use kvs_core::proto::quorum::{Ballot, Base, Head, Proposal, Register, Roster, Vote};
 
 /// A register with more values is worked on outside the runtime's threads.
 const INLINE_BYTES_MAX: u64 = 64 << 10;

@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::patch::PatchError;
-use crate::model::{Key, NodeId, Receipt, Record, TextPrefix, Timestamp, Version};
-use crate::proto::quorum::{Roster, RosterId};
-use crate::store::{Change, Entry, Lifetime, Operation, Txn, TxnDone, Write, WriteError};
+use crate::{Change, Entry, Lifetime, Operation, Txn, TxnDone, Write, WriteError};
+use kvs_core::model::patch::PatchError;
+use kvs_core::model::{Key, NodeId, Receipt, Record, TextPrefix, Timestamp, Version};
+use kvs_core::proto::quorum::{Roster, RosterId};
 
 /// Some of the keys of a register.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub struct StrongRequest {
 pub struct StrongBatch {
     /// The voter.
     pub voter: NodeId,
-    /// The [start](crate::store::Votes::count_start) of its process, and a counter.
+    /// The [start](crate::Votes::count_start) of its process, and a counter.
     pub number: (u64, u64),
     /// The seed and epoch of its roster at the time.
     pub made_in: (u64, u64),

@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::request::{Selection, Verdict};
-use crate::model::{Content, Key, NodeId, Record, Timestamp, Version};
-use crate::proto::quorum::{Ballot, Head, Proposal, Register, Roster};
-use crate::proto::wire::{self, record_bytes};
-use crate::store::families::votes::Rows;
-use crate::store::{Shared, StorageError, checked_key};
+use crate::families::votes::Rows;
+use crate::{Shared, StorageError, checked_key};
+use kvs_core::model::{Content, Key, NodeId, Record, Timestamp, Version};
+use kvs_core::proto::quorum::{Ballot, Head, Proposal, Register, Roster};
+use kvs_core::proto::wire::{self, record_bytes};
 
 const VALUE: &str = "k";
 const MARK: &str = "m";

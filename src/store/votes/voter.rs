@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Votes;
-use crate::proto::quorum::{
+use crate::families::Group;
+use crate::families::votes::{START, Standing};
+use crate::{StorageError, Store, WriteError};
+use kvs_core::proto::quorum::{
     Ballot, Proposal, Question, Register, Roster, RosterId, StatePage, Topic, Vote, VoterReply,
     VoterStatus,
 };
-use crate::store::families::Group;
-use crate::store::families::votes::{START, Standing};
-use crate::store::{StorageError, Store, WriteError};
 
 /// A voter stops answering once its replies have this size. The last one can add a page.
 const REPLIES_BYTES_MAX: usize = 2 << 20;

@@ -8,15 +8,15 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::decide::{self, Evaluation, InspectionLimit, Stamp};
-use crate::model::{Condition, Content, Key, Receipt};
-use crate::store::ask::charge;
-use crate::store::families::Group;
-use crate::store::families::records::{Draft, NewValue};
-use crate::store::families::stored::{Body, Marks, Stored};
-use crate::store::replay::{RequestId, Screened};
-use crate::store::{
+use crate::ask::charge;
+use crate::families::Group;
+use crate::families::records::{Draft, NewValue};
+use crate::families::stored::{Body, Marks, Stored};
+use crate::replay::{RequestId, Screened};
+use crate::{
     Change, Entry, Operation, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
 };
+use kvs_core::model::{Condition, Content, Key, Receipt};
 
 impl Group<'_> {
     /// Executes a write. Returns `None` if its precomputed comparisons are stale.
@@ -169,7 +169,7 @@ impl Group<'_> {
     }
 
     /// Returns the stamp for the next local write, generating a uuid if the client supplied none.
-    pub(in crate::store) fn stamp(&self, uuid: Option<Uuid>, in_txn: bool) -> Stamp {
+    pub(crate) fn stamp(&self, uuid: Option<Uuid>, in_txn: bool) -> Stamp {
         Stamp {
             now: self.now,
             write_time: self.write_time(),
@@ -264,7 +264,7 @@ impl Change {
 
 impl Txn {
     /// Returns the keys that it has written, each with its name in the audit log.
-    pub(in crate::store) fn written(&self, done: &TxnDone) -> Vec<(&'static str, Key)> {
+    pub(crate) fn written(&self, done: &TxnDone) -> Vec<(&'static str, Key)> {
         let operations = self.branch(&done.failed);
         let written = operations.iter().zip(&done.results).filter_map(|step| match step {
             (Operation::Get(_), _) | (_, OperationResult::Deleted(false)) => None,
@@ -276,7 +276,7 @@ impl Txn {
 
 impl Write {
     /// Its name in the audit log.
-    pub(in crate::store) fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> &'static str {
         let is_swap = self.conditions.iter().any(|c| matches!(c, Condition::Expect(_)));
         if is_swap && !matches!(self.change, Change::Delete) { "swap" } else { self.change.kind() }
     }
@@ -284,8 +284,8 @@ impl Write {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::Expected;
-    use crate::store::tests::{delete, expecting, put};
+    use crate::tests::{delete, expecting, put};
+    use kvs_core::model::Expected;
 
     #[test]
     fn a_swap_that_deletes_is_a_delete() {

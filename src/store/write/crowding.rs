@@ -26,22 +26,25 @@ const COOLDOWN: Duration = Duration::from_millis(60);
 
 /// Distinguishes sustained overload from a burst.
 #[derive(Debug, Default)]
-pub(crate) struct Overrun {
+pub struct Overrun {
     since: Option<Instant>,
     rejected_at: Option<Instant>,
 }
 
 impl Overrun {
-    pub(crate) fn note(&mut self, is_too_much: bool, now: Instant) {
+    /// Records whether the load is too high at `now`.
+    pub fn note(&mut self, is_too_much: bool, now: Instant) {
         self.since = if is_too_much { self.since.or(Some(now)) } else { None };
     }
 
-    pub(crate) fn note_rejection(&mut self, now: Instant) {
+    /// Records that a request was rejected at `now`.
+    pub fn note_rejection(&mut self, now: Instant) {
         self.rejected_at = Some(now);
     }
 
     /// Whether the overload is sustained.
-    pub(crate) fn is_lasting(&self, now: Instant) -> bool {
+    #[must_use]
+    pub fn is_lasting(&self, now: Instant) -> bool {
         self.since.is_some_and(|since| now - since > BURST_MAX)
             || self.rejected_at.is_some_and(|at| now - at < GUARD)
     }
@@ -96,14 +99,14 @@ impl Crowding {
 
 /// A period during which new writes are rejected immediately.
 #[derive(Debug)]
-pub(in crate::store) struct Cooldown {
+pub(crate) struct Cooldown {
     opened_at: Instant,
     /// When it ends, in microseconds after `opened_at`.
     end_us: AtomicU64,
 }
 
 impl Cooldown {
-    pub(in crate::store) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self { opened_at: now, end_us: AtomicU64::new(0) }
     }
 
@@ -112,7 +115,7 @@ impl Cooldown {
         self.end_us.store(u64::try_from(end).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    pub(in crate::store) fn is_active(&self, now: Instant) -> bool {
+    pub(crate) fn is_active(&self, now: Instant) -> bool {
         let end_us = self.end_us.load(Ordering::Relaxed);
         (now - self.opened_at).as_micros() < u128::from(end_us)
     }
@@ -121,7 +124,7 @@ impl Cooldown {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Clock;
+    use kvs_runtime::clock::Clock;
 
     /// Simulates a 100 ms group, then returns whether a write queued for `waited` ms is rejected.
     fn group(crowding: &mut Crowding, now: &mut Instant, left: usize, waited: u64) -> bool {

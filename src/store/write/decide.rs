@@ -6,15 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::model::condition::Current;
-use crate::model::patch::{Allowance, Patch, PatchError};
-use crate::model::record::RecordHash;
-use crate::model::{Ancestry, Condition, Content, ContentType, Dot, Header, Timestamp, Version};
-use crate::store::clocks::trust::ClockRules;
-use crate::store::families::identity::Identity;
-use crate::store::families::records::{Draft, NewValue};
-use crate::store::families::stored::{Marks, Stored};
-use crate::store::{Change, Entry, Lifetime, PatchChange, Write, WriteError};
+use crate::clocks::trust::ClockRules;
+use crate::families::identity::Identity;
+use crate::families::records::{Draft, NewValue};
+use crate::families::stored::{Marks, Stored};
+use crate::{Change, Entry, Lifetime, PatchChange, Write, WriteError};
+use kvs_core::model::condition::Current;
+use kvs_core::model::patch::{Allowance, Patch, PatchError};
+use kvs_core::model::record::RecordHash;
+use kvs_core::model::{Ancestry, Condition, Content, ContentType, Dot, Header, Timestamp, Version};
 
 /// How much JSON the writer scans for one request's patches: about a millisecond of work. Patching
 /// small values in the writer means that concurrent increments never have to retry.

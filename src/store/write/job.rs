@@ -7,11 +7,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::decide::{Comparison, InspectionLimit};
-use crate::model::{Condition, Key, Receipt};
-use crate::store::audit::Author;
-use crate::store::families::{CommitError, Group};
-use crate::store::replay::RequestId;
-use crate::store::{Store, Txn, TxnDone, Write, WriteError};
+use crate::audit::Author;
+use crate::families::{CommitError, Group};
+use crate::replay::RequestId;
+use crate::{Store, Txn, TxnDone, Write, WriteError};
+use kvs_core::model::{Condition, Key, Receipt};
 
 pub type ResultSender<T> = oneshot::Sender<Result<T, WriteError>>;
 /// Counts a finished job by kind and outcome.
@@ -136,7 +136,7 @@ fn respond<T: Send + 'static>(
 impl Store {
     /// Runs `work` in the writer and returns its result once its changes are durable and published.
     /// If `kind` is set, the job is counted in the writes metric under that label.
-    pub(in crate::store) async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         kind: Option<&'static str>,
         work: impl FnOnce(&mut Group<'_>) -> Result<T, WriteError> + Send + 'static,

@@ -11,15 +11,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::model::ancestry::Kinship;
-use crate::model::{Content, Dot, Header, Key, Record};
-use crate::proto::context::Context;
-use crate::proto::wire::Outline;
-use crate::store::families::Group;
-use crate::store::families::feed::Cause;
-use crate::store::families::records::{Draft, NewValue, has_value};
-use crate::store::families::stored::{Marks, Stored};
-use crate::store::{Applied, Causal, StorageError, WriteError};
+use crate::families::Group;
+use crate::families::feed::Cause;
+use crate::families::records::{Draft, NewValue, has_value};
+use crate::families::stored::{Marks, Stored};
+use crate::{Applied, Causal, StorageError, WriteError};
+use kvs_core::model::ancestry::Kinship;
+use kvs_core::model::{Content, Dot, Header, Key, Record};
+use kvs_core::proto::context::Context;
+use kvs_core::proto::wire::Outline;
 
 /// Removed values are copied into reports. Once a group is this large, it leaves further removals
 /// to the next one.

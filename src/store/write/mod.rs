@@ -31,10 +31,10 @@ use super::ask::PATCH_WORK_BYTES;
 use super::families::stored::{Body, Stored};
 use super::replay::RequestId;
 use super::{Change, Operation, PatchChange, StorageError, Store, Txn, TxnDone, Write, WriteError};
-use crate::model::patch::Allowance;
-use crate::model::{Condition, Key, Receipt};
 use decide::{Comparison, Evaluation, InspectionLimit};
 use job::{Action, ClientRequest, Job, ResultSender, writer_failed};
+use kvs_core::model::patch::Allowance;
+use kvs_core::model::{Condition, Key, Receipt};
 use waiting::{Wait, Waiter};
 
 /// How many requests may compare or patch values at once. Each can use several times the value's

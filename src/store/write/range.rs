@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::model::{Content, Key, Prefix, Tags, Version};
-use crate::proto::digest::Sum;
-use crate::store::families::Group;
-use crate::store::families::records::NewValue;
-use crate::store::families::stored::Stored;
-use crate::store::feed::Scope;
-use crate::store::read::digest::tag_of;
-use crate::store::{Change, StorageError, Store, WriteError};
+use crate::families::Group;
+use crate::families::records::NewValue;
+use crate::families::stored::Stored;
+use crate::feed::Scope;
+use crate::read::digest::tag_of;
+use crate::{Change, StorageError, Store, WriteError};
+use kvs_core::model::{Content, Key, Prefix, Tags, Version};
+use kvs_core::proto::digest::Sum;
 
 const STEP_KEYS: usize = 256;
 

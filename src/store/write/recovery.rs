@@ -4,7 +4,7 @@
 //! Clients whose commit failed are told that the outcome is unknown. If their writes did reach the
 //! disk, they become visible after recovery, and the next session replicates them.
 //!
-//! If the failure was caused by [damage](crate::store::damage), the database is repaired first.
+//! If the failure was caused by [damage](crate::damage), the database is repaired first.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -14,15 +14,15 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::writer::Writer;
-use crate::store::engine::Family;
-use crate::store::families::context::Knowledge;
-use crate::store::families::digest::SavedDigest;
-use crate::store::families::feed::Window;
-use crate::store::families::identity::Identity;
-use crate::store::families::{Bookkeeping, CommitError, meta};
-use crate::store::read::digest::Tree;
-use crate::store::repair::{Kept, heal};
-use crate::store::{StorageError, WriteError, lock};
+use crate::engine::Family;
+use crate::families::context::Knowledge;
+use crate::families::digest::SavedDigest;
+use crate::families::feed::Window;
+use crate::families::identity::Identity;
+use crate::families::{Bookkeeping, CommitError, meta};
+use crate::read::digest::Tree;
+use crate::repair::{Kept, heal};
+use crate::{StorageError, WriteError, lock};
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
 const BROADCAST_MAX: usize = 1024;
@@ -222,12 +222,12 @@ mod tests {
     use bytes::Bytes;
     use tokio::task::JoinHandle;
 
-    use crate::clock::{Clock, Fixed};
-    use crate::model::{ContentType, Key};
-    use crate::store::engine::memory::Memory;
-    use crate::store::engine::{Changes, Engine, Family, ScanVisitor};
-    use crate::store::{Change, Lifetime, StorageError, Store, Write, WriteError};
-    use crate::telemetry::Metrics;
+    use crate::engine::memory::Memory;
+    use crate::engine::{Changes, Engine, Family, ScanVisitor};
+    use crate::{Change, Lifetime, StorageError, Store, Write, WriteError};
+    use kvs_core::model::{ContentType, Key};
+    use kvs_runtime::clock::{Clock, Fixed};
+    use kvs_runtime::telemetry::Metrics;
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     enum Fault {
@@ -323,7 +323,7 @@ mod tests {
 
     fn open() -> (Arc<Failing>, Store, JoinHandle<()>) {
         let engine = Arc::new(Failing::default());
-        let mut settings = crate::store::tests::settings();
+        let mut settings = crate::tests::settings();
         settings.unsaved_records_max = 0;
         let clock = Clock::from_source(Fixed::new(1_800_000_000_000_000, 1));
         let (store, writer) =
@@ -452,9 +452,9 @@ mod tests {
     #[tokio::test]
     async fn a_read_error_in_the_middle_of_a_write_leaves_nothing_behind() {
         let (engine, store, _writer) = open();
-        for _ in 0..=crate::store::tests::settings().history_depth {
+        for _ in 0..=crate::tests::settings().history_depth {
             // Only revisions with large values are read when they are dropped.
-            store.write(crate::store::tests::put("full", &[0; 100])).await.unwrap();
+            store.write(crate::tests::put("full", &[0; 100])).await.unwrap();
         }
         engine.set(&[Fault::History]);
         let (failed, next) = tokio::join!(biased; put(&store, "full"), put(&store, "next"));
@@ -462,18 +462,18 @@ mod tests {
         next.unwrap();
         engine.set(&[]);
         assert_eq!((store.sessions().context().count(), store.feed().position().position), (5, 5));
-        assert_eq!(crate::store::verify::tests::verified(engine.as_ref()).1, []);
+        assert_eq!(crate::verify::tests::verified(engine.as_ref()).1, []);
         store.check_invariants(true);
     }
 
     #[tokio::test]
     async fn the_engine_rejects_a_swap_that_was_decided_on_a_stale_record() {
-        use crate::store::tests::{self, expecting};
+        use crate::tests::{self, expecting};
         let (engine, store, _writer) = open();
         put(&store, "a").await.unwrap();
         // The record stays in the cache.
         engine.commit(&Changes::from_iter([(Family::Records, b"a".into(), None)])).unwrap();
-        let swap = expecting(tests::put("a", b"new"), crate::model::Expected::Exists);
+        let swap = expecting(tests::put("a", b"new"), kvs_core::model::Expected::Exists);
         store.write(swap).await.unwrap_err();
         assert_eq!(engine.get(Family::Records, b"a").unwrap(), None);
     }

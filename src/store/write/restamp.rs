@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use crate::model::{Header, Key};
-use crate::proto::context::Context;
-use crate::store::families::Group;
-use crate::store::families::records::NewValue;
-use crate::store::families::stored::Marks;
-use crate::store::read::digest::visit_headers;
-use crate::store::{StorageError, checked_key};
+use crate::families::Group;
+use crate::families::records::NewValue;
+use crate::families::stored::Marks;
+use crate::read::digest::visit_headers;
+use crate::{StorageError, checked_key};
+use kvs_core::model::{Header, Key};
+use kvs_core::proto::context::Context;
 
 impl Group<'_> {
     /// Switches to a new actor and forgets the `unsure` dots, which may each have been used twice.

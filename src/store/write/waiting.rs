@@ -21,10 +21,10 @@ use uuid::Uuid;
 
 use super::decide::{Comparison, Evaluation, InspectionLimit};
 use super::job::{Action, ClientRequest, HeldResponse, Job, Ticket};
-use crate::model::{Condition, Expected, Key};
-use crate::store::families::Group;
-use crate::store::replay::hash_of;
-use crate::store::{CURRENT_BYTES_MAX, Store, WriteError};
+use crate::families::Group;
+use crate::replay::hash_of;
+use crate::{CURRENT_BYTES_MAX, Store, WriteError};
+use kvs_core::model::{Condition, Expected, Key};
 
 /// How much the writer works on the requests that one job wakes, in bytes of JSON to compare.
 const WAKE_BYTES_MAX: usize = 1 << 20;

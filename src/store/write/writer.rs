@@ -18,12 +18,12 @@ use tokio::time::Instant;
 use super::crowding::Crowding;
 use super::job::{HeldResponse, Job};
 use super::waiting::Parked;
-use crate::proto::digest::Delta;
-use crate::store::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
-use crate::store::engine::Engine;
-use crate::store::families::{CommitError, Group, Pending};
-use crate::store::read::digest::{Summand, Tree};
-use crate::store::{Obstacle, Shared, StorageError, WriteError, lock};
+use crate::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
+use crate::engine::Engine;
+use crate::families::{CommitError, Group, Pending};
+use crate::read::digest::{Summand, Tree};
+use crate::{Obstacle, Shared, StorageError, WriteError, lock};
+use kvs_core::proto::digest::Delta;
 
 /// A group stops taking jobs once it has read and written this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;
@@ -65,7 +65,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    pub(in crate::store) fn new(shared: Arc<Shared>, queue: mpsc::Receiver<Job>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, queue: mpsc::Receiver<Job>) -> Self {
         let gauge = |state| shared.metrics.store_records.get_or_create_owned(&[("state", state)]);
         let writer = Self {
             records: ["live", "dead"].map(gauge),

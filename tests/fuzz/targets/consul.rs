@@ -10,14 +10,14 @@ use axum::body::Body;
 use axum::http::Request;
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use kvs::clock::Clock;
-use kvs::config::Config;
-use kvs::model::Member;
-use kvs::ops::{Handles, Ops};
-use kvs::quorum::Quorum;
-use kvs::store::memory::Memory;
-use kvs::store::{Settings, Store};
-use kvs::telemetry::Metrics;
+use kvs_cluster::quorum::Quorum;
+use kvs_core::model::Member;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::Config;
+use kvs_runtime::telemetry::Metrics;
+use kvs_server::ops::{Handles, Ops};
+use kvs_store::memory::Memory;
+use kvs_store::{Settings, Store};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -60,7 +60,7 @@ fn node() -> Router {
         Quorum::new(&store, &me, &config, &clock, &metrics, watch::channel(false).1);
     tokio::spawn(runner.run(CancellationToken::new()));
     let handles = Handles::standalone(store, quorum, Arc::new(config), metrics, clock, me);
-    kvs::http::router(Ops::new(handles, CancellationToken::new()))
+    kvs_server::http::router(Ops::new(handles, CancellationToken::new()))
 }
 
 /// Returns `None` if the parts do not make a request.

@@ -6,13 +6,13 @@ use std::pin::Pin;
 use std::task::{self, Poll};
 
 use bytes::Bytes;
-use kvs::model::{Dot, Header, Member, NodeId, Timestamp};
-use kvs::peer::{Counters, FRAME_BYTES_MAX, Stream, decode_member, encode_member};
-use kvs::proto::context::{Context, Run};
-use kvs::proto::digest::Sum;
-use kvs::proto::sketch::Sketch;
-use kvs::proto::wire::bulk::{self, Bulk, SessionMessage, WantedValue};
-use kvs::proto::wire::{
+use kvs_cluster::peer::{Counters, FRAME_BYTES_MAX, Stream, decode_member, encode_member};
+use kvs_core::model::{Dot, Header, Member, NodeId, Timestamp};
+use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::digest::Sum;
+use kvs_core::proto::sketch::Sketch;
+use kvs_core::proto::wire::bulk::{self, Bulk, SessionMessage, WantedValue};
+use kvs_core::proto::wire::{
     self, BlockSummary, CutRange, Given, Outline, Push, Pushed, Range, Request, Response, Wanted,
     WantedMode, WireRecord,
 };

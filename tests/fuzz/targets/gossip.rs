@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use kvs::model::{Member, MemberState, NodeId, Timestamp};
-use kvs::proto::membership::{DATAGRAM_BYTES_MAX, MEMBERS_MAX, Membership, MembershipError};
+use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
+use kvs_core::proto::membership::{DATAGRAM_BYTES_MAX, MEMBERS_MAX, Membership, MembershipError};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::Serialize;

@@ -14,11 +14,11 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use kvs::cli::lines::ImportLine;
-use kvs::config::Config;
-use kvs::model::{Key, Member};
-use kvs::ops::Ops;
-use kvs::store::Store;
+use kvs_cli::lines::ImportLine;
+use kvs_core::model::{Key, Member};
+use kvs_runtime::config::Config;
+use kvs_server::ops::Ops;
+use kvs_store::Store;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
@@ -135,7 +135,8 @@ impl Node {
         let store = side.store.clone();
         let me = Member { id: store.identity().node, ..super::frame::member() };
         let node = super::standalone(store.clone(), config, Still::clock(2), me);
-        let router = kvs::http::router(Ops::new(node, tokio_util::sync::CancellationToken::new()));
+        let router =
+            kvs_server::http::router(Ops::new(node, tokio_util::sync::CancellationToken::new()));
         let (map, last, names) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Self { router, store, side, map, last, names }
     }

@@ -4,8 +4,8 @@ use std::io::BufReader;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use kvs::cli::lines::{ImportLine, ImportedLifetime, numbered_lines};
-use kvs::model::{ContentType, Key, Timestamp};
+use kvs_cli::lines::{ImportLine, ImportedLifetime, numbered_lines};
+use kvs_core::model::{ContentType, Key, Timestamp};
 use serde_json::Value;
 
 use super::json::{Reader, Tree};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvs::model::json::{DEPTH_MAX, Text, check};
+use kvs_core::model::json::{DEPTH_MAX, Text, check};
 
 use super::script::{Pen, Script};
 

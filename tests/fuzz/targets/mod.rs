@@ -21,13 +21,13 @@ mod site;
 
 use std::sync::Arc;
 
-use kvs::clock::Clock;
-use kvs::config::Config;
-use kvs::model::Member;
-use kvs::ops::Handles;
-use kvs::quorum::Quorum;
-use kvs::store::Store;
-use kvs::telemetry::Metrics;
+use kvs_cluster::quorum::Quorum;
+use kvs_core::model::Member;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::Config;
+use kvs_runtime::telemetry::Metrics;
+use kvs_server::ops::Handles;
+use kvs_store::Store;
 use tokio::sync::watch;
 
 /// A fuzz target.

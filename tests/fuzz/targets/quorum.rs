@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvs::model::{ContentType, Key, Timestamp};
-use kvs::proto::quorum::{
+use kvs_core::model::{ContentType, Key, Timestamp};
+use kvs_core::proto::quorum::{
     Base, Proposal, Question, Questions, Register, Replies, Roster, Topic, Voter,
 };
-use kvs::proto::wire;
-use kvs::store::{
+use kvs_core::proto::wire;
+use kvs_store::{
     Change, Lifetime, Store, StrongAttempt, StrongBatch, StrongRequest, Task, VoterTime, Write,
 };
 use uuid::Uuid;

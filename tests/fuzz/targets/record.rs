@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvs::model::member::KnownMember;
-use kvs::model::{
+use kvs_core::model::member::KnownMember;
+use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
-use kvs::proto::wire::{self, WireRecord};
-use kvs::store::layout::{self, Body, Marks, Stored, Touched};
+use kvs_core::proto::wire::{self, WireRecord};
+use kvs_store::layout::{self, Body, Marks, Stored, Touched};
 use uuid::Uuid;
 
 use super::memory::peak;
@@ -203,7 +203,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let member = KnownMember {
         member: super::frame::member(),
-        state: kvs::model::MemberState::Alive,
+        state: kvs_core::model::MemberState::Alive,
         since: Timestamp::ZERO,
         away: std::time::Duration::ZERO,
     };

@@ -7,22 +7,24 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use kvs::clock::{Clock, Source};
-use kvs::model::member::Report;
-use kvs::model::{Content, Dot, Header, Key, NodeId, Record, Timestamp};
-use kvs::proto::digest::Sum;
-use kvs::proto::reconcile::{Initiator, Replica, Responder, SessionError, SessionLimits, Step};
-use kvs::proto::sketch::Sketch;
-use kvs::proto::wire::bulk::Bulk;
-use kvs::proto::wire::{
+use kvs_core::model::member::Report;
+use kvs_core::model::{Content, Dot, Header, Key, NodeId, Record, Timestamp};
+use kvs_core::proto::digest::Sum;
+use kvs_core::proto::reconcile::{
+    Initiator, Replica, Responder, SessionError, SessionLimits, Step,
+};
+use kvs_core::proto::sketch::Sketch;
+use kvs_core::proto::wire::bulk::Bulk;
+use kvs_core::proto::wire::{
     self, BlockSummary, CutRange, FRAME_BYTES_MAX, Given, Outline, Range, Request, Response,
     Wanted, WantedMode, WireRecord,
 };
-use kvs::store::engine::{Engine, Family};
-use kvs::store::layout::{self, Body, Stored};
-use kvs::store::memory::Memory;
-use kvs::store::{Applied, Exchange, Opening, Settings, Store};
-use kvs::telemetry::Metrics;
+use kvs_runtime::clock::{Clock, Source};
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::engine::{Engine, Family};
+use kvs_store::layout::{self, Body, Stored};
+use kvs_store::memory::Memory;
+use kvs_store::{Applied, Exchange, Opening, Settings, Store};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::ops::ControlFlow;

@@ -9,20 +9,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvs::config::Config;
-use kvs::model::site::{ALL_KEYS, below, only};
-use kvs::model::{Content, ContentType, Dot, Header, Key, Prefix, SiteKey, SiteRecord, Timestamp};
-use kvs::peer::{Closed, Counters, Link, PeerError, SiteGate, SitePeer, Stream, StreamKind};
-use kvs::proto::context::{Context, Run};
-use kvs::proto::release::PROTOCOLS;
-use kvs::proto::site::{
+use kvs_cluster::peer::{
+    Closed, Counters, Link, PeerError, SiteGate, SitePeer, Stream, StreamKind,
+};
+use kvs_cluster::site::{Hub, HubParts, SiteChange};
+use kvs_core::model::site::{ALL_KEYS, below, only};
+use kvs_core::model::{
+    Content, ContentType, Dot, Header, Key, Prefix, SiteKey, SiteRecord, Timestamp,
+};
+use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::release::PROTOCOLS;
+use kvs_core::proto::site::{
     Hello, Holding, HubResponse, Inventory, Offer, Piece, Progress, Release, Sign, SiteRequest,
     Uptake,
 };
-use kvs::proto::wire;
-use kvs::site::{Hub, HubParts, SiteChange};
-use kvs::store::{Change, Lifetime, Write};
-use kvs::telemetry::Metrics;
+use kvs_core::proto::wire;
+use kvs_runtime::config::Config;
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::{Change, Lifetime, Write};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;

@@ -5,7 +5,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use kvs::ops::{Claims, SigningKey, sign_token};
+use kvs_server::ops::{Claims, SigningKey, sign_token};
 use reqwest::Method;
 use ring::hmac;
 use ring::signature::Ed25519KeyPair;

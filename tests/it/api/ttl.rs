@@ -1,6 +1,6 @@
 //! Expiry: how it appears in responses, and how it behaves with a wrong clock.
 
-use kvs::model::Timestamp;
+use kvs_core::model::Timestamp;
 use reqwest::Method;
 use serde_json::{Value, json};
 

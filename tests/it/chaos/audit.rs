@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 use std::ops::Range;
 use std::time::Duration;
 
-use kvs::model::{Timestamp, Version};
+use kvs_core::model::{Timestamp, Version};
 use uuid::Uuid;
 
 use super::clients::{Asked, Event, Told};

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvs::model::Version;
+use kvs_core::model::Version;
 use uuid::Uuid;
 
 /// A completed operation.

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use kvs::model::Timestamp;
+use kvs_core::model::Timestamp;
 
 use super::*;
 

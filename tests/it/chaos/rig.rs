@@ -11,7 +11,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
-use kvs::model::{Content, Key, Timestamp};
+use kvs_core::model::{Content, Key, Timestamp};
 use tokio::sync::watch;
 use uuid::Uuid;
 

@@ -18,7 +18,7 @@ async fn node_with_backups(site: Site) -> (Node, String) {
 
 /// Reads all database files in a backup or data directory.
 fn files(dir: impl AsRef<Path>) -> BTreeMap<PathBuf, Vec<u8>> {
-    let database = kvs::store::rocks::database_dir(dir.as_ref()).expect("a database");
+    let database = kvs_store::rocks::database_dir(dir.as_ref()).expect("a database");
     let paths = fs::read_dir(database).expect("a directory").map(|file| file.unwrap().path());
     paths.map(|path| (path.clone(), fs::read(path).expect("a file"))).collect()
 }

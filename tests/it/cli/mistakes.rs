@@ -6,9 +6,9 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use kvs::certificate;
-use kvs::clock::{Clock, Source};
-use kvs::model::Timestamp;
+use kvs_core::model::Timestamp;
+use kvs_runtime::certificate;
+use kvs_runtime::clock::{Clock, Source};
 
 use crate::support::Site;
 use crate::support::command::{binary, clean, finish, kvs, kvs_with};

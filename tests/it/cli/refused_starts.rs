@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
-use kvs::store::rocks::DATABASE_DIR;
+use kvs_store::rocks::DATABASE_DIR;
 use serde_json::json;
 
 use crate::support::command::{Ended, kvs};

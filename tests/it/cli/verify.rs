@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use kvs::store::engine::{Changes, Engine, Family};
-use kvs::store::rocks::{DATABASE_DIR, Rocks};
+use kvs_store::engine::{Changes, Engine, Family};
+use kvs_store::rocks::{DATABASE_DIR, Rocks};
 
 use crate::support::client::noise;
 use crate::support::command::kvs;

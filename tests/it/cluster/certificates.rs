@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
-use kvs::certificate;
-use kvs::clock::{Clock, Source};
-use kvs::model::Timestamp;
+use kvs_core::model::Timestamp;
+use kvs_runtime::certificate;
+use kvs_runtime::clock::{Clock, Source};
 use reqwest::Method;
 
 use crate::support::client::text;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kvs::clock::Clock;
-use kvs::model::Timestamp;
-use kvs::model::member::Report;
-use kvs::proto::digest::Sum;
-use kvs::proto::wire::{Request, Response};
+use kvs_core::model::Timestamp;
+use kvs_core::model::member::Report;
+use kvs_core::proto::digest::Sum;
+use kvs_core::proto::wire::{Request, Response};
+use kvs_runtime::clock::Clock;
 use reqwest::Method;
 
 use crate::support::client::text;

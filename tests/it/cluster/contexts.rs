@@ -3,9 +3,9 @@
 
 use std::fs;
 
-use kvs::clock::Clock;
-use kvs::model::Dot;
-use kvs::proto::wire::{Push, Pushed};
+use kvs_core::model::Dot;
+use kvs_core::proto::wire::{Push, Pushed};
+use kvs_runtime::clock::Clock;
 use rand::RngExt;
 use serde_json::{Value, json};
 

@@ -58,7 +58,7 @@ async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
             assert_eq!(member["gossip"], other.gossip.expect("clustered").to_string());
             assert_eq!(member["peer"], other.peer.expect("clustered").to_string());
             assert_eq!(member["fingerprint"], fingerprint);
-            assert_eq!(member["software"], env!("KVS_VERSION"));
+            assert_eq!(member["software"], kvs_server::VERSION);
             for at in ["since", "joined_at", "fingerprint_at"] {
                 let time = text(&member[at]);
                 assert!(time.len() == 27 && time.ends_with('Z'), "{at}: {time}");

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use kvs::clock::Clock;
-use kvs::peer::{HubDialer as _, HubPeer, Link, SiteDialer, Stream, StreamKind};
-use kvs::proto::release::PROTOCOLS;
-use kvs::proto::site::{Hello, Join, News, Release};
-use kvs::proto::wire;
-use kvs::store::rocks::DATABASE_DIR;
-use kvs::telemetry::Metrics;
+use kvs_cluster::peer::{HubDialer as _, HubPeer, Link, SiteDialer, Stream, StreamKind};
+use kvs_core::proto::release::PROTOCOLS;
+use kvs_core::proto::site::{Hello, Join, News, Release};
+use kvs_core::proto::wire;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::rocks::DATABASE_DIR;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -420,7 +420,7 @@ async fn a_token_narrows_the_scope_at_the_hub_too_and_its_revocation_reaches_the
     bob.put(&renew, "").await.expect(403);
     ann.put(&renew, "").await.expect(200);
 
-    let jti = kvs::ops::read_token(&token).expect("a token").0.jti;
+    let jti = kvs_server::ops::read_token(&token).expect("a token").0.jti;
     let (waited, ()) = tokio::join!(ann.get("/kv/strong/shop/till/never?wait=1m"), async {
         has_waiting(&hub, 1).await;
         hub.client.post_json("/access/revocations", &json!({ "jti": jti })).await.expect(200);

@@ -65,7 +65,7 @@ async fn record(archive: &Path) {
     n1.client.put("/kv/app/deleted", "x").await.expect(201);
     n1.client.delete("/kv/app/deleted").await.expect(200);
 
-    let key = kvs::peer::site_key(&SEVENS).to_string();
+    let key = kvs_cluster::peer::site_key(&SEVENS).to_string();
     let terms = json!({ "public_key": key, "write": ["app"] }).to_string();
     let added = n1.client.put_json("/sites/shop", terms).await.expect(201).json();
     let join_prefix = added["join_prefix"].as_str().unwrap();

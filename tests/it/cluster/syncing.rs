@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use futures_util::future::join_all;
-use kvs::clock::Clock;
+use kvs_runtime::clock::Clock;
 use rand::Rng;
 use reqwest::Method;
 use serde_json::json;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use kvs::store::rocks::DATABASE_DIR;
+use kvs_store::rocks::DATABASE_DIR;
 use reqwest::Method;
 use serde_json::json;
 

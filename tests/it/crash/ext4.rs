@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use kvs::clock::Clock;
+use kvs_runtime::clock::Clock;
 use rand::RngExt;
 
 use crate::support::{SOON, eventually};

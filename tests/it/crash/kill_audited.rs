@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kvs::clock::Clock;
+use kvs_runtime::clock::Clock;
 use rand::RngExt;
 use reqwest::Method;
 use serde_json::{Value, json};

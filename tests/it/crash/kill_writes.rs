@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use kvs::clock::Clock;
-use kvs::model::Prefix;
-use kvs::store::rocks::{DATABASE_DIR, Rocks};
-use kvs::store::{Settings, Store};
-use kvs::telemetry::Metrics;
+use kvs_core::model::Prefix;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::rocks::{DATABASE_DIR, Rocks};
+use kvs_store::{Settings, Store};
 use rand::RngExt;
 
 use crate::load::Load;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use kvs::clock::Clock;
-use kvs::store::rocks::DATABASE_DIR;
+use kvs_runtime::clock::Clock;
+use kvs_store::rocks::DATABASE_DIR;
 use rand::RngExt;
 
 use super::ext4::{Ext4, write_back_some_pages};

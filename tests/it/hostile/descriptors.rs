@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvs::store::rocks::DATABASE_DIR;
+use kvs_store::rocks::DATABASE_DIR;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 

@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use kvs::clock::Clock;
-use kvs::model::member::Report;
-use kvs::model::{Content, Dot, Header, Timestamp};
-use kvs::proto::context::Run;
-use kvs::proto::digest::Sum;
-use kvs::proto::wire::{
+use kvs_core::model::member::Report;
+use kvs_core::model::{Content, Dot, Header, Timestamp};
+use kvs_core::proto::context::Run;
+use kvs_core::proto::digest::Sum;
+use kvs_core::proto::wire::{
     self, BlockSummary, CutRange, Given, Push, PushAnswer, RUNS_MAX, Range, Request, Response,
     Wanted, WantedMode, WireRecord,
 };
+use kvs_runtime::clock::Clock;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -509,7 +509,7 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
             assert!(matches!(answers[0], Response::Pieces(_) | Response::Failed(_)), "{range:?}");
         }
         for mode in [WantedMode::Only, WantedMode::AllBut] {
-            let ids = vec![kvs::proto::digest::ShortId::default(); 1000];
+            let ids = vec![kvs_core::proto::digest::ShortId::default(); 1000];
             let wanted = Wanted { range: range.clone(), ids, mode };
             let answers = peer.ask(&[Request::Want(vec![wanted.clone(), wanted])]).await;
             assert!(matches!(answers[0], Response::Given(_) | Response::Failed(_)), "{range:?}");

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use kvs::clock::Clock;
-use kvs::model::Timestamp;
-use kvs::proto::wire;
+use kvs_core::model::Timestamp;
+use kvs_core::proto::wire;
+use kvs_runtime::clock::Clock;
 use serde_json::json;
 
 use crate::support::command::kvs;

@@ -3,20 +3,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvs::clock::Clock;
-use kvs::model::site::{ALL_KEYS, KeyRange, below};
-use kvs::model::{
+use kvs_cluster::peer::{HubDialer, HubPeer, Link, SiteDialer, Stream, StreamKind};
+use kvs_core::model::site::{ALL_KEYS, KeyRange, below};
+use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, SiteNumber, Timestamp, Version,
 };
-use kvs::peer::{HubDialer, HubPeer, Link, SiteDialer, Stream, StreamKind};
-use kvs::proto::context::Run;
-use kvs::proto::release::{PROTOCOLS, Protocols};
-use kvs::proto::site::{
+use kvs_core::proto::context::Run;
+use kvs_core::proto::release::{PROTOCOLS, Protocols};
+use kvs_core::proto::site::{
     Hello, HubResponse, Inventory, Join, News, Offer, PART_BYTES, Piece, Progress, Release,
     SiteRequest, Uptake,
 };
-use kvs::proto::wire;
-use kvs::telemetry::Metrics;
+use kvs_core::proto::wire;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::telemetry::Metrics;
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 use tokio::time::timeout;

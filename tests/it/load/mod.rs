@@ -7,7 +7,7 @@ mod clients;
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use kvs::clock::Clock;
+use kvs_runtime::clock::Clock;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 

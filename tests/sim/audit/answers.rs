@@ -1,7 +1,7 @@
 //! Checks write responses against the request and the node's known state.
 
-use kvs::model::{Condition, Content, Expected, Header, Key, Receipt};
-use kvs::store::{Change, Entry, Write, WriteError};
+use kvs_core::model::{Condition, Content, Expected, Header, Key, Receipt};
+use kvs_store::{Change, Entry, Write, WriteError};
 use tokio::time::Instant;
 
 use super::asked::{Answer, Attempt, Held, Request, holds};

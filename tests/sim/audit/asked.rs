@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvs::model::{Condition, Content, Header, Key, NodeId, Receipt, Timestamp};
-use kvs::store::{Change, Lifetime, Operation, OperationResult, Txn, TxnDone, Write};
+use kvs_core::model::{Condition, Content, Header, Key, NodeId, Receipt, Timestamp};
+use kvs_store::{Change, Lifetime, Operation, OperationResult, Txn, TxnDone, Write};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -283,7 +283,7 @@ pub fn holds<'a>(
     live: Option<&Header>,
     json: impl Fn(&[u8; 32]) -> Option<&'a bytes::Bytes>,
 ) -> bool {
-    use kvs::model::Expected;
+    use kvs_core::model::Expected;
     let Condition::Expect(expected) = condition else { unreachable!("no client asks for it") };
     let Some(live) = live else { return matches!(expected, Expected::Absent) };
     let Content::Value { size, hash, .. } = &live.content else { unreachable!("it is live") };

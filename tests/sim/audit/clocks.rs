@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvs::model::{Header, Key, Timestamp};
+use kvs_core::model::{Header, Key, Timestamp};
 use tokio::time::Instant;
 
 use super::disks::Made;

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kvs::model::ancestry::Kinship;
-use kvs::model::{Content, Dot, Header, Key, NodeId, Timestamp, Version};
+use kvs_core::model::ancestry::Kinship;
+use kvs_core::model::{Content, Dot, Header, Key, NodeId, Timestamp, Version};
 use tokio::time::Instant;
 
 use super::superseded::Loss;

@@ -1,8 +1,8 @@
 //! Checks the revision history that a node returns.
 
-use kvs::clock::Source as _;
-use kvs::model::{Key, Record};
-use kvs::store::{Outcome, Revision};
+use kvs_core::model::{Key, Record};
+use kvs_runtime::clock::Source as _;
+use kvs_store::{Outcome, Revision};
 
 use super::{Audit, described};
 use crate::clock::is_plausible;

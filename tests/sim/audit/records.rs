@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use kvs::model::{Content, Header, Key};
-use kvs::store::Lifetime;
+use kvs_core::model::{Content, Header, Key};
+use kvs_store::Lifetime;
 use uuid::Uuid;
 
 use super::asked::{Attempt, lifetime_of};

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kvs::store::WriteError;
+use kvs_store::WriteError;
 use tokio::time::Instant;
 use uuid::Uuid;
 

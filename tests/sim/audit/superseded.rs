@@ -1,9 +1,9 @@
 //! Derives the superseded-write reports that each commit must contain from the disk's history, and
 //! checks that the node produces exactly those.
 
-use kvs::model::ancestry::Kinship;
-use kvs::model::{Content, Header, Key, Record};
-use kvs::store::{Causal, Superseded, SupersededPage};
+use kvs_core::model::ancestry::Kinship;
+use kvs_core::model::{Content, Header, Key, Record};
+use kvs_store::{Causal, Superseded, SupersededPage};
 
 use super::{Audit, described};
 use crate::clock::is_plausible;

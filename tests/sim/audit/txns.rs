@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvs::model::{Condition, Content, Expected, Header, Key, Version};
-use kvs::store::{Change, Entry, Operation, OperationResult, Txn, TxnDone};
+use kvs_core::model::{Condition, Content, Expected, Header, Key, Version};
+use kvs_store::{Change, Entry, Operation, OperationResult, Txn, TxnDone};
 use uuid::Uuid;
 
 use super::answers::State;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvs::model::{Condition, ContentType, Expected, Key, json};
-use kvs::store::{Change, Entry, Lifetime, Operation, Txn, Wait, Write};
+use kvs_core::model::{Condition, ContentType, Expected, Key, json};
+use kvs_store::{Change, Entry, Lifetime, Operation, Txn, Wait, Write};
 use rand::{Rng, RngExt};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

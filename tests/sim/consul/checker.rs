@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvs::model::Key;
+use kvs_core::model::Key;
 use serde::Deserialize;
 use uuid::Uuid;
 

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use kvs::model::member::Connected;
-use kvs::model::{Member, NodeId, Timestamp};
-use kvs::proto::membership::{DATAGRAM_BYTES_MAX, Membership, MembershipError};
+use kvs_core::model::member::Connected;
+use kvs_core::model::{Member, NodeId, Timestamp};
+use kvs_core::proto::membership::{DATAGRAM_BYTES_MAX, Membership, MembershipError};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

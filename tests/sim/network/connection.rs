@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use kvs::peer::{Closed, Counters, Link, PeerError, Stream, StreamKind};
+use kvs_cluster::peer::{Closed, Counters, Link, PeerError, Stream, StreamKind};
 use rand::RngExt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, select_all};
-use kvs::model::{CaHash, HubAddress, Member, SiteKey};
-use kvs::peer::{Dialed, Dialer, HubDialer, HubPeer, Link, PeerError, SitePeer};
+use kvs_cluster::peer::{Dialed, Dialer, HubDialer, HubPeer, Link, PeerError, SitePeer};
+use kvs_core::model::{CaHash, HubAddress, Member, SiteKey};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::task::Waker;
 
 use bytes::{Buf, Bytes, BytesMut};
-use kvs::peer::StreamKind;
+use kvs_cluster::peer::StreamKind;
 use tokio::io::ReadBuf;
 
 /// How far the writer may be ahead of the reader. Matches the stream window in `peer`.

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::BoxFuture;
-use kvs::gossip::{Datagrams, Received};
+use kvs_cluster::gossip::{Datagrams, Received};
 use rand::RngExt;
 use tokio::sync::mpsc;
 

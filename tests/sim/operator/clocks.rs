@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kvs::clock::Source as _;
+use kvs_runtime::clock::Source as _;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

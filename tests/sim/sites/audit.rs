@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvs::model::{Content, Header, Key, NodeId, SiteNumber, SiteScope, Version};
-use kvs::store::LostWrite;
+use kvs_core::model::{Content, Header, Key, NodeId, SiteNumber, SiteScope, Version};
+use kvs_store::LostWrite;
 use uuid::Uuid;
 
 use super::{Counts, SECOND};

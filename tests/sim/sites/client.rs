@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use kvs::model::{ContentType, Key};
-use kvs::proto::site::PART_BYTES;
-use kvs::store::{Change, Lifetime, Operation, Store, Txn, Write};
+use kvs_core::model::{ContentType, Key};
+use kvs_core::proto::site::PART_BYTES;
+use kvs_store::{Change, Lifetime, Operation, Store, Txn, Write};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt};
 use tokio::sync::watch;

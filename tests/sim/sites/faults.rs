@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kvs::model::SiteNumber;
-use kvs::site::SiteChange;
+use kvs_cluster::site::SiteChange;
+use kvs_core::model::SiteNumber;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom, SliceRandom};

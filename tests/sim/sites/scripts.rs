@@ -1,9 +1,9 @@
 //! Schedules that random seeds rarely find.
 
 use bytes::Bytes;
-use kvs::model::{Content, ContentType, Key};
-use kvs::site::SiteChange;
-use kvs::store::{Change, Lifetime, Write};
+use kvs_cluster::site::SiteChange;
+use kvs_core::model::{Content, ContentType, Key};
+use kvs_store::{Change, Lifetime, Write};
 
 use super::fleet::{Fleet, scope};
 use super::{SECOND, faults, thief};

@@ -6,16 +6,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvs::clock::Source as _;
-use kvs::model::site::{ALL_KEYS, below, only};
-use kvs::model::{Ancestry, Content, ContentType, Dot, Header, Key, SiteKey, SiteNumber, Version};
-use kvs::peer::{HubDialer, Stream, StreamKind};
-use kvs::proto::context::Run;
-use kvs::proto::release::PROTOCOLS;
-use kvs::proto::site::{
+use kvs_cluster::peer::{HubDialer, Stream, StreamKind};
+use kvs_core::model::site::{ALL_KEYS, below, only};
+use kvs_core::model::{
+    Ancestry, Content, ContentType, Dot, Header, Key, SiteKey, SiteNumber, Version,
+};
+use kvs_core::proto::context::Run;
+use kvs_core::proto::release::PROTOCOLS;
+use kvs_core::proto::site::{
     Hello, HubResponse, Inventory, Join, News, Offer, Progress, Release, SiteRequest,
 };
-use kvs::proto::wire;
+use kvs_core::proto::wire;
+use kvs_runtime::clock::Source as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};

@@ -5,12 +5,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use kvs::model::patch::{Patch, PatchOperation, Pointer};
-use kvs::model::{Condition, ContentType, Expected, Header, Key, Prefix, Receipt, Timestamp, json};
-use kvs::quorum::{Quorum, QuorumError};
-use kvs::store::{
-    self, Change, Entry, Lifetime, OperationResult, PatchChange, Store, Txn, TxnDone, Write,
-    WriteError,
+use kvs_cluster::quorum::{Quorum, QuorumError};
+use kvs_core::model::patch::{Patch, PatchOperation, Pointer};
+use kvs_core::model::{
+    Condition, ContentType, Expected, Header, Key, Prefix, Receipt, Timestamp, json,
+};
+use kvs_store::{
+    Change, Entry, Lifetime, OperationResult, PatchChange, Store, Txn, TxnDone, Write, WriteError,
 };
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -357,8 +358,8 @@ impl Request {
         let Write { key, change, conditions, uuid } = self.to_write();
         let number = self.number.to_string();
         let twin = Change::put(ContentType::json(), number.into(), Lifetime::Unbounded);
-        let mut success = vec![store::Operation::Write(key.clone(), change)];
-        success.extend(twins(&key).map(|key| store::Operation::Write(key, twin.clone())));
+        let mut success = vec![kvs_store::Operation::Write(key.clone(), change)];
+        success.extend(twins(&key).map(|key| kvs_store::Operation::Write(key, twin.clone())));
         let compare = conditions.into_iter().map(|condition| (key.clone(), condition)).collect();
         Txn { compare, success, failure: Vec::new(), uuid, content_bytes_max: usize::MAX }
     }

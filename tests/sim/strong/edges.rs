@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use kvs::model::{Condition, ContentType, Expected, Key, Receipt};
-use kvs::quorum::QuorumError;
-use kvs::store::{Change, Lifetime, Write, WriteError};
+use kvs_cluster::quorum::QuorumError;
+use kvs_core::model::{Condition, ContentType, Expected, Key, Receipt};
+use kvs_store::{Change, Lifetime, Write, WriteError};
 use tokio::time::{Instant, sleep};
 
 use crate::node::Up;
@@ -267,7 +267,7 @@ fn a_full_register_names_its_large_keys_and_still_takes_a_lock() {
         let aimed: Vec<_> =
             all.filter(|it| roster.register(&key(it)) == register).take(5).collect();
         // Only a node can aim like this. Under another secret, the same names are spread out.
-        let other = kvs::proto::quorum::Roster { secret: [0; 32], ..(*roster).clone() };
+        let other = kvs_core::proto::quorum::Roster { secret: [0; 32], ..(*roster).clone() };
         assert!(aimed.iter().any(|it| other.register(&key(it)) != other.register(&key(&aimed[0]))));
 
         for name in &aimed[..4] {

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use kvs::model::{Header, Key, Prefix};
-use kvs::proto::digest::{Digest, ElementKey};
-use kvs::store::engine::Family;
+use kvs_core::model::{Header, Key, Prefix};
+use kvs_core::proto::digest::{Digest, ElementKey};
+use kvs_store::engine::Family;
 
 use super::World;
 use crate::client::{lock, look};

@@ -5,14 +5,12 @@ use std::time::Duration;
 use reqwest::header::{ETAG, HeaderName};
 use reqwest::{Method, Response};
 
-use crate::cli::client::{
-    Client, NodeRequest, RESPONSE_TIMEOUT, content_type, header_text, key_path,
-};
-use crate::cli::data::lines::{ImportLine, ImportedLifetime};
-use crate::cli::data::write::TtlOption;
-use crate::cli::error::Result;
-use crate::cli::output::size;
-use crate::model::Timestamp;
+use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, content_type, header_text, key_path};
+use crate::data::lines::{ImportLine, ImportedLifetime};
+use crate::data::write::TtlOption;
+use crate::error::Result;
+use crate::output::size;
+use kvs_core::model::Timestamp;
 
 const KVS_EXPIRES_AT: HeaderName = HeaderName::from_static("kvs-expires-at");
 /// An import sends `expires_at` as a TTL, so the node never stores exactly the same time.

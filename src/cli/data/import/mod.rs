@@ -20,16 +20,16 @@ use self::changed::Mismatch;
 use self::source::{InputPosition, SourceEvent};
 use super::lines::{ImportLine, ImportedLifetime};
 use super::write::TtlOption;
-use crate::api::Written;
-use crate::cli::client::retry::with_retries;
-use crate::cli::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path};
-use crate::cli::error::{CliError, Result};
-use crate::cli::note;
-use crate::cli::output::{Counter, Output, size};
-use crate::cli::words::count;
-use crate::clock::Clock;
-use crate::model::duration::{DURATION_MAX, DURATION_MIN};
-use crate::model::{Key, Prefix, Timestamp};
+use crate::client::retry::with_retries;
+use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::{Counter, Output, size};
+use crate::words::count;
+use kvs_core::model::duration::{DURATION_MAX, DURATION_MIN};
+use kvs_core::model::{Key, Prefix, Timestamp};
+use kvs_runtime::clock::Clock;
+use kvs_server::api::Written;
 
 /// Maximum number of writes in flight.
 const WRITES_MAX: usize = 64;

@@ -10,11 +10,11 @@ use tokio::sync::mpsc;
 
 use super::Import;
 use super::tree::walk;
-use crate::cli::data::lines::{ImportLine, end_of_export, numbered_lines};
-use crate::cli::error::{CliError, Result};
-use crate::cli::words::count;
-use crate::model::{Key, Prefix};
-use crate::ops::consul::is_reserved;
+use crate::data::lines::{ImportLine, end_of_export, numbered_lines};
+use crate::error::{CliError, Result};
+use crate::words::count;
+use kvs_core::model::{Key, Prefix};
+use kvs_server::ops::consul::is_reserved;
 
 /// Maximum number of records to read ahead.
 const READ_AHEAD_MAX: usize = 4;

@@ -4,9 +4,9 @@ use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
-use crate::cli::output::Format;
-use crate::cli::tests::canned::{Canned, Request, problem, response, run, stranger, version};
-use crate::clock::Fixed;
+use crate::output::Format;
+use crate::tests::canned::{Canned, Request, problem, response, run, stranger, version};
+use kvs_runtime::clock::Fixed;
 
 /// 2023-11-14T22:13:20Z
 const NOW: u64 = 1_700_000_000_000_000;

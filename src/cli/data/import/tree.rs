@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use walkdir::{DirEntry, WalkDir};
 
-use crate::cli::data::lines::{ImportLine, ImportedLifetime};
-use crate::cli::data::write::{VALUE_BYTES_MAX, type_of};
-use crate::cli::error::Result;
-use crate::model::{ContentType, Key};
+use crate::data::lines::{ImportLine, ImportedLifetime};
+use crate::data::write::{VALUE_BYTES_MAX, type_of};
+use crate::error::Result;
+use kvs_core::model::{ContentType, Key};
 
 const OTHERS_MAY_READ: u32 = 0o004;
 const OTHERS_MAY_ENTER: u32 = 0o001;

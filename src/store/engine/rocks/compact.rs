@@ -10,8 +10,8 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
 use super::open::{BLOB_FAMILIES, BUFFERED_MARKERS_MAX};
 use super::{Database, Rocks, dir};
-use crate::store::engine::{Engine as _, Family};
-use crate::store::{StorageError, lock};
+use crate::engine::{Engine as _, Family};
+use crate::{StorageError, lock};
 
 /// Roughly how much table data is compacted between checks for cancellation.
 const STEP_BYTES: u64 = 256 << 20;

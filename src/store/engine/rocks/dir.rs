@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::StorageError;
-use crate::store::pinned::unpin;
+use crate::pinned::unpin;
 
 const PROBE_FILE: &str = "room";
 /// Every RocksDB database has this file.

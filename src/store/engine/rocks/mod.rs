@@ -24,11 +24,11 @@ use rocksdb::{
     SingleThreaded, WriteBatchWithTransaction, WriteBufferManager, WriteOptions,
 };
 
-use crate::store::engine::{Changes, Engine, Family, Fill, LAST_COMMIT, ScanVisitor, StorageError};
-use crate::store::identity::OpenError;
-use crate::store::lock;
-use crate::store::pinned::{Pinned, unpin};
-use crate::telemetry::EngineFigures;
+use crate::engine::{Changes, Engine, Family, Fill, LAST_COMMIT, ScanVisitor, StorageError};
+use crate::identity::OpenError;
+use crate::lock;
+use crate::pinned::{Pinned, unpin};
+use kvs_runtime::telemetry::EngineFigures;
 pub use open::RocksSettings;
 use remains::Remains;
 use replace::DatabasePlace;

@@ -13,10 +13,10 @@ use rocksdb::{
 use super::replace::DatabasePlace;
 use super::tail::Tail;
 use super::{Database, OpenedDirectory, Rocks, dir};
-use crate::store::engine::{Family, StorageError};
-use crate::store::lock;
-use crate::store::pinned::unpin;
-use crate::telemetry::EngineFigures;
+use crate::engine::{Family, StorageError};
+use crate::lock;
+use crate::pinned::unpin;
+use kvs_runtime::telemetry::EngineFigures;
 
 /// A put fills three memtables: those of the records, the history and the feed.
 const BUSY_FAMILIES: usize = 3;

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use rocksdb::{DB, DBRecoveryMode, Options};
 
 use super::{Database, Rocks, dir};
-use crate::store::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
-use crate::store::pinned::Pinned;
+use crate::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
+use crate::pinned::Pinned;
 
 /// A new database uses fewer file numbers than this.
 const FIRST_FILE_NUMBERS: u64 = 1000;

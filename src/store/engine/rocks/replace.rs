@@ -11,9 +11,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use super::{OpenedDirectory, Rocks, RocksSettings, dir};
-use crate::store::engine::{Engine as _, Fill, StorageError};
-use crate::store::lock;
-use crate::store::pinned::Pinned;
+use crate::engine::{Engine as _, Fill, StorageError};
+use crate::lock;
+use crate::pinned::Pinned;
 
 /// Room for the logs and compactions of the new database.
 const SPARE_BYTES: u64 = 16 << 20;
@@ -53,7 +53,7 @@ impl DatabasePlace {
 }
 
 impl Rocks {
-    /// Implements [`Engine::replace`](crate::store::engine::Engine::replace).
+    /// Implements [`Engine::replace`](crate::engine::Engine::replace).
     pub(super) fn swap_in(&self, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
         let [current, partial, new, old, kept] =
             ["", ".partial", ".new", ".old", ".damaged"].map(|suffix| self.place.beside(suffix));

@@ -16,19 +16,17 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use uuid::Uuid;
 
-use crate::clock::{Clock, Fixed};
-use crate::model::{Dot, Key, NodeId, Prefix, Record, Timestamp};
-use crate::proto::context::{Context, Run};
-use crate::store::engine::memory::Memory;
-use crate::store::engine::rocks::Rocks;
-use crate::store::engine::{Engine, Family};
-use crate::store::families::expiry::Swept;
-use crate::store::feed::{FeedEntry, FeedPosition, FeedReader};
-use crate::store::verify::tests::verified;
-use crate::store::{
-    Applied, Operation, OperationResult, Settings, Store, Superseded, WriteError, layout,
-};
-use crate::telemetry::Metrics;
+use crate::engine::memory::Memory;
+use crate::engine::rocks::Rocks;
+use crate::engine::{Engine, Family};
+use crate::families::expiry::Swept;
+use crate::feed::{FeedEntry, FeedPosition, FeedReader};
+use crate::verify::tests::verified;
+use crate::{Applied, Operation, OperationResult, Settings, Store, Superseded, WriteError, layout};
+use kvs_core::model::{Dot, Key, NodeId, Prefix, Record, Timestamp};
+use kvs_core::proto::context::{Context, Run};
+use kvs_runtime::clock::{Clock, Fixed};
+use kvs_runtime::telemetry::Metrics;
 use model::{Answer, Model, Request, Rules, Told, dies_at};
 use steps::{KEYS, Met, Step, among_others, draw, key_at, moved, shifted};
 
@@ -560,7 +558,7 @@ fn compare_superseded(store: &Store, model: &Model, bytes_max: u64) -> Result<bo
     let whole = read(&Prefix::all(), None, usize::MAX, usize::MAX)?;
     let missing = expected.len().saturating_sub(whole.items.len());
     // The oldest of each kind go first.
-    let kind = |item: &Superseded| usize::from(item.causal == crate::store::Causal::LetGo);
+    let kind = |item: &Superseded| usize::from(item.causal == crate::Causal::LetGo);
     let mut surplus = [0_isize; 2];
     for item in &expected {
         surplus[kind(item)] += 1;
@@ -682,8 +680,7 @@ fn compare_families(store: &Store, model: &Model) -> Result<(), String> {
             None => &mut tombstones,
         };
         index.extend(
-            dies_at(&held.record.header)
-                .map(|at| crate::store::families::expiry::expiry_key(at, key)),
+            dies_at(&held.record.header).map(|at| crate::families::expiry::expiry_key(at, key)),
         );
     }
     let shown = |keys: &BTreeSet<Vec<u8>>| -> Vec<_> {
@@ -704,10 +701,8 @@ fn compare_families(store: &Store, model: &Model) -> Result<(), String> {
 
 /// The on-disk size of a remembered request.
 fn cost(store: &Store, uuid: Uuid, key: Option<&Key>) -> u64 {
-    let at = crate::store::families::requests::request_key(
-        uuid,
-        key.map(Key::as_bytes).unwrap_or_default(),
-    );
+    let at =
+        crate::families::requests::request_key(uuid, key.map(Key::as_bytes).unwrap_or_default());
     let value = store.shared.engine.get(Family::Requests, &at).unwrap();
     let value = value.expect("remembered requests are on disk");
     (2 * at.len() + 9 + value.len()) as u64

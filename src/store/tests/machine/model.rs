@@ -10,16 +10,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::model::ancestry::Kinship;
-use crate::model::record::RecordHash;
-use crate::model::{
-    Ancestry, Condition, Content, Dot, Expected, Header, Key, NodeId, Receipt, Record, Tags,
-    Timestamp, Version,
-};
-use crate::store::feed::Cause;
-use crate::store::{
+use crate::feed::Cause;
+use crate::{
     Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
     OperationResult, Outcome, Revision, Superseded, Txn, TxnDone, Write,
+};
+use kvs_core::model::ancestry::Kinship;
+use kvs_core::model::record::RecordHash;
+use kvs_core::model::{
+    Ancestry, Condition, Content, Dot, Expected, Header, Key, NodeId, Receipt, Record, Tags,
+    Timestamp, Version,
 };
 
 #[derive(Clone, Debug)]

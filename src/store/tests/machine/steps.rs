@@ -14,11 +14,11 @@ use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
 use super::model::{Held, Model, Request};
-use crate::model::{
+use crate::{Change, Lifetime, Operation, Txn, Write};
+use kvs_core::model::{
     Ancestry, Condition, Content, ContentType, Dot, Expected, Header, Key, NodeId, Record, Tags,
     Timestamp, Version, json,
 };
-use crate::store::{Change, Lifetime, Operation, Txn, Write};
 
 /// Some keys are deliberately prefixes of others.
 pub(super) const KEYS: [&str; 6] = ["a", "a/b", "a/b/c", "a/bc", "ab", "z"];

@@ -1,0 +1,127 @@
+//! Tracks how long each member has been in its state, and when to forget it.
+//!
+//! Absences are measured in monotonic time and accumulate across restarts. The wall clock is only
+//! used for display, so a clock jump cannot empty the list.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvs_core::model::member::KnownMember;
+use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
+
+pub(super) struct Attendance {
+    rows: BTreeMap<NodeId, KnownMember>,
+    /// The monotonic time of the latest update.
+    updated: Duration,
+}
+
+impl Attendance {
+    /// Restores the absences saved by the previous run.
+    pub(super) fn new(known: &[KnownMember]) -> Self {
+        let away = known.iter().filter(|row| !row.state.is_up());
+        let rows = away.map(|row| (row.member.id, row.clone())).collect();
+        Self { rows, updated: Duration::ZERO }
+    }
+
+    /// Records the current `members`. `now` is the monotonic time since startup.
+    pub(super) fn update(
+        &mut self,
+        members: Vec<(Member, MemberState)>,
+        now: Duration,
+        wall: Timestamp,
+    ) {
+        let passed = now.saturating_sub(std::mem::replace(&mut self.updated, now));
+        let row = |(member, state): (Member, MemberState)| {
+            let mut row = KnownMember { member, state, since: wall, away: Duration::ZERO };
+            let before = self.rows.get(&row.member.id);
+            match before.filter(|before| before.member.started_at == row.member.started_at) {
+                Some(before) if !before.state.is_up() && !state.is_up() => {
+                    row.since = before.since;
+                    row.away = before.away.saturating_add(passed);
+                    // The protocol forgets a clean shutdown after a day or a restart, so preserve
+                    // it here.
+                    if state == MemberState::Down {
+                        row.state = before.state;
+                    }
+                }
+                Some(before) if before.state == state => row.since = before.since,
+                _ => {}
+            }
+            (row.member.id, row)
+        };
+        self.rows = members.into_iter().map(row).collect();
+    }
+
+    /// Removes and returns the members that have been away for longer than `most`.
+    pub(super) fn forget(&mut self, most: Duration) -> Vec<Member> {
+        let overdue = self.rows.values().filter(|row| row.away > most);
+        let overdue = overdue.map(|row| row.member.clone()).collect();
+        self.rows.retain(|_, row| row.away <= most);
+        overdue
+    }
+
+    pub(super) fn members(&self) -> Vec<(Member, MemberState)> {
+        self.rows.values().map(|row| (row.member.clone(), row.state)).collect()
+    }
+
+    pub(super) fn since(&self) -> BTreeMap<NodeId, Timestamp> {
+        self.rows.iter().map(|(id, row)| (*id, row.since)).collect()
+    }
+
+    /// Returns the state to pass to [`Self::new`] after a restart.
+    pub(super) fn known(&self) -> Vec<KnownMember> {
+        let mut known: Vec<_> = self.rows.values().cloned().collect();
+        // A passing suspicion is not worth a write to disk.
+        for row in known.iter_mut().filter(|row| row.state.is_up()) {
+            row.state = MemberState::Alive;
+            row.since = Timestamp::ZERO;
+        }
+        known
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use MemberState::{Alive, Down, Stopped};
+
+    /// Updates a single member. Returns its state and date, or `None` once it is forgotten after
+    /// 100 s.
+    fn step(
+        attendance: &mut Attendance,
+        state: MemberState,
+        seconds: u64,
+        wall: u64,
+    ) -> Option<(MemberState, u64)> {
+        let member = crate::gossip::tests::member(2, ([10, 0, 0, 2], 1).into());
+        let id = member.id;
+        let now = Duration::from_secs(seconds);
+        attendance.update(vec![(member, state)], now, Timestamp::saturating(wall));
+        let forgotten = attendance.forget(Duration::from_secs(100));
+        assert_eq!(forgotten.len() + attendance.known().len(), 1);
+        attendance.members().pop().map(|(_, state)| (state, attendance.since()[&id].micros()))
+    }
+
+    #[test]
+    fn only_an_unbroken_absence_counts_whatever_the_wall_clock_shows() {
+        let attendance = &mut Attendance::new(&[]);
+        assert_eq!(step(attendance, Alive, 0, 1), Some((Alive, 1)));
+        assert_eq!(step(attendance, Alive, 500, 2), Some((Alive, 1)));
+        assert_eq!(step(attendance, Down, 1000, 3), Some((Down, 3)));
+        assert_eq!(step(attendance, Down, 1099, u64::MAX), Some((Down, 3)));
+        assert_eq!(step(attendance, Alive, 1100, 4), Some((Alive, 4)));
+        assert_eq!(step(attendance, Down, 1101, 5), Some((Down, 5)));
+        assert_eq!(step(attendance, Down, 1200, 6), Some((Down, 5)));
+        assert_eq!(step(attendance, Down, 1202, 0), None);
+    }
+
+    #[test]
+    fn an_absence_continues_after_a_restart() {
+        let attendance = &mut Attendance::new(&[]);
+        step(attendance, Stopped, 0, 1);
+        step(attendance, Stopped, 60, 2);
+        let attendance = &mut Attendance::new(&attendance.known());
+        assert_eq!(step(attendance, Down, 39, u64::MAX), Some((Stopped, 1)));
+        assert_eq!(step(attendance, Down, 41, 3), None);
+    }
+}

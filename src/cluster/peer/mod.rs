@@ -1,0 +1,181 @@
+//! Framed streams between cluster nodes, over QUIC with mutual TLS.
+//!
+//! Replication and the quorum only see [`Dialer`] and [`Link`], so the simulator can substitute
+//! in-memory streams.
+//!
+//! On the first stream, both sides prove that they know the cluster secret and then identify
+//! themselves. Nothing is read before the proof, so a stolen certificate alone grants no access.
+//! After that, it no longer matters which side dialed.
+//!
+//! Sites have neither a certificate nor the secret. They take a separate path, in `site`.
+
+mod accept;
+mod endpoint;
+mod framing;
+mod hello;
+mod limits;
+mod link;
+mod rejection;
+mod site;
+mod tls;
+mod trust;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+
+pub use endpoint::{Bound, Endpoint};
+pub use framing::{Counters, FRAME_BYTES_MAX, Stream};
+pub use hello::{decode_member, encode_member};
+use kvs_core::model::{CaHash, HubAddress, Member, SiteKey};
+use kvs_core::proto::release::PROTOCOLS;
+pub use rejection::printable;
+pub use site::{SiteDialer, SiteDoor, Tunnel, site_key, websocket_accept};
+pub use tls::check_files;
+
+/// The purpose of a stream, encoded in its first byte.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamKind {
+    /// New commits, reports and heartbeats from the side that opened the stream.
+    Push,
+    /// One reconcile session, driven by the side that opened the stream.
+    Session,
+    /// The system set of the side that opened the stream.
+    System,
+    /// Questions from the side that opened the stream, about strong keys.
+    Quorum,
+    /// Requests for strong keys from the side that opened the stream, and its answers to the other's.
+    Forward,
+}
+
+impl StreamKind {
+    /// The `stream` label in metrics.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Push => "push",
+            Self::Session => "session",
+            Self::System => "system",
+            Self::Quorum => "quorum",
+            Self::Forward => "forward",
+        }
+    }
+
+    /// The first byte of a stream.
+    fn code(self) -> u8 {
+        match self {
+            Self::Push => 1,
+            Self::Session => 2,
+            Self::System => 3,
+            Self::Quorum => 4,
+            Self::Forward => 5,
+        }
+    }
+
+    fn from_code(code: u8) -> Option<Self> {
+        [Self::Push, Self::Session, Self::System, Self::Quorum, Self::Forward]
+            .into_iter()
+            .find(|kind| kind.code() == code)
+    }
+}
+
+/// Opens connections to members.
+pub trait Dialer: Send + Sync + 'static {
+    /// Connects to `to.peer` and returns once both sides have proven their identity, which takes
+    /// one round trip after the handshake. Gives up after `within`.
+    fn dial<'a>(&'a self, to: &'a Member, within: Duration) -> BoxFuture<'a, Dialed>;
+}
+
+/// The result of [`Dialer::dial`].
+pub type Dialed = Result<Arc<dyn Link>, PeerError>;
+
+/// An open connection to one node. It sends nothing while it is idle, so its user has to send
+/// heartbeats and close it when they go unanswered.
+pub trait Link<Peer = Member>: Send + Sync + 'static {
+    /// Who is at the other end.
+    fn peer(&self) -> &Peer;
+    /// The newest protocol that the handshake has shown both ends to speak. A site and its hub
+    /// choose theirs later, in the welcome.
+    fn protocol(&self) -> u32 {
+        PROTOCOLS.oldest
+    }
+    /// Opens a stream. The peer doesn't see it until the first frame is sent.
+    fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>>;
+    /// Waits for the next stream that the peer opens, or for the end of the connection. Not
+    /// cancel-safe.
+    fn accept(&self) -> BoxFuture<'_, Result<(StreamKind, Stream), Closed>>;
+    /// Ends the connection and tells the peer why. Later calls have no effect.
+    fn close(&self, why: Closed);
+    /// A number that grows whenever data or an acknowledgement arrives.
+    fn received(&self) -> u64;
+    /// The recent round-trip time, including the time that packets spend in queues.
+    fn round_trip(&self) -> Duration;
+}
+
+/// A site, as its hub sees it.
+#[derive(Clone, Debug)]
+pub struct SitePeer {
+    /// The public key whose private half the site has proven that it holds.
+    pub key: SiteKey,
+    /// Where the connection came from.
+    pub address: SocketAddr,
+}
+
+/// A hub, as its site sees it.
+#[derive(Clone, Debug)]
+pub struct HubPeer {
+    /// The address that answered.
+    pub address: HubAddress,
+    /// Whether the hub's certificate is valid by the site's clock. The handshake ignores dates, so
+    /// that both ends can name a wrong clock. The site must not sync if this is false.
+    pub is_certificate_current: bool,
+}
+
+/// Opens a site's connection to a hub.
+pub trait HubDialer: Send + Sync + 'static {
+    /// Connects to the first of `hubs` that answers, preferring earlier ones, and UDP to URLs. The
+    /// hub needs a certificate from one of `authorities`. Cancel-safe.
+    ///
+    /// If no hub answers, this fails after about 5 s and can be called again at once. The error
+    /// names the cause for each hub, and is `Rejected` if a handshake was refused.
+    fn dial<'a>(
+        &'a self,
+        hubs: &'a [HubAddress],
+        authorities: &'a [CaHash],
+    ) -> BoxFuture<'a, Result<Arc<dyn Link<HubPeer>>, PeerError>>;
+}
+
+/// Decides which sites may connect to a hub.
+pub trait SiteGate: Send + Sync + 'static {
+    /// Takes over a connection right after its handshake.
+    ///
+    /// # Errors
+    /// Returns why the site is turned away. The transport logs this text and sends it to the site.
+    fn admit(&self, link: Arc<dyn Link<SitePeer>>) -> Result<(), String>;
+}
+
+/// Why a connection ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Closed {
+    /// It broke, fell silent or was replaced.
+    Lost,
+    /// The node that closed it is shutting down.
+    ShuttingDown,
+}
+
+/// An error communicating with a peer.
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    /// The peer did not answer, or the connection broke. Try again later.
+    #[error("unreachable: {0}")]
+    Unreachable(String),
+    /// One side rejected the other's secret, name or certificate. Retrying won't help until the
+    /// configuration is fixed.
+    #[error("refused: {0}")]
+    Rejected(String),
+    /// The peer violated the protocol. Drop the stream.
+    #[error("malformed: {0}")]
+    Malformed(String),
+}

@@ -1,0 +1,246 @@
+//! Reasons for rejecting a peer, and the rate limit that keeps rejections from flooding the log.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use quinn::{Connection, ConnectionError, ReadError, VarInt, WriteError};
+use tokio::time::Instant;
+
+use super::PeerError;
+use super::framing::FrameError;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::telemetry::Metrics;
+
+/// The maximum number of rejections logged per [`LOG_SPAN`].
+const LOGGED_MAX: u32 = 10;
+const LOG_SPAN: Duration = Duration::from_secs(10);
+/// The length at which text from a peer is truncated in logs and errors.
+const QUOTED_CHARS_MAX: usize = 400;
+
+/// The `reason` label of the `peer_refused` metric.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reason {
+    /// One side rejected the other's certificate.
+    Tls,
+    /// The peer does not know the cluster's secret.
+    Secret,
+    /// The peer's name or id doesn't match its certificate or the member list.
+    Name,
+    /// The peer violated the protocol.
+    Malformed,
+    /// The peer announced a frame that exceeds the size limit.
+    Oversized,
+    /// The peer missed a deadline.
+    Timeout,
+    /// A site was turned away.
+    Site,
+}
+
+impl Reason {
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::Tls => "tls",
+            Self::Secret => "secret",
+            Self::Name => "name",
+            Self::Malformed => "malformed",
+            Self::Oversized => "oversized",
+            Self::Timeout => "timeout",
+            Self::Site => "site",
+        }
+    }
+
+    /// Returns the QUIC error code to close with. Zero is reserved for a graceful close.
+    pub(super) fn code(self) -> u32 {
+        match self {
+            Self::Tls => 1,
+            Self::Secret => 2,
+            Self::Name => 3,
+            Self::Malformed => 4,
+            Self::Oversized => 5,
+            Self::Timeout => 6,
+            Self::Site => 7,
+        }
+    }
+}
+
+/// A rejection with advice for the operator. Any text from the peer must be escaped and truncated
+/// before it goes into `detail`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Rejection {
+    pub(super) reason: Reason,
+    pub(super) detail: String,
+}
+
+impl Rejection {
+    pub(super) fn new(reason: Reason, detail: impl Into<String>) -> Self {
+        Self { reason, detail: detail.into() }
+    }
+
+    /// Closes the connection. The details are withheld from peers that failed to prove the cluster
+    /// secret.
+    pub(super) fn close(&self, connection: &Connection) {
+        let said = match self.reason {
+            Reason::Secret => &[],
+            _ => self.detail.as_bytes(),
+        };
+        connection.close(VarInt::from_u32(self.reason.code()), said);
+    }
+}
+
+/// The reason a connection could not be established.
+#[derive(Debug)]
+pub(super) enum ConnectError {
+    Rejected(Rejection),
+    RejectedByPeer(String),
+    /// The connection broke, or the peer cannot be reached.
+    Lost(String),
+}
+
+impl From<Rejection> for ConnectError {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+impl From<FrameError> for ConnectError {
+    fn from(error: FrameError) -> Self {
+        let detail = format!("cannot read the hello: {error}");
+        match error {
+            FrameError::Truncated | FrameError::Damaged(_) => {
+                Rejection::new(Reason::Malformed, detail).into()
+            }
+            FrameError::Oversized { .. } => Rejection::new(Reason::Oversized, detail).into(),
+            _ => Self::Lost(error.to_string()),
+        }
+    }
+}
+
+impl From<FrameError> for PeerError {
+    fn from(error: FrameError) -> Self {
+        match &error {
+            FrameError::Truncated | FrameError::Damaged(_) | FrameError::Oversized { .. } => {
+                Self::Malformed(error.to_string())
+            }
+            FrameError::Lost(cause) => connection_error(cause)
+                .and_then(turned_away)
+                .unwrap_or_else(|| Self::Unreachable(error.to_string())),
+            FrameError::Silent(_)
+            | FrameError::Crowded(_)
+            | FrameError::Stuck(_)
+            | FrameError::Slow
+            | FrameError::Broken => Self::Unreachable(error.to_string()),
+        }
+    }
+}
+
+fn connection_error(error: &std::io::Error) -> Option<&ConnectionError> {
+    let inner = error.get_ref()?;
+    match (inner.downcast_ref(), inner.downcast_ref()) {
+        (Some(ReadError::ConnectionLost(e)), _) | (_, Some(WriteError::ConnectionLost(e))) => {
+            Some(e)
+        }
+        _ => None,
+    }
+}
+
+/// Returns the hub's reason if it has turned this site away.
+pub(super) fn turned_away(error: &ConnectionError) -> Option<PeerError> {
+    let ConnectionError::ApplicationClosed(close) = error else { return None };
+    let said = printable(&String::from_utf8_lossy(&close.reason));
+    if close.error_code == Reason::Site.code().into() {
+        Some(PeerError::Rejected(said))
+    } else {
+        None
+    }
+}
+
+/// Sanitizes text from a peer by truncating it and replacing control characters.
+#[must_use]
+pub fn printable(text: &str) -> String {
+    text.chars()
+        .take(QUOTED_CHARS_MAX)
+        .map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c })
+        .collect()
+}
+
+/// Counts every rejection, and logs as many as a [`LogWindow`] admits.
+pub(super) struct RejectionLog {
+    /// What the log calls the rejected party: "peer" or "site".
+    party: &'static str,
+    window: Mutex<LogWindow>,
+    clock: Clock,
+    metrics: Arc<Metrics>,
+}
+
+impl RejectionLog {
+    pub(super) fn new(party: &'static str, clock: Clock, metrics: Arc<Metrics>) -> Self {
+        Self { party, window: Mutex::new(LogWindow::new(clock.instant())), clock, metrics }
+    }
+
+    pub(super) fn note(&self, address: SocketAddr, rejection: &Rejection) {
+        let Rejection { reason, detail } = rejection;
+        self.metrics.peer_refused.get_or_create(&[("reason", reason.label())]).inc();
+        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let (admitted, silenced) = window.admit(self.clock.instant());
+        drop(window);
+        let party = self.party;
+        if silenced > 0 {
+            tracing::warn!("suppressed {silenced} more warnings about refused {party}s");
+        }
+        if admitted {
+            tracing::warn!(reason = reason.label(), "refused the {party} at {address}: {detail}");
+        }
+    }
+}
+
+/// A fixed-window rate limiter for log lines.
+struct LogWindow {
+    began: Instant,
+    logged: u32,
+    silenced: u64,
+}
+
+impl LogWindow {
+    fn new(began: Instant) -> Self {
+        Self { began, logged: 0, silenced: 0 }
+    }
+
+    /// Returns whether to log a rejection at `now`, and how many were suppressed if a window has
+    /// just ended.
+    fn admit(&mut self, now: Instant) -> (bool, u64) {
+        let mut silenced = 0;
+        if now.duration_since(self.began) >= LOG_SPAN {
+            silenced = self.silenced;
+            *self = Self::new(now);
+        }
+        let admitted = self.logged < LOGGED_MAX;
+        if admitted {
+            self.logged += 1;
+        } else {
+            self.silenced += 1;
+        }
+        (admitted, silenced)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_of_a_peer_is_bounded_and_prints_on_one_line() {
+        assert_eq!(printable("no\n\u{1b}[31m \"n1\""), "no\u{fffd}\u{fffd}[31m \"n1\"");
+        assert_eq!(printable(&"é".repeat(1000)).chars().count(), 400);
+    }
+
+    #[test]
+    fn a_flood_of_rejections_is_logged_at_a_bounded_rate_and_summed_up_later() {
+        let start = Clock::system().instant();
+        let mut window = LogWindow::new(start);
+        let logged = (0..1000).filter(|_| window.admit(start).0).count();
+        assert_eq!(logged, 10);
+        assert_eq!(window.admit(start + LOG_SPAN), (true, 990));
+        assert_eq!(window.admit(start + LOG_SPAN), (true, 0));
+    }
+}

@@ -1,0 +1,257 @@
+//! The TLS and QUIC settings of sites.
+//!
+//! A site presents a bare Ed25519 key (RFC 7250), which cannot expire. A hub presents its
+//! certificate together with the CA, of which the site knows only a hash.
+
+use std::sync::Arc;
+
+use quinn::congestion::BbrConfig;
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quinn::{ConnectionId, TransportConfig, ValidationTokenConfig};
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate};
+use rustls::sign::CertifiedKey;
+use rustls::version::TLS13;
+use rustls::{
+    CertificateError as Verdict, ClientConfig, DigitallySignedStruct, DistinguishedName, Error,
+    RootCertStore, ServerConfig, SignatureScheme,
+};
+
+use crate::peer::tls::{self, Material};
+use kvs_core::model::{CaHash, SiteKey, Timestamp};
+use kvs_runtime::certificate::{self, files::provider};
+use kvs_runtime::clock::Clock;
+
+/// The ALPN identifier. It never changes, so that the hello can explain a mismatch of versions.
+const PROTOCOL: &[u8] = b"kvs-site";
+/// A site's first connection id starts with this, so that a hub can choose the TLS settings and the
+/// limits before it does any work.
+pub(super) const MARK: [u8; 8] = *b"kvs-site";
+/// What precedes an Ed25519 public key and an Ed25519 seed in DER (RFC 8410).
+const PUBLIC_HEAD: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
+const SECRET_HEAD: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+/// A site's streams: 8 for syncing, and 64 for forwarded requests.
+const STREAMS_MAX: u32 = 72;
+/// The windows are small, because a hub needs them for each site.
+const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = 8 * STREAM_WINDOW_BYTES;
+/// Ten packets, as in RFC 9002. quinn's BBR would start with 200, a minute's worth at 32 kbit/s.
+const INITIAL_WINDOW_BYTES: u64 = 12_000;
+
+/// Returns the public key that belongs to the private key in a join string.
+#[must_use]
+#[expect(clippy::expect_used, reason = "every 32 bytes are a seed, and give a key of that size")]
+pub fn site_key(secret: &[u8; 32]) -> SiteKey {
+    let pair = Ed25519KeyPair::from_seed_unchecked(secret).expect("a seed");
+    SiteKey(pair.public_key().as_ref().try_into().expect("a public key"))
+}
+
+/// Parses what a site presents instead of a certificate.
+pub(super) fn presented_key(der: &[u8]) -> Option<SiteKey> {
+    der.strip_prefix(PUBLIC_HEAD)?.try_into().ok().map(SiteKey)
+}
+
+pub(super) fn signer(secret: &[u8; 32]) -> Result<CertifiedKey, Error> {
+    let private = PrivateKeyDer::Pkcs8([SECRET_HEAD, secret].concat().into());
+    let public = [PUBLIC_HEAD, &site_key(secret).0].concat();
+    Ok(CertifiedKey::new(vec![public.into()], provider().key_provider.load_private_key(private)?))
+}
+
+pub(super) fn ca_hash(authority: &CertificateDer<'_>) -> CaHash {
+    blake3::hash(authority).into()
+}
+
+pub(super) fn hub_config(material: &Material, clock: &Clock) -> Result<quinn::ServerConfig, Error> {
+    let mut chain = material.chain.clone();
+    // Sending the other CAs would only cost bytes, and then a round trip.
+    let is_issuer = |authority: &&CertificateDer<'static>| {
+        let chain = [material.chain.as_slice(), std::slice::from_ref(*authority)].concat();
+        check_hub(&chain, &[ca_hash(authority)], None).is_ok()
+    };
+    chain.extend(material.authorities.iter().filter(is_issuer).cloned());
+    let mut server = ServerConfig::builder_with_details(provider(), Arc::new(clock.clone()))
+        .with_protocol_versions(&[&TLS13])?
+        .with_client_cert_verifier(Arc::new(KeyHolder))
+        .with_single_cert(chain, material.key.clone_key())?;
+    server.alpn_protocols = vec![PROTOCOL.to_vec()];
+    server.session_storage = Arc::new(NoServerSessionStorage {});
+    server.send_tls13_tickets = 0;
+    let server = QuicServerConfig::try_from(server).map_err(|e| Error::General(e.to_string()))?;
+    let mut server = tls::server_config(server, transport(STREAMS_MAX));
+    let mut tokens = ValidationTokenConfig::default();
+    tokens.sent(0);
+    server.validation_token_config(tokens);
+    Ok(server)
+}
+
+pub(super) fn site_config(
+    signer: Arc<CertifiedKey>,
+    authorities: &[CaHash],
+    clock: &Clock,
+) -> Result<quinn::ClientConfig, Error> {
+    let mut client = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
+        .with_protocol_versions(&[&TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(TrustedServer::Member(authorities.to_vec())))
+        .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(signer)));
+    client.alpn_protocols = vec![PROTOCOL.to_vec()];
+    client.resumption = Resumption::disabled();
+    client.enable_sni = false;
+    let client = QuicClientConfig::try_from(client).map_err(|e| Error::General(e.to_string()))?;
+    let mut client = quinn::ClientConfig::new(Arc::new(client));
+    let clock = clock.clone();
+    let first_id = move || ConnectionId::new(&[MARK, clock.random()].concat());
+    client.transport_config(Arc::new(transport(0))).initial_dst_cid_provider(Arc::new(first_id));
+    Ok(client)
+}
+
+/// Configures the TLS around a tunnel.
+pub(super) fn outer_config(clock: &Clock) -> Result<ClientConfig, Error> {
+    Ok(ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(TrustedServer::Anyone))
+        .with_no_client_auth())
+}
+
+fn transport(streams_max: u32) -> TransportConfig {
+    // Cubic takes every loss for congestion, and crawls on a radio link.
+    let mut bbr = BbrConfig::default();
+    bbr.initial_window(INITIAL_WINDOW_BYTES);
+    let mut transport = tls::transport(streams_max, CONNECTION_WINDOW_BYTES);
+    transport
+        .stream_receive_window(STREAM_WINDOW_BYTES.into())
+        .send_window(CONNECTION_WINDOW_BYTES.into())
+        .congestion_controller_factory(Arc::new(bbr))
+        // BBR measures the link by its acknowledgements, so they must not be held back.
+        .ack_frequency_config(None);
+    transport
+}
+
+/// Checks that `chain` leads to one of `authorities`, and is valid `at` that time or at any time.
+pub(super) fn check_hub(
+    chain: &[CertificateDer<'static>],
+    authorities: &[CaHash],
+    at: Option<Timestamp>,
+) -> Result<(), Error> {
+    let (own, rest) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+    let (known, others): (Vec<_>, Vec<_>) =
+        rest.iter().cloned().partition(|der| authorities.contains(&ca_hash(der)));
+    if known.is_empty() {
+        return Err(Verdict::UnknownIssuer.into());
+    }
+    let periods = others.iter().chain([own]).filter_map(|der| certificate::validity(der).ok());
+    let at = kvs_runtime::clock::unix_time(
+        at.or(periods.map(|(from, _)| from).max()).unwrap_or_default(),
+    );
+    // A member's certificate is valid in both roles, unlike that of a web server with the same CA.
+    tls::verifiers(&known)?.1.verify_client_cert(own, &others, at)?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(known);
+    let own = ParsedCertificate::try_from(own)?;
+    let algorithms = provider().signature_verification_algorithms.all;
+    rustls::client::verify_server_cert_signed_by_trust_anchor(&own, &roots, &others, at, algorithms)
+}
+
+/// Whom a site accepts as a TLS server.
+#[derive(Debug)]
+enum TrustedServer {
+    /// A member whose certificate comes from one of these CAs.
+    Member(Vec<CaHash>),
+    /// A tunnel may end at any proxy, including one that intercepts TLS. It is trusted no more than
+    /// a router, because the QUIC connection inside authenticates both ends.
+    Anyone,
+}
+
+impl ServerCertVerifier for TrustedServer {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        rest: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if let Self::Member(authorities) = self {
+            let chain = [own].into_iter().chain(rest).map(|der| der.clone().into_owned());
+            check_hub(&chain.collect::<Vec<_>>(), authorities, None)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, own, signed, &provider().signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, own, signed, &provider().signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Accepts any client that has the private half of its key. The gate decides whether it is a site.
+#[derive(Debug)]
+struct KeyHolder;
+
+impl ClientCertVerifier for KeyHolder {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn requires_raw_public_keys(&self) -> bool {
+        true
+    }
+
+    fn verify_client_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        presented_key(own).ok_or(Verdict::BadEncoding)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(rustls::PeerIncompatible::Tls13RequiredForQuic.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let key = presented_key(own).ok_or(Verdict::BadEncoding)?;
+        let verified = UnparsedPublicKey::new(&ED25519, key.0).verify(message, signed.signature());
+        verified.map_err(|_| Verdict::BadSignature)?;
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ED25519]
+    }
+}

@@ -1,0 +1,339 @@
+//! Carries questions to the voters, and answers those of other nodes.
+//!
+//! Each end of a connection opens one stream, and has one frame of questions in flight on it.
+//! Questions that come up meanwhile share the next frame, and so one sync of the voter's disk. The
+//! stream also spreads the roster. Otherwise it is silent while no strong key is in use.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep};
+
+use super::QuorumShared;
+use crate::peer::{Link, PeerError, Stream, StreamKind};
+use kvs_core::model::{NodeId, Timestamp};
+use kvs_core::proto::quorum::{
+    Question, Questions, Register, Replies, RosterId, Topic, VoterReply,
+};
+use kvs_core::proto::wire::{self, WireError};
+use kvs_store::{Standing, WriteError, lock};
+
+/// The memory for what waits to be sent to one node. Beyond that, it counts as unable to answer.
+const BACKLOG_BYTES_MAX: usize = 32 << 20;
+/// A frame takes no more messages once it has reached one of these.
+pub(super) const FRAME_BYTES: usize = 1 << 20;
+pub(super) const FRAME_MESSAGES_MAX: usize = 1024;
+/// The bounds on the pause before a voter that could not answer is asked again.
+pub(super) const ASK_AGAIN_MIN: Duration = Duration::from_millis(5);
+pub(super) const ASK_AGAIN_MAX: Duration = Duration::from_millis(250);
+/// The delay before reopening a failed stream.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Two steady clocks drift apart by less than one part in this many.
+const DRIFT_DIVISOR: u32 = 2000;
+
+/// Why a stream of the quorum ended.
+#[derive(Debug, thiserror::Error)]
+pub enum ChannelError {
+    /// The connection failed, or the peer closed the stream.
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+    /// The peer sent an invalid message.
+    #[error(transparent)]
+    Malformed(#[from] WireError),
+    /// A roster could not be stored.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+/// The way to one node, for as long as a connection lasts.
+pub(super) struct Channel {
+    pub(super) id: NodeId,
+    pub(super) name: String,
+    /// The peer's standing, once it has told it and this node has learned its roster.
+    pub(super) standing: watch::Sender<Option<Standing>>,
+    questions: mpsc::UnboundedSender<OpenQuestion>,
+    /// Bounds all that waits to be sent, in bytes.
+    room: Arc<Semaphore>,
+    heard: Mutex<Heard>,
+}
+
+#[derive(Default)]
+struct Heard {
+    /// The peer's wall clock and steady clock, each with the moment at which it arrived.
+    clock: Option<(Timestamp, Instant)>,
+    uptime: Option<(Duration, Instant)>,
+    round_trip: Duration,
+    /// When this node first asked for something since the last frame arrived.
+    asked_at: Option<Instant>,
+}
+
+struct OpenQuestion {
+    question: Question,
+    reply: Option<oneshot::Sender<VoterReply>>,
+    _room: Option<OwnedSemaphorePermit>,
+}
+
+/// The receiving end of a [`Channel`].
+pub(super) struct QuestionBacklog {
+    queue: mpsc::UnboundedReceiver<OpenQuestion>,
+    /// The questions for the next frame.
+    next: VecDeque<OpenQuestion>,
+    /// The registers for which the peer needs a whole state.
+    behind: BTreeMap<Register, RosterId>,
+}
+
+impl Channel {
+    pub(super) fn new(link: &dyn Link) -> (Self, QuestionBacklog) {
+        let (questions, queue) = mpsc::unbounded_channel();
+        let channel = Self {
+            id: link.peer().id,
+            name: link.peer().name.clone(),
+            standing: watch::Sender::new(None),
+            questions,
+            room: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
+            heard: Heard { round_trip: link.round_trip(), ..Heard::default() }.into(),
+        };
+        (channel, QuestionBacklog { queue, next: VecDeque::new(), behind: BTreeMap::new() })
+    }
+
+    pub(super) fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.room).try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
+    }
+
+    /// Asks once. Without a reply, this waits for as long as the connection lasts.
+    pub(super) async fn ask(&self, question: Question) -> VoterReply {
+        let Some(room) = self.reserve(size_of::<OpenQuestion>() + question.size()) else {
+            return VoterReply::Unable;
+        };
+        let (reply, replied) = oneshot::channel();
+        let _ =
+            self.questions.send(OpenQuestion { question, reply: Some(reply), _room: Some(room) });
+        replied.await.unwrap_or(VoterReply::Unable)
+    }
+
+    pub(super) fn note_asked(&self, now: Instant) {
+        lock(&self.heard).asked_at.get_or_insert(now);
+    }
+
+    pub(super) fn note_heard(&self, uptime: u64, now: Instant) {
+        let heard = &mut *lock(&self.heard);
+        heard.uptime = Some((Duration::from_millis(uptime), now));
+        heard.asked_at = None;
+    }
+
+    pub(super) fn note_round_trip(&self, link: &dyn Link) {
+        let round_trip = link.round_trip();
+        lock(&self.heard).round_trip = round_trip;
+    }
+
+    pub(super) fn round_trip(&self) -> Duration {
+        lock(&self.heard).round_trip
+    }
+
+    /// How long an answer is likely to take. It grows while the peer is silent, long before the
+    /// connection is given up.
+    pub(super) fn delay(&self, now: Instant) -> Duration {
+        let heard = lock(&self.heard);
+        heard.round_trip.max(heard.asked_at.map_or(Duration::ZERO, |at| now - at))
+    }
+
+    pub(super) fn was_heard_within(&self, span: Duration, now: Instant) -> bool {
+        lock(&self.heard).uptime.is_some_and(|(_, at)| now - at <= span)
+    }
+
+    /// Returns what the peer's clock shows at least, unless it has been stepped.
+    pub(super) fn clock(&self, now: Instant) -> Option<Timestamp> {
+        lock(&self.heard).clock.map(|(shown, at)| shown.plus(now - at))
+    }
+
+    /// Returns an uptime that the peer reaches before `deadline`, unless the last reading is so old
+    /// that this would give away more than `slack`.
+    pub(super) fn uptime_by(&self, deadline: Instant, slack: Duration) -> Option<u64> {
+        let (uptime, at) = lock(&self.heard).uptime?;
+        let drift = (deadline - at) / DRIFT_DIVISOR;
+        if drift > slack {
+            return None;
+        }
+        // The reading was taken before it arrived, so its delay only makes the result earlier.
+        let by = uptime.saturating_add(deadline - at).saturating_sub(drift);
+        u64::try_from(by.as_millis()).ok()
+    }
+}
+
+impl QuestionBacklog {
+    /// Waits until there is something to send. Cancel safe.
+    async fn ready(&mut self) {
+        if self.next.is_empty() && self.behind.is_empty() {
+            self.next.extend(self.queue.recv().await);
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.next.iter().map(|asked| asked.question.size()).sum()
+    }
+
+    /// Returns the questions for the next frame.
+    fn frame(&mut self) -> Vec<Question> {
+        let mut bytes = self.bytes();
+        while bytes < FRAME_BYTES
+            && self.next.len() < FRAME_MESSAGES_MAX
+            && let Ok(asked) = self.queue.try_recv()
+        {
+            // A majority may have answered by now. An accept still keeps this voter up to date.
+            let is_awaited = asked.reply.as_ref().is_some_and(|reply| !reply.is_closed());
+            if is_awaited || matches!(asked.question.topic, Topic::Accept(..)) {
+                bytes += asked.question.size();
+                self.next.push_back(asked);
+            }
+        }
+        self.next.iter().map(|asked| asked.question.clone()).collect()
+    }
+
+    fn deliver(&mut self, replies: Vec<VoterReply>) {
+        for reply in replies {
+            let Some(OpenQuestion { question, reply: to, .. }) = self.next.pop_front() else {
+                return;
+            };
+            if let (Topic::Accept(register, _), VoterReply::Behind) = (question.topic, &reply) {
+                self.behind.insert(register, question.roster);
+            }
+            if let Some(to) = to {
+                let _ = to.send(reply);
+            }
+        }
+    }
+}
+
+impl QuorumShared {
+    /// Sends this node's questions and standing to a peer.
+    pub(super) async fn keep_asking(
+        &self,
+        link: &dyn Link,
+        channel: &Channel,
+        mut backlog: QuestionBacklog,
+    ) -> Infallible {
+        loop {
+            let Err(error) = self.converse(link, channel, &mut backlog).await;
+            tracing::debug!(peer = %channel.name, %error, "cannot reach a voter; trying again");
+            // Their askers get `Unable`, and decide for themselves whether to ask again.
+            backlog.next.clear();
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn converse(
+        &self,
+        link: &dyn Link,
+        channel: &Channel,
+        backlog: &mut QuestionBacklog,
+    ) -> Result<Infallible, ChannelError> {
+        let mut stream = link.open(StreamKind::Quorum).await?;
+        let mut told = None;
+        let summary = |standing: &Standing| Some((standing.roster_id, standing.ready));
+        loop {
+            tokio::select! {
+                biased;
+                () = backlog.ready() => {}
+                _ = self.store.votes().await_standing(|standing| summary(standing) != told) => {}
+            }
+            self.add_whole_states(backlog).await?;
+            let questions = backlog.frame();
+            let is_empty = questions.is_empty();
+            // Taken after the questions, so that it is at least as new as theirs.
+            let now = self.store.votes().standing();
+            let standing =
+                if summary(&now) == told { None } else { Some(((*now.roster).clone(), now.ready)) };
+            told = summary(&now);
+            if is_empty && standing.is_none() {
+                continue;
+            }
+            channel.note_asked(self.clock.instant());
+            stream.send(&wire::encode(&Questions { standing, questions })).await?;
+
+            let Some(frame) = stream.receive().await? else {
+                return Err(PeerError::Unreachable("the peer closed the stream".to_owned()).into());
+            };
+            let Replies { clock, uptime, replies } = wire::decode(&frame)?;
+            let now = self.clock.instant();
+            lock(&channel.heard).clock = Some((clock, now));
+            channel.note_heard(uptime, now);
+            channel.note_round_trip(link);
+            if replies.is_empty() && !is_empty {
+                return Err(WireError("no question was answered".to_owned()).into());
+            }
+            backlog.deliver(replies);
+        }
+    }
+
+    /// Repeats this node's own votes to a voter that is behind. To that voter they are only accepts
+    /// that come late, and the changes that follow can build on them.
+    async fn add_whole_states(&self, backlog: &mut QuestionBacklog) -> Result<(), WriteError> {
+        let mut bytes = backlog.bytes();
+        while bytes < FRAME_BYTES
+            && let Some((register, roster)) = backlog.behind.pop_first()
+        {
+            let Some(state) = self.store.votes().accepted(register).await? else { continue };
+            let question = Question { roster, topic: Topic::Accept(register, Box::new(state)) };
+            bytes += question.size();
+            // It goes first, because the changes that are waiting may need it as their base.
+            backlog.next.push_front(OpenQuestion { question, reply: None, _room: None });
+        }
+        Ok(())
+    }
+
+    pub(super) async fn answer(
+        &self,
+        channel: &Channel,
+        stream: &mut Stream,
+    ) -> Result<(), ChannelError> {
+        while let Some(frame) = stream.receive().await? {
+            let Questions { standing, questions } = wire::decode(&frame)?;
+            if let Some((roster, ready)) = standing {
+                // This comes first: the questions may be for this roster, and whoever waits for the
+                // peer's standing expects to find it stored.
+                self.store.votes().learn_roster(roster.clone()).await?;
+                let is_foreign = roster.is_foreign_to(&self.store.votes().standing().roster);
+                channel.standing.send_replace(Some(Standing::new(roster, ready)));
+                if is_foreign {
+                    tracing::warn!("{}", self.explain_foreign(channel));
+                }
+            }
+            let replies = self.store.votes().answer(questions).await;
+            let replies = Replies { clock: self.clock.now(), uptime: self.uptime(), replies };
+            stream.send(&wire::encode(&replies)).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks a node once, which may be this one.
+    pub(super) async fn ask(&self, node: NodeId, question: Question) -> VoterReply {
+        if node == self.id {
+            return self
+                .store
+                .votes()
+                .answer(vec![question])
+                .await
+                .pop()
+                .unwrap_or(VoterReply::Unable);
+        }
+        match self.peer(node) {
+            Some(peer) => peer.channel.ask(question).await,
+            None => VoterReply::Unable,
+        }
+    }
+
+    /// Asks a node until it answers.
+    pub(super) async fn call(&self, node: NodeId, question: &Question) -> VoterReply {
+        let mut pause = ASK_AGAIN_MIN;
+        loop {
+            match self.ask(node, question.clone()).await {
+                VoterReply::Unable | VoterReply::Behind => sleep(pause).await,
+                reply => return reply,
+            }
+            pause = ASK_AGAIN_MAX.min(2 * pause);
+        }
+    }
+}

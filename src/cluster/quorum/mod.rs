@@ -1,0 +1,621 @@
+//! Reads and writes of the strong keys, which a majority of the voters decides.
+//! [`proto::quorum`](kvs_core::proto::quorum) explains the protocol.
+//!
+//! - `queue` gathers a voter's requests for each register into batches.
+//! - `round` takes the batches of one register to a decision.
+//! - `channel` carries questions to the voters, and theirs to this node's store.
+//! - `forward` has another node do the work. A node that does not vote sends every request that way.
+//! - `voters` founds the quorum, changes its roster and keeps this node's vote in order.
+
+mod channel;
+mod forward;
+mod queue;
+mod round;
+#[cfg(test)]
+mod tests;
+mod voters;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::stream::{BoxStream, FuturesUnordered};
+use futures_util::{StreamExt as _, stream};
+use tokio::sync::{OnceCell, mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout_at};
+
+use crate::peer::{Link, Stream};
+use channel::Channel;
+pub use channel::ChannelError;
+use forward::{Errand, ErrandReport, Errands};
+use kvs_core::model::{Key, Member, NodeId, Receipt, Record, TextPrefix, Timestamp};
+use kvs_core::proto::quorum::{Question, Register, Roster, Topic, Voter, VoterReply, is_chosen};
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::Config;
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::audit::Author;
+use kvs_store::{
+    Answer, Entry, Obstacle, Selection, Standing, Store, StrongBatch, StrongRequest, Task, Txn,
+    TxnDone, Verdict, Write, WriteError, lock,
+};
+pub use queue::QuorumRunner;
+use queue::RoundInput;
+use round::{Answers, GuestBatch, OwnRequest};
+pub use voters::{NamedVoter, QuorumStatus, VoterState};
+
+/// How many registers one request works on at a time.
+const REGISTERS_AT_ONCE: usize = 128;
+/// The capacity of the queue of requests. Senders wait while it is full.
+const REQUESTS_MAX: usize = 1024;
+/// The size of the largest request, which has to fit in a frame together with others.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// A request is only begun with this share of the timeout left. After an outage, the oldest request
+/// of every batch would otherwise leave no time for an attempt.
+const TIME_LEFT_DIVISOR: u32 = 5;
+/// How long a node may take to fetch the registers.
+const FETCH_WAIT: Duration = Duration::from_secs(120);
+
+/// See [`Quorum::pages`].
+pub type Pages<'a> = BoxStream<'a, Result<Vec<(Key, Entry)>, QuorumError>>;
+
+/// Why a strong request failed.
+#[derive(Debug, thiserror::Error)]
+pub enum QuorumError {
+    /// This node knows of no quorum.
+    #[error("there are no voters")]
+    Disabled,
+    /// The request had no effect and never will. The text says why.
+    #[error("{0}")]
+    NoQuorum(String),
+    /// The voters may or may not have accepted the request.
+    #[error("the outcome is unknown")]
+    OutcomeUnknown,
+    /// The request was decided, and rejected.
+    #[error(transparent)]
+    Rejected(#[from] WriteError),
+    /// A founding could destroy strong keys. The text says why, and what to do instead.
+    #[error("{0}")]
+    Unsafe(&'static str),
+}
+
+/// A handle to the strong keys. Cheap to clone.
+#[derive(Clone)]
+pub struct Quorum(Arc<QuorumShared>);
+
+impl std::fmt::Debug for Quorum {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Quorum")
+    }
+}
+
+/// What the handles and all tasks share.
+struct QuorumShared {
+    store: Store,
+    clock: Clock,
+    metrics: Arc<Metrics>,
+    id: NodeId,
+    name: String,
+    is_standalone: bool,
+    /// `quorum.timeout` and `sync.interval`.
+    timeout: Duration,
+    interval: Duration,
+    syncing: watch::Receiver<bool>,
+    work: mpsc::Sender<(Register, RoundInput)>,
+    /// In the order of connecting.
+    peers: Mutex<Vec<Arc<Peer>>>,
+    started_at: Instant,
+    /// The two parts of the number of this node's next batch.
+    start: OnceCell<u64>,
+    batches: AtomicU64,
+    /// How long an accept has recently taken, in microseconds.
+    accept_micros: AtomicU64,
+}
+
+/// A node that this one is connected to.
+struct Peer {
+    channel: Channel,
+    errands: Errands,
+}
+
+/// Lists a peer for as long as its connection is in use.
+struct PeerGuard(QuorumLink);
+
+impl Drop for PeerGuard {
+    fn drop(&mut self) {
+        let QuorumLink { shared, peer } = &self.0;
+        lock(&shared.peers).retain(|other| !Arc::ptr_eq(other, peer));
+        peer.errands.close();
+    }
+}
+
+/// The quorum's part of one connection.
+#[derive(Clone)]
+pub struct QuorumLink {
+    shared: Arc<QuorumShared>,
+    peer: Arc<Peer>,
+}
+
+impl QuorumLink {
+    /// Serves a stream of questions that the peer has opened.
+    ///
+    /// # Errors
+    /// See [`ChannelError`].
+    pub async fn answer(&self, stream: &mut Stream) -> Result<(), ChannelError> {
+        self.shared.answer(&self.peer.channel, stream).await
+    }
+
+    /// Serves a stream of forwarded requests that the peer has opened.
+    ///
+    /// # Errors
+    /// See [`ChannelError`].
+    pub async fn serve_forwards(&self, stream: &mut Stream) -> Result<(), ChannelError> {
+        self.shared.read_letters(&self.peer, stream).await
+    }
+
+    /// Runs `exchange`, which takes data from the peer, for as long as the peer is not known to belong
+    /// to another quorum. Each would replace the other's strong keys in the copies.
+    ///
+    /// # Errors
+    /// Returns the explanation for an operator.
+    pub async fn unless_foreign<T>(&self, exchange: impl Future<Output = T>) -> Result<T, String> {
+        let store = &self.shared.store;
+        let mut told = self.peer.channel.standing.subscribe();
+        if store.votes().standing().roster.exists() {
+            // Its roster is on the way. This handle keeps the sender alive.
+            let _ = told.wait_for(Option::is_some).await;
+        }
+        let is_foreign = |theirs: &Option<Standing>| {
+            theirs
+                .as_ref()
+                .is_some_and(|it| it.roster.is_foreign_to(&store.votes().standing().roster))
+        };
+        let foreign = async { drop(told.wait_for(is_foreign).await) };
+        tokio::select! {
+            biased;
+            () = foreign => Err(self.shared.explain_foreign(&self.peer.channel)),
+            done = exchange => Ok(done),
+        }
+    }
+}
+
+impl Quorum {
+    /// Creates the handle of the node `me`. The caller must run the [`QuorumRunner`]. `syncing` says
+    /// whether the node is in its initial sync.
+    #[must_use]
+    pub fn new(
+        store: &Store,
+        me: &Member,
+        config: &Config,
+        clock: &Clock,
+        metrics: &Arc<Metrics>,
+        syncing: watch::Receiver<bool>,
+    ) -> (Self, QuorumRunner) {
+        let (work, queued) = mpsc::channel(REQUESTS_MAX);
+        let shared = Arc::new(QuorumShared {
+            store: store.clone(),
+            clock: clock.clone(),
+            metrics: metrics.clone(),
+            id: me.id,
+            name: me.name.clone(),
+            is_standalone: !config.clustering_enabled && store.site().scope().is_none(),
+            timeout: config.quorum.timeout,
+            interval: config.sync.interval,
+            syncing,
+            work,
+            peers: Mutex::default(),
+            started_at: clock.instant(),
+            start: OnceCell::new(),
+            batches: 0.into(),
+            accept_micros: 0.into(),
+        });
+        (Self(shared.clone()), QuorumRunner { shared, queued })
+    }
+
+    /// Starts to use a connection. It is in use until the returned future is dropped.
+    pub fn connect(
+        &self,
+        link: Arc<dyn Link>,
+    ) -> (QuorumLink, impl Future<Output = Infallible> + use<>) {
+        let (channel, backlog) = Channel::new(&*link);
+        let (errands, outbox) = Errands::new();
+        let handle =
+            QuorumLink { shared: self.0.clone(), peer: Arc::new(Peer { channel, errands }) };
+        lock(&self.0.peers).push(handle.peer.clone());
+        // The guard is made outside the future, which may be dropped before it is ever polled.
+        let guard = PeerGuard(handle.clone());
+        let run = async move {
+            let guard = guard;
+            let QuorumLink { shared, peer } = &guard.0;
+            tokio::select! {
+                biased;
+                never = shared.keep_asking(&*link, &peer.channel, backlog) => never,
+                never = shared.keep_posting(&*link, peer, outbox) => never,
+            }
+        };
+        (handle, run)
+    }
+
+    /// Returns the value of a strong key. It reflects every write that was acknowledged before the
+    /// call, on any node.
+    ///
+    /// # Errors
+    /// See [`QuorumError`].
+    pub async fn read(&self, key: &Key) -> Result<Option<Entry>, QuorumError> {
+        let read = self.0.read(|roster| roster.register(key), Selection::Key(key.clone())).await;
+        Ok(self.0.counted("read", read)?.pop().map(|(_, entry)| entry))
+    }
+
+    /// Writes a strong key, and returns once a majority has stored the write and this node's copy
+    /// shows it. Dropping the future cancels it only if it has not been proposed yet.
+    ///
+    /// # Errors
+    /// See [`QuorumError`].
+    pub async fn write(
+        &self,
+        write: Write,
+        author: Option<Arc<Author>>,
+    ) -> Result<Receipt, QuorumError> {
+        match self.change(write.key.clone(), Task::Write(write), author).await? {
+            Verdict::Written(receipt) => Ok(receipt),
+            _ => Err(QuorumError::OutcomeUnknown),
+        }
+    }
+
+    /// Like [`Self::write`], for a transaction on the keys of one [group](Key::group). If it
+    /// `must_hold`, it is rejected unless all of its conditions do.
+    ///
+    /// # Errors
+    /// See [`QuorumError`].
+    pub async fn txn(
+        &self,
+        txn: Txn,
+        must_hold: bool,
+        author: Option<Arc<Author>>,
+    ) -> Result<TxnDone, QuorumError> {
+        let first = txn.keys().next().cloned().ok_or(WriteError::StrongKey)?;
+        if first.group().is_none() || txn.keys().any(|key| key.group() != first.group()) {
+            return Err(WriteError::StrongKey.into());
+        }
+        match self.change(first, Task::Txn { txn, must_hold }, author).await? {
+            Verdict::Ran(done) => Ok(done),
+            _ => Err(QuorumError::OutcomeUnknown),
+        }
+    }
+
+    async fn change(
+        &self,
+        key: Key,
+        task: Task,
+        author: Option<Arc<Author>>,
+    ) -> Result<Verdict, QuorumError> {
+        let QuorumShared { store, id, .. } = &*self.0;
+        if task.size() > REQUEST_BYTES_MAX {
+            return Err(WriteError::ContentTooLarge.into());
+        }
+        // A retry changes nothing, so it succeeds even while new writes are rejected.
+        let admitted = store.votes().admit(&task);
+        let request = StrongRequest { task, origin: *id, is_admitted: admitted.is_ok() };
+        let change = async {
+            if admitted.is_err() && !request.task.has_uuid() {
+                return Err(WriteError::ReadOnly.into());
+            }
+            let answer = self.0.decide(|roster| roster.register(&key), &request).await?;
+            let store = author.map_or_else(|| store.clone(), |author| store.by(author));
+            if let Err(error) = store.votes().audit(&request.task, &answer).await {
+                tracing::warn!(%error, "cannot add a strong write to the audit log");
+            }
+            Ok(answer.verdict.into_result()?)
+        };
+        // The voters only know that the request was not admitted. This node knows why.
+        let result = match (change.await, admitted) {
+            (Err(QuorumError::Rejected(WriteError::ReadOnly)), Err(why)) => Err(why.into()),
+            (result, _) => result,
+        };
+        self.0.counted("write", result)
+    }
+
+    /// Returns the values under a strong prefix, one register at a time and in no order. They
+    /// reflect every write that was acknowledged before the call. Those of a group are a snapshot.
+    ///
+    /// # Errors
+    /// See [`QuorumError`].
+    pub async fn pages(&self, prefix: TextPrefix) -> Result<Pages<'_>, QuorumError> {
+        let registers = self.0.counted("list", self.0.find_registers(&prefix).await)?;
+        let reads = stream::iter(registers).map(move |register| {
+            self.0.read(move |_| register, Selection::Starting(prefix.clone()))
+        });
+        Ok(reads.buffer_unordered(REGISTERS_AT_ONCE).boxed())
+    }
+}
+
+impl QuorumShared {
+    /// Returns the newest connection to a node.
+    fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
+        lock(&self.peers).iter().rfind(|peer| peer.channel.id == id).cloned()
+    }
+
+    fn peer_named(&self, name: &str) -> Option<Arc<Peer>> {
+        lock(&self.peers).iter().rfind(|peer| peer.channel.name == name).cloned()
+    }
+
+    fn explain_foreign(&self, peer: &Channel) -> String {
+        let is_newcomer = |roster: &Roster| roster.is_standalone || roster.voters.is_empty();
+        let theirs = peer.standing.borrow().as_ref().is_some_and(|it| is_newcomer(&it.roster));
+        let newcomer = match (is_newcomer(&self.store.votes().standing().roster), theirs) {
+            (true, false) => &self.name,
+            (false, true) => &peer.name,
+            _ => "the newcomer",
+        };
+        format!(
+            "{} and {} have strong keys from two different quorums, so they exchange no data; start \
+             {newcomer} with an empty node.data_dir, and add the keys that only it had with `kvs \
+             export --from DIR PREFIX | kvs import - --if-absent`",
+            self.name, peer.name
+        )
+    }
+
+    fn uptime(&self) -> u64 {
+        u64::try_from((self.clock.instant() - self.started_at).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn is_too_late(&self, deadline: Instant) -> bool {
+        deadline < self.clock.instant() + self.timeout / TIME_LEFT_DIVISOR
+    }
+
+    /// Whether this node's storage takes votes. It does so below its reserve, too.
+    fn can_store(&self) -> bool {
+        matches!(self.store.disk().obstacle(), None | Some(Obstacle::Low { .. }))
+    }
+
+    fn may_propose(&self, standing: &Standing) -> bool {
+        standing.votes(self.id) && self.can_store()
+    }
+
+    /// Counts the voters that this node is connected to, itself included.
+    fn voters_in_reach(&self, roster: &Roster) -> usize {
+        roster.voters.iter().filter(|it| it.id == self.id || self.peer(it.id).is_some()).count()
+    }
+
+    /// Returns the clocks of the other voters that are connected.
+    fn voter_clocks(&self, roster: &Roster) -> Vec<Timestamp> {
+        let now = self.clock.instant();
+        roster.voters.iter().filter_map(|voter| self.peer(voter.id)?.channel.clock(now)).collect()
+    }
+
+    /// Waits until all connected peers have told their rosters.
+    async fn hear_rosters(&self) {
+        let peers = lock(&self.peers).clone();
+        for peer in peers {
+            let _ = peer.channel.standing.subscribe().wait_for(Option::is_some).await;
+        }
+    }
+
+    /// Waits until the quorum has been founded, unless nobody is known to be founding it.
+    async fn founded(&self, deadline: Instant) -> Result<Standing, QuorumError> {
+        if !self.is_standalone && self.store.votes().standing().roster.voters.is_empty() {
+            // A node that has just joined may not have been told of the quorum yet.
+            let _ = timeout_at(deadline, self.hear_rosters()).await;
+            if self.store.votes().standing().roster.voters.is_empty() {
+                return Err(QuorumError::Disabled);
+            }
+        }
+        let founded = self.store.votes().await_standing(|standing| standing.roster.is_founded());
+        timeout_at(deadline, founded).await.map_err(|_| self.no_quorum())
+    }
+
+    async fn read(
+        &self,
+        register: impl Fn(&Roster) -> Register,
+        selection: Selection,
+    ) -> Result<Vec<(Key, Entry)>, QuorumError> {
+        let Verdict::Values(values) = self.perform(register, Task::Read(selection)).await? else {
+            return Err(QuorumError::NoQuorum("a voter is faulty".to_owned()));
+        };
+        Ok(values
+            .into_iter()
+            .map(|(key, Record { header, body })| (key, Entry { header, body: Some(body) }))
+            .collect())
+    }
+
+    async fn perform(
+        &self,
+        register: impl Fn(&Roster) -> Register,
+        task: Task,
+    ) -> Result<Verdict, QuorumError> {
+        let request = StrongRequest { task, origin: self.id, is_admitted: true };
+        Ok(self.decide(register, &request).await?.verdict)
+    }
+
+    /// Has the voters decide a request.
+    async fn decide(
+        &self,
+        register: impl Fn(&Roster) -> Register,
+        request: &StrongRequest,
+    ) -> Result<Answer, QuorumError> {
+        let deadline = self.clock.instant() + self.timeout;
+        loop {
+            let standing = self.founded(deadline).await?;
+            // The hash that assigns the registers is keyed by the roster, so it is only known now.
+            let register = register(&standing.roster);
+            let answer = if standing.roster.seat(self.id).is_some() && self.can_store() {
+                self.decide_here(&standing, register, request, deadline).await?
+            } else {
+                let errand = Errand::Request(register, Box::new(request.clone()));
+                match self.relay(&standing, &errand, request.task.has_effect(), deadline).await? {
+                    Some(ErrandReport::Answers(mut answers)) => {
+                        self.take_records(answers.iter_mut().flatten()).await;
+                        Some(answers.pop().flatten().ok_or(QuorumError::OutcomeUnknown)?)
+                    }
+                    Some(_) => return Err(QuorumError::OutcomeUnknown),
+                    None => None,
+                }
+            };
+            if let Some(answer) = answer {
+                return Ok(answer);
+            }
+        }
+    }
+
+    /// Decides a request as a voter. Returns `None` if it has had no effect, and has to be made again.
+    async fn decide_here(
+        &self,
+        standing: &Standing,
+        register: Register,
+        request: &StrongRequest,
+        deadline: Instant,
+    ) -> Result<Option<Answer>, QuorumError> {
+        if let Task::Read(selection) = &request.task
+            && standing.votes(self.id)
+        {
+            let read =
+                timeout_at(deadline, self.read_without_promise(standing, register, selection));
+            if let Some(values) = read.await.map_err(|_| self.no_quorum())? {
+                return Ok(Some(Verdict::Values(values).into()));
+            }
+        }
+        let (respond, response) = oneshot::channel();
+        let own = Box::new(OwnRequest { request: request.clone(), deadline, respond });
+        let sent = self.work.send((register, RoundInput::Own(own))).await;
+        sent.map_err(|_| WriteError::ShuttingDown)?;
+        // There is no timeout here, because only the round knows whether the request is in doubt.
+        response.await.unwrap_or(Err(QuorumError::OutcomeUnknown))
+    }
+
+    /// Decides another voter's batch, or returns `None` to decline it.
+    async fn host(
+        &self,
+        register: Register,
+        batch: Arc<StrongBatch>,
+        deadline: Instant,
+    ) -> Option<Answers> {
+        let (respond, response) = oneshot::channel();
+        self.work
+            .send((register, RoundInput::Guest(GuestBatch { batch, deadline, respond })))
+            .await
+            .ok()?;
+        response.await.ok()
+    }
+
+    /// Reads from this node's vote, if a majority shows that it is the current state. Otherwise it
+    /// takes an attempt to tell.
+    async fn read_without_promise(
+        &self,
+        standing: &Standing,
+        register: Register,
+        selection: &Selection,
+    ) -> Option<Vec<(Key, Record)>> {
+        let roster = &standing.roster;
+        let (vote, seen) = self.store.votes().vote(roster, register);
+        let values = self.store.votes().read(register, vote, selection).await.ok()??;
+        let mut showings = vec![vote.show(seen)];
+        for reply in self.ask_others(standing, Topic::Read(register)).await? {
+            let VoterReply::Shown(showing, _) = reply else { return None };
+            showings.push(showing);
+        }
+        // Only an attempt can expire a value. One clock is enough to ask for that.
+        let now = self.voter_clocks(roster).into_iter().fold(self.clock.now(), Ord::max);
+        let are_live = values.iter().all(|(_, record)| record.header.is_live(now));
+        if is_chosen(roster, &showings) && are_live { Some(values) } else { None }
+    }
+
+    /// Returns the replies of as many other voters as make a majority with this one, or `None` if its
+    /// standing has changed.
+    async fn ask_others(&self, standing: &Standing, topic: Topic) -> Option<Vec<VoterReply>> {
+        debug_assert!(standing.votes(self.id), "this node counts towards the majority");
+        let question = Question { roster: standing.roster_id, topic };
+        let others = standing.roster.voters.iter().filter(|voter| voter.id != self.id);
+        let calls: FuturesUnordered<_> =
+            others.map(|voter| self.call(voter.id, &question)).collect();
+        tokio::select! {
+            biased;
+            _ = self.store.votes().await_standing(|now| now != standing) => None,
+            replies = calls.take(standing.roster.needed() - 1).collect() => Some(replies),
+        }
+    }
+
+    /// Returns every register that may have a key under `prefix`.
+    async fn find_registers(&self, prefix: &TextPrefix) -> Result<Vec<Register>, QuorumError> {
+        let deadline = self.clock.instant() + self.timeout;
+        loop {
+            let standing = self.founded(deadline).await?;
+            if let Some(group) = prefix.group() {
+                return Ok(vec![standing.roster.register_named(group)]);
+            }
+            let found = if standing.votes(self.id) {
+                let asked = timeout_at(deadline, self.ask_for_registers(&standing, prefix));
+                asked.await.map_err(|_| self.no_quorum())?
+            } else {
+                let errand = Errand::Registers(prefix.clone());
+                match self.relay(&standing, &errand, false, deadline).await? {
+                    Some(ErrandReport::Registers(registers)) => Some(registers),
+                    _ => None,
+                }
+            };
+            if let Some(registers) = found {
+                return Ok(registers);
+            }
+        }
+    }
+
+    /// For each acknowledged write, one voter of any majority has either published it or knows that it
+    /// has not. Returns `None` if this node's standing has changed.
+    async fn ask_for_registers(
+        &self,
+        standing: &Standing,
+        prefix: &TextPrefix,
+    ) -> Option<Vec<Register>> {
+        let topic = Topic::Registers(prefix.clone());
+        let own = self.ask(self.id, Question { roster: standing.roster_id, topic: topic.clone() });
+        let (own, others) = tokio::join!(own, self.ask_others(standing, topic));
+        let mut registers = BTreeSet::new();
+        for reply in others?.into_iter().chain([own]) {
+            let VoterReply::Registers(named) = reply else { return None };
+            registers.extend(named);
+        }
+        Some(registers.into_iter().collect())
+    }
+
+    /// Whether a node with the voter's name is in reach, but is no longer that voter.
+    fn has_new_id(&self, voter: &Voter) -> bool {
+        let has_namesake = voter.name == self.name || self.peer_named(&voter.name).is_some();
+        has_namesake && voter.id != self.id && self.peer(voter.id).is_none()
+    }
+
+    /// Explains why the voters did not answer in time.
+    fn no_quorum(&self) -> QuorumError {
+        let roster = self.store.votes().standing().roster;
+        let names: Vec<_> = roster.voters.iter().map(|voter| voter.name.as_str()).collect();
+        let names = names.join(", ");
+        let lost = roster.voters.iter().filter(|voter| self.has_new_id(voter)).count();
+        QuorumError::NoQuorum(if !roster.is_founded() {
+            format!(
+                "{names} is founding the quorum; if that was interrupted, repeat `kvs quorum init` \
+                 or `kvs quorum recover`"
+            )
+        } else if roster.voters.len() - lost < roster.needed() {
+            format!(
+                "too many of the voters ({names}) have been emptied, restored or repaired to regain \
+                 their votes; see `kvs quorum recover --help`"
+            )
+        } else {
+            format!("no majority of the voters ({names}) answered within quorum.timeout")
+        })
+    }
+
+    fn counted<T>(
+        &self,
+        kind: &'static str,
+        result: Result<T, QuorumError>,
+    ) -> Result<T, QuorumError> {
+        let outcome = match &result {
+            Ok(_) => "done",
+            Err(QuorumError::NoQuorum(_)) => "no_quorum",
+            Err(QuorumError::OutcomeUnknown) => "unknown",
+            Err(_) => "rejected",
+        };
+        self.metrics.quorum_requests.get_or_create(&[("kind", kind), ("outcome", outcome)]).inc();
+        result
+    }
+}

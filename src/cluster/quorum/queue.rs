@@ -1,0 +1,135 @@
+//! Runs one round at a time for each register. Requests that arrive meanwhile form the next one, so
+//! a busy key costs one round for many writes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::QuorumShared;
+use super::round::{GuestBatch, OwnRequest, Round};
+use kvs_core::model::NodeId;
+use kvs_core::proto::quorum::{Ballot, Register};
+
+/// A batch takes no more requests once it has reached one of these.
+const BATCH_REQUESTS_MAX: usize = 256;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// After this many rounds in a row for the same guest alone, that guest had better keep the register.
+const GUEST_ROUNDS_MAX: u8 = 4;
+
+pub(super) enum RoundInput {
+    Own(Box<OwnRequest>),
+    Guest(GuestBatch),
+}
+
+/// Does the work of a [`Quorum`](super::Quorum).
+pub struct QuorumRunner {
+    pub(super) shared: Arc<QuorumShared>,
+    pub(super) queued: mpsc::Receiver<(Register, RoundInput)>,
+}
+
+impl QuorumRunner {
+    /// Runs until `stop`. Dropping the future aborts all rounds.
+    pub async fn run(self, stop: CancellationToken) {
+        let Self { shared, queued } = self;
+        let queues =
+            RegisterQueues { shared: shared.clone(), all: BTreeMap::new(), rounds: JoinSet::new() };
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            () = queues.serve(queued) => {}
+            never = shared.keep_vote() => match never {},
+        }
+    }
+}
+
+#[derive(Default)]
+struct RegisterQueue {
+    is_busy: bool,
+    own: VecDeque<OwnRequest>,
+    /// A voter only waits for its latest batch.
+    guests: BTreeMap<NodeId, GuestBatch>,
+    kept: Option<Ballot>,
+    /// The guest that the last rounds were for, and their number.
+    sole_guest: Option<(NodeId, u8)>,
+}
+
+struct RegisterQueues {
+    shared: Arc<QuorumShared>,
+    all: BTreeMap<Register, RegisterQueue>,
+    rounds: JoinSet<(Register, Option<Ballot>)>,
+}
+
+impl RegisterQueues {
+    async fn serve(mut self, mut queued: mpsc::Receiver<(Register, RoundInput)>) {
+        loop {
+            let register = tokio::select! {
+                biased;
+                Some(finished) = self.rounds.join_next() => match finished {
+                    Ok((register, kept)) => {
+                        let queue = self.all.entry(register).or_default();
+                        debug_assert!(queue.is_busy, "a register has one round at a time");
+                        queue.is_busy = false;
+                        queue.kept = kept;
+                        register
+                    }
+                    // Its register would stay busy for ever.
+                    Err(error) => return tracing::error!(%error, "a round of strong requests failed"),
+                },
+                Some((register, work)) = queued.recv() => {
+                    let queue = self.all.entry(register).or_default();
+                    match work {
+                        RoundInput::Own(own) => queue.own.push_back(*own),
+                        RoundInput::Guest(guest) => drop(queue.guests.insert(guest.batch.voter, guest)),
+                    }
+                    register
+                }
+            };
+            self.start(register);
+        }
+    }
+
+    fn start(&mut self, register: Register) {
+        let queue = self.all.entry(register).or_default();
+        if queue.is_busy {
+            // The register only remembers this voter's last batch. If a second one overtook the first,
+            // the first would count as applied.
+            return;
+        }
+        let mut own = Vec::new();
+        let mut bytes = 0;
+        while own.len() < BATCH_REQUESTS_MAX
+            && bytes < BATCH_BYTES_MAX
+            && let Some(next) = queue.own.pop_front()
+        {
+            if self.shared.is_too_late(next.deadline) {
+                let _ = next.respond.send(Err(self.shared.no_quorum()));
+            } else if !next.respond.is_closed() {
+                bytes += next.request.task.size();
+                own.push(next);
+            }
+        }
+        if queue.own.is_empty() {
+            // This frees its buffer. There are thousands of queues, and none is ever removed.
+            queue.own = VecDeque::new();
+        }
+        let guests: Vec<_> = std::mem::take(&mut queue.guests).into_values().collect();
+        queue.sole_guest = match (own.as_slice(), guests.as_slice(), queue.sole_guest) {
+            ([], [], _) => return,
+            ([], [guest], Some((id, rounds))) if id == guest.batch.voter => Some((id, rounds + 1)),
+            ([], [guest], _) => Some((guest.batch.voter, 1)),
+            _ => None,
+        };
+        if queue.sole_guest.take_if(|(_, rounds)| *rounds > GUEST_ROUNDS_MAX).is_some() {
+            // Dropping the batch declines it, so its voter proposes it and becomes the keeper.
+            debug_assert!(own.is_empty(), "only a guest may be dropped");
+            return;
+        }
+        queue.is_busy = true;
+        let round = Round::run(self.shared.clone(), register, own, guests, queue.kept.take());
+        self.rounds.spawn(round.map(move |kept| (register, kept)));
+    }
+}

@@ -1,0 +1,451 @@
+//! Takes one register's batches to a decision. The [`Proposer`] chooses each step, and a round
+//! carries it out.
+//!
+//! An *attempt* applies the batches to the newest state and has a majority accept the result. One
+//! that fails may still have reached a voter, and so may a forwarded copy. The register's marks make
+//! sure that a batch takes effect only once.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::channel::{ASK_AGAIN_MAX, ASK_AGAIN_MIN};
+use super::forward::{Errand, ErrandReport};
+use super::{Peer, QuorumError, QuorumShared};
+use kvs_core::proto::quorum::{
+    Ballot, Base, Proposer, ProposerStep, Question, Register, Roster, Seat, Situation, Topic,
+};
+use kvs_store::{
+    Answer, Decision, Standing, StrongAttempt, StrongBatch, StrongRequest, VoterTime, WriteError,
+};
+
+/// The bounds on the estimate of an attempt's time.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(1);
+const ATTEMPTS_PER_TIMEOUT_MIN: u32 = 12;
+/// A voter waits for another for this many of its own attempts' time, but a busy machine can stall
+/// for a moment.
+const PATIENCE_ATTEMPTS: u32 = 3;
+const PATIENCE_MIN: Duration = Duration::from_millis(25);
+
+const VOTES_LOST: &str = "the voters have lost strong writes that were acknowledged, probably because \
+                          a disk was set back; start any absent voter, or run `kvs quorum recover \
+                          --force`";
+
+/// The answer to each request of a batch, or `None` if the request has to be made again.
+pub(super) type Answers = Vec<Option<Answer>>;
+
+/// A request of this node.
+pub(super) struct OwnRequest {
+    pub(super) request: StrongRequest,
+    pub(super) deadline: Instant,
+    /// Receives the answer, or `None` if the request has to be made again.
+    pub(super) respond: oneshot::Sender<Result<Option<Answer>, QuorumError>>,
+}
+
+/// Another voter's batch. Dropping it declines it.
+pub(super) struct GuestBatch {
+    pub(super) batch: Arc<StrongBatch>,
+    pub(super) deadline: Instant,
+    pub(super) respond: oneshot::Sender<Answers>,
+}
+
+pub(super) struct Round {
+    shared: Arc<QuorumShared>,
+    register: Register,
+    /// This node's batch, and the earliest deadline in it.
+    own: Option<(Arc<StrongBatch>, Instant)>,
+    guests: Vec<GuestBatch>,
+    /// The ballot of the last state that this process has had chosen.
+    kept: Option<Ballot>,
+    /// Whether this node's batch has been proposed or forwarded.
+    is_in_doubt: bool,
+    /// What is to blame if time runs out, unless that is a missing majority.
+    obstacle: Option<String>,
+}
+
+impl Round {
+    /// Runs a round, and returns the ballot that the next one may continue from.
+    pub(super) async fn run(
+        shared: Arc<QuorumShared>,
+        register: Register,
+        own: Vec<OwnRequest>,
+        guests: Vec<GuestBatch>,
+        kept: Option<Ballot>,
+    ) -> Option<Ballot> {
+        let standing = shared.store.votes().standing();
+        let (requests, waiting): (Vec<_>, Vec<_>) =
+            own.into_iter().map(|it| (it.request, (it.deadline, it.respond))).unzip();
+        let effects: Vec<_> = requests.iter().map(|it| it.task.has_effect()).collect();
+        let deadline = waiting.iter().map(|(deadline, _)| *deadline).min();
+        let batch = shared.batch(&standing, requests).await;
+        let own = batch.map(Arc::new).zip(deadline);
+        let mut round =
+            Self { shared, register, own, guests, kept, is_in_doubt: false, obstacle: None };
+        let answers = round.decide(standing).await;
+        // Answers come from a chosen state, whose mark stops every other copy of the batch. A request
+        // that they leave out can therefore be made again.
+        let is_in_doubt = answers.is_none() && round.is_in_doubt;
+        let mut answers = answers.unwrap_or_default().into_iter();
+        for ((deadline, respond), has_effect) in waiting.into_iter().zip(effects) {
+            let _ = respond.send(match (answers.next().flatten(), &round.obstacle) {
+                (Some(answer), _) => Ok(Some(answer)),
+                (None, _) if is_in_doubt && has_effect => Err(QuorumError::OutcomeUnknown),
+                (None, Some(why)) if round.shared.is_too_late(deadline) => {
+                    Err(QuorumError::NoQuorum(why.clone()))
+                }
+                (None, _) => Ok(None),
+            });
+        }
+        round.kept
+    }
+
+    /// Returns the answers to this node's batch, or `None` if it has to give up.
+    async fn decide(&mut self, mut standing: Standing) -> Option<Answers> {
+        let shared = Arc::clone(&self.shared);
+        let guests_deadline = self.guests.iter().map(|guest| guest.deadline).max();
+        let deadline = self.own.as_ref().map(|(_, deadline)| *deadline).or(guests_deadline)?;
+        loop {
+            let outcome = tokio::select! {
+                biased;
+                // Nothing may be proposed after the deadline, so that comes first.
+                () = sleep_until(deadline) => return None,
+                outcome = self.reach_consensus(&standing) => outcome,
+                _ = shared.store.votes().await_standing(|now| *now != standing) => None,
+            };
+            match outcome {
+                Some(RoundOutcome::Chosen(decision)) => return Some(self.finish(*decision).await),
+                Some(RoundOutcome::Reported(mut answers)) => {
+                    shared.take_records(answers.iter_mut().flatten()).await;
+                    return Some(answers);
+                }
+                None => self.guests.clear(),
+            }
+            standing = shared.store.votes().standing();
+            if !self.is_in_doubt {
+                return None;
+            }
+            // A batch in doubt has to keep its number. As a new batch, it could take effect twice.
+            let (batch, _) = self.own.as_ref()?;
+            if !batch.is_valid_under(&standing.roster) {
+                // Until then, a copy may still be proposed under the old roster.
+                sleep_until(deadline).await;
+                return None;
+            }
+        }
+    }
+
+    /// Returns `None` if only guests were left, and they have been sent away.
+    async fn reach_consensus(&mut self, standing: &Standing) -> Option<RoundOutcome> {
+        let shared = Arc::clone(&self.shared);
+        let roster = &*standing.roster;
+        let seat = match roster.seat(shared.id) {
+            Some(seat) if shared.may_propose(standing) => seat,
+            _ => return self.hand_over(standing).await,
+        };
+        // Taking `kept` makes sure that no step is used twice, even if this future is dropped.
+        let mut proposer = Proposer::new(roster, seat, self.kept.take());
+        let mut next = None;
+        let mut time = Err(String::new());
+        loop {
+            let now = shared.clock.instant();
+            self.guests.retain(|it| it.deadline > now && it.batch.is_valid_under(roster));
+            self.batches().next()?;
+            let step = next.take().unwrap_or_else(|| {
+                time = shared.voter_time(roster, self.register);
+                proposer.choose(&self.situation(roster, time.as_ref().ok()))
+            });
+            next = match step {
+                ProposerStep::Forward(keeper) => {
+                    let keeper = roster.voters.get(usize::from(keeper))?;
+                    let Some(keeper) = shared.peer(keeper.id) else { continue };
+                    match self.forward(&keeper, standing).await {
+                        Some(answers) => return Some(RoundOutcome::Reported(answers)),
+                        None => None,
+                    }
+                }
+                ProposerStep::Pause => {
+                    let [random] = shared.clock.random();
+                    let attempts = 1.0 + 3.0 * f64::from(random) / 255.0;
+                    sleep(shared.attempt_time(roster).mul_f64(attempts)).await;
+                    None
+                }
+                ProposerStep::Prepare(ballot) => {
+                    let known = shared.store.votes().vote(roster, self.register).0.accepted;
+                    let topic = Topic::Prepare { register: self.register, ballot, known };
+                    let step = self.ask(standing, topic, &mut proposer).await;
+                    // The promises have brought fresh readings of the voters' clocks.
+                    time = shared.voter_time(roster, self.register);
+                    Some(step)
+                }
+                ProposerStep::Propose(ballot, base) => {
+                    match self.attempt(standing, (ballot, base), &time, &mut proposer).await {
+                        Some(decision) => return Some(RoundOutcome::Chosen(Box::new(decision))),
+                        None => Some(ProposerStep::Yield),
+                    }
+                }
+                ProposerStep::Yield | ProposerStep::Chosen(_) => {
+                    shared.count_attempt("refused");
+                    self.guests.clear();
+                    None
+                }
+                ProposerStep::Lost => {
+                    self.guests.clear();
+                    sleep(ASK_AGAIN_MAX).await;
+                    None
+                }
+            };
+        }
+    }
+
+    fn batches(&self) -> impl Iterator<Item = &Arc<StrongBatch>> {
+        let own = self.own.iter().map(|(batch, _)| batch);
+        own.chain(self.guests.iter().map(|guest| &guest.batch))
+    }
+
+    fn situation(&self, roster: &Roster, time: Option<&VoterTime>) -> Situation {
+        let (vote, seen) = self.shared.store.votes().vote(roster, self.register);
+        let may_expire =
+            time.is_none_or(|time| vote.head.ends.is_some_and(|at| at <= time.earliest));
+        Situation {
+            vote,
+            seen,
+            prompt: self.shared.prompt_voters(roster),
+            has_guests: !self.guests.is_empty(),
+            needs_clocks: may_expire || self.batches().any(|it| it.sets_lifetime()),
+        }
+    }
+
+    /// Sends this node's batch to another voter. Returns `None` without prompt answers.
+    async fn forward(&mut self, to: &Peer, standing: &Standing) -> Option<Answers> {
+        debug_assert!(self.guests.is_empty(), "guests would wait for an answer that never comes");
+        let (batch, deadline) = self.own.clone()?;
+        // This is never taken back. Even a voter that declines the batch may have proposed it.
+        self.is_in_doubt = true;
+        self.shared.count_attempt("forwarded");
+        let errand = Errand::Batch(self.register, batch);
+        let report = self.shared.send(to, standing.roster_id, errand, deadline);
+        match timeout(self.shared.patience(&standing.roster), report).await {
+            Ok(Some(ErrandReport::Answers(answers))) => Some(answers),
+            _ => None,
+        }
+    }
+
+    /// Has other voters decide the batch of a node that cannot vote at present.
+    async fn hand_over(&mut self, standing: &Standing) -> Option<RoundOutcome> {
+        self.guests.clear();
+        self.own.as_ref()?;
+        let mut tried = Vec::new();
+        loop {
+            let Some(voter) = self.shared.nearest_voter(standing, &tried) else {
+                tried.clear();
+                sleep(10 * ASK_AGAIN_MIN).await;
+                continue;
+            };
+            tried.push(voter.channel.id);
+            if let Some(answers) = self.forward(&voter, standing).await {
+                return Some(RoundOutcome::Reported(answers));
+            }
+        }
+    }
+
+    /// Asks all voters, until the proposer has heard enough.
+    async fn ask(
+        &mut self,
+        standing: &Standing,
+        topic: Topic,
+        proposer: &mut Proposer<'_>,
+    ) -> ProposerStep {
+        let shared = &*self.shared;
+        let question = &Question { roster: standing.roster_id, topic };
+        let calls = standing
+            .roster
+            .seats()
+            .map(|(seat, voter)| shared.call(voter.id, question).map(move |reply| (seat, reply)));
+        let mut calls: FuturesUnordered<_> = calls.collect();
+        while let Some((seat, reply)) = calls.next().await {
+            let step = proposer.hear(seat, reply);
+            if proposer.has_missed_writes() {
+                self.obstacle = Some(VOTES_LOST.to_owned());
+                if shared.store.votes().note_lost(self.register, true) {
+                    tracing::error!(register = self.register.number(), "{VOTES_LOST}");
+                }
+            }
+            if let Some(step) = step {
+                return step;
+            }
+        }
+        // Only a faulty voter gives a reply that does not fit the question.
+        ProposerStep::Lost
+    }
+
+    /// Returns the decision if it has been chosen.
+    async fn attempt(
+        &mut self,
+        standing: &Standing,
+        (ballot, base): (Ballot, Base),
+        time: &Result<VoterTime, String>,
+        proposer: &mut Proposer<'_>,
+    ) -> Option<Decision> {
+        debug_assert!(standing.roster.has_made(ballot), "promises do not outlast their epoch");
+        debug_assert!(
+            self.batches().all(|batch| batch.is_valid_under(&standing.roster)),
+            "the register may have dropped the mark of this batch"
+        );
+        let shared = Arc::clone(&self.shared);
+        let register = self.register;
+        let decided = match time.clone() {
+            Ok(time) => {
+                let roster = standing.roster.clone();
+                let batches = self.batches().cloned().collect();
+                let what = StrongAttempt { roster, register, ballot, base, batches, time };
+                shared.store.votes().decide(what).await.map_err(|error| error.to_string())
+            }
+            Err(why) => Err(why),
+        };
+        let decision = match decided {
+            Ok(decision) => decision?,
+            Err(why) => {
+                self.obstacle = Some(why);
+                self.guests.clear();
+                self.own.as_ref()?;
+                sleep(ASK_AGAIN_MAX).await;
+                return None;
+            }
+        };
+        // Even a rejection needs the accept. A write in doubt could surface after it.
+        self.obstacle = None;
+        self.is_in_doubt = true;
+        let began = shared.clock.instant();
+        let topic = Topic::Accept(register, Box::new(decision.proposal.clone()));
+        let ProposerStep::Chosen(chosen) = self.ask(standing, topic, proposer).await else {
+            return None;
+        };
+        debug_assert_eq!(chosen, decision.proposal.ballot);
+        shared.count_attempt("chosen");
+        shared.note_accept_time(shared.clock.instant() - began);
+        self.kept = Some(chosen);
+        Some(decision)
+    }
+
+    /// Publishes a chosen state and answers the guests. Returns the answers to this node's batch.
+    async fn finish(&mut self, decision: Decision) -> Answers {
+        let Decision { proposal, mut answers, made, next_roster } = decision;
+        debug_assert_eq!(answers.len(), self.batches().count(), "answers are matched by position");
+        let store = &self.shared.store;
+        let _ = store.votes().note_lost(self.register, false);
+        let published = match next_roster {
+            Some(next) => store.votes().learn_roster(next).await.map(|()| true),
+            None => {
+                store.votes().publish(self.register, proposal.ballot, proposal.head, made).await
+            }
+        };
+        if !matches!(published, Ok(true)) {
+            // No copy may have a record that its publisher lacks.
+            answers.iter_mut().flatten().flatten().for_each(|answer| answer.records.clear());
+        }
+        // The state has been chosen all the same, and the voters will publish it.
+        if let Err(error @ (WriteError::Failed(_) | WriteError::OutcomeUnknown(_))) = published {
+            tracing::warn!(%error, "cannot store what the voters have decided");
+        }
+        let mut answers = answers.into_iter();
+        let own = if self.own.is_some() { answers.next() } else { None };
+        for (guest, answers) in self.guests.drain(..).zip(answers) {
+            let _ = guest.respond.send(answers);
+        }
+        own.unwrap_or_default()
+    }
+}
+
+enum RoundOutcome {
+    /// This node's own proposal has been chosen.
+    Chosen(Box<Decision>),
+    /// Another voter has had this node's batch decided.
+    Reported(Answers),
+}
+
+impl QuorumShared {
+    /// Numbers the requests as this node's next batch. Returns `None` if it cannot make one.
+    async fn batch(
+        &self,
+        standing: &Standing,
+        requests: Vec<StrongRequest>,
+    ) -> Option<StrongBatch> {
+        let roster = &standing.roster;
+        if requests.is_empty() || !roster.is_founded() || roster.seat(self.id).is_none() {
+            return None;
+        }
+        let Ok(start) = self.start.get_or_try_init(|| self.store.votes().count_start()).await
+        else {
+            sleep(ASK_AGAIN_MAX).await;
+            return None;
+        };
+        let number = (*start, self.batches.fetch_add(1, Relaxed));
+        Some(StrongBatch { voter: self.id, number, made_in: (roster.seed, roster.epoch), requests })
+    }
+
+    /// Brings this node's copy up to date with answers from another voter.
+    pub(super) async fn take_records(&self, answers: impl Iterator<Item = &mut Answer>) {
+        let records = answers.flat_map(|answer| answer.records.clone()).collect();
+        // If this fails, replication brings them.
+        let _ = self.store.votes().take_published(records).await;
+    }
+
+    fn count_attempt(&self, outcome: &'static str) {
+        self.metrics.quorum_attempts.get_or_create(&[("outcome", outcome)]).inc();
+    }
+
+    /// Estimates how long this node needs for a prepare and an accept.
+    fn attempt_time(&self, roster: &Roster) -> Duration {
+        let peers = roster.voters.iter().filter_map(|voter| self.peer(voter.id));
+        let mut round_trips: Vec<_> = peers.map(|peer| peer.channel.round_trip()).collect();
+        // Only the nearest majority has to answer, and this node is part of it.
+        round_trips.push(Duration::ZERO);
+        round_trips.sort_unstable();
+        round_trips.truncate(roster.needed());
+        let measured = Duration::from_micros(self.accept_micros.load(Relaxed));
+        let accept = round_trips.into_iter().fold(measured, Duration::max);
+        (2 * accept).min(self.timeout / ATTEMPTS_PER_TIMEOUT_MIN).max(ATTEMPT_TIME_MIN)
+    }
+
+    /// Updates a moving average, which includes the time that disks and queues take.
+    fn note_accept_time(&self, took: Duration) {
+        let took = took.min(self.timeout / ATTEMPTS_PER_TIMEOUT_MIN);
+        let average = (7 * Duration::from_micros(self.accept_micros.load(Relaxed)) + took) / 8;
+        self.accept_micros.store(u64::try_from(average.as_micros()).unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// How long this node waits for another voter before it does without.
+    pub(super) fn patience(&self, roster: &Roster) -> Duration {
+        PATIENCE_MIN.max(PATIENCE_ATTEMPTS * self.attempt_time(roster))
+    }
+
+    fn prompt_voters(&self, roster: &Roster) -> Vec<Seat> {
+        let now = self.clock.instant();
+        let patience = self.patience(roster);
+        let mut prompt = Vec::new();
+        for (seat, voter) in roster.seats() {
+            if self.peer(voter.id).is_some_and(|peer| peer.channel.delay(now) < patience) {
+                prompt.push(seat);
+            }
+        }
+        prompt
+    }
+
+    /// Returns the time by the voters whose clocks agree with this node's, if they are a majority.
+    pub(super) fn voter_time(
+        &self,
+        roster: &Roster,
+        register: Register,
+    ) -> Result<VoterTime, String> {
+        if register == Register::ROSTER {
+            // The voters can be changed whatever the clocks show.
+            return Ok(VoterTime::default());
+        }
+        self.store.clocks().voter_time(self.voter_clocks(roster), roster.needed())
+    }
+}

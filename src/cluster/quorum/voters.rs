@@ -1,0 +1,658 @@
+//! The roster: how the quorum is founded, changed and recovered, and what a voter does by itself to
+//! keep its vote.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::forward::{Errand, ErrandReport};
+use super::{FETCH_WAIT, Quorum, QuorumError, QuorumShared, REGISTERS_AT_ONCE};
+use kvs_core::model::NodeId;
+use kvs_core::proto::quorum::{
+    Question, Register, Roster, Topic, Voter, VoterReply, VoterStatus, majority_of,
+};
+use kvs_store::{Standing, Task, VoterTime, WriteError, lock};
+
+/// A node that takes longer to say whether it votes counts as absent.
+const STATUS_WAIT: Duration = Duration::from_secs(2);
+/// A site that leaves may have to ask its hub over a slow link.
+const STAYING_WAIT: Duration = Duration::from_secs(20);
+/// The pause before looking again at something that is about to change.
+const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// The pause after a chore has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Two nodes with one name would otherwise take the vote from each other all the time.
+const REGAIN_EVERY: Duration = Duration::from_secs(60);
+/// How many strays a voter corrects in one interval.
+const STRAYS_MAX: usize = 1024;
+
+const IS_ALONE: &str = "this node sees no other member, so a working quorum may be just out of its \
+                        reach, and would be deposed; connect it, or add --force if all others are \
+                        gone for good";
+const EXISTS: &str = "this cluster already has a quorum; change its voters with `kvs quorum set`";
+const IS_WORKING: &str = "a majority of the voters is answering, so there is nothing to recover; \
+                          change the voters with `kvs quorum set`";
+
+/// The voters, as one node sees them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Quorum")]
+pub struct QuorumStatus {
+    /// Rises with each founding and recovery.
+    pub generation: u64,
+    /// Rises with each change of voters. 0 until the quorum has been founded.
+    pub epoch: u64,
+    /// Sorted by name.
+    pub voters: Vec<NamedVoter>,
+    /// Whether a voter has found that acknowledged writes are missing from the votes. Some strong
+    /// keys then fail until a forced recovery.
+    pub votes_lost: bool,
+}
+
+/// A voter and its state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Voter")]
+pub struct NamedVoter {
+    /// Its `node.name`.
+    pub name: String,
+    /// Whether it votes.
+    pub state: VoterState,
+}
+
+/// `voting`, `fetching` if it answers but cannot vote yet, or `absent` if it does not answer this
+/// node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "comments on variants would complicate the API description")]
+pub enum VoterState {
+    Voting,
+    Fetching,
+    Absent,
+}
+
+impl QuorumStatus {
+    /// The number of voters that are voting.
+    #[must_use]
+    pub fn voting(&self) -> usize {
+        self.voters.iter().filter(|voter| voter.state == VoterState::Voting).count()
+    }
+}
+
+impl Quorum {
+    /// Asks each voter for its state.
+    ///
+    /// # Errors
+    /// Fails if there are no voters.
+    pub async fn status(&self) -> Result<QuorumStatus, QuorumError> {
+        let Standing { roster, roster_id, .. } = self.0.store.votes().standing();
+        if roster.voters.is_empty() {
+            return Err(QuorumError::Disabled);
+        }
+        let probes =
+            join_all(roster.voters.iter().map(|it| self.0.probe(it.id, STATUS_WAIT))).await;
+        let mut voters = Vec::new();
+        for (voter, status) in roster.voters.iter().zip(&probes) {
+            let state = match status {
+                Some(it)
+                    if roster.is_founded()
+                        && it.roster == roster_id
+                        && it.ready == roster.epoch =>
+                {
+                    VoterState::Voting
+                }
+                Some(_) => VoterState::Fetching,
+                None => VoterState::Absent,
+            };
+            voters.push(NamedVoter { name: voter.name.clone(), state });
+        }
+        Ok(QuorumStatus {
+            generation: roster.generation,
+            epoch: roster.epoch,
+            voters,
+            votes_lost: probes.iter().flatten().any(|status| status.votes_lost),
+        })
+    }
+
+    /// Returns whether strong keys are in use and would lose their majority without this node.
+    pub async fn depends_on_this_node(&self) -> bool {
+        let standing = self.0.store.votes().standing();
+        let ballots = self.0.store.votes().accepted_ballots();
+        let is_in_use = ballots.keys().any(|register| *register != Register::ROSTER);
+        if !is_in_use || !standing.votes(self.0.id) {
+            return false;
+        }
+        let Ok(mut others) = self.status().await else { return false };
+        others.voters.retain(|voter| voter.name != self.0.name);
+        others.voting() < standing.roster.needed()
+    }
+
+    /// Returns whether a connected node, which need not be a voter, confirms that it is not leaving.
+    pub async fn is_staying(&self, id: NodeId) -> bool {
+        self.0.probe(id, STAYING_WAIT).await.is_some()
+    }
+
+    /// Updates the gauges from what the voters have last told. This sends nothing.
+    pub fn update_metrics(&self) {
+        let QuorumShared { store, metrics, .. } = &*self.0;
+        let standing = store.votes().standing();
+        let votes = |voter: &&Voter| {
+            let Some(peer) = self.0.peer(voter.id) else {
+                return voter.id == self.0.id && self.0.may_propose(&standing);
+            };
+            let told = peer.channel.standing.borrow();
+            told.as_ref().is_some_and(|it| it.roster_id == standing.roster_id && it.votes(voter.id))
+        };
+        let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        let all = &standing.roster.voters;
+        metrics.quorum_voters.set(gauge(all.len()));
+        metrics.quorum_voters_voting.set(gauge(all.iter().filter(votes).count()));
+        metrics.quorum_registers_lost.set(gauge(store.votes().lost_registers()));
+    }
+
+    /// Makes the named nodes the voters, and returns once all of them vote. The names must pass
+    /// [`Member::check_voters`](kvs_core::model::Member::check_voters).
+    ///
+    /// # Errors
+    /// Fails without a change unless each of them reaches a majority of the old and the new voters.
+    pub async fn set_voters(&self, names: &[String]) -> Result<QuorumStatus, QuorumError> {
+        let standing = self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
+        let voters = self.0.identify(names).await?;
+        self.0.change_voters(&standing, voters).await?;
+        self.await_votes().await
+    }
+
+    /// Begins a quorum with the named voters. The strong keys start from this node's copy, once `sync`
+    /// has updated that. Does nothing if they are the voters already.
+    ///
+    /// # Errors
+    /// Fails if a connected node knows of voters or, unless `is_forced`, if none is connected.
+    pub async fn init<F: Future<Output = Result<(), String>>>(
+        &self,
+        names: &[String],
+        is_forced: bool,
+        sync: impl Fn() -> F,
+    ) -> Result<QuorumStatus, QuorumError> {
+        if self.0.is_standalone {
+            // It founds its quorum by itself, and may have just started.
+            self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
+        }
+        let is_founded = self.0.store.votes().standing().roster.is_founded();
+        let voters = if is_founded { Vec::new() } else { self.0.identify(names).await? };
+        let _ = timeout(self.0.timeout, self.0.hear_rosters()).await;
+        let standing = self.0.store.votes().standing();
+        if !is_founded && !standing.roster.is_founded() {
+            self.0.check_company(is_forced)?;
+            return self.found(&standing, voters, sync).await;
+        }
+        let Roster { voters, is_standalone, .. } = &*standing.roster;
+        let is_same =
+            voters.len() == names.len() && voters.iter().all(|it| names.contains(&it.name));
+        match (is_same, is_standalone) {
+            (true, _) => self.status().await,
+            (false, true) => self.set_voters(names).await,
+            (false, false) => Err(QuorumError::Unsafe(EXISTS)),
+        }
+    }
+
+    /// Starts a new generation with the named voters, after a majority of the old ones has been lost
+    /// for good. The strong keys continue from the newest that the connected nodes have.
+    ///
+    /// # Errors
+    /// Unless `is_forced`, fails if the old majority answers or if no other node is connected.
+    pub async fn recover<F: Future<Output = Result<(), String>>>(
+        &self,
+        names: &[String],
+        is_forced: bool,
+        sync: impl Fn() -> F,
+    ) -> Result<QuorumStatus, QuorumError> {
+        if !self.0.store.votes().standing().roster.exists() {
+            return Err(QuorumError::Disabled);
+        }
+        self.0.check_company(is_forced)?;
+        let standing = self.0.store.votes().standing();
+        if !is_forced
+            && standing.roster.is_founded()
+            && self.0.settle(Register::ROSTER).await.is_ok()
+        {
+            return Err(QuorumError::Unsafe(IS_WORKING));
+        }
+        let voters = self.0.identify(names).await?;
+        if !is_forced {
+            // A connection outlasts its peer for a few seconds.
+            let peers = lock(&self.0.peers).clone();
+            let probes = peers.iter().map(|peer| self.0.probe(peer.channel.id, STATUS_WAIT));
+            if join_all(probes).await.iter().all(Option::is_none) {
+                return Err(QuorumError::Unsafe(IS_ALONE));
+            }
+        }
+        self.found(&standing, voters, sync).await
+    }
+
+    async fn found<F: Future<Output = Result<(), String>>>(
+        &self,
+        before: &Standing,
+        voters: Vec<Voter>,
+        sync: impl Fn() -> F,
+    ) -> Result<QuorumStatus, QuorumError> {
+        let standing = self.0.found(before, sync).await?;
+        self.0.change_voters(&standing, voters).await.map_err(|error| match error {
+            QuorumError::NoQuorum(why) => QuorumError::NoQuorum(format!(
+                "the quorum has begun with this node as its only voter, but {why}; finish with `kvs \
+                 quorum set`"
+            )),
+            error => error,
+        })?;
+        self.await_votes().await
+    }
+
+    async fn await_votes(&self) -> Result<QuorumStatus, QuorumError> {
+        let deadline = self.0.clock.instant() + FETCH_WAIT;
+        while self.0.clock.instant() < deadline {
+            let status = self.status().await?;
+            if status.voting() == status.voters.len() {
+                return Ok(status);
+            }
+            sleep(LOOK_AGAIN).await;
+        }
+        Err(QuorumError::OutcomeUnknown)
+    }
+}
+
+fn overtaken() -> QuorumError {
+    QuorumError::NoQuorum("another change of voters came first".to_owned())
+}
+
+impl QuorumShared {
+    /// Asks a node for its status once.
+    async fn probe(&self, node: NodeId, within: Duration) -> Option<VoterStatus> {
+        match timeout(within, self.ask(node, Question { roster: 0, topic: Topic::Status })).await {
+            Ok(VoterReply::Status(status)) => Some(status),
+            _ => None,
+        }
+    }
+
+    pub(super) async fn reaches_majority(&self, nodes: &[Voter]) -> bool {
+        let probes = nodes.iter().map(|node| self.probe(node.id, STATUS_WAIT));
+        let answers = probes.collect::<FuturesUnordered<_>>().filter_map(std::future::ready);
+        let needed = majority_of(nodes.len());
+        answers.take(needed).count().await == needed
+    }
+
+    fn check_company(&self, is_forced: bool) -> Result<(), QuorumError> {
+        let is_alone = lock(&self.peers).is_empty();
+        if is_alone && !is_forced { Err(QuorumError::Unsafe(IS_ALONE)) } else { Ok(()) }
+    }
+
+    /// Has each of `nodes` run an errand. `failure` says what is wrong with one that does not finish it.
+    async fn have_all(
+        &self,
+        nodes: &[Voter],
+        errand: &Errand,
+        within: Duration,
+        failure: &str,
+    ) -> Result<(), QuorumError> {
+        let roster = self.store.votes().standing().roster_id;
+        let deadline = self.clock.instant() + within;
+        let runs = nodes.iter().map(|node| async move {
+            let report = match self.peer(node.id) {
+                Some(peer) => {
+                    let report = self.send(&peer, roster, errand.clone(), deadline);
+                    timeout(within, report).await.ok().flatten()
+                }
+                None if node.id == self.id => {
+                    Some(Box::pin(self.run_errand(roster, errand.clone(), deadline)).await)
+                }
+                None => None,
+            };
+            match report {
+                Some(ErrandReport::Done) => Ok(()),
+                _ => Err(QuorumError::NoQuorum(format!("{} {failure}", node.name))),
+            }
+        });
+        try_join_all(runs).await.map(drop)
+    }
+
+    async fn find_running(&self, name: &str) -> Result<Voter, QuorumError> {
+        let peer = self.peer_named(name).map(|peer| peer.channel.id);
+        let id = if name == self.name { Some(self.id) } else { peer };
+        match id {
+            Some(id) if self.probe(id, STATUS_WAIT).await.is_some() => {
+                Ok(Voter { name: name.to_owned(), id })
+            }
+            _ => Err(QuorumError::NoQuorum(format!(
+                "{name} does not answer; every new voter must be a running member that is \
+                 connected to this node"
+            ))),
+        }
+    }
+
+    /// Finds the running nodes with these names, and checks that they could work together. Nodes that
+    /// have just started get some time to connect.
+    async fn identify(&self, names: &[String]) -> Result<Vec<Voter>, QuorumError> {
+        let deadline = self.clock.instant() + self.timeout;
+        loop {
+            let check = async {
+                let voters = try_join_all(names.iter().map(|name| self.find_running(name))).await?;
+                let failure = "is not connected to a majority of the new voters";
+                self.have_all(&voters, &Errand::Reach(voters.clone()), 2 * STATUS_WAIT, failure)
+                    .await?;
+                Ok(voters)
+            };
+            match check.await {
+                Err(_) if self.clock.instant() < deadline => sleep(LOOK_AGAIN).await,
+                found => return found,
+            }
+        }
+    }
+
+    /// Ends the epoch only once each new voter has shown that it can fetch the registers. It then has
+    /// little left to fetch while strong requests wait.
+    async fn change_voters(&self, old: &Standing, voters: Vec<Voter>) -> Result<(), QuorumError> {
+        let next = old.roster.followed_by(voters);
+        if next.voters == old.roster.voters {
+            return Ok(());
+        }
+        let failure = "is not connected to a majority of the present voters";
+        let reach = Errand::Reach(old.roster.voters.clone());
+        self.have_all(&next.voters, &reach, 2 * STATUS_WAIT, failure).await?;
+        // The roster travels ahead of a question, so this makes sure that all of them have it.
+        join_all(next.voters.iter().map(|voter| self.probe(voter.id, STATUS_WAIT))).await;
+        let failure = "cannot fetch the strong keys from a majority of the present voters";
+        self.have_all(&next.voters, &Errand::Fetch, FETCH_WAIT, failure).await?;
+        self.elect(old, next).await
+    }
+
+    /// Has the voters choose `next` as the successor of the `current` roster.
+    async fn elect(&self, current: &Standing, next: Roster) -> Result<(), QuorumError> {
+        debug_assert_eq!(next.previous, current.roster.voters, "the new voters fetch from these");
+        let task = Task::Elect(current.roster_id, Box::new(next.clone()));
+        let elected = self.perform(|_| Register::ROSTER, task).await;
+        let is_over = |standing: &Standing| standing.roster_id != current.roster_id;
+        // The end of the epoch can fail the very request that caused it. The new roster tells.
+        if !is_over(&self.store.votes().standing()) {
+            elected?;
+        }
+        let learned = timeout(self.timeout, self.store.votes().await_standing(is_over)).await;
+        let chosen = learned.map_err(|_| QuorumError::OutcomeUnknown)?.roster;
+        if chosen.voters == next.voters { Ok(()) } else { Err(overtaken()) }
+    }
+
+    /// Begins a generation with this node as its only voter.
+    async fn found<F: Future<Output = Result<(), String>>>(
+        &self,
+        before: &Standing,
+        sync: impl Fn() -> F,
+    ) -> Result<Standing, QuorumError> {
+        let Self { store, clock, .. } = self;
+        let now = match store.clocks().error() {
+            Some(error) if !self.is_standalone => return Err(QuorumError::NoQuorum(error)),
+            Some(_) => store.clocks().high(),
+            None => store.clocks().lone_date().map_err(QuorumError::NoQuorum)?,
+        };
+        let me = Voter { name: self.name.clone(), id: self.id };
+        let seed = u64::from_le_bytes(clock.random());
+        let peers = lock(&self.peers).clone();
+        for peer in &peers {
+            let told = peer.channel.standing.borrow().clone();
+            if told.is_some_and(|told| told.roster.is_foreign_to(&before.roster)) {
+                return Err(QuorumError::NoQuorum(self.explain_foreign(&peer.channel)));
+            }
+        }
+        // Uuids from before this date are turned away, so one fast clock must not set it.
+        let clocks = peers.iter().filter_map(|peer| peer.channel.clock(clock.instant()));
+        let mut clocks: Vec<_> = clocks.chain([now]).collect();
+        let middle = (clocks.len() - 1) / 2;
+        let date = *clocks.select_nth_unstable(middle).1;
+        let mut founding = before.roster.founding(me, clock.random(), seed, date);
+        if self.is_standalone && founding.lineage.is_some() {
+            // It may return to a cluster whose quorum has gone on working.
+            founding.lineage = Some(seed);
+        }
+
+        store.votes().begin_founding(&before.roster, founding.clone()).await?;
+        let standing = self.standing_under(&founding)?;
+
+        let gathered =
+            try_join_all(peers.iter().map(|peer| self.gather_votes(&standing, peer.channel.id)));
+        timeout(FETCH_WAIT, gathered).await.map_err(|_| self.no_quorum())??;
+        sync().await.map_err(QuorumError::NoQuorum)?;
+
+        let (mut registers, latest) =
+            store.votes().survey_copy().await.map_err(WriteError::Failed)?;
+        registers.extend(store.votes().accepted_ballots().into_keys());
+        let first = Arc::new(Roster {
+            floor: latest.max(before.roster.floor),
+            is_standalone: self.is_standalone,
+            ..founding.followed_by(founding.voters.clone())
+        });
+        let time = VoterTime { earliest: now, latest: now, date: now };
+        let restarts = stream::iter(registers)
+            .map(|register| store.votes().restart_register(Arc::clone(&first), register, time))
+            .buffer_unordered(REGISTERS_AT_ONCE);
+        restarts.try_collect::<()>().await?;
+        self.standing_under(&founding)?;
+        // This node votes from here on, so every register must have been restarted by now.
+        store.votes().learn_roster(Roster::clone(&first)).await?;
+        self.standing_under(&first)
+    }
+
+    /// Returns this node's standing, unless another roster has replaced `roster`.
+    fn standing_under(&self, roster: &Roster) -> Result<Standing, QuorumError> {
+        let standing = self.store.votes().standing();
+        if *standing.roster == *roster { Ok(standing) } else { Err(overtaken()) }
+    }
+
+    /// Fetches a node's votes for a founding, if it answers.
+    async fn gather_votes(&self, founding: &Standing, node: NodeId) -> Result<(), QuorumError> {
+        debug_assert!(!founding.roster.is_founded(), "nobody may vote under this roster");
+        match self.probe(node, STATUS_WAIT).await {
+            Some(status) if status.roster != founding.roster_id => Err(overtaken()),
+            // It has stored the roster and stopped voting, so what it hands over is final.
+            Some(_) => Ok(self.fetch_pages(founding, node).await?),
+            None => Ok(()),
+        }
+    }
+
+    /// Does whatever this node's standing calls for, and starts over whenever that changes.
+    pub(super) async fn keep_vote(&self) -> Infallible {
+        // A former member keeps the voters of its cluster.
+        let has_voters = |roster: &Roster| roster.exists() && !roster.voters.is_empty();
+        while self.is_standalone && !has_voters(&self.store.votes().standing().roster) {
+            if let Err(error) =
+                self.found(&self.store.votes().standing(), || async { Ok(()) }).await
+            {
+                tracing::debug!(%error, "cannot found the quorum; trying again");
+                sleep(RETRY_DELAY).await;
+            }
+        }
+        let mut may_regain_at = self.clock.instant();
+        loop {
+            let standing = self.store.votes().standing();
+            self.log_standing(&standing);
+            let chores = async {
+                loop {
+                    if let Err(error) = self.do_chore(&standing, &mut may_regain_at).await {
+                        tracing::debug!(%error, "a voter's chore failed; trying again");
+                    }
+                    sleep(RETRY_DELAY).await;
+                }
+            };
+            let next = tokio::select! {
+                biased;
+                next = self.store.votes().await_standing(|now| *now != standing) => next,
+                never = chores => never,
+            };
+            if standing.votes(self.id) && next.roster.seed != standing.roster.seed {
+                tracing::warn!(
+                    "`kvs quorum recover` has replaced the voters; strong writes that it did not \
+                     reach are lost"
+                );
+            }
+        }
+    }
+
+    fn log_standing(&self, standing: &Standing) {
+        let Roster { generation, epoch, voters, .. } = &*standing.roster;
+        if standing.roster.is_founded() {
+            let names: Vec<_> = voters.iter().map(|voter| voter.name.as_str()).collect();
+            let votes = standing.votes(self.id);
+            tracing::info!(generation, epoch, votes, "the voters are {}", names.join(", "));
+        }
+    }
+
+    async fn do_chore(
+        &self,
+        standing: &Standing,
+        may_regain_at: &mut Instant,
+    ) -> Result<(), QuorumError> {
+        let roster = &standing.roster;
+        let seat = match roster.voters.iter().find(|voter| voter.name == self.name) {
+            Some(seat) if roster.is_founded() => seat,
+            _ => return std::future::pending().await,
+        };
+        if seat.id != self.id {
+            sleep_until(*may_regain_at).await;
+            // The new roster cancels this future, so assume success until it has failed.
+            *may_regain_at = self.clock.instant() + REGAIN_EVERY;
+            let regained = self.regain(standing).await;
+            return regained.inspect_err(|_| *may_regain_at = self.clock.instant());
+        }
+        if standing.votes(self.id) {
+            self.keep_settled().await
+        } else {
+            Ok(self.fetch(standing).await?)
+        }
+    }
+
+    /// Takes the place of the voter that had this node's name before its disk was lost.
+    async fn regain(&self, standing: &Standing) -> Result<(), QuorumError> {
+        let mut voters = standing.roster.voters.clone();
+        for voter in voters.iter_mut().filter(|voter| voter.name == self.name) {
+            voter.id = self.id;
+        }
+        self.elect(standing, standing.roster.followed_by(voters)).await
+    }
+
+    /// Fetches from a majority of the present voters, unless this node is one that votes.
+    pub(super) async fn fetch_ahead(&self, standing: &Standing) -> Result<(), WriteError> {
+        if standing.votes(self.id) {
+            return Ok(());
+        }
+        let sources = standing.roster.voters.iter();
+        let fetches =
+            sources.map(|source| self.fetch_from(standing, source, standing.roster.epoch));
+        let fetches = fetches.collect::<FuturesUnordered<_>>().take(standing.roster.needed());
+        fetches.map_ok(drop).try_collect().await
+    }
+
+    /// Fetches the registers, and starts to vote. Every chosen state is at a majority of the previous
+    /// voters, and at each voter that has already fetched.
+    async fn fetch(&self, standing: &Standing) -> Result<(), WriteError> {
+        let roster = &standing.roster;
+        debug_assert!(roster.is_founded() && roster.seat(self.id).is_some());
+        let newcomers = roster.voters.iter().filter(|voter| !roster.previous.contains(voter));
+        let fetch = |source, since| {
+            self.fetch_from(standing, source, since).map_ok(move |ready| (source, ready))
+        };
+        let mut fetches = FuturesUnordered::new();
+        fetches.extend(roster.previous.iter().map(|source| fetch(source, roster.epoch - 1)));
+        fetches.extend(newcomers.map(|source| fetch(source, roster.epoch)));
+        let mut finished = 0;
+        while let Some((source, ready)) = fetches.try_next().await? {
+            finished += 1;
+            if ready == roster.epoch || 2 * finished > roster.previous.len() {
+                return self.store.votes().start_voting(standing.roster_id).await;
+            }
+            // It may yet fetch from previous voters that are gone before this node reaches them.
+            fetches.push(fetch(source, roster.epoch));
+        }
+        Ok(())
+    }
+
+    /// Fetches from one node, once that has stored the roster and so ended the previous epoch. It must
+    /// have had all registers in the epoch `since` or later. Returns the latest in which it did.
+    async fn fetch_from(
+        &self,
+        standing: &Standing,
+        source: &Voter,
+        since: u64,
+    ) -> Result<u64, WriteError> {
+        let Standing { roster, roster_id, .. } = standing;
+        let question = Question { roster: *roster_id, topic: Topic::Status };
+        let ready = loop {
+            if let VoterReply::Status(status) = self.call(source.id, &question).await
+                && status.roster == *roster_id
+                && (since..=roster.epoch).contains(&status.ready)
+            {
+                break status.ready;
+            }
+            sleep(2 * LOOK_AGAIN).await;
+        };
+        self.fetch_pages(standing, source.id).await?;
+        Ok(ready)
+    }
+
+    async fn fetch_pages(&self, standing: &Standing, source: NodeId) -> Result<(), WriteError> {
+        let roster = standing.roster_id;
+        let mut next = Some(Register::FIRST);
+        while let Some(from) = next {
+            let known =
+                self.store.votes().accepted_ballots().split_off(&from).into_iter().collect();
+            let question = Question { roster, topic: Topic::Fetch { from, known } };
+            if let VoterReply::Page(page) = self.call(source, &question).await {
+                next = page.next;
+                self.store.votes().take_page(roster, page).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Brings this node's votes and its copy into line with the registers: after a proposer has died,
+    /// after this node has missed writes, and after a node has brought strays.
+    async fn keep_settled(&self) -> Result<(), QuorumError> {
+        let mut unsettled_before = BTreeMap::new();
+        let mut strays_before = BTreeMap::new();
+        loop {
+            self.clock.tick(self.interval).await;
+            if *self.syncing.borrow() || self.store.disk().obstacle().is_some() {
+                continue;
+            }
+            let mut unsettled = self.store.votes().unsettled();
+            if self.store.votes().has_accepted_roster().map_err(WriteError::Failed)? {
+                unsettled.insert(Register::ROSTER, None);
+            }
+            let strays = self.store.votes().strays(STRAYS_MAX).await?;
+            // Whatever has changed since the last look is being taken care of.
+            unsettled_before.retain(|register, ballot| unsettled.get(register) == Some(ballot));
+            strays_before.retain(|key, timestamp| strays.get(key) == Some(timestamp));
+            let roster = self.store.votes().standing().roster;
+            let mut tasks: Vec<_> =
+                unsettled_before.into_keys().map(|it| (it, Task::Settle)).collect();
+            for (key, timestamp) in strays_before {
+                tasks.push((roster.register(&key), Task::Correct(key, timestamp)));
+            }
+            // One register that fails must not hold up the others.
+            stream::iter(tasks)
+                .for_each_concurrent(REGISTERS_AT_ONCE, |(register, task)| async move {
+                    if self.perform(move |_| register, task).await.is_ok() {
+                        let _ = self.store.votes().note_lost(register, false);
+                    }
+                })
+                .await;
+            unsettled_before = unsettled;
+            strays_before = strays;
+        }
+    }
+
+    /// Makes an attempt that changes nothing.
+    async fn settle(&self, register: Register) -> Result<(), QuorumError> {
+        self.perform(|_| register, Task::Settle).await.map(drop)
+    }
+}

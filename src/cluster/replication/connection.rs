@@ -1,0 +1,71 @@
+//! What the tasks of the connection to one peer share.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::lock;
+use super::pacer::{Outset, Pacer};
+use crate::peer::Link;
+use kvs_core::model::Member;
+
+/// A link, its [`Pacer`], and the signals that wake its tasks.
+pub(super) struct PeerConnection {
+    pub(super) link: Arc<dyn Link>,
+    /// Whether this node dialed.
+    pub(super) is_dialed: bool,
+    pub(super) opened_at: Instant,
+    pacer: Mutex<Pacer>,
+    /// Signals that [`Pacer::next_session`] may have a new answer.
+    pub(super) schedule_changed: Notify,
+    /// Signals that a heartbeat is due.
+    pub(super) heartbeat_due: Notify,
+    /// Signals that the report may have changed.
+    pub(super) has_news: Notify,
+    /// Held by the running session. A pair has only one at a time.
+    pub(super) session: tokio::sync::Mutex<()>,
+    /// Whether this node's own session is running, or waiting for `session`.
+    pub(super) is_initiating: AtomicBool,
+}
+
+impl PeerConnection {
+    pub(super) fn new(link: Arc<dyn Link>, now: Instant, outset: Outset) -> Self {
+        Self {
+            link,
+            is_dialed: outset.is_dialed,
+            opened_at: now,
+            pacer: Mutex::new(Pacer::new(now, outset)),
+            schedule_changed: Notify::new(),
+            heartbeat_due: Notify::new(),
+            has_news: Notify::new(),
+            session: tokio::sync::Mutex::new(()),
+            is_initiating: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn peer(&self) -> &Member {
+        self.link.peer()
+    }
+
+    pub(super) fn round_trip(&self) -> Duration {
+        self.link.round_trip()
+    }
+
+    /// Locks the pacer. The list of connections locks pacers too, so do not use it meanwhile.
+    pub(super) fn pacer(&self) -> MutexGuard<'_, Pacer> {
+        lock(&self.pacer)
+    }
+
+    /// Asks for a whole session that begins after this call.
+    pub(super) fn request_session(&self) {
+        self.pacer().request_session();
+        self.schedule_changed.notify_one();
+    }
+
+    pub(super) fn is_stale(&self) -> bool {
+        self.pacer().is_stale(self.link.received())
+    }
+}

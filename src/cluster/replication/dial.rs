@@ -1,0 +1,135 @@
+//! Dials the members that gossip finds, and backs off from those that keep failing.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use tokio::time::Instant;
+
+use super::shared::Shared;
+use crate::peer::{Dialed, Dialer, Link, PeerError};
+use kvs_core::model::member::Found;
+use kvs_core::model::{Member, NodeId};
+use kvs_core::proto::membership::MEMBERS_MAX;
+
+/// A dial may take this long, plus [`KNOCKS_PER_DIAL`] times what the knock before it took.
+const DIAL_WAIT: Duration = Duration::from_secs(5);
+const KNOCKS_PER_DIAL: u32 = 10;
+/// The pause after a failed dial is the duration of the failure divided by this, up to
+/// [`PAUSE_MAX`].
+const FAILURE_PER_PAUSE: u32 = 10;
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// The attempts to connect to one member at one address, since the last success.
+struct Attempts {
+    member: Member,
+    since: Instant,
+    /// `None` while a dial is under way.
+    next_at: Option<Instant>,
+}
+
+pub(super) struct Dials {
+    shared: Arc<Shared>,
+    dialer: Arc<dyn Dialer>,
+    attempts: BTreeMap<(NodeId, SocketAddr), Attempts>,
+    under_way: FuturesUnordered<BoxFuture<'static, (Member, Dialed)>>,
+}
+
+impl Dials {
+    pub(super) fn new(shared: Arc<Shared>, dialer: Arc<dyn Dialer>) -> Self {
+        Self { shared, dialer, attempts: BTreeMap::new(), under_way: FuturesUnordered::new() }
+    }
+
+    /// Dials a member that gossip has found, unless it is too soon after a failure.
+    pub(super) fn found(&mut self, Found { member, round_trip, .. }: Found) {
+        let now = self.shared.clock.instant();
+        let attempts = self.attempts.get(&(member.id, member.peer));
+        // A member that has restarted may have been repaired.
+        if !attempts.is_some_and(|it| it.member == member && it.next_at > Some(now)) {
+            self.dial(member, DIAL_WAIT + round_trip.unwrap_or_default() * KNOCKS_PER_DIAL);
+        }
+    }
+
+    /// Dials a member for an operator, who should not have to wait for a pause.
+    pub(super) fn dial_now(&mut self, member: Member) {
+        self.dial(member, DIAL_WAIT);
+    }
+
+    /// Does nothing if the member is connected, or is being dialed. Two connections in the same
+    /// direction could each replace the other.
+    fn dial(&mut self, member: Member, within: Duration) {
+        let old = self.shared.connections().get(member.id).cloned();
+        if old.is_some_and(|old| old.peer().started_at == member.started_at && !old.is_stale()) {
+            return;
+        }
+        let key = (member.id, member.peer);
+        if self.attempts.iter().any(|((id, _), it)| *id == member.id && it.next_at.is_none()) {
+            return;
+        }
+        let since = match self.attempts.get(&key) {
+            Some(earlier) if earlier.member == member => earlier.since,
+            _ => self.shared.clock.instant(),
+        };
+        if self.attempts.len() >= 2 * MEMBERS_MAX {
+            self.attempts.retain(|_, attempts| attempts.next_at.is_none());
+        }
+        self.attempts.insert(key, Attempts { member: member.clone(), since, next_at: None });
+        let dialer = self.dialer.clone();
+        let dial = async move {
+            let result = dialer.dial(&member, within).await;
+            (member, result)
+        };
+        self.under_way.push(dial.boxed());
+        debug_assert_eq!(
+            self.attempts.values().filter(|it| it.next_at.is_none()).count(),
+            self.under_way.len(),
+            "an attempt without a dial would keep its member from being dialed again"
+        );
+    }
+
+    /// Waits for a dial to succeed. Returns `None` once none is under way. Cancel-safe.
+    pub(super) async fn next_link(&mut self) -> Option<Arc<dyn Link>> {
+        loop {
+            match self.under_way.next().await? {
+                (member, Ok(link)) => {
+                    self.count("connected");
+                    self.attempts.remove(&(member.id, member.peer));
+                    return Some(link);
+                }
+                (member, Err(error)) => self.failed(&member, &error),
+            }
+        }
+    }
+
+    fn failed(&mut self, member: &Member, error: &PeerError) {
+        let reason = match error {
+            PeerError::Unreachable(_) => "unreachable",
+            PeerError::Rejected(_) => "refused",
+            PeerError::Malformed(_) => "malformed",
+        };
+        self.count(reason);
+        let key = (member.id, member.peer);
+        let old = self.shared.connections().get(member.id).cloned();
+        if old.is_some_and(|old| !old.is_stale()) {
+            // The member has dialed this node in the meantime.
+            self.attempts.remove(&key);
+            return;
+        }
+        let now = self.shared.clock.instant();
+        if let Some(attempts) = self.attempts.get_mut(&key) {
+            attempts.next_at =
+                Some(now + PAUSE_MAX.min((now - attempts.since) / FAILURE_PER_PAUSE));
+        }
+        let why = error.to_string();
+        self.shared.statuses.unreached(member, &why, reason);
+        self.shared.orders.fail(member.id, &why);
+    }
+
+    fn count(&self, outcome: &'static str) {
+        self.shared.metrics.peer_dials.get_or_create(&[("outcome", outcome)]).inc();
+    }
+}

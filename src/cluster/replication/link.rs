@@ -1,0 +1,157 @@
+//! The tasks that use one connection.
+//!
+//! Both ends run the same tasks, whichever of them dialed. A connection ends only when it falls
+//! silent, is replaced, or the peer closes it. A stream that fails is simply opened again.
+
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+
+use super::connection::PeerConnection;
+use super::pacer::Pulse;
+use super::shared::Shared;
+use super::stream::{StreamError, send};
+use super::{log_panic, push, schedule, session, system};
+use crate::peer::{Closed, PeerError, Stream, StreamKind};
+use crate::quorum::QuorumLink;
+use kvs_core::proto::reconcile::SessionError;
+use kvs_core::proto::wire::Response;
+
+/// Uses the connection until it ends.
+pub(super) async fn run(shared: Arc<Shared>, connection: Arc<PeerConnection>) {
+    let _ending = Ending { connection: &connection, shared: &shared };
+    let mut tasks = JoinSet::new();
+    tasks.spawn(push::keep_pushing(shared.clone(), connection.clone()));
+    tasks.spawn(system::keep_telling(shared.clone(), connection.clone()));
+    tasks.spawn(schedule::keep_synced(shared.clone(), connection.clone()));
+    let (quorum, keep_quorum) = shared.quorum.connect(connection.link.clone());
+    tasks.spawn(keep_quorum);
+    tokio::select! {
+        biased;
+        () = serve_streams(&shared, &connection, &quorum) => {}
+        () = watch_silence(&shared, &connection) => {}
+        // These only end with a panic. The next connection starts them again.
+        Some(ended) = tasks.join_next() => log_panic(ended),
+    }
+}
+
+async fn serve_streams(
+    shared: &Arc<Shared>,
+    connection: &Arc<PeerConnection>,
+    quorum: &QuorumLink,
+) {
+    let mut streams = JoinSet::new();
+    while let Ok((kind, stream)) = connection.link.accept().await {
+        streams.spawn(serve(shared.clone(), connection.clone(), quorum.clone(), kind, stream));
+        std::iter::from_fn(|| streams.try_join_next()).for_each(log_panic);
+    }
+}
+
+/// Sends heartbeats while nothing arrives, and returns when it is time to give up.
+async fn watch_silence(shared: &Shared, connection: &PeerConnection) {
+    let interval = connection.pacer().tick_interval();
+    let mut previous = Pulse::Heard;
+    loop {
+        shared.clock.tick(interval).await;
+        let pulse = connection.pacer().tick(connection.link.received(), connection.round_trip());
+        match pulse {
+            Pulse::Heard => shared.statuses.heard(connection.peer().id),
+            Pulse::Quiet => {}
+            Pulse::Overdue | Pulse::Silent => connection.heartbeat_due.notify_one(),
+            Pulse::Lost => return,
+        }
+        if (pulse == Pulse::Silent) != (previous == Pulse::Silent) {
+            shared.connections_changed.notify_one();
+            connection.schedule_changed.notify_one();
+        }
+        previous = pulse;
+    }
+}
+
+/// Closes and unregisters a connection however its task ends.
+struct Ending<'a> {
+    connection: &'a PeerConnection,
+    shared: &'a Shared,
+}
+
+impl Drop for Ending<'_> {
+    fn drop(&mut self) {
+        let Self { connection, shared } = *self;
+        tracing::debug!(peer = %connection.peer().name, "a connection ended");
+        connection.link.close(Closed::Lost);
+        // If it has been replaced, the new connection serves the orders.
+        if shared.connections().remove(connection) {
+            shared.connections_changed.notify_one();
+            shared.orders.fail(connection.peer().id, "the connection was lost");
+        }
+    }
+}
+
+/// Serves an incoming stream until it closes. If a session fails, sends the reason to the peer.
+async fn serve(
+    shared: Arc<Shared>,
+    connection: Arc<PeerConnection>,
+    quorum: QuorumLink,
+    kind: StreamKind,
+    mut stream: Stream,
+) {
+    let from = connection.peer();
+    let result = match kind {
+        StreamKind::Push => {
+            let merge = push::merge_pushes(&shared, &connection, &mut stream);
+            quorum
+                .unless_foreign(merge)
+                .await
+                .unwrap_or_else(|why| Err(StreamError::OtherQuorum(why)))
+        }
+        StreamKind::System => system::learn(&shared, from, &mut stream).await,
+        StreamKind::Quorum => quorum.answer(&mut stream).await.map_err(StreamError::from),
+        StreamKind::Forward => quorum.serve_forwards(&mut stream).await.map_err(StreamError::from),
+        StreamKind::Session => {
+            let respond = session::respond(&shared, &connection, &mut stream);
+            quorum
+                .unless_foreign(respond)
+                .await
+                .unwrap_or_else(|why| Err(StreamError::OtherQuorum(why)))
+        }
+    };
+    let Err(error) = result else { return };
+    if matches!(error, StreamError::Clocks) {
+        // Start an outgoing session so that the problem also appears in this node's status and log.
+        shared.request_session(from.id);
+        return end_with(&mut stream, &Response::WrongClock).await;
+    }
+    let response = match error {
+        // The initiator ends a session early when it has to wait for its turn.
+        StreamError::Ended => return,
+        StreamError::Peer(PeerError::Unreachable(why)) => {
+            return tracing::debug!(peer = %from.name, why, "a stream ended");
+        }
+        StreamError::Session(SessionError::Busy) => Response::Busy,
+        StreamError::OtherQuorum(why) => {
+            shared.statuses.set_error(from.id, &why);
+            Response::Failed(why)
+        }
+        StreamError::Refused(why) => {
+            // `NameConflicts` has already logged this.
+            shared.metrics.peer_refused.get_or_create(&[("reason", "name")]).inc();
+            Response::Failed(why)
+        }
+        error => {
+            // `peer::framing` has already counted truncated and oversized frames.
+            if error.is_malformed() {
+                shared.metrics.peer_refused.get_or_create(&[("reason", "malformed")]).inc();
+            }
+            tracing::warn!(peer = %from.name, %error, "closed a stream from this peer");
+            Response::Failed(error.to_string())
+        }
+    };
+    if kind == StreamKind::Session {
+        end_with(&mut stream, &response).await;
+    }
+}
+
+async fn end_with(stream: &mut Stream, response: &Response) {
+    let _ = send(stream, response).await;
+    let _ = stream.finish().await;
+}

@@ -1,0 +1,179 @@
+//! Takes a pacer through the life of a connection, one event at a time.
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
+use super::NextSession::{At, NotDue, Now};
+use super::Pulse::{Heard, Lost, Overdue, Quiet, Silent};
+use super::*;
+use kvs_runtime::clock::Clock;
+
+const ROUND_TRIP: Duration = ms(10);
+const DIALER: Outset = Outset {
+    is_dialed: true,
+    is_syncing: false,
+    is_peer_syncing: false,
+    heartbeat: ms(2000),
+    round_trip: ROUND_TRIP,
+    received: 0,
+    large_value_bytes: 4096,
+};
+const ACCEPTOR: Outset = Outset { is_dialed: false, ..DIALER };
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+fn open(outset: Outset) -> (Pacer, Instant) {
+    let now = Clock::system().instant();
+    (Pacer::new(now, outset), now)
+}
+
+/// Ends an attempt, and returns how long the next request has to wait.
+fn pause_after(pacer: &mut Pacer, now: Instant, end: SessionEnd) -> Duration {
+    pacer.attempt_ended(now, end, 0, &mut StdRng::seed_from_u64(1));
+    pacer.request_session();
+    match pacer.next_session(now, 0) {
+        Now => Duration::ZERO,
+        At(at) => at - now,
+        NotDue => panic!("the request was lost"),
+    }
+}
+
+/// Fills the window with frames of 1 KiB, and returns how many it took.
+fn fill_window(pacer: &mut Pacer) -> usize {
+    let mut frames = 0;
+    while pacer.may_push() {
+        pacer.push_sent(1024);
+        frames += 1;
+    }
+    frames
+}
+
+#[test]
+fn a_session_serves_only_the_requests_made_before_it_began() {
+    let (mut pacer, now) = open(DIALER);
+    pacer.request_session();
+    let first = pacer.session_start(now);
+
+    // Two pushes are missed while the session runs.
+    pacer.request_session();
+    pacer.request_session();
+    pacer.session_completed(first);
+    assert_eq!(pacer.next_session(now, 0), Now);
+
+    // One more session makes up for both.
+    let second = pacer.session_start(now);
+    pacer.session_completed(second);
+    assert_eq!(pacer.next_session(now, 0), NotDue);
+}
+
+#[test]
+fn the_acceptor_leaves_the_first_session_to_the_dialer() {
+    let (mut pacer, now) = open(ACCEPTOR);
+    pacer.request_session();
+    assert_eq!(pacer.next_session(now, 0), NotDue);
+
+    pacer.first_report_arrived();
+    assert_eq!(pacer.next_session(now, 0), At(now + ms(40)));
+
+    let dialers = pacer.session_start(now + ms(10));
+    pacer.session_completed(dialers);
+    assert_eq!(pacer.next_session(now + ms(40), 0), NotDue);
+}
+
+#[test]
+fn a_new_node_starts_the_first_session_even_if_it_was_dialed() {
+    let (mut new, now) = open(Outset { is_syncing: true, ..ACCEPTOR });
+    new.request_session();
+    new.first_report_arrived();
+    assert_eq!(new.next_session(now, 0), Now);
+
+    let (mut old, now) = open(Outset { is_peer_syncing: true, ..DIALER });
+    old.request_session();
+    assert_eq!(old.next_session(now, 0), At(now + ms(40)));
+}
+
+#[test]
+fn the_pause_doubles_with_each_failure_until_a_session_succeeds() {
+    let (mut pacer, now) = open(DIALER);
+    for longest in [100, 200, 400, 800, 1600, 3200, 4000, 4000].map(ms) {
+        let pause = pause_after(&mut pacer, now, SessionEnd::Failed);
+        assert!((longest / 2..longest).contains(&pause), "{pause:?} of {longest:?}");
+    }
+    assert!(pacer.keeps_failing());
+
+    assert_eq!(pause_after(&mut pacer, now, SessionEnd::Done), Duration::ZERO);
+    assert!(pause_after(&mut pacer, now, SessionEnd::Failed) < ms(100));
+    assert!(!pacer.keeps_failing());
+}
+
+#[test]
+fn each_order_from_an_operator_cuts_one_pause_short() {
+    let (mut pacer, now) = open(DIALER);
+    assert_eq!(pause_after(&mut pacer, now, SessionEnd::PeerPaused), ms(10_000));
+    assert_eq!(pacer.next_session(now, 1), Now);
+
+    // The order's session has to wait for its turn, so the order is still open.
+    pacer.attempt_ended(now, SessionEnd::Busy, 1, &mut StdRng::seed_from_u64(1));
+    assert!(matches!(pacer.next_session(now, 1), At(_)));
+    assert_eq!(pacer.next_session(now, 2), Now);
+}
+
+#[test]
+fn silence_brings_heartbeats_then_a_new_dial_and_then_the_end() {
+    let (mut pacer, _) = open(DIALER);
+    let pulses = [0; 6].map(|received| pacer.tick(received, ROUND_TRIP));
+    assert_eq!(pulses, [Quiet, Quiet, Overdue, Overdue, Silent, Silent]);
+    assert!(pacer.is_stale(0));
+    assert!(!pacer.is_stale(1), "something has arrived since the tick");
+
+    for _ in 7..20 {
+        assert_eq!(pacer.tick(0, ROUND_TRIP), Silent);
+    }
+    assert_eq!(pacer.tick(0, ROUND_TRIP), Lost);
+}
+
+#[test]
+fn a_peer_that_is_heard_again_gets_a_session() {
+    let (mut pacer, now) = open(DIALER);
+    pacer.first_report_arrived();
+    while pacer.tick(0, ROUND_TRIP) < Silent {}
+    assert!(!pacer.is_live());
+    assert_eq!(pacer.next_session(now, 0), NotDue);
+
+    assert_eq!(pacer.tick(1, ROUND_TRIP), Heard);
+    assert!(pacer.is_live());
+    assert_eq!(pacer.next_session(now, 0), Now);
+}
+
+#[test]
+fn the_window_grows_under_load_and_halves_when_a_push_is_late() {
+    let (mut pacer, _) = open(DIALER);
+    pacer.push_sent(1024);
+    pacer.push_acknowledged(1024, ROUND_TRIP);
+    assert_eq!(fill_window(&mut pacer), 32, "a trickle proves nothing");
+
+    pacer.push_acknowledged(32 << 10, ROUND_TRIP);
+    assert_eq!(fill_window(&mut pacer), 64);
+    pacer.push_acknowledged(64 << 10, ROUND_TRIP);
+    assert_eq!(fill_window(&mut pacer), 128);
+
+    pacer.push_acknowledged(128 << 10, ms(3000));
+    assert_eq!(fill_window(&mut pacer), 64);
+}
+
+#[test]
+fn large_values_are_pushed_only_while_the_link_is_known_to_be_fast() {
+    let (mut pacer, now) = open(DIALER);
+    assert_eq!(pacer.push_allowance().value_bytes, 4096);
+
+    // A session delivers a megabyte a second.
+    pacer.turn_granted(now);
+    pacer.turn_ended(now + ms(100), 100_000);
+    assert!(pacer.push_allowance().value_bytes > 1 << 20);
+
+    pacer.push_sent(1 << 20);
+    pacer.push_acknowledged(1 << 20, ms(3000));
+    assert_eq!(pacer.push_allowance().value_bytes, 4096);
+}

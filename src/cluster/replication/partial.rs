@@ -1,0 +1,219 @@
+//! The memory for large values that are on their way.
+//!
+//! The beginning of a value is kept when its transfer is cut, so that it resumes from whichever peer
+//! has the same value. If there is no room for all beginnings, the longest stay, so that one value
+//! after another finishes even when many peers take brief turns. A value that several peers
+//! fetch at once is held only once.
+
+use std::cmp::Reverse;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use super::{lock, reserve};
+
+/// The memory for values that are arriving or were cut off, and again for those being sent. Each
+/// reserves its full size.
+const BUDGET_BYTES: usize = 64 << 20;
+/// Values up to this size need no reservation, so a few slow transfers cannot hold them up.
+const UNBUDGETED_BYTES_MAX: usize = 1 << 20;
+/// The limit on values that were cut off.
+const KEPT_MAX: usize = 16;
+/// A value that nobody has continued for this long has probably been replaced.
+const STALE_AFTER: Duration = Duration::from_secs(86_400);
+
+type Hash = [u8; 32];
+
+struct Beginning {
+    hash: Hash,
+    bytes: Vec<u8>,
+    continued_at: Instant,
+    room: Option<OwnedSemaphorePermit>,
+}
+
+impl Beginning {
+    /// The least valuable beginning is the first to make room.
+    fn worth(&self, now: Instant) -> usize {
+        if now - self.continued_at < STALE_AFTER { self.bytes.len() } else { 0 }
+    }
+}
+
+pub(crate) struct Partials {
+    kept: Mutex<Vec<Beginning>>,
+    room: Arc<Semaphore>,
+    leaving: Mutex<Vec<Weak<LeavingValue>>>,
+    leaving_room: Arc<Semaphore>,
+}
+
+/// A value that is being sent.
+pub(crate) struct LeavingValue {
+    hash: Hash,
+    pub(crate) bytes: Bytes,
+    _room: Option<OwnedSemaphorePermit>,
+}
+
+impl Default for Partials {
+    fn default() -> Self {
+        Self {
+            kept: Mutex::default(),
+            room: Arc::new(Semaphore::new(BUDGET_BYTES)),
+            leaving: Mutex::default(),
+            leaving_room: Arc::new(Semaphore::new(BUDGET_BYTES)),
+        }
+    }
+}
+
+impl Partials {
+    /// Holds a value while it is sent. Returns `None` if other values have taken the memory.
+    pub(crate) fn hold(&self, hash: Hash, bytes: Bytes) -> Option<Arc<LeavingValue>> {
+        let mut leaving = lock(&self.leaving);
+        leaving.retain(|value| value.strong_count() > 0);
+        if let Some(same) = leaving.iter().filter_map(Weak::upgrade).find(|it| it.hash == hash) {
+            return Some(same);
+        }
+        let is_large = bytes.len() > UNBUDGETED_BYTES_MAX;
+        let room = if is_large { Some(reserve(&self.leaving_room, bytes.len())?) } else { None };
+        let value = Arc::new(LeavingValue { hash, bytes, _room: room });
+        leaving.push(Arc::downgrade(&value));
+        Some(value)
+    }
+
+    /// Returns how many bytes of a value are kept.
+    pub(super) fn offset(&self, hash: &Hash) -> usize {
+        lock(&self.kept).iter().find(|kept| kept.hash == *hash).map_or(0, |kept| kept.bytes.len())
+    }
+
+    /// Starts or resumes receiving a value of `size` bytes at `offset`. Returns `None` if other
+    /// transfers have taken the memory or the beginning.
+    pub(super) fn resume(
+        &self,
+        hash: Hash,
+        size: usize,
+        offset: usize,
+        now: Instant,
+    ) -> Option<ArrivingValue<'_>> {
+        let mut kept = lock(&self.kept);
+        if offset > 0 {
+            let fits = |it: &Beginning| it.bytes.len() == offset && it.bytes.capacity() >= size;
+            let at = kept.iter().position(|it| it.hash == hash && fits(it))?;
+            let value = Beginning { continued_at: now, ..kept.remove(at) };
+            return Some(ArrivingValue { partials: self, value });
+        }
+        kept.sort_by_key(|it| Reverse(it.worth(now)));
+        let mut room = None;
+        while size > UNBUDGETED_BYTES_MAX && room.is_none() {
+            room = reserve(&self.room, size);
+            if room.is_none() {
+                // The most advanced one stays, even if the others are all in use.
+                let at = kept.iter().rposition(|it| it.room.is_some());
+                let at = at.filter(|at| *at > 0 || kept.iter().all(|it| it.worth(now) == 0))?;
+                kept.remove(at);
+            }
+        }
+        let value = Beginning { hash, bytes: Vec::with_capacity(size), continued_at: now, room };
+        Some(ArrivingValue { partials: self, value })
+    }
+}
+
+/// A value that is being received. If it is dropped unfinished, what has arrived is kept.
+pub(super) struct ArrivingValue<'a> {
+    partials: &'a Partials,
+    value: Beginning,
+}
+
+impl ArrivingValue<'_> {
+    pub(super) fn len(&self) -> usize {
+        self.value.bytes.len()
+    }
+
+    pub(super) fn append(&mut self, piece: &[u8]) {
+        debug_assert!(
+            self.len() + piece.len() <= self.value.bytes.capacity(),
+            "a value stays within the memory that it reserved"
+        );
+        self.value.bytes.extend_from_slice(piece);
+    }
+
+    /// Takes the bytes. Their memory stays reserved until this is dropped.
+    pub(super) fn finish(&mut self) -> Bytes {
+        lock(&self.partials.kept).retain(|it| it.hash != self.value.hash);
+        std::mem::take(&mut self.value.bytes).into()
+    }
+}
+
+impl Drop for ArrivingValue<'_> {
+    fn drop(&mut self) {
+        if self.value.bytes.is_empty() {
+            return;
+        }
+        let Beginning { hash, continued_at, .. } = self.value;
+        let bytes = std::mem::take(&mut self.value.bytes);
+        let room = self.value.room.take();
+        let mut kept = lock(&self.partials.kept);
+        // Two peers may have been sending the same value.
+        if kept.iter().any(|it| it.hash == hash && it.bytes.len() >= bytes.len()) {
+            return;
+        }
+        kept.retain(|it| it.hash != hash);
+        kept.push(Beginning { hash, bytes, continued_at, room });
+        kept.sort_by_key(|it| Reverse(it.worth(continued_at)));
+        kept.truncate(KEPT_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvs_runtime::clock::Clock;
+
+    #[test]
+    fn a_value_that_is_sent_to_many_peers_counts_once() {
+        let partials = Partials::default();
+        let value = Bytes::from(vec![0; BUDGET_BYTES / 2]);
+        let hold = |number: u8| partials.hold([number; 32], value.clone());
+        let sending = [0, 0, 0, 1].map(|number| hold(number).unwrap());
+        assert!(hold(2).is_none());
+        drop(sending);
+        assert!(hold(2).is_some());
+    }
+
+    #[test]
+    fn values_that_arrive_in_brief_turns_all_finish() {
+        const PIECE: usize = 1 << 20;
+        // First the memory runs out, and then the number of beginnings.
+        for (peers, size, piece) in [(5, 15 * PIECE, PIECE), (40, 15_000, 1000)] {
+            let partials = Partials::default();
+            let now = Clock::system().instant();
+            let mut sending: Vec<u8> = (0..peers).collect();
+            for _ in 0..50 {
+                sending.retain(|peer| {
+                    let hash = [*peer; 32];
+                    let mut value =
+                        partials.resume(hash, size, partials.offset(&hash), now).unwrap();
+                    value.append(&vec![0; piece]);
+                    value.len() < size || value.finish().len() < size
+                });
+            }
+            assert_eq!(sending, [0; 0]);
+        }
+    }
+
+    #[test]
+    fn the_most_advanced_value_stays_until_it_is_stale() {
+        let partials = Partials::default();
+        let now = Clock::system().instant();
+        let quarter = BUDGET_BYTES / 4;
+        let begin = |number: u8, at| partials.resume([number; 32], quarter, 0, at);
+        begin(0, now).unwrap().append(b"abc");
+        begin(0, now).unwrap().append(b"a");
+        assert!(partials.resume([0; 32], quarter, 1, now).is_none());
+        let _arriving: Vec<_> = (1..=3).map(|number| begin(number, now).unwrap()).collect();
+        assert!(begin(4, now).is_none(), "the budget is used up");
+        assert!(partials.resume([5; 32], UNBUDGETED_BYTES_MAX, 0, now).is_some());
+        assert_eq!(partials.offset(&[0; 32]), 3);
+        assert!(begin(4, now + STALE_AFTER).is_some());
+    }
+}

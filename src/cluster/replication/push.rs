@@ -1,0 +1,387 @@
+//! Both ends of a push stream, which carries new writes, reports and heartbeats.
+//!
+//! The feed serves as the send queue for this node's own writes. Only a small window of them is in
+//! flight on a slow link. A peer that falls behind misses pushes and gets a session instead, so the
+//! next write reaches it at once.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::connection::PeerConnection;
+use super::lag::Lag;
+use super::names::check_name;
+use super::pacer::PushAllowance;
+use super::shared::Shared;
+use super::stream::{StreamError, check_values, send};
+use super::timing::{LAN_ROUND_TRIP, LONG_PAUSE, PAUSE};
+use crate::peer::{Stream, StreamKind};
+use kvs_core::model::member::Report;
+use kvs_core::model::{Dot, Member, NodeId, Timestamp};
+use kvs_core::proto::context::Context;
+use kvs_core::proto::reconcile::Replica;
+use kvs_core::proto::wire::{self, Push, PushAnswer, Pushed, WireRecord};
+use kvs_store::feed::{Cause, FeedEntry, FeedReader, Missed};
+use kvs_store::{StorageError, Store};
+
+/// When a slow peer misses pushes, it still gets this much of the latest small writes.
+const LATEST_BYTES: usize = 2 << 10;
+/// A frame with this many records is a sign of load. Unless it was large, the next one waits for
+/// [`GATHER_FOR`], because each frame costs the peer a sync and several wake-ups.
+const GATHER_RECORDS_MIN: usize = 8;
+const GATHER_FOR: Duration = Duration::from_millis(4);
+/// Every write changes every node's report to every peer. So the pause between reports is this
+/// times the square of the number of peers, which keeps them a small part of the traffic.
+const REPORT_PAUSE: Duration = Duration::from_millis(7);
+
+/// Keeps a push stream open until the task is aborted.
+pub(super) async fn keep_pushing(
+    shared: Arc<Shared>,
+    connection: Arc<PeerConnection>,
+) -> Infallible {
+    loop {
+        let Err(error) = Pusher::run(&shared, &connection).await;
+        tracing::debug!(peer = %connection.peer().name, %error, "cannot push; trying again");
+        sleep(PAUSE).await;
+    }
+}
+
+/// A frame of records that the peer has not acknowledged.
+struct InFlight {
+    /// The writes that the peer will have seen.
+    writes: Context,
+    bytes: usize,
+    sent_at: Instant,
+}
+
+/// The sending end of a push stream.
+struct Pusher<'a> {
+    shared: &'a Shared,
+    connection: &'a PeerConnection,
+    id: NodeId,
+    stream: Stream,
+    feed: FeedReader,
+    in_flight: VecDeque<InFlight>,
+    reported: Report,
+    /// The earliest time for the next report of a new fingerprint.
+    paused_until: Instant,
+}
+
+impl<'a> Pusher<'a> {
+    async fn run(
+        shared: &'a Shared,
+        connection: &'a PeerConnection,
+    ) -> Result<Infallible, StreamError> {
+        let id = connection.peer().id;
+        let mut pusher = Self {
+            shared,
+            connection,
+            id,
+            stream: connection.link.open(StreamKind::Push).await?,
+            feed: shared.store.feed().read_from_now(),
+            in_flight: VecDeque::new(),
+            reported: shared.report(),
+            paused_until: shared.clock.instant(),
+        };
+        connection.pacer().push_stream_opened();
+        shared.statuses.change_lag(id, Lag::cut);
+        // The session begins after the feed does, so no commit is missed by both.
+        connection.request_session();
+        send(&mut pusher.stream, &Push::Report(pusher.reported)).await?;
+        pusher.keep_sending().await
+    }
+
+    async fn keep_sending(&mut self) -> Result<Infallible, StreamError> {
+        let Shared { clock, settings, .. } = self.shared;
+        // Polling the fingerprint catches changes that bypass the feed, and all changes if
+        // `sync.push` is off.
+        let poll_interval = PAUSE.min(settings.interval);
+        let mut report_at = clock.instant();
+        loop {
+            let has_room = settings.push && self.connection.pacer().may_push();
+            let first = tokio::select! {
+                biased;
+                frame = self.stream.receive() => {
+                    self.acknowledged(wire::decode(&frame?.ok_or(StreamError::Ended)?)?);
+                    continue;
+                }
+                () = self.connection.heartbeat_due.notified() => {
+                    send(&mut self.stream, &Push::Heartbeat).await?;
+                    continue;
+                }
+                () = self.connection.has_news.notified(), if self.reported.syncing => {
+                    self.send_report().await?;
+                    continue;
+                }
+                // This comes before the writes, which are always ready under load.
+                () = sleep_until(report_at) => {
+                    self.send_report().await?;
+                    report_at = clock.instant() + clock.until_tick(poll_interval);
+                    continue;
+                }
+                first = self.feed.next(), if has_room => first,
+            };
+            let allowance = self.connection.pacer().push_allowance();
+            let records = self.collect(first, allowance).await;
+            // The report waits for a moment, so that it covers a whole burst of commits.
+            report_at = report_at.min((clock.instant() + LAN_ROUND_TRIP).max(self.paused_until));
+            self.send_records(records, allowance).await?;
+        }
+    }
+
+    fn acknowledged(&mut self, answer: PushAnswer) {
+        // Answers carry no number, because the peer gives exactly one per frame, in order.
+        let Some(frame) = self.in_flight.pop_front() else { return };
+        let is_taken = answer == PushAnswer::Durable;
+        self.shared.statuses.change_lag(self.id, |lag, _| lag.answered(is_taken));
+        if is_taken {
+            self.shared.store.sessions().note_seen(self.id, &frame.writes);
+        }
+        let took = self.shared.clock.instant() - frame.sent_at;
+        self.connection.pacer().push_acknowledged(frame.bytes, took);
+    }
+
+    /// Sends a report if it has changed, unless it is too soon after the last one.
+    async fn send_report(&mut self) -> Result<(), StreamError> {
+        let report = self.shared.report();
+        let now = self.shared.clock.instant();
+        let has_changed = Report { now: report.now, ..self.reported } != report;
+        // The pause does not apply during the initial sync, when peers may be waiting for the
+        // report before they serve.
+        if !has_changed || (now < self.paused_until && !self.reported.syncing) {
+            return Ok(());
+        }
+        let peers = u32::try_from(self.shared.connected.borrow().len()).unwrap_or(u32::MAX);
+        self.paused_until = now + LONG_PAUSE.min(REPORT_PAUSE * peers.saturating_mul(peers));
+        self.reported = report;
+        Ok(send(&mut self.stream, &Push::Report(report)).await?)
+    }
+
+    async fn send_records(
+        &mut self,
+        records: Vec<Pushed>,
+        allowance: PushAllowance,
+    ) -> Result<(), StreamError> {
+        let Shared { clock, store, metrics, .. } = self.shared;
+        if records.is_empty() {
+            return Ok(());
+        }
+        if store.clocks().error().is_some()
+            || check_name(self.shared, self.connection.peer()).is_err()
+        {
+            self.leave_to_session();
+            return Ok(());
+        }
+        let mut writes = Context::default();
+        for record in &records {
+            writes.insert(record.header.dot);
+            record.replaced.into_iter().for_each(|dot| writes.insert(dot));
+        }
+        let bytes = records.iter().map(Pushed::size).sum();
+        let gathers = records.len() >= GATHER_RECORDS_MIN && bytes < allowance.frame_bytes / 2;
+        self.in_flight.push_back(InFlight { writes, bytes, sent_at: clock.instant() });
+        self.connection.pacer().push_sent(bytes);
+        metrics.push_records.get_or_create(&[("direction", "sent")]).inc_by(records.len() as u64);
+        self.shared.statuses.change_lag(self.id, Lag::sent);
+        send(&mut self.stream, &Push::Records { now: clock.now(), records }).await?;
+        if gathers {
+            sleep(GATHER_FOR).await;
+        }
+        Ok(())
+    }
+
+    /// Collects up to one frame of client writes, starting at `first`.
+    async fn collect(
+        &mut self,
+        first: Result<Arc<FeedEntry>, Missed>,
+        allowance: PushAllowance,
+    ) -> Vec<Pushed> {
+        let Ok(first) = first.inspect_err(|missed| self.missed(missed.entries)) else {
+            return Vec::new();
+        };
+        let mut records = Vec::new();
+        for entry in self.choose(first, allowance) {
+            match load(self.shared, &entry, allowance.value_bytes).await {
+                Ok(record) => records.extend(record),
+                Err(StorageError::Unconfirmed) => self.leave_to_session(),
+                Err(error) => {
+                    tracing::warn!(key = %entry.key, %error, "cannot read a record to push it");
+                    self.missed(1);
+                }
+            }
+        }
+        records
+    }
+
+    /// Takes the writes for one frame from the feed.
+    fn choose(
+        &mut self,
+        first: Arc<FeedEntry>,
+        allowance: PushAllowance,
+    ) -> VecDeque<Arc<FeedEntry>> {
+        let mut chosen = VecDeque::new();
+        let mut bytes = 0;
+        // The first write has waited longest, so it decides for the whole frame.
+        let mut oldest_age = None;
+        let mut skipped = 0;
+        let mut next = Some(first);
+        while let Some(entry) = next {
+            // Other changes reach the peer from their origin or through a session.
+            if entry.cause == Cause::Client {
+                let written_at = entry.header.version.timestamp;
+                let age =
+                    *oldest_age.get_or_insert_with(|| self.shared.clock.now().since(written_at));
+                let is_behind = age > allowance.age_max;
+                let size = pushed_bytes(&entry, allowance);
+                if is_behind && size > LATEST_BYTES {
+                    skipped += 1;
+                } else {
+                    bytes += size;
+                    chosen.push_back(entry);
+                }
+                while is_behind
+                    && bytes > LATEST_BYTES
+                    && let Some(oldest) = chosen.pop_front()
+                {
+                    bytes -= pushed_bytes(&oldest, allowance);
+                    skipped += 1;
+                }
+            }
+            next = if bytes < allowance.frame_bytes { self.feed.try_next() } else { None };
+        }
+        if skipped > 0 {
+            self.missed(skipped);
+        }
+        chosen
+    }
+
+    fn missed(&self, writes: u64) {
+        self.shared.metrics.push_dropped.inc_by(writes);
+        let peer = &self.connection.peer().name;
+        // This is routine on a slow link.
+        tracing::debug!(%peer, writes, "the peer missed pushes; a session will follow");
+        self.leave_to_session();
+    }
+
+    fn leave_to_session(&self) {
+        self.shared.statuses.change_lag(self.id, Lag::missed);
+        self.connection.request_session();
+    }
+}
+
+/// Returns how much of a frame a feed entry takes up.
+fn pushed_bytes(entry: &FeedEntry, allowance: PushAllowance) -> usize {
+    let size = entry.header.content.size();
+    let is_sent = !entry.is_touch && size < allowance.value_bytes;
+    wire::record_bytes(entry.key.as_bytes().len(), if is_sent { size } else { 0 })
+}
+
+/// Returns what to push for a feed entry. If the value has to be read from the store, the result may
+/// be newer than the entry.
+async fn load(
+    shared: &Shared,
+    entry: &FeedEntry,
+    size_max: u64,
+) -> Result<Option<Pushed>, StorageError> {
+    let FeedEntry { key, header, replaced, .. } = entry;
+    let is_at_hand = entry.body.is_some() && header.content.size() < size_max;
+    let (header, body) = if entry.is_touch {
+        (header.clone(), None)
+    } else if is_at_hand {
+        (header.clone(), entry.body.clone())
+    } else {
+        // Even an outline is read from the store, which withholds a write that may be restamped.
+        let key = key.clone();
+        let read = move |store: &Store| match store.sessions().outline(&key, size_max)? {
+            Some(header) => Ok(Some((header, None))),
+            None => Ok(store.sessions().record(&key)?.map(|it| (it.header, Some(it.body)))),
+        };
+        let read: Result<_, StorageError> = shared.store.blocking(read).await;
+        let Some(record) = read? else { return Ok(None) };
+        record
+    };
+    Ok(Some(Pushed { key: key.clone(), header, body, replaced: *replaced }))
+}
+
+/// Serves a push stream. Each frame is made durable before the next is read, so a peer cannot
+/// exhaust memory.
+pub(super) async fn merge_pushes(
+    shared: &Shared,
+    connection: &PeerConnection,
+    stream: &mut Stream,
+) -> Result<(), StreamError> {
+    let from = connection.peer();
+    let mut has_reported = false;
+    while let Some(frame) = stream.receive().await? {
+        match wire::decode(&frame)? {
+            Push::Records { now, records } => {
+                let is_taken = take_pushed(shared, from, now, records).await?;
+                let answer = if is_taken { PushAnswer::Durable } else { PushAnswer::NotTaken };
+                send(stream, &answer).await?;
+            }
+            Push::Report(report) => {
+                shared.statuses.reported(from.id, report);
+                if !has_reported {
+                    has_reported = true;
+                    connection.pacer().first_report_arrived();
+                    shared.connections_changed.notify_one();
+                    connection.schedule_changed.notify_one();
+                }
+                // One whole session with a serving peer ends the initial sync.
+                if shared.is_syncing() && !report.syncing {
+                    shared.request_session(from.id);
+                }
+            }
+            Push::Heartbeat => {}
+        }
+    }
+    Ok(())
+}
+
+/// Merges one frame, sent at `now` by the peer's clock. Returns whether every record was accepted.
+async fn take_pushed(
+    shared: &Shared,
+    from: &Member,
+    now: Timestamp,
+    records: Vec<Pushed>,
+) -> Result<bool, StreamError> {
+    let count = records.len() as u64;
+    shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
+    if !shared.store.clocks().accepts_push(now) || check_name(shared, from).is_err() {
+        shared.metrics.pushes_untaken.inc_by(count);
+        shared.request_session(from.id);
+        return Ok(false);
+    }
+    shared.check_time(records.iter().map(|record| &record.header))?;
+    let is_taken = match merge(shared, records).await {
+        Ok(is_complete) => is_complete,
+        Err(StreamError::Write(_)) if shared.store.disk().merge_pause().is_some() => {
+            // A session will deliver these once there is disk space.
+            shared.metrics.merges_paused.inc_by(count);
+            return Ok(false);
+        }
+        Err(error) => return Err(error),
+    };
+    if !is_taken {
+        shared.request_session(from.id);
+    }
+    Ok(is_taken)
+}
+
+/// Merges pushed records, and returns whether all of them could be.
+async fn merge(shared: &Shared, records: Vec<Pushed>) -> Result<bool, StreamError> {
+    let replaced: Vec<Dot> = records.iter().filter_map(|record| record.replaced).collect();
+    let mut whole = Vec::new();
+    let mut outlines = Vec::new();
+    for Pushed { key, header, body, .. } in records {
+        match body {
+            Some(body) => whole.push(WireRecord { key, header, body }),
+            None => outlines.push((key, header)),
+        }
+    }
+    let whole = check_values(&shared.store, whole).await?;
+    Ok(shared.store.sessions().apply_pushed(whole, outlines, replaced).await?.is_complete())
+}

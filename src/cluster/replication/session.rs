@@ -1,0 +1,464 @@
+//! Runs either side of a session over a stream.
+//!
+//! The two sides compare clocks, exchange contexts, and then reconcile their records. Each side
+//! unites the contexts only if the session was whole. The initiator reads at most one message ahead
+//! of what is durable, and the responder never reads ahead.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::connection::PeerConnection;
+use super::names::check_name;
+use super::pacer::{SessionEnd, SessionStart};
+use super::reserve;
+use super::shared::Shared;
+use super::stream::{StreamError, merge_error, receive, screen, send};
+use super::timing::SHORT_PAUSE;
+use super::transfer::Transfer;
+use crate::peer::{PeerError, Stream, StreamKind};
+use kvs_core::model::member::{Report, SyncReport};
+use kvs_core::model::{Key, NodeId, Record, Timestamp};
+use kvs_core::proto::context::{Run, Sums};
+use kvs_core::proto::reconcile::{Initiator, Responder, SessionError, Step};
+use kvs_core::proto::secret::Side;
+use kvs_core::proto::wire::{self, Outline, RUNS_MAX, Request, Response};
+use kvs_store::{Exchange, Opening, Store};
+
+/// Initiates a session. Returns a report even if it fails.
+pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncReport, SessionEnd) {
+    debug_assert!(connection.session.try_lock().is_err(), "the caller holds the session lock");
+    let id = connection.peer().id;
+    let began = shared.clock.instant();
+    let initiator = Initiator::new(shared.limits, Arc::default());
+    let mut attempt = Pull { shared, connection, initiator };
+    let mut stream = None;
+    let mut result = attempt.run(&mut stream).await;
+    if let (Err(StreamError::Peer(PeerError::Unreachable(_))), Some(stream)) =
+        (&result, &mut stream)
+        && let Some(reason) = last_word(stream).await
+    {
+        result = Err(reason);
+    }
+    let end = end_of(&result);
+    count_session(shared, "pull", end);
+    let tally = attempt.initiator.tally();
+    shared.metrics.sync_rounds.inc_by(tally.rounds);
+    count_records(shared, "sent", tally.records_sent);
+    count_records(shared, "received", tally.records_received);
+    if let Err(error) = &result
+        && error.is_malformed()
+    {
+        shared.metrics.peer_refused.get_or_create(&[("reason", "malformed")]).inc();
+        tracing::warn!(peer = %id, %error, "ended a session with this peer");
+    } else if let Err(error) = &result {
+        tracing::debug!(peer = %id, %error, "a session ended early; another one will follow");
+    }
+    let report = SyncReport {
+        id,
+        rounds: tally.rounds,
+        bytes_sent: stream.as_ref().map_or(0, Stream::bytes_sent),
+        bytes_received: stream.as_ref().map_or(0, Stream::bytes_received),
+        records_sent: tally.records_sent,
+        records_received: tally.records_received,
+        duration_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+        error: result.err().map(|error| error.to_string()),
+    };
+    (report, end)
+}
+
+/// Returns the reason that a responder gave before it stopped reading, if it gave one.
+async fn last_word(stream: &mut Stream) -> Option<StreamError> {
+    let frame = stream.receive_within(SHORT_PAUSE).await.ok()??;
+    screen(wire::decode(&frame).ok()?).err()
+}
+
+fn end_of(result: &Result<(), StreamError>) -> SessionEnd {
+    match result {
+        Ok(()) => SessionEnd::Done,
+        Err(StreamError::Session(SessionError::Busy)) => SessionEnd::Busy,
+        Err(StreamError::Paused(_)) => SessionEnd::Paused,
+        Err(StreamError::Session(SessionError::Paused(_))) => SessionEnd::PeerPaused,
+        Err(StreamError::Clocks) => SessionEnd::WrongClock,
+        Err(_) => SessionEnd::Failed,
+    }
+}
+
+fn count_session(shared: &Shared, side: &'static str, end: SessionEnd) {
+    let outcome = match end {
+        SessionEnd::Done => "done",
+        SessionEnd::Busy => "busy",
+        SessionEnd::Paused | SessionEnd::PeerPaused | SessionEnd::WrongClock => "paused",
+        SessionEnd::Failed => "failed",
+    };
+    shared.metrics.sync_sessions.get_or_create(&[("side", side), ("outcome", outcome)]).inc();
+}
+
+fn count_records(shared: &Shared, direction: &'static str, records: u64) {
+    shared.metrics.sync_records.get_or_create(&[("direction", direction)]).inc_by(records);
+}
+
+/// Fails if the peer is refused, or a session with it would have to wait anyway. Finding that out
+/// now spares a slow link the exchange of contexts.
+fn admit(shared: &Shared, connection: &PeerConnection) -> Result<(), StreamError> {
+    check_name(shared, connection.peer())?;
+    let id = connection.peer().id;
+    let must_wait = shared.connections().must_wait(id, shared.clock.instant());
+    if must_wait && !shared.statuses.is_equal(id) { Err(StreamError::busy()) } else { Ok(()) }
+}
+
+/// Records a whole session, given the peer's first and last reports.
+async fn complete(
+    shared: &Shared,
+    connection: &PeerConnection,
+    start: SessionStart,
+    first: Report,
+    last: Report,
+) -> Result<(), StreamError> {
+    shared.statuses.finished(connection.peer().id, last, start.at.into_std());
+    // Only a peer that was serving from the start ends the initial sync. Any other may have
+    // received records in ranges that had been compared already.
+    if !first.syncing {
+        shared.serve().await?;
+    }
+    connection.pacer().session_completed(start);
+    Ok(())
+}
+
+/// The initiator's state for one attempt at a session.
+struct Pull<'a> {
+    shared: &'a Shared,
+    connection: &'a PeerConnection,
+    initiator: Initiator,
+}
+
+type Outgoing<'a> = Transfer<'a, Request, Response>;
+type Incoming<'a> = Transfer<'a, Response, Request>;
+
+impl Pull<'_> {
+    /// Runs the session, and leaves its stream in `slot`.
+    async fn run(&mut self, slot: &mut Option<Stream>) -> Result<(), StreamError> {
+        let Self { shared, connection, .. } = *self;
+        let id = connection.peer().id;
+        admit(shared, connection)?;
+        let stream = slot.insert(connection.link.open(StreamKind::Session).await?);
+        let start = connection.pacer().session_start(shared.clock.instant());
+        let Response::Opened(clock) = call(stream, &Request::Open(shared.clock.now())).await?
+        else {
+            return Err(StreamError::unexpected());
+        };
+        let arrived = shared.clock.instant();
+        shared.compared_clocks(id, clock, arrived - start.at);
+        // We could store little of what we received. Sessions that peers start still fetch our
+        // records and deliver their deletes, which is why we need the peer's clock regardless.
+        if let Some(why) = shared.store.disk().merge_pause() {
+            return Err(StreamError::Paused(why));
+        }
+        if !shared.await_clocks(clock).await {
+            return Err(shared.refuse_clocks());
+        }
+        // The peer's clock has moved on during that wait, which must not count as skew.
+        let (own, own_sums) = open(shared, clock.plus(shared.clock.instant() - arrived)).await?;
+        let Response::Sums(high, sums) =
+            call(stream, &Request::Sums(own.high, own_sums.clone())).await?
+        else {
+            return Err(StreamError::unexpected());
+        };
+        let opened =
+            exchange(shared, id, (own, own_sums), (high, sums), stream, Side::Dialer).await?;
+        shared.metrics.sync_context_bytes.inc_by(stream.bytes_sent() + stream.bytes_received());
+        let mut transfer = Transfer::new(shared, connection, stream, opened);
+        self.initiator = Initiator::new(shared.limits, transfer.exchange.theirs());
+        // Any error must return before `finish` unites the contexts. Otherwise the writes that did
+        // not arrive would count as seen, and so as deleted.
+        let last = self.compare(&mut transfer).await?;
+        transfer.finish().await?;
+        let first = self.initiator.peer().ok_or_else(StreamError::unexpected)?;
+        complete(shared, connection, start, first, last).await
+    }
+
+    /// Compares records and exchanges those that differ. Returns the peer's last report.
+    async fn compare(&mut self, transfer: &mut Outgoing<'_>) -> Result<Report, StreamError> {
+        let shared = self.shared;
+        loop {
+            transfer.fetch_if_many().await?;
+            let report = shared.report();
+            self.initiator.set_records_bytes_max(transfer.limits().records_bytes_max);
+            let step = self
+                .on_store(move |initiator, store| initiator.poll(&store.sessions(), report))
+                .await;
+            transfer.exchange.check()?;
+            match step {
+                Ok(Step::Apply(records)) => self.merge(transfer, records, Vec::new()).await?,
+                Ok(Step::ApplyOutlines(outlines)) => {
+                    self.merge(transfer, Vec::new(), outlines).await?;
+                }
+                Ok(Step::Send(Request::End { .. })) => {
+                    // The responder gives no more values once it has answered the end.
+                    transfer.fetch().await?;
+                    transfer.send(Request::End { report: shared.report() }).await?;
+                    self.handle_response(transfer).await?;
+                }
+                Ok(Step::Send(request)) => {
+                    let is_first = self.initiator.peer().is_none();
+                    transfer.send(request).await?;
+                    self.handle_response(transfer).await?;
+                    if let Some(report) = self.initiator.peer()
+                        && is_first
+                    {
+                        shared.statuses.reported(self.connection.peer().id, report);
+                    }
+                }
+                Ok(Step::Done(report)) => return Ok(report),
+                // A peer whose disk is full still gives its values.
+                Err(paused @ SessionError::Paused(_)) => {
+                    transfer.fetch().await?;
+                    return Err(paused.into());
+                }
+                Err(error) => return Err(error.into()),
+            }
+            // A session between equal nodes moves nothing, so it needs no turn.
+            if self.initiator.differs() {
+                transfer.take_turn()?;
+            }
+        }
+    }
+
+    /// Merges a batch while the next one is on its way.
+    async fn merge(
+        &mut self,
+        transfer: &mut Outgoing<'_>,
+        records: Vec<(Key, Record)>,
+        outlines: Vec<Outline>,
+    ) -> Result<(), StreamError> {
+        let ahead = self.initiator.ask_ahead();
+        let has_asked = ahead.is_some();
+        if let Some(request) = ahead {
+            transfer.send(request).await?;
+        }
+        let applied = transfer.merge(records, outlines).await?;
+        if has_asked {
+            self.handle_response(transfer).await?;
+        }
+        // Push these last so that they run first and don't accumulate.
+        self.initiator.tell_absent(&applied.absent);
+        Ok(())
+    }
+
+    async fn handle_response(&mut self, transfer: &mut Outgoing<'_>) -> Result<(), StreamError> {
+        let response = screen(transfer.receive().await?.0)?;
+        Ok(self.on_store(|initiator, store| initiator.handle(&store.sessions(), response)).await?)
+    }
+
+    /// Runs `work` on a blocking thread, lending it the initiator.
+    async fn on_store<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&mut Initiator, &Store) -> T + Send + 'static,
+    ) -> T {
+        let placeholder = Initiator::new(self.shared.limits, Arc::default());
+        let mut lent = std::mem::replace(&mut self.initiator, placeholder);
+        let work = move |store: &Store| {
+            let result = work(&mut lent, store);
+            (lent, result)
+        };
+        let (back, result) = self.shared.store.blocking(work).await;
+        self.initiator = back;
+        result
+    }
+}
+
+/// Runs the responder side of a session.
+pub(super) async fn respond(
+    shared: &Shared,
+    connection: &PeerConnection,
+    stream: &mut Stream,
+) -> Result<(), StreamError> {
+    let result = serve(shared, connection, stream).await;
+    let end = match result {
+        Err(StreamError::Ended) => SessionEnd::Busy,
+        _ => end_of(&result),
+    };
+    count_session(shared, "serve", end);
+    result
+}
+
+async fn serve(
+    shared: &Shared,
+    connection: &PeerConnection,
+    stream: &mut Stream,
+) -> Result<(), StreamError> {
+    let id = connection.peer().id;
+    let Request::Open(clock) = wire::decode(&receive(stream).await?)? else {
+        return Err(StreamError::unexpected());
+    };
+    let arrived = shared.clock.instant();
+    check_name(shared, connection.peer())?;
+    shared.compared_clocks(id, clock, connection.round_trip());
+    // If both sides have started a session, that of the lesser id goes on.
+    if connection.is_initiating.load(Ordering::Relaxed) && shared.me.id < id {
+        return Err(StreamError::busy());
+    }
+    // This cannot deadlock: if this node holds the lock for its own session, the peer has the
+    // lesser id and turns that session away.
+    let _running = connection.session.lock().await;
+    admit(shared, connection)?;
+    let start = connection.pacer().session_start(shared.clock.instant());
+    // A node that doubts its clock confirms nobody's. So the responder withholds its time, and the
+    // initiator's only counts once that has gone on to the next request.
+    if shared.store.clocks().error().is_some() {
+        return Err(shared.refuse_clocks());
+    }
+    send(stream, &Response::Opened(shared.clock.now())).await?;
+    let peer_clock = || clock.plus(shared.clock.instant() - arrived);
+    let may_agree = shared.await_clocks(peer_clock()).await;
+    // Read the request even if the clocks disagree, so that the peer's send succeeds and it sees the
+    // reason.
+    let asked = receive(stream).await;
+    if !may_agree {
+        return Err(shared.refuse_clocks());
+    }
+    let Request::Sums(high, sums) = wire::decode(&asked?)? else {
+        return Err(StreamError::unexpected());
+    };
+    let (own, own_sums) = open(shared, peer_clock()).await?;
+    send(stream, &Response::Sums(own.high, own_sums.clone())).await?;
+    let opened =
+        exchange(shared, id, (own, own_sums), (high, sums), stream, Side::Acceptor).await?;
+    let mut transfer = Transfer::new(shared, connection, stream, opened);
+    let (first, last) = answer_requests(shared, connection, &mut transfer).await?;
+    transfer.fetch().await?;
+    transfer.finish().await?;
+    complete(shared, connection, start, first, last).await?;
+    // This goes last, because the initiator takes it as proof that this node has all its writes.
+    transfer.send(Response::Ended(shared.report())).await
+}
+
+/// Answers requests up to the last one. Returns the peer's first and last reports.
+async fn answer_requests(
+    shared: &Shared,
+    connection: &PeerConnection,
+    transfer: &mut Incoming<'_>,
+) -> Result<(Report, Report), StreamError> {
+    // This is cleared if the session can no longer be whole.
+    let mut first = None;
+    loop {
+        let (request, frame) = transfer.receive().await?;
+        check_name(shared, connection.peer())?;
+        match request {
+            Request::Begin { report, .. } => {
+                shared.statuses.reported(connection.peer().id, report);
+                first = Some(report);
+            }
+            Request::End { .. } => {}
+            _ => transfer.take_turn()?,
+        }
+        let responder = Responder {
+            report: shared.report(),
+            seen: transfer.exchange.theirs(),
+            limits: transfer.limits(),
+        };
+        let step = shared
+            .store
+            .blocking(move |store| responder.respond(request, &store.sessions()))
+            .await?;
+        transfer.exchange.check()?;
+        let response = match step {
+            Step::Send(response) => response,
+            Step::Apply(records) => accept(shared, transfer, records, Vec::new()).await?,
+            Step::ApplyOutlines(outlines) => accept(shared, transfer, Vec::new(), outlines).await?,
+            Step::Done(last) => return Ok((first.ok_or_else(StreamError::unexpected)?, last)),
+        };
+        if matches!(response, Response::Paused(_)) {
+            first = None;
+        }
+        drop(frame);
+        transfer.send(response).await?;
+    }
+}
+
+/// Merges the records or outlines that the initiator sent, and returns the response.
+async fn accept(
+    shared: &Shared,
+    transfer: &mut Incoming<'_>,
+    records: Vec<(Key, Record)>,
+    outlines: Vec<Outline>,
+) -> Result<Response, StreamError> {
+    let count = (records.len() + outlines.len()) as u64;
+    match transfer.merge(records, outlines).await {
+        Err(StreamError::Paused(why)) => {
+            shared.metrics.merges_paused.inc_by(count);
+            return Ok(Response::Paused(why.to_string()));
+        }
+        merged => merged?,
+    };
+    count_records(shared, "received", count);
+    transfer.fetch_if_many().await?;
+    Ok(Response::Taken)
+}
+
+/// Checks the peer's `clock` and takes a snapshot of the local context.
+async fn open(shared: &Shared, clock: Timestamp) -> Result<(Opening, Sums), StreamError> {
+    let opened = shared.store.sessions().open(clock).await;
+    let Some(own) = opened.map_err(|error| merge_error(&shared.store, error.into()))? else {
+        return Err(shared.refuse_clocks());
+    };
+    let sums = own.context.sums();
+    Ok((own, sums))
+}
+
+/// Reconstructs the peer's context and starts the exchange. Keep the returned permits until it
+/// ends.
+async fn exchange(
+    shared: &Shared,
+    peer: NodeId,
+    (own, own_sums): (Opening, Sums),
+    (high, sums): (Timestamp, Sums),
+    stream: &mut Stream,
+    side: Side,
+) -> Result<(Exchange, Vec<OwnedSemaphorePermit>), StreamError> {
+    shared.check_timestamp(high)?;
+    let mut theirs = own.context.clone();
+    let mut room = Vec::new();
+    if sums != own_sums {
+        let mut context = own.context.shared(&sums);
+        let runs: Vec<_> = own.context.difference(&sums).collect();
+        let mut pieces = runs.chunks(RUNS_MAX);
+        let mut longest = RUNS_MAX;
+        // Both sides see both lengths, so they stop after the same round.
+        while longest >= RUNS_MAX {
+            let piece = pieces.next().unwrap_or_default();
+            let received = swap_runs(stream, side, piece.to_vec()).await?;
+            room.push(reserve(&shared.runs, received.len()).ok_or(StreamError::NoRoom)?);
+            longest = piece.len().max(received.len());
+            context.extend(received);
+        }
+        theirs = Arc::new(context);
+    }
+    Ok((shared.store.sessions().exchange(peer, &own, theirs, high).await?, room))
+}
+
+/// Trades one batch of context runs with the peer. The responder sends first, right after its sums,
+/// so that this costs no round trip.
+async fn swap_runs(
+    stream: &mut Stream,
+    side: Side,
+    runs: Vec<Run>,
+) -> Result<Vec<Run>, StreamError> {
+    if side == Side::Acceptor {
+        send(stream, &Response::Runs(runs)).await?;
+        if let Request::Runs(theirs) = wire::decode(&receive(stream).await?)? {
+            return Ok(theirs);
+        }
+    } else if let Response::Runs(theirs) = screen(wire::decode(&receive(stream).await?)?)? {
+        send(stream, &Request::Runs(runs)).await?;
+        return Ok(theirs);
+    }
+    Err(StreamError::unexpected())
+}
+
+/// Sends a request and waits for the response.
+async fn call(stream: &mut Stream, request: &Request) -> Result<Response, StreamError> {
+    send(stream, request).await?;
+    screen(wire::decode(&receive(stream).await?)?)
+}

@@ -1,0 +1,178 @@
+//! Tests recovery from a panic and the sync request timeout.
+
+mod connections;
+
+use futures_util::future::BoxFuture;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::*;
+use crate::peer::{Dialed, PeerError, Stream, StreamKind};
+use kvs_core::model::Timestamp;
+use kvs_runtime::clock::Fixed;
+use kvs_store::memory::Memory;
+
+fn member(id: u128) -> Member {
+    let at = |port: u128| ([10, 0, 0, 1], u16::try_from(port + id).unwrap()).into();
+    Member {
+        id: NodeId::from_u128(id),
+        name: format!("n{id}"),
+        joined_at: Timestamp::ZERO,
+        started_at: Timestamp::ZERO,
+        gossip: at(1000),
+        peer: at(2000),
+        http: at(3000),
+        software: String::new(),
+    }
+}
+
+/// Keeps the channels of a running replication open.
+struct Running {
+    requests: mpsc::Sender<SyncRequest>,
+    found: mpsc::Sender<Found>,
+    _members: watch::Sender<Vec<(Member, MemberState)>>,
+    _tasks: JoinSet<()>,
+}
+
+/// Prepares replication for node 1, with all channels closed.
+fn replication(dialer: Arc<dyn Dialer>) -> Replication {
+    let clock = Clock::from_source(Fixed::new(1 << 50, 1));
+    let metrics = Metrics::new();
+    let settings = kvs_store::Settings {
+        blob_threshold_bytes: 64,
+        feed_entries_max: 16,
+        feed_bytes_max: 1 << 20,
+        superseded_bytes_max: 1 << 20,
+        free_bytes_min: 0,
+        boot: None,
+        digest_key: [5; 32],
+        ..kvs_store::Settings::default()
+    };
+    let engine = Arc::new(Memory::default());
+    let opened = Store::open(engine, clock.clone(), metrics.clone(), &settings).unwrap();
+    let (store, writer) = opened;
+    // Run the writer on this runtime, because paused time would jump ahead while waiting for
+    // another thread.
+    tokio::spawn(writer.run(async |_| {}));
+    let config = config::Config::defaults().unwrap();
+    let syncing = watch::channel(false).1;
+    let (quorum, _) =
+        crate::quorum::Quorum::new(&store, &member(1), &config, &clock, &metrics, syncing);
+    Replication {
+        store,
+        quorum,
+        dialer,
+        incoming: mpsc::channel(1).1,
+        found: mpsc::channel(1).1,
+        connected: watch::Sender::default(),
+        probe_period: Duration::from_secs(1),
+        members: watch::Sender::default().subscribe(),
+        me: member(1),
+        settings: config.sync,
+        limits: SessionLimits::STANDARD,
+        clock,
+        metrics,
+        peers: watch::channel(BTreeMap::new()).0,
+        requests: mpsc::channel(1).1,
+        seeds: watch::Sender::default().subscribe(),
+        syncing: watch::channel(false).0,
+        syncing_members: watch::channel(BTreeSet::new()).1,
+        waits_for: watch::channel(String::new()).0,
+    }
+}
+
+/// Runs replication on node 1, with peers numbered 2 through `to_peers`.
+fn run(dialer: Arc<dyn Dialer>, to_peers: u128) -> Running {
+    let known = (1..=to_peers).map(|id| (member(id), MemberState::Alive)).collect();
+    let (members, seen) = watch::channel(known);
+    let (found, to_dial) = mpsc::channel(1);
+    let (requests, asked) = mpsc::channel(1);
+    let replication =
+        Replication { members: seen, found: to_dial, requests: asked, ..replication(dialer) };
+    let mut tasks = JoinSet::new();
+    tasks.spawn(replication.run(CancellationToken::new()));
+    Running { requests, found, _members: members, _tasks: tasks }
+}
+
+/// A connection that panics when a stream is opened on it.
+struct BrokenLink {
+    peer: Member,
+    round_trip: Duration,
+    closed: CancellationToken,
+}
+
+impl Link for BrokenLink {
+    fn peer(&self) -> &Member {
+        &self.peer
+    }
+
+    fn open(&self, _: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>> {
+        panic!("intentional panic")
+    }
+
+    fn accept(&self) -> BoxFuture<'_, Result<(StreamKind, Stream), Closed>> {
+        Box::pin(std::future::pending())
+    }
+
+    fn close(&self, _: Closed) {
+        self.closed.cancel();
+    }
+
+    fn received(&self) -> u64 {
+        0
+    }
+
+    fn round_trip(&self) -> Duration {
+        self.round_trip
+    }
+}
+
+/// Makes broken connections, and reports each with a token that says when it is closed.
+struct Panics(mpsc::UnboundedSender<CancellationToken>);
+
+impl Dialer for Panics {
+    fn dial<'a>(&'a self, to: &'a Member, _: Duration) -> BoxFuture<'a, Dialed> {
+        let closed = CancellationToken::new();
+        self.0.send(closed.clone()).unwrap();
+        let link = BrokenLink { peer: to.clone(), round_trip: Duration::ZERO, closed };
+        Box::pin(async { Ok(Arc::new(link) as Arc<dyn Link>) })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_ends_only_its_connection_and_the_peer_is_dialed_again() {
+    let (dials, mut dialed) = mpsc::unbounded_channel();
+    let running = run(Arc::new(Panics(dials)), 2);
+    let soon = Duration::from_secs(1);
+    for _ in 0..2 {
+        let found = Found { member: member(2), at: member(2).gossip, round_trip: None };
+        running.found.send(found).await.unwrap();
+        let closed = timeout(soon, dialed.recv()).await.expect("the peer was not dialed").unwrap();
+        timeout(soon, closed.cancelled()).await.expect("the connection was left open");
+    }
+}
+
+/// Never connects and never fails.
+struct Hangs;
+
+impl Dialer for Hangs {
+    fn dial<'a>(&'a self, _: &'a Member, _: Duration) -> BoxFuture<'a, Dialed> {
+        Box::pin(std::future::pending())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sync_request_has_one_deadline_for_all_peers() {
+    let running = run(Arc::new(Hangs), 4);
+    // Give replication time to learn of the members.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let began = Clock::system().instant();
+    let (answer, answered) = oneshot::channel();
+    running.requests.send(answer).await.unwrap();
+    let limit = timeout(ANSWER_WAIT * 10, answered).await;
+    let reports = limit.expect("the request did not time out").unwrap();
+    assert_eq!(began.elapsed().as_secs(), ANSWER_WAIT.as_secs(), "one deadline, not one per peer");
+    let failed: Vec<_> = reports.iter().map(|r| (r.id, r.error.as_deref())).collect();
+    let late = Some("timed out after 30 s; any running session continues");
+    assert_eq!(failed, [2, 3, 4].map(|id| (member(id).id, late)));
+}

@@ -1,0 +1,302 @@
+//! The sites of the cluster, which are stored as ordinary records.
+//!
+//! | key | value |
+//! |---|---|
+//! | `.kvs/sites/NAME` | the [`SiteRecord`], in JSON |
+//! | `.kvs/removed/NUMBER` | the name of a site that was removed |
+//! | `.kvs/retired/KEY` | `NAME/NUMBER` of the site that had this public key |
+//!
+//! The last two are never deleted or replaced, so a removal cannot lose to a concurrent edit.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Hub;
+use kvs_core::model::site::{HUBS_MAX, below};
+use kvs_core::model::{
+    Content, HubAddress, Key, Member, NodeId, Prefix, SiteKey, SiteNumber, SiteRecord, SiteScope,
+    Timestamp,
+};
+use kvs_core::proto::site::Farewell;
+use kvs_store::{StorageError, Store, WriteError};
+
+const SITES: &str = ".kvs/sites";
+const REMOVED: &str = ".kvs/removed";
+const RETIRED: &str = ".kvs/retired";
+const SITES_MAX: usize = 10_000;
+const QUOTA_BYTES: u64 = 256 << 20;
+
+/// A change to a site. What is `None` stays as it is.
+#[derive(Clone, Debug, Default)]
+pub struct SiteChange {
+    /// Whether the site must be new, or must exist.
+    pub is_new: Option<bool>,
+    /// A new site needs one. The key that it replaces never works again.
+    pub key: Option<SiteKey>,
+    /// See [`SiteScope::read`].
+    pub read: Option<Vec<Prefix>>,
+    /// See [`SiteScope::write`].
+    pub write: Option<Vec<Prefix>>,
+    /// See [`SiteRecord::hubs`].
+    pub hubs: Option<Vec<HubAddress>>,
+    /// See [`SiteRecord::quota_bytes`]. The default is 256 MiB.
+    pub quota_bytes: Option<u64>,
+}
+
+/// Why a site cannot be read or changed.
+#[derive(Debug, thiserror::Error)]
+pub enum SiteError {
+    /// No site has this name.
+    #[error("there is no such site")]
+    NotFound,
+    /// A site has this name already.
+    #[error("the site exists already")]
+    Exists,
+    /// The change makes no sense. The text says what to do.
+    #[error("{0}")]
+    Invalid(String),
+    /// Storage failed, or the node is shutting down.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+fn invalid(why: impl std::fmt::Display) -> SiteError {
+    SiteError::Invalid(why.to_string())
+}
+
+/// Returns the key of `name` in `folder`.
+pub fn key_in(folder: &str, name: impl std::fmt::Display) -> Key {
+    Key::parse(&format!("{folder}/{name}")).unwrap_or_else(|_| unreachable!("names are checked"))
+}
+
+/// The site whose status should show that a key was refused, if any, and the reason.
+type Denial = (Option<Arc<SiteRecord>>, String);
+
+/// A copy of those records in memory.
+#[derive(Default)]
+pub struct Directory {
+    /// Each record with its timestamp, by name.
+    sites: BTreeMap<String, (Arc<SiteRecord>, Timestamp)>,
+    removed: BTreeMap<SiteNumber, String>,
+    retired: BTreeMap<SiteKey, (String, Option<SiteNumber>)>,
+    /// Set after a failed read. A removal may be missing, so no site is served.
+    pub is_stale: bool,
+}
+
+impl Directory {
+    pub fn load(store: &Store) -> Self {
+        let mut all = Self::default();
+        let loaded = [SITES, REMOVED, RETIRED].into_iter().try_for_each(|folder| {
+            let keys =
+                store.shared_ranges().find(&below(folder), usize::MAX, |key, _| Some(key))?;
+            keys.iter().try_for_each(|key| all.read(store, key).map(drop))
+        });
+        Self { is_stale: loaded.is_err(), ..all }
+    }
+
+    /// Reads one record again. Returns the name of the site that it is about, if any.
+    fn read(&mut self, store: &Store, key: &Key) -> Result<Option<String>, StorageError> {
+        let Some((folder @ (SITES | REMOVED | RETIRED), name)) = key.as_str().rsplit_once('/')
+        else {
+            return Ok(None);
+        };
+        let found = store.record_now(key)?.filter(|it| it.header.content != Content::Tombstone);
+        if folder == SITES {
+            self.sites.remove(name);
+            if let Some(found) = found
+                && let Ok(site) = serde_json::from_slice(&found.body)
+            {
+                self.sites.insert(name.to_owned(), (site, found.header.version.timestamp));
+            }
+            return Ok(Some(name.to_owned()));
+        }
+        let Some(found) = found else { return Ok(None) };
+        let value = String::from_utf8_lossy(&found.body);
+        let (site, number) = value.split_once('/').unwrap_or((&value, ""));
+        let site = site.to_owned();
+        let number = number.parse().ok();
+        if folder == REMOVED {
+            self.removed.extend(name.parse().map(|number| (number, site.clone())));
+        } else {
+            self.retired.extend(name.parse().map(|key| (key, (site.clone(), number))));
+        }
+        Ok(Some(site))
+    }
+
+    /// The sites, in the order of their names.
+    pub fn records(&self) -> impl Iterator<Item = &Arc<SiteRecord>> {
+        self.sites.values().map(|(site, _)| site).filter(|site| !self.is_removed(site))
+    }
+
+    pub fn get(&self, name: &str) -> Option<&Arc<SiteRecord>> {
+        self.sites.get(name).map(|(site, _)| site).filter(|site| !self.is_removed(site))
+    }
+
+    fn is_removed(&self, site: &SiteRecord) -> bool {
+        self.removed.contains_key(&site.number())
+    }
+
+    /// Whether a visit that began with this record may go on.
+    pub fn is_current(&self, site: &Arc<SiteRecord>) -> bool {
+        self.get(&site.name) == Some(site) && !self.retired.contains_key(&site.key)
+    }
+
+    /// Finds the site that has `key`, and the timestamp of its record.
+    pub fn authenticate(&self, key: SiteKey) -> Result<(Arc<SiteRecord>, Timestamp), Denial> {
+        if let Some((name, number)) = self.retired.get(&key) {
+            // A removed site must not show up as an error of the next one with its name.
+            let site = self.get(name).filter(|site| Some(site.number()) == *number).cloned();
+            let why = match site {
+                Some(_) => format!(
+                    "this join string for {name} has an old key; use the latest one, or get \
+                     another with `kvs site rekey {name}`"
+                ),
+                None => format!("the site {name} was removed; add it again with `kvs site add`"),
+            };
+            return Err((site, why));
+        }
+        let found = self.sites.values().find(|(site, _)| site.key == key && !self.is_removed(site));
+        let Some((site, changed_at)) = found.cloned() else {
+            let why = "no site has the key in this join string; check that it was copied exactly \
+                       and is for this cluster, or get a new one with `kvs site rekey`";
+            return Err((None, why.to_owned()));
+        };
+        if self.sites.values().filter(|(other, _)| other.number() == site.number()).count() > 1 {
+            let why = "two sites were given the same number; remove both, and add them again";
+            return Err((Some(site), why.to_owned()));
+        }
+        Ok((site, changed_at))
+    }
+}
+
+impl Hub {
+    /// The site with this number, unless it was removed.
+    #[must_use]
+    pub fn record(&self, number: SiteNumber) -> Option<Arc<SiteRecord>> {
+        self.directory().records().find(|site| site.number() == number).cloned()
+    }
+
+    /// The name of the site with this number, even if it was removed.
+    #[must_use]
+    pub fn name_of(&self, number: SiteNumber) -> Option<String> {
+        let removed = self.directory().removed.get(&number).cloned();
+        removed.or_else(|| Some(self.record(number)?.name.clone()))
+    }
+
+    /// Adds or changes a site through `store`, which names the author. Returns whether it is new.
+    ///
+    /// # Errors
+    /// See [`SiteError`].
+    pub async fn put(
+        &self,
+        store: &Store,
+        name: &str,
+        change: SiteChange,
+    ) -> Result<bool, SiteError> {
+        Member::check_name(name).map_err(invalid)?;
+        let _editing = self.0.editing.lock().await;
+        let old = self.directory().get(name).cloned();
+        let mut site = match (&old, change.is_new) {
+            (Some(_), Some(true)) => return Err(SiteError::Exists),
+            (None, Some(false)) => return Err(SiteError::NotFound),
+            (Some(old), _) => SiteRecord::clone(old),
+            (None, _) => SiteRecord {
+                name: name.to_owned(),
+                id: self.new_id()?,
+                key: change.key.ok_or_else(|| invalid("a new site needs a `public_key`"))?,
+                scope: SiteScope::default(),
+                hubs: Vec::new(),
+                quota_bytes: QUOTA_BYTES,
+            },
+        };
+        let read = change.read.unwrap_or_else(|| site.scope.read().to_vec());
+        let write = change.write.unwrap_or_else(|| site.scope.write().to_vec());
+        site.scope = SiteScope::new(read, write).map_err(invalid)?;
+        site.key = change.key.unwrap_or(site.key);
+        site.hubs = change.hubs.unwrap_or(site.hubs);
+        site.quota_bytes = change.quota_bytes.unwrap_or(site.quota_bytes);
+        if !(1..=HUBS_MAX).contains(&self.hubs_for(&site).len()) {
+            return Err(invalid(format!("name 1 to {HUBS_MAX} hubs for the site to dial (--hub)")));
+        }
+        let json = serde_json::to_vec(&site).map_err(invalid)?;
+        let mut values = vec![(key_in(SITES, name), Some(json.into()))];
+        if old.as_ref().is_none_or(|old| old.key != site.key) {
+            let all = self.directory();
+            if all.retired.contains_key(&site.key) || all.records().any(|it| it.key == site.key) {
+                return Err(invalid("this public key has been used before; make a new one"));
+            }
+            values.extend(old.as_deref().map(retirement));
+        }
+        self.write_directory(store, values).await?;
+        Ok(old.is_none())
+    }
+
+    /// Locks a site out for good. What it has written stays.
+    ///
+    /// # Errors
+    /// See [`SiteError`].
+    pub async fn remove(&self, store: &Store, name: &str) -> Result<(), SiteError> {
+        let _editing = self.0.editing.lock().await;
+        let site = self.directory().get(name).cloned().ok_or(SiteError::NotFound)?;
+        let removal = (key_in(REMOVED, site.number()), Some(site.name.clone().into()));
+        let mut values = vec![removal, retirement(&site), (key_in(SITES, name), None)];
+        let statuses = self.status_keys(site.number()).map_err(WriteError::from)?;
+        values.extend(statuses.into_iter().map(|key| (key, None)));
+        Ok(self.write_directory(store, values).await?)
+    }
+
+    fn new_id(&self) -> Result<NodeId, SiteError> {
+        if self.directory().records().count() >= SITES_MAX {
+            return Err(invalid(format!("a cluster can have {SITES_MAX} sites; remove one first")));
+        }
+        loop {
+            let id = SiteNumber::new_id(self.clock().random());
+            if self.name_of(SiteNumber::within(id)).is_none() {
+                return Ok(id);
+            }
+        }
+    }
+
+    async fn write_directory(
+        &self,
+        store: &Store,
+        values: Vec<(Key, Option<Bytes>)>,
+    ) -> Result<(), WriteError> {
+        store.hub().put_internal(values.clone()).await?;
+        // The feed does this too, but maybe only after the operator's next request.
+        for (key, _) in &values {
+            self.update_directory(key);
+        }
+        Ok(())
+    }
+
+    /// Takes note of a changed record, and ends the visit that it affects.
+    pub(super) fn update_directory(&self, key: &Key) {
+        let mut directory = self.directory();
+        match directory.read(self.store(), key) {
+            Ok(Some(name)) => self.end_changed(&directory, |site| site.name == name),
+            Ok(None) => {}
+            Err(_) => directory.is_stale = true,
+        }
+    }
+
+    pub(super) fn reload_directory(&self) {
+        let mut directory = self.directory();
+        *directory = Directory::load(self.store());
+        self.end_changed(&directory, |_| true);
+    }
+
+    fn end_changed(&self, directory: &Directory, may_have_changed: impl Fn(&SiteRecord) -> bool) {
+        for visit in self.guests().visits() {
+            if may_have_changed(&visit.site) && !directory.is_current(&visit.site) {
+                visit.end(Farewell::Changed.into());
+            }
+        }
+    }
+}
+
+fn retirement(site: &SiteRecord) -> (Key, Option<Bytes>) {
+    (key_in(RETIRED, site.key), Some(format!("{}/{}", site.name, site.number()).into()))
+}

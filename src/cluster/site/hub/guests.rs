@@ -1,0 +1,168 @@
+//! What a hub keeps in memory about the sites that have come to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::outbox::Outbox;
+use super::status::Status;
+use super::{Hub, TICK};
+use crate::peer::{Link, SitePeer};
+use crate::site::pieces::Arriving;
+use crate::site::{LinkError, patience};
+use kvs_core::model::{CaHash, Key, Share, SiteNumber, SiteRecord, Timestamp};
+use kvs_core::proto::site::{Farewell, Hello};
+use kvs_store::{ClockReading, lock};
+
+/// A site's connection, once it has been welcomed.
+pub struct Visit {
+    pub id: u64,
+    pub link: Arc<dyn Link<SitePeer>>,
+    pub site: Arc<SiteRecord>,
+    pub share: Arc<Share>,
+    pub hello: Hello,
+    /// The newest protocol that both ends speak.
+    pub protocol: u32,
+    pub first_request_at: OnceLock<Instant>,
+    /// The CAs that the site was told of.
+    pub authorities: Vec<CaHash>,
+    pub outbox: Outbox,
+    pub site_clock: Mutex<ClockReading>,
+    /// [`Link::received`] at the last tick, and for how long it had not changed by then.
+    pub heard: Mutex<(u64, Duration)>,
+    /// Held during each request's work. It adds up the time for which the site has yet to rest.
+    pub busy: tokio::sync::Mutex<Duration>,
+    /// Held while a large value is sent, so that a site ties up the memory of only one.
+    pub fetching: tokio::sync::Mutex<()>,
+    pub ended: CancellationToken,
+    pub ending: Mutex<Option<LinkError>>,
+}
+
+impl Visit {
+    pub fn end(&self, why: LinkError) {
+        lock(&self.ending).get_or_insert(why);
+        self.ended.cancel();
+    }
+
+    pub fn site_clock(&self) -> ClockReading {
+        *lock(&self.site_clock)
+    }
+
+    /// Whether the hub has seen all that the site can have got from other members. Call this only for
+    /// a request: between its hello and its first request, a site may still be using its old hub.
+    pub fn has_caught_up(&self, hub: &Hub) -> bool {
+        hub.is_caught_up(*self.first_request_at.get_or_init(|| hub.clock().instant()))
+    }
+
+    /// Fails if the visit has to end. Call this once in each [`TICK`]: counting ticks instead of time
+    /// keeps a pause of this process from counting as silence.
+    pub fn check(&self, hub: &Hub, authorities: &[CaHash]) -> Result<(), LinkError> {
+        let received = self.link.received();
+        let mut heard = lock(&self.heard);
+        *heard = (received, if heard.0 == received { heard.1 + TICK } else { Duration::ZERO });
+        if heard.1 > patience(self.hello.is_metered) + 4 * self.link.round_trip() {
+            return Err(LinkError::Silent);
+        }
+        if self.authorities != authorities {
+            return Err(Farewell::Changed.into());
+        }
+        let (shown, at) = self.site_clock();
+        Ok(hub.check_clock(shown.plus(hub.clock().instant() - at))?)
+    }
+
+    fn prefixes(&self) -> impl Iterator<Item = String> {
+        let lost = self.share.number().lost_prefix().to_string();
+        self.share.scope.prefixes().map(str::to_owned).chain([lost])
+    }
+}
+
+/// One site.
+#[derive(Default)]
+pub struct Guest {
+    pub visit: Option<Arc<Visit>>,
+    /// Ends the connection that has not been welcomed yet. There is only one at a time.
+    pub greeting: CancellationToken,
+    /// The earliest time for its next welcome.
+    pub next_welcome: Option<Instant>,
+    /// The date of its terms, if they are newer than this member's, and when it first showed them.
+    pub newer_terms: Option<(Timestamp, Instant)>,
+    /// The last process that another one has pushed out.
+    pub displaced: Option<u64>,
+    /// Each site has its own, so that none can resume or spoil another's value.
+    pub arriving: Arriving,
+    pub arriving_room: Option<OwnedSemaphorePermit>,
+    /// `None` until it has been read.
+    pub status: Option<Status>,
+}
+
+#[derive(Default)]
+pub struct Guests {
+    all: BTreeMap<SiteNumber, Guest>,
+    /// The visiting sites by their prefixes.
+    by_prefix: BTreeMap<String, BTreeSet<SiteNumber>>,
+    /// The sites whose status has changed since it was written.
+    pub unwritten: BTreeMap<SiteNumber, Arc<SiteRecord>>,
+    /// Set once the hub has sent its sites away.
+    pub is_closed: bool,
+}
+
+impl Guests {
+    pub fn of(&mut self, site: &SiteRecord) -> &mut Guest {
+        self.all.entry(site.number()).or_default()
+    }
+
+    pub fn visits(&self) -> impl Iterator<Item = &Arc<Visit>> {
+        self.all.values().filter_map(|guest| guest.visit.as_ref())
+    }
+
+    /// The visits that hold `key`, some of them more than once.
+    pub fn readers<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = &'a Arc<Visit>> {
+        let text = key.as_str();
+        let folders = text.match_indices('/').map(|(at, _)| text.split_at(at).0);
+        let sites = folders.chain(["", text]).filter_map(|prefix| self.by_prefix.get(prefix));
+        let visits = sites.flatten().filter_map(|site| self.all.get(site)?.visit.as_ref());
+        visits.filter(|visit| visit.share.holds(key))
+    }
+
+    /// Adds a visit, and returns the one that it replaces.
+    pub fn enter(&mut self, visit: &Arc<Visit>) -> Option<Arc<Visit>> {
+        let old = self.of(&visit.site).visit.clone();
+        if let Some(old) = &old {
+            self.leave(old);
+        }
+        for prefix in visit.prefixes() {
+            self.by_prefix.entry(prefix).or_default().insert(visit.site.number());
+        }
+        self.of(&visit.site).visit = Some(visit.clone());
+        old
+    }
+
+    /// Removes a visit. Returns `false` if it has been replaced already.
+    pub fn leave(&mut self, visit: &Arc<Visit>) -> bool {
+        if self.of(&visit.site).visit.take_if(|it| Arc::ptr_eq(it, visit)).is_none() {
+            return false;
+        }
+        for prefix in visit.prefixes() {
+            let mut sites = self.by_prefix.remove(&prefix).unwrap_or_default();
+            sites.remove(&visit.site.number());
+            if !sites.is_empty() {
+                self.by_prefix.insert(prefix, sites);
+            }
+        }
+        true
+    }
+
+    /// Drops the least advanced value of a site that is away. Returns whether there was one.
+    pub fn make_room(&mut self) -> bool {
+        let away =
+            self.all.values_mut().filter(|it| it.visit.is_none() && it.arriving_room.is_some());
+        let Some(guest) = away.min_by_key(|it| it.arriving.progress().offset) else { return false };
+        guest.arriving = Arriving::default();
+        guest.arriving_room = None;
+        true
+    }
+}

@@ -1,0 +1,346 @@
+//! A member's side: it admits sites, answers their requests and pushes new writes to them.
+//!
+//! `directory` knows which sites there are, and `status` how they are doing. A `visit` is one site's
+//! connection, with its `requests` and its `outbox`. `guests` has what outlasts a visit.
+
+mod directory;
+mod guests;
+mod outbox;
+mod requests;
+mod status;
+mod visit;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::peer::{Link, SiteGate, SitePeer, Stream};
+use crate::replication::{Partials, SyncRequest, log_panic};
+use crate::site::{HANDOVER_POLL, HANDOVER_WAIT};
+use directory::Directory;
+pub use directory::{SiteChange, SiteError};
+use guests::Guests;
+use kvs_core::model::member::{PeerStatus, Reach};
+use kvs_core::model::site::HUBS_MAX;
+use kvs_core::model::{CaHash, HubAddress, Member, MemberState, NodeId, SiteRecord};
+use kvs_core::proto::site::Farewell;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::SyncConfig;
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::feed::{Cause, FeedEntry, FeedReader};
+use kvs_store::{Store, lock};
+pub use status::{SiteState, SiteView};
+
+/// The limit on connections that are waiting for their task.
+const ARRIVALS_MAX: usize = 1024;
+/// How many threads read the store for sites at once. They take turns in order of arrival.
+const READERS_MAX: usize = 2;
+/// The memory for large values that are arriving. Each site sends one at a time.
+const ARRIVING_BYTES_MAX: usize = 128 << 20;
+/// The pause after reading the feed, so that a busy writer does not wake this task for each group.
+const FEED_PAUSE: Duration = Duration::from_millis(5);
+const FEED_ENTRIES_MAX: usize = 8192;
+/// How often the visits are checked.
+const TICK: Duration = Duration::from_secs(1);
+/// How long a shutdown waits to record that the sites are away.
+const STOP_WAIT: Duration = Duration::from_millis(500);
+
+/// What a hub needs from the rest of the node.
+pub struct HubParts {
+    /// The local store.
+    pub store: Store,
+    /// This node.
+    pub me: Member,
+    /// The source of time and randomness.
+    pub clock: Clock,
+    /// Counts refusals.
+    pub metrics: Arc<Metrics>,
+    /// The `[sync]` settings.
+    pub settings: SyncConfig,
+    /// All members and their states, from gossip.
+    pub members: watch::Receiver<Vec<(Member, MemberState)>>,
+    /// The replication status of each member.
+    pub peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
+    /// Whether this node is still in its initial sync.
+    pub syncing: watch::Receiver<bool>,
+    /// Asks for a session with every member.
+    pub sync: mpsc::Sender<SyncRequest>,
+    /// The CAs in `peer.ca`.
+    pub authorities: watch::Receiver<Vec<CaHash>>,
+    /// Receives the requests that this node runs for a site.
+    pub forwarded: mpsc::Sender<Forwarded>,
+}
+
+/// A stream on which a site forwards a request.
+pub struct Forwarded {
+    /// The site.
+    pub site: Arc<SiteRecord>,
+    /// Where it has connected from.
+    pub address: SocketAddr,
+    /// Nothing has been read from it yet.
+    pub stream: Stream,
+    /// Cancelled when the connection ends, as it does when the site is changed or removed.
+    pub ended: CancellationToken,
+}
+
+/// A handle to this member's sites. Cheap to clone.
+#[derive(Clone)]
+pub struct Hub(Arc<Shared>);
+
+struct Shared {
+    node: HubParts,
+    /// Lock this before `guests`.
+    directory: Mutex<Directory>,
+    guests: Mutex<Guests>,
+    /// Held while an operator's change is decided and written.
+    editing: tokio::sync::Mutex<()>,
+    arrivals: mpsc::Sender<Arc<dyn Link<SitePeer>>>,
+    status_due: Notify,
+    /// When the members were last asked for sessions on a site's behalf.
+    asked_at: Mutex<Option<Instant>>,
+    // These limits are the sites' own, so that they cannot hold up the members.
+    readers: Arc<Semaphore>,
+    arriving_room: Arc<Semaphore>,
+    leaving: Partials,
+}
+
+/// Runs the tasks behind a [`Hub`].
+pub struct HubRunner {
+    hub: Hub,
+    arrivals: mpsc::Receiver<Arc<dyn Link<SitePeer>>>,
+    feed: FeedReader,
+}
+
+impl Hub {
+    /// Reads the sites' records. No site is served until the runner runs.
+    #[must_use]
+    pub fn new(node: HubParts) -> (Self, HubRunner) {
+        let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
+        let feed = node.store.feed().read_from_now();
+        let hub = Self(Arc::new(Shared {
+            directory: Directory::load(&node.store).into(),
+            node,
+            guests: Mutex::default(),
+            editing: tokio::sync::Mutex::default(),
+            arrivals: sender,
+            status_due: Notify::new(),
+            asked_at: Mutex::default(),
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
+            arriving_room: Arc::new(Semaphore::new(ARRIVING_BYTES_MAX)),
+            leaving: Partials::default(),
+        }));
+        (hub.clone(), HubRunner { hub, arrivals, feed })
+    }
+
+    /// The CAs that sites should trust.
+    #[must_use]
+    pub fn authorities(&self) -> Vec<CaHash> {
+        self.0.node.authorities.borrow().clone()
+    }
+
+    /// Where a site should dial, in order of preference.
+    #[must_use]
+    pub fn hubs_for(&self, site: &SiteRecord) -> Vec<HubAddress> {
+        if !site.hubs.is_empty() {
+            return site.hubs.clone();
+        }
+        let members = self.0.node.members.borrow();
+        let addresses = members.iter().map(|(member, _)| member.peer);
+        let mut hubs: Vec<HubAddress> =
+            addresses.filter(|it| !it.ip().is_unspecified()).map(Into::into).collect();
+        // Each site prefers another member, which spreads the load.
+        let rank =
+            |hub: &HubAddress| *blake3::hash(format!("{}{hub}", site.id).as_bytes()).as_bytes();
+        hubs.sort_by_cached_key(rank);
+        hubs.dedup();
+        hubs.truncate(HUBS_MAX);
+        hubs
+    }
+
+    /// The number of all sites, and of those that are connected to this member.
+    #[must_use]
+    pub fn counts(&self) -> (usize, usize) {
+        (self.directory().records().count(), self.guests().visits().count())
+    }
+
+    /// Asks the sites to move to other hubs, and gives them up to a second. Call this while the node
+    /// still serves: a site cannot know what became of a write that raced with the shutdown.
+    pub async fn hand_over(self) {
+        self.guests().is_closed = true;
+        self.guests().visits().for_each(|visit| visit.outbox.announce_stop());
+        let until = self.clock().instant() + HANDOVER_WAIT;
+        while self.guests().visits().next().is_some() && self.clock().instant() < until {
+            sleep(HANDOVER_POLL).await;
+        }
+    }
+
+    fn store(&self) -> &Store {
+        &self.0.node.store
+    }
+
+    fn clock(&self) -> &Clock {
+        &self.0.node.clock
+    }
+
+    fn directory(&self) -> MutexGuard<'_, Directory> {
+        lock(&self.0.directory)
+    }
+
+    fn guests(&self) -> MutexGuard<'_, Guests> {
+        lock(&self.0.guests)
+    }
+
+    /// Fails if sites would be better off with another member.
+    fn check_fit(&self) -> Result<(), Farewell> {
+        let why = if *self.0.node.syncing.borrow() {
+            Some("it is still syncing")
+        } else if self.directory().is_stale {
+            Some("its storage has failed")
+        } else {
+            self.store().hub().unfit_for_sites()
+        };
+        why.map_or(Ok(()), |why| {
+            Err(Farewell::Refused(format!("it serves no sites, because {why}")))
+        })
+    }
+
+    /// Returns for each other member whether `holds` is true of it. A name counts, not an id, because
+    /// a member that has lost its disk comes back with a new id.
+    fn for_other_members(&self, holds: impl Fn(&PeerStatus) -> bool) -> Vec<bool> {
+        let HubParts { members, peers, me, .. } = &self.0.node;
+        let members = members.borrow().clone();
+        let mut by_name = BTreeMap::<_, bool>::new();
+        for (member, _) in members.iter().filter(|(member, _)| member.name != me.name) {
+            *by_name.entry(&member.name).or_default() |=
+                peers.borrow().get(&member.id).is_some_and(&holds);
+        }
+        by_name.into_values().collect()
+    }
+
+    fn is_cut_off(&self) -> bool {
+        let reached = self.for_other_members(|peer| peer.reach == Reach::Reached);
+        !reached.is_empty() && !reached.contains(&true)
+    }
+
+    /// Whether this node has seen all that any member had at the instant `since`.
+    fn is_caught_up(&self, since: Instant) -> bool {
+        let synced = self.for_other_members(|peer| peer.synced_from >= Some(since.into_std()));
+        // A member that has forgotten the others may have been cut off for weeks.
+        if synced.is_empty() {
+            !self.store().clocks().has_had_peer()
+        } else {
+            !synced.contains(&false)
+        }
+    }
+
+    /// Asks for a session with every member, at most once in `sync.interval`.
+    fn catch_up(&self) {
+        let now = self.clock().instant();
+        let mut asked_at = lock(&self.0.asked_at);
+        if asked_at.is_none_or(|at| now >= at + self.0.node.settings.interval) {
+            *asked_at = Some(now);
+            let _ = self.0.node.sync.try_send(oneshot::channel().0);
+        }
+    }
+
+    async fn follow_feed(&self, mut feed: FeedReader) -> Infallible {
+        loop {
+            if let Ok(first) = feed.next().await {
+                let rest = std::iter::from_fn(|| feed.try_next()).take(FEED_ENTRIES_MAX);
+                std::iter::once(first).chain(rest).for_each(|entry| self.follow(&entry));
+            } else {
+                self.reload_directory();
+                self.guests().visits().for_each(|visit| visit.outbox.request_session());
+            }
+            sleep(FEED_PAUSE).await;
+        }
+    }
+
+    fn follow(&self, entry: &FeedEntry) {
+        if entry.key.is_internal() {
+            self.update_directory(&entry.key);
+        }
+        if !self.0.node.settings.push {
+            return;
+        }
+        for visit in self.guests().readers(&entry.key) {
+            match entry.cause {
+                // A record of its own that comes through another hub may be from a copy of the site.
+                Cause::Client if visit.share.owns(entry.header.dot.actor) => {}
+                Cause::Client | Cause::Peer => visit.outbox.push(entry, self.clock().instant()),
+                Cause::LetGo => visit.outbox.request_session(),
+                _ => {}
+            }
+        }
+    }
+
+    async fn watch_visits(&self) -> Infallible {
+        loop {
+            self.clock().tick(TICK).await;
+            if self.directory().is_stale {
+                self.reload_directory();
+            }
+            let visits: Vec<_> = self.guests().visits().cloned().collect();
+            if visits.is_empty() {
+                continue;
+            }
+            let fit = self.check_fit();
+            let authorities = self.authorities();
+            let is_cut_off = self.is_cut_off();
+            let system = self.store().system_set().current();
+            for visit in visits {
+                visit.outbox.show(is_cut_off, &system);
+                if let Err(unfit) = &fit {
+                    visit.end(unfit.clone().into());
+                } else if let Err(why) = visit.check(self, &authorities) {
+                    visit.end(why);
+                }
+            }
+        }
+    }
+}
+
+impl SiteGate for Hub {
+    fn admit(&self, link: Arc<dyn Link<SitePeer>>) -> Result<(), String> {
+        // A member that is syncing may not have the site's record yet.
+        self.check_fit().map_err(|unfit| unfit.to_string())?;
+        let found = self.directory().authenticate(link.peer().key);
+        if let Err((site, why)) = found {
+            site.inspect(|site| self.note_error(site, &why));
+            return Err(why);
+        }
+        self.0.arrivals.try_send(link).map_err(|_| "it is too busy for more sites".to_owned())
+    }
+}
+
+impl HubRunner {
+    /// Serves sites until `stop`. Dropping the future ends all their connections.
+    pub async fn run(self, stop: CancellationToken) {
+        let Self { hub, mut arrivals, feed } = self;
+        let mut visits = JoinSet::new();
+        let accept = async {
+            while let Some(link) = arrivals.recv().await {
+                visits.spawn(visit::run(hub.clone(), link));
+                std::iter::from_fn(|| visits.try_join_next()).for_each(log_panic);
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            never = hub.follow_feed(feed) => match never {},
+            never = hub.watch_visits() => match never {},
+            never = hub.keep_status_written() => match never {},
+            () = accept => {}
+        }
+        visits.shutdown().await;
+        // If this fails, the member list still shows that the sites are no longer connected here.
+        let _ = timeout(STOP_WAIT, hub.write_status()).await;
+    }
+}

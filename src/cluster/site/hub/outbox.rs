@@ -1,0 +1,201 @@
+//! What a hub tells a site unasked.
+//!
+//! Only keys are queued, and little is in flight. A site that falls behind misses pushes and gets a
+//! session instead, so the next write reaches it at once.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use crate::peer::Stream;
+use crate::site::queue::KeyQueue;
+use crate::site::{LinkError, PUSH_WAIT, receive, send};
+use kvs_core::model::Key;
+use kvs_core::proto::element::ShortId;
+use kvs_core::proto::site::{News, Offer, PART_BYTES, Sign};
+use kvs_core::proto::system::SystemSet;
+use kvs_core::proto::wire;
+use kvs_runtime::clock::Clock;
+use kvs_store::feed::FeedEntry;
+use kvs_store::{ClockReading, StorageError, Store, lock};
+
+/// Roughly the most memory that the waiting keys of one site take.
+const QUEUED_BYTES_MAX: usize = 128 << 10;
+const REVOKED_PER_FRAME: usize = 256;
+/// Keeps a flood of heartbeats from costing anything.
+const HEARTBEAT_PAUSE: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub struct Outbox {
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    queued: Queued,
+    is_session_due: bool,
+    is_stop_due: bool,
+    is_cut_off: bool,
+    system: Arc<SystemSet>,
+}
+
+#[derive(Default)]
+struct Queued {
+    keys: KeyQueue,
+    /// The keys whose values the site should have already.
+    only_touched: BTreeSet<Key>,
+    /// When the queue was last empty, and how much has been added since.
+    since: Option<Instant>,
+    bytes: usize,
+}
+
+impl State {
+    /// Leaves a backlog to a session, which is not limited to one frame for each round trip.
+    fn drop_backlog(&mut self, now: Instant) {
+        let Self { queued, is_session_due, .. } = self;
+        let is_late = queued.since.is_some_and(|since| now - since > PUSH_WAIT);
+        if queued.keys.is_idle() || is_late || queued.bytes > QUEUED_BYTES_MAX {
+            *is_session_due |= !queued.keys.is_idle();
+            *queued = Queued { since: Some(now), ..Queued::default() };
+        }
+    }
+}
+
+impl Outbox {
+    pub fn push(&self, FeedEntry { key, is_touch, .. }: &FeedEntry, now: Instant) {
+        let mut state = lock(&self.state);
+        state.drop_backlog(now);
+        let queued = &mut state.queued;
+        if queued.keys.push(key.clone()) {
+            queued.bytes += wire::record_bytes(key.as_bytes().len(), 0);
+            queued.only_touched.insert(key.clone());
+        }
+        if !is_touch {
+            queued.only_touched.remove(key);
+        }
+        self.changed.notify_one();
+    }
+
+    pub fn request_session(&self) {
+        lock(&self.state).is_session_due = true;
+        self.changed.notify_one();
+    }
+
+    pub fn announce_stop(&self) {
+        lock(&self.state).is_stop_due = true;
+        self.changed.notify_one();
+    }
+
+    /// Has the site told of these, if they have changed.
+    pub fn show(&self, is_cut_off: bool, system: &Arc<SystemSet>) {
+        let mut state = lock(&self.state);
+        if state.is_cut_off != is_cut_off || !Arc::ptr_eq(&state.system, system) {
+            state.is_cut_off = is_cut_off;
+            state.system = system.clone();
+            self.changed.notify_one();
+        }
+    }
+
+    /// Sends the news. `revocations` is the tag of those that the site has.
+    pub async fn keep_sending(
+        &self,
+        store: &Store,
+        clock: &Clock,
+        stream: &mut Stream,
+        site_clock: &Mutex<ClockReading>,
+        revocations: ShortId,
+    ) -> Result<Infallible, LinkError> {
+        let mut told = lock(&self.state).system.clone();
+        if tag_of(&told) != revocations {
+            told = Arc::default();
+        }
+        let mut was_cut_off = false;
+        let mut in_flight = VecDeque::new();
+        loop {
+            if std::mem::take(&mut lock(&self.state).is_stop_due) {
+                send(stream, &News::Stopping).await?;
+            }
+            let (system, is_cut_off) = {
+                let state = lock(&self.state);
+                (state.system.clone(), state.is_cut_off)
+            };
+            if !Arc::ptr_eq(&system, &told) {
+                send_revocations(stream, &system, &told).await?;
+                told = system;
+            }
+            if std::mem::replace(&mut was_cut_off, is_cut_off) != is_cut_off {
+                send(stream, &News::CutOff(is_cut_off)).await?;
+            }
+            if in_flight.iter().sum::<usize>() < PART_BYTES {
+                let offers = self.take_frame(store)?;
+                if let Some(latest) = offers.iter().map(|it| it.header.version.timestamp).max() {
+                    let site_clock = *lock(site_clock);
+                    store.hub().release(latest, site_clock).await?;
+                    in_flight.push_back(offers.iter().map(Offer::size).sum());
+                    send(stream, &News::Records(offers)).await?;
+                    // Not sooner, or a single write would be dropped for waiting out one slow frame.
+                    lock(&self.state).drop_backlog(clock.instant());
+                }
+            }
+            if std::mem::take(&mut lock(&self.state).is_session_due) {
+                send(stream, &News::SessionDue).await?;
+            }
+            tokio::select! {
+                biased;
+                sign = receive(stream) => match sign? {
+                    Sign::Taken => drop(in_flight.pop_front().ok_or_else(LinkError::unexpected)?),
+                    Sign::Heartbeat => sleep(HEARTBEAT_PAUSE).await,
+                },
+                () = self.changed.notified() => {}
+            }
+        }
+    }
+
+    fn take_frame(&self, store: &Store) -> Result<Vec<Offer>, StorageError> {
+        let take = || {
+            let queued = &mut lock(&self.state).queued;
+            let key = queued.keys.take()?;
+            queued.keys.finish(&key);
+            Some((queued.only_touched.remove(&key), key))
+        };
+        let mut offers = Vec::new();
+        let mut bytes = 0;
+        while bytes < PART_BYTES
+            && let Some((is_touch, key)) = take()
+        {
+            if let Some(offer) =
+                store.shared_ranges().offer(key, if is_touch { 0 } else { PART_BYTES })?
+            {
+                bytes += offer.size();
+                offers.push(offer);
+            }
+        }
+        Ok(offers)
+    }
+}
+
+fn tag_of(system: &SystemSet) -> ShortId {
+    let hash = blake3::hash(&wire::encode(&system.revoked()));
+    hash.as_bytes().first_chunk().copied().unwrap_or_default()
+}
+
+/// Sends the new revocations, and nothing else: the system set also has the gossip keys.
+async fn send_revocations(
+    stream: &mut Stream,
+    system: &SystemSet,
+    told: &SystemSet,
+) -> Result<(), LinkError> {
+    let revoked: Vec<_> =
+        system.since(told).revoked().into_iter().map(|(id, at)| (id.clone(), at)).collect();
+    let mut frames = revoked.chunks(REVOKED_PER_FRAME);
+    while let Some(frame) = frames.next() {
+        let tag = if frames.len() == 0 { tag_of(system) } else { ShortId::default() };
+        send(stream, &News::Revoked(frame.to_vec(), tag)).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,311 @@
+//! Answers a site's requests. Every key and range in them is checked against the site's share.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Hub;
+use super::guests::Visit;
+use crate::peer::Stream;
+use crate::site::pieces::{self, Arriving};
+use crate::site::{LinkError, receive, send};
+use kvs_core::model::site::{KeyRange, only};
+use kvs_core::model::{Key, Share, Timestamp};
+use kvs_core::proto::context::{Run, SITE_RUNS_MAX};
+use kvs_core::proto::site::{
+    Compared, Difference, Holding, HubResponse, Inventory, Offer, PART_BYTES, Piece, Progress,
+    SiteRequest, Uptake,
+};
+use kvs_store::audit::Author;
+use kvs_store::{StorageError, Store, lock};
+
+/// The largest value, wrapped in a report. It has to fit in a frame between members.
+const VALUE_BYTES_MAX: usize = (16 << 20) + (16 << 10);
+/// Values up to this size need no reservation, so a few slow transfers cannot hold them up.
+const UNBUDGETED_BYTES_MAX: usize = 128 << 10;
+/// How often a large value looks for memory while others have taken it all.
+const ROOM_POLL: Duration = Duration::from_secs(1);
+/// The most ranges that are compared in one turn.
+const RANGES_PER_TURN: usize = 32;
+/// A site rests once it has kept a thread busy for this long.
+const BUSY_MAX: Duration = Duration::from_millis(20);
+/// What any request counts for, so that a flood of cheap ones rests too.
+const REQUEST_COST: Duration = Duration::from_micros(200);
+/// A write that takes longer than this has waited for the disk, which is not the site's doing.
+const WRITE_COST_MAX: Duration = Duration::from_secs(1);
+
+struct Responder<'a> {
+    hub: &'a Hub,
+    visit: &'a Visit,
+    stream: Stream,
+    /// Whether the previous request was a piece.
+    has_pieces: bool,
+}
+
+pub async fn serve(hub: &Hub, visit: &Visit, stream: Stream) -> Result<Infallible, LinkError> {
+    let mut responder = Responder { hub, visit, stream, has_pieces: false };
+    loop {
+        let request = receive(&mut responder.stream).await?;
+        rest(&mut *visit.busy.lock().await, REQUEST_COST).await;
+        // Boxed, because most streams are idle most of the time.
+        Box::pin(responder.respond(request)).await?;
+    }
+}
+
+/// A site rests for as long as it has worked, so it never gets more than half a thread.
+async fn rest(busy: &mut Duration, worked: Duration) {
+    *busy += worked;
+    if *busy >= BUSY_MAX {
+        sleep(std::mem::take(busy)).await;
+    }
+}
+
+impl Responder<'_> {
+    async fn respond(&mut self, request: SiteRequest) -> Result<(), LinkError> {
+        let response = match request {
+            SiteRequest::Give(offers) => HubResponse::Given(self.take(offers).await?),
+            SiteRequest::Piece(piece) => return self.append(&piece).await,
+            SiteRequest::Compare(ranges) => return self.compare(ranges.into()).await,
+            SiteRequest::Fetch(key, holding, progress) => {
+                HubResponse::Fetched(self.fetch(key, holding, progress).await?.map(Box::new))
+            }
+            SiteRequest::HasSeen(mut runs) => {
+                let context = self.hub.store().sessions().context();
+                runs.truncate(SITE_RUNS_MAX);
+                runs.retain(|run| context.covers(*run));
+                HubResponse::Seen(runs)
+            }
+            SiteRequest::Finish { now, is_whole, claim } => {
+                finish(self.hub, self.visit, now, is_whole, claim).await?;
+                HubResponse::Finished(self.hub.clock().now())
+            }
+            SiteRequest::High if !self.visit.has_caught_up(self.hub) => HubResponse::High(None),
+            SiteRequest::High => {
+                // An earlier time than now would tell the site when some other key was written.
+                let high = self.hub.store().clocks().high().max(self.hub.clock().now());
+                HubResponse::High(Some(high))
+            }
+        };
+        send(&mut self.stream, &response).await
+    }
+
+    /// Runs `work` on a blocking thread when it is this site's turn.
+    async fn in_turn<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&Store, &Share) -> T + Send + 'static,
+    ) -> T {
+        let mut busy = self.visit.busy.lock().await;
+        rest(&mut busy, Duration::ZERO).await;
+        // The thread keeps the permit, since it goes on even if the site disconnects.
+        let permit = self.hub.0.readers.clone().acquire_owned().await;
+        let share = self.visit.share.clone();
+        let began = self.hub.clock().instant();
+        let work = move |store: &Store| {
+            let _permit = permit;
+            work(store, &share)
+        };
+        let result = self.hub.store().blocking(work).await;
+        *busy += self.hub.clock().instant() - began;
+        result
+    }
+
+    async fn append(&mut self, piece: &Piece) -> Result<(), LinkError> {
+        if piece.size > VALUE_BYTES_MAX {
+            return Err(LinkError::malformed("the value is too large"));
+        }
+        self.has_pieces = true;
+        while !self.try_append(piece) {
+            if !self.hub.guests().make_room() {
+                sleep(ROOM_POLL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `false` if the piece begins a value for which there is no memory.
+    fn try_append(&self, piece: &Piece) -> bool {
+        let mut guests = self.hub.guests();
+        let guest = guests.of(&self.visit.site);
+        if piece.after.offset == 0 {
+            guest.arriving = Arriving::default();
+            guest.arriving_room = None;
+            if piece.size > UNBUDGETED_BYTES_MAX {
+                guest.arriving_room =
+                    crate::replication::reserve(&self.hub.0.arriving_room, piece.size);
+                if guest.arriving_room.is_none() {
+                    return false;
+                }
+            }
+        }
+        guest.arriving.append(piece);
+        true
+    }
+
+    async fn take(&mut self, mut offers: Vec<Offer>) -> Result<Vec<Uptake>, LinkError> {
+        let hub = self.hub;
+        let visit @ Visit { site, share, link, .. } = self.visit;
+        let mut room = None;
+        if let (true, Some(offer)) = (std::mem::take(&mut self.has_pieces), offers.first_mut()) {
+            let mut guests = hub.guests();
+            offer.body = std::mem::take(&mut guests.of(site).arriving).finish(&offer.header);
+            room = guests.of(site).arriving_room.take();
+        }
+        let check = || offers.iter().all(Offer::is_sound).then_some(offers);
+        // Hashing a large value would block the runtime.
+        let checked = if room.is_some() { self.in_turn(|_, _| check()).await } else { check() };
+        let offers =
+            checked.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
+        let address = Some(link.peer().address.ip());
+        let author = Author { site: Some(site.name.clone()), address, ..Author::default() };
+        let store = hub.store().by(Arc::new(author));
+        // The writer is shared with every client, so a site has only one job in it at a time.
+        let mut busy = visit.busy.lock().await;
+        rest(&mut busy, Duration::ZERO).await;
+        let began = hub.clock().instant();
+        let uptakes = store
+            .hub()
+            .take_from_site(share.clone(), site.quota_bytes, visit.site_clock(), offers)
+            .await?;
+        *busy += WRITE_COST_MAX.min(hub.clock().instant() - began);
+        drop((busy, room));
+        match uptakes.iter().find(|it| matches!(it, Uptake::Postponed(_) | Uptake::Refused)) {
+            Some(Uptake::Postponed(why)) => {
+                hub.note_error(site, &format!("writes are waiting: {why}"));
+            }
+            Some(_) => hub.note_error(
+                site,
+                "the site has sent records that it may not write; if it may be stolen, remove it",
+            ),
+            None => {}
+        }
+        Ok(uptakes)
+    }
+
+    async fn compare(
+        &mut self,
+        mut ranges: VecDeque<(KeyRange, Inventory)>,
+    ) -> Result<(), LinkError> {
+        if !ranges.iter().all(|(range, _)| self.visit.share.holds_all(range)) {
+            return Err(LinkError::malformed("a range is outside the scope"));
+        }
+        let is_caught_up = self.visit.has_caught_up(self.hub);
+        while !ranges.is_empty() {
+            let turn = self.in_turn(move |store, share| {
+                (compare_some(store, share, is_caught_up, &mut ranges), ranges)
+            });
+            let (compared, rest) = turn.await;
+            ranges = rest;
+            let compared = compared?;
+            self.release(&compared.differences).await?;
+            send(&mut self.stream, &HubResponse::Compared(compared)).await?;
+        }
+        Ok(())
+    }
+
+    async fn release(&mut self, differences: &[Difference]) -> Result<(), LinkError> {
+        let held = differences.iter().filter_map(|difference| difference.held.as_ref());
+        let latest = held.map(|(header, _)| header.version.timestamp).max().unwrap_or_default();
+        Ok(self.hub.store().hub().release(latest, self.visit.site_clock()).await?)
+    }
+
+    async fn fetch(
+        &mut self,
+        key: Key,
+        holding: Option<Holding>,
+        progress: Progress,
+    ) -> Result<Option<Difference>, LinkError> {
+        let hub = self.hub;
+        let visit = self.visit;
+        if !visit.share.holds(&key) {
+            return Err(LinkError::malformed("a key is outside the scope"));
+        }
+        let _fetching = visit.fetching.lock().await;
+        let is_caught_up = visit.has_caught_up(hub);
+        loop {
+            let range = only(key.as_bytes());
+            let holding = holding.clone();
+            let read = self.in_turn(move |store, share| {
+                store.hub().differences(
+                    share,
+                    is_caught_up,
+                    (&range, holding.as_slice()),
+                    usize::MAX,
+                )
+            });
+            let (mut found, _) = read.await?;
+            let held = found.first_mut().and_then(|it| it.held.as_mut());
+            let value =
+                held.and_then(|(header, body)| Some((pieces::hash_of(header), body.take()?)));
+            // A thousand sites may fetch one value at once, so they share a copy.
+            let value = value.map(|(hash, body)| (hash, hub.0.leaving.hold(hash, body)));
+            self.release(&found).await?;
+            match value {
+                Some((_, None)) => sleep(ROOM_POLL).await,
+                Some((hash, Some(value))) => {
+                    for piece in pieces::cut(hash, value.bytes.clone(), progress) {
+                        rest(&mut *visit.busy.lock().await, REQUEST_COST).await;
+                        send(&mut self.stream, &HubResponse::Piece(piece)).await?;
+                    }
+                    return Ok(found.pop());
+                }
+                None => return Ok(found.pop()),
+            }
+        }
+    }
+}
+
+async fn finish(
+    hub: &Hub,
+    visit: &Visit,
+    now: Timestamp,
+    is_whole: bool,
+    mut claim: Vec<Run>,
+) -> Result<(), LinkError> {
+    hub.check_clock(now)?;
+    *lock(&visit.site_clock) = (now, hub.clock().instant());
+    claim.truncate(SITE_RUNS_MAX);
+    let mut busy = visit.busy.lock().await;
+    *busy += REQUEST_COST * u32::try_from(claim.len()).unwrap_or_default();
+    hub.store().hub().believe(&visit.share, claim).await?;
+    if !is_whole && !visit.has_caught_up(hub) {
+        hub.catch_up();
+    }
+    hub.change_status(&visit.site, |status| status.finish_session(is_whole, hub.clock().now()));
+    Ok(())
+}
+
+/// Compares the first `ranges` until a frame is full, and removes what is done.
+fn compare_some(
+    store: &Store,
+    share: &Share,
+    is_caught_up: bool,
+    ranges: &mut VecDeque<(KeyRange, Inventory)>,
+) -> Result<Compared, StorageError> {
+    let mut compared = Compared::default();
+    while compared.differs.len() < RANGES_PER_TURN
+        && compared.differences.iter().map(Difference::size).sum::<usize>() < PART_BYTES / 2
+        && let Some((range, inventory)) = ranges.front_mut()
+    {
+        let differs = match inventory {
+            Inventory::Fingerprint(theirs) => {
+                store.shared_ranges().public_fingerprint(range)? != *theirs
+            }
+            Inventory::Records(holdings) => {
+                let (found, reached) =
+                    store.hub().differences(share, is_caught_up, (range, holdings), PART_BYTES)?;
+                compared.differences.extend(found);
+                if let Some(reached) = reached {
+                    range.start = reached.clone();
+                    return Ok(Compared { reached: Some(reached), ..compared });
+                }
+                false
+            }
+        };
+        compared.differs.push(differs);
+        ranges.pop_front();
+    }
+    Ok(compared)
+}

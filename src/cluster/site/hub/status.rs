@@ -1,0 +1,287 @@
+//! How each site is doing, as any member can tell.
+//!
+//! A hub writes what it knows of a site under `.kvs/status/NUMBER/HUB`, and only when that changes.
+//! With a key for each hub, no two members ever write the same one. Readers put them together.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::directory::key_in;
+use super::{Hub, SiteError};
+use crate::site::patience;
+use kvs_core::model::site::below;
+use kvs_core::model::{Key, SiteNumber, SiteRecord, Timestamp};
+use kvs_core::proto::site::{Farewell, Hello};
+use kvs_store::{StorageError, WriteError};
+
+/// Changes are gathered for this long, since a site that arrives is soon up to date as well.
+const WRITE_AFTER: Duration = Duration::from_millis(250);
+/// A status is renewed this often, so that the last contact is roughly right if the hub crashes.
+const RENEW_AFTER: Duration = Duration::from_secs(6 * 3600);
+/// Two machines take turns much more often than this.
+const CLONE_SHOWN_FOR: Duration = Duration::from_secs(1800);
+/// The shortest time between two warnings about one site.
+const LOG_PAUSE: Duration = Duration::from_secs(10);
+
+/// Whether a site is connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SiteState {
+    /// It is connected to a member that is up.
+    Connected,
+    /// It has been connected before. This is normal.
+    Away,
+    /// It has never been connected.
+    Never,
+}
+
+/// A site, and what the members know of it.
+#[derive(Clone, Debug)]
+pub struct SiteView {
+    /// Its settings.
+    pub record: Arc<SiteRecord>,
+    /// Whether it is connected.
+    pub state: SiteState,
+    /// The name of its current or last hub.
+    pub hub: Option<String>,
+    /// When it was last heard. That is now, if it is connected.
+    pub last_contact_at: Option<Timestamp>,
+    /// Whether the last session of that contact was whole.
+    pub is_up_to_date: bool,
+    /// The version of kvs that it runs.
+    pub software: Option<String>,
+    /// The number of its unresolved reports.
+    pub lost_writes: u64,
+    /// What counts against its quota.
+    pub used_bytes: u64,
+    /// What an operator should fix.
+    pub error: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    hub: String,
+    /// Set while the site is connected.
+    presence: Option<Presence>,
+    heard_at: Option<Timestamp>,
+    is_up_to_date: bool,
+    software: Option<String>,
+    error: Option<String>,
+    /// When the site last arrived or the error was set. Only the latest hub's error counts.
+    judged_at: Timestamp,
+    /// When a second machine was last noticed.
+    cloned_at: Option<Timestamp>,
+    #[serde(skip)]
+    logged_at: Timestamp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Presence {
+    visit: u64,
+    since: Timestamp,
+    /// A hub that crashes cannot say that its sites have left.
+    hub_started_at: Timestamp,
+    process: u64,
+    is_metered: bool,
+}
+
+impl Status {
+    pub fn leave(&mut self, visit: u64, heard_at: Timestamp) {
+        if self.presence.take_if(|it| it.visit == visit).is_some() {
+            self.heard_at = self.heard_at.max(Some(heard_at));
+        }
+    }
+
+    pub fn finish_session(&mut self, is_whole: bool, now: Timestamp) {
+        self.is_up_to_date = is_whole;
+        if is_whole {
+            self.error = None;
+        }
+        if self.heard_at.is_some_and(|at| now.distance(at) > RENEW_AFTER) {
+            self.heard_at = Some(now);
+        }
+    }
+}
+
+fn folder(site: SiteNumber) -> String {
+    format!(".kvs/status/{site}")
+}
+
+impl Hub {
+    /// Lists all sites in the order of their names.
+    ///
+    /// # Errors
+    /// Fails on a storage error.
+    pub async fn sites(&self) -> Result<Vec<SiteView>, SiteError> {
+        let hub = self.clone();
+        let all = self.directory().records().cloned().collect::<Vec<_>>();
+        self.store().blocking(move |_| all.into_iter().map(|site| hub.view(site)).collect()).await
+    }
+
+    /// Describes one site.
+    ///
+    /// # Errors
+    /// Fails if there is no such site, or on a storage error.
+    pub async fn site(&self, name: &str) -> Result<SiteView, SiteError> {
+        let hub = self.clone();
+        let site = self.directory().get(name).cloned();
+        self.store().blocking(move |_| hub.view(site.ok_or(SiteError::NotFound)?)).await
+    }
+
+    fn view(&self, record: Arc<SiteRecord>) -> Result<SiteView, SiteError> {
+        let now = self.clock().now();
+        let number = record.number();
+        let all = self.statuses(&record).map_err(WriteError::from)?;
+        let heard = all.iter().filter(|it| it.heard_at.is_some());
+        let latest = heard.max_by_key(|it| (it.presence.map(|it| it.since), it.heard_at));
+        let presence = latest.and_then(|it| it.presence);
+        // After a restart, the previous hub needs a while to notice that the old process is gone.
+        let is_rival = |other: Presence| {
+            presence.is_some_and(|it| {
+                it.process != other.process
+                    && now.since(it.since) > patience(other.is_metered) * 3 / 2
+            })
+        };
+        let is_cloned = all.iter().any(|it| {
+            it.presence.is_some_and(is_rival)
+                || it.cloned_at.is_some_and(|at| now.distance(at) < CLONE_SHOWN_FOR)
+        });
+        let judge =
+            if presence.is_some() { latest } else { all.iter().max_by_key(|it| it.judged_at) };
+        let error = judge.and_then(|it| it.error.clone());
+        Ok(SiteView {
+            record,
+            state: match (presence, latest) {
+                (Some(_), _) => SiteState::Connected,
+                (None, Some(_)) => SiteState::Away,
+                (None, None) => SiteState::Never,
+            },
+            hub: latest.map(|it| it.hub.clone()),
+            last_contact_at: presence.map(|_| now).or(latest.and_then(|it| it.heard_at)),
+            is_up_to_date: latest.is_some_and(|it| it.is_up_to_date),
+            software: latest.and_then(|it| it.software.clone()),
+            lost_writes: self.store().hub().lost_writes(number).map_err(WriteError::from)?,
+            used_bytes: self.store().hub().used_bytes(number).map_err(WriteError::from)?,
+            error: if is_cloned { Some(Farewell::Replaced.to_string()) } else { error },
+        })
+    }
+
+    /// Returns what each hub knows of a site.
+    fn statuses(&self, site: &SiteRecord) -> Result<Vec<Status>, StorageError> {
+        let mut all = Vec::new();
+        for key in self.status_keys(site.number())? {
+            all.extend(self.read_status(&key)?);
+        }
+        if let Some(own) = self.guests().of(site).status.clone() {
+            all.retain(|it| it.hub != own.hub);
+            all.push(own);
+        }
+        let members = self.0.node.members.borrow();
+        for Status { hub, presence, .. } in &mut all {
+            presence.take_if(|presence| {
+                let mut running = members.iter().filter(|(_, state)| state.is_up());
+                !running.any(|(it, _)| it.name == *hub && it.started_at == presence.hub_started_at)
+            });
+        }
+        Ok(all)
+    }
+
+    pub(super) fn status_keys(&self, site: SiteNumber) -> Result<Vec<Key>, StorageError> {
+        self.store().shared_ranges().find(&below(&folder(site)), usize::MAX, |key, _| Some(key))
+    }
+
+    fn status_key(&self, site: &SiteRecord) -> Key {
+        key_in(&folder(site.number()), &self.0.node.me.name)
+    }
+
+    fn read_status(&self, key: &Key) -> Result<Option<Status>, StorageError> {
+        Ok(self.store().record_now(key)?.and_then(|it| serde_json::from_slice(&it.body).ok()))
+    }
+
+    pub(super) fn change_status(&self, site: &Arc<SiteRecord>, change: impl FnOnce(&mut Status)) {
+        let mut guests = self.guests();
+        let status = guests.of(site).status.get_or_insert_with(|| {
+            let stored = self.read_status(&self.status_key(site)).unwrap_or_default();
+            Status {
+                hub: self.0.node.me.name.clone(),
+                presence: None,
+                ..stored.unwrap_or_default()
+            }
+        });
+        let old = status.clone();
+        change(status);
+        if *status != old {
+            guests.unwritten.insert(site.number(), site.clone());
+            self.0.status_due.notify_one();
+        }
+    }
+
+    pub(super) fn note_arrival(
+        &self,
+        site: &Arc<SiteRecord>,
+        (visit, &Hello { process, is_metered, .. }): (u64, &Hello),
+        software: String,
+        is_cloned: bool,
+    ) {
+        let now = self.clock().now();
+        let hub_started_at = self.0.node.me.started_at;
+        if is_cloned {
+            self.note_error(site, &Farewell::Replaced.to_string());
+        }
+        self.change_status(site, |status| {
+            status.presence =
+                Some(Presence { visit, since: now, hub_started_at, process, is_metered });
+            status.heard_at = Some(now);
+            status.judged_at = now;
+            status.is_up_to_date = false;
+            status.error = None;
+            status.software = Some(software);
+            if is_cloned {
+                status.cloned_at = Some(now);
+            }
+        });
+    }
+
+    /// Shows an error in the list of sites and in the log.
+    pub(super) fn note_error(&self, site: &Arc<SiteRecord>, why: &str) {
+        let now = self.clock().now();
+        self.change_status(site, |status| {
+            if status.error.as_deref() == Some(why) {
+                return;
+            }
+            status.error = Some(why.to_owned());
+            status.judged_at = now;
+            if now.distance(status.logged_at) >= LOG_PAUSE {
+                status.logged_at = now;
+                tracing::warn!("site {}: {why}", site.name);
+            }
+        });
+    }
+
+    pub(super) async fn keep_status_written(&self) -> Infallible {
+        loop {
+            self.0.status_due.notified().await;
+            tokio::time::sleep(WRITE_AFTER).await;
+            if self.write_status().await.is_err() {
+                // The writer reports storage failures.
+                self.0.status_due.notify_one();
+            }
+        }
+    }
+
+    pub(super) async fn write_status(&self) -> Result<(), WriteError> {
+        let mut sites = std::mem::take(&mut self.guests().unwritten);
+        sites.retain(|_, site| self.directory().get(&site.name).is_some_and(|it| it.id == site.id));
+        if sites.is_empty() {
+            return Ok(());
+        }
+        let values = sites.values().map(|site| {
+            let json = serde_json::to_vec(&self.guests().of(site).status).ok();
+            (self.status_key(site), json.map(Into::into))
+        });
+        let written = self.store().hub().put_internal(values.collect()).await;
+        written.inspect_err(|_| self.guests().unwritten.append(&mut sites))
+    }
+}

@@ -1,0 +1,293 @@
+//! A site's connection, from its hello to the hub's farewell.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::guests::Visit;
+use super::outbox::Outbox;
+use super::{Forwarded, Hub, requests};
+use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
+use crate::site::{LinkError, receive, send, stopping};
+use kvs_core::model::member::SOFTWARE_BYTES_MAX;
+use kvs_core::model::{Share, SiteRecord, Timestamp};
+use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
+use kvs_core::proto::site::{Farewell, Hello, News, Release, Terms, Welcome};
+use kvs_store::lock;
+
+const HELLO_WAIT: Duration = Duration::from_secs(20);
+/// The shortest time between two welcomes of one site.
+const WELCOME_PAUSE: Duration = Duration::from_millis(200);
+/// How long the connection stays open for the farewell. Nothing is served meanwhile.
+const FAREWELL_WAIT: Duration = Duration::from_secs(3);
+/// The shortest time between two requests that one site forwards.
+const FORWARD_PAUSE: Duration = Duration::from_millis(1);
+/// The streams of requests that a site needs.
+const STREAMS_MAX: usize = 5;
+
+type SiteLink = Arc<dyn Link<SitePeer>>;
+
+/// Closes a connection however its task ends.
+struct Closing(SiteLink);
+
+impl Drop for Closing {
+    fn drop(&mut self) {
+        self.0.close(Closed::Lost);
+    }
+}
+
+/// Unregisters a visit however its task ends.
+struct Leaving<'a>(&'a Hub, Arc<Visit>);
+
+impl Drop for Leaving<'_> {
+    fn drop(&mut self) {
+        let Self(hub, visit) = self;
+        visit.ended.cancel();
+        let heard_at = hub.clock().now().minus(lock(&visit.heard).1);
+        if hub.guests().leave(visit) {
+            hub.change_status(&visit.site, |status| status.leave(visit.id, heard_at));
+        }
+    }
+}
+
+pub async fn run(hub: Hub, link: SiteLink) {
+    let _closing = Closing(link.clone());
+    let Ok((site, changed_at)) = hub.directory().authenticate(link.peer().key) else { return };
+    let greeting = CancellationToken::new();
+    std::mem::replace(&mut hub.guests().of(&site).greeting, greeting.clone()).cancel();
+    let greet = timeout(HELLO_WAIT, async {
+        let Ok((StreamKind::System, mut stream)) = link.accept().await else { return None };
+        Some((hub.greet(&link, &mut stream, &site, changed_at).await, stream))
+    });
+    let Some(Ok(Some((greeted, mut stream)))) = greeting.run_until_cancelled(greet).await else {
+        return;
+    };
+    let Err(error) = match greeted {
+        Ok(leaving) => serve(&hub, &leaving.1, &mut stream, changed_at).await,
+        Err(error) => Err(error),
+    };
+    tracing::debug!(site = site.name, %error, "a site's connection ended");
+    let Some(farewell) = hub.farewell(&site, error) else { return };
+    // Closing would discard the farewell, so the site is left to do that.
+    let part = timeout(FAREWELL_WAIT, async {
+        if send(&mut stream, &News::Farewell(farewell)).await.is_ok() {
+            while link.accept().await.is_ok() {
+                tokio::time::sleep(WELCOME_PAUSE).await;
+            }
+        }
+    });
+    // The site's next connection cuts this short, so that it cannot pile them up.
+    let next = hub.guests().of(&site).greeting.clone();
+    next.run_until_cancelled(part).await;
+}
+
+async fn serve(
+    hub: &Hub,
+    visit: &Arc<Visit>,
+    stream: &mut Stream,
+    changed_at: Timestamp,
+) -> Result<Infallible, LinkError> {
+    let Visit { site, share, hello, outbox, site_clock, .. } = &**visit;
+    let me = &hub.0.node.me;
+    let store = hub.store();
+    let actor = hello.actor.filter(|actor| share.owns(*actor));
+    let welcome = Welcome {
+        protocol: visit.protocol,
+        name: me.name.clone(),
+        id: me.id,
+        now: hub.clock().now(),
+        terms: Terms {
+            scope: site.scope.clone(),
+            hubs: hub.hubs_for(site),
+            authorities: visit.authorities.clone(),
+            changed_at,
+        },
+        last_seen: actor.map_or(0, |actor| store.sessions().context().last(actor)),
+        progress: hub.guests().of(site).arriving.progress(),
+    };
+    outbox.show(hub.is_cut_off(), &store.system_set().current());
+    let tell = async {
+        send(stream, &News::Welcome(welcome)).await?;
+        outbox.keep_sending(store, hub.clock(), stream, site_clock, hello.revocations).await
+    };
+    tokio::select! {
+        biased;
+        () = visit.ended.cancelled() => Err(lock(&visit.ending).take().unwrap_or(LinkError::Closed)),
+        failed = tell => failed,
+        failed = accept_streams(hub, visit) => failed,
+    }
+}
+
+async fn accept_streams(hub: &Hub, visit: &Arc<Visit>) -> Result<Infallible, LinkError> {
+    let mut streams = FuturesUnordered::new();
+    loop {
+        let (kind, stream) = tokio::select! {
+            biased;
+            Some(failed) = streams.next() => return failed,
+            accepted = visit.link.accept() => accepted.map_err(|_| LinkError::Closed)?,
+        };
+        match kind {
+            StreamKind::Session if streams.len() < STREAMS_MAX => {
+                streams.push(requests::serve(hub, visit, stream));
+            }
+            StreamKind::Forward => {
+                let site = visit.site.clone();
+                let address = visit.link.peer().address;
+                let forwarded = Forwarded { site, address, stream, ended: visit.ended.clone() };
+                // This only fails during shutdown.
+                let _ = hub.0.node.forwarded.send(forwarded).await;
+                tokio::time::sleep(FORWARD_PAUSE).await;
+            }
+            _ => return Err(LinkError::unexpected()),
+        }
+    }
+}
+
+impl Hub {
+    /// Reads the hello, and lets the site in.
+    async fn greet(
+        &self,
+        link: &SiteLink,
+        stream: &mut Stream,
+        site: &Arc<SiteRecord>,
+        changed_at: Timestamp,
+    ) -> Result<Leaving<'_>, LinkError> {
+        let Release { protocols, software } = receive(stream).await?;
+        let software: String =
+            software.chars().filter(char::is_ascii_graphic).take(SOFTWARE_BYTES_MAX).collect();
+        let Some(protocol) = PROTOCOLS.shared_with(protocols) else {
+            let why = format!(
+                "the site's version ({software}) speaks {protocols}, and the hub's ({}) \
+                 speaks {PROTOCOLS}; {UPGRADE_ADVICE}",
+                self.0.node.me.software
+            );
+            self.note_error(site, &why);
+            return Err(Farewell::Refused(why).into());
+        };
+        let hello: Hello = receive(stream).await?;
+        let began = self.clock().instant();
+        self.check_clock(hello.now)?;
+        self.check_useful(site, &hello, changed_at)?;
+        let next_welcome = self.guests().of(site).next_welcome;
+        if let Some(at) = next_welcome {
+            sleep_until(at).await;
+        }
+        let visit = Visit {
+            id: u64::from_le_bytes(self.clock().random()),
+            link: link.clone(),
+            site: site.clone(),
+            share: Arc::new(Share::new(site.id, site.scope.clone())),
+            site_clock: Mutex::new((hello.now, began)),
+            protocol,
+            hello,
+            first_request_at: OnceLock::new(),
+            authorities: self.authorities(),
+            outbox: Outbox::default(),
+            heard: Mutex::default(),
+            busy: tokio::sync::Mutex::default(),
+            fetching: tokio::sync::Mutex::default(),
+            ended: CancellationToken::new(),
+            ending: Mutex::default(),
+        };
+        Ok(self.enter(Arc::new(visit), software)?)
+    }
+
+    /// Fails if the site's clock, which shows `theirs`, is wrong. This member has judged its own.
+    pub(super) fn check_clock(&self, theirs: Timestamp) -> Result<(), Farewell> {
+        let now = self.clock().now();
+        if theirs.distance(now) <= self.0.node.settings.clock_drift_max {
+            return Ok(());
+        }
+        let way = if theirs > now { "ahead of" } else { "behind" };
+        // An exact figure would differ at each attempt, and so be written and logged each time.
+        let minutes = ((theirs.distance(now).as_secs() + 30) / 60).max(1);
+        Err(Farewell::WrongClock(format!(
+            "the site's clock is about {minutes} min {way} the hub's; the site cannot sync until \
+             the clock is corrected (check NTP)"
+        )))
+    }
+
+    /// Fails if the site knows better than this member, or has a hub that is no worse.
+    fn check_useful(
+        &self,
+        site: &SiteRecord,
+        hello: &Hello,
+        changed_at: Timestamp,
+    ) -> Result<(), Farewell> {
+        if hello.has_hub && (self.is_cut_off() || self.guests().of(site).visit.is_some()) {
+            return Err(Farewell::Refused("it is no better than the current hub".to_owned()));
+        }
+        if hello.terms_changed_at > changed_at {
+            let since = match self.guests().of(site).newer_terms {
+                Some((shown, since)) if shown == hello.terms_changed_at => since,
+                _ => self.clock().instant(),
+            };
+            self.guests().of(site).newer_terms = Some((hello.terms_changed_at, since));
+            // Once this member is caught up, the cluster must have been restored from a backup.
+            if !self.is_caught_up(since) {
+                self.catch_up();
+                let why = "it has not received the latest settings for this site yet";
+                return Err(Farewell::Refused(why.to_owned()));
+            }
+        }
+        self.guests().of(site).newer_terms = None;
+        Ok(())
+    }
+
+    fn enter(&self, visit: Arc<Visit>, software: String) -> Result<Leaving<'_>, Farewell> {
+        let Visit { site, hello, .. } = &*visit;
+        // Holding this lock keeps a removal from slipping in between the check and the entry.
+        let directory = self.directory();
+        if !directory.is_current(site) {
+            return Err(Farewell::Changed);
+        }
+        let mut guests = self.guests();
+        if guests.is_closed {
+            return Err(stopping());
+        }
+        let old = guests.enter(&visit);
+        let guest = guests.of(site);
+        guest.next_welcome = Some(self.clock().instant() + WELCOME_PAUSE);
+        // A restart pushes out the old process too, but only a second machine comes back.
+        let is_cloned = guest.displaced.take_if(|process| *process == hello.process).is_some();
+        match old {
+            Some(old) if old.hello.process == hello.process => old.end(LinkError::Closed),
+            Some(old) => {
+                guest.displaced = Some(old.hello.process);
+                old.end(Farewell::Replaced.into());
+            }
+            None => {}
+        }
+        drop((guests, directory));
+        self.note_arrival(site, (visit.id, hello), software, is_cloned);
+        Ok(Leaving(self, visit))
+    }
+
+    /// Tells the operator why a connection ends, if that matters. Returns what to tell the site.
+    fn farewell(&self, site: &Arc<SiteRecord>, error: LinkError) -> Option<Farewell> {
+        match error {
+            LinkError::Peer(_) | LinkError::Closed | LinkError::Silent => None,
+            LinkError::Farewell(farewell) => {
+                if let Farewell::WrongClock(why) = &farewell {
+                    self.note_error(site, why);
+                }
+                Some(farewell)
+            }
+            LinkError::Malformed(_) => {
+                self.0.node.metrics.peer_refused.get_or_create(&[("reason", "malformed")]).inc();
+                let why = "the site has broken the protocol; if it may be stolen, remove it";
+                self.note_error(site, why);
+                Some(Farewell::Refused(why.to_owned()))
+            }
+            // The error itself may name a key that the site must not know.
+            LinkError::Write(_) => {
+                Some(Farewell::Refused("it has a problem with its storage or its clock".to_owned()))
+            }
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Both ends of the connection between a site and its hub.
+//!
+//! `uplink` runs on the site. It dials, and drives everything but the hub's pushes. `hub` runs on
+//! every member. It answers each request by itself and keeps no state for a session, so a site can
+//! neither confuse it nor make it wait. What is merged is decided in `store/sites`, and the messages
+//! are in [`proto::site`](kvs_core::proto::site).
+//!
+//! Streams have no timeouts. A site has only a few, and a connection ends when it falls silent.
+
+mod hub;
+mod pieces;
+mod queue;
+mod uplink;
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::peer::{PeerError, Stream};
+pub use hub::{Forwarded, Hub, HubParts, HubRunner, SiteChange, SiteError, SiteState, SiteView};
+use kvs_core::proto::site::Farewell;
+use kvs_core::proto::wire::{self, WireError};
+use kvs_store::{StorageError, WriteError};
+pub use uplink::{HubStream, Site, SiteParts, SiteRunner, Uplink};
+
+/// Writes that have waited for this long are no longer pushed, so that the next one is prompt.
+const PUSH_WAIT: Duration = Duration::from_secs(2);
+/// How long a hub that is about to stop waits for its sites to leave.
+const HANDOVER_WAIT: Duration = Duration::from_secs(1);
+const HANDOVER_POLL: Duration = Duration::from_millis(10);
+
+/// How long a site lets its connection be idle. NAT routers forget a flow after 30 s at the earliest.
+fn heartbeat(is_metered: bool) -> Duration {
+    Duration::from_secs(if is_metered { 25 } else { 4 })
+}
+
+/// How long a connection may be silent.
+fn patience(is_metered: bool) -> Duration {
+    heartbeat(is_metered) + Duration::from_secs(12)
+}
+
+/// Why a connection between a site and its hub has ended.
+#[derive(Debug, thiserror::Error)]
+enum LinkError {
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+    #[error("the connection was closed")]
+    Closed,
+    #[error("it has stopped answering")]
+    Silent,
+    #[error(transparent)]
+    Malformed(#[from] WireError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error(transparent)]
+    Farewell(#[from] Farewell),
+}
+
+impl LinkError {
+    fn malformed(what: &str) -> Self {
+        WireError(what.to_owned()).into()
+    }
+
+    fn unexpected() -> Self {
+        Self::malformed("it was not expected")
+    }
+}
+
+impl From<StorageError> for LinkError {
+    fn from(error: StorageError) -> Self {
+        Self::Write(error.into())
+    }
+}
+
+async fn send(stream: &mut Stream, message: &impl Serialize) -> Result<(), LinkError> {
+    Ok(stream.send(&wire::encode(message)).await?)
+}
+
+/// Cancel-safe.
+async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> Result<T, LinkError> {
+    Ok(wire::decode(&stream.receive().await?.ok_or(LinkError::Closed)?)?)
+}
+
+fn stopping() -> Farewell {
+    Farewell::Refused("it is stopping".to_owned())
+}

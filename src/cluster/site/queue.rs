@@ -1,0 +1,80 @@
+//! A queue of keys whose current records have to travel.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use kvs_core::model::Key;
+
+/// First in, first out, and a key waits only once. So a key that changes constantly neither fills
+/// the queue nor starves the others.
+#[derive(Default)]
+pub struct KeyQueue {
+    /// Each key has a ticket, in order of arrival.
+    waiting: VecDeque<(u64, Key)>,
+    is_waiting: BTreeSet<Key>,
+    under_way: BTreeMap<Key, u64>,
+    next_ticket: u64,
+}
+
+impl KeyQueue {
+    /// Returns `false` if the key is waiting already.
+    pub fn push(&mut self, key: Key) -> bool {
+        let is_new = self.is_waiting.insert(key.clone());
+        if is_new {
+            self.waiting.push_back((self.next_ticket, key));
+            self.next_ticket += 1;
+        }
+        is_new
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.under_way.is_empty()
+    }
+
+    /// Whether there is a next key, and it is not still under way. It would travel twice otherwise.
+    pub fn is_ready(&self) -> bool {
+        self.waiting.front().is_some_and(|(_, key)| !self.under_way.contains_key(key))
+    }
+
+    /// Takes the next key, which is under way until [`Self::finish`].
+    pub fn take(&mut self) -> Option<Key> {
+        if !self.is_ready() {
+            return None;
+        }
+        let (ticket, key) = self.waiting.pop_front()?;
+        self.is_waiting.remove(&key);
+        self.under_way.insert(key.clone(), ticket);
+        Some(key)
+    }
+
+    pub fn finish(&mut self, key: &Key) {
+        self.under_way.remove(key);
+    }
+
+    /// Stands for all keys that have been pushed so far.
+    pub fn mark(&self) -> u64 {
+        self.next_ticket
+    }
+
+    pub fn has_taken(&self, mark: u64) -> bool {
+        self.waiting.front().is_none_or(|(ticket, _)| *ticket >= mark)
+    }
+
+    pub fn has_finished(&self, mark: u64) -> bool {
+        self.has_taken(mark) && self.under_way.values().all(|ticket| *ticket >= mark)
+    }
+
+    /// Puts the keys that are under way back in their places.
+    pub fn rewind(&mut self) {
+        let Self { waiting, under_way, .. } = std::mem::take(self);
+        let under_way = under_way.into_iter().map(|(key, ticket)| (ticket, key));
+        self.extend(under_way.chain(waiting).collect::<BTreeMap<_, _>>().into_values());
+    }
+}
+
+impl Extend<Key> for KeyQueue {
+    fn extend<T: IntoIterator<Item = Key>>(&mut self, keys: T) {
+        for key in keys {
+            self.push(key);
+        }
+    }
+}

@@ -1,0 +1,320 @@
+//! What the streams of one connection share, and the watch over its hub.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::Site;
+use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
+use crate::site::pieces::Arriving;
+use crate::site::queue::KeyQueue;
+use crate::site::{HANDOVER_WAIT, LinkError, heartbeat, patience, receive, send, stopping};
+use kvs_core::model::member::SyncReport;
+use kvs_core::model::{Dot, Share, SiteScope, Timestamp};
+use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::reconcile::SessionTally;
+use kvs_core::proto::site::{Difference, Farewell, HubResponse, SiteRequest, Welcome};
+use kvs_store::{ClockReading, lock};
+
+const TICK: Duration = Duration::from_millis(500);
+/// A hub counts as silent if it owes an answer for this long, besides a few round trips.
+const ANSWER_WAIT: Duration = Duration::from_secs(2);
+/// How long after a hub has announced its stop a request may wait for the next hub.
+const MOVE_WAIT: Duration = Duration::from_secs(4);
+
+pub type HubLink = Arc<dyn Link<HubPeer>>;
+
+pub struct Connection {
+    pub site: Site,
+    pub link: HubLink,
+    pub welcome: Welcome,
+    pub share: Arc<Share>,
+    pub hub_clock: Mutex<ClockReading>,
+    pub heartbeat_due: Notify,
+    pub ended: CancellationToken,
+    /// The forwarded requests in progress.
+    pub forwards: TaskTracker,
+    work: Mutex<Work>,
+    changed: Notify,
+}
+
+/// What the next connection goes on with, so that even a brief contact makes progress.
+#[derive(Default)]
+pub struct Downloads {
+    scope: SiteScope,
+    /// The ranges that are left to compare: the start, the end, and whether it is known to differ.
+    pub ranges: BTreeMap<Bytes, (Bytes, bool)>,
+    /// The keys whose values have to be fetched.
+    pub lacking: KeyQueue,
+    pub arriving: Arriving,
+}
+
+#[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the connection")]
+pub struct Work {
+    pub downloads: Downloads,
+    /// The keys whose records the hub may lack, and those whose large values it does lack.
+    pub to_give: KeyQueue,
+    pub to_upload: KeyQueue,
+    /// The writes that the hub has acknowledged since the session began.
+    pub given: Context,
+    pub is_session_due: bool,
+    /// Each waits for a session that has yet to begin.
+    pub orders: Vec<oneshot::Sender<SyncReport>>,
+    /// Why some write of the site's may not have reached the hub since the session began.
+    pub setback: Option<String>,
+    /// The size of the smallest value that the hub has postponed since then. The backlog skips larger
+    /// ones, or a site over its quota would send all of them in every session.
+    pub postponed_size: Option<u64>,
+    /// Whether some record of the hub's has not been stored since then.
+    pub has_missed: bool,
+    /// Whether the last session was whole.
+    pub is_whole: bool,
+    /// Whether the hub lacks a record that the site got from another.
+    pub has_stayed: bool,
+    pub is_hub_cut_off: bool,
+    pub is_silent: bool,
+    /// [`Link::received`] when the site last sent something.
+    received_at_send: Option<u64>,
+    // These count from the start of the session.
+    pub tally: SessionTally,
+    pub bytes_sent: u64,
+    pub bytes_received: u64,
+}
+
+impl Work {
+    pub fn is_hub_behind(&self) -> bool {
+        self.has_stayed || self.is_hub_cut_off
+    }
+}
+
+impl Connection {
+    pub fn new(site: Site, link: HubLink, welcome: Welcome, mut downloads: Downloads) -> Self {
+        let scope = welcome.terms.scope.clone();
+        if downloads.scope != scope {
+            downloads = Downloads { scope: scope.clone(), ..Downloads::default() };
+        }
+        downloads.lacking.rewind();
+        Self {
+            share: Arc::new(Share::new(site.0.node.join.id, scope)),
+            hub_clock: Mutex::new((welcome.now, site.clock().instant())),
+            site,
+            link,
+            welcome,
+            heartbeat_due: Notify::new(),
+            ended: CancellationToken::new(),
+            forwards: TaskTracker::new(),
+            work: Mutex::new(Work { downloads, ..Work::default() }),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Takes over the hub's time and terms, and corrects the writes that need it.
+    pub async fn open(self: &Arc<Self>) -> Result<(), LinkError> {
+        let site = &self.site;
+        let store = self.site.store();
+        let Welcome { protocol, name, id, terms, last_seen, .. } = &self.welcome;
+        store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_disagree)?;
+        if let Some(Run(Dot { actor, .. }, _)) = store.sessions().writes_so_far() {
+            let seen = Context::from_iter([Run(Dot::new(actor, 1), *last_seen)]);
+            store.sessions().check_actor(actor, seen).await?;
+        }
+        store.site().accept_terms(site.0.join_hash, terms.clone()).await?;
+        store.site().drop_unshared(&self.share).await?;
+        let name = printable(name);
+        let address = &self.link.peer().address;
+        tracing::info!(protocol, "connected to the hub {name} at {address}");
+        site.set_error(None);
+        let mut state = site.state();
+        state.terms = terms.clone();
+        state.connection = Some(self.clone());
+        // A wider scope may have keys that those writes changed.
+        state.shown = Context::default();
+        let uplink = &mut state.uplink;
+        uplink.hub = Some(name);
+        uplink.hub_id = Some(*id);
+        uplink.address = Some(address.clone());
+        uplink.last_contact_at = Some(site.clock().now());
+        uplink.has_wrong_clock = false;
+        Ok(())
+    }
+
+    /// Holds new requests for the next hub, and waits for those already sent to this one. Returns the
+    /// reason to end the connection.
+    pub async fn drain(&self) -> LinkError {
+        {
+            let mut state = self.site.state();
+            state.connection = None;
+            state.moves_until = Some(self.site.clock().instant() + MOVE_WAIT);
+        }
+        self.forwards.close();
+        // The hub still finishes them after it has stopped waiting for its sites.
+        let _ = timeout(2 * HANDOVER_WAIT + self.link.round_trip(), self.forwards.wait()).await;
+        stopping().into()
+    }
+
+    pub fn close(&self) {
+        self.site.state().connection = None;
+        self.ended.cancel();
+        self.link.close(Closed::Lost);
+    }
+
+    fn hub_time(&self) -> Timestamp {
+        let (shown, at) = *lock(&self.hub_clock);
+        shown.plus(self.site.clock().instant() - at)
+    }
+
+    /// Use [`Self::change`] instead if another stream may be waiting for the change.
+    pub fn work(&self) -> MutexGuard<'_, Work> {
+        lock(&self.work)
+    }
+
+    pub fn change<T>(&self, change: impl FnOnce(&mut Work) -> T) -> T {
+        let result = change(&mut self.work());
+        self.changed.notify_waiters();
+        result
+    }
+
+    /// Waits until `holds`. Cancel-safe.
+    pub async fn until(&self, holds: impl Fn(&Work) -> bool) {
+        loop {
+            let changed = self.changed.notified();
+            if holds(&self.work()) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    pub fn is_up_to_date(&self) -> bool {
+        let work = self.work();
+        work.is_whole
+            && !(work.is_session_due || work.has_missed)
+            && work.downloads.lacking.is_idle()
+            && self.site.store().site().unsent() == 0
+    }
+
+    pub fn expect_answer(&self) {
+        self.work().received_at_send = Some(self.link.received());
+    }
+
+    /// Asks for heartbeats while nothing arrives, and fails when it is time to give up. It counts
+    /// ticks instead of time, so that a pause of this process does not count.
+    pub async fn watch(&self) -> Result<Infallible, LinkError> {
+        let clock = self.site.clock();
+        let is_metered = self.site.settings().metered;
+        let mut received = 0;
+        let mut silence = Duration::ZERO;
+        let mut owed = Duration::ZERO;
+        loop {
+            clock.tick(TICK).await;
+            if !self.site.store().clocks().accepts_push(self.hub_time()) {
+                return Err(clocks_disagree());
+            }
+            if std::mem::replace(&mut received, self.link.received()) != received {
+                silence = Duration::ZERO;
+                owed = Duration::ZERO;
+                self.site.state().uplink.last_contact_at = Some(clock.now());
+            }
+            silence += TICK;
+            if self.work().received_at_send == Some(received) {
+                owed += TICK;
+            } else if silence > heartbeat(is_metered) {
+                self.heartbeat_due.notify_one();
+            }
+            let overdue = owed.saturating_sub(4 * self.link.round_trip());
+            if overdue > patience(false) {
+                return Err(LinkError::Silent);
+            }
+            if self.work().is_silent != (overdue > ANSWER_WAIT) {
+                self.change(|work| work.is_silent = !work.is_silent);
+            }
+        }
+    }
+
+    /// Applies the hub's decisions, and queues what follows from them. If they were `compared`, and
+    /// not merely pushed, a newer record on the site means that the hub lacks it.
+    pub async fn follow(
+        &self,
+        differences: Vec<Difference>,
+        compared: bool,
+    ) -> Result<(), LinkError> {
+        let count = differences.iter().filter(|it| it.held.is_some()).count() as u64;
+        let store = self.site.store();
+        let checked =
+            store.blocking(|_| differences.iter().all(Difference::is_sound).then_some(differences));
+        let differences =
+            checked.await.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
+        let followed = store.site().follow_hub(&self.share, differences).await?;
+        self.count_records("received", count);
+        self.change(|work| {
+            work.tally.records_received += count;
+            work.downloads.lacking.extend(followed.lacking);
+            if followed.is_full {
+                work.has_missed = true;
+                work.setback = Some("this site's disk is full".to_owned());
+            }
+            if compared {
+                work.to_give.extend(followed.newer);
+                // The record that stays may have replaced one of the site's own, which the hub would
+                // then take for let go.
+                if followed.has_stayed {
+                    work.has_stayed = true;
+                    work.setback = Some("the hub is behind this site's last one".to_owned());
+                }
+            }
+        });
+        Ok(())
+    }
+
+    pub fn count_records(&self, direction: &'static str, count: u64) {
+        let records = &self.site.0.node.metrics.sync_records;
+        records.get_or_create(&[("direction", direction)]).inc_by(count);
+    }
+}
+
+fn clocks_disagree() -> LinkError {
+    let why =
+        "the site's clock differs from the hub's by more than sync.clock_drift_max; check NTP";
+    Farewell::WrongClock(why.to_owned()).into()
+}
+
+/// A stream of requests. It is only opened for the first one, since many are never needed.
+pub struct Requests<'a> {
+    connection: &'a Connection,
+    stream: Option<Stream>,
+}
+
+impl<'a> Requests<'a> {
+    pub fn new(connection: &'a Connection) -> Self {
+        Self { connection, stream: None }
+    }
+
+    pub async fn send(&mut self, request: &SiteRequest) -> Result<(), LinkError> {
+        let stream = match &mut self.stream {
+            Some(stream) => stream,
+            none => none.insert(self.connection.link.open(StreamKind::Session).await?),
+        };
+        let before = stream.bytes_sent();
+        self.connection.expect_answer();
+        send(stream, request).await?;
+        self.connection.work().bytes_sent += stream.bytes_sent() - before;
+        Ok(())
+    }
+
+    /// Cancel-safe.
+    pub async fn receive(&mut self) -> Result<HubResponse, LinkError> {
+        let Some(stream) = &mut self.stream else { return std::future::pending().await };
+        let before = stream.bytes_received();
+        let response = receive(stream).await?;
+        self.connection.work().bytes_received += stream.bytes_received() - before;
+        Ok(response)
+    }
+}

@@ -1,0 +1,288 @@
+//! Sends the site's own records: new writes, the backlog and large values, each on its own stream.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+
+use super::connection::{Connection, Requests, Work};
+use crate::peer::printable;
+use crate::site::queue::KeyQueue;
+use crate::site::{LinkError, PUSH_WAIT, pieces};
+use kvs_core::model::site::{below, only};
+use kvs_core::model::{Content, Header, Key};
+use kvs_core::proto::context::Context;
+use kvs_core::proto::site::{HubResponse, Offer, PART_BYTES, SiteRequest, Uptake};
+use kvs_core::proto::wire::record_bytes;
+use kvs_store::feed::{Cause, FeedEntry, FeedReader};
+use kvs_store::{StorageError, Store};
+
+/// How much of the backlog may be unacknowledged.
+const WINDOW_BYTES: usize = 512 << 10;
+/// The first frame of a backlog is this small, so that it gets through the briefest contact.
+const FIRST_FRAME_BYTES: usize = 2 << 10;
+
+/// Which of the two queues a stream works off.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Size {
+    Small,
+    Large,
+}
+
+impl Size {
+    fn queue(self, work: &mut Work) -> &mut KeyQueue {
+        if self == Self::Small { &mut work.to_give } else { &mut work.to_upload }
+    }
+
+    fn is_ready(self, work: &Work) -> bool {
+        if self == Self::Small { work.to_give.is_ready() } else { work.to_upload.is_ready() }
+    }
+}
+
+/// Queues the unsent writes, oldest first. They need no comparison, so they leave at once.
+pub async fn queue_unsent(connection: &Connection) -> Result<(), StorageError> {
+    let share = connection.share.clone();
+    let unsent = connection.site.store().sessions().context();
+    if unsent.len() == 0 {
+        return Ok(());
+    }
+    let begun = connection.welcome.progress;
+    let find = move |store: &Store| {
+        let mut found = Vec::new();
+        for prefix in share.scope.write().iter().chain([&share.number().lost_prefix()]) {
+            for range in [only(prefix.as_str().as_bytes()), below(prefix.as_str())] {
+                found.extend(store.shared_ranges().find(&range, usize::MAX, |key, it| {
+                    let is_begun = begun.offset > 0 && pieces::hash_of(it) == begun.hash;
+                    unsent.contains(it.dot).then_some((it.version.timestamp, it.dot, is_begun, key))
+                })?);
+            }
+        }
+        found.sort_unstable();
+        Ok::<_, StorageError>(found)
+    };
+    for (.., is_begun, key) in connection.site.store().blocking(find).await? {
+        let size = if is_begun { Size::Large } else { Size::Small };
+        size.queue(&mut connection.work()).push(key);
+    }
+    Ok(())
+}
+
+/// Pushes each new write. Those that the link cannot keep up with join the backlog.
+pub async fn keep_pushing(
+    connection: &Connection,
+    mut feed: FeedReader,
+) -> Result<Infallible, LinkError> {
+    let mut giver = Giver::new(connection, None);
+    loop {
+        let has_room = connection.site.settings().push && giver.in_flight_bytes < PART_BYTES;
+        let first = tokio::select! {
+            biased;
+            response = giver.requests.receive() => {
+                giver.acknowledged(response?).await?;
+                continue;
+            }
+            first = feed.next(), if has_room => first,
+        };
+        let Ok(first) = first else {
+            connection.change(|work| work.is_session_due = true);
+            continue;
+        };
+        let mut offers = Vec::new();
+        let mut bytes = 0;
+        for entry in std::iter::once(first).chain(std::iter::from_fn(|| feed.try_next())) {
+            let Some(offer) = pushed(connection, &entry)? else { continue };
+            bytes += offer.size();
+            offers.push(offer);
+            if bytes >= PART_BYTES / 2 {
+                break;
+            }
+        }
+        giver.send(offers).await?;
+    }
+}
+
+/// Returns what to push for a change, if anything.
+fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, StorageError> {
+    let FeedEntry { key, header, body, is_touch, cause, .. } = entry;
+    let Connection { site, share, .. } = connection;
+    if *cause != Cause::Client {
+        return Ok(None);
+    }
+    if site.clock().now().since(header.version.timestamp) > PUSH_WAIT || !share.may_write(key) {
+        // The backlog skips the writes that are replaced meanwhile, and a session accounts for them.
+        connection.change(|work| {
+            work.to_give.push(key.clone());
+            work.is_session_due = true;
+        });
+        return Ok(None);
+    }
+    let body = body.clone().filter(|body| !is_touch && body.len() <= PART_BYTES);
+    if *is_touch || body.is_some() {
+        return Ok(Some(Offer { key: key.clone(), header: header.clone(), body }));
+    }
+    let offer = site.store().shared_ranges().offer(key.clone(), PART_BYTES)?;
+    Ok(offer.filter(|offer| share.may_give(key, &offer.header)))
+}
+
+/// Sends the current records of the keys in a queue.
+pub async fn keep_giving(connection: &Connection, size: Size) -> Result<Infallible, LinkError> {
+    let mut giver = Giver::new(connection, Some(size));
+    let mut progress = connection.welcome.progress;
+    let mut frame_bytes = FIRST_FRAME_BYTES;
+    loop {
+        let has_room = giver.in_flight_bytes < if giver.was_postponed { 1 } else { WINDOW_BYTES };
+        tokio::select! {
+            biased;
+            response = giver.requests.receive() => {
+                giver.acknowledged(response?).await?;
+                continue;
+            }
+            () = connection.until(|work| size.is_ready(work)), if has_room => {}
+        }
+        let mut offers = Vec::new();
+        let mut bytes = 0;
+        while bytes < frame_bytes
+            && let Some(mut offer) = next_offer(connection, size).await?
+        {
+            bytes += offer.size();
+            if size == Size::Large {
+                let hash = pieces::hash_of(&offer.header);
+                let value = offer.body.take();
+                let has = std::mem::take(&mut progress);
+                for piece in pieces::cut(hash, value.unwrap_or_default(), has) {
+                    giver.requests.send(&SiteRequest::Piece(piece)).await?;
+                }
+                bytes = frame_bytes;
+            }
+            offers.push(offer);
+        }
+        frame_bytes = PART_BYTES.min(2 * frame_bytes);
+        giver.send(offers).await?;
+    }
+}
+
+/// Takes keys from a queue until one has a record that still has to be sent.
+async fn next_offer(connection: &Connection, size: Size) -> Result<Option<Offer>, StorageError> {
+    let store = connection.site.store();
+    while let Some(key) = connection.change(|work| size.queue(work).take()) {
+        let wanted = key.clone();
+        let offer = match size {
+            Size::Small => store.shared_ranges().offer(wanted, PART_BYTES)?,
+            Size::Large => {
+                store.blocking(|store| store.shared_ranges().offer(wanted, usize::MAX)).await?
+            }
+        };
+        if let Some(offer) = offer
+            && connection.share.may_give(&key, &offer.header)
+            && !connection.work().given.contains(offer.header.dot)
+            && connection.work().postponed_size.is_none_or(|it| offer.header.content.size() < it)
+        {
+            return Ok(Some(offer));
+        }
+        connection.change(|work| size.queue(work).finish(&key));
+    }
+    Ok(None)
+}
+
+struct Giver<'a> {
+    connection: &'a Connection,
+    requests: Requests<'a>,
+    /// `None` for the stream of new writes.
+    size: Option<Size>,
+    in_flight: VecDeque<(Vec<(Key, Header)>, usize)>,
+    in_flight_bytes: usize,
+    /// Whether the last answer postponed something. One frame is then enough to try again.
+    was_postponed: bool,
+}
+
+impl<'a> Giver<'a> {
+    fn new(connection: &'a Connection, size: Option<Size>) -> Self {
+        let requests = Requests::new(connection);
+        Self {
+            connection,
+            requests,
+            size,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            was_postponed: false,
+        }
+    }
+
+    async fn send(&mut self, offers: Vec<Offer>) -> Result<(), LinkError> {
+        let Some(first) = offers.first() else { return Ok(()) };
+        let bytes = match self.size {
+            Some(Size::Large) => record_bytes(0, first.header.content.size()),
+            _ => offers.iter().map(Offer::size).sum(),
+        };
+        let records = offers.iter().map(|it| (it.key.clone(), it.header.clone())).collect();
+        self.in_flight.push_back((records, bytes));
+        self.in_flight_bytes += bytes;
+        self.requests.send(&SiteRequest::Give(offers)).await
+    }
+
+    async fn acknowledged(&mut self, response: HubResponse) -> Result<(), LinkError> {
+        let connection = self.connection;
+        let size = self.size;
+        let (records, bytes) = self.in_flight.pop_front().ok_or_else(LinkError::unexpected)?;
+        self.in_flight_bytes -= bytes;
+        let uptakes = match response {
+            HubResponse::Given(uptakes) if uptakes.len() == records.len() => uptakes,
+            _ => return Err(LinkError::unexpected()),
+        };
+        self.was_postponed = uptakes.iter().any(|it| matches!(it, Uptake::Postponed(_)));
+        let mut sent = Context::default();
+        let mut held = Context::default();
+        for ((_, header), uptake) in records.iter().zip(&uptakes) {
+            if matches!(uptake, Uptake::Held | Uptake::Outdated) {
+                sent.insert(header.dot);
+            }
+            // A write that has lost stays unsent until a session brings the winner. If its key left
+            // the scope before that, it would otherwise go without a report.
+            if *uptake == Uptake::Held {
+                held.insert(header.dot);
+            }
+        }
+        connection.site.store().site().mark_sent(held).await?;
+        connection.count_records("sent", sent.count());
+        connection.change(|work| {
+            work.given.unite(&sent);
+            work.tally.records_sent += sent.count();
+            for ((key, header), uptake) in records.into_iter().zip(uptakes) {
+                if let Some(size) = size {
+                    size.queue(work).finish(&key);
+                }
+                note(work, size, (key, &header), uptake);
+            }
+        });
+        Ok(())
+    }
+}
+
+/// Queues what follows from the hub's answer about one record.
+fn note(work: &mut Work, size: Option<Size>, (key, header): (Key, &Header), uptake: Uptake) {
+    let why = match uptake {
+        Uptake::Held => {
+            // A delete may have made room in the quota for the writes that are waiting.
+            work.is_session_due |= header.content == Content::Tombstone && work.setback.is_some();
+            return;
+        }
+        Uptake::Outdated => {
+            work.is_session_due = true;
+            return;
+        }
+        Uptake::Lacking if size != Some(Size::Large) => {
+            work.to_upload.push(key);
+            return;
+        }
+        Uptake::Lacking => "a large value has to be sent again".to_owned(),
+        Uptake::Postponed(why) => {
+            // Deletes are always worth sending.
+            let size = header.content.size().max(1);
+            work.postponed_size = Some(work.postponed_size.map_or(size, |least| least.min(size)));
+            printable(&why)
+        }
+        Uptake::Refused => "the hub refuses them".to_owned(),
+    };
+    // A session shows the problem, and later ones try again.
+    work.is_session_due |= work.is_whole;
+    work.is_whole = false;
+    work.setback = Some(format!("writes are waiting: {why}"));
+}

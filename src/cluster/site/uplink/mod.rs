@@ -1,0 +1,314 @@
+//! A site's side: it keeps a connection to one hub, and syncs over it.
+//!
+//! `search` finds the hub. On the `connection`, `give` sends the site's writes, `take` receives the
+//! hub's, and `session` finds what both have missed. Each kind of traffic has a stream of its own,
+//! and they share the link equally, so a new write never waits for a backlog.
+
+mod connection;
+mod give;
+mod search;
+mod session;
+mod take;
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::future::try_join5;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::{HANDOVER_POLL, LinkError};
+use crate::peer::{HubDialer, Stream, StreamKind};
+use connection::{Connection, Downloads};
+use kvs_core::model::member::SyncReport;
+use kvs_core::model::{HubAddress, NodeId, Timestamp};
+use kvs_core::proto::context::{Context, Run, SITE_RUNS_MAX};
+use kvs_core::proto::element::ShortId;
+use kvs_core::proto::site::{Join, Terms};
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::SyncConfig;
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::{Store, lock};
+use search::Search;
+
+/// The bounds on the pause between the sessions that one `Kvs-Seen` asks for.
+const SEEN_PAUSE_MIN: Duration = Duration::from_millis(20);
+const SEEN_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How long to wait for the hub's reason after it has closed a stream, besides a round trip.
+const FAREWELL_WAIT: Duration = Duration::from_secs(1);
+
+/// What a site needs from the rest of the node.
+pub struct SiteParts {
+    /// The local store.
+    pub store: Store,
+    /// The join string.
+    pub join: Join,
+    /// Opens connections to hubs.
+    pub dialer: Arc<dyn HubDialer>,
+    /// The source of time and randomness.
+    pub clock: Clock,
+    /// Counts sessions and records.
+    pub metrics: Arc<Metrics>,
+    /// The `[sync]` settings.
+    pub settings: SyncConfig,
+    /// This node's software version.
+    pub software: String,
+    /// Whether this node is still in its initial sync. Its first session clears this.
+    pub syncing: watch::Sender<bool>,
+    /// Publishes what is blocking the initial sync, or an empty string.
+    pub waits_for: watch::Sender<String>,
+}
+
+/// The state of a site's connection.
+#[derive(Clone, Debug, Default)]
+pub struct Uplink {
+    /// Whether a hub is answering.
+    pub is_connected: bool,
+    /// The name of the current or last hub.
+    pub hub: Option<String>,
+    /// That hub's id.
+    pub hub_id: Option<NodeId>,
+    /// The address at which it was reached.
+    pub address: Option<HubAddress>,
+    /// When a hub was last heard.
+    pub last_contact_at: Option<Timestamp>,
+    /// When the last whole session ended.
+    pub last_sync_at: Option<Timestamp>,
+    /// Whether the last session on this connection was whole, and nothing is waiting to travel.
+    pub is_up_to_date: bool,
+    /// Whether a hub has turned the site away because of its clock.
+    pub has_wrong_clock: bool,
+    /// Why the site is not connected, or cannot sync everything.
+    pub error: Option<String>,
+}
+
+/// A handle to this site's connection. Cheap to clone.
+#[derive(Clone)]
+pub struct Site(Arc<Shared>);
+
+struct Shared {
+    node: SiteParts,
+    join_hash: [u8; 32],
+    /// See [`Hello::process`](kvs_core::proto::site::Hello::process).
+    process: u64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    uplink: Uplink,
+    terms: Terms,
+    connection: Option<Arc<Connection>>,
+    /// Until when requests wait for a connection, because the last hub has sent the site away.
+    moves_until: Option<Instant>,
+    /// The hub's tag for the revocations that this process has received.
+    revocations: ShortId,
+    /// Other nodes' writes that clients are waiting for, and those that the site is known to show.
+    awaited: Vec<Run>,
+    shown: Context,
+}
+
+/// A stream for a request that the hub runs.
+pub struct HubStream {
+    /// Nothing has been sent on it yet.
+    pub stream: Stream,
+    /// Cancelled when the connection ends.
+    pub ended: CancellationToken,
+    /// Keeps the site from leaving a hub that is about to stop.
+    _in_progress: TaskTrackerToken,
+}
+
+/// Runs the connection behind a [`Site`].
+pub struct SiteRunner(Site);
+
+impl Site {
+    /// The site does not dial until the runner runs.
+    #[must_use]
+    pub fn new(node: SiteParts) -> (Self, SiteRunner) {
+        let join_hash = blake3::hash(node.join.to_text().as_bytes()).into();
+        // A new join string is the way back for a site that has missed a change of the CA.
+        let terms = node.store.site().terms(join_hash).unwrap_or_default();
+        let first = || Terms { authorities: node.join.authorities.clone(), ..Terms::default() };
+        let state = State { terms: terms.unwrap_or_else(first), ..State::default() };
+        let process = node.clock.actor(node.clock.instant());
+        node.metrics.syncing.set(i64::from(*node.syncing.borrow()));
+        let site = Self(Arc::new(Shared { node, join_hash, process, state: state.into() }));
+        (site.clone(), SiteRunner(site))
+    }
+
+    /// The current state of the connection.
+    #[must_use]
+    pub fn status(&self) -> Uplink {
+        let connection = self.connection().ok();
+        Uplink {
+            is_connected: connection.is_some(),
+            is_up_to_date: connection.is_some_and(|it| it.is_up_to_date()),
+            ..self.state().uplink.clone()
+        }
+    }
+
+    /// Waits for a session that begins after this call.
+    ///
+    /// # Errors
+    /// Fails if the site is not connected, or the connection ends.
+    pub async fn sync(&self) -> Result<SyncReport, String> {
+        let (order, report) = oneshot::channel();
+        self.connection()?.change(|work| {
+            work.orders.retain(|order| !order.is_closed());
+            work.orders.push(order);
+        });
+        report.await.map_err(|_| "the connection to the hub was lost".to_owned())
+    }
+
+    /// Whether the site is known to show these writes, or what has replaced them.
+    #[must_use]
+    pub fn has_seen(&self, runs: &[Run]) -> bool {
+        runs.iter().all(|run| {
+            self.store().site().has_written_as(run.0.actor) || self.state().shown.covers(*run)
+        })
+    }
+
+    /// Waits until the hub has seen these writes and a later session has ended.
+    pub async fn await_seen(&self, runs: &[Run]) {
+        let mut pause = Duration::ZERO;
+        while !self.has_seen(runs) {
+            sleep(pause).await;
+            pause = (pause * 2).clamp(SEEN_PAUSE_MIN, SEEN_PAUSE_MAX);
+            self.state().awaited.extend(runs);
+            self.state().awaited.truncate(SITE_RUNS_MAX);
+            let _ = self.sync().await;
+        }
+    }
+
+    /// Opens a stream for a request that the hub runs.
+    ///
+    /// # Errors
+    /// Fails if the site is not connected. Nothing has been sent then.
+    pub async fn forward(&self) -> Result<HubStream, String> {
+        let (connection, in_progress) = loop {
+            match self.connection() {
+                Ok(connection) => {
+                    // The token comes first, so a drain either waits for it or has closed the tracker.
+                    let in_progress = connection.forwards.token();
+                    if !connection.forwards.is_closed() {
+                        break (connection, in_progress);
+                    }
+                }
+                Err(_) if self.is_moving() => {}
+                Err(why) => return Err(why),
+            }
+            sleep(HANDOVER_POLL).await;
+        };
+        let stream = connection.link.open(StreamKind::Forward).await.map_err(|e| e.to_string())?;
+        connection.expect_answer();
+        Ok(HubStream { stream, ended: connection.ended.clone(), _in_progress: in_progress })
+    }
+
+    fn is_moving(&self) -> bool {
+        self.state().moves_until.is_some_and(|until| self.clock().instant() <= until)
+    }
+
+    fn connection(&self) -> Result<Arc<Connection>, String> {
+        let connection = self.state().connection.clone();
+        let connection = connection.filter(|it| !it.work().is_silent);
+        connection.ok_or_else(|| "this site is not connected to a hub".to_owned())
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.0.state)
+    }
+
+    fn store(&self) -> &Store {
+        &self.0.node.store
+    }
+
+    fn clock(&self) -> &Clock {
+        &self.0.node.clock
+    }
+
+    fn settings(&self) -> &SyncConfig {
+        &self.0.node.settings
+    }
+
+    /// Shows a problem in the status, and logs it if it is new.
+    fn set_error(&self, error: Option<String>) {
+        if std::mem::replace(&mut self.state().uplink.error, error.clone()) == error {
+            return;
+        }
+        if let Some(error) = &error {
+            tracing::warn!("{error}");
+        }
+        if *self.0.node.syncing.borrow() {
+            self.0.node.waits_for.send_replace(error.unwrap_or_default());
+        }
+    }
+
+    async fn keep_connected(&self) -> Infallible {
+        let search = Search::new(self);
+        let mut found = None;
+        let mut downloads = Downloads::default();
+        loop {
+            let (link, mut news, welcome) = search.welcomed(found.take()).await;
+            let connection = Arc::new(Connection::new(self.clone(), link, welcome, downloads));
+            let closing = Closing(&connection);
+            tokio::select! {
+                biased;
+                Err(error) = sync_over(&connection, &mut news) => search.ended(&connection, &error),
+                better = search.better(&connection) => found = Some(better),
+            }
+            drop(closing);
+            downloads = std::mem::take(&mut connection.work().downloads);
+            // If storage has failed, reopening it has the same effect.
+            let _ = self.store().site().lose_hub().await;
+        }
+    }
+}
+
+/// Ends a connection, also when the runner is dropped.
+struct Closing<'a>(&'a Connection);
+
+impl Drop for Closing<'_> {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+async fn sync_over(
+    connection: &Arc<Connection>,
+    news: &mut Stream,
+) -> Result<Infallible, LinkError> {
+    connection.open().await?;
+    // The feed begins before the search for unsent writes, so none is missed by both.
+    let feed = connection.site.store().feed().read_from_now();
+    give::queue_unsent(connection).await?;
+    let requests = Box::pin(try_join5(
+        give::keep_pushing(connection, feed),
+        give::keep_giving(connection, give::Size::Small),
+        give::keep_giving(connection, give::Size::Large),
+        session::keep_synced(connection),
+        take::keep_fetching(connection),
+    ));
+    let mut listening = Box::pin(take::listen(connection, news));
+    let error = tokio::select! {
+        biased;
+        failed = &mut listening => return failed,
+        failed = connection.watch() => return failed,
+        Err(error) = requests => error,
+    };
+    if matches!(error, LinkError::Peer(_) | LinkError::Closed)
+        && let Ok(reason) = timeout(FAREWELL_WAIT + connection.link.round_trip(), listening).await
+    {
+        return reason;
+    }
+    Err(error)
+}
+
+impl SiteRunner {
+    /// Keeps the site connected until `stop`.
+    pub async fn run(self, stop: CancellationToken) {
+        stop.run_until_cancelled(Box::pin(self.0.keep_connected())).await;
+    }
+}

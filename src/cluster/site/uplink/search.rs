@@ -1,0 +1,246 @@
+//! Finds a hub that welcomes the site, and a better one when that is needed.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::Site;
+use super::connection::{Connection, HubLink};
+use crate::peer::{Closed, PeerError, Stream, StreamKind, printable};
+use crate::site::{LinkError, receive, send};
+use kvs_core::model::HubAddress;
+use kvs_core::proto::release::PROTOCOLS;
+use kvs_core::proto::site::{Farewell, Hello, News, Release, Welcome};
+use kvs_store::lock;
+
+/// How long a welcome may take, besides a few round trips.
+const WELCOME_WAIT: Duration = Duration::from_secs(4);
+/// The shortest time between two dials.
+const DIAL_PAUSE: Duration = Duration::from_millis(100);
+/// The pause after a refusal, which doubles each time.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// The longest pause on a metered link, or while two machines push each other out.
+const LONG_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// The longest pause between the searches for a better hub than one that works.
+const LOOK_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// A connection, and its first stream with the welcome if the hub has sent one yet.
+pub type Found = (HubLink, Option<(Stream, Welcome)>);
+
+/// A hub that is left alone for a while.
+struct Refusal {
+    pause: Duration,
+    until: Instant,
+    why: String,
+    is_about_clock: bool,
+}
+
+pub struct Search<'a> {
+    site: &'a Site,
+    refusals: Mutex<BTreeMap<HubAddress, Refusal>>,
+    look_pause: Mutex<Duration>,
+}
+
+impl<'a> Search<'a> {
+    pub fn new(site: &'a Site) -> Self {
+        Self { site, refusals: Mutex::default(), look_pause: PAUSE_MIN.into() }
+    }
+
+    /// Dials until a hub welcomes the site, beginning with one that was `found` already.
+    pub async fn welcomed(&self, mut found: Option<Found>) -> (HubLink, Stream, Welcome) {
+        loop {
+            let link = match found.take() {
+                Some((link, Some((stream, welcome)))) => return (link, stream, welcome),
+                Some((link, None)) => link,
+                None => self.dial_any().await,
+            };
+            match self.greet(&link, false).await {
+                Ok((stream, welcome)) => return (link, stream, welcome),
+                Err(error) => self.refused(&link.peer().address, &error),
+            }
+        }
+    }
+
+    /// Waits until the `current` connection is worth leaving, and another has been made.
+    pub async fn better(&self, current: &Connection) -> Found {
+        loop {
+            tokio::select! {
+                biased;
+                () = current.until(|work| work.is_silent) => {}
+                found = self.look_around(current) => return found,
+            }
+            // The old connection stays meanwhile, since it often recovers on a lossy link.
+            tokio::select! {
+                biased;
+                () = current.until(|work| !work.is_silent) => self.site.set_error(None),
+                link = self.dial_any() => return (link, None),
+            }
+        }
+    }
+
+    /// Looks for a hub that is not behind, and for a way without a WebSocket.
+    async fn look_around(&self, current: &Connection) -> Found {
+        let address = &current.link.peer().address;
+        loop {
+            if !address.is_url() {
+                current.until(|work| work.is_hub_behind() || work.is_whole).await;
+                if !current.work().is_hub_behind() {
+                    *lock(&self.look_pause) = PAUSE_MIN;
+                }
+                current.until(super::connection::Work::is_hub_behind).await;
+            }
+            let pause = *lock(&self.look_pause);
+            *lock(&self.look_pause) = (pause * 2).min(self.pause_max(LOOK_PAUSE_MAX));
+            sleep(pause).await;
+            let mut hubs = self.hubs();
+            hubs.retain(|hub| hub != address);
+            if !current.work().is_hub_behind() {
+                hubs.retain(|hub| address.is_url() && !hub.is_url());
+                match self.dial(&hubs).await {
+                    Some(Ok(link)) => return (link, None),
+                    _ => continue,
+                }
+            }
+            while let Some(Ok(link)) = self.dial(&hubs).await {
+                match self.greet(&link, true).await {
+                    Ok(welcomed) => return (link, Some(welcomed)),
+                    Err(_) => hubs.retain(|hub| *hub != link.peer().address),
+                }
+            }
+        }
+    }
+
+    fn pause_max(&self, usual: Duration) -> Duration {
+        if self.site.settings().metered { LONG_PAUSE_MAX } else { usual }
+    }
+
+    /// The hubs that may be dialed now. Those in the join string stay as the last resort, so that a
+    /// mistyped `--hub` cannot strand the site.
+    fn hubs(&self) -> Vec<HubAddress> {
+        let mut hubs = self.site.state().terms.hubs.clone();
+        for hub in &self.site.0.node.join.hubs {
+            if !hubs.contains(hub) {
+                hubs.push(hub.clone());
+            }
+        }
+        let now = self.site.clock().instant();
+        let mut refusals = lock(&self.refusals);
+        refusals.retain(|hub, _| hubs.contains(hub));
+        hubs.retain(|hub| refusals.get(hub).is_none_or(|refusal| refusal.until <= now));
+        hubs
+    }
+
+    async fn dial(&self, hubs: &[HubAddress]) -> Option<Result<HubLink, PeerError>> {
+        if hubs.is_empty() {
+            return None;
+        }
+        let authorities = self.site.state().terms.authorities.clone();
+        Some(self.site.0.node.dialer.dial(hubs, &authorities).await)
+    }
+
+    async fn dial_any(&self) -> HubLink {
+        let mut pause = PAUSE_MIN;
+        loop {
+            let hubs = self.hubs();
+            let began = self.site.clock().instant();
+            match self.dial(&hubs).await {
+                Some(Ok(link)) => return link,
+                Some(Err(error)) => {
+                    lock(&self.refusals).retain(|hub, _| !hubs.contains(hub));
+                    self.show(Some(error.to_string()));
+                    if matches!(error, PeerError::Rejected(_)) {
+                        sleep(pause).await;
+                        pause = (pause * 2).min(self.pause_max(PAUSE_MAX));
+                    }
+                }
+                None => {}
+            }
+            sleep_until(began + DIAL_PAUSE).await;
+        }
+    }
+
+    async fn greet(&self, link: &HubLink, has_hub: bool) -> Result<(Stream, Welcome), LinkError> {
+        let site = self.site;
+        let release = Release { protocols: PROTOCOLS, software: site.0.node.software.clone() };
+        let terms_changed_at = site.state().terms.changed_at;
+        let hello = Hello {
+            now: site.clock().now(),
+            process: site.0.process,
+            actor: site.store().sessions().writes_so_far().map(|run| run.0.actor),
+            terms_changed_at,
+            revocations: site.state().revocations,
+            is_metered: site.settings().metered,
+            has_hub,
+        };
+        let greet = timeout(WELCOME_WAIT + 6 * link.round_trip(), async {
+            let mut stream = link.open(StreamKind::System).await?;
+            send(&mut stream, &release).await?;
+            send(&mut stream, &hello).await?;
+            match receive(&mut stream).await? {
+                News::Welcome(welcome) if link.peer().is_certificate_current => {
+                    Ok((stream, welcome))
+                }
+                News::Welcome(_) => {
+                    let why = "its certificate has expired; renew it with `kvs cert node NAME`";
+                    Err(Farewell::Refused(why.to_owned()).into())
+                }
+                News::Farewell(farewell) => Err(farewell.into()),
+                _ => Err(LinkError::unexpected()),
+            }
+        });
+        greet.await.unwrap_or(Err(LinkError::Silent)).inspect_err(|_| link.close(Closed::Lost))
+    }
+
+    /// Takes note of why a connection has ended.
+    pub fn ended(&self, connection: &Connection, error: &LinkError) {
+        let hub = &connection.link.peer().address;
+        if connection.work().is_whole && !matches!(error, LinkError::Farewell(Farewell::Replaced)) {
+            lock(&self.refusals).clear();
+        }
+        match error {
+            LinkError::Peer(PeerError::Unreachable(_))
+            | LinkError::Closed
+            | LinkError::Silent
+            | LinkError::Farewell(Farewell::Changed) => {
+                tracing::info!("disconnected from the hub at {hub}: {error}");
+            }
+            _ => self.refused(hub, error),
+        }
+    }
+
+    fn refused(&self, hub: &HubAddress, error: &LinkError) {
+        let pause_max = match error {
+            LinkError::Farewell(Farewell::Replaced) => LONG_PAUSE_MAX,
+            // A contact that was too brief must not make the site miss the next one.
+            LinkError::Silent => PAUSE_MIN,
+            _ => self.pause_max(PAUSE_MAX),
+        };
+        let mut refusals = lock(&self.refusals);
+        let pause = refusals.get(hub).map_or(PAUSE_MIN, |it| (it.pause * 2).min(pause_max));
+        let refusal = Refusal {
+            pause,
+            until: self.site.clock().instant() + pause,
+            why: printable(&error.to_string()),
+            is_about_clock: matches!(error, LinkError::Farewell(Farewell::WrongClock(_))),
+        };
+        refusals.insert(hub.clone(), refusal);
+        drop(refusals);
+        self.show(None);
+    }
+
+    /// Shows every refusal, and why the other hubs were not reached.
+    fn show(&self, unreached: Option<String>) {
+        let refusals = lock(&self.refusals);
+        let mut by_reason = BTreeMap::<_, Vec<_>>::new();
+        for (hub, refusal) in &*refusals {
+            by_reason.entry(&refusal.why).or_default().push(hub.as_str());
+        }
+        let reasons = by_reason.iter().map(|(why, hubs)| format!("{}: {why}", hubs.join(", ")));
+        let reasons: Vec<_> = reasons.chain(unreached).collect();
+        self.site.state().uplink.has_wrong_clock = refusals.values().any(|it| it.is_about_clock);
+        self.site.set_error(Some(format!("no hub: {}", reasons.join("; "))));
+    }
+}

@@ -1,0 +1,328 @@
+//! A site's sessions, which find whatever the pushes have missed.
+//!
+//! The site sends a fingerprint for each range of its share, splits those that differ, and lists its
+//! records once few are left. The hub answers with its decision for each key that differs. A
+//! session is *whole* if nothing was postponed, and no record stayed that the hub lacks. Only then
+//! may the hub count all of the site's earlier writes as seen, including the replaced ones that it
+//! never got.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use rand::RngExt as _;
+use tokio::time::{sleep, timeout};
+
+use super::connection::{Connection, Requests, Work};
+use crate::site::LinkError;
+use crate::site::queue::KeyQueue;
+use kvs_core::model::member::SyncReport;
+use kvs_core::model::site::KeyRange;
+use kvs_core::proto::context::{Context, Run, SITE_RUNS_MAX};
+use kvs_core::proto::reconcile::{Replica as _, SessionTally};
+use kvs_core::proto::site::{Compared, Holding, HubResponse, Inventory, SiteRequest};
+use kvs_store::{StorageError, Store, lock};
+
+/// A range that differs is listed if it has at most this many records.
+const LISTED_MAX: usize = 24;
+/// Requests start small, for brief contacts, and double. One list of the longest keys may be added
+/// to the largest without exceeding a frame.
+const REQUEST_BYTES_MIN: usize = 4 << 10;
+const REQUEST_BYTES_MAX: usize = 32 << 10;
+/// The encoded size of a fingerprint or of a listed record, without keys.
+const ENTRY_BYTES: usize = 32;
+/// Up to this many responses that have arrived together are stored with one sync.
+const PARTS_MAX: usize = 64;
+/// While all is well, a site has one session in this many sync intervals.
+const IDLE_INTERVALS: u32 = 6;
+/// The same on a metered link. It is also the longest pause after a setback.
+const METERED_IDLE: Duration = Duration::from_secs(900);
+/// The pause after a comparison that pushes have asked for, since more will follow under load.
+const PAUSE: Duration = Duration::from_millis(200);
+
+pub async fn keep_synced(connection: &Connection) -> Result<Infallible, LinkError> {
+    let settings = connection.site.settings();
+    let mut rng = connection.site.clock().rng();
+    let mut session = Session { connection, requests: Requests::new(connection) };
+    // The site's own writes go first, and then what the last connection left undone.
+    let unsent = connection.work().to_give.mark();
+    connection.until(|work| work.to_give.has_taken(unsent)).await;
+    session.compare_rest().await?;
+    let mut retry = settings.interval / 4;
+    loop {
+        let is_whole = session.run().await?;
+        retry = if is_whole { settings.interval / 4 } else { METERED_IDLE.min(retry * 2) };
+        let idle = match (settings.push, settings.metered) {
+            (false, _) => settings.interval,
+            (true, false) => settings.interval * IDLE_INTERVALS,
+            (true, true) => METERED_IDLE,
+        };
+        let wait = if is_whole { idle } else { retry.min(idle) };
+        let _ = timeout(PAUSE, connection.until(|work| !work.orders.is_empty())).await;
+        let is_due = connection.until(|work| work.is_session_due || !work.orders.is_empty());
+        // Jitter spreads out the sites that a restart of their hub has lined up.
+        let _ = timeout(wait.mul_f64(rng.random_range(0.75..1.25)), is_due).await;
+    }
+}
+
+struct Session<'a> {
+    connection: &'a Connection,
+    requests: Requests<'a>,
+}
+
+impl Session<'_> {
+    /// Runs one session, and returns whether it was whole.
+    async fn run(&mut self) -> Result<bool, LinkError> {
+        let connection @ Connection { site, share, .. } = self.connection;
+        let store = site.store();
+        let began = site.clock().instant();
+        let orders = connection.change(|work| {
+            work.setback = None;
+            work.postponed_size = None;
+            work.has_missed = false;
+            work.given = Context::default();
+            work.tally = SessionTally::default();
+            work.bytes_sent = 0;
+            work.bytes_received = 0;
+            std::mem::take(&mut work.orders)
+        });
+        // The claim is fixed first, because the comparison may pass a key before it is written.
+        let (written, mut claim) = store.site().begin_claim().await?;
+        // A client may have written outside the scope just as that changed.
+        store.site().drop_unshared(share).await?;
+        // Only what the hub has seen before the comparison is sure to be here after it.
+        let seen = self.ask_seen().await?;
+        self.compare_all().await?;
+        // A record can move from the first queue to the second, so the order matters.
+        self.settle(|work| &work.to_give).await?;
+        self.settle(|work| &work.to_upload).await?;
+        self.settle(|work| &work.downloads.lacking).await?;
+        let (setback, has_missed) =
+            connection.change(|work| (work.setback.clone(), work.has_missed));
+        let is_whole = setback.is_none() && !has_missed;
+        if !is_whole {
+            claim.clear();
+        }
+        let now = site.clock().now();
+        self.ask(&SiteRequest::Finish { now, is_whole, claim }).await?;
+        if !has_missed {
+            self.show(seen).await?;
+        }
+        let HubResponse::Finished(hub_time) = self.requests.receive().await? else {
+            return Err(LinkError::unexpected());
+        };
+        *lock(&connection.hub_clock) = (hub_time, site.clock().instant());
+        if is_whole {
+            // A write may have lost at the hub since it was compared. It stays unsent until the next
+            // session brings the winner, and with it the report.
+            let settled = written.without(&connection.work().given);
+            store.site().mark_sent(settled).await?;
+            site.state().uplink.last_sync_at = Some(now);
+        } else if store.clocks().high_ahead().is_some() {
+            self.adopt_high().await?;
+        }
+        site.set_error(setback.clone());
+        let labels = [("side", "pull"), ("outcome", if is_whole { "done" } else { "paused" })];
+        site.0.node.metrics.sync_sessions.get_or_create(&labels).inc();
+        let duration = site.clock().instant() - began;
+        let report = connection.change(|work| {
+            work.is_whole = is_whole;
+            work.has_stayed &= !is_whole;
+            SyncReport {
+                id: connection.welcome.id,
+                rounds: work.tally.rounds,
+                bytes_sent: work.bytes_sent,
+                bytes_received: work.bytes_received,
+                records_sent: work.tally.records_sent,
+                records_received: work.tally.records_received,
+                duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
+                error: setback,
+            }
+        });
+        for order in orders {
+            let _ = order.send(report.clone());
+        }
+        Ok(is_whole)
+    }
+
+    async fn ask(&mut self, request: &SiteRequest) -> Result<(), LinkError> {
+        self.connection.work().tally.rounds += 1;
+        self.requests.send(request).await
+    }
+
+    /// Returns the writes that clients are waiting for and that the hub has seen.
+    async fn ask_seen(&mut self) -> Result<Vec<Run>, LinkError> {
+        let awaited = std::mem::take(&mut self.connection.site.state().awaited);
+        if awaited.is_empty() {
+            return Ok(awaited);
+        }
+        self.ask(&SiteRequest::HasSeen(awaited)).await?;
+        match self.requests.receive().await? {
+            HubResponse::Seen(seen) => Ok(seen),
+            _ => Err(LinkError::unexpected()),
+        }
+    }
+
+    /// A site that has shared a fast clock with its hub can be left with later timestamps than any
+    /// member. All of its writes would be postponed until that time came.
+    async fn adopt_high(&mut self) -> Result<(), LinkError> {
+        self.ask(&SiteRequest::High).await?;
+        match self.requests.receive().await? {
+            HubResponse::High(Some(high)) => {
+                Ok(self.connection.site.store().site().lower_high(high).await?)
+            }
+            HubResponse::High(None) => Ok(()),
+            _ => Err(LinkError::unexpected()),
+        }
+    }
+
+    /// Lets clients rely on all that the hub had when the session began, such as the `seen` writes.
+    async fn show(&mut self, seen: Vec<Run>) -> Result<(), LinkError> {
+        let site = &self.connection.site;
+        site.store().site().serve_whole_scope().await?;
+        site.store().sessions().set_filled().await?;
+        if site.0.node.syncing.send_if_modified(std::mem::take) {
+            site.0.node.metrics.syncing.set(0);
+            site.0.node.waits_for.send_replace(String::new());
+        }
+        let shown = &mut site.state().shown;
+        if shown.len() > SITE_RUNS_MAX {
+            *shown = Context::default();
+        }
+        shown.extend(seen);
+        Ok(())
+    }
+
+    /// Waits for the keys that are in a queue now. A large value can take hours, so what the pushes
+    /// miss meanwhile is compared without waiting for the next session.
+    async fn settle(&mut self, queue: fn(&Work) -> &KeyQueue) -> Result<(), LinkError> {
+        let connection = self.connection;
+        let mark = queue(&connection.work()).mark();
+        let mut has_compared = false;
+        loop {
+            let is_due = async {
+                sleep(PAUSE).await;
+                connection.until(|work| work.is_session_due).await;
+            };
+            tokio::select! {
+                biased;
+                () = connection.until(|work| queue(work).has_finished(mark)) => break,
+                () = is_due => self.compare_all().await?,
+            }
+            has_compared = true;
+        }
+        // Only a session of their own accounts for the later writes.
+        connection.work().is_session_due |= has_compared;
+        Ok(())
+    }
+
+    async fn compare_all(&mut self) -> Result<(), LinkError> {
+        let all = self.connection.share.ranges.iter().cloned();
+        self.connection.change(|work| {
+            work.is_whole &= !std::mem::take(&mut work.is_session_due);
+            work.downloads.ranges = all.map(|range| (range.start, (range.end, false))).collect();
+        });
+        self.compare_rest().await
+    }
+
+    async fn compare_rest(&mut self) -> Result<(), LinkError> {
+        let connection = self.connection;
+        let mut bytes_max = REQUEST_BYTES_MIN;
+        loop {
+            let mut ranges = connection.work().downloads.ranges.clone();
+            if ranges.is_empty() {
+                return Ok(());
+            }
+            let plan = move |store: &Store| (describe(store, &mut ranges, bytes_max), ranges);
+            let (described, ranges) = connection.site.store().blocking(plan).await;
+            let described = described?;
+            connection.work().downloads.ranges = ranges;
+            let mut asked: VecDeque<_> = described.iter().map(|(range, _)| range.clone()).collect();
+            self.ask(&SiteRequest::Compare(described)).await?;
+            while !asked.is_empty() {
+                self.take_parts(&mut asked).await?;
+            }
+            bytes_max = REQUEST_BYTES_MAX.min(2 * bytes_max);
+        }
+    }
+
+    /// Applies the next parts of an answer, and takes what they settle off the list.
+    async fn take_parts(&mut self, asked: &mut VecDeque<KeyRange>) -> Result<(), LinkError> {
+        let mut all = Compared::default();
+        let mut parts = 0;
+        let mut next = Some(self.requests.receive().await);
+        while let Some(response) = next.take() {
+            let HubResponse::Compared(part) = response? else {
+                return Err(LinkError::unexpected());
+            };
+            all.differences.extend(part.differences);
+            all.differs.extend(part.differs);
+            all.reached = part.reached;
+            parts += 1;
+            if parts < PARTS_MAX && all.differs.len() < asked.len() {
+                next = self.requests.receive().now_or_never();
+            }
+        }
+        self.connection.follow(all.differences, true).await?;
+        let ranges = &mut self.connection.work().downloads.ranges;
+        for differs in all.differs {
+            let range = asked.pop_front().ok_or_else(LinkError::unexpected)?;
+            if differs {
+                ranges.insert(range.start, (range.end, true));
+            } else {
+                ranges.remove(&range.start);
+            }
+        }
+        if let Some(reached) = all.reached {
+            let range = asked.front_mut().filter(|range| range.contains(&reached));
+            let range = range.ok_or_else(LinkError::unexpected)?;
+            ranges.remove(&std::mem::replace(&mut range.start, reached.clone()));
+            ranges.insert(reached, (range.end.clone(), true));
+        }
+        Ok(())
+    }
+}
+
+/// Describes the first `ranges` in about `bytes_max`. Large ones that differ are split first.
+fn describe(
+    store: &Store,
+    ranges: &mut BTreeMap<Bytes, (Bytes, bool)>,
+    bytes_max: usize,
+) -> Result<Vec<(KeyRange, Inventory)>, StorageError> {
+    let mut described = Vec::new();
+    let mut bytes = 0;
+    let mut from = Bytes::new();
+    while bytes < bytes_max
+        && let Some((start, (end, differs))) = ranges.range(from.clone()..).next()
+    {
+        let range = start.clone()..end.clone();
+        // Listing an empty range costs less than its fingerprint, and saves a round trip.
+        let inventory = if *differs || store.sessions().sum(start, Some(end))?.count == 0 {
+            let list = store
+                .shared_ranges()
+                .find(&range, LISTED_MAX + 1, |key, it| Some(Holding::of(key, it)))?;
+            if let Some(surplus) = list.get(LISTED_MAX) {
+                let mut parts: Vec<_> =
+                    store.shared_ranges().split(&range)?.into_iter().map(|it| it.0).collect();
+                // Part of a single leaf is not worth another round trip.
+                let is_leaf = parts.len() < 2;
+                if is_leaf {
+                    let middle = Bytes::copy_from_slice(surplus.key.as_bytes());
+                    parts = vec![range.start..middle.clone(), middle..range.end];
+                }
+                ranges.extend(parts.into_iter().map(|part| (part.start, (part.end, is_leaf))));
+                continue;
+            }
+            bytes += list.iter().map(|it| it.key.as_bytes().len() + ENTRY_BYTES).sum::<usize>();
+            Inventory::Records(list)
+        } else {
+            Inventory::Fingerprint(store.shared_ranges().public_fingerprint(&range)?)
+        };
+        bytes += range.start.len() + range.end.len() + ENTRY_BYTES;
+        from = range.end.clone();
+        described.push((range, inventory));
+    }
+    Ok(described)
+}

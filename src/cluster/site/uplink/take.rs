@@ -1,0 +1,92 @@
+//! Receives the hub's news, and fetches the large values that the site lacks.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+
+use super::connection::{Connection, Requests};
+use crate::peer::Stream;
+use crate::site::{LinkError, receive, send};
+use kvs_core::model::Key;
+use kvs_core::proto::site::{Difference, Holding, HubResponse, News, Sign, SiteRequest};
+
+/// How many values are asked for at once, so that each does not cost a round trip.
+const FETCHES_MAX: usize = 16;
+
+pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infallible, LinkError> {
+    let site = &connection.site;
+    loop {
+        let news = tokio::select! {
+            biased;
+            news = receive(stream) => news?,
+            () = connection.heartbeat_due.notified() => {
+                connection.expect_answer();
+                send(stream, &Sign::Heartbeat).await?;
+                continue;
+            }
+        };
+        match news {
+            News::Records(offers) => {
+                connection
+                    .follow(offers.into_iter().map(Difference::from).collect(), false)
+                    .await?;
+                send(stream, &Sign::Taken).await?;
+            }
+            News::SessionDue => connection.change(|work| work.is_session_due = true),
+            News::CutOff(is_cut_off) => connection.change(|work| work.is_hub_cut_off = is_cut_off),
+            News::Revoked(revoked, tag) => {
+                site.store().system_set().change(|set, _| set.learn_revoked(&revoked)).await?;
+                site.state().revocations = tag;
+            }
+            News::Stopping => return Err(connection.drain().await),
+            News::Farewell(farewell) => return Err(farewell.into()),
+            News::Welcome(_) => return Err(LinkError::unexpected()),
+        }
+    }
+}
+
+pub async fn keep_fetching(connection: &Connection) -> Result<Infallible, LinkError> {
+    let mut requests = Requests::new(connection);
+    let mut asked = VecDeque::new();
+    // Only the first value can have been begun on an earlier connection.
+    let mut progress = connection.work().downloads.arriving.progress();
+    loop {
+        let is_ready = connection.until(|work| work.downloads.lacking.is_ready());
+        tokio::select! {
+            biased;
+            () = is_ready, if asked.len() < FETCHES_MAX => {
+                let Some(key) = connection.work().downloads.lacking.take() else { continue };
+                let held = connection.site.store().shared_ranges().offer(key.clone(), 0)?;
+                let holding = held.map(|it| Holding::of(it.key, &it.header));
+                asked.push_back(key.clone());
+                let has = std::mem::take(&mut progress);
+                requests.send(&SiteRequest::Fetch(key, holding, has)).await?;
+            }
+            response = requests.receive() => match response? {
+                HubResponse::Piece(piece) => connection.work().downloads.arriving.append(&piece),
+                HubResponse::Fetched(difference) => {
+                    let key = asked.pop_front().ok_or_else(LinkError::unexpected)?;
+                    store_fetched(connection, &key, difference).await?;
+                }
+                _ => return Err(LinkError::unexpected()),
+            },
+        }
+    }
+}
+
+async fn store_fetched(
+    connection: &Connection,
+    key: &Key,
+    difference: Option<Box<Difference>>,
+) -> Result<(), LinkError> {
+    let arrived = std::mem::take(&mut connection.work().downloads.arriving);
+    if let Some(mut difference) = difference {
+        if let Some((header, body)) = &mut difference.held {
+            *body = arrived.finish(header);
+            // The value was replaced just as the hub read it. The key is queued again.
+            connection.work().has_missed |= body.is_none();
+        }
+        connection.follow(vec![*difference], true).await?;
+    }
+    connection.change(|work| work.downloads.lacking.finish(key));
+    Ok(())
+}

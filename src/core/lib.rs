@@ -1,0 +1,7 @@
+//! The rules of kvs. This crate does no I/O, reads no clock and has no async runtime.
+//!
+//! - [`model`]: keys, records, versions and the conflict rule.
+//! - [`proto`]: the protocols between nodes, as state machines.
+
+pub mod model;
+pub mod proto;

@@ -1,0 +1,70 @@
+//! The data model: keys, versions, records and conflict resolution.
+//!
+//! This module is pure, with no I/O, clocks, randomness or async code. Every input is passed as an
+//! argument, so all nodes, the simulator and the tests reach the same decisions.
+
+pub mod ancestry;
+pub mod condition;
+pub mod duration;
+pub mod json;
+pub mod key;
+pub mod member;
+mod network;
+pub mod patch;
+pub mod record;
+mod schema;
+pub mod site;
+pub mod timestamp;
+pub mod version;
+
+use bytes::Bytes;
+
+pub use ancestry::Ancestry;
+pub use condition::{Condition, Expected, Tags};
+pub use key::{Key, KeyError, Prefix, TextPrefix};
+pub use member::{Member, MemberState, NodeId};
+pub use network::client_network;
+pub use record::{Content, ContentType, Header, Receipt, Record};
+pub use site::{CaHash, HubAddress, Share, SiteKey, SiteNumber, SiteRecord, SiteScope};
+pub use timestamp::Timestamp;
+pub use version::{Dot, Version};
+
+/// A value failed validation. The message states the rule it broke.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Invalid(pub(crate) &'static str);
+
+/// Truncates untrusted input to 64 characters for use in an error message.
+#[must_use]
+pub fn shown(text: &str) -> String {
+    text.chars().take(64).collect()
+}
+
+/// Returns the `known` name that `given` is probably a misspelling of.
+pub fn nearest_name<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    /// Below this similarity a suggestion would mislead.
+    const SIMILARITY_MIN: f64 = 0.8;
+    // A comparison takes 24 bytes for each character, and a client can send megabytes.
+    let given = &shown(given);
+    let similarity = |name: &str| {
+        // Jaro-Winkler underrates short names with a single typo.
+        let is_typo = given.len() > 1 && strsim::damerau_levenshtein(name, given) == 1;
+        strsim::jaro_winkler(name, given).max(if is_typo { SIMILARITY_MIN } else { 0.0 })
+    };
+    let nearest = known.into_iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
+    if similarity(nearest) >= SIMILARITY_MIN { Some(nearest) } else { None }
+}
+
+/// Attaches `guard` to `bytes`, so that it is dropped along with their last clone.
+pub fn with_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+    struct Owner<G> {
+        bytes: Bytes,
+        _guard: G,
+    }
+    impl<G> AsRef<[u8]> for Owner<G> {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+    Bytes::from_owner(Owner { bytes, _guard: guard })
+}

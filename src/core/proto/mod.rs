@@ -1,0 +1,32 @@
+//! The protocols between nodes, written as state machines without I/O.
+//!
+//! Callers supply the time and the input, then drain the output. This lets the node, the simulator
+//! and the fuzzer run the same code.
+//!
+//! - [`digest`] and [`element`]: the hash tree used to compare two stores.
+//! - [`sketch`]: compact summaries for finding the difference between large sets.
+//! - [`reconcile`]: sessions that exchange differing records.
+//! - [`wire`]: the messages between peers.
+//! - [`release`]: which protocol two nodes use.
+//! - [`site`]: the join string, and the messages between a site and its hub.
+//! - [`probe`]: how a site finds out whether a hub is there.
+//! - [`context`]: the set of writes that a node has seen.
+//! - [`membership`]: failure detection.
+//! - [`quorum`]: the registers, votes and rosters behind the strong keys.
+//! - [`system`]: cluster-wide metadata, such as revoked tokens.
+//! - [`secret`]: the cluster secret and the keys derived from it.
+
+pub mod context;
+pub mod digest;
+pub mod element;
+pub mod list;
+pub mod membership;
+pub mod probe;
+pub mod quorum;
+pub mod reconcile;
+pub mod release;
+pub mod secret;
+pub mod site;
+pub mod sketch;
+pub mod system;
+pub mod wire;

@@ -1,0 +1,428 @@
+//! The join string, and the messages between a site and its hub.
+//!
+//! The site opens every stream. On the first, it sends its [`Release`] and a [`Hello`], and the hub
+//! sends [`News`], which the site answers with a [`Sign`]. On the others, the site sends
+//! [`SiteRequest`]s, and the hub answers each in order.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::context::Run;
+use super::element::ShortId;
+use super::list::list;
+use super::release::Protocols;
+use super::system::TokenId;
+use super::wire;
+use crate::model::site::KeyRange;
+use crate::model::{
+    CaHash, Dot, Header, HubAddress, Key, Member, NodeId, Record, SiteNumber, SiteScope, Timestamp,
+};
+
+/// The largest frame that a site may send.
+pub const FRAME_BYTES_MAX: usize = 64 << 10;
+/// A frame is closed once it has this much, and larger values travel in pieces of this size. A cut
+/// loses at most one frame of each stream.
+pub const PART_BYTES: usize = 16 << 10;
+
+const JOIN_START: &str = "kvs1.";
+const JOIN_CHECK_BYTES: usize = 4;
+
+/// All that a site needs to start. `Debug` shows only the name.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Join {
+    /// The site's name.
+    pub name: String,
+    /// The site's id.
+    pub id: NodeId,
+    /// The id of its cluster.
+    pub cluster: Uuid,
+    /// The seed of its Ed25519 key.
+    #[serde(skip)]
+    pub secret: [u8; 32],
+    /// Where it dials.
+    pub hubs: Vec<HubAddress>,
+    /// The CAs that it trusts until a hub names others.
+    pub authorities: Vec<CaHash>,
+}
+
+impl Join {
+    /// The public part of the join string. The secret follows it, in unpadded base64url.
+    #[must_use]
+    pub fn prefix(&self) -> String {
+        let mut bytes = wire::encode(self);
+        bytes.extend(blake3::hash(&bytes).as_bytes().iter().take(JOIN_CHECK_BYTES));
+        format!("{JOIN_START}{}.", URL_SAFE_NO_PAD.encode(bytes))
+    }
+
+    /// The join string: one line without spaces.
+    #[must_use]
+    pub fn to_text(&self) -> String {
+        self.prefix() + &URL_SAFE_NO_PAD.encode(self.secret)
+    }
+
+    /// Parses a join string, ignoring white space.
+    ///
+    /// # Errors
+    /// Returns advice that never quotes the text.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let text: String = text.split_whitespace().collect();
+        let Some(rest) = text.strip_prefix(JOIN_START) else {
+            return Err(format!(
+                "not a join string, which starts with `{JOIN_START}`; get one with `kvs site add`"
+            ));
+        };
+        Self::decode(rest).ok_or_else(|| {
+            "the join string is incomplete or damaged; copy it again, or get a new one with `kvs \
+             site rekey`"
+                .to_owned()
+        })
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let (public, secret) = text.split_once('.')?;
+        let public = URL_SAFE_NO_PAD.decode(public).ok()?;
+        let (public, check) = public.split_last_chunk::<JOIN_CHECK_BYTES>()?;
+        let secret = URL_SAFE_NO_PAD.decode(secret).ok()?.try_into().ok()?;
+        let join = Self { secret, ..wire::decode(public).ok()? };
+        Member::check_name(&join.name).ok()?;
+        SiteNumber::of_node(join.id)?;
+        if blake3::hash(public).as_bytes().starts_with(check) { Some(join) } else { None }
+    }
+
+    /// The key of the site's own digest. No other node knows it, so none can unbalance the tree.
+    #[must_use]
+    pub fn digest_key(&self) -> [u8; 32] {
+        blake3::derive_key("kvs 2026 site digest key, format 1", &self.secret)
+    }
+}
+
+impl fmt::Debug for Join {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Join({})", self.name)
+    }
+}
+
+/// A site's first message. Its format never changes, so that both ends can name a mismatch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Release {
+    /// What the site speaks.
+    pub protocols: Protocols,
+    /// The site's software version.
+    pub software: String,
+}
+
+/// A site's second message. It is sent before the protocol is chosen, so it never changes either.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    /// The site's clock.
+    pub now: Timestamp,
+    /// Drawn at each start. It tells two machines with one join string apart.
+    pub process: u64,
+    /// The actor that the process writes under, if it has written.
+    pub actor: Option<u64>,
+    /// The [`Terms::changed_at`] that the site was last given.
+    pub terms_changed_at: Timestamp,
+    /// The last tag in a [`News::Revoked`].
+    pub revocations: ShortId,
+    /// The site's `sync.metered`.
+    pub is_metered: bool,
+    /// Set if the site has a hub that works. It then only wants one that reaches other members.
+    pub has_hub: bool,
+}
+
+/// What each connection tells a site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// What it may read and write.
+    pub scope: SiteScope,
+    /// Where it dials.
+    pub hubs: Vec<HubAddress>,
+    /// The CAs that it trusts.
+    pub authorities: Vec<CaHash>,
+    /// The timestamp of the site's record on the hub.
+    pub changed_at: Timestamp,
+}
+
+/// A hub's answer to a site that it accepts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Welcome {
+    /// The newest protocol that both speak.
+    pub protocol: u32,
+    /// The hub's name.
+    pub name: String,
+    /// The hub's id.
+    pub id: NodeId,
+    /// The hub's clock.
+    pub now: Timestamp,
+    /// The site's current terms.
+    pub terms: Terms,
+    /// The last counter of [`Hello::actor`] that the hub has seen.
+    pub last_seen: u64,
+    /// What the hub has of a value that the site was sending.
+    pub progress: Progress,
+}
+
+/// How much of a large value has arrived.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// The hash of the whole value.
+    pub hash: [u8; 32],
+    /// The number of bytes.
+    pub offset: usize,
+}
+
+/// A part of a large value. The record follows its last piece.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Piece {
+    /// What has to have arrived before it.
+    pub after: Progress,
+    /// The size of the whole value.
+    pub size: usize,
+    /// The next bytes.
+    pub bytes: Bytes,
+}
+
+/// Why a hub refuses or ends a connection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Farewell {
+    /// The site should try another hub. This stays the first variant, for other releases.
+    #[error("{0}")]
+    Refused(String),
+    /// The clocks disagree.
+    #[error("{0}")]
+    WrongClock(String),
+    /// The site should connect again at once.
+    #[error("the site's settings have changed")]
+    Changed,
+    /// A newer connection has the same key.
+    #[error(
+        "two machines use this site's join string, and take turns; give one of them a site of its \
+         own with `kvs site add`, or run `kvs site rekey` if it was stolen"
+    )]
+    Replaced,
+}
+
+/// A message from the hub on the first stream.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum News {
+    /// The last message. This stays the first variant, for other releases.
+    Farewell(Farewell),
+    /// The first message, unless the site is refused.
+    Welcome(Welcome),
+    /// New writes. The site answers with [`Sign::Taken`].
+    Records(#[serde(deserialize_with = "list")] Vec<Offer>),
+    /// Something has changed that only a session can tell.
+    SessionDue,
+    /// Whether the hub has other members and reaches none.
+    CutOff(bool),
+    /// Revoked tokens. The last of a series has a tag for all of the hub's revocations.
+    Revoked(#[serde(deserialize_with = "list")] Vec<(TokenId, Timestamp)>, ShortId),
+    /// The hub is about to stop. The site should finish its forwarded requests, and find another.
+    Stopping,
+}
+
+/// A message from the site on the first stream, after its hello.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Sign {
+    /// Makes the transport send an acknowledgement.
+    Heartbeat,
+    /// Answers [`News::Records`].
+    Taken,
+}
+
+/// A record on its way in either direction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    /// The record's key.
+    pub key: Key,
+    /// The record's metadata.
+    pub header: Header,
+    /// The value, or empty for a tombstone. `None` if it is large, or was only touched.
+    pub body: Option<Bytes>,
+}
+
+impl Offer {
+    /// Estimates the encoded size.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let value_bytes = self.body.as_ref().map_or(0, Bytes::len);
+        wire::record_bytes(self.key.as_bytes().len(), value_bytes as u64)
+    }
+
+    /// Whether the value, if there is one, matches the header.
+    #[must_use]
+    pub fn is_sound(&self) -> bool {
+        is_sound(&self.header, self.body.clone())
+    }
+}
+
+fn is_sound(header: &Header, body: Option<Bytes>) -> bool {
+    body.is_none_or(|body| Record { header: header.clone(), body }.is_whole())
+}
+
+/// A record that the site holds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holding {
+    /// The record's key.
+    pub key: Key,
+    /// The beginning of the record's hash.
+    pub id: ShortId,
+    /// The record's dot.
+    pub dot: Dot,
+}
+
+impl Holding {
+    /// Describes a record.
+    #[must_use]
+    pub fn of(key: Key, header: &Header) -> Self {
+        let id = header.hash().first_chunk().copied().unwrap_or_default();
+        Self { key, id, dot: header.dot }
+    }
+}
+
+/// What the site holds in a range.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Inventory {
+    /// A hash of the records. The hub says whether its own differs.
+    Fingerprint([u8; 16]),
+    /// Every record. The hub sends a [`Difference`] for each key that differs.
+    Records(#[serde(deserialize_with = "list")] Vec<Holding>),
+}
+
+/// The hub's decision about one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Difference {
+    /// The key.
+    pub key: Key,
+    /// The site's record that goes, even if the hub has an older one or none.
+    pub goes: Option<Dot>,
+    /// The hub's record. The value is left out if it is large.
+    pub held: Option<(Header, Option<Bytes>)>,
+}
+
+impl From<Offer> for Difference {
+    fn from(Offer { key, header, body }: Offer) -> Self {
+        Self { key, goes: None, held: Some((header, body)) }
+    }
+}
+
+impl Difference {
+    /// See [`Offer::is_sound`].
+    #[must_use]
+    pub fn is_sound(&self) -> bool {
+        self.held.as_ref().is_none_or(|(header, body)| is_sound(header, body.clone()))
+    }
+
+    /// Estimates the encoded size.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let body = self.held.as_ref().and_then(|(_, body)| body.as_ref());
+        wire::record_bytes(self.key.as_bytes().len(), body.map_or(0, Bytes::len) as u64)
+    }
+}
+
+/// A part of the answer to [`SiteRequest::Compare`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Compared {
+    /// The keys that differ.
+    #[serde(deserialize_with = "list")]
+    pub differences: Vec<Difference>,
+    /// For each range that this part completes, whether it needs a closer look.
+    #[serde(deserialize_with = "list")]
+    pub differs: Vec<bool>,
+    /// How far the next range has been compared, if it was begun.
+    pub reached: Option<Bytes>,
+}
+
+/// What a hub has done with a site's record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Uptake {
+    /// The hub holds it.
+    Held,
+    /// The hub has seen it, but holds something else.
+    Outdated,
+    /// The hub needs its value.
+    Lacking,
+    /// The hub cannot take it now, for this reason.
+    Postponed(String),
+    /// It is not the site's, or is outside its scope.
+    Refused,
+}
+
+/// A message from a site on any stream but the first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SiteRequest {
+    /// Sends the site's own records.
+    Give(#[serde(deserialize_with = "list")] Vec<Offer>),
+    /// Gets no response. The next [`Self::Give`] on the stream has the record.
+    Piece(Piece),
+    /// Compares ranges, which must be inside the site's share.
+    Compare(#[serde(deserialize_with = "list")] Vec<(KeyRange, Inventory)>),
+    /// Compares one key, and asks for its value even if that is large.
+    Fetch(Key, Option<Holding>, Progress),
+    /// Asks whether the hub has seen these writes.
+    HasSeen(#[serde(deserialize_with = "list")] Vec<Run>),
+    /// Ends a session.
+    Finish {
+        /// The site's clock.
+        now: Timestamp,
+        /// Whether the session was whole.
+        is_whole: bool,
+        /// The site's writes that the hub may count as seen. Empty unless the session was whole.
+        #[serde(deserialize_with = "list")]
+        claim: Vec<Run>,
+    },
+    /// Asks how far the members' timestamps reach, because the site's lie in the future.
+    High,
+}
+
+/// A hub's response to a [`SiteRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HubResponse {
+    /// Answers [`SiteRequest::Give`] with one entry for each record, once they are durable.
+    Given(#[serde(deserialize_with = "list")] Vec<Uptake>),
+    /// Answers [`SiteRequest::Compare`], and repeats until all ranges are complete.
+    Compared(Compared),
+    /// Precedes [`Self::Fetched`].
+    Piece(Piece),
+    /// Answers [`SiteRequest::Fetch`]. `None` if the key does not differ.
+    Fetched(Option<Box<Difference>>),
+    /// Answers [`SiteRequest::HasSeen`] with the runs that the hub has seen in full.
+    Seen(#[serde(deserialize_with = "list")] Vec<Run>),
+    /// Answers [`SiteRequest::Finish`] with the hub's clock.
+    Finished(Timestamp),
+    /// Answers [`SiteRequest::High`] with a time that no member's record from a site exceeds. Only a
+    /// hub that is caught up can tell.
+    High(Option<Timestamp>),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_join_string_survives_line_breaks_but_no_other_change() {
+        let join = Join {
+            name: "shop-7".to_owned(),
+            id: SiteNumber::new_id([7; 16]),
+            cluster: Uuid::from_u128(1),
+            secret: [9; 32],
+            hubs: vec!["a.example.com".parse().unwrap()],
+            authorities: vec![[3; 32]],
+        };
+        let text = join.to_text();
+        for at in 0..text.len() {
+            let (start, rest) = text.split_at(at);
+            assert_eq!(Join::parse(&format!("{start}\r\n{rest}")).as_ref(), Ok(&join));
+            assert!(Join::parse(start).is_err());
+            if at < join.prefix().len() && !rest.starts_with('x') {
+                assert!(Join::parse(&format!("{start}x{}", &rest[1..])).is_err());
+            }
+        }
+    }
+}

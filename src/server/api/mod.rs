@@ -1,0 +1,602 @@
+//! The JSON bodies and error codes of the API, shared by the server and the command line. The API
+//! description takes its schemas and field descriptions from these types.
+//!
+//! This file has the responses, [`request`] the requests and [`code`] the errors.
+//!
+//! Fields are serialized in declaration order. Types with a lifetime borrow values from the store
+//! when serializing, and own everything when deserialized.
+
+#![allow(missing_docs, reason = "doc comments here become part of the OpenAPI document")]
+#![allow(clippy::option_option, reason = "an absent field differs from a `null` one")]
+#![allow(clippy::struct_field_names, reason = "field names are part of the API")]
+
+pub mod code;
+pub mod envelope;
+pub mod request;
+pub(crate) mod schema;
+pub mod sites;
+
+use std::borrow::Cow;
+use std::fmt;
+use std::ops::Not;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::display::Base64Display;
+use base64::engine::general_purpose::STANDARD;
+use schemars::JsonSchema;
+use serde::de::{self, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::value::RawValue;
+use uuid::Uuid;
+
+use self::schema::{AnySchema, Base64Schema, FingerprintSchema, MomentSchema};
+pub use kvs_cluster::quorum::{QuorumStatus, VoterState};
+use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncReport};
+use kvs_core::model::{Key, MemberState, Timestamp};
+use kvs_store::{NodeMode, StorageRoom};
+
+/// How often an idle watch shows its client that the node is alive.
+pub const WATCH_HEARTBEAT: Duration = Duration::from_secs(3);
+
+/// Bytes that appear in JSON as a base64 string.
+#[derive(Debug)]
+pub struct Base64<'a>(pub Cow<'a, [u8]>);
+
+impl Serialize for Base64<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(&Base64Display::new(&self.0, &STANDARD))
+    }
+}
+
+impl<'de> Deserialize<'de> for Base64<'_> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        // A visitor, because the text can be many megabytes and should not be copied.
+        struct Decoder;
+
+        impl Visitor<'_> for Decoder {
+            type Value = Vec<u8>;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a string of padded base64 (RFC 4648)")
+            }
+
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<u8>, E> {
+                STANDARD.decode(text).map_err(|_| E::custom("use padded base64 (RFC 4648)"))
+            }
+        }
+
+        Ok(Self(from.deserialize_str(Decoder)?.into()))
+    }
+}
+
+/// Deserializes a field as `Some` even if it is `null`.
+///
+/// # Errors
+/// Fails if the field is not a `T`.
+pub fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(from).map(Some)
+}
+
+/// A value with its version and metadata. In `/superseded` and `/watch` it can also be a delete.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("oneOf" = [
+    { "required": ["expires_at", "content_type"] },
+    { "required": ["deleted"] }
+]))]
+pub struct Envelope<'a> {
+    pub key: Key,
+    pub uuid: Uuid,
+    pub timestamp: Timestamp,
+    /// The node that accepted the write.
+    pub origin: Uuid,
+    #[schemars(with = "MomentSchema")]
+    pub origin_joined_at: String,
+    /// The version this write replaced on its origin.
+    pub parent: Option<Uuid>,
+    /// `null` if the value never expires.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<MomentSchema>")]
+    pub expires_at: Option<Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub content_type: Option<Cow<'a, str>>,
+    /// The size of the value in bytes, unless the value is hidden from this token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub size: Option<u64>,
+    /// The value, if it is JSON.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "AnySchema")]
+    pub data: Option<Cow<'a, RawValue>>,
+    /// The value, if it is UTF-8 text and not JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub text: Option<Cow<'a, str>>,
+    /// The value, if it is not returned as JSON or text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Base64Schema")]
+    pub data_base64: Option<Base64<'a>>,
+    /// `true` if the value is too large to include, no longer stored, or hidden from this token.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub omitted: bool,
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub deleted: bool,
+    /// `quorum` if a majority of the voters answered the read of a single key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub scope: Option<Cow<'a, str>>,
+    /// Present on a site if no hub has this version yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsent: bool,
+}
+
+/// An accepted write to a single key.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Written<'a> {
+    /// `true` for a swap.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub swapped: bool,
+    pub key: Key,
+    pub uuid: Uuid,
+    pub timestamp: Timestamp,
+    /// The node that accepted the write.
+    pub origin: Uuid,
+    /// `quorum` means that a majority of the voters decided, as for every key under `strong/`.
+    /// `local` means that this node decided alone, so another node may accept a write with the same
+    /// condition at the same time.
+    pub scope: Cow<'a, str>,
+    /// `true` for a delete.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub deleted: bool,
+    /// For a swap, the version it replaced, or `null` if the key did not exist.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Previous>")]
+    pub previous: Option<Option<Previous>>,
+    /// For a patch, the new value.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "AnySchema")]
+    pub data: Option<Cow<'a, RawValue>>,
+    /// `true` if `data` exceeds 64 KiB or is no longer stored.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub omitted: bool,
+    /// Absent if the value never expires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "MomentSchema")]
+    pub expires_at: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Previous {
+    pub uuid: Uuid,
+    pub timestamp: Timestamp,
+}
+
+/// An error (RFC 9457).
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Problem<'a> {
+    /// `urn:kvs:` followed by the code.
+    pub r#type: String,
+    pub title: Cow<'a, str>,
+    pub status: u16,
+    /// What went wrong and how to fix it.
+    pub detail: Cow<'a, str>,
+    /// A stable, machine-readable name for the error.
+    pub code: Cow<'a, str>,
+    /// `false` if a swap was rejected because its expectation was not met.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    pub swapped: Option<bool>,
+    /// After a failed condition, the current value, or `null` if the key does not exist.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Envelope<'_>>")]
+    pub current: Option<Option<Envelope<'a>>>,
+    /// The index, in `success` or `failure`, of the operation that aborted a transaction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "usize")]
+    pub operation: Option<usize>,
+    /// The index of the patch operation that failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "usize")]
+    pub failed: Option<usize>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct TxnOutcome<'a> {
+    /// `true` if all compares passed and `success` ran; `false` if `failure` ran.
+    pub succeeded: bool,
+    /// The indexes of the compares that failed, in ascending order.
+    pub failed: Vec<u32>,
+    /// One result per operation, in order.
+    pub results: Vec<TxnResult<'a>>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum TxnResult<'a> {
+    Put {
+        key: Key,
+        uuid: Uuid,
+        timestamp: Timestamp,
+    },
+    Patch {
+        key: Key,
+        uuid: Uuid,
+        timestamp: Timestamp,
+        /// The new value.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        #[schemars(with = "AnySchema")]
+        data: Option<Cow<'a, RawValue>>,
+        /// `true` if `data` exceeds 64 KiB or is no longer stored.
+        #[serde(default, skip_serializing_if = "Not::not")]
+        omitted: bool,
+    },
+    Delete {
+        key: Key,
+        /// Whether the key existed.
+        deleted: bool,
+    },
+    /// `null` if the key does not exist.
+    Get(Option<Box<Envelope<'a>>>),
+}
+
+/// A page of `/ls`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Children {
+    pub prefix: String,
+    /// Sorted by `name` for keys and by `name/` for directories.
+    pub children: Vec<Child>,
+    /// Pass this as `after` to get the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub next: Option<String>,
+}
+
+/// A key or a directory. A name that is both is listed twice.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Child {
+    /// The last path segment.
+    pub name: String,
+    #[schemars(extend("enum" = ["key", "dir"]))]
+    pub kind: Cow<'static, str>,
+    /// Absent for a directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Uuid")]
+    pub uuid: Option<Uuid>,
+    /// Absent for a directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Timestamp")]
+    pub timestamp: Option<Timestamp>,
+    /// Present on a site if no hub has this version yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsent: bool,
+}
+
+/// A page of `/scan`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Page")]
+pub struct ScanPage<'a> {
+    pub prefix: String,
+    pub items: Vec<Envelope<'a>>,
+    /// Pass this as `after` to get the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub next: Option<String>,
+}
+
+/// A page or, with `format=values`, the values that are JSON.
+#[derive(JsonSchema)]
+#[serde(untagged)]
+pub enum Scanned<'a> {
+    ScanPage(ScanPage<'a>),
+    Values(Vec<AnySchema>),
+}
+
+/// The last line of an NDJSON scan with `end=true`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EndLine {
+    /// Always `true`.
+    pub end: bool,
+    /// The number of lines before this one.
+    pub items: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Erased {
+    /// The number of keys, reports or sites deleted.
+    pub deleted: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct History<'a> {
+    pub key: Key,
+    /// Newest first.
+    pub revisions: Vec<RevisionBody<'a>>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Revision")]
+pub struct RevisionBody<'a> {
+    pub uuid: Uuid,
+    pub timestamp: Timestamp,
+    /// The node that accepted the write.
+    pub origin: Uuid,
+    /// The version this write replaced on its origin.
+    pub parent: Option<Uuid>,
+    pub deleted: bool,
+    #[schemars(with = "Option<MomentSchema>")]
+    pub expires_at: Option<String>,
+    #[schemars(extend("enum" = ["current", "replaced", "superseded", "expired"]))]
+    pub outcome: Cow<'a, str>,
+    /// How many times the value was touched, if ever. `uuid` and `timestamp` then refer to the most
+    /// recent touch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub touched: Option<u64>,
+    /// The version that replaced this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Uuid")]
+    pub by: Option<Uuid>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub content_type: Option<Cow<'a, str>>,
+    /// The size of the value in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub size: Option<u64>,
+    /// The value, if it is JSON.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "AnySchema")]
+    pub data: Option<Cow<'a, RawValue>>,
+    /// The value, if it is UTF-8 text and not JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub text: Option<Cow<'a, str>>,
+    /// The value, if it is not returned as JSON or text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Base64Schema")]
+    pub data_base64: Option<Base64<'a>>,
+    /// `true` if the value is too large to include or is no longer stored.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub omitted: bool,
+    /// Present on a site if no hub has this version yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsent: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SupersededPage")]
+pub struct SupersededBody<'a> {
+    pub items: Vec<SupersededItem<'a>>,
+    /// Pass this as `since` in the next request. Present even on the last page.
+    pub next: String,
+    /// Whether reports between `since` and `next` may be missing. The oldest reports are dropped
+    /// once `storage.superseded_bytes_max` is exceeded. At most 1,000 reports of a site are listed
+    /// at a time, and the others follow as those are removed.
+    pub truncated: bool,
+}
+
+/// A report of a write that lost a merge.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SupersededItem<'a> {
+    pub key: Key,
+    pub lost: Envelope<'a>,
+    /// The write that replaced it, or `null` if the peer no longer had a record of the key.
+    pub winner: Option<Envelope<'a>>,
+    #[schemars(extend("enum" = ["concurrent", "unknown", "let_go", "refused"]))]
+    pub causal: Cow<'a, str>,
+    /// The transaction the lost write belonged to. All its writes share this uuid.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Uuid")]
+    pub txn: Option<Uuid>,
+    /// When this node, or the site, merged the two writes.
+    #[schemars(with = "MomentSchema")]
+    pub at: String,
+    /// The site that made this report. Absent if this node made it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub site: Option<String>,
+    /// `true` if the site may not write the key, or was removed. It may have made the report up, so
+    /// do not write either value back.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub unverified: bool,
+}
+
+/// One node's view of the cluster.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Cluster {
+    /// `null` if clustering is disabled.
+    pub cluster_id: Option<Uuid>,
+    pub node: Node,
+    /// All members, including this node, sorted by name.
+    pub members: Vec<MemberBody>,
+    /// The fingerprint of this node's store.
+    #[schemars(with = "FingerprintSchema")]
+    pub fingerprint: String,
+    /// The number of live values.
+    pub keys: u64,
+    /// The number of deleted or expired records.
+    pub tombstones: u64,
+    /// Whether every connected member last reported the same fingerprint as this node. `null` if
+    /// none differs, but an alive member is neither connected nor reached through another.
+    pub converged: Option<bool>,
+    /// The number of writes this node has acknowledged that no other member has seen, or `null` if
+    /// unknown.
+    pub unreplicated: Option<u64>,
+    /// Present if this node is a site. It then lists only itself as a member, and has converged
+    /// only while it is connected and up to date.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "OwnSite")]
+    pub site: Option<OwnSite>,
+}
+
+/// A site's scope and its connection to a hub.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct OwnSite {
+    pub name: String,
+    /// The prefixes that it may read, besides those that it may write.
+    pub read: Vec<String>,
+    /// The prefixes that it may write.
+    pub write: Vec<String>,
+    pub connected: bool,
+    /// The name of its current or latest hub.
+    pub hub: Option<String>,
+    /// The address that this hub answered at.
+    pub address: Option<String>,
+    /// When it last heard from a hub (RFC 3339).
+    pub last_contact_at: Option<String>,
+    /// When its last session ended (RFC 3339).
+    pub last_sync_at: Option<String>,
+    /// Why it cannot connect or sync.
+    pub error: Option<String>,
+}
+
+/// The node that served the request.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Node {
+    #[serde(flatten)]
+    pub member: MemberBody,
+    /// Whether the node is still waiting for its initial sync and cannot serve data.
+    pub syncing: bool,
+    /// Which members the initial sync is waiting for, and why.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub waits_for: String,
+    /// Present if the node is not ready because its clock is implausible or outnumbered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub clock_error: Option<String>,
+    /// How far the greatest timestamp exchanged with a peer is ahead of the clock. Present if that
+    /// is more than `sync.clock_drift_max`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub high_ahead_ms: Option<u64>,
+    /// The configured seeds, excluding this node.
+    pub seeds: Vec<SeedAnswer>,
+    /// The progress of a gossip key rotation, or a problem with the secret file.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub gossip_key: String,
+    pub certificates: Vec<CertificateLife>,
+    pub mode: NodeMode,
+    pub storage: StorageRoom,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Member")]
+pub struct MemberBody {
+    pub id: Uuid,
+    pub name: String,
+    pub state: MemberState,
+    /// When the member entered this state, as far as this node knows.
+    #[schemars(with = "MomentSchema")]
+    pub since: String,
+    #[schemars(with = "MomentSchema")]
+    pub joined_at: String,
+    pub gossip: String,
+    pub peer: String,
+    pub http: String,
+    pub software: String,
+    /// The fingerprint the member last reported, or `null` if it has not reported yet.
+    #[schemars(with = "Option<FingerprintSchema>")]
+    pub fingerprint: Option<String>,
+    #[schemars(with = "Option<MomentSchema>")]
+    pub fingerprint_at: Option<String>,
+    /// The number of writes this node has acknowledged that the member has not seen, or `null` if
+    /// unknown.
+    pub unseen: Option<u64>,
+    #[schemars(with = "Option<MomentSchema>")]
+    pub last_sync_at: Option<String>,
+    /// How far the member's clock is ahead of this node's, or `null` if it is unreachable.
+    pub clock_skew_ms: Option<i64>,
+    /// Whether this node has a connection of its own to the member.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub connected: bool,
+    /// Why this node cannot exchange data with the member.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub error: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Sessions {
+    pub peers: Vec<SyncReport>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Mode {
+    pub mode: NodeMode,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Left {
+    /// The number of reports of superseded writes on this node. They are not replicated, so they
+    /// are unavailable once it stops.
+    pub superseded: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Backups {
+    pub backups: Vec<BackupBody>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Backup")]
+pub struct BackupBody {
+    /// The backup's directory, relative to `backup.dir`.
+    pub path: String,
+    /// The backup contains every write acknowledged before this time.
+    #[schemars(with = "MomentSchema")]
+    pub at: String,
+    /// The number of live values.
+    pub keys: u64,
+    /// The total size of its files. Files shared with the database use no extra disk space.
+    pub bytes: u64,
+    /// Whether `backup.every` triggered the backup. Old scheduled backups are deleted
+    /// automatically.
+    pub scheduled: bool,
+    /// How long the backup took. Only returned when creating a backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub duration_ms: Option<u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Revocations")]
+pub struct RevocationsBody {
+    /// Sorted by `jti`.
+    pub revocations: Vec<Revocation>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Revocation {
+    /// The token's id.
+    pub jti: String,
+    #[schemars(with = "MomentSchema")]
+    pub revoked_at: String,
+    /// The entry is kept for `auth.token_lifetime_max` plus twice `sync.clock_drift_max`.
+    #[schemars(with = "MomentSchema")]
+    pub kept_until: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Health {
+    #[schemars(extend("enum" = ["live", "ready", "readable"]))]
+    pub status: String,
+    /// Present if the node serves reads but is not ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Unready")]
+    pub unready: Option<Unready>,
+    /// Present if the node is in `read_only` mode.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "NodeMode")]
+    pub mode: Option<NodeMode>,
+}
+
+/// The error that `/health/ready` returns.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Unready {
+    pub code: String,
+    pub detail: String,
+}

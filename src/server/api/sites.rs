@@ -1,0 +1,82 @@
+//! The bodies of `/sites`.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::present;
+use super::schema::{MomentSchema, PublicKeySchema};
+use kvs_core::model::Prefix;
+use kvs_core::model::site::HubAddress;
+
+/// A site's settings. Each field replaces the current setting, and an absent one keeps it.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct SiteBody {
+    /// The site's Ed25519 public key, in hex. Required for a new site. Changing it locks out the
+    /// previous join string for good.
+    #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<PublicKeySchema>")]
+    pub public_key: Option<String>,
+    /// The prefixes that the site may read. The empty prefix covers every key.
+    #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Vec<String>>")]
+    pub read: Option<Vec<Prefix>>,
+    /// The prefixes that the site may read and write. The two lists can have 64 entries in all.
+    #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Vec<String>>")]
+    pub write: Option<Vec<Prefix>>,
+    /// Where the site dials: `HOST[:PORT]` of a member's peer port, or the URL of its HTTP port. An
+    /// empty list stands for the addresses that the members advertise.
+    #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Vec<String>>")]
+    pub hubs: Option<Vec<HubAddress>>,
+    /// How much the site may store on the members, with history. A new site gets 256 MiB.
+    #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub quota_bytes: Option<u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Sites {
+    /// Sorted by name.
+    pub sites: Vec<SiteStatus>,
+}
+
+/// A node that is not trusted, and holds only the keys of its scope.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Site")]
+pub struct SiteStatus {
+    pub name: String,
+    /// The `origin` of the site's writes.
+    pub id: Uuid,
+    #[schemars(with = "PublicKeySchema")]
+    pub public_key: String,
+    /// The prefixes that it may read, besides those in `write`.
+    pub read: Vec<String>,
+    pub write: Vec<String>,
+    /// Where it dials.
+    pub hubs: Vec<String>,
+    /// Whether `hubs` follows the addresses that the members advertise.
+    pub default_hubs: bool,
+    pub quota_bytes: u64,
+    /// Roughly how much of the quota is in use.
+    pub used_bytes: u64,
+    #[schemars(extend("enum" = ["connected", "away", "never"]))]
+    pub state: String,
+    /// The member that it is, or was last, connected to.
+    pub hub: Option<String>,
+    #[schemars(with = "Option<MomentSchema>")]
+    pub last_contact_at: Option<String>,
+    /// Whether it was in sync with its hub at the last contact.
+    pub up_to_date: bool,
+    pub software: Option<String>,
+    /// The number of its reports that nobody has resolved yet.
+    pub lost_writes: u64,
+    /// The last problem with this site. Being away is not a problem.
+    pub error: Option<String>,
+    /// Only returned by `PUT`. To get the join string, append the 32-byte seed of the private key
+    /// in unpadded base64url.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub join_prefix: Option<String>,
+}

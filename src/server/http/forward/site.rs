@@ -1,0 +1,65 @@
+//! The site's half: it authenticates the client, and relays the request and its response.
+
+use std::sync::Arc;
+
+use axum::extract::{FromRequest as _, FromRequestParts as _, Request, State};
+use axum::http::Method;
+use axum::middleware::Next;
+use axum::response::Response;
+
+use super::{Need, refusal};
+use crate::http::consul;
+use crate::http::extract::{RequestBody, authenticate_with};
+use crate::http::relay::{BODY_BYTES_MAX, Relay};
+use crate::ops::{Caller, Error, Ops};
+use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;
+
+/// The layer that sends a request to the hub instead of its handler, if it needs the voters.
+pub(in crate::http) async fn divert(
+    State(ops): State<Arc<Ops>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let uri = request.uri().clone();
+    let Some(need) = Need::of(request.method(), &uri) else { return next.run(request).await };
+    let relay = Relay::new(&request, request.method().is_safe() && !consul::serves(&uri));
+    if matches!(need, Need::Txn) {
+        request.extensions_mut().insert(relay);
+        return next.run(request).await;
+    }
+    Box::pin(read_and_send(relay, &ops, need, request))
+        .await
+        .unwrap_or_else(|error| refusal(&uri, error))
+}
+
+async fn read_and_send(
+    relay: Relay,
+    ops: &Arc<Ops>,
+    need: Need,
+    request: Request,
+) -> Result<Response, Error> {
+    let (mut parts, body) = request.into_parts();
+    let caller = if consul::serves(&parts.uri) {
+        let token = if ops.gate().asks_for_tokens() {
+            consul::token(&parts.headers, &parts.uri)?
+        } else {
+            None
+        };
+        authenticate_with(ops, &parts, token)?
+    } else {
+        Caller::from_request_parts(&mut parts, ops).await?
+    };
+    let is_write = !parts.method.is_safe();
+    // The hub checks every right. This gives the same answer while the site is cut off.
+    match need {
+        Need::Key(key) => caller.check_in_scope(&key, is_write)?,
+        Need::List(prefix) => caller.check_read_prefix(&prefix)?,
+        Need::Tree(prefix) if !is_write => caller.check_list_in_scope(&prefix)?,
+        Need::Tree(_) | Need::Sessions | Need::Txn => {}
+    }
+    let max = if parts.method == Method::PUT { STRONG_VALUE_BYTES_MAX } else { BODY_BYTES_MAX };
+    let mut body = RequestBody::from_request(Request::from_parts(parts, body), ops).await?;
+    let read = body.read(&caller, max, |size| size).await?;
+    let (body, _memory) = read.ok_or_else(|| Error::value_too_large(STRONG_VALUE_BYTES_MAX))?;
+    relay.send(ops, &caller, &body, is_write).await
+}

@@ -1,0 +1,117 @@
+//! The steps that all requests share.
+//!
+//! - [`observe`] gives each request an id, catches panics, and feeds the log, the [`metrics`] and
+//!   the audit log.
+//! - [`Guard`] rejects requests from those who cause too much [`load`], and those that [`browsers`]
+//!   send on behalf of foreign pages.
+//!
+//! They form a single layer, because each further one would add about 5% to the work of a read.
+
+mod browsers;
+mod load;
+mod metrics;
+mod observe;
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{MatchedPath, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Uri};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse as _, Response};
+use futures_util::FutureExt as _;
+
+use browsers::OriginPolicy;
+use load::LoadShedder;
+use observe::{Observer, panicked};
+
+use crate::http::consul;
+use crate::http::extract::{author, bearer_token};
+use crate::http::server::{ConnectionInfo, TOO_MANY_CONNECTIONS};
+use crate::ops::{Error, Ops};
+use kvs_core::model::client_network;
+
+pub(super) fn wrap(routes: Router, ops: Arc<Ops>) -> Router {
+    let steps = Steps { guard: Guard::new(Arc::clone(&ops)), observer: Observer::new(ops) };
+    routes.layer(from_fn_with_state(Arc::new(steps), run))
+}
+
+struct Steps {
+    observer: Observer,
+    guard: Guard,
+}
+
+async fn run(State(steps): State<Arc<Steps>>, mut request: Request, next: Next) -> Response {
+    let observation = steps.observer.begin(&mut request);
+    let cors = steps.guard.origins.cors_headers(request.headers());
+    let (parts, body) = request.into_parts();
+    let mut response = match steps.guard.intercept(&parts).await {
+        Ok(None) => {
+            let handled = AssertUnwindSafe(next.run(Request::from_parts(parts, body)));
+            handled.catch_unwind().await.unwrap_or_else(|panic| panicked(&*panic).into_response())
+        }
+        Ok(Some(preflight)) => preflight,
+        Err(error) if consul::serves(&parts.uri) => {
+            consul::ConsulError::from(error).into_response()
+        }
+        Err(error) => error.into_response(),
+    };
+    // A page can only read an error if it has these headers too.
+    for (name, value) in cors {
+        response.headers_mut().append(name, value);
+    }
+    steps.observer.finish(observation, &mut response);
+    response
+}
+
+struct Guard {
+    ops: Arc<Ops>,
+    load: LoadShedder,
+    origins: OriginPolicy,
+}
+
+impl Guard {
+    fn new(ops: Arc<Ops>) -> Self {
+        let is_loopback = ops.config().http.listen.ip().to_canonical().is_loopback();
+        let origins = OriginPolicy::new(ops.config(), is_loopback);
+        Self { load: LoadShedder::new(ops.clock().clone()), origins, ops }
+    }
+
+    /// Rejects the request, answers it if it is a preflight, or returns `None` to let it pass.
+    async fn intercept(&self, request: &Parts) -> Result<Option<Response>, Error> {
+        let is_health = browsers::is_health(request.uri.path());
+        if !is_health && request.extensions.get().is_some_and(|it: &ConnectionInfo| it.is_surplus) {
+            return Err(TOO_MANY_CONNECTIONS);
+        }
+        if self.load.is_overloaded().await && self.is_flood(request) {
+            return Err(load::TOO_MANY_REQUESTS);
+        }
+        self.origins.check(request)?;
+        Ok(self.origins.preflight(request))
+    }
+
+    /// Whether a request under overload comes from a sender that has had its share.
+    fn is_flood(&self, request: &Parts) -> bool {
+        let Parts { method, uri, headers, extensions, .. } = request;
+        let is_pipelined =
+            extensions.get().is_some_and(|client: &ConnectionInfo| client.is_pipelined);
+        // Operators need these to diagnose an overload, but no probe pipelines its requests.
+        if !is_pipelined && (browsers::is_health(uri.path()) || uri.path() == "/metrics") {
+            return false;
+        }
+        // Behind a proxy or on loopback, many clients have one address. So senders are told apart by
+        // all that is known without checking a signature.
+        let address = author(&self.ops, method, headers, extensions).address.map(client_network);
+        let route = extensions.get().map(MatchedPath::as_str);
+        self.load.exceeds_share((address, sent_token(headers, uri), route, is_pipelined))
+    }
+}
+
+/// Returns the token that a request has in any place that its API accepts.
+fn sent_token<'a>(headers: &'a HeaderMap, uri: &'a Uri) -> Option<&'a str> {
+    let token =
+        if consul::serves(uri) { consul::token(headers, uri) } else { bearer_token(headers) };
+    token.ok().flatten()
+}

@@ -1,0 +1,53 @@
+//! `POST /cas/{key}`: compare-and-swap.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+
+use super::kv::WriteQuery;
+use crate::api::code::WRONG_FORM;
+use crate::api::{Previous, Written};
+use crate::http::extract::{Params, RequestBody, SwapKey, WriteHeaders};
+use crate::http::respond::{self, ProblemResponse};
+use crate::ops::{Error, Extra, Ops};
+use kvs_core::model::Condition;
+use kvs_store::Write;
+
+pub(in crate::http) async fn swap(
+    State(ops): State<Arc<Ops>>,
+    SwapKey(caller, key): SwapKey,
+    Params(query): Params<WriteQuery>,
+    headers: WriteHeaders,
+    body: RequestBody,
+) -> Result<Response, ProblemResponse> {
+    headers.check_unconditional("expected")?;
+    let (swap, permit) = body.swap(&caller).await?;
+    let write = Write {
+        key: key.clone(),
+        change: swap.change,
+        conditions: vec![swap.condition.clone()],
+        uuid: headers.uuid_or(swap.uuid)?,
+    };
+    let written = ops.write(&caller, write, query.options(permit)).await;
+    let written = written.map_err(|error| {
+        ProblemResponse::of_swap(name_mismatch(error, &swap.condition), query.exact.form())
+    })?;
+    let previous = written.previous.map(|(uuid, timestamp)| Previous { uuid, timestamp });
+    let body = Written { swapped: true, previous: Some(previous), ..Written::of(key, &written) };
+    Ok(respond::written(StatusCode::OK, &body, written.dot)?)
+}
+
+/// Explains a rejection whose `current` may look just like the expected value.
+fn name_mismatch(mut error: Error, condition: &Condition) -> Error {
+    if let Condition::Expect(expected) = condition
+        && let Extra::Condition(failed) = &error.extra
+        && !failed.is_hidden
+        && let Some((_, current)) = &failed.current
+        && let Some(why) = current.body.as_ref().and_then(|body| expected.wrong_form(body))
+    {
+        error.detail = format!("{WRONG_FORM}{why}").into();
+    }
+    error
+}

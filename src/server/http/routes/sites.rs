@@ -1,0 +1,60 @@
+//! `/sites`: adding, changing and removing sites.
+
+use std::borrow::Cow;
+
+use axum::http::{StatusCode, Uri};
+use axum::response::Json;
+
+use crate::api::Erased;
+use crate::api::sites::{SiteStatus, Sites};
+use crate::http::extract::{NoParams, Params, RequestBody, WriteHeaders, unescape};
+use crate::ops::{Admin, Error};
+use kvs_core::model::{Condition, Tags};
+
+pub(in crate::http) async fn list(admin: Admin, _: Params<NoParams>) -> Result<Json<Sites>, Error> {
+    Ok(Json(Sites { sites: admin.sites().await? }))
+}
+
+pub(in crate::http) async fn get(
+    admin: Admin,
+    _: Params<NoParams>,
+    uri: Uri,
+) -> Result<Json<SiteStatus>, Error> {
+    admin.site_named(&name(&uri)).await.map(Json)
+}
+
+pub(in crate::http) async fn put(
+    admin: Admin,
+    _: Params<NoParams>,
+    uri: Uri,
+    headers: WriteHeaders,
+    body: RequestBody,
+) -> Result<(StatusCode, Json<SiteStatus>), Error> {
+    let is_new = match headers.conditions.as_slice() {
+        [] => None,
+        [Condition::NoneMatch(Tags::Any)] => Some(true),
+        [Condition::Match(Tags::Any)] => Some(false),
+        _ => {
+            return Err(Error::bad(
+                "a site has no ETag; send either `If-Match: *` or `If-None-Match: *`",
+            ));
+        }
+    };
+    let body = body.json(admin.caller()).await?;
+    let (is_created, site) = admin.put_site(&name(&uri), is_new, body).await?;
+    Ok((if is_created { StatusCode::CREATED } else { StatusCode::OK }, Json(site)))
+}
+
+pub(in crate::http) async fn remove(
+    admin: Admin,
+    _: Params<NoParams>,
+    uri: Uri,
+) -> Result<Json<Erased>, Error> {
+    admin.remove_site(&name(&uri)).await?;
+    Ok(Json(Erased { deleted: 1 }))
+}
+
+/// A broken escape gives an empty name, which is rejected like any other invalid one.
+fn name(uri: &Uri) -> Cow<'_, str> {
+    unescape(uri.path().rsplit('/').next().unwrap_or_default(), false).unwrap_or_default()
+}

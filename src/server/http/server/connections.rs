@@ -1,0 +1,235 @@
+//! Enforces the total and per-address connection limits.
+//!
+//! At a limit, the connection that has been idle longest is evicted, so unused connections cannot
+//! lock out new clients. If none is idle, the new connection is *surplus* and gets a single
+//! response: the usual one for `/health/*`, and `overloaded` for anything else.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::activity::{Activity, ConnectionActivity};
+use crate::api::code::Code;
+use crate::ops::Error;
+use kvs_core::model::client_network;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::{Config, TrustedProxies};
+use kvs_runtime::telemetry::Metrics;
+
+/// Surplus connections allowed on top of `limits.connections_max`.
+pub(crate) const SURPLUS_MAX: usize = 64;
+const SURPLUS_PER_ADDRESS_MAX: usize = 16;
+
+pub(in crate::http) const TOO_MANY_CONNECTIONS: Error = Error::fixed(
+    Code::Overloaded,
+    "too many connections (limits.connections_max or limits.connections_per_address_max); try again",
+);
+
+/// The open connections.
+pub(super) struct OpenConnections {
+    max: usize,
+    per_address_max: usize,
+    proxies: TrustedProxies,
+    clock: Clock,
+    metrics: Arc<Metrics>,
+    next_id: AtomicU64,
+    open: Mutex<HashMap<u64, Arc<ConnectionActivity>>>,
+}
+
+/// Keeps a connection registered until dropped.
+pub(super) struct ConnectionSlot {
+    connections: Arc<OpenConnections>,
+    id: u64,
+    pub(super) conn: Arc<ConnectionActivity>,
+}
+
+impl OpenConnections {
+    pub(super) fn new(config: &Config, clock: Clock, metrics: Arc<Metrics>) -> Arc<Self> {
+        let max = config.limits.connections_max;
+        assert!(max > 0, "the connection limit must be positive");
+        let per_address_max = config.limits.connections_per_address_max;
+        let proxies = config.http.trusted_proxies.clone();
+        Arc::new(Self {
+            max,
+            per_address_max,
+            proxies,
+            clock,
+            metrics,
+            next_id: AtomicU64::new(0),
+            open: Mutex::default(),
+        })
+    }
+
+    /// The maximum number of connections, including surplus ones.
+    pub(super) fn capacity(&self) -> usize {
+        self.max.saturating_add(SURPLUS_MAX)
+    }
+
+    /// Registers a connection. Returns `None` if its address already has too many surplus ones.
+    pub(super) fn enter(self: &Arc<Self>, peer: IpAddr) -> Option<ConnectionSlot> {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let network = self.proxies.limited_network(peer);
+        let is_own = |conn: &ConnectionActivity| Some(client_network(conn.peer)) == network;
+        // Check the address limit first, so a greedy client cannot evict anyone else.
+        let fits = (network.is_none() || make_room(&open, self.per_address_max, is_own))
+            && make_room(&open, self.max, |_| true);
+        let surplus = open.values().filter(|conn| conn.is_surplus() && is_own(conn));
+        if !fits && surplus.count() >= SURPLUS_PER_ADDRESS_MAX {
+            self.metrics.http_bad_connections.inc();
+            return None;
+        }
+        let conn = Arc::new(ConnectionActivity::new(self.clock.clone(), peer, !fits));
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        open.insert(id, Arc::clone(&conn));
+        self.metrics.http_connections.inc();
+        Some(ConnectionSlot { connections: Arc::clone(self), id, conn })
+    }
+
+    /// Tries to evict one connection, for example to free a file descriptor.
+    pub(super) fn make_room(&self) {
+        if let Ok(open) = self.open.lock() {
+            make_room(&open, open.values().filter(|conn| !conn.is_surplus()).count(), |_| true);
+        }
+    }
+}
+
+/// Returns whether `group` has room for another connection, evicting an idle one if necessary.
+/// Surplus connections do not count towards `max`, so closing one frees nothing.
+fn make_room(
+    open: &HashMap<u64, Arc<ConnectionActivity>>,
+    max: usize,
+    group: impl Fn(&ConnectionActivity) -> bool,
+) -> bool {
+    let served = || open.values().filter(|conn| !conn.is_surplus() && group(conn));
+    let leaving = served().filter(|conn| conn.activity() == Activity::Leaving);
+    // Skip the scan when the total is below the limit.
+    if open.len() < max || leaving.count() + max > served().count() {
+        return true;
+    }
+    // Retry, because the chosen connection may have just received a request.
+    for _ in 0..3 {
+        let idle = served().filter(|conn| conn.activity() == Activity::Idle);
+        match idle.min_by_key(|conn| conn.since()) {
+            Some(longest) if longest.evict_idle() => return true,
+            Some(_) => {}
+            None => break,
+        }
+    }
+    let all = open.values().filter(|conn| group(conn));
+    let slow = all.filter(|conn| conn.has_slow_head()).min_by_key(|conn| conn.since());
+    if let Some(slowest) = slow {
+        // Too late for this connection, but it frees a slot for the next.
+        slowest.evict_slow();
+    }
+    false
+}
+
+impl Drop for ConnectionSlot {
+    fn drop(&mut self) {
+        if let Ok(mut open) = self.connections.open.lock() {
+            open.remove(&self.id);
+        }
+        self.connections.metrics.http_connections.dec();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    fn connections(max: usize) -> Arc<OpenConnections> {
+        let mut config = Config::defaults().unwrap();
+        config.limits.connections_max = max;
+        config.limits.connections_per_address_max = 2;
+        OpenConnections::new(&config, Clock::system(), Metrics::new())
+    }
+
+    fn enter(connections: &Arc<OpenConnections>) -> ConnectionSlot {
+        connections.enter(HERE).expect("loopback has no limit of its own")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_address_takes_its_share_and_no_more() {
+        let connections = connections(100);
+        let from = |address: &str| connections.enter(address.parse().unwrap());
+        let first = from("2001:db8::1").unwrap();
+        let second = from("2001:db8::2").unwrap();
+        second.conn.begin();
+        assert!(!from("2001:db8::3").unwrap().conn.is_surplus());
+        assert_eq!(first.conn.activity(), Activity::Leaving, "its own idle one makes room");
+        first.conn.cancel_eviction();
+        first.conn.begin();
+        let surplus: Vec<_> = std::iter::repeat_with(|| from("2001:db8::4")).take(20).collect();
+        assert!(surplus.iter().flatten().all(|slot| slot.conn.is_surplus()));
+        assert_eq!(surplus.iter().flatten().count(), SURPLUS_PER_ADDRESS_MAX);
+        for other in ["2001:db8:0:1::1", "192.0.2.1", "127.0.0.1"] {
+            assert!(!from(other).unwrap().conn.is_surplus(), "{other}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_longest_idle_connection_makes_room() {
+        let connections = connections(3);
+        let mut slots = Vec::new();
+        for _ in 0..3 {
+            tokio::time::advance(std::time::Duration::from_secs(1)).await;
+            slots.push(enter(&connections));
+        }
+        slots[0].conn.begin();
+        tokio::time::advance(std::time::Duration::from_secs(1)).await;
+        let fourth = enter(&connections);
+        assert!(!fourth.conn.is_surplus());
+        let activities: Vec<_> = slots.iter().map(|slot| slot.conn.activity()).collect();
+        assert_eq!(activities, [Activity::Handling, Activity::Leaving, Activity::Idle]);
+        drop(slots.remove(1));
+        let fifth = enter(&connections);
+        assert!(!fifth.conn.is_surplus());
+        assert_eq!(slots[1].conn.activity(), Activity::Leaving);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_is_surplus_while_all_are_busy() {
+        let connections = connections(2);
+        let slots = [enter(&connections), enter(&connections)];
+        for slot in &slots {
+            slot.conn.begin();
+        }
+        assert!(enter(&connections).conn.is_surplus());
+        // An idle surplus connection is not evicted and does not free a slot.
+        let answered = enter(&connections);
+        assert_eq!(answered.conn.activity(), Activity::Idle);
+        assert!(enter(&connections).conn.is_surplus());
+        assert_eq!(answered.conn.activity(), Activity::Idle);
+        drop((slots, answered));
+        assert!(!enter(&connections).conn.is_surplus());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_head_that_is_slow_ends_and_a_fresh_one_does_not() {
+        let connections = connections(1);
+        let slot = enter(&connections);
+        slot.conn.on_read();
+        assert!(enter(&connections).conn.is_surplus());
+        assert!(futures_util::poll!(std::pin::pin!(slot.conn.eviction())).is_pending());
+        tokio::time::advance(std::time::Duration::from_secs(2)).await;
+        assert!(enter(&connections).conn.is_surplus());
+        slot.conn.eviction().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_came_first_keeps_its_connection() {
+        let connections = connections(1);
+        let slot = enter(&connections);
+        let other = enter(&connections);
+        assert_eq!(slot.conn.activity(), Activity::Leaving);
+        slot.conn.cancel_eviction();
+        assert_eq!(slot.conn.activity(), Activity::Idle);
+        assert!(slot.conn.evict_idle());
+        slot.conn.on_read();
+        assert_eq!(slot.conn.activity(), Activity::Head);
+        drop(other);
+    }
+}

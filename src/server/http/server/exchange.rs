@@ -1,0 +1,142 @@
+//! One request and its response, and whether the connection stays open afterwards.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header::{CONNECTION, CONTENT_LENGTH, EXPECT};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version};
+use axum::response::Response;
+use hyper::body::{Body as _, Incoming};
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+use tower::{Service, ServiceExt as _};
+
+use super::activity::{Activity, ConnectionActivity, TrackedRequest, TrackedResponse};
+use crate::ops::{ClientConnection, Tunnel};
+use kvs_store::lock;
+
+const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
+pub(super) const CLOSE: HeaderValue = HeaderValue::from_static("close");
+
+/// A request extension that describes the connection.
+#[derive(Clone)]
+pub(in crate::http) struct ConnectionInfo {
+    pub(in crate::http) address: IpAddr,
+    /// Whether the connection was accepted over the limit. See [`super::connections`].
+    pub(in crate::http) is_surplus: bool,
+    /// Whether the request was sent without waiting for the previous response.
+    pub(in crate::http) is_pipelined: bool,
+    stream: Arc<TcpStream>,
+}
+
+impl ConnectionInfo {
+    pub(in crate::http) fn connection(&self) -> Arc<dyn ClientConnection> {
+        self.stream.clone()
+    }
+}
+
+/// What the requests of one connection share.
+pub(super) struct Exchanges<S> {
+    pub(super) service: S,
+    pub(super) stream: Arc<TcpStream>,
+    pub(super) conn: Arc<ConnectionActivity>,
+    /// The `Keep-Alive` header that advertises the idle timeout.
+    pub(super) keep_alive: HeaderValue,
+    pub(super) stop: CancellationToken,
+    /// Takes over the connection after the last response.
+    pub(super) tunnel: Mutex<Option<Tunnel>>,
+}
+
+impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Exchanges<S> {
+    pub(super) async fn respond(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<Response<TrackedResponse>, Infallible> {
+        let conn = &self.conn;
+        // Nothing has been read since the last response, so this request did not wait for it.
+        let is_pipelined = conn.activity() != Activity::Head;
+        conn.begin();
+        if is_pipelined {
+            // Every other connection gets its turn first, however many requests this one has sent.
+            tokio::task::yield_now().await;
+        }
+        let version = request.version();
+        let expects_continue = request.headers().contains_key(EXPECT);
+        let wants_keep_alive = wants_keep_alive(version, request.headers());
+        let mut request = request.map(|body| {
+            if body.is_end_stream() {
+                return Body::empty();
+            }
+            Body::new(TrackedRequest::new(body, Arc::clone(conn)))
+        });
+        request.extensions_mut().insert(ConnectionInfo {
+            address: conn.peer,
+            is_surplus: conn.is_surplus(),
+            is_pipelined,
+            stream: Arc::clone(&self.stream),
+        });
+
+        let mut response = self.service.clone().oneshot(request).await?;
+
+        if response.status() == StatusCode::NOT_MODIFIED {
+            // axum adds a length of zero, but on a 304 that would describe the value.
+            response.headers_mut().remove(CONTENT_LENGTH);
+        }
+        // HTTP/1.0 ends a body of unknown length by closing the connection.
+        let must_close =
+            version < Version::HTTP_11 && response.body().size_hint().exact().is_none();
+        // Closing during shutdown also keeps hyper from starting on a pipelined request.
+        let stays_open = wants_keep_alive
+            && !must_close
+            && conn.is_reusable(expects_continue).await
+            && !conn.is_surplus()
+            && !self.stop.is_cancelled();
+        let tunnel = response.extensions_mut().remove::<Arc<Tunnel>>();
+        let headers = response.headers_mut();
+        if let Some(tunnel) = tunnel {
+            *lock(&self.tunnel) = Arc::into_inner(tunnel);
+            headers.insert(CONNECTION, const { HeaderValue::from_static("upgrade") });
+        } else if stays_open {
+            headers.insert(CONNECTION, const { HeaderValue::from_static("keep-alive") });
+            headers.insert(KEEP_ALIVE, self.keep_alive.clone());
+        } else {
+            headers.insert(CONNECTION, CLOSE);
+        }
+        // Match the client's version, or hyper would advertise keep-alive to HTTP/1.0 clients.
+        *response.version_mut() = version;
+        Ok(response.map(|body| conn.send(body)))
+    }
+}
+
+/// Whether the client wants a persistent connection.
+fn wants_keep_alive(version: Version, headers: &HeaderMap) -> bool {
+    let has = |wanted: &str| {
+        let options = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
+        let mut options = options.flat_map(|value| value.split(','));
+        options.any(|option| option.trim().eq_ignore_ascii_case(wanted))
+    };
+    !has("close") && (version >= Version::HTTP_11 || has("keep-alive"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_alive_follows_the_connection_header() {
+        let asks = |version, values: &[&'static str]| {
+            let mut headers = HeaderMap::new();
+            for value in values {
+                headers.append(CONNECTION, HeaderValue::from_static(value));
+            }
+            wants_keep_alive(version, &headers)
+        };
+        assert!(asks(Version::HTTP_11, &[]) && asks(Version::HTTP_11, &["keep-alive, te"]));
+        assert!(!asks(Version::HTTP_11, &["te, Close"]));
+        assert!(!asks(Version::HTTP_11, &["keep-alive", "close"]));
+        assert!(asks(Version::HTTP_10, &["Keep-Alive"]) && !asks(Version::HTTP_10, &[]));
+    }
+}

@@ -1,0 +1,166 @@
+//! TLS 1.2 and 1.3 for the HTTP listener.
+//!
+//! Handshakes have a timeout and can be evicted like any slow connection. Reloaded certificates
+//! apply to new connections only.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::ServerConfig;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either;
+use tokio_util::sync::CancellationToken;
+
+use super::activity::ConnectionActivity;
+use super::socket::{STOP_GRACE, Transport, Wire};
+use kvs_runtime::certificate::files::{CertifiedFiles, provider, unusable};
+use kvs_runtime::certificate::renewal::{DoorFiles, Loaded, Renewal};
+use kvs_runtime::certificate::{CertificateError, FileFindings};
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::Config;
+use kvs_runtime::telemetry::Metrics;
+
+/// ALPN protocols in order of preference.
+const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"http/1.0"];
+/// The TLS record type of a handshake (RFC 8446, section 5.1).
+const HANDSHAKE: u8 = 22;
+
+/// Whether `bytes` look like the start of a TLS handshake.
+pub(super) fn is_handshake(bytes: &[u8]) -> bool {
+    // Every TLS version uses 3 as the major version in the record header.
+    matches!(bytes, [HANDSHAKE] | [HANDSHAKE, 3, ..])
+}
+
+/// The listener's current TLS configuration.
+#[derive(Clone)]
+pub struct Https(watch::Sender<Arc<ServerConfig>>);
+
+impl Https {
+    /// Loads the certificate and key, or returns `None` if HTTPS is not configured.
+    ///
+    /// # Errors
+    /// Fails if either is unusable. The error names the file and suggests a fix.
+    pub fn open(
+        config: &Config,
+        clock: &Clock,
+    ) -> Result<Option<(Self, Renewal<ServerConfig>)>, CertificateError> {
+        let tls = &config.http.tls;
+        let name = config.node.name.clone();
+        let Some((cert, key)) = tls.cert.clone().zip(tls.key.clone()) else { return Ok(None) };
+        let files = DoorFiles {
+            door: "http",
+            cert: cert.clone(),
+            others: vec![key.clone()],
+            harm: "clients will refuse to connect",
+            name: name.clone(),
+        };
+        let load = move || load(&CertifiedFiles { cert: &cert, key: &key, name: &name });
+        let (config, renewal) = Renewal::open(files, clock, load)?;
+        Ok(Some((Self(watch::Sender::new(Arc::new(config))), renewal)))
+    }
+
+    /// Reloads the certificate whenever its files change, until `stop` is cancelled.
+    pub async fn keep_renewed(
+        self,
+        mut renewal: Renewal<ServerConfig>,
+        metrics: Arc<Metrics>,
+        stop: CancellationToken,
+    ) {
+        while let Some(config) = stop.run_until_cancelled(renewal.renewed(&metrics)).await {
+            self.0.send_replace(Arc::new(config));
+        }
+    }
+
+    /// Performs the handshake. Returns a plain transport if the client is not using TLS, and `None`
+    /// on failure, timeout, eviction or shutdown.
+    pub(super) async fn begin(
+        &self,
+        stream: &TcpStream,
+        wire: Wire,
+        conn: &ConnectionActivity,
+        limit: Duration,
+        stop: &CancellationToken,
+    ) -> Option<Transport> {
+        let stopped = async {
+            stop.cancelled().await;
+            sleep(STOP_GRACE).await;
+        };
+        tokio::select! {
+            biased;
+            begun = timeout(limit, self.handshake(stream, wire, conn)) => begun.ok().flatten(),
+            () = conn.evicted(stream) => None,
+            () = stopped => None,
+        }
+    }
+
+    async fn handshake(
+        &self,
+        stream: &TcpStream,
+        wire: Wire,
+        conn: &ConnectionActivity,
+    ) -> Option<Transport> {
+        let mut first = [0];
+        if !matches!(stream.peek(&mut first).await, Ok(1..)) {
+            return None;
+        }
+        // From here on, treat a slow handshake like a slow request head.
+        conn.on_read();
+        if !is_handshake(&first) {
+            return Some(Either::Left(wire));
+        }
+        let config = Arc::clone(&self.0.borrow());
+        match TlsAcceptor::from(config).accept(wire).await {
+            Ok(stream) => {
+                conn.stay_idle();
+                Some(Either::Right(Box::new(stream)))
+            }
+            Err(error) => {
+                tracing::debug!(%error, "a handshake failed");
+                None
+            }
+        }
+    }
+}
+
+fn load(files: &CertifiedFiles<'_>) -> Result<Loaded<ServerConfig>, CertificateError> {
+    let chain = files.chain()?;
+    let key = files.private_key()?;
+    files.warn_if_readable();
+    files.certified(&chain, &key)?;
+    let Some(own) = chain.first() else { unreachable!("a chain has at least one certificate") };
+    let validity = files.validity(own)?;
+    let failed = |e: rustls::Error| unusable(files.cert, format!("cannot be used: {e}"));
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(failed)?
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .map_err(failed)?;
+    config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+    Ok(Loaded { tls: config, validity, authorities: Vec::new() })
+}
+
+/// Lists every problem with the HTTPS certificate and key of the node `name`.
+#[must_use]
+pub fn check_https_files(cert: &Path, key: &Path, name: &str, clock: &Clock) -> FileFindings {
+    let mut found = FileFindings::default();
+    let files = CertifiedFiles { cert, key, name };
+    let chain = found.take(files.chain());
+    let private_key = found.take(files.private_key());
+    found.check_mode(key);
+    if let Some(own) = chain.as_ref().and_then(|chain| chain.first()) {
+        found.take(files.check_time(own, clock));
+        found.check_end(cert, own, &files.make_node(), clock);
+    }
+    if let Some((chain, private_key)) = chain.zip(private_key) {
+        found.take(files.certified(&chain, &private_key));
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests;

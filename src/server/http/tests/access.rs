@@ -1,0 +1,322 @@
+//! Tests for authentication, authorization, rate limits and the audit of denials.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::rig;
+use crate::api::code::Code;
+use crate::http::openapi::{ROUTES, Right};
+use crate::ops::{Claims, Handles, Ops, PublicKeys, SigningKey, sign_token};
+use kvs_runtime::clock::{Clock, Fixed};
+use kvs_runtime::config::{Config, TrustedProxies};
+use kvs_store::audit::Author;
+use kvs_store::memory::Memory;
+
+const NOW: u64 = 1_800_000_000;
+
+struct Fixture {
+    ops: Arc<Ops>,
+    key: SigningKey,
+    clock: Arc<Fixed>,
+    keys: watch::Sender<Arc<PublicKeys>>,
+}
+
+impl Fixture {
+    fn new(change: impl FnOnce(&mut Config)) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let (private, public) = SigningKey::make().unwrap();
+        std::fs::write(dir.path().join("a.pem"), public).unwrap();
+        std::fs::write(dir.path().join("a.key"), private).unwrap();
+        let keys = watch::Sender::new(Arc::new(PublicKeys::read(dir.path()).unwrap()));
+        let key = SigningKey::read(&dir.path().join("a.key")).unwrap();
+        let clock = Fixed::still(NOW * 1_000_000, 1);
+        let node =
+            rig::handles(Arc::new(Memory::default()), Clock::from_source(clock.clone()), change);
+        let node = Handles { keys: Some(keys.subscribe()), ..node };
+        Self { ops: Ops::new(node, CancellationToken::new()), key, clock, keys }
+    }
+
+    fn token(&self, scope: &str) -> String {
+        self.signed(|claims| claims.scope = scope.to_owned())
+    }
+
+    fn signed(&self, change: impl FnOnce(&mut Claims)) -> String {
+        let mut claims = Claims {
+            sub: "a test".to_owned(),
+            iat: NOW,
+            exp: NOW + 3600,
+            jti: "1".to_owned(),
+            scope: "admin".to_owned(),
+        };
+        change(&mut claims);
+        sign_token(&claims, &self.key)
+    }
+
+    /// Returns 401 or 403 if a request is denied, and otherwise 200. A denied one must not have had
+    /// its body read.
+    async fn status(
+        &self,
+        token: Option<&str>,
+        method: &str,
+        path: &str,
+        headers: &[(&'static str, &str)],
+    ) -> u16 {
+        let (was_read, mut is_read) = tokio::sync::oneshot::channel();
+        let body = Body::from_stream(futures_util::stream::once(async {
+            was_read.send(()).map(|()| Bytes::new()).map_err(|()| "nobody is listening")
+        }));
+        let mut request = rig::request(method, path, body);
+        let bearer = token.map(|token| format!("Bearer {token}"));
+        let authorization = bearer.as_deref().map(|bearer| ("authorization", bearer));
+        for (name, value) in headers.iter().copied().chain(authorization) {
+            request.headers_mut().append(name, value.parse().unwrap());
+        }
+        match rig::send(&self.ops, request).await.status().as_u16() {
+            status @ (401 | 403) => {
+                assert!(is_read.try_recv().is_err(), "{method} {path}: the body was read");
+                status
+            }
+            _ => 200,
+        }
+    }
+
+    async fn get(&self, token: &str) -> u16 {
+        self.status(Some(token), "GET", "/kv/app/x", &[]).await
+    }
+}
+
+#[tokio::test]
+async fn each_operation_requires_the_scope_that_its_description_names() {
+    let node = Fixture::new(|config| config.clustering_enabled = false);
+    let near_misses = ["read:ap", "read:apple", "write:app/x/y", ""];
+    let scopes = ["read:app", "write:app/x", "cas:app", "read:app write:app", "metrics", "admin"];
+    let scopes = [&scopes[..], &near_misses].concat();
+    for route in ROUTES {
+        let rest = if route.template == route.base() { "" } else { "/app/x" };
+        let path = format!("{}{rest}", route.base());
+        for (method, endpoint) in route.endpoints {
+            let mut passing = Vec::new();
+            for scope in &scopes {
+                if node.status(Some(&node.token(scope)), method, &path, &[]).await == 200 {
+                    passing.push(*scope);
+                }
+            }
+            let expected: &[&str] = match endpoint.right {
+                Right::Open | Right::Token | Right::Body => &scopes,
+                Right::Read => &["read:app", "read:app write:app", "admin"],
+                // Its condition is in the body, so the head alone does not rule out `cas`.
+                _ if endpoint.id == "swap" => {
+                    &["write:app/x", "cas:app", "read:app write:app", "admin"]
+                }
+                Right::Write | Right::WriteOrSwap => {
+                    &["write:app/x", "read:app write:app", "admin"]
+                }
+                Right::Patch => &["read:app write:app", "admin"],
+                Right::Metrics => &["metrics", "admin"],
+                Right::Admin => &["admin"],
+            };
+            assert_eq!(passing, expected, "{method} {path}");
+            let without = if endpoint.right == Right::Open { 200 } else { 401 };
+            for token in [None, Some("nonsense")] {
+                assert_eq!(
+                    node.status(token, method, &path, &[]).await,
+                    without,
+                    "{method} {path}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_cas_token_must_name_the_version_that_it_replaces() {
+    let node = Fixture::new(|_| {});
+    let token = node.token("cas:app read:app");
+    let tag = "\"67e55044-10b1-426f-9247-bb680e5fe0c8\"";
+    let weak = format!("W/{tag}");
+    for (headers, status) in [
+        (&[("if-match", tag)][..], 200),
+        (&[("if-none-match", "*")], 200),
+        (&[("if-match", "*")], 403),
+        (&[("if-match", &weak)], 403),
+        (&[("if-none-match", tag)], 403),
+        (&[], 403),
+    ] {
+        for method in ["PUT", "DELETE", "PATCH"] {
+            let found = node.status(Some(&token), method, "/kv/app/x", headers).await;
+            assert_eq!(found, status, "{method} {headers:?}");
+        }
+        assert_eq!(node.status(Some(&token), "PUT", "/kv/apple", headers).await, 403);
+    }
+}
+
+#[tokio::test]
+async fn tokens_need_a_known_key_and_valid_times() {
+    let node = Fixture::new(|_| {});
+    let good = node.token("admin");
+    assert_eq!((node.get(&good).await, node.get(&good).await), (200, 200));
+    for (what, change) in [
+        ("expired", (|claims| claims.exp = NOW) as fn(&mut Claims)),
+        ("made in the future", |claims| claims.iat = NOW + 61),
+        ("too long", |claims| claims.exp = NOW + 31 * 86400),
+        ("for ever", |claims| claims.exp = u64::MAX),
+    ] {
+        assert_eq!(node.get(&node.signed(change)).await, 401, "{what}");
+    }
+    assert_eq!(node.get(&node.signed(|claims| claims.iat = NOW + 60)).await, 200);
+    // Cached tokens expire too.
+    node.clock.set((NOW + 3600) * 1_000_000);
+    assert_eq!(node.get(&good).await, 401);
+    node.clock.set(NOW * 1_000_000);
+
+    let other = Fixture::new(|_| {});
+    assert_eq!(node.get(&other.token("admin")).await, 401, "another key");
+    let mut cut = good.clone();
+    cut.pop();
+    assert_eq!(node.get(&cut).await, 401, "another signature");
+    let (head, rest) = good.split_once('.').unwrap();
+    let header = String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(head).unwrap()).unwrap();
+    for alg in ["none", "HS256", "RS256", "ES256"] {
+        let header = header.replace("EdDSA", alg);
+        let forged = format!("{}.{rest}", BASE64_URL_SAFE_NO_PAD.encode(header));
+        assert_eq!(node.get(&forged).await, 401, "{alg}");
+        let unsigned = forged.rsplit_once('.').unwrap().0;
+        assert_eq!(node.get(&format!("{unsigned}.")).await, 401, "{alg}");
+    }
+    let two = [("authorization", &*format!("Bearer {good}"))];
+    assert_eq!(node.status(Some(&good), "GET", "/kv/a", &two).await, 401, "two tokens");
+}
+
+#[tokio::test]
+async fn anonymous_access_follows_the_settings() {
+    let node = Fixture::new(|config| config.auth.allow_anonymous_read = true);
+    assert_eq!(node.status(None, "GET", "/kv/a", &[]).await, 200);
+    assert_eq!(node.status(None, "GET", "/scan/", &[]).await, 200);
+    assert_eq!(node.status(None, "PUT", "/kv/a", &[]).await, 401);
+    assert_eq!(node.status(None, "GET", "/cluster", &[]).await, 401);
+    let node = Fixture::new(|config| config.auth.allow_anonymous_write = true);
+    assert_eq!(node.status(None, "PUT", "/kv/a", &[]).await, 200);
+    assert_eq!(node.status(None, "DELETE", "/scan/a", &[]).await, 200);
+    assert_eq!(node.status(None, "GET", "/kv/a", &[]).await, 401);
+}
+
+#[tokio::test]
+async fn revoking_a_token_or_removing_its_key_ends_a_waiting_request() {
+    for (removes_key, why) in [(false, "was revoked"), (true, "had its public key removed")] {
+        let node = Fixture::new(|_| {});
+        let token = |jti: &str| node.signed(|claims| claims.jti = jti.to_owned());
+        let with_token = |mut request: axum::http::Request<Body>, jti| {
+            let bearer = format!("Bearer {}", token(jti));
+            request.headers_mut().insert("authorization", bearer.parse().unwrap());
+            rig::send(&node.ops, request)
+        };
+        let mut waiting = Box::pin(with_token(rig::request("GET", "/kv/a?wait=5m", ""), "a"));
+        while node.ops.metrics().http_waiting.get() == 0 {
+            assert!(futures_util::poll!(&mut waiting).is_pending());
+            tokio::task::yield_now().await;
+        }
+        if removes_key {
+            node.keys.send_replace(Arc::default());
+        } else {
+            let revoke = rig::request("POST", "/access/revocations", r#"{"jti":"a"}"#);
+            assert_eq!(with_token(revoke, "b").await.status(), 200);
+            assert_eq!(node.get(&token("b")).await, 200);
+        }
+        let ended = tokio::time::timeout(Duration::from_secs(20), waiting).await.unwrap();
+        let problem = rig::json(ended).await;
+        assert!(problem["detail"].as_str().unwrap().contains(why), "{problem}");
+        assert_eq!(node.get(&token("a")).await, 401);
+        assert_eq!(node.get(&token(&"a".repeat(129))).await, 401, "the id is too long to revoke");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn denied_requests_are_logged_with_a_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Fixture::new(|config| {
+        config.audit.enabled = true;
+        config.node.data_dir = dir.path().into();
+    });
+    let token = node.token("cas:b");
+    let mut rebound = rig::request("GET", "/kv/a", "");
+    rebound.headers_mut().insert("host", "rebound.example".parse().unwrap());
+    rig::send(&node.ops, rebound).await;
+    node.status(None, "GET", "/kv/a", &[]).await;
+    node.get(&token).await;
+    node.status(Some(&token), "PUT", "/kv/b", &[]).await;
+    node.status(Some(&token), "GET", "/kv/a//b", &[]).await;
+    let stopped = CancellationToken::new();
+    stopped.cancel();
+    node.ops.handles().store.maintenance().keep_audited(stopped).await;
+    let text =
+        std::fs::read_to_string(dir.path().join("audit/refusals-000000000001.ndjson")).unwrap();
+    let logged = text.lines().map(|line| {
+        let line: Value = serde_json::from_str(line).unwrap();
+        json!([line["code"], line["missing_scope"], line["sub"], line["route"]])
+    });
+    let expected = json!([
+        ["misdirected", null, null, "/kv/{key}"],
+        ["unauthenticated", null, null, "/kv/{key}"],
+        ["forbidden", "read:app/x", "a test", "/kv/{key}"],
+        ["forbidden", "write:b", "a test", "/kv/{key}"],
+    ]);
+    assert_eq!(logged.collect::<Value>(), expected);
+}
+
+/// Authenticates `tries` times and counts the `rate_limited` errors. An empty token is omitted.
+fn limited(node: &Fixture, tries: usize, address: &str, token: &str) -> usize {
+    let token = Some(token).filter(|token| !token.is_empty());
+    let is_limited = |_: &usize| {
+        let author = Author { address: address.parse().ok(), ..Author::default() };
+        let error = node.ops.gate().authenticate(token, author, None).err();
+        error.is_some_and(|error| error.code == Code::RateLimited)
+    };
+    (0..tries).filter(is_limited).count()
+}
+
+#[test]
+fn rates_are_limited_by_token_or_else_by_address() {
+    let node = Fixture::new(|config| {
+        config.limits.requests_per_second = 5;
+        config.auth.allow_anonymous_read = true;
+        let proxies = vec!["10.0.0.0/8".to_owned()];
+        config.http.trusted_proxies = TrustedProxies::try_from(proxies).unwrap();
+    });
+    let one = node.token("read:app");
+    let other =
+        node.signed(|claims| (claims.jti, claims.scope) = ("2".into(), "read:apple".into()));
+    assert_eq!(limited(&node, 4, "192.0.2.1", &one), 0);
+    assert_eq!(limited(&node, 4, "192.0.2.2", &one), 3);
+    assert_eq!(limited(&node, 2, "127.0.0.1", &one), 2, "a token is limited anywhere");
+    assert_eq!(limited(&node, 7, "192.0.2.1", &other), 2, "denied requests count");
+    assert_eq!(limited(&node, 7, "192.0.2.1", ""), 2);
+    assert_eq!(limited(&node, 3, "2001:db8::1", ""), 0);
+    assert_eq!(limited(&node, 3, "2001:db8::2", ""), 1, "one network is one client");
+    for spared in ["127.0.0.1", "::1", "10.1.2.3"] {
+        assert_eq!(limited(&node, 100, spared, ""), 0, "{spared}");
+    }
+}
+
+#[test]
+fn invalid_tokens_are_throttled_by_address() {
+    let node = Fixture::new(|_| {});
+    let known = node.token("read:app");
+    let new = node.signed(|claims| claims.jti = "2".into());
+    let wrong = Fixture::new(|_| {}).token("admin");
+    assert_eq!(limited(&node, 1, "192.0.2.1", &known), 0);
+    assert_eq!(limited(&node, 10, "192.0.2.1", &wrong), 0);
+    let held_up = limited(&node, 800, "192.0.2.1", &wrong);
+    assert!((600..800).contains(&held_up), "one in eight is checked: {held_up}");
+    assert_eq!(limited(&node, 100, "192.0.2.1", &known), 0, "already cached");
+    assert!(limited(&node, 800, "192.0.2.1", &new) < 800, "new token in a flood");
+    assert_eq!(limited(&node, 10, "192.0.2.2", &wrong), 0, "another address");
+    assert_eq!(limited(&node, 100, "127.0.0.1", &wrong), 0, "loopback");
+}

@@ -1,0 +1,176 @@
+// The types that the modules' JSDoc shares. Only the type check reads this file.
+
+/** What an element can contain. Falsy parts are left out. */
+type Content = Node | string | false | null | undefined | Content[];
+type Attributes = Record<string, string | number | boolean | null | undefined | EventListener>;
+type Tone = 'good' | 'warn' | 'bad' | 'strong' | 'plain' | 'self';
+type Columns<Item> = Record<string, (item: Item) => Content>;
+
+/** The part of the URL after the view's name. */
+type Address = { path: string; query: URLSearchParams };
+/** Takes an open view to another address. */
+type Follow = (address: Address) => void;
+/** Receives a watch's events. A `reset` has no key. */
+type OnChange = (kind: string, key?: string) => void;
+type RequestOptions = Omit<RequestInit, 'headers'> & { headers?: Record<string, string> };
+
+type Bytes = Uint8Array<ArrayBuffer>;
+type Form = 'json' | 'text' | 'image' | 'hex';
+interface Value {
+    /** May be only the beginning, or `null` if the node left the content out. */
+    bytes: Bytes | null;
+    size: number;
+    type: string;
+    expiresAt?: string | null;
+}
+
+interface Stored extends Value {
+    uuid: string;
+    timestamp: number;
+    origin: string;
+}
+
+/** A key, or a folder if `id` ends with `/`. */
+interface Child {
+    id: string;
+    label: string;
+    uuid?: string;
+    isUnsent?: boolean;
+}
+
+interface Finding {
+    tone: Tone;
+    title: Content;
+    text: Content;
+    command?: Content;
+    link?: Content;
+}
+
+/** The fields of the responses in src/server/api that the page uses. */
+declare namespace Api {
+    /** The JSON that each route returns for a GET. */
+    interface Routes {
+        cluster: Cluster;
+        health: { unready?: Unready };
+        history: { revisions: Revision[] };
+        ls: {
+            children: { name: string; kind: 'key' | 'dir'; uuid?: string; unsent?: boolean }[];
+            next?: string;
+        };
+        quorum: Quorum;
+        scan: ScanPage;
+        sites: { sites: Site[] };
+        superseded: LostPage;
+    }
+
+    /** The JSON for a path such as `/ls/app`. */
+    type Body<Path> = Path extends `/sites/${string}`
+        ? Site
+        : { [R in keyof Routes]: Path extends `/${R}${string}` ? Routes[R] : never }[keyof Routes];
+
+    type Write = { uuid: string; timestamp: number; origin: string; parent: string | null } & (
+        { deleted: true } | Put
+    );
+    interface Put {
+        deleted?: false;
+        size: number;
+        content_type: string;
+        expires_at: string | null;
+        /** JSON text, as `parseExactly` leaves it. */
+        data?: string;
+        text?: string;
+        data_base64?: string;
+    }
+    type Envelope = Write & { key: string };
+    type Revision = Write & { outcome: string; unsent?: boolean };
+    type ScanPage = { items: Envelope[]; next?: string };
+    type LostPage = { items: LostWrite[]; next: string; truncated: boolean };
+    type Unready = { code: string; detail: string };
+    type Certificate = { door: 'peer' | 'http'; expires_at: string; error?: string };
+    type Scope = { read: string[]; write: string[] };
+
+    interface LostWrite {
+        key: string;
+        lost: Envelope;
+        winner: Envelope | null;
+        causal: 'concurrent' | 'unknown' | 'let_go' | 'refused';
+        at: string;
+        txn?: string;
+        site?: string;
+        unverified?: boolean;
+    }
+
+    interface Cluster {
+        node: OwnNode;
+        members: Member[];
+        fingerprint: string;
+        keys: number;
+        converged: boolean | null;
+        unreplicated: number | null;
+        site?: OwnSite;
+    }
+
+    interface Member {
+        id: string;
+        name: string;
+        state: 'alive' | 'suspect' | 'down' | 'stopped';
+        since: string;
+        http: string;
+        software: string;
+        fingerprint: string | null;
+        unseen: number | null;
+        last_sync_at: string | null;
+        clock_skew_ms: number | null;
+        connected: boolean;
+        error?: string;
+    }
+
+    interface OwnNode extends Member {
+        fingerprint_at: string;
+        syncing: boolean;
+        waits_for?: string;
+        clock_error?: string;
+        high_ahead_ms?: number;
+        seeds: { seed: string; error?: string }[];
+        gossip_key?: string;
+        certificates: Certificate[];
+        mode: 'normal' | 'read_only';
+        storage: { used_bytes: number | null; free_bytes: number | null; writable: boolean };
+    }
+
+    interface Quorum {
+        epoch: number;
+        votes_lost?: boolean;
+        voters: { name: string; state: 'voting' | 'fetching' | 'absent' }[];
+    }
+
+    interface OwnSite extends Scope {
+        connected: boolean;
+        hub?: string;
+        address?: string;
+        last_contact_at?: string;
+        last_sync_at?: string;
+        error?: string;
+    }
+
+    interface SiteSettings extends Scope {
+        hubs: string[];
+        default_hubs?: boolean;
+        quota_bytes?: number;
+        public_key?: string;
+    }
+
+    interface Site extends SiteSettings {
+        id: string;
+        name: string;
+        state: 'connected' | 'away' | 'never';
+        quota_bytes: number;
+        used_bytes: number;
+        up_to_date: boolean;
+        lost_writes: number;
+        hub?: string;
+        last_contact_at?: string;
+        software?: string;
+        error?: string;
+    }
+}

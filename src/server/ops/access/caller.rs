@@ -1,0 +1,326 @@
+//! Authorization: what the sender of a request may do.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use super::scope::{TokenScope, covered_parts, covers_all, escaped, overlap};
+use super::site::Bounds;
+use super::token::{Claims, Token};
+use crate::api::code::Code;
+use crate::ops::consul::is_reserved;
+use crate::ops::error::{Error, Extra};
+use kvs_core::model::{Condition, Expected, Key, Prefix, Tags, TextPrefix};
+use kvs_store::audit::Author;
+use kvs_store::feed::Scope;
+use kvs_store::{Change, Operation, Txn};
+
+/// The connection that a request arrived on.
+pub(crate) trait ClientConnection: Send + Sync {
+    /// Completes when the client has closed its side.
+    fn closed(&self) -> BoxFuture<'_, ()>;
+}
+
+/// The authenticated sender of a request. Only the [`Gate`](crate::ops::Gate) can create one, and
+/// every operation needs one.
+#[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a right of its own")]
+pub(crate) struct Caller {
+    /// Set when the node acts by its own authority.
+    pub(in crate::ops) is_node: bool,
+    /// Set when authentication is disabled.
+    pub(super) may_do_anything: bool,
+    pub(super) anyone_may_read: bool,
+    pub(super) anyone_may_write: bool,
+    pub(super) token: Option<Arc<Token>>,
+    /// The key for per-address limits, unless the client is exempt.
+    pub(crate) address: Option<IpAddr>,
+    /// Who the audit log attributes the writes to, if it is enabled.
+    pub(in crate::ops) author: Option<Arc<Author>>,
+    /// `None` for in-process requests.
+    pub(in crate::ops) connection: Option<Arc<dyn ClientConnection>>,
+    /// Set if the request was sent to a site, whose scope then narrows all other rights.
+    pub(in crate::ops) bounds: Option<Arc<Bounds>>,
+}
+
+impl Caller {
+    /// The node itself, which may do anything, even under the reserved prefix.
+    pub(in crate::ops) fn node() -> Self {
+        Self {
+            is_node: true,
+            may_do_anything: true,
+            anyone_may_read: false,
+            anyone_may_write: false,
+            token: None,
+            address: None,
+            author: None,
+            connection: None,
+            bounds: None,
+        }
+    }
+
+    /// The node, acting because of this caller. The limits and the audit log still name the caller.
+    pub(in crate::ops) fn as_node(&self) -> Self {
+        Self { is_node: true, may_do_anything: true, ..self.clone() }
+    }
+
+    /// Fails unless the caller has the `admin` scope.
+    pub(in crate::ops) fn check_admin(&self) -> Result<(), Error> {
+        self.require(self.is_admin() && self.site().is_none(), || "admin".to_owned())
+    }
+
+    pub(in crate::ops) fn claims(&self) -> Option<&Claims> {
+        self.token.as_ref().map(|token| &token.claims)
+    }
+
+    pub(in crate::ops) fn token_id(&self) -> Option<&str> {
+        // A site could name any token, and use up that token's share of the limits.
+        if self.site().is_some() {
+            return None;
+        }
+        self.claims().map(|claims| claims.jti.as_str())
+    }
+
+    pub(in crate::ops) fn is_admin(&self) -> bool {
+        self.has_scope(|_| false)
+    }
+
+    pub(in crate::ops) fn may_read_metrics(&self) -> bool {
+        self.has_scope(|scope| *scope == TokenScope::Metrics)
+    }
+
+    pub(in crate::ops) fn may_read(&self, key: &Key) -> bool {
+        if self.bounds.as_ref().is_some_and(|bounds| !bounds.allows(key, false)) {
+            return false;
+        }
+        self.anyone_may_read
+            || self.has_scope(
+                |scope| matches!(scope, TokenScope::Read(own) if own.names_or_covers(key)),
+            )
+    }
+
+    fn may_write(&self, key: &Key) -> bool {
+        self.anyone_may_write
+            || self.has_scope(
+                |scope| matches!(scope, TokenScope::Write(own) if own.names_or_covers(key)),
+            )
+    }
+
+    fn may_swap(&self, key: &Key) -> bool {
+        self.may_write(key)
+            || self.has_scope(
+                |scope| matches!(scope, TokenScope::Cas(own) if own.names_or_covers(key)),
+            )
+    }
+
+    /// Cuts `prefix` down to what the caller may read, so that nothing else has to be scanned.
+    pub(in crate::ops) fn readable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
+        self.parts(prefix, false, |scope| match scope {
+            TokenScope::Read(own) => Some(own),
+            _ => None,
+        })
+    }
+
+    /// Cuts `prefix` down to what the caller may write.
+    pub(in crate::ops) fn writable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
+        self.parts(prefix, true, |scope| match scope {
+            TokenScope::Write(own) => Some(own),
+            _ => None,
+        })
+    }
+
+    fn parts(
+        &self,
+        prefix: &TextPrefix,
+        is_write: bool,
+        granted: fn(&TokenScope) -> Option<&Prefix>,
+    ) -> Vec<Scope> {
+        let anyone_may = if is_write { self.anyone_may_write } else { self.anyone_may_read };
+        let all = Prefix::all();
+        let scopes = self.token.iter().flat_map(|token| &token.scopes);
+        let mut owned = if anyone_may || self.is_admin() {
+            vec![&all]
+        } else {
+            scopes.filter_map(granted).collect()
+        };
+        if let Some(bounds) = &self.bounds {
+            let narrow = |own| bounds.prefixes(is_write).filter_map(move |it| overlap(own, it));
+            owned = owned.into_iter().flat_map(narrow).collect();
+        }
+        covered_parts(owned, prefix)
+    }
+
+    /// Whether the caller is an admin or has a scope that `allows` accepts.
+    fn has_scope(&self, allows: impl Fn(&TokenScope) -> bool) -> bool {
+        let mut scopes = self.token.iter().flat_map(|token| &token.scopes);
+        self.may_do_anything || scopes.any(|scope| *scope == TokenScope::Admin || allows(scope))
+    }
+
+    /// Accepts any valid token, but not an anonymous caller.
+    pub(in crate::ops) fn check_token(&self) -> Result<(), Error> {
+        if self.may_do_anything || self.token.is_some() {
+            Ok(())
+        } else {
+            Err(Error::MISSING_TOKEN)
+        }
+    }
+
+    pub(in crate::ops) fn check_metrics(&self) -> Result<(), Error> {
+        self.require(self.may_read_metrics(), || "metrics".to_owned())
+    }
+
+    pub(crate) fn check_read(&self, key: &Key) -> Result<(), Error> {
+        check_external(key.as_str())?;
+        self.check_in_scope(key, false)?;
+        self.require(self.may_read(key), || scope_name("read", key.as_str()))
+    }
+
+    pub(crate) fn check_read_prefix(&self, prefix: &Prefix) -> Result<(), Error> {
+        check_external(prefix.as_str())?;
+        let allowed = self.anyone_may_read
+            || self.has_scope(|it| matches!(it, TokenScope::Read(own) if covers_all(own, prefix)));
+        self.require(allowed, || scope_name("read", prefix.as_str()))?;
+        self.check_list_in_scope(&prefix.into())
+    }
+
+    pub(in crate::ops) fn check_write_prefix(&self, prefix: &Prefix) -> Result<(), Error> {
+        check_external(prefix.as_str())?;
+        let allowed = self.anyone_may_write
+            || self.has_scope(|it| matches!(it, TokenScope::Write(own) if covers_all(own, prefix)));
+        self.require(allowed, || scope_name("write", prefix.as_str()))?;
+        self.check_delete_in_scope(prefix)
+    }
+
+    /// Checks the least that any write to `key` needs.
+    pub(in crate::ops) fn check_swap(&self, key: &Key) -> Result<(), Error> {
+        self.require(self.may_swap(key), || scope_name("cas", key.as_str()))?;
+        self.check_unreserved(key)
+    }
+
+    /// Requires the right to swap at least one strong key.
+    pub(in crate::ops) fn check_some_strong_swap(&self) -> Result<(), Error> {
+        let allows = |scope: &TokenScope| match scope {
+            TokenScope::Write(own) | TokenScope::Cas(own) => {
+                own.is_strong() || own.as_str().is_empty()
+            }
+            _ => false,
+        };
+        self.require(self.anyone_may_write || self.has_scope(allows), || "cas:strong".to_owned())?;
+        self.check_some_strong_in_scope()
+    }
+
+    fn check_unreserved(&self, key: &Key) -> Result<(), Error> {
+        check_external(key.as_str())?;
+        self.check_in_scope(key, true)?;
+        if is_reserved(key) && !self.is_node {
+            let detail = "the node keeps its Consul sessions under `strong/.consul/`; use \
+                          `/v1/session`, or another key";
+            return Err(Error::new(Code::Forbidden, detail));
+        }
+        Ok(())
+    }
+
+    /// Authorizes a write to `key`. The `cas` scope is enough if a condition names the version.
+    pub(in crate::ops) fn check_write(
+        &self,
+        key: &Key,
+        conditions: &[Condition],
+    ) -> Result<(), Error> {
+        if conditions.iter().any(names_version) {
+            self.check_swap(key)?;
+        } else {
+            self.check_overwrite(key)?;
+        }
+        conditions.iter().try_for_each(|condition| self.check_compare(key, condition))
+    }
+
+    /// Authorizes every part of a transaction. The error names the first missing scope.
+    pub(crate) fn check_txn(&self, txn: &Txn) -> Result<(), Error> {
+        for (key, condition) in &txn.compare {
+            self.check_compare(key, condition)?;
+        }
+        for operation in txn.success.iter().chain(&txn.failure) {
+            if let Operation::Get(key) | Operation::Write(key, Change::Patch(_)) = operation {
+                self.check_read(key)?;
+            }
+        }
+        for operation in &txn.success {
+            let Operation::Write(key, _) = operation else { continue };
+            let is_swap = || txn.compare.iter().any(|(of, it)| of == key && names_version(it));
+            if !(self.may_swap(key) && is_swap()) {
+                self.check_overwrite(key)?;
+            }
+        }
+        // The failure branch runs against an unknown version, so `cas` is not enough.
+        for operation in &txn.failure {
+            if let Operation::Write(key, _) = operation {
+                self.check_overwrite(key)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Authorizes a write that would replace any version of `key`.
+    fn check_overwrite(&self, key: &Key) -> Result<(), Error> {
+        let checked = self.require(self.may_write(key), || scope_name("write", key.as_str()));
+        checked.map_err(|mut error| {
+            if self.may_swap(key) {
+                error.detail += ", so each write must expect a specific version or an absent key \
+                                 (`If-Match`, `If-None-Match: *`, a `compare`; `--if-uuid`, \
+                                 `--if-absent`)";
+            }
+            error
+        })?;
+        self.check_unreserved(key)
+    }
+
+    /// Authorizes a comparison, since its outcome reveals something about the key.
+    fn check_compare(&self, key: &Key, condition: &Condition) -> Result<(), Error> {
+        check_external(key.as_str())?;
+        self.check_in_scope(key, false)?;
+        let is_by_content =
+            matches!(condition, Condition::Expect(Expected::Json(_) | Expected::Bytes(_)));
+        if is_by_content || !self.may_swap(key) { self.check_read(key) } else { Ok(()) }
+    }
+
+    fn require(&self, allowed: bool, scope: impl FnOnce() -> String) -> Result<(), Error> {
+        if allowed {
+            return Ok(());
+        }
+        self.check_token()?;
+        let scope = scope();
+        let detail = format!("the token lacks the scope `{scope}`");
+        Err(Error::new(Code::Forbidden, detail).with(Extra::MissingScope(scope)))
+    }
+}
+
+/// Refuses a key or prefix that is internal. The store leaves such keys out of wider ranges.
+fn check_external(path: &str) -> Result<(), Error> {
+    if Key::names_internal(path.as_bytes()) {
+        let detail = "the nodes keep their own records under `.kvs`; use another key";
+        return Err(Error::fixed(Code::Forbidden, detail));
+    }
+    Ok(())
+}
+
+/// Whether the condition requires a specific version or an absent key.
+fn names_version(condition: &Condition) -> bool {
+    match condition {
+        Condition::Expect(expected) => matches!(
+            expected,
+            Expected::Uuid(_)
+                | Expected::Timestamp(_)
+                | Expected::Version { .. }
+                | Expected::Absent
+        ),
+        Condition::Match(Tags::These(tags)) => !tags.is_empty(),
+        Condition::NoneMatch(Tags::Any) => true,
+        Condition::Match(Tags::Any) | Condition::NoneMatch(_) | Condition::Tests(..) => false,
+    }
+}
+
+/// Formats a scope such as `read:app`.
+fn scope_name(kind: &str, place: &str) -> String {
+    format!("{kind}:{}", escaped(place))
+}

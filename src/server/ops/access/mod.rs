@@ -1,0 +1,204 @@
+//! Authentication, authorization and rate limiting.
+//!
+//! [`AccessControl`] turns a token into a [`Caller`], and each operation checks the caller's rights.
+//! Unauthorized requests must learn nothing about values, and tokens must never appear in logs,
+//! errors or metrics.
+
+mod caller;
+mod in_flight;
+mod keys;
+mod rates;
+mod scope;
+mod site;
+mod token;
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::net::IpAddr;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+pub(crate) use caller::{Caller, ClientConnection};
+pub(super) use in_flight::WritesInFlight;
+pub use keys::{PublicKeys, SigningKey};
+use rates::ClientRates;
+pub use scope::TokenScope;
+pub(super) use site::Bounds;
+pub(crate) use site::Rights;
+use token::Token;
+pub use token::{Claims, TokenError, read as read_token, sign as sign_token};
+
+use crate::ops::error::Error;
+use kvs_core::model::Timestamp;
+use kvs_core::proto::system::SystemSet;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::Config;
+
+/// Size of the cache that avoids checking a signature on every request. Only valid tokens are
+/// cached, so a flood of invalid ones cannot evict them.
+const VERIFIED_MAX: usize = 4096;
+/// A request that waits checks its token's expiry this often, in case the wall clock jumps.
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) struct AccessControl {
+    /// `None` if authentication is disabled.
+    keys: Option<watch::Receiver<Arc<PublicKeys>>>,
+    /// Contains the revocation list.
+    system: watch::Receiver<Arc<SystemSet>>,
+    config: Arc<Config>,
+    clock: Clock,
+    /// Verified tokens by their text. The hasher has a random key, so a client cannot arrange for
+    /// a guess to be compared with one of them.
+    verified: RwLock<HashMap<String, Arc<Token>>>,
+    rates: ClientRates,
+}
+
+impl AccessControl {
+    pub(super) fn new(
+        keys: Option<watch::Receiver<Arc<PublicKeys>>>,
+        system: watch::Receiver<Arc<SystemSet>>,
+        config: &Arc<Config>,
+        clock: &Clock,
+    ) -> Self {
+        Self {
+            keys,
+            system,
+            config: Arc::clone(config),
+            clock: clock.clone(),
+            verified: RwLock::default(),
+            rates: ClientRates::new(&config.limits, clock),
+        }
+    }
+
+    /// Verifies `token` and counts the request against the rate limits.
+    ///
+    /// # Errors
+    /// `unauthenticated` or `rate_limited`.
+    pub(super) fn authenticate(
+        &self,
+        token: Option<&str>,
+        client: Option<IpAddr>,
+    ) -> Result<Caller, Error> {
+        let address = self.limited_address(client);
+        let token = match (&self.keys, token) {
+            (Some(keys), Some(text)) => Some(self.verify(text, keys, address)?),
+            _ => None,
+        };
+        self.rates.count(token.as_deref(), address)?;
+        let caller = Caller {
+            is_node: false,
+            may_do_anything: self.keys.is_none(),
+            anyone_may_read: self.config.auth.allow_anonymous_read,
+            anyone_may_write: self.config.auth.allow_anonymous_write,
+            token,
+            address,
+            author: None,
+            connection: None,
+            bounds: None,
+        };
+        if !caller.anyone_may_read && !caller.anyone_may_write {
+            caller.check_token()?;
+        }
+        Ok(caller)
+    }
+
+    /// Counts a request that needs no token against the rate limits of its address.
+    pub(super) fn admit_anyone(&self, client: Option<IpAddr>) -> Result<(), Error> {
+        self.rates.count(None, self.limited_address(client))
+    }
+
+    /// Returns the claims of a correctly signed token, even if it is expired or revoked.
+    pub(super) fn claims(&self, token: &str) -> Option<Claims> {
+        let keys = Arc::clone(&self.keys.as_ref()?.borrow());
+        token::verify(token, &keys).ok().map(|token| token.claims)
+    }
+
+    /// Waits until the caller's token becomes invalid, and returns the reason.
+    pub(super) async fn invalidated(&self, caller: &Caller) -> TokenError {
+        // A site watches the tokens of its own clients.
+        let (Some(token), Some(keys), None) = (&caller.token, &self.keys, caller.site()) else {
+            return pending().await;
+        };
+        let mut keys = keys.clone();
+        let mut system = self.system.clone();
+        tokio::select! {
+            biased;
+            // These fail only during shutdown.
+            Ok(_) = system.wait_for(|system| token.is_revoked(system)) => TokenError::Revoked,
+            Ok(_) = keys.wait_for(|keys| !keys.contains(&token.key)) => TokenError::UnknownKey,
+            () = self.expired(token) => TokenError::Expired,
+        }
+    }
+
+    async fn expired(&self, token: &Token) {
+        let end = Timestamp::saturating(token.claims.exp.saturating_mul(1_000_000));
+        loop {
+            let left = end.since(self.clock.now());
+            if left.is_zero() {
+                return;
+            }
+            tokio::time::sleep(left.min(EXPIRY_POLL_INTERVAL)).await;
+        }
+    }
+
+    fn limited_address(&self, client: Option<IpAddr>) -> Option<IpAddr> {
+        self.config.http.trusted_proxies.limited_network(client?)
+    }
+
+    fn verify(
+        &self,
+        text: &str,
+        keys: &watch::Receiver<Arc<PublicKeys>>,
+        address: Option<IpAddr>,
+    ) -> Result<Arc<Token>, Error> {
+        let cached =
+            self.verified.read().unwrap_or_else(PoisonError::into_inner).get(text).cloned();
+        let token = match cached {
+            Some(token) if keys.borrow().contains(&token.key) => {
+                self.check_times(&token).map_err(Error::invalid_token)?;
+                token
+            }
+            _ => {
+                let keys = Arc::clone(&keys.borrow());
+                let token = self.verify_signature(text, &keys, address)?;
+                self.remember(text, &token);
+                token
+            }
+        };
+        if token.is_revoked(&self.system.borrow()) {
+            return Err(Error::invalid_token(TokenError::Revoked));
+        }
+        Ok(token)
+    }
+
+    fn verify_signature(
+        &self,
+        text: &str,
+        keys: &PublicKeys,
+        address: Option<IpAddr>,
+    ) -> Result<Arc<Token>, Error> {
+        self.rates.check_new_token(address)?;
+        let rejected = |why: TokenError| {
+            self.rates.note_wrong_token(address);
+            Error::invalid_token(why)
+        };
+        let token = token::verify(text, keys).map_err(rejected)?;
+        self.check_times(&token).map_err(rejected)?;
+        Ok(Arc::new(token))
+    }
+
+    fn check_times(&self, token: &Token) -> Result<(), TokenError> {
+        let Config { auth, sync, .. } = &*self.config;
+        token.check_times(self.clock.now(), auth.token_lifetime_max, sync.clock_drift_max)
+    }
+
+    fn remember(&self, text: &str, token: &Arc<Token>) {
+        let mut verified = self.verified.write().unwrap_or_else(PoisonError::into_inner);
+        if verified.len() >= VERIFIED_MAX {
+            verified.clear();
+        }
+        verified.insert(text.to_owned(), Arc::clone(token));
+    }
+}

@@ -1,0 +1,208 @@
+//! Administration: sync, mode, leaving, backups and token revocation here, `sites` and `voters` below.
+
+mod sites;
+mod voters;
+
+use std::io::ErrorKind;
+use std::path::{Component, Path};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use super::Ops;
+use super::access::Caller;
+use super::detached::run_to_completion;
+use super::error::Error;
+use super::handles::LeaveRequest;
+use crate::api::code::Code;
+use crate::api::{BackupBody, Left, Revocation};
+use kvs_cluster::site::Site;
+use kvs_core::model::member::SyncReport;
+use kvs_core::model::{NodeId, Timestamp};
+use kvs_core::proto::system::TokenId;
+use kvs_core::proto::system::revocations::kept_for;
+use kvs_store::backup::{self, BackupError};
+use kvs_store::{NodeMode, StorageError};
+
+/// How long a client waits for the session that it has asked for. The session itself continues.
+const SYNC_WAIT: Duration = Duration::from_secs(300);
+const BACKUP_PATH_BYTES_MAX: usize = 255;
+const BACKUPS_LISTED_MAX: usize = 100;
+
+/// What only a caller with the `admin` scope can do. Having one proves that right.
+#[derive(Clone)]
+pub(crate) struct Admin {
+    ops: Arc<Ops>,
+    caller: Caller,
+}
+
+impl Admin {
+    /// Fails unless the caller has the `admin` scope.
+    pub(crate) fn new(ops: Arc<Ops>, caller: Caller) -> Result<Self, Error> {
+        caller.check_admin()?;
+        Ok(Self { ops, caller })
+    }
+
+    pub(crate) fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Runs a session with every alive peer, or with this site's hub.
+    pub(crate) async fn sync(&self) -> Result<Vec<SyncReport>, Error> {
+        match &self.ops.node.site {
+            Some(site) => Ok(vec![self.sync_with_hub(site).await?]),
+            None => self.sync_with_peers().await,
+        }
+    }
+
+    async fn sync_with_hub(&self, site: &Site) -> Result<SyncReport, Error> {
+        let session = self.ops.stop.run_until_cancelled(timeout(SYNC_WAIT, site.sync())).await;
+        let error = match session.ok_or(Error::SHUTTING_DOWN)? {
+            Ok(Ok(report)) => return Ok(report),
+            Ok(Err(why)) => why,
+            Err(_) => "the session is still running; follow it with `kvs status`".to_owned(),
+        };
+        Ok(SyncReport::failed(site.status().hub_id.unwrap_or(NodeId::from_u128(0)), &error))
+    }
+
+    async fn sync_with_peers(&self) -> Result<Vec<SyncReport>, Error> {
+        if !self.ops.config().clustering_enabled {
+            return Ok(Vec::new());
+        }
+        ask(&self.ops.node.sync, |reply| reply).await
+    }
+
+    pub(crate) async fn set_mode(&self, mode: NodeMode) -> Result<(), Error> {
+        Ok(self.ops.store().admission().set_mode(mode).await?)
+    }
+
+    /// Takes this node out of its cluster. `name` must be its own, as a safeguard.
+    pub(crate) async fn leave(&self, name: &str, force: bool) -> Result<Left, Error> {
+        self.ops.check_not_site("; run `kvs sync` here, then `kvs site remove` on a member")?;
+        if !self.ops.config().clustering_enabled {
+            return Err(Error::feature_disabled("clustering_enabled = true"));
+        }
+        let own_name = &self.ops.node.me.name;
+        if name != own_name {
+            return Err(Error::bad(format!(
+                "this node is {own_name}, not the one you named; send the request to the node \
+                 that should leave (`kvs members` shows its address). There is no need to remove \
+                 a member that is down"
+            )));
+        }
+        self.ops.check_serving()?;
+        if let Err(why) = ask(&self.ops.node.leave, |reply| LeaveRequest { force, reply }).await?? {
+            let detail =
+                format!("{why}, or override with `\"force\":true` or `kvs leave NAME --force`");
+            return Err(Error::new(Code::NotReplicated, detail));
+        }
+        Ok(Left { superseded: self.ops.store().reports().count().await })
+    }
+
+    /// Lists the most recent backups, newest first.
+    pub(crate) async fn backups(&self) -> Result<Vec<BackupBody>, Error> {
+        let dir = self.backup_dir()?.to_owned();
+        let found = self.ops.store().blocking(move |_| backup::list(&dir)).await;
+        let recent = found.into_iter().take(BACKUPS_LISTED_MAX);
+        Ok(recent.map(|(path, backup)| describe_backup(path, &backup)).collect())
+    }
+
+    /// Makes and verifies a backup at `path` under `backup.dir`.
+    pub(crate) async fn back_up(&self, path: Option<String>) -> Result<BackupBody, Error> {
+        let dir = self.backup_dir()?;
+        let path = path.unwrap_or_else(|| backup::name_at(self.ops.clock()));
+        if !is_backup_path(&path) {
+            let detail = "`path` must be a new directory under backup.dir, such as \"monday\"";
+            return Err(Error::bad(detail));
+        }
+        let store = self.ops.store().clone();
+        let target = dir.join(&path);
+        let began = self.ops.clock().instant();
+        let made = run_to_completion(&self.ops.detached, async move {
+            store.disk().back_up(target, false).await
+        });
+        let made = made.await.map_err(|error| match error {
+            BackupError::Exists(_) => {
+                Error::bad("a backup already exists at `path`; choose another one")
+            }
+            BackupError::Engine(StorageError::Full(_)) => Error::STORAGE_FULL,
+            BackupError::File(error) if error.kind() == ErrorKind::StorageFull => {
+                Error::STORAGE_FULL
+            }
+            other => Error::internal(format!("backup failed: {other}")),
+        })?;
+        let took = self.ops.clock().instant() - began;
+        tracing::info!(path, keys = made.keys, bytes = made.bytes(), ?took, "made a backup");
+        let duration_ms = u64::try_from(took.as_millis()).ok();
+        Ok(BackupBody { duration_ms, ..describe_backup(path, &made) })
+    }
+
+    fn backup_dir(&self) -> Result<&Path, Error> {
+        let dir = self.ops.config().backup.dir.as_deref();
+        dir.ok_or_else(|| Error::feature_disabled("backup.dir = DIRECTORY"))
+    }
+
+    pub(crate) fn revocations(&self) -> Vec<Revocation> {
+        let system = self.ops.store().system_set().current();
+        system.revoked().into_iter().map(|(id, at)| self.describe_revocation(id, at)).collect()
+    }
+
+    /// Revokes the token with the id `jti` on every node.
+    pub(crate) async fn revoke(&self, jti: String) -> Result<Revocation, Error> {
+        self.ops.check_not_site("; revoke the token on a member, which tells all sites")?;
+        let id = TokenId::try_from(jti).map_err(Error::bad)?;
+        if let Some(skew) = self.ops.store().clocks().error() {
+            // With a slow clock, the entry could be dropped before the token expires.
+            return Err(Error::new(Code::Syncing, skew));
+        }
+        let store = self.ops.store().clone();
+        let revoked = id.clone();
+        let revoked = run_to_completion(&self.ops.detached, async move {
+            store.system_set().revoke(revoked).await
+        });
+        let at = revoked.await?.map_err(|full| Error::new(Code::Overloaded, full))?;
+        Ok(self.describe_revocation(&id, at))
+    }
+
+    fn describe_revocation(&self, id: &TokenId, at: Timestamp) -> Revocation {
+        let config = self.ops.config();
+        let kept = kept_for(config.auth.token_lifetime_max, config.sync.clock_drift_max);
+        Revocation {
+            jti: id.as_str().to_owned(),
+            revoked_at: at.rfc3339(),
+            kept_until: at.plus(kept).rfc3339(),
+        }
+    }
+}
+
+/// Sends a message to another part of the node and waits for the reply.
+async fn ask<M, R>(
+    to: &mpsc::Sender<M>,
+    message: impl FnOnce(oneshot::Sender<R>) -> M,
+) -> Result<R, Error> {
+    let (sender, reply) = oneshot::channel();
+    to.send(message(sender)).await.map_err(|_| Error::SHUTTING_DOWN)?;
+    reply.await.map_err(|_| Error::SHUTTING_DOWN)
+}
+
+/// Whether `path` is in its plainest form and cannot escape the backup directory.
+fn is_backup_path(path: &str) -> bool {
+    let parts = || Path::new(path).components();
+    parts().all(|part| matches!(part, Component::Normal(_)))
+        && parts().as_path().as_os_str() == path
+        && (1..=BACKUP_PATH_BYTES_MAX).contains(&path.len())
+        && !path.contains('\0')
+}
+
+fn describe_backup(path: String, backup: &backup::Backup) -> BackupBody {
+    BackupBody {
+        path,
+        at: backup.made_at.rfc3339(),
+        keys: backup.keys,
+        bytes: backup.bytes(),
+        scheduled: backup.scheduled,
+        duration_ms: None,
+    }
+}

@@ -1,0 +1,139 @@
+//! Adding, changing and removing sites. Any member can do that, even in `read_only` mode.
+
+use super::Admin;
+use crate::api::code::Code;
+use crate::api::sites::{SiteBody, SiteStatus};
+use crate::ops::{Error, WriteOptions};
+use kvs_cluster::site::{Hub, SiteChange, SiteError, SiteState, SiteView};
+use kvs_core::model::site::SiteKey;
+use kvs_core::model::{Member, Timestamp};
+use kvs_core::proto::site::Join;
+
+impl Admin {
+    pub(crate) async fn sites(&self) -> Result<Vec<SiteStatus>, Error> {
+        let hub = self.serving_hub()?;
+        let views = hub.sites().await.map_err(|error| explain(error, ""))?;
+        Ok(views.into_iter().map(|view| describe(hub, view)).collect())
+    }
+
+    pub(crate) async fn site_named(&self, name: &str) -> Result<SiteStatus, Error> {
+        check_name(name)?;
+        let hub = self.serving_hub()?;
+        Ok(describe(hub, hub.site(name).await.map_err(|error| explain(error, name))?))
+    }
+
+    /// Adds or changes a site, and returns whether it is new. `is_new` can demand one or the other.
+    pub(crate) async fn put_site(
+        &self,
+        name: &str,
+        is_new: Option<bool>,
+        body: SiteBody,
+    ) -> Result<(bool, SiteStatus), Error> {
+        check_name(name)?;
+        let SiteBody { public_key, read, write, hubs, quota_bytes } = body;
+        let key = public_key.as_deref().map(str::parse::<SiteKey>).transpose();
+        let key = key.map_err(|why| Error::bad(why.to_string()).at("public_key"))?;
+        let change = SiteChange { is_new, key, read, write, hubs, quota_bytes };
+        let hub = self.serving_hub()?;
+        let put = self.ops.commit(&self.caller, WriteOptions::default(), |store, _| {
+            let hub = hub.clone();
+            let name = name.to_owned();
+            async move { Ok((hub.put(&store, &name, change).await?, hub.site(&name).await?)) }
+        });
+        let (is_created, view) = put.await?.map_err(|error| explain(error, name))?;
+        tracing::info!("site {name} was {}", if is_created { "added" } else { "changed" });
+        let join = Join {
+            name: name.to_owned(),
+            id: view.record.id,
+            cluster: self.ops.node.cluster_id.unwrap_or_default(),
+            // Only the client knows it, and it is no part of the prefix.
+            secret: [0; 32],
+            hubs: hub.hubs_for(&view.record),
+            authorities: hub.authorities(),
+        };
+        Ok((is_created, SiteStatus { join_prefix: Some(join.prefix()), ..describe(hub, view) }))
+    }
+
+    /// Locks a site out for good. What it has written stays.
+    pub(crate) async fn remove_site(&self, name: &str) -> Result<(), Error> {
+        check_name(name)?;
+        let hub = self.serving_hub()?;
+        let removed = self.ops.commit(&self.caller, WriteOptions::default(), |store, _| {
+            let hub = hub.clone();
+            let name = name.to_owned();
+            async move { hub.remove(&store, &name).await }
+        });
+        removed.await?.map_err(|error| explain(error, name))?;
+        tracing::info!("site {name} was removed");
+        Ok(())
+    }
+
+    fn serving_hub(&self) -> Result<&Hub, Error> {
+        let Some(hub) = &self.ops.node.hub else {
+            let detail = if self.ops.node.site.is_some() {
+                "this node is a site, and only members manage sites; send the request to a member"
+            } else {
+                "sites need a cluster, and this node runs without one (`--dev`, or \
+                 `clustering_enabled = false`); create one with `kvs cluster init`. One member is \
+                 enough"
+            };
+            return Err(Error::fixed(Code::FeatureDisabled, detail));
+        };
+        self.ops.check_serving()?;
+        Ok(hub)
+    }
+}
+
+fn check_name(name: &str) -> Result<(), Error> {
+    Member::check_name(name).map_err(|why| Error::bad(why.to_string()))
+}
+
+fn explain(error: SiteError, name: &str) -> Error {
+    match error {
+        SiteError::NotFound => Error::new(
+            Code::SiteNotFound,
+            format!("no such site: {name}; `kvs site list` shows the sites"),
+        ),
+        SiteError::Exists => {
+            let detail = format!(
+                "site {name} already exists; change it with `kvs site set`, or replace its join \
+                 string with `kvs site rekey`"
+            );
+            Error::new(Code::SiteExists, detail)
+        }
+        SiteError::Invalid(why) => Error::bad(why),
+        SiteError::Write(error) => error.into(),
+    }
+}
+
+fn describe(hub: &Hub, view: SiteView) -> SiteStatus {
+    let record = view.record;
+    let state = match view.state {
+        SiteState::Connected => "connected",
+        SiteState::Away => "away",
+        SiteState::Never => "never",
+    };
+    SiteStatus {
+        name: record.name.clone(),
+        id: record.id.uuid(),
+        public_key: record.key.to_string(),
+        read: texts(record.scope.read()),
+        write: texts(record.scope.write()),
+        hubs: texts(&hub.hubs_for(&record)),
+        default_hubs: record.hubs.is_empty(),
+        quota_bytes: record.quota_bytes,
+        used_bytes: view.used_bytes,
+        state: state.to_owned(),
+        hub: view.hub,
+        last_contact_at: view.last_contact_at.map(Timestamp::rfc3339),
+        up_to_date: view.is_up_to_date,
+        software: view.software,
+        lost_writes: view.lost_writes,
+        error: view.error,
+        join_prefix: None,
+    }
+}
+
+fn texts(items: &[impl ToString]) -> Vec<String> {
+    items.iter().map(ToString::to_string).collect()
+}

@@ -1,0 +1,142 @@
+//! Limits on what requests use at one time: bytes of memory, or places to wait.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+use super::error::Error;
+use kvs_store::lock;
+
+/// How long a request waits for memory before failing with `overloaded`.
+pub(super) const PERMIT_WAIT: Duration = Duration::from_secs(5);
+
+/// An amount that requests borrow from, in the order of their arrival. A request for more than the
+/// whole budget takes all of it, or it could never be served.
+pub(super) struct Budget {
+    left: Arc<Semaphore>,
+    size: usize,
+}
+
+/// A part of a [`Budget`], which it returns to on drop. The default is empty.
+#[derive(Debug, Default)]
+pub(super) struct Permit(Option<OwnedSemaphorePermit>);
+
+/// A budget of the same size for each owner, so that one client cannot crowd out the others. It is
+/// forgotten once its last permit has been dropped.
+pub(super) struct Shares<K> {
+    size: usize,
+    in_use: Mutex<HashMap<K, Weak<Semaphore>>>,
+}
+
+impl Budget {
+    pub(super) fn new(size: usize) -> Self {
+        Self { left: Arc::new(Semaphore::new(size.clamp(1, Semaphore::MAX_PERMITS))), size }
+    }
+
+    pub(super) fn left(&self) -> usize {
+        self.left.available_permits()
+    }
+
+    /// Takes `amount` if that needs no waiting.
+    pub(super) fn try_take(&self, amount: usize) -> Option<Permit> {
+        let taken = Arc::clone(&self.left).try_acquire_many_owned(self.capped(amount)).ok()?;
+        Some(Permit(Some(taken)))
+    }
+
+    /// Takes `amount`, or fails with `overloaded` after [`PERMIT_WAIT`].
+    pub(super) async fn take(&self, amount: usize) -> Result<Permit, Error> {
+        if let Some(permit) = self.try_take(amount) {
+            return Ok(permit);
+        }
+        let taken = Arc::clone(&self.left).acquire_many_owned(self.capped(amount));
+        match timeout(PERMIT_WAIT, taken).await {
+            Ok(Ok(taken)) => Ok(Permit(Some(taken))),
+            Ok(Err(_)) | Err(_) => Err(Error::OUT_OF_MEMORY),
+        }
+    }
+
+    fn capped(&self, amount: usize) -> u32 {
+        u32::try_from(amount.min(self.size.max(1))).unwrap_or(u32::MAX)
+    }
+}
+
+impl Permit {
+    pub(super) fn amount(&self) -> usize {
+        self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.amount() == 0
+    }
+
+    /// Adds a permit of the same budget.
+    pub(super) fn merge(&mut self, more: Self) {
+        let Some(more) = more.0 else { return };
+        match &mut self.0 {
+            Some(own) => own.merge(more),
+            None => self.0 = Some(more),
+        }
+    }
+
+    /// Returns everything beyond `amount` to the budget.
+    pub(super) fn shrink(&mut self, amount: usize) {
+        if let Some(own) = &mut self.0 {
+            drop(own.split(own.num_permits().saturating_sub(amount)));
+        }
+    }
+}
+
+impl<K: Hash + Eq> Shares<K> {
+    pub(super) fn new(size: usize) -> Self {
+        Self { size, in_use: Mutex::default() }
+    }
+
+    pub(super) fn of(&self, owner: K) -> Budget {
+        let mut in_use = lock(&self.in_use);
+        if let Some(left) = in_use.get(&owner).and_then(Weak::upgrade) {
+            return Budget { left, size: self.size };
+        }
+        if in_use.len() == in_use.capacity() {
+            in_use.retain(|_, share| share.strong_count() > 0);
+            // Without spare room, a table that is nearly full would be swept for each new owner.
+            let owners = in_use.len();
+            in_use.reserve(owners);
+        }
+        let share = Budget::new(self.size);
+        in_use.insert(owner, Arc::downgrade(&share.left));
+        share
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::code::Code;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_budget_is_shared_waited_for_and_returned() {
+        let budget = Budget::new(10);
+        let mut most = budget.take(9).await.unwrap();
+        assert_eq!(budget.take(2).await.unwrap_err().code, Code::Overloaded);
+        most.shrink(2);
+        assert_eq!(budget.left(), 8);
+        drop(most);
+        assert_eq!(budget.take(100).await.unwrap().amount(), 10, "never more than the budget");
+        assert_eq!(budget.left(), 10);
+    }
+
+    #[test]
+    fn a_share_is_remembered_only_while_it_is_in_use() {
+        let shares = Shares::new(1);
+        let _held = shares.of(0).try_take(1).unwrap();
+        for owner in 1..1000 {
+            shares.of(owner).try_take(1).unwrap();
+        }
+        assert!(shares.of(0).try_take(1).is_none());
+        assert!(lock(&shares.in_use).len() < 100);
+    }
+}

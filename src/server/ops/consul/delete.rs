@@ -1,0 +1,53 @@
+//! Deleting every key that starts with a text. It is not atomic.
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::{Consul, is_reserved, keys_at_once};
+use crate::api::code::Code;
+use crate::ops::access::Caller;
+use crate::ops::error::Error;
+use crate::ops::gather::strong_pages;
+use crate::ops::{Intent, WriteOptions};
+use kvs_core::model::{Key, Prefix, TextPrefix};
+use kvs_store::feed::Scope;
+use kvs_store::{Change, Write};
+
+impl Consul<'_> {
+    pub(crate) async fn delete_tree(
+        self,
+        caller: &Caller,
+        prefix: &TextPrefix,
+    ) -> Result<(), Error> {
+        if !prefix.is_strong() {
+            return self.ops.delete_range(caller, prefix, None).await.map(drop);
+        }
+        self.ops.admit(caller, Intent::DeleteRange(&Prefix::parse(prefix.as_str())?))?;
+        for part in caller.writable_parts(prefix) {
+            self.delete_strong(caller, &part).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_strong(self, caller: &Caller, scope: &Scope) -> Result<(), Error> {
+        let pages = self.ops.promptly(strong_pages(self.ops, scope)).await?;
+        let entries = pages.map_ok(|page| stream::iter(page).map(Ok::<_, Error>)).try_flatten();
+        entries
+            .boxed()
+            .try_for_each_concurrent(keys_at_once(caller), |(key, _)| {
+                self.delete_if_there(caller, key)
+            })
+            .await
+    }
+
+    async fn delete_if_there(self, caller: &Caller, key: Key) -> Result<(), Error> {
+        // A key whose holder has ended must get its lock delay, even if it is deleted.
+        if is_reserved(&key) || self.locks().freed(caller, &key).await?.is_none() {
+            return Ok(());
+        }
+        let write = Write { key, change: Change::Delete, conditions: Vec::new(), uuid: None };
+        match self.ops.write(caller, write, WriteOptions::default()).await {
+            Err(error) if error.code != Code::KeyNotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+}

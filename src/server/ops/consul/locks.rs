@@ -1,0 +1,139 @@
+//! Freeing the keys of Consul sessions that have ended.
+//!
+//! A locked key names its session, but no session lists its keys. Instead, whoever reads a key
+//! whose session is not live frees it, and each node sweeps for those that nobody reads. So nothing
+//! has to be repaired after a crash.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use uuid::Uuid;
+
+use super::item::{Item, unchanged};
+use super::sessions::{ConsulSessionInfo, ConsulSessions};
+use super::swap::SwapOutcome::{Again, Done};
+use super::swap::{put_json, read_strong, reserved_key, swap_as_node, until_swapped};
+use super::{KEYS_AT_ONCE, keys_at_once};
+use crate::ops::{Caller, Consistency, Error, Ops};
+use kvs_core::model::Key;
+use kvs_store::{Change, Lifetime};
+
+/// The lifetime of the note that a key is in its lock delay. It outlasts the longest delay.
+const DELAY_NOTE_KEPT: Duration = Duration::from_secs(120);
+/// How often a request that waits for the end of a lock delay looks again.
+const DELAY_POLL: Duration = Duration::from_millis(500);
+
+/// The strong keys that name a session as their holder.
+#[derive(Clone, Copy)]
+pub(super) struct Locks<'a> {
+    ops: &'a Arc<Ops>,
+    sessions: ConsulSessions<'a>,
+}
+
+impl<'a> Locks<'a> {
+    pub(super) fn new(ops: &'a Arc<Ops>) -> Self {
+        Self { ops, sessions: ConsulSessions::new(ops) }
+    }
+
+    /// Returns the keys among `items` whose holder is not live.
+    pub(super) async fn orphans(
+        self,
+        items: &[Item],
+        consistency: Consistency,
+    ) -> Result<Vec<Key>, Error> {
+        let holders: BTreeSet<_> = items.iter().filter_map(|item| item.holder).collect();
+        let reads = stream::iter(holders).map(|id| self.sessions.read(id, consistency));
+        let mut reads = reads.buffer_unordered(KEYS_AT_ONCE);
+        let mut live = BTreeSet::new();
+        while let Some(found) = reads.next().await {
+            live.extend(found?.filter(ConsulSessionInfo::is_live).map(|info| info.id));
+        }
+        let orphans = items.iter().filter(|it| it.holder.is_some_and(|id| !live.contains(&id)));
+        Ok(orphans.map(|item| item.key.clone()).collect())
+    }
+
+    /// Frees these keys, unless their holders turn out to be live.
+    pub(super) async fn free_all(self, caller: &Caller, keys: Vec<Key>) -> Result<(), Error> {
+        stream::iter(keys)
+            .map(Ok)
+            .try_for_each_concurrent(keys_at_once(caller), |key| async move {
+                self.freed(caller, &key).await.map(drop)
+            })
+            .await
+    }
+
+    /// Reads a strong key from the majority, and frees it first if its holder is not live.
+    pub(super) async fn freed(self, caller: &Caller, key: &Key) -> Result<Option<Item>, Error> {
+        until_swapped(self.ops, || async move {
+            let Some(entry) = read_strong(self.ops, key).await? else { return Ok(Done(None)) };
+            let item = Item::of(key.clone(), entry);
+            let Some(holder) = item.holder else { return Ok(Done(Some(item))) };
+            // This node's copy may lack a new session, which would then seem to have ended.
+            match self.sessions.read(holder, Consistency::Quorum).await? {
+                Some(info) if info.is_live() => return Ok(Done(Some(item))),
+                // The note comes first, so that nobody sees the key free without its delay.
+                Some(_) => self.note_delay(caller, &item, holder).await?,
+                None => {}
+            }
+            let change = if item.is_ephemeral {
+                Change::Delete
+            } else {
+                item.next(item.value.clone(), item.flags).released().to_change(Lifetime::Keep)
+            };
+            swap_as_node(self.ops, caller, key.clone(), change, Some(unchanged(Some(&item))))
+                .await?;
+            // Whoever has changed the key, it has to be read again.
+            Ok(Again)
+        })
+        .await
+    }
+
+    /// Notes that `item` has lost its `holder`. A slow reader must not replace the note of a later
+    /// holder, so the note is swapped, and only while the key is known to be unchanged.
+    async fn note_delay(self, caller: &Caller, item: &Item, holder: Uuid) -> Result<(), Error> {
+        let key = &delay_key(&item.key);
+        until_swapped(self.ops, || async move {
+            let note = read_strong(self.ops, key).await?.map(|entry| Item::of(key.clone(), entry));
+            let current = read_strong(self.ops, &item.key).await?;
+            if current.is_none_or(|it| Item::of(item.key.clone(), it).stored != item.stored) {
+                return Ok(Done(()));
+            }
+            let change = put_json(&holder, Lifetime::For(DELAY_NOTE_KEPT));
+            let condition = Some(unchanged(note.as_ref()));
+            swap_as_node(self.ops, caller, key.clone(), change, condition).await
+        })
+        .await
+    }
+
+    /// Whether the session that last lost `key` is still in its lock delay.
+    pub(super) async fn is_delayed(self, key: &Key) -> Result<bool, Error> {
+        match self.last_loser(key).await? {
+            Some(id) => Ok(self.sessions.read(id, Consistency::Quorum).await?.is_some()),
+            None => Ok(false),
+        }
+    }
+
+    /// Waits for the end of a lock delay that began while `key` was being acquired.
+    ///
+    /// A swap that expects an absent key also succeeds if another holder has come and gone since the
+    /// read. The swap may be part of a transaction and cannot be undone, so its response is held.
+    pub(super) async fn outwait_delay(self, key: &Key) -> Result<(), Error> {
+        let Some(id) = self.last_loser(key).await? else { return Ok(()) };
+        while self.sessions.read(id, Consistency::Quorum).await?.is_some() {
+            tokio::time::sleep(DELAY_POLL).await;
+        }
+        Ok(())
+    }
+
+    async fn last_loser(self, key: &Key) -> Result<Option<Uuid>, Error> {
+        let note = read_strong(self.ops, &delay_key(key)).await?.and_then(|entry| entry.body);
+        Ok(note.and_then(|note| serde_json::from_slice(&note).ok()))
+    }
+}
+
+/// Returns the key of the note that names the last session to lose `key`.
+fn delay_key(key: &Key) -> Key {
+    reserved_key(&format!("delays/{}", blake3::hash(key.as_bytes()).to_hex()))
+}

@@ -1,0 +1,86 @@
+//! The operations behind Consul's key-value API, built from ordinary reads and swaps.
+//!
+//! The store knows nothing about them. Flags and locks are parameters of a value's content type,
+//! and each Consul session is a strong key under [`RESERVED`].
+//!
+//! - `item` maps keys and values to Consul's names and fields.
+//! - `read` has keys and lists, and `blocking` holds them until they change.
+//! - `verbs` decides every write, and `delete` removes whole trees.
+//! - `sessions` creates and ends Consul sessions, and `locks` frees the keys that they held.
+//!   `timers` does both without being asked.
+//! - `swap` has the loop that all of them write with.
+
+mod blocking;
+mod delete;
+mod item;
+mod locks;
+mod read;
+mod sessions;
+mod swap;
+mod timers;
+mod verbs;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+pub(crate) use blocking::{Indexed, ReadOptions};
+pub(crate) use item::{Item, key_of, prefix_of};
+use locks::Locks;
+pub(crate) use read::ConsulQuery;
+use sessions::ConsulSessions;
+pub(crate) use sessions::{ConsulSession, ConsulSessionInfo};
+pub(crate) use verbs::{Verb, VerbFailure};
+
+use super::{Caller, Ops};
+use kvs_core::model::Key;
+
+/// Only the node writes the keys under this prefix, and Consul's API does not show them.
+const RESERVED: &str = "strong/.consul/";
+
+/// How many keys one request writes at a time, so that they share syncs and round trips.
+const KEYS_AT_ONCE: usize = 64;
+
+/// A site's requests must not fill the quorum's queue.
+fn keys_at_once(caller: &Caller) -> usize {
+    if caller.site().is_some() { 1 } else { KEYS_AT_ONCE }
+}
+
+/// Returns whether Consul's API keeps its own state under this key.
+#[must_use]
+pub fn is_reserved(key: &Key) -> bool {
+    key.as_str().starts_with(RESERVED)
+}
+
+/// Consul's operations on one node. They keep no state outside the store.
+#[derive(Clone, Copy, Debug)]
+pub struct Consul<'a> {
+    ops: &'a Arc<Ops>,
+}
+
+impl<'a> Consul<'a> {
+    /// Builds on the reads and writes of `ops`.
+    #[must_use]
+    pub fn new(ops: &'a Arc<Ops>) -> Self {
+        Self { ops }
+    }
+
+    pub(crate) fn sessions(self) -> ConsulSessions<'a> {
+        ConsulSessions::new(self.ops)
+    }
+
+    fn locks(self) -> Locks<'a> {
+        Locks::new(self.ops)
+    }
+
+    /// Ends the sessions that are not renewed, and frees their keys. Runs until it is dropped.
+    pub async fn tend_sessions(self) -> Infallible {
+        if self.ops.is_site() {
+            return std::future::pending().await;
+        }
+        tokio::select! {
+            biased;
+            never = timers::time_sessions(self.ops) => never,
+            never = timers::keep_sweeping(self.ops) => never,
+        }
+    }
+}

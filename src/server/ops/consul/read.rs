@@ -1,0 +1,206 @@
+//! Reading keys and lists.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::blocking::{Held, Indexed, ReadOptions, hold};
+use super::item::{Item, name_of};
+use super::sessions::session_key;
+use super::{Consul, is_reserved};
+use crate::api::code::Code;
+use crate::ops::access::Caller;
+use crate::ops::error::Error;
+use crate::ops::gather::{Gathered, Naming, RangeReader};
+use crate::ops::memory::Reserved;
+use crate::ops::{Consistency, Load, Read, ReadConditions, ReadOutcome};
+use kvs_core::model::{Key, TextPrefix, Timestamp};
+use kvs_store::feed::Scope;
+
+/// How long a local read waits for the majority to free its keys.
+const FREEING_WAIT: Duration = Duration::from_millis(250);
+
+pub(crate) enum ConsulQuery {
+    Key(Key),
+    /// The keys and values under a prefix.
+    Tree(TextPrefix),
+    /// The names under a prefix, cut after the first separator behind it unless that is empty.
+    /// A name may be listed several times in a row.
+    Names(TextPrefix, String),
+}
+
+impl Held for Item {
+    fn modify_index(&self) -> u64 {
+        Self::modify_index(self)
+    }
+
+    fn depends_on(&self) -> Option<Key> {
+        self.holder.map(session_key)
+    }
+}
+
+impl Consul<'_> {
+    /// Reads a key or a list, which leaves out what the caller may not read.
+    pub(crate) async fn read(
+        self,
+        caller: &Caller,
+        query: &ConsulQuery,
+        options: ReadOptions,
+    ) -> Result<Indexed<Item>, Error> {
+        let (scope, is_strong) = match query {
+            ConsulQuery::Key(key) => (Scope::Key(key.clone()), key.is_strong()),
+            ConsulQuery::Tree(prefix) | ConsulQuery::Names(prefix, _) => {
+                caller.check_list_in_scope(prefix)?;
+                (enclosing(&caller.readable_parts(prefix)), prefix.is_strong())
+            }
+        };
+        let consistency = options.consistency(is_strong);
+        let read = || self.read_and_free(caller, query, consistency, options);
+        hold(self.ops, caller, scope, consistency, options, read).await
+    }
+
+    /// Whoever reads a key whose holder has ended frees it first.
+    async fn read_and_free(
+        self,
+        caller: &Caller,
+        query: &ConsulQuery,
+        consistency: Consistency,
+        options: ReadOptions,
+    ) -> Result<Indexed<Item>, Error> {
+        let current = self.look(caller, query, consistency, options).await?;
+        if self.ops.is_site() {
+            // A site has no copy of the sessions, so it cannot tell who has ended.
+            return Ok(current);
+        }
+        let orphans = self.locks().orphans(&current.found.value, consistency).await?;
+        if orphans.is_empty() {
+            return Ok(current);
+        }
+        drop(current);
+        let free = self.locks().free_all(caller, orphans);
+        match consistency {
+            Consistency::Quorum => free.await?,
+            // A local read must work without a majority, too.
+            Consistency::Local => drop(tokio::time::timeout(FREEING_WAIT, free).await),
+        }
+        self.look(caller, query, consistency, options).await
+    }
+
+    async fn look(
+        self,
+        caller: &Caller,
+        query: &ConsulQuery,
+        consistency: Consistency,
+        options: ReadOptions,
+    ) -> Result<Indexed<Item>, Error> {
+        let (prefix, separator) = match query {
+            ConsulQuery::Key(key) => return self.look_at_key(caller, key, consistency).await,
+            ConsulQuery::Tree(prefix) => (prefix, None),
+            ConsulQuery::Names(prefix, separator) => (prefix, Some(separator.as_str())),
+        };
+        let with_values = separator.is_none();
+        let separator = separator.unwrap_or_default();
+        // Under `strong/` each key of a name is kept, because each may have to be freed.
+        let grouped_by = if consistency == Consistency::Quorum { "" } else { separator };
+        let naming = naming(prefix.clone(), grouped_by.to_owned());
+        let parts = caller.readable_parts(prefix);
+        let reader =
+            RangeReader { ops: self.ops, caller, parts, consistency, with_values, is_urgent: true };
+        let found = self.gather_settled(&reader, &naming).await?;
+        let index = options.list_index(found.value.digest);
+        let item = |(name, (key, entry)): (String, _)| Item {
+            name: cut(&name, prefix, separator).unwrap_or(name),
+            ..Item::of(key, entry)
+        };
+        let found = found.map(|found| found.entries.into_iter().map(item).collect());
+        Ok(Indexed { index, found })
+    }
+
+    async fn look_at_key(
+        self,
+        caller: &Caller,
+        key: &Key,
+        consistency: Consistency,
+    ) -> Result<Indexed<Item>, Error> {
+        let nothing = |index| Ok(Indexed { index, found: Reserved::new(Vec::new(), 0, None) });
+        caller.check_read(key)?;
+        if is_reserved(key) {
+            return nothing(1);
+        }
+        let conditions = ReadConditions::default();
+        let read = Read {
+            key: key.clone(),
+            consistency: Some(consistency),
+            load: Load::Envelope,
+            conditions,
+            wait: None,
+        };
+        let outcome = match consistency {
+            Consistency::Local => self.ops.get(caller, &read).await,
+            Consistency::Quorum => self.ops.promptly(self.ops.get(caller, &read)).await,
+        };
+        match outcome.map(|outcome| outcome.value) {
+            Ok(ReadOutcome::Found(found)) => Ok(Indexed {
+                index: found.value.header.version.timestamp.micros(),
+                found: found.map(|entry| vec![Item::of(key.clone(), entry)]),
+            }),
+            Err(error) if error.code != Code::KeyNotFound => Err(error),
+            _ => nothing(self.ops.store().absent_since(key)?.map_or(1, Timestamp::micros)),
+        }
+    }
+
+    /// A quorum list is not a snapshot, but two equal ones in a row are as good as one.
+    async fn gather_settled(
+        self,
+        reader: &RangeReader<'_>,
+        naming: &Naming,
+    ) -> Result<Reserved<Gathered>, Error> {
+        if reader.consistency == Consistency::Local {
+            return reader.gather(naming).await;
+        }
+        let deadline = self.ops.clock().instant() + self.ops.config().quorum.timeout;
+        let mut previous = None;
+        loop {
+            let found = reader.gather(naming).await?;
+            let digest = Some(found.value.digest);
+            if digest == previous || self.ops.clock().instant() >= deadline {
+                return Ok(found);
+            }
+            previous = digest;
+        }
+    }
+}
+
+fn naming(prefix: TextPrefix, separator: String) -> Naming {
+    Arc::new(
+        move |key| if is_reserved(key) { None } else { cut(name_of(key), &prefix, &separator) },
+    )
+}
+
+/// Returns the longest text prefix that covers all `parts`, so that a held list needs only one
+/// subscription and sleeps through most changes that it may not read.
+fn enclosing(parts: &[Scope]) -> Scope {
+    let mut texts = parts.iter().map(|part| match part {
+        Scope::Key(key) => key.as_str(),
+        Scope::Below(prefix) => prefix.as_str(),
+        Scope::Starting(prefix) => prefix.as_str(),
+    });
+    // No key starts with a slash.
+    let mut common = texts.next().unwrap_or("/").to_owned();
+    for text in texts {
+        while !text.starts_with(&common) {
+            common.pop();
+        }
+    }
+    Scope::Starting(common.as_str().into())
+}
+
+/// Cuts `name` after the first `separator` behind `prefix`. Returns `None` if it does not start with
+/// that: the prefix `a/.` covers the key of the folder mark `a/`, but not its name.
+fn cut(name: &str, prefix: &TextPrefix, separator: &str) -> Option<String> {
+    let rest = name.strip_prefix(prefix.as_str())?;
+    if separator.is_empty() {
+        return Some(name.to_owned());
+    }
+    let first = rest.split_inclusive(separator).next();
+    Some(format!("{}{}", prefix.as_str(), first.unwrap_or(rest)))
+}

@@ -1,0 +1,82 @@
+//! Deleting the keys under a prefix, for both APIs.
+//!
+//! One rule covers strong keys: a prefix that is not itself under `strong/` leaves them alone. A
+//! prefix that is cannot be deleted by this node's writer, so it is refused here. Consul's API
+//! deletes such keys one at a time instead, through the quorum.
+
+use std::sync::Arc;
+
+use super::list::range_changed;
+use super::{Caller, Error, Intent, Ops, Seen, WriteOptions};
+use crate::api::code::Code;
+use kvs_core::model::{Prefix, Tags, TextPrefix};
+use kvs_store::WriteError;
+use kvs_store::feed::Scope;
+
+impl Ops {
+    /// Deletes every key that starts with `text` and returns their number. With `tags`, it does so
+    /// atomically if the range has one of them. Otherwise it works in batches.
+    pub(crate) async fn delete_range(
+        &self,
+        caller: &Caller,
+        text: &TextPrefix,
+        tags: Option<Tags>,
+    ) -> Result<(u64, Seen), Error> {
+        let prefix = Prefix::parse(text.as_str())?;
+        self.admit(caller, Intent::DeleteRange(&prefix))?;
+        self.check_cas_enabled(tags.is_some())?;
+        if text.is_strong() {
+            return Err(WriteError::StrongKey.into());
+        }
+        let mut deleted = 0;
+        if let Some(tags) = tags {
+            debug_assert_eq!(*text, TextPrefix::from(&prefix), "only a directory has a tag");
+            deleted = delete_atomically(self, caller, prefix, tags).await?;
+        } else {
+            // The text `app` also covers `apple`, which a token for `app` must not delete.
+            for part in caller.writable_parts(text) {
+                let steps = self.commit(caller, WriteOptions::default(), |store, _| async move {
+                    store.delete_in_steps(part).await
+                });
+                deleted += steps.await??;
+            }
+        }
+        Ok((deleted, Seen::so_far(self.store())))
+    }
+}
+
+async fn delete_atomically(
+    ops: &Ops,
+    caller: &Caller,
+    prefix: Prefix,
+    tags: Tags,
+) -> Result<u64, Error> {
+    let keys_max = ops.config().limits.range_operations_max;
+    // The writer goes through the whole range while all other writes wait. So it is given one
+    // such delete at a time, and none that the digest already shows to be in vain.
+    let turn = Arc::clone(&ops.atomic_delete).lock_owned().await;
+    let tag = ops.store().range_tag(&prefix).await?;
+    if ops.store().count(Scope::Below(prefix.clone())).await? > keys_max {
+        return Err(too_large(keys_max));
+    }
+    if matches!((&tags, tag), (Tags::These(tags), Some(tag)) if !tags.contains(&tag)) {
+        return Err(range_changed());
+    }
+    let deleted = ops.commit(caller, WriteOptions::default(), move |store, _| async move {
+        let _turn = turn;
+        store.delete_range(prefix, tags, keys_max).await
+    });
+    deleted.await?.map_err(|error| match error {
+        WriteError::PreconditionFailed { .. } => range_changed(),
+        WriteError::RangeTooLarge => too_large(keys_max),
+        error => error.into(),
+    })
+}
+
+fn too_large(keys_max: usize) -> Error {
+    let detail = format!(
+        "the prefix has more than {keys_max} keys (limits.range_operations_max); use a \
+         narrower prefix, or omit If-Match to delete in batches"
+    );
+    Error::new(Code::TooManyOperations, detail)
+}

@@ -1,0 +1,191 @@
+//! The limits on the requests that a hub runs for its sites. Reaching one affects that site alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::access::{Caller, ClientConnection};
+use super::budget::{Permit, Shares};
+use super::error::Error;
+use super::{Ops, memory};
+use crate::api::code::Code;
+use kvs_core::model::patch::{Patch, PatchOperation};
+use kvs_core::model::{Key, NodeId, Prefix, SiteRecord};
+use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;
+use kvs_core::proto::wire;
+use kvs_store::{Change, Entry, lock};
+
+/// The memory for the requests of one site, and what each counts for besides its body.
+const MEMORY_BYTES_MAX: usize = 8 << 20;
+const REQUEST_BYTES: usize = 64 << 10;
+/// The limit on the strong keys that a site may write. They share registers of 2 MiB with keys
+/// outside its scope, so it must not be able to fill one.
+const STRONG_BYTES_MAX: usize = 1 << 20;
+/// What a strong key counts for, besides its name and value.
+const STRONG_KEY_BYTES: usize = 512;
+/// A site may have the voters remember one response in this time, and save up for a burst.
+const REMEMBER_EVERY: Duration = Duration::from_millis(40);
+const REMEMBER_BURST: u32 = 1000;
+
+const STRONG_FULL: Error = Error::fixed(
+    Code::StorageFull,
+    "the strong keys that this site may write would exceed 1 MiB, and nothing was written; delete \
+     some, and keep large values outside `strong/`",
+);
+
+/// What the requests of each site share, even across connections.
+pub(super) struct Visitors {
+    memory: Shares<NodeId>,
+    /// Bytes of strong values that are being written.
+    writing: Shares<NodeId>,
+    listing: Shares<NodeId>,
+    /// When each will have saved up a whole burst of uuids again. Its requests queue at the lock.
+    rested_at: Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<Option<Instant>>>>>,
+}
+
+/// A site's request in progress.
+pub(super) struct ForwardedRequest {
+    pub(super) site: Arc<SiteRecord>,
+    _memory: Permit,
+}
+
+impl Visitors {
+    pub(super) fn new() -> Self {
+        Self {
+            memory: Shares::new(MEMORY_BYTES_MAX),
+            writing: Shares::new(STRONG_BYTES_MAX),
+            listing: Shares::new(1),
+            rested_at: Mutex::default(),
+        }
+    }
+
+    pub(super) fn begin(
+        &self,
+        site: Arc<SiteRecord>,
+        body_bytes: usize,
+    ) -> Result<ForwardedRequest, Error> {
+        let memory = self.memory.of(site.id).try_take(body_bytes.saturating_add(REQUEST_BYTES));
+        let detail = "this site has too many requests in progress at its hub; retry with backoff";
+        let memory = memory.ok_or(Error::fixed(Code::Overloaded, detail))?;
+        Ok(ForwardedRequest { site, _memory: memory })
+    }
+}
+
+impl ForwardedRequest {
+    /// A site that may write every strong key has nobody else's to crowd out.
+    fn shares_registers(&self) -> bool {
+        let own = self.site.scope.write();
+        !own.contains(&Prefix::all()) && !own.contains(&Prefix::strong())
+    }
+}
+
+/// Estimates how much a patch can add to a value. Only a copy adds more than the patch contains.
+fn growth(patch: &Patch) -> usize {
+    let is_copy = |operation: &PatchOperation| matches!(operation, PatchOperation::Copy(..));
+    match patch {
+        Patch::Operations(all) if all.iter().any(is_copy) => STRONG_VALUE_BYTES_MAX,
+        _ => wire::encode(patch).len(),
+    }
+}
+
+impl ClientConnection for CancellationToken {
+    fn closed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.cancelled())
+    }
+}
+
+impl Ops {
+    /// One list keeps many reads in flight on the voters, so a site gets one at a time.
+    pub(super) async fn turn_to_list(&self, caller: &Caller) -> Result<Permit, Error> {
+        match caller.visit() {
+            Some(visit) => self.visitors.listing.of(visit.site.id).take(1).await,
+            None => Ok(Permit::default()),
+        }
+    }
+
+    /// Waits until a site may make a strong request that has a uuid, and whose response has this many
+    /// `results`. A register remembers 10,000 responses, and turns away any uuid that is older than
+    /// one it has forgotten. So a flood could make other clients' writes fail.
+    pub(super) async fn pace_uuid(
+        &self,
+        caller: &Caller,
+        results: usize,
+        has_values: bool,
+    ) -> Result<(), Error> {
+        let Some(visit) = caller.visit().filter(|it| it.shares_registers()) else { return Ok(()) };
+        // The register counts each 256 bytes as a response. It keeps up to 1 KiB of the values, and
+        // all of their headers.
+        let responses = if has_values { 4 + 3 * results } else { 1 + results / 8 };
+        let cost = REMEMBER_EVERY * u32::try_from(responses).unwrap_or(u32::MAX);
+        let rested_at = lock(&self.visitors.rested_at).entry(visit.site.id).or_default().clone();
+        let turn = async {
+            let mut rested_at = rested_at.lock().await;
+            let now = self.clock().instant();
+            let debt = rested_at.unwrap_or(now).saturating_duration_since(now) + cost;
+            if let Some(excess) = debt.checked_sub(REMEMBER_EVERY * REMEMBER_BURST) {
+                sleep(excess).await;
+            }
+            *rested_at = Some(now + debt);
+        };
+        tokio::select! {
+            biased;
+            () = turn => Ok(()),
+            why = self.interrupted(caller) => Err(why),
+        }
+    }
+
+    /// Reserves room for a site's strong writes until they are done. Deletes and touches always pass.
+    /// The count is rough, since it comes from this node's copy.
+    pub(super) async fn reserve_strong(
+        &self,
+        caller: &Caller,
+        writes: Vec<(&Key, &Change)>,
+    ) -> Result<Option<Permit>, Error> {
+        let Some(visit) = caller.visit() else { return Ok(None) };
+        // Renewing a session or freeing a lock must work even if the site has no room left.
+        if caller.is_node {
+            return Ok(None);
+        }
+        let mut replaced = BTreeSet::new();
+        let mut bytes = 0;
+        for (key, change) in writes {
+            let added = match change {
+                Change::Put { body, .. } => {
+                    replaced.insert(key.clone());
+                    body.len()
+                }
+                Change::Patch(change) => growth(&change.patch),
+                Change::Delete | Change::Touch(_) => continue,
+            };
+            bytes += STRONG_KEY_BYTES + key.as_str().len() + added;
+        }
+        if bytes == 0 || !visit.shares_registers() {
+            return Ok(None);
+        }
+        if bytes > STRONG_BYTES_MAX {
+            return Err(STRONG_FULL);
+        }
+        let writing = self.visitors.writing.of(visit.site.id);
+        // Reserving before counting lets concurrent writes see each other.
+        let permit = writing.try_take(bytes).ok_or(STRONG_FULL)?;
+        let room = writing.left();
+        let mut stored = 0;
+        for part in caller.as_node().writable_parts(&(&Prefix::strong()).into()) {
+            let replaced = replaced.clone();
+            let count = move |stored: &mut usize, key: Key, entry: Entry| {
+                if !replaced.contains(&key) {
+                    *stored +=
+                        STRONG_KEY_BYTES + key.as_str().len() + memory::value_bytes(&entry.header);
+                }
+                if *stored > room { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            };
+            stored = self.store().fold(part, stored, count).await?;
+        }
+        if stored > room { Err(STRONG_FULL) } else { Ok(Some(permit)) }
+    }
+}

@@ -1,0 +1,225 @@
+//! Reading all keys under a prefix at once, from this node's copy or from the quorum.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry::Vacant;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, stream};
+
+use super::access::Caller;
+use super::error::Error;
+use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved, ResponsePermit};
+use super::{Consistency, Ops};
+use crate::api::code::Code;
+use kvs_cluster::quorum::{Pages, QuorumError};
+use kvs_core::model::Key;
+use kvs_store::Entry;
+use kvs_store::feed::Scope;
+
+/// The most keys that a range can have if the quorum lists it for paging.
+const PAGED_KEYS_MAX: usize = 1000;
+/// The limit that such a list tries first. It is generous, since each trial asks the voters again.
+const PAGED_BYTES_MIN: usize = 1 << 20;
+/// What an entry counts for, besides its key and value.
+const ENTRY_BYTES: usize = 256;
+
+/// Returns the name to list a key under, or `None` to leave it out.
+pub(super) type Naming = Arc<dyn Fn(&Key) -> Option<String> + Send + Sync>;
+
+/// Reads whole ranges. On this node, each is one snapshot, except for large values.
+pub(super) struct RangeReader<'a> {
+    pub(super) ops: &'a Ops,
+    pub(super) caller: &'a Caller,
+    /// They must not overlap, and the caller must have the right to read them.
+    pub(super) parts: Vec<Scope>,
+    pub(super) consistency: Consistency,
+    pub(super) with_values: bool,
+    /// Whether the voters have to answer [promptly](Ops::promptly).
+    pub(super) is_urgent: bool,
+}
+
+/// A range that pages can be cut from.
+#[derive(Default)]
+pub(super) struct WholeRange {
+    pub(super) entries: BTreeMap<Key, Entry>,
+    bytes: usize,
+    memory: Option<ResponsePermit>,
+}
+
+/// A range for a response that has no pages.
+#[derive(Default)]
+pub(super) struct Gathered {
+    /// The first key of each name.
+    pub(super) entries: BTreeMap<String, (Key, Entry)>,
+    /// Covers the key and version of everything that has a name, in whichever order they came.
+    pub(super) digest: u64,
+    bytes: usize,
+}
+
+impl RangeReader<'_> {
+    /// Reads the keys that have a name, or fails with `body_too_large` beyond `limits.body_bytes_max`.
+    pub(super) async fn gather(&self, naming: &Naming) -> Result<Reserved<Gathered>, Error> {
+        let most = self.ops.config().limits.body_bytes_max;
+        let _turn = self.ops.turn_to_list(self.caller).await?;
+        let found = self.ops.memory.responses.read_within(
+            self.caller.address,
+            0..=most,
+            |limit| CONTENT_FACTOR * limit,
+            |limit| self.gather_within(Arc::clone(naming), limit),
+        );
+        let Some((found, permit)) = found.await? else {
+            let detail = format!(
+                "the list exceeds {most} bytes (limits.body_bytes_max); use a longer prefix"
+            );
+            return Err(Error::new(Code::BodyTooLarge, detail));
+        };
+        let text_bytes = found.bytes / 3 * 4;
+        Ok(Reserved::new(found, text_bytes, permit))
+    }
+
+    async fn gather_within(&self, naming: Naming, limit: usize) -> Result<Option<Gathered>, Error> {
+        let with_values = self.with_values;
+        let add = move |found: &mut Gathered, key: Key, entry: Entry| {
+            let Some(name) = naming(&key) else { return };
+            found.digest ^= short_hash(&[key.as_bytes(), entry.header.version.uuid.as_bytes()]);
+            if let Vacant(place) = found.entries.entry(name) {
+                found.bytes += ENTRY_BYTES + 2 * key.as_str().len();
+                if with_values {
+                    found.bytes += memory::value_bytes(&entry.header);
+                }
+                place.insert((key, entry));
+            }
+        };
+        let mut found = self.fold(add, move |found| found.bytes > limit).await?;
+        // Large values are stored apart, and may be newer than the snapshot. The digest is then too
+        // old, which only costs the client another read.
+        for (name, (key, mut entry)) in std::mem::take(&mut found.entries) {
+            if found.bytes > limit {
+                break;
+            }
+            if with_values && entry.body.is_none() && self.consistency == Consistency::Local {
+                let Some(whole) = self.ops.store().get(&key).await? else { continue };
+                found.bytes +=
+                    whole.content_bytes().saturating_sub(memory::value_bytes(&entry.header));
+                entry = whole;
+            }
+            found.entries.insert(name, (key, entry));
+        }
+        Ok(if found.bytes > limit { None } else { Some(found) })
+    }
+
+    /// Reads everything from the quorum, which lists in no order and so cannot start at a cursor.
+    pub(super) async fn whole(&self) -> Result<WholeRange, Error> {
+        debug_assert_eq!(self.consistency, Consistency::Quorum, "the store has its own pages");
+        let _turn = self.ops.turn_to_list(self.caller).await?;
+        let found = self.ops.memory.responses.read_within(
+            self.caller.address,
+            PAGED_BYTES_MIN..=self.ops.config().limits.body_bytes_max,
+            |limit| if self.with_values { limit } else { 0 },
+            |limit| self.whole_within(limit),
+        );
+        let (mut range, permit) = found.await?.ok_or_else(too_large_for_paging)?;
+        if let Some(mut permit) = permit
+            && range.bytes >= LARGE_BYTES_MIN
+        {
+            permit.shrink(range.bytes);
+            range.memory = Some(permit);
+        }
+        Ok(range)
+    }
+
+    async fn whole_within(&self, limit: usize) -> Result<Option<WholeRange>, Error> {
+        let caller = self.caller.clone();
+        let add = move |range: &mut WholeRange, key: Key, entry: Entry| {
+            // The parts are not enough: no site may see the Consul sessions, whatever its scope.
+            if !caller.may_read(&key) {
+                return;
+            }
+            range.bytes += entry.content_bytes();
+            range.entries.insert(key, entry);
+        };
+        let range =
+            self.fold(add, move |it| it.bytes > limit || it.entries.len() > PAGED_KEYS_MAX).await?;
+        if range.entries.len() > PAGED_KEYS_MAX {
+            return Err(too_large_for_paging());
+        }
+        Ok(if range.bytes > limit { None } else { Some(range) })
+    }
+
+    /// Passes each entry to `add`, until the result `is_full`.
+    async fn fold<T: Default + Send + 'static>(
+        &self,
+        add: impl Fn(&mut T, Key, Entry) + Clone + Send + 'static,
+        is_full: impl Fn(&T) -> bool + Clone + Send + 'static,
+    ) -> Result<T, Error> {
+        let with_values = self.with_values;
+        let visit = move |found: &mut T, key: Key, mut entry: Entry| {
+            if !with_values {
+                entry.body = None;
+            }
+            add(found, key, entry);
+            if is_full(found) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        let mut found = T::default();
+        for part in &self.parts {
+            if self.consistency == Consistency::Local {
+                found = self.ops.store().fold(part.clone(), found, visit.clone()).await?;
+                continue;
+            }
+            let mut pages = self.ask(strong_pages(self.ops, part)).await?;
+            while let Some(page) = self.ask(async { pages.next().await.transpose() }).await? {
+                for (key, entry) in page {
+                    if visit(&mut found, key, entry).is_break() {
+                        return Ok(found);
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    async fn ask<T>(&self, read: impl Future<Output = Result<T, QuorumError>>) -> Result<T, Error> {
+        if self.is_urgent { self.ops.promptly(read).await } else { Ok(read.await?) }
+    }
+}
+
+/// Starts to read the values in `scope` from the majority, in no order.
+pub(super) async fn strong_pages<'a>(
+    ops: &'a Ops,
+    scope: &Scope,
+) -> Result<Pages<'a>, QuorumError> {
+    let quorum = &ops.node.quorum;
+    match scope {
+        Scope::Key(key) => {
+            let page = Vec::from_iter(quorum.read(key).await?.map(|entry| (key.clone(), entry)));
+            Ok(stream::iter([Ok(page)]).boxed())
+        }
+        Scope::Below(prefix) => quorum.pages(prefix.into()).await,
+        Scope::Starting(prefix) => quorum.pages(prefix.clone()).await,
+    }
+}
+
+/// Lists every key under its own name.
+pub(super) fn by_key() -> Naming {
+    Arc::new(|key| Some(key.to_string()))
+}
+
+fn too_large_for_paging() -> Error {
+    let detail = format!(
+        "the quorum lists at most {PAGED_KEYS_MAX} keys and limits.body_bytes_max of values; use a \
+         narrower prefix, or omit `consistency=quorum`"
+    );
+    Error::new(Code::TooManyOperations, detail)
+}
+
+/// Hashes the concatenation of `parts`.
+pub(super) fn short_hash(parts: &[&[u8]]) -> u64 {
+    let mut hasher = blake3::Hasher::new();
+    for part in parts {
+        hasher.update(part);
+    }
+    let mut hash = [0; 8];
+    hasher.finalize_xof().fill(&mut hash);
+    u64::from_le_bytes(hash)
+}

@@ -1,0 +1,116 @@
+//! How the operations reach the rest of the node.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use uuid::Uuid;
+
+use super::access::PublicKeys;
+use kvs_cluster::peer::SiteDoor;
+use kvs_cluster::quorum::Quorum;
+use kvs_cluster::site::{Hub, Site};
+use kvs_core::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncReport};
+use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::Config;
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::{Store, WriteError};
+
+/// The store, and the channels to gossip and replication.
+pub struct Handles {
+    /// The local store.
+    pub store: Store,
+    /// The strong keys.
+    pub quorum: Quorum,
+    /// The node's configuration.
+    pub config: Arc<Config>,
+    /// The registry behind `/metrics`.
+    pub metrics: Arc<Metrics>,
+    /// The source of time and of request ids.
+    pub clock: Clock,
+    /// This node's membership record.
+    pub me: Member,
+    /// `None` if clustering is disabled.
+    pub cluster_id: Option<Uuid>,
+    /// The member list from gossip.
+    pub members: watch::Receiver<Vec<(Member, MemberState)>>,
+    /// The replication status of each peer.
+    pub peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
+    /// Starts a session with every alive peer and replies once all sessions have finished.
+    pub sync: mpsc::Sender<oneshot::Sender<Vec<SyncReport>>>,
+    /// `true` until the initial sync completes. Reads and writes are rejected in the meantime.
+    pub syncing: watch::Receiver<bool>,
+    /// Asks the node to leave the cluster.
+    pub leave: mpsc::Sender<LeaveRequest>,
+    /// Describes what the initial sync is waiting for. May be empty.
+    pub waits_for: watch::Receiver<String>,
+    /// When each member entered its current state.
+    pub since: watch::Receiver<BTreeMap<NodeId, Timestamp>>,
+    /// The status of each seed.
+    pub seeds: watch::Receiver<Vec<SeedAnswer>>,
+    /// Describes a gossip key rotation or problem. Empty while all members use the same key.
+    pub gossip_key: watch::Receiver<String>,
+    /// The HTTPS and peer certificates, if configured.
+    pub certificates: Vec<watch::Receiver<CertificateLife>>,
+    /// The cluster's sites. Only members have this.
+    pub hub: Option<Hub>,
+    /// The connection to a hub. Only sites have this.
+    pub site: Option<Site>,
+    /// Lets sites in over a WebSocket. Only members have one.
+    pub site_door: Option<Arc<SiteDoor>>,
+    /// The keys that verify tokens, or `None` if authentication is disabled.
+    pub keys: Option<watch::Receiver<Arc<PublicKeys>>>,
+}
+
+/// A request to leave the cluster. On success, the node exits after responding.
+pub struct LeaveRequest {
+    /// Leave even if no other member has all of this node's writes.
+    pub force: bool,
+    /// Receives the outcome. The inner error explains why the cluster still needs this node.
+    pub reply: oneshot::Sender<Result<Result<(), String>, WriteError>>,
+}
+
+impl fmt::Debug for Handles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Handles").field("me", &self.me.id).finish_non_exhaustive()
+    }
+}
+
+impl Handles {
+    /// Creates the handles of a node without a cluster or authentication.
+    #[must_use]
+    pub fn standalone(
+        store: Store,
+        quorum: Quorum,
+        config: Arc<Config>,
+        metrics: Arc<Metrics>,
+        clock: Clock,
+        me: Member,
+    ) -> Self {
+        Self {
+            store,
+            quorum,
+            config,
+            metrics,
+            clock,
+            me,
+            cluster_id: None,
+            members: watch::channel(Vec::new()).1,
+            peers: watch::channel(BTreeMap::new()).1,
+            sync: mpsc::channel(1).0,
+            syncing: watch::channel(false).1,
+            leave: mpsc::channel(1).0,
+            waits_for: watch::channel(String::new()).1,
+            since: watch::channel(BTreeMap::new()).1,
+            seeds: watch::channel(Vec::new()).1,
+            gossip_key: watch::channel(String::new()).1,
+            certificates: Vec::new(),
+            hub: None,
+            site: None,
+            site_door: None,
+            keys: None,
+        }
+    }
+}

@@ -1,0 +1,416 @@
+//! Reading the keys under a prefix.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::access::Caller;
+use super::error::{Error, Extra};
+use super::gather::{Naming, RangeReader, WholeRange};
+use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
+use super::strong::until_next_look;
+use super::waiting::{Look, Wake, check_wait, keep_looking};
+use super::{Answered, Consistency, Ops};
+use crate::api::code::Code;
+use kvs_core::model::{Key, Prefix, Tags, json};
+use kvs_store::feed::Scope;
+use kvs_store::{ChildEntry, ChildPlace, Entry, Page};
+
+/// The most items that a page can have.
+pub(crate) const ITEMS_MAX: usize = 1000;
+/// How many bytes of values a streaming scan reads at a time.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// Who reads a range, and conditions on its tag, which changes whenever a value in it does.
+pub(crate) struct RangeConditions {
+    /// By default this node answers, even for strong keys.
+    pub(crate) consistency: Option<Consistency>,
+    /// The read fails unless the range has one of these tags.
+    pub(crate) matches: Option<Tags>,
+    /// The caller already has the range with these tags.
+    pub(crate) differs: Option<Tags>,
+    /// How long to wait until the range differs.
+    pub(crate) wait: Option<Duration>,
+}
+
+/// Where the pages of a range come from.
+#[derive(Clone)]
+enum PageSource {
+    Store,
+    Quorum(Arc<WholeRange>),
+}
+
+pub(crate) struct Listing<T> {
+    /// `None` while the node cannot write.
+    pub(crate) tag: Option<Uuid>,
+    /// `None` if the caller already has it.
+    pub(crate) content: Option<T>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Scan {
+    pub(crate) prefix: Prefix,
+    pub(crate) after: Option<Key>,
+    /// At most [`ITEMS_MAX`], which is also the default for a page. A stream has no default.
+    pub(crate) limit: Option<usize>,
+    pub(crate) with_values: bool,
+}
+
+/// A scan that is read one batch at a time.
+pub(crate) struct ScanStream {
+    ops: Arc<Ops>,
+    caller: Caller,
+    source: PageSource,
+    scan: Scan,
+    /// The number of items that may still follow.
+    left: usize,
+    /// The first batch. It is read up front, while an error can still be reported properly.
+    first: Option<Reserved<Page>>,
+}
+
+/// The lists and scans of one caller.
+#[derive(Clone, Copy)]
+pub(crate) struct Lists<'a> {
+    ops: &'a Arc<Ops>,
+    caller: &'a Caller,
+}
+
+impl<'a> Lists<'a> {
+    pub(crate) fn new(ops: &'a Arc<Ops>, caller: &'a Caller) -> Self {
+        Self { ops, caller }
+    }
+
+    /// Lists the keys and directories directly under a prefix.
+    pub(crate) async fn children(
+        self,
+        prefix: &Prefix,
+        after: Option<&ChildPlace>,
+        limit: Option<usize>,
+        conditions: &RangeConditions,
+    ) -> Result<Answered<Listing<Page<ChildEntry, ChildPlace>>>, Error> {
+        let is_child = |key: &Key| prefix.covers(key) && prefix.directory(key).is_none();
+        if after.is_some_and(|place| !is_child(place.path())) {
+            return Err(Error::BAD_CURSOR);
+        }
+        let limit = limit.unwrap_or(ITEMS_MAX);
+        let read = async |source| match source {
+            PageSource::Store => Ok(self.ops.store().children(prefix, after, limit).await?),
+            PageSource::Quorum(listed) => {
+                Ok(listed_children(&listed.entries, prefix, after, limit))
+            }
+        };
+        self.read_range(prefix, false, conditions, read).await
+    }
+
+    /// Reads one page of the keys under a prefix. With values, it ends at `limits.body_bytes_max`.
+    pub(crate) async fn scan(
+        self,
+        scan: &Scan,
+        conditions: &RangeConditions,
+    ) -> Result<Answered<Listing<Reserved<Page>>>, Error> {
+        scan.check_cursor()?;
+        let limit = scan.limit.unwrap_or(ITEMS_MAX);
+        let bytes_max = self.ops.config().limits.body_bytes_max;
+        let read = async |source| self.next_page(&source, scan, limit, bytes_max).await;
+        self.read_range(&scan.prefix, scan.with_values, conditions, read).await
+    }
+
+    /// Starts to read all keys under a prefix.
+    pub(crate) async fn scan_stream(
+        self,
+        scan: &Scan,
+        conditions: &RangeConditions,
+    ) -> Result<Answered<Listing<ScanStream>>, Error> {
+        scan.check_cursor()?;
+        let read = async |source| {
+            let mut stream = ScanStream { source, ..self.unchecked_stream(scan.clone()) };
+            stream.first = Some(stream.read_batch().await?);
+            Ok(stream)
+        };
+        self.read_range(&scan.prefix, scan.with_values, conditions, read).await
+    }
+
+    /// Returns a scan of this node's copy. The caller's rights must have been checked.
+    pub(super) fn unchecked_stream(self, scan: Scan) -> ScanStream {
+        ScanStream {
+            ops: Arc::clone(self.ops),
+            caller: self.caller.clone(),
+            source: PageSource::Store,
+            left: scan.limit.unwrap_or(usize::MAX),
+            scan,
+            first: None,
+        }
+    }
+
+    /// Reads the values under a prefix that are JSON, in key order.
+    ///
+    /// # Errors
+    /// `body_too_large` if all values together exceed `limits.body_bytes_max`.
+    pub(crate) async fn json_values(
+        self,
+        prefix: &Prefix,
+        conditions: &RangeConditions,
+    ) -> Result<Answered<Listing<Reserved<Vec<Bytes>>>>, Error> {
+        let consistency = conditions.consistency.unwrap_or(Consistency::Local);
+        let reader = self.reader(prefix, consistency, true);
+        let caller = self.caller.clone();
+        let naming: Naming =
+            Arc::new(move |key| if caller.may_read(key) { Some(key.to_string()) } else { None });
+        // The quorum lists twice here, but the first time only for the tag, without values.
+        let read = async |_: PageSource| {
+            let found = reader.gather(&naming).await?;
+            let bytes = found.text_bytes;
+            let select = move || {
+                found.map(|found| {
+                    let values = found.entries.into_values().filter_map(|(_, entry)| entry.body);
+                    values.filter(|value| json::check(value).is_ok()).collect()
+                })
+            };
+            Ok(self.ops.memory.compute(bytes, select).await)
+        };
+        self.read_range(prefix, false, conditions, read).await
+    }
+
+    /// Checks a range's conditions, and runs `read` only if the caller needs the content.
+    async fn read_range<T, F: Future<Output = Result<T, Error>>>(
+        self,
+        prefix: &Prefix,
+        with_values: bool,
+        conditions: &RangeConditions,
+        read: impl FnOnce(PageSource) -> F,
+    ) -> Result<Answered<Listing<T>>, Error> {
+        self.caller.check_read_prefix(prefix)?;
+        self.ops.check_serving()?;
+        let by = Consistency::Local.unless(conditions.consistency, prefix.is_strong())?;
+        if self.caller.site().is_some() && by != Some(Consistency::Quorum) {
+            // Only a quorum list is cut down to the site's scope.
+            return Err(Error::bad("a site lists its own copy; add `consistency=quorum`"));
+        }
+        let look = || self.look(prefix, with_values, conditions, by);
+        let Answered { value: Listing { tag, content }, position, by } =
+            match check_wait(conditions.wait)? {
+                Some(wait) => {
+                    let scope = Scope::Below(prefix.clone());
+                    let until = self.ops.clock().instant() + wait;
+                    keep_looking(self.ops, scope, until, self.ops.occupy_place(self.caller), look)
+                        .await?
+                }
+                None => look().await?.now(),
+            };
+        let content = match content {
+            Some(source) => Some(read(source).await.map_err(|error| error.since(position))?),
+            None => None,
+        };
+        Ok(Answered { value: Listing { tag, content }, position, by })
+    }
+
+    /// Compares the range's tag with the conditions.
+    async fn look(
+        self,
+        prefix: &Prefix,
+        with_values: bool,
+        conditions: &RangeConditions,
+        by: Option<Consistency>,
+    ) -> Result<Look<Answered<Listing<PageSource>>>, Error> {
+        // Take the position and the tag before the values. An older one only costs the client an
+        // extra read, but a newer one would hide a change.
+        let position = self.ops.store().feed().position();
+        let mut wake = Wake::default();
+        let (source, tag) = if by == Some(Consistency::Quorum) {
+            let range = self.reader(prefix, Consistency::Quorum, with_values).whole().await?;
+            let headers = range.entries.iter().map(|(key, entry)| (key, &entry.header));
+            let pauses = headers.clone().map(|(_, header)| until_next_look(self.ops, Some(header)));
+            wake.after = Some(pauses.fold(until_next_look(self.ops, None), Duration::min));
+            let tag = self.ops.store().tag_of(headers);
+            (PageSource::Quorum(Arc::new(range)), Some(tag))
+        } else {
+            (PageSource::Store, self.ops.store().range_tag(prefix).await?)
+        };
+        if conditions.matches.as_ref().is_some_and(|tags| !includes(tags, tag)) {
+            return Err(range_changed().since(position));
+        }
+        let mut answer = Answered { value: Listing { tag, content: None }, position, by };
+        if conditions.differs.as_ref().is_some_and(|tags| includes(tags, tag)) {
+            return Ok(Look::NotYet(answer, wake));
+        }
+        answer.value.content = Some(source);
+        Ok(Look::Done(answer))
+    }
+
+    fn reader(
+        self,
+        prefix: &Prefix,
+        consistency: Consistency,
+        with_values: bool,
+    ) -> RangeReader<'a> {
+        // A site may list a prefix that is wider than its scope. The keys outside the scope must not
+        // even count towards the limits.
+        let parts = self.caller.readable_parts(&prefix.into());
+        RangeReader {
+            ops: self.ops,
+            caller: self.caller,
+            parts,
+            consistency,
+            with_values,
+            is_urgent: false,
+        }
+    }
+
+    /// Reads a page that is empty only at the end of the range.
+    async fn next_page(
+        self,
+        source: &PageSource,
+        scan: &Scan,
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<Reserved<Page>, Error> {
+        let mut scan = scan.clone();
+        loop {
+            let (page, permit) = match source {
+                PageSource::Store => self.read_page(&scan, limit, bytes_max).await?,
+                PageSource::Quorum(listed) => {
+                    let page = listed_page(&listed.entries, scan.after.as_ref(), limit);
+                    let values = page.items.iter().map(|(_, entry)| entry.content_bytes()).sum();
+                    let bytes = page_bytes(page.items.len(), values);
+                    (page, self.ops.memory.responses.permit(self.caller.address, bytes).await?)
+                }
+            };
+            // Values that were deleted during the read are skipped, which may leave none.
+            if page.items.is_empty() && page.next.is_some() {
+                scan.after = page.next;
+                continue;
+            }
+            let sizes = page.items.iter().map(|(_, entry)| entry.content_bytes());
+            let text_bytes = sizes.map(memory::envelope_bytes).sum();
+            return Ok(Reserved::new(page, text_bytes, permit));
+        }
+    }
+
+    /// Reserves memory, then reads up to `limit` items with about `bytes_max` of values.
+    async fn read_page(
+        self,
+        scan: &Scan,
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<(Page, Option<ResponsePermit>), Error> {
+        let reserve = |values: usize| {
+            self.ops.memory.responses.permit(self.caller.address, page_bytes(limit, values))
+        };
+        let read = |values| self.ops.store().scan(&scan.prefix, scan.after.as_ref(), limit, values);
+        if !scan.with_values {
+            let permit = reserve(0).await?;
+            return Ok((read(None).await?, permit));
+        }
+        // A page always has room for one value, however large.
+        let value_bytes_max = self.ops.config().limits.value_bytes_max;
+        let most = bytes_max.max(value_bytes_max).min(limit.saturating_mul(value_bytes_max));
+        if !self.ops.memory.responses.has_room(page_bytes(limit, most)) {
+            // Measure the page, so that a small one does not wait for the memory of the largest.
+            let permit = reserve(0).await?;
+            let size = values_bytes(&read(None).await?);
+            drop(permit);
+            if size < bytes_max {
+                let permit = reserve(size).await?;
+                // A page ends as soon as it reaches its size, so allow one more byte.
+                let page = read(Some(size + 1)).await?;
+                if values_bytes(&page) <= size {
+                    return Ok((page, permit));
+                }
+            }
+        }
+        let permit = reserve(most).await?;
+        Ok((read(Some(bytes_max)).await?, permit))
+    }
+}
+
+impl Scan {
+    fn check_cursor(&self) -> Result<(), Error> {
+        let is_inside = self.after.as_ref().is_none_or(|key| self.prefix.covers(key));
+        if is_inside { Ok(()) } else { Err(Error::BAD_CURSOR) }
+    }
+}
+
+impl ScanStream {
+    /// Returns the next batch, or `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Reserved<Page>>, Error> {
+        if let Some(first) = self.first.take() {
+            return Ok(Some(first));
+        }
+        while self.left > 0 {
+            match self.read_batch().await {
+                // It is too late to ask the client to retry, so keep waiting for memory.
+                Err(Error { extra: Extra::OutOfMemory, .. }) => {}
+                batch => return batch.map(Some),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_batch(&mut self) -> Result<Reserved<Page>, Error> {
+        let limit = self.left.min(ITEMS_MAX);
+        let Self { ops, caller, source, scan, .. } = &*self;
+        let batch = Lists::new(ops, caller).next_page(source, scan, limit, BATCH_BYTES_MAX).await?;
+        let Page { items, next } = &batch.value;
+        self.left = if next.is_some() { self.left.saturating_sub(items.len()) } else { 0 };
+        self.scan.after.clone_from(next);
+        Ok(batch)
+    }
+}
+
+fn includes(tags: &Tags, tag: Option<Uuid>) -> bool {
+    match tags {
+        // Even an empty range exists.
+        Tags::Any => true,
+        Tags::These(tags) => tag.is_some_and(|tag| tags.contains(&tag)),
+    }
+}
+
+fn listed_page(listed: &BTreeMap<Key, Entry>, after: Option<&Key>, limit: usize) -> Page {
+    let rest = listed.range((after.map_or(Unbounded, Excluded), Unbounded));
+    let mut rest = rest.map(|(key, entry)| (key.clone(), entry.clone()));
+    let items: Vec<_> = rest.by_ref().take(limit).collect();
+    let next = rest.next().and(items.last()).map(|(key, _)| key.clone());
+    Page { items, next }
+}
+
+fn listed_children(
+    listed: &BTreeMap<Key, Entry>,
+    prefix: &Prefix,
+    after: Option<&ChildPlace>,
+    limit: usize,
+) -> Page<ChildEntry, ChildPlace> {
+    let from = after.map(ChildPlace::end).unwrap_or_default();
+    let mut items = Vec::new();
+    for (key, entry) in listed.iter().filter(|(key, _)| key.as_bytes() >= from.as_slice()) {
+        items.push(match prefix.directory(key) {
+            Some(dir) => ChildEntry { place: ChildPlace::Dir(dir), version: None },
+            None => ChildEntry {
+                place: ChildPlace::Key(key.clone()),
+                version: Some(entry.header.version),
+            },
+        });
+    }
+    items.dedup();
+    let has_more = items.len() > limit;
+    items.truncate(limit);
+    let next = if has_more { items.last().map(|child| child.place.clone()) } else { None };
+    Page { items, next }
+}
+
+pub(super) fn range_changed() -> Error {
+    let detail = "the keys under the prefix no longer match If-Match; read the range again";
+    Error::new(Code::PreconditionFailed, detail).with(Extra::Condition(Box::default()))
+}
+
+/// The memory for a page of `items` whose values have `values` bytes.
+fn page_bytes(items: usize, values: usize) -> usize {
+    CONTENT_FACTOR * values + items * ITEM_BYTES_MAX
+}
+
+fn values_bytes(page: &Page) -> usize {
+    page.items.iter().map(|(_, entry)| memory::value_bytes(&entry.header)).sum()
+}

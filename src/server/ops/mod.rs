@@ -1,0 +1,212 @@
+//! What a client can do, without HTTP.
+//!
+//! Each operation takes a `Caller` and enforces every rule about it: rights, limits, waiting and the
+//! audit log. A front end only translates, and cannot reach the store in any other way.
+//!
+//! [`Ops`] has what all requests share, and the basic operations on keys:
+//! - Reads: `read` (one key), `history` (revisions) and `watch`.
+//! - Writes: `write`, `txn` and `delete` (prefixes). Every one of them ends in `Ops::commit`.
+//! - Other nodes: `strong` (keys that the quorum decides) and `seen` (reading your writes anywhere).
+//! - Sites: `uplink` (on a site) and `forwarded` (the requests that a hub runs for one).
+//!
+//! Everything else has a handle of its own, which builds on an `Ops`:
+//! - `Gate` turns a token into a `Caller`.
+//! - `Lists` reads prefixes, and `LostWrites` the writes that were superseded.
+//! - `NodeStatus` describes the node, and `Admin` changes it.
+//! - [`Consul`] has the operations of Consul's API.
+//!
+//! The shared rules are in `access`, `budget`, `memory`, `gather`, `waiting`, `turns`, `detached`
+//! and `error`.
+
+mod access;
+mod admin;
+mod budget;
+pub mod consul;
+mod delete;
+mod detached;
+mod error;
+mod forwarded;
+mod gate;
+mod gather;
+mod handles;
+mod history;
+mod list;
+mod memory;
+mod read;
+mod seen;
+mod status;
+mod strong;
+mod superseded;
+mod turns;
+mod txn;
+mod uplink;
+mod waiting;
+mod watch;
+mod write;
+
+use std::fmt;
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use access::{AccessControl, WritesInFlight};
+pub(crate) use access::{Caller, ClientConnection, Rights};
+pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
+pub(crate) use admin::Admin;
+pub use consul::Consul;
+pub(crate) use error::{Error, Extra, FailedCondition};
+use forwarded::Visitors;
+pub(crate) use gate::Gate;
+pub use handles::{Handles, LeaveRequest};
+pub(crate) use kvs_cluster::peer::{Tunnel, websocket_accept};
+pub(crate) use list::{ITEMS_MAX, Listing, Lists, RangeConditions, Scan, ScanStream};
+use memory::RequestMemory;
+pub(crate) use memory::{BodyPermit, Reserved, json_body_bytes};
+pub(crate) use read::{Load, Read, ReadConditions, ReadOutcome};
+pub(crate) use seen::Seen;
+pub(crate) use status::{MetricsFormat, NodeStatus};
+pub(crate) use strong::Consistency;
+pub(crate) use superseded::{LossReport, LostWrites, ReportCursor};
+use turns::Turns;
+pub(crate) use txn::check_list_length;
+use waiting::WaitLimits;
+pub(crate) use watch::{Event, NOWHERE, WatchOptions};
+pub(crate) use write::{Intent, WriteOptions};
+
+use crate::api::code::Code;
+use kvs_core::model::{Member, NodeId};
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::Config;
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::feed::FeedPosition;
+use kvs_store::{SiteReports, Store};
+
+/// The operations of one node, and the limits that all requests share.
+pub struct Ops {
+    node: Handles,
+    access: AccessControl,
+    memory: RequestMemory,
+    waits: WaitLimits,
+    in_flight: WritesInFlight,
+    turns: Turns,
+    visitors: Visitors,
+    /// Locked during an atomic prefix delete.
+    atomic_delete: Arc<Mutex<()>>,
+    site_reports: Arc<Mutex<SiteReports>>,
+    /// Writes that keep running after their client has disconnected.
+    detached: TaskTracker,
+    /// Ends watches and waiting requests on shutdown.
+    stop: CancellationToken,
+}
+
+/// The result of a read.
+pub(crate) struct Answered<T> {
+    pub(crate) value: T,
+    /// A watch from here sees every later change.
+    pub(crate) position: FeedPosition,
+    /// Who has answered, if the keys are strong.
+    pub(crate) by: Option<Consistency>,
+}
+
+impl fmt::Debug for Ops {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Ops").field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
+impl Ops {
+    /// Cancelling `stop` ends all watches and waiting requests.
+    #[must_use]
+    pub fn new(node: Handles, stop: CancellationToken) -> Arc<Self> {
+        let Handles { config, clock, store, keys, .. } = &node;
+        Arc::new(Self {
+            access: AccessControl::new(keys.clone(), store.system_set().watch(), config, clock),
+            memory: RequestMemory::new(store.clone(), &config.limits),
+            waits: WaitLimits::new(&config.limits),
+            in_flight: WritesInFlight::default(),
+            turns: Turns::new(clock.clone()),
+            visitors: Visitors::new(),
+            atomic_delete: Arc::default(),
+            site_reports: Arc::default(),
+            detached: TaskTracker::new(),
+            stop,
+            node,
+        })
+    }
+
+    pub(crate) fn config(&self) -> &Arc<Config> {
+        &self.node.config
+    }
+
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.node.clock
+    }
+
+    pub(crate) fn site_door(&self) -> Option<&Arc<kvs_cluster::peer::SiteDoor>> {
+        self.node.site_door.as_ref()
+    }
+
+    pub(crate) fn metrics(&self) -> &Arc<Metrics> {
+        &self.node.metrics
+    }
+
+    pub(crate) fn gate(&self) -> Gate<'_> {
+        Gate::new(self)
+    }
+
+    pub(crate) fn memory(&self) -> &RequestMemory {
+        &self.memory
+    }
+
+    pub(crate) fn node_id(&self) -> NodeId {
+        self.node.me.id
+    }
+
+    pub(crate) fn member(&self) -> &Member {
+        &self.node.me
+    }
+
+    /// Waits for the writes whose clients have disconnected. Call this after the last request.
+    pub async fn finish_writes(&self) {
+        self.detached.close();
+        self.detached.wait().await;
+    }
+
+    fn store(&self) -> &Store {
+        &self.node.store
+    }
+
+    fn check_running(&self) -> Result<(), Error> {
+        if self.stop.is_cancelled() { Err(Error::SHUTTING_DOWN) } else { self.check_serving() }
+    }
+
+    /// Fails with `syncing` until the initial sync completes.
+    fn check_serving(&self) -> Result<(), Error> {
+        if !*self.node.syncing.borrow() {
+            return Ok(());
+        }
+        let detail = match self.node.waits_for.borrow().as_str() {
+            "" => "this node is waiting for its initial sync; try again".to_owned(),
+            why => format!("this node is waiting for its initial sync: {why}; try again"),
+        };
+        Err(Error::new(Code::Syncing, detail))
+    }
+}
+
+#[cfg(test)]
+impl Ops {
+    /// Takes `bytes` of the memory for responses until the result is dropped.
+    pub(crate) async fn occupy_response_memory(&self, bytes: usize) -> Result<impl Sized, Error> {
+        self.memory.responses.permit(None, bytes).await
+    }
+
+    pub(crate) fn handles(&self) -> &Handles {
+        &self.node
+    }
+
+    pub(crate) fn stop(&self) {
+        self.stop.cancel();
+    }
+}

@@ -1,0 +1,136 @@
+//! Reading your own writes on any node.
+//!
+//! Each write returns a token with its dots. A request that sends the token waits until those are
+//! in this node's context, so that it finds the write or a later one.
+
+use std::fmt;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+use super::Ops;
+use super::access::Caller;
+use super::error::Error;
+use super::waiting::check_wait;
+use crate::api::code::Code;
+use kvs_core::model::{Dot, Key};
+use kvs_core::proto::context::Run;
+use kvs_core::proto::wire;
+use kvs_store::{StorageError, Store};
+
+/// The most tokens in one request.
+const TOKENS_MAX: usize = 16;
+/// The most actors in one token.
+const RUNS_MAX: usize = 16;
+const TOKEN_BYTES_MAX: usize = 1024;
+const DEFAULT_WAIT: Duration = Duration::from_secs(5);
+/// The context changes with every commit, which would wake every waiter. So they poll it, and each
+/// pause is half as long again as the one before.
+const POLL_MIN: Duration = Duration::from_millis(1);
+const POLL_MAX: Duration = Duration::from_millis(100);
+
+/// Some writes, as an opaque token.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Seen(Vec<Run>);
+
+impl Seen {
+    pub(crate) fn of(dot: Dot) -> Self {
+        Self(vec![Run(dot, dot.counter.get())])
+    }
+
+    /// Names the current records of `keys`. A retry can rebuild this, even after a restart.
+    pub(super) fn of_records<'a>(
+        store: &Store,
+        keys: impl Iterator<Item = &'a Key>,
+    ) -> Result<Self, StorageError> {
+        let mut runs: Vec<Run> = Vec::new();
+        for key in keys {
+            let Some(dot) = store.dot_of(key)? else { continue };
+            match runs.iter_mut().find(|Run(first, _)| first.actor == dot.actor) {
+                Some(Run(first, last)) => {
+                    *first = dot.min(*first);
+                    *last = dot.counter.get().max(*last);
+                }
+                None => runs.push(Run(dot, dot.counter.get())),
+            }
+        }
+        runs.truncate(RUNS_MAX);
+        Ok(Self(runs))
+    }
+
+    /// Names every write that this process has made.
+    pub(super) fn so_far(store: &Store) -> Self {
+        Self(store.sessions().writes_so_far().into_iter().collect())
+    }
+
+    /// Parses a list of tokens into one.
+    pub(crate) fn parse<'a>(tokens: impl Iterator<Item = &'a str>) -> Result<Self, Error> {
+        let mut all = Vec::new();
+        for (count, token) in tokens.enumerate() {
+            let bytes = URL_SAFE_NO_PAD.decode(token).ok().filter(|it| it.len() <= TOKEN_BYTES_MAX);
+            match bytes.and_then(|bytes| wire::decode::<Vec<Run>>(&bytes).ok()) {
+                Some(runs) if count < TOKENS_MAX => all.extend(runs),
+                _ => {
+                    return Err(Error::bad(format!(
+                        "`Kvs-Seen` must list up to {TOKENS_MAX} tokens from the `Kvs-Seen` headers \
+                         of earlier writes, separated by commas"
+                    )));
+                }
+            }
+        }
+        Ok(Self(all))
+    }
+}
+
+impl fmt::Display for Seen {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&URL_SAFE_NO_PAD.encode(wire::encode(&self.0)))
+    }
+}
+
+impl Ops {
+    /// Waits until this node has seen the writes.
+    ///
+    /// # Errors
+    /// `not_seen_yet` after `wait`, besides the errors of any waiting request.
+    pub(crate) async fn await_seen(
+        &self,
+        caller: &Caller,
+        seen: &Seen,
+        wait: Option<Duration>,
+    ) -> Result<(), Error> {
+        let until = self.clock().instant() + check_wait(wait)?.unwrap_or(DEFAULT_WAIT);
+        let has_seen = || {
+            if let Some(site) = &self.node.site {
+                return site.has_seen(&seen.0);
+            }
+            let context = self.store().sessions().context();
+            seen.0.iter().all(|run| context.covers(*run))
+        };
+        if has_seen() {
+            return Ok(());
+        }
+        let _place = self.reserve_wait(caller, 0)?;
+        let poll = async {
+            if let Some(site) = &self.node.site {
+                return site.await_seen(&seen.0).await;
+            }
+            let mut pause = POLL_MIN;
+            while !has_seen() {
+                tokio::time::sleep(pause).await;
+                pause = POLL_MAX.min(pause + pause / 2);
+            }
+        };
+        tokio::select! {
+            biased;
+            () = poll => Ok(()),
+            why = self.abandoned(caller) => Err(why),
+            () = tokio::time::sleep_until(until) => Err(Error::new(
+                Code::NotSeenYet,
+                "this node has not yet received the writes in `Kvs-Seen`, and nothing was read or \
+                 written; try again, or use the node that took them",
+            )),
+        }
+    }
+}

@@ -1,0 +1,399 @@
+//! The status of the node and its cluster: members, health and metrics.
+//!
+//! These use the latest reports from gossip and replication and never contact another node.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::SignedDuration;
+
+use super::Ops;
+use super::access::Caller;
+use super::error::Error;
+use super::handles::Handles;
+use super::strong::NO_VOTERS_HERE;
+use crate::api::code::Code;
+use crate::api::{self, Cluster, Health, Node, Unready};
+use kvs_cluster::quorum::QuorumStatus;
+use kvs_cluster::site::{Site, Uplink};
+use kvs_core::model::member::{PeerStatus, Reach};
+use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp};
+use kvs_runtime::telemetry::{NodeFigures, PeerFigures, SiteFigures};
+use kvs_store::{NodeMode, Obstacle, StorageRoom, Store, backup};
+
+#[derive(Clone, Copy)]
+pub(crate) enum MetricsFormat {
+    Prometheus,
+    OpenMetrics,
+}
+
+/// What a node says about itself and its cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct NodeStatus<'a> {
+    ops: &'a Ops,
+}
+
+impl<'a> NodeStatus<'a> {
+    pub(crate) fn new(ops: &'a Ops) -> Self {
+        Self { ops }
+    }
+
+    /// Returns this node's view of the cluster.
+    pub(crate) async fn cluster(self, caller: &Caller) -> Result<Cluster, Error> {
+        caller.check_token()?;
+        let mut cluster = status(&self.ops.node).await;
+        if !caller.may_read_metrics() {
+            // The growth of the disk would tell a write-only token about values.
+            cluster.node.storage.free_bytes = None;
+            cluster.node.storage.used_bytes = None;
+        }
+        Ok(cluster)
+    }
+
+    pub(crate) fn mode(self, caller: &Caller) -> Result<NodeMode, Error> {
+        caller.check_token()?;
+        Ok(self.ops.store().admission().mode())
+    }
+
+    pub(crate) async fn quorum(self, caller: &Caller) -> Result<QuorumStatus, Error> {
+        caller.check_token()?;
+        self.ops.check_not_site(NO_VOTERS_HERE)?;
+        Ok(self.ops.node.quorum.status().await?)
+    }
+
+    /// Fails unless this node can serve reads and writes.
+    pub(crate) fn ready(self) -> Result<Health, Error> {
+        self.ops.check_running()?;
+        check_writable(&self.ops.node, self.ops.store().disk().obstacle())?;
+        Ok(self.health("ready", None))
+    }
+
+    /// Fails unless this node can serve reads.
+    pub(crate) fn readable(self) -> Result<Health, Error> {
+        self.ops.check_running()?;
+        let obstacle = self.ops.store().disk().obstacle();
+        let unready = match check_writable(&self.ops.node, obstacle) {
+            Ok(()) => None,
+            Err(error) if obstacle == Some(Obstacle::Gone) => return Err(error),
+            Err(Error { code, detail, .. }) => {
+                Some(Unready { code: code.info().name.to_owned(), detail: detail.into_owned() })
+            }
+        };
+        // Reads fail while storage is being reopened.
+        self.ops.store().disk().check_readable()?;
+        Ok(self.health("readable", unready))
+    }
+
+    fn health(self, status: &str, unready: Option<Unready>) -> Health {
+        let mode =
+            Some(self.ops.store().admission().mode()).filter(|mode| *mode != NodeMode::Normal);
+        Health { status: status.to_owned(), unready, mode }
+    }
+
+    pub(crate) async fn metrics_text(
+        self,
+        caller: &Caller,
+        format: MetricsFormat,
+    ) -> Result<String, Error> {
+        caller.check_metrics()?;
+        self.ops.node.quorum.update_metrics();
+        let figures = self.figures().await;
+        Ok(match format {
+            MetricsFormat::Prometheus => self.ops.metrics().plain_with(&figures),
+            MetricsFormat::OpenMetrics => self.ops.metrics().text_with(&figures),
+        })
+    }
+
+    /// Returns `None` unless this is a member that can read its storage.
+    async fn site_figures(self) -> Option<SiteFigures> {
+        let hub = self.ops.node.hub.as_ref()?;
+        let views = hub.sites().await.ok()?;
+        Some(SiteFigures {
+            all: views.len() as u64,
+            connected: hub.counts().1 as u64,
+            failing: views.iter().filter(|view| view.error.is_some()).count() as u64,
+            lost_writes: views.iter().map(|view| view.lost_writes).sum(),
+        })
+    }
+
+    /// Gathers the metrics that are computed on demand.
+    async fn figures(self) -> NodeFigures {
+        let backup_dir = self.ops.config().backup.dir.clone();
+        let now = self.ops.clock().now();
+        let read_disk = move |store: &Store| {
+            let latest = backup_dir.map(|dir| {
+                // A date in the future would silence alerts about the backup's age.
+                let mut dates = backup::list(&dir).into_iter().map(|(_, backup)| backup.made_at);
+                dates.find(|at| *at <= now).map_or(0.0, seconds)
+            });
+            (store.disk().engine_figures(), latest)
+        };
+        let (engine, backup_at) = self.ops.store().blocking(read_disk).await;
+        if self.ops.is_site() {
+            self.ops.metrics().clock_skewed.set(clock_error(&self.ops.node).is_some().into());
+        }
+        let sites = self.site_figures().await;
+        let cluster = status(&self.ops.node).await;
+        // Without this, a node that is cut off from all the others would look healthy.
+        let any_down = cluster.members.iter().any(|member| member.state == MemberState::Down);
+        let others = cluster.members.into_iter().filter(|it| it.id != self.ops.node_id().uuid());
+        NodeFigures {
+            version: crate::VERSION,
+            is_ready: self.ready().is_ok(),
+            unreplicated: cluster.unreplicated,
+            has_converged: if any_down { Some(false) } else { cluster.converged },
+            peers: others.map(|member| peer_figures(&self.ops.node, member)).collect(),
+            used_bytes: cluster.node.storage.used_bytes,
+            high_ahead: Duration::from_millis(cluster.node.high_ahead_ms.unwrap_or_default()),
+            feed: self.ops.store().feed().size(),
+            sites,
+            has_hub: self.ops.node.site.as_ref().map(|site| site.status().is_connected),
+            engine,
+            backup_at,
+        }
+    }
+}
+
+/// Takes the snapshot that both `/cluster` and `/metrics` report.
+async fn status(node: &Handles) -> Cluster {
+    let Handles { store, me, clock, .. } = node;
+    let room = store.blocking(|store| store.disk().room()).await;
+    let members = all_members(&node.members.borrow(), me);
+    let peers = node.peers.borrow().clone();
+    let fingerprint = store.fingerprint();
+    let counts = store.counts();
+    let now = clock.now();
+    let describe = |member: &Member, member_state| {
+        if member.id == me.id {
+            return api::MemberBody {
+                fingerprint: Some(hex(&fingerprint)),
+                fingerprint_at: Some(now.rfc3339()),
+                unseen: Some(0),
+                ..member_body(me, MemberState::Alive, me.started_at, None)
+            };
+        }
+        let since = node.since.borrow().get(&member.id).copied().unwrap_or(now);
+        let body = member_body(member, member_state, since, peers.get(&member.id));
+        api::MemberBody { unseen: store.sessions().unseen(member.id), ..body }
+    };
+    let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
+    let cluster = Cluster {
+        cluster_id: node.cluster_id,
+        node: node_body(node, describe(me, MemberState::Alive), room),
+        members: members.iter().map(|(member, state)| describe(member, *state)).collect(),
+        fingerprint: hex(&fingerprint),
+        keys: counts.keys,
+        tombstones: counts.tombstones,
+        converged: converged(&others, &peers, fingerprint),
+        unreplicated: store.sessions().unreplicated(others.iter().map(|(member, _)| member.id)),
+        site: None,
+    };
+    match &node.site {
+        Some(site) => site_status(node, site.status(), cluster),
+        None => cluster,
+    }
+}
+
+fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster {
+    for member in cluster.members.iter_mut().chain([&mut cluster.node.member]) {
+        // A site listens on neither.
+        member.gossip.clear();
+        member.peer.clear();
+    }
+    let scope = node.store.site().served_scope();
+    let texts = |prefixes: &[Prefix]| prefixes.iter().map(|it| it.as_str().to_owned()).collect();
+    let unsent = node.store.site().unsent();
+    Cluster {
+        converged: Some(uplink.is_connected && uplink.is_up_to_date && unsent == 0),
+        unreplicated: Some(unsent),
+        site: Some(api::OwnSite {
+            name: node.me.name.clone(),
+            read: texts(scope.read()),
+            write: texts(scope.write()),
+            connected: uplink.is_connected,
+            hub: uplink.hub,
+            address: uplink.address.map(|address| address.to_string()),
+            last_contact_at: uplink.last_contact_at.map(Timestamp::rfc3339),
+            last_sync_at: uplink.last_sync_at.map(Timestamp::rfc3339),
+            error: uplink.error,
+        }),
+        ..cluster
+    }
+}
+
+/// Says why this node's clock is wrong. A site's is wrong if it disagrees with its hub's.
+fn clock_error(node: &Handles) -> Option<String> {
+    let uplink = node.site.as_ref().map(Site::status).filter(|uplink| uplink.has_wrong_clock);
+    let advice = "this site's clock disagrees with its hub's; correct it (check NTP)";
+    node.store.clocks().error().or(uplink.map(|_| advice.to_owned()))
+}
+
+/// Returns the members sorted by name, adding this node if gossip does not list it yet.
+fn all_members(known: &[(Member, MemberState)], me: &Member) -> Vec<(Member, MemberState)> {
+    let mut members = known.to_vec();
+    if !members.iter().any(|(member, _)| member.id == me.id) {
+        members.push((me.clone(), MemberState::Alive));
+    }
+    members.sort_by(|(a, _), (b, _)| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    members
+}
+
+/// Returns whether every alive member in `others` last reported `fingerprint`, or `None` if none
+/// differs but one is not connected.
+fn converged(
+    others: &[(Member, MemberState)],
+    peers: &BTreeMap<NodeId, PeerStatus>,
+    fingerprint: [u8; 32],
+) -> Option<bool> {
+    let mut converged = Some(true);
+    for (member, _) in others.iter().filter(|(_, state)| *state == MemberState::Alive) {
+        match peers.get(&member.id).map(|status| (status.reach, status.report)) {
+            Some((_, Some(last))) if last.report.fingerprint != fingerprint => return Some(false),
+            Some((Reach::Reached, Some(_))) => {}
+            _ => converged = None,
+        }
+    }
+    converged
+}
+
+fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> Node {
+    let Handles { waits_for, seeds, gossip_key, certificates, .. } = node;
+    let mut seeds = seeds.borrow().clone();
+    // Seeds are contacted rarely, so the member list is the first to show that one is gone.
+    for seed in seeds.iter_mut().filter(|seed| seed.error.is_none()) {
+        let members = node.members.borrow();
+        let at_seed = members.iter().filter(|(member, _)| seed.addresses.contains(&member.gossip));
+        let is_gone = at_seed.map(|(_, state)| state.is_up()).max() == Some(false);
+        if is_gone {
+            seed.error = Some("no answer".to_owned());
+        }
+    }
+    let syncing = *node.syncing.borrow();
+    let clock_error = clock_error(node);
+    // A wrong clock says nothing about the timestamps.
+    let high_ahead = if clock_error.is_none() { node.store.clocks().high_ahead() } else { None };
+    Node {
+        member,
+        syncing,
+        waits_for: if syncing { waits_for.borrow().clone() } else { String::new() },
+        clock_error,
+        high_ahead_ms: high_ahead.and_then(|ahead| u64::try_from(ahead.as_millis()).ok()),
+        seeds,
+        gossip_key: gossip_key.borrow().clone(),
+        certificates: certificates.iter().map(|life| life.borrow().clone()).collect(),
+        mode: node.store.admission().mode(),
+        storage,
+    }
+}
+
+fn member_body(
+    member: &Member,
+    state: MemberState,
+    since: Timestamp,
+    peer: Option<&PeerStatus>,
+) -> api::MemberBody {
+    let report = peer.and_then(|peer| peer.report);
+    let silence = match state {
+        MemberState::Alive | MemberState::Stopped => None,
+        MemberState::Suspect => Some("no recent response".to_owned()),
+        MemberState::Down => Some("not responding".to_owned()),
+    };
+    api::MemberBody {
+        id: member.id.uuid(),
+        name: member.name.clone(),
+        state,
+        since: since.rfc3339(),
+        joined_at: member.joined_at.rfc3339(),
+        gossip: member.gossip.to_string(),
+        peer: member.peer.to_string(),
+        http: member.http.to_string(),
+        software: member.software.clone(),
+        fingerprint: report.map(|held| hex(&held.report.fingerprint)),
+        fingerprint_at: report.map(|held| held.at.rfc3339()),
+        unseen: None,
+        last_sync_at: peer.and_then(|peer| peer.last_sync_at).map(Timestamp::rfc3339),
+        clock_skew_ms: peer.and_then(|peer| peer.clock_skew_ms),
+        connected: peer.is_some_and(|peer| peer.reach == Reach::Reached),
+        error: peer.and_then(|peer| peer.error.clone()).or(silence),
+    }
+}
+
+fn hex(fingerprint: &[u8; 32]) -> String {
+    blake3::Hash::from_bytes(*fingerprint).to_hex().to_string()
+}
+
+/// Fails if a storage or clock problem keeps this node from being ready.
+fn check_writable(node: &Handles, obstacle: Option<Obstacle>) -> Result<(), Error> {
+    if let Some(obstacle) = obstacle {
+        let code = match obstacle {
+            Obstacle::Full | Obstacle::Low { .. } => Code::StorageFull,
+            Obstacle::Gone | Obstacle::Failed | Obstacle::Damaged => Code::Overloaded,
+        };
+        return Err(Error::new(code, obstacle.to_string()));
+    }
+    clock_error(node).map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew)))
+}
+
+fn peer_figures(node: &Handles, member: api::MemberBody) -> PeerFigures {
+    let id = NodeId::from_u128(member.id.as_u128());
+    let status = node.peers.borrow().get(&id).cloned().unwrap_or_default();
+    PeerFigures {
+        id: member.id.to_string(),
+        name: member.name,
+        is_up: member.state == MemberState::Alive && status.reach == Reach::Reached,
+        lag: status.lag(node.clock.instant().into_std()).map(|lag| lag.as_secs_f64()),
+        synced_at: status.last_sync_at.map(seconds),
+        clock_skew: member.clock_skew_ms.map(|ms| SignedDuration::from_millis(ms).as_secs_f64()),
+    }
+}
+
+fn seconds(at: Timestamp) -> f64 {
+    Duration::from_micros(at.micros()).as_secs_f64()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvs_core::model::member::{HeldReport, Report};
+
+    /// Creates a member named `n{id}`.
+    fn member(id: u128) -> Member {
+        let at = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
+        Member {
+            id: NodeId::from_u128(id),
+            name: format!("n{id}"),
+            joined_at: Timestamp::ZERO,
+            started_at: Timestamp::ZERO,
+            gossip: at,
+            peer: at,
+            http: at,
+            software: String::new(),
+        }
+    }
+
+    #[test]
+    fn this_node_is_always_a_member_and_names_ascend() {
+        let known = [(member(10), MemberState::Down), (member(1), MemberState::Alive)];
+        let ids: Vec<_> = all_members(&known, &member(2)).iter().map(|(m, _)| m.id).collect();
+        assert_eq!(ids, [1, 10, 2].map(NodeId::from_u128));
+        assert_eq!(all_members(&known, &member(1)).len(), 2);
+    }
+
+    #[test]
+    fn convergence_considers_only_alive_members() {
+        let states = [MemberState::Alive, MemberState::Alive, MemberState::Suspect];
+        let members: Vec<_> = (1..).map(member).zip(states).collect();
+        let check = |reach, fingerprint| {
+            let report = Report { fingerprint, ..Report::default() };
+            let report = Some(HeldReport { report, at: Timestamp::ZERO });
+            let peer = PeerStatus { report, reach, ..PeerStatus::default() };
+            converged(&members[1..], &[(NodeId::from_u128(2), peer)].into(), [1; 32])
+        };
+        assert_eq!(check(Reach::Reached, [1; 32]), Some(true), "the suspect one does not count");
+        assert_eq!(check(Reach::Reached, [2; 32]), Some(false));
+        assert_eq!(check(Reach::Unreached, [1; 32]), None, "a stale match proves nothing");
+        assert_eq!(check(Reach::Unreached, [2; 32]), Some(false), "a stale mismatch counts");
+        assert_eq!(converged(&members[1..], &BTreeMap::new(), [1; 32]), None, "no report yet");
+        assert_eq!(converged(&[], &BTreeMap::new(), [1; 32]), Some(true));
+    }
+}

@@ -1,0 +1,214 @@
+//! Strong keys: who answers their reads, and how their writes wait.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Ops;
+use super::access::Caller;
+use super::error::Error;
+use super::waiting::{Look, Wake, keep_looking};
+use crate::api::code::Code;
+use kvs_cluster::quorum::QuorumError;
+use kvs_core::model::condition::Current;
+use kvs_core::model::{Condition, Header, Key, Prefix, Receipt};
+use kvs_store::audit::Author;
+use kvs_store::feed::Scope;
+use kvs_store::{Entry, Txn, TxnDone, Wait, Write, WriteError};
+
+/// The shortest pause before a strong key whose value is about to expire is read again.
+const READ_AGAIN_MIN: Duration = Duration::from_millis(5);
+/// A waiting transaction tries again this often, since a value may expire.
+const TXN_AGAIN_EVERY: Duration = Duration::from_millis(500);
+
+pub(super) const NO_VOTERS_HERE: &str =
+    ", and its hub asks the voters for it; run `kvs quorum` on a member";
+
+/// Who answers a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Consistency {
+    /// This node, from its own data.
+    Local,
+    /// A majority of the voters.
+    Quorum,
+}
+
+impl Consistency {
+    /// Decides who answers a read, which is `self` unless the client has `asked` otherwise. Returns
+    /// `None` for ordinary keys, which leave no choice.
+    pub(super) fn unless(
+        self,
+        asked: Option<Self>,
+        is_strong: bool,
+    ) -> Result<Option<Self>, Error> {
+        if is_strong {
+            return Ok(Some(asked.unwrap_or(self)));
+        }
+        if asked == Some(Self::Quorum) {
+            return Err(Error::bad(
+                "`consistency=quorum` only works under `strong/`; to read your own writes of other \
+                 keys on any node, send their `Kvs-Seen` header",
+            ));
+        }
+        Ok(None)
+    }
+
+    /// Returns who decides the writes of `key`, if it is strong.
+    pub(crate) fn of_writes(key: &Key) -> Option<Self> {
+        if key.is_strong() { Some(Self::Quorum) } else { None }
+    }
+}
+
+impl Ops {
+    /// Limits a read from the majority to half of `quorum.timeout`.
+    ///
+    /// A failed read is all that tells a holder on a cut-off node to stop, and Consul's clients try
+    /// four times. With the whole timeout for each, a holder could outlast its session.
+    pub(super) async fn promptly<T, E: Into<Error>>(
+        &self,
+        read: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, Error> {
+        match tokio::time::timeout(self.config().quorum.timeout / 2, read).await {
+            Ok(result) => result.map_err(Into::into),
+            Err(_) => Err(Error::fixed(
+                Code::NoQuorum,
+                "no majority of the voters answered in time (`kvs quorum` shows them); under /v1, \
+                 `?stale` reads this node's copy",
+            )),
+        }
+    }
+}
+
+/// Has the quorum decide a write. With `wait`, it is tried again whenever a read shows that its
+/// conditions hold, and once more when the time is up.
+pub(super) async fn write(
+    ops: &Ops,
+    write: Write,
+    author: Option<Arc<Author>>,
+    wait: Option<Wait>,
+) -> Result<Receipt, QuorumError> {
+    if let Some(wait) = wait {
+        let conditions = write.conditions.iter().cloned().chain(write.change.tests()).collect();
+        let waiting = WaitingWrite {
+            ops,
+            write: &write,
+            author: author.as_ref(),
+            conditions,
+            until: wait.until,
+        };
+        let mut has_failed = false;
+        let look = || waiting.look(std::mem::replace(&mut has_failed, true));
+        let scope = Scope::Key(write.key.clone());
+        if let Some(receipt) = keep_looking(ops, scope, wait.until, stopped(&wait), look).await? {
+            return Ok(receipt);
+        }
+    }
+    ops.node.quorum.write(write, author).await
+}
+
+struct WaitingWrite<'a> {
+    ops: &'a Ops,
+    write: &'a Write,
+    author: Option<&'a Arc<Author>>,
+    /// These include the tests of a patch.
+    conditions: Arc<[Condition]>,
+    until: Instant,
+}
+
+impl WaitingWrite<'_> {
+    async fn look(&self, has_failed: bool) -> Result<Look<Option<Receipt>>, QuorumError> {
+        let ops = self.ops;
+        // The first attempt must not depend on a read. If it is a retry of a write that has
+        // succeeded, its conditions no longer hold, but the quorum has its receipt.
+        if has_failed {
+            let found = ops.node.quorum.read(&self.write.key).await?;
+            let pause = until_next_look(ops, found.as_ref().map(|entry| &entry.header));
+            let conditions = Arc::clone(&self.conditions);
+            // Even on a small value, a patch can take seconds.
+            if !ops.store().blocking(move |_| is_decided(&conditions, found.as_ref())).await {
+                return Ok(Look::NotYet(None, Wake::after(pause)));
+            }
+        }
+        let result = ops.node.quorum.write(self.write.clone(), self.author.cloned()).await;
+        if let Err(QuorumError::Rejected(
+            WriteError::PreconditionFailed { current } | WriteError::TestFailed { current, .. },
+        )) = &result
+            && ops.clock().instant() < self.until
+            && !is_past(&self.conditions, current.as_deref())
+        {
+            let pause = until_next_look(ops, current.as_ref().map(|entry| &entry.header));
+            return Ok(Look::NotYet(None, Wake::after(pause)));
+        }
+        Ok(Look::Done(Some(result?)))
+    }
+}
+
+/// Has the quorum decide a transaction on a group. With `wait`, its `failure` branch only runs once
+/// the time is up.
+pub(super) async fn txn(
+    ops: &Ops,
+    txn: &Txn,
+    author: Option<Arc<Author>>,
+    wait: Option<Wait>,
+) -> Result<TxnDone, QuorumError> {
+    let quorum = &ops.node.quorum;
+    let group = txn.keys().next().and_then(Key::group).and_then(|it| Prefix::parse(it).ok());
+    if let Some(wait) = wait
+        && let Some(group) = group
+    {
+        let look = || async {
+            match quorum.txn(txn.clone(), true, author.clone()).await {
+                Err(QuorumError::Rejected(WriteError::PreconditionFailed { .. })) => {}
+                Err(QuorumError::Rejected(WriteError::InOperation { why, .. }))
+                    if matches!(*why, WriteError::TestFailed { .. }) => {}
+                result => return Ok(Look::Done(Some(result?))),
+            }
+            Ok(Look::NotYet(None, Wake::after(TXN_AGAIN_EVERY)))
+        };
+        let scope = Scope::Below(group);
+        if let Some(done) = keep_looking(ops, scope, wait.until, stopped(&wait), look).await? {
+            return Ok(done);
+        }
+    }
+    quorum.txn(txn.clone(), false, author).await
+}
+
+async fn stopped(wait: &Wait) -> QuorumError {
+    wait.stop.cancelled().await;
+    WriteError::ShuttingDown.into()
+}
+
+/// Returns when a request that waits for a strong key has to read it again, even if this node's
+/// copy does not change. The copy may miss a write, and it expires values by another clock.
+pub(super) fn until_next_look(ops: &Ops, current: Option<&Header>) -> Duration {
+    let interval = ops.config().sync.interval;
+    match current.and_then(|header| header.expires_at) {
+        // Once the value is overdue, the pauses grow again.
+        Some(at) => at.distance(ops.clock().now()).max(READ_AGAIN_MIN).min(interval),
+        None => interval,
+    }
+}
+
+/// Whether one of the conditions can never hold again.
+fn is_past(conditions: &[Condition], found: Option<&Entry>) -> bool {
+    found.is_some_and(|entry| conditions.iter().any(|condition| condition.is_past(&entry.header)))
+}
+
+/// Whether waiting is over, because the conditions hold or never will.
+fn is_decided(conditions: &[Condition], found: Option<&Entry>) -> bool {
+    let current = found.map(|Entry { header, body }| Current {
+        header,
+        displaced_twin: false,
+        body: body.as_deref(),
+    });
+    conditions.iter().all(|condition| condition.holds(current)) || is_past(conditions, found)
+}
+
+/// Removes the keys that the caller may not read from an error.
+pub(super) fn screen(mut error: QuorumError, caller: &Caller) -> QuorumError {
+    if let QuorumError::Rejected(WriteError::RegisterFull(keys)) = &mut error {
+        keys.retain(|key| caller.may_read(key));
+    }
+    error
+}

@@ -1,0 +1,333 @@
+//! Requests that wait for a change, and the limits on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::select_all;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::time::Instant;
+
+use super::Ops;
+use super::access::{Caller, TokenError};
+use super::budget::{Budget, Permit, Shares};
+use super::error::Error;
+use super::memory::LARGE_BYTES_MIN;
+use crate::api::code::Code;
+use kvs_core::model::{Key, NodeId};
+use kvs_runtime::config::LimitsConfig;
+use kvs_store::feed::{Scope, Subscription};
+
+const WAIT_MAX: Duration = Duration::from_secs(300);
+/// Estimated memory use of a waiting request, excluding its body.
+const REQUEST_BYTES: usize = 2048;
+/// This is below a connection's limit on streams, so that waiters cannot block a lock's release.
+const SITE_WAITING_MAX: usize = 48;
+
+const TOO_MANY: Error = Error::fixed(
+    Code::Overloaded,
+    "too many requests are waiting or watching (limits.waiting_max, \
+     waiting_bytes_max or connections_max); try again, or omit `wait`",
+);
+const SHARE_USED: Error = Error::fixed(
+    Code::Overloaded,
+    "too many requests are waiting or watching for this address or token (its \
+     share of limits.waiting_max, waiting_bytes_max or connections_max); try \
+     again, or omit `wait`",
+);
+/// Sent to a client that has half-closed the connection and may still be reading.
+const CLIENT_LEFT: &str = "the waiting request was cancelled because the client closed its side of \
+                           the connection; keep it open until the response arrives";
+
+/// What a waiting request has found when it looked at its data.
+pub(super) enum Look<T> {
+    Done(T),
+    /// Nothing that it waits for. The value is the result if the time runs out before the next look.
+    NotYet(T, Wake),
+}
+
+/// When to look again, besides after a change in the request's scope.
+#[derive(Default)]
+pub(super) struct Wake {
+    pub(super) after: Option<Duration>,
+    /// Other keys that the data depends on.
+    pub(super) keys: BTreeSet<Key>,
+}
+
+impl<T> Look<T> {
+    /// The result for a request that does not wait.
+    pub(super) fn now(self) -> T {
+        let (Self::Done(value) | Self::NotYet(value, _)) = self;
+        value
+    }
+}
+
+impl Wake {
+    pub(super) fn after(pause: Duration) -> Self {
+        Self { after: Some(pause), keys: BTreeSet::new() }
+    }
+}
+
+/// Repeats `look` whenever `scope` changes, until it is done or the time is up.
+///
+/// `abort` ends the waiting with its error. It is only polled between looks, so it never cuts off a
+/// write, and it does not start unless the request has to wait.
+pub(super) async fn keep_looking<T, E, F: Future<Output = Result<Look<T>, E>>>(
+    ops: &Ops,
+    scope: Scope,
+    until: Instant,
+    abort: impl Future<Output = E>,
+    mut look: impl FnMut() -> F,
+) -> Result<T, E> {
+    // Subscribe before the first look, or a change right after it would be missed.
+    let mut changes = ops.store().feed().changes(scope);
+    let mut followed: BTreeMap<Key, Subscription> = BTreeMap::new();
+    let mut abort = pin!(abort);
+    loop {
+        let (unchanged, wake) = match look().await? {
+            Look::Done(value) => return Ok(value),
+            Look::NotYet(value, wake) => (value, wake),
+        };
+        // Changes that leave the data as it is must not keep a request waiting beyond its time.
+        let now = ops.clock().instant();
+        if now >= until {
+            return Ok(unchanged);
+        }
+        followed.retain(|key, _| wake.keys.contains(key));
+        if followed.len() < wake.keys.len() {
+            for key in wake.keys {
+                followed
+                    .entry(key.clone())
+                    .or_insert_with(|| ops.store().feed().changes(Scope::Key(key)));
+            }
+            // A key that was not followed yet may have changed since the look.
+            continue;
+        }
+        let mut signals = vec![Box::pin(changes.next())];
+        for subscription in followed.values_mut() {
+            signals.push(Box::pin(subscription.next()));
+        }
+        let wake_at = wake.after.map_or(until, |pause| until.min(now + pause));
+        tokio::select! {
+            biased;
+            why = &mut abort => return Err(why),
+            _ = select_all(signals) => {}
+            () = tokio::time::sleep_until(wake_at) => {
+                if wake_at == until {
+                    return Ok(unchanged);
+                }
+            }
+        }
+    }
+}
+
+impl Ops {
+    /// Occupies a place for a waiting read, and returns the error once it may wait no longer.
+    pub(super) async fn occupy_place(&self, caller: &Caller) -> Error {
+        match self.reserve_wait(caller, 0) {
+            Ok(_place) => self.abandoned(caller).await,
+            Err(overloaded) => overloaded,
+        }
+    }
+
+    /// Like [`Self::interrupted`], but also ends when the node stops.
+    pub(crate) async fn abandoned(&self, caller: &Caller) -> Error {
+        let interrupted = self.stop.run_until_cancelled(self.interrupted(caller));
+        interrupted.await.unwrap_or(Error::SHUTTING_DOWN)
+    }
+
+    /// Reserves a place for a waiting request with a body of `bytes`, or fails with `overloaded`.
+    pub(super) fn reserve_wait(
+        &self,
+        caller: &Caller,
+        bytes: usize,
+    ) -> Result<WaitingPlace, Error> {
+        let bytes = Some(REQUEST_BYTES + bytes);
+        let mut permits = self.waits.reserve(caller.address, caller.token_id(), bytes)?;
+        if let Some(site) = caller.site() {
+            permits.push(self.waits.reserve_for_site(site.id)?);
+        }
+        Ok(WaitingPlace::new(permits, &self.metrics().http_waiting))
+    }
+
+    /// Reserves a place for a watch, or fails with `overloaded`.
+    pub(super) fn reserve_watch(&self, caller: &Caller) -> Result<WaitingPlace, Error> {
+        let permits = self.waits.reserve(caller.address, caller.token_id(), None)?;
+        Ok(WaitingPlace::new(permits, &self.metrics().watchers))
+    }
+
+    /// Waits until this site loses a part of the caller's scope. It is about to drop those keys, and
+    /// a waiting request would take them for deleted.
+    pub(super) async fn scope_narrowed(&self, caller: &Caller) {
+        match caller.own_scope() {
+            Some(scope) => Box::pin(self.store().site().narrowed(scope)).await,
+            None => pending().await,
+        }
+    }
+
+    /// Waits until the client disconnects or loses some of its rights, and returns the error.
+    pub(super) async fn interrupted(&self, caller: &Caller) -> Error {
+        let closed = async {
+            match &caller.connection {
+                Some(connection) => connection.closed().await,
+                None => pending().await,
+            }
+        };
+        let why = tokio::select! {
+            biased;
+            () = closed => return Error::bad(CLIENT_LEFT),
+            () = self.scope_narrowed(caller) => {
+                let detail = "the site's scope changed while the request was waiting; try again";
+                return Error::fixed(Code::Syncing, detail);
+            }
+            why = self.access.invalidated(caller) => why,
+        };
+        let what = match why {
+            TokenError::Revoked => "was revoked",
+            TokenError::UnknownKey => "had its public key removed",
+            _ => "expired",
+        };
+        Error::invalid_token(format!(
+            "the token {what} while the request was waiting; create a new one with `kvs token new`"
+        ))
+    }
+}
+
+pub(super) fn check_wait(wait: Option<Duration>) -> Result<Option<Duration>, Error> {
+    if wait > Some(WAIT_MAX) {
+        return Err(Error::bad(
+            "`wait` can be at most 5 minutes; repeat the request to wait longer",
+        ));
+    }
+    Ok(wait)
+}
+
+/// The capacity that one waiting request or watch uses. Released on drop.
+pub(super) struct WaitingPlace {
+    _permits: Vec<Permit>,
+    gauge: Gauge,
+}
+
+impl WaitingPlace {
+    fn new(permits: Vec<Permit>, gauge: &Gauge) -> Self {
+        gauge.inc();
+        Self { _permits: permits, gauge: gauge.clone() }
+    }
+}
+
+impl Drop for WaitingPlace {
+    fn drop(&mut self) {
+        self.gauge.dec();
+    }
+}
+
+/// Limits on waiting requests and watches.
+pub(super) struct WaitLimits {
+    connections: WaitLimit,
+    requests: WaitLimit,
+    bytes: WaitLimit,
+    sites: Shares<NodeId>,
+}
+
+/// No client may take all of a limit: an address gets a quarter, and a token, which many hosts may
+/// share, gets half. Large requests together get three quarters, so that even exempt clients cannot
+/// use up the memory with a few connections.
+struct WaitLimit {
+    addresses: Shares<IpAddr>,
+    tokens: Shares<String>,
+    large: Budget,
+    all: Budget,
+}
+
+impl WaitLimit {
+    fn new(size: usize) -> Self {
+        Self {
+            addresses: Shares::new(size / 4),
+            tokens: Shares::new(size / 2),
+            large: Budget::new(size * 3 / 4),
+            all: Budget::new(size),
+        }
+    }
+}
+
+impl WaitLimits {
+    pub(super) fn new(limits: &LimitsConfig) -> Self {
+        Self {
+            // Leave some connections for ordinary requests.
+            connections: WaitLimit::new(limits.connections_max / 4 * 3),
+            requests: WaitLimit::new(limits.waiting_max),
+            bytes: WaitLimit::new(limits.waiting_bytes_max),
+            sites: Shares::new(SITE_WAITING_MAX),
+        }
+    }
+
+    /// Reserves a place for a waiting request of `bytes`, or with `None`, for a watch. Fails with
+    /// `overloaded`.
+    fn reserve(
+        &self,
+        address: Option<IpAddr>,
+        token_id: Option<&str>,
+        bytes: Option<usize>,
+    ) -> Result<Vec<Permit>, Error> {
+        let mut needs = vec![(&self.connections, 1)];
+        if let Some(bytes) = bytes {
+            needs.extend([(&self.requests, 1), (&self.bytes, bytes)]);
+        }
+        let mut permits = Vec::new();
+        for (limit, need) in needs {
+            if let Some(address) = address {
+                permits.push(limit.addresses.of(address).try_take(need).ok_or(SHARE_USED)?);
+            }
+            if let Some(id) = token_id {
+                permits.push(limit.tokens.of(id.to_owned()).try_take(need).ok_or(SHARE_USED)?);
+            }
+            if bytes.is_some_and(|bytes| bytes >= LARGE_BYTES_MIN) {
+                permits.push(limit.large.try_take(need).ok_or(TOO_MANY)?);
+            }
+            permits.push(limit.all.try_take(need).ok_or(TOO_MANY)?);
+        }
+        Ok(permits)
+    }
+
+    fn reserve_for_site(&self, site: NodeId) -> Result<Permit, Error> {
+        self.sites.of(site).try_take(1).ok_or_else(|| {
+            let detail = format!(
+                "this site already has {SITE_WAITING_MAX} requests waiting at its hub; try again, \
+                 or omit `wait`"
+            );
+            Error::new(Code::Overloaded, detail)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn addresses_and_tokens_get_a_share_of_each_limit() {
+        let waits = WaitLimits {
+            connections: WaitLimit::new(80),
+            requests: WaitLimit::new(40),
+            bytes: WaitLimit::new(16 * MIB),
+            sites: Shares::new(1),
+        };
+        let address = "192.0.2.1".parse().ok();
+        for (bytes, expected) in
+            [(None, [20, 40, 80]), (Some(1), [10, 20, 40]), (Some(MIB), [4, 8, 12])]
+        {
+            let places = [(address, None), (None, Some("a")), (None, None)].map(|(address, id)| {
+                let mut held = Vec::new();
+                while let Ok(place) = waits.reserve(address, id, bytes) {
+                    held.push(place);
+                }
+                held.len()
+            });
+            assert_eq!(places, expected, "{bytes:?}");
+        }
+    }
+}

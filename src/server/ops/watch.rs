@@ -1,0 +1,338 @@
+//! Following the changes under a prefix.
+//!
+//! A mirror first lists the current values. The list is not a snapshot, so it then replays the
+//! changes since the list began, and only then is ready. Otherwise values would go back in time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+
+use super::access::Caller;
+use super::error::Error;
+use super::memory::{self, CONTENT_FACTOR, Reserved, SHOWN_BYTES_MAX};
+use super::waiting::WaitingPlace;
+use super::{Lists, Load, Ops, Scan, ScanStream};
+use crate::api::WATCH_HEARTBEAT;
+use kvs_core::model::record::RecordHash;
+use kvs_core::model::{Content, Header, Key, Prefix};
+use kvs_store::feed::{Cause, FeedEntry, FeedPosition, Missed, WatchedChange, Watcher};
+use kvs_store::{CURRENT_BYTES_MAX, Causal, Entry, StorageError, Superseded};
+
+/// A position that belongs to no node, and therefore causes a `reset`. A mirror's list has it, so
+/// that a client that is cut off halfway starts over.
+pub(crate) const NOWHERE: FeedPosition = FeedPosition { epoch: 0, position: 0 };
+/// The limit of [`Watch::sent_early`]. Beyond it, a mirror that is catching up may see old values again.
+const SENT_EARLY_MAX: usize = 4096;
+
+pub(crate) enum Event<'a> {
+    /// A new value. Except in a mirror, its bytes are missing if they are large or no longer stored.
+    Put(&'a Key, Box<Entry>),
+    /// A new value, for a watch without values.
+    BarePut(&'a Key, &'a Header),
+    Delete(&'a Key, &'a Header),
+    Expire(&'a Key, &'a Header),
+    Superseded(Box<Superseded>),
+    /// The watcher must forget what it knows, and read the keys again unless it is a mirror.
+    Reset,
+    /// A mirror has all current values.
+    Ready,
+    /// Nothing has happened, but the position may have moved.
+    Heartbeat,
+}
+
+pub(crate) struct WatchOptions {
+    pub(crate) prefix: Prefix,
+    /// By default, the watch starts now.
+    pub(crate) since: Option<FeedPosition>,
+    pub(crate) with_values: bool,
+    pub(crate) is_mirror: bool,
+    /// Appends an event. A change is rendered once for all watchers, so all must use the same one.
+    pub(crate) render: fn(FeedPosition, Event<'_>, &mut Vec<u8>),
+}
+
+/// What a watch sends next. A mirror goes through these in order.
+enum WatchStage {
+    Reset,
+    /// The key that has the prefix's name.
+    OwnKey,
+    List(Box<ScanStream>),
+    /// The changes up to this position.
+    Replay(FeedPosition),
+    Changes,
+}
+
+pub(crate) struct Watch {
+    ops: Arc<Ops>,
+    caller: Caller,
+    options: WatchOptions,
+    watcher: Watcher,
+    stage: WatchStage,
+    /// The records that a mirror has been sent before their turn. Their keys' changes are skipped
+    /// until then.
+    sent_early: BTreeMap<Key, RecordHash>,
+    /// The position to resume from until the first event.
+    pub(crate) start: FeedPosition,
+    _place: WaitingPlace,
+}
+
+impl Ops {
+    pub(crate) fn watch(
+        self: &Arc<Self>,
+        caller: Caller,
+        options: WatchOptions,
+    ) -> Result<Watch, Error> {
+        caller.check_read_prefix(&options.prefix)?;
+        self.check_serving()?;
+        let place = self.reserve_watch(&caller)?;
+        let now = self.store().feed().position();
+        let (stage, start) = match options.since {
+            None if options.is_mirror => (WatchStage::Reset, NOWHERE),
+            Some(since) if options.is_mirror => (WatchStage::Replay(now), since),
+            since => (WatchStage::Changes, since.unwrap_or(now)),
+        };
+        let watcher =
+            self.store().feed().watch(options.prefix.clone(), options.since.or(Some(now)));
+        Ok(Watch {
+            ops: Arc::clone(self),
+            caller,
+            options,
+            watcher,
+            stage,
+            sent_early: BTreeMap::new(),
+            start,
+            _place: place,
+        })
+    }
+}
+
+impl Watch {
+    /// Returns the next events, or `None` if the node is stopping, the caller has lost rights or a
+    /// mirror's values cannot be read.
+    pub(crate) async fn next(&mut self) -> Option<Bytes> {
+        let ops = Arc::clone(&self.ops);
+        let caller = self.caller.clone();
+        loop {
+            let step = tokio::select! {
+                biased;
+                () = ops.stop.cancelled() => return None,
+                _ = ops.access.invalidated(&caller) => return None,
+                () = ops.scope_narrowed(&caller) => return None,
+                step = self.step() => step,
+            };
+            match step {
+                Ok(text) if text.is_empty() => {}
+                Ok(text) => return Some(text),
+                Err(error) => {
+                    tracing::warn!(?error, "cannot read the values for a mirror; ending its watch");
+                    return None;
+                }
+            }
+        }
+    }
+
+    /// Returns the next events, if this step has any. What only mirrors do is boxed, to keep
+    /// thousands of idle watches small.
+    async fn step(&mut self) -> Result<Bytes, Error> {
+        let next = match &mut self.stage {
+            WatchStage::Reset => {
+                self.sent_early.clear();
+                self.stage = WatchStage::OwnKey;
+                return Ok(self.render(NOWHERE, Event::Reset));
+            }
+            WatchStage::OwnKey => return Box::pin(self.begin_list()).await,
+            WatchStage::List(scan) => {
+                let Some(page) = Box::pin(scan.next()).await? else {
+                    let end = Box::pin(self.ops.store().feed().settled_position()).await;
+                    self.stage = WatchStage::Replay(end);
+                    return Ok(Bytes::new());
+                };
+                return Box::pin(self.render_puts(NOWHERE, page.map(|page| page.items))).await;
+            }
+            WatchStage::Replay(end) => {
+                timeout(WATCH_HEARTBEAT, self.watcher.next_until(*end)).await
+            }
+            WatchStage::Changes => {
+                timeout(WATCH_HEARTBEAT, async { self.watcher.next().await.map(Some) }).await
+            }
+        };
+        let event = match next {
+            Ok(Ok(Some(change))) => return self.render_change(&change).await,
+            Ok(Ok(None)) => {
+                self.stage = WatchStage::Changes;
+                Event::Ready
+            }
+            Ok(Err(Missed { entries })) => {
+                self.ops.metrics().watch_resets.inc();
+                tracing::debug!(entries, "a watcher missed changes; sending a reset");
+                if self.options.is_mirror {
+                    self.stage = WatchStage::Reset;
+                    return Ok(Bytes::new());
+                }
+                Event::Reset
+            }
+            Err(_) => Event::Heartbeat,
+        };
+        let position = self.watcher.position();
+        Ok(self.render(position, event))
+    }
+
+    /// Starts a mirror's list, and returns the value of the key that has the prefix's name.
+    async fn begin_list(&mut self) -> Result<Bytes, Error> {
+        // A node that is being filled again, as after a repair, would list too little.
+        self.ops.check_serving()?;
+        let WatchOptions { ref prefix, with_values, .. } = self.options;
+        let scan = Scan { prefix: prefix.clone(), after: None, limit: None, with_values };
+        let scan = Lists::new(&self.ops, &self.caller).unchecked_stream(scan);
+        self.stage = WatchStage::List(Box::new(scan));
+        let load = if with_values { Load::Envelope } else { Load::Header };
+        if let Ok(key) = Key::parse(prefix.as_str())
+            && self.caller.may_read(&key)
+            && let Some(found) = self.ops.load(&self.caller, &key, load).await?
+        {
+            return self.render_puts(NOWHERE, found.map(|entry| vec![(key, entry)])).await;
+        }
+        Ok(Bytes::new())
+    }
+
+    fn render(&self, position: FeedPosition, event: Event<'_>) -> Bytes {
+        let mut text = Vec::new();
+        (self.options.render)(position, event, &mut text);
+        text.into()
+    }
+
+    async fn render_puts(
+        &self,
+        position: FeedPosition,
+        values: Reserved<Vec<(Key, Entry)>>,
+    ) -> Result<Bytes, Error> {
+        let WatchOptions { with_values, render, .. } = self.options;
+        let text = self.ops.memory.render(values, move |values, to| {
+            for (key, entry) in values {
+                let event = if with_values {
+                    Event::Put(key, Box::new(entry.clone()))
+                } else {
+                    Event::BarePut(key, &entry.header)
+                };
+                render(position, event, to);
+            }
+            Ok(())
+        });
+        text.await
+    }
+
+    async fn render_change(&mut self, change: &WatchedChange) -> Result<Bytes, Error> {
+        let WatchedChange { entry, at, whole, bare } = change;
+        if let Some(sent) = self.sent_early.get(&entry.key)
+            && !matches!(entry.cause, Cause::Superseded { .. })
+        {
+            if *sent == entry.header.hash() {
+                self.sent_early.remove(&entry.key);
+            }
+            return Ok(self.render(*at, Event::Heartbeat));
+        }
+        if !self.options.with_values {
+            let text = bare.get_or_init(|| async { self.render(*at, self.event(entry).await) });
+            return Ok(text.await.clone());
+        }
+        let text = whole.get_or_init(|| async {
+            match self.event(entry).await {
+                Event::Put(_, value) if value.body.is_none() => None,
+                event => Some(self.render(*at, event)),
+            }
+        });
+        match text.await {
+            Some(text) => Ok(text.clone()),
+            None if self.options.is_mirror => Box::pin(self.render_stored(*at, entry)).await,
+            None => {
+                let omitted = Entry { header: entry.header.clone(), body: None };
+                Ok(self.render(*at, Event::Put(&entry.key, Box::new(omitted))))
+            }
+        }
+    }
+
+    /// Gives a mirror a value that other watches omit.
+    async fn render_stored(
+        &mut self,
+        at: FeedPosition,
+        change: &FeedEntry,
+    ) -> Result<Bytes, Error> {
+        let FeedEntry { key, header, .. } = change;
+        let bytes = CONTENT_FACTOR * memory::value_bytes(header);
+        let permit = self.ops.memory.responses.permit(self.caller.address, bytes).await?;
+        let found = if let Some(body) = self.value(key, header).await? {
+            Reserved::entry(Entry { header: header.clone(), body: Some(body) }, permit)
+        } else {
+            drop(permit);
+            // This version is gone. Waiting for the next would leave the key out at `ready`, and on
+            // a busy key the next may be gone too.
+            let Some(current) = self.ops.load(&self.caller, key, Load::Envelope).await? else {
+                return Ok(self.render(at, Event::Heartbeat));
+            };
+            if current.value.header != *header && self.sent_early.len() < SENT_EARLY_MAX {
+                self.sent_early.insert(key.clone(), current.value.header.hash());
+            }
+            current
+        };
+        self.render_puts(at, found.map(|entry| vec![(key.clone(), entry)])).await
+    }
+
+    /// Describes a change. If its value cannot be read, the event is still sent without it.
+    async fn event<'a>(&self, entry: &'a FeedEntry) -> Event<'a> {
+        let FeedEntry { key, header, cause, .. } = entry;
+        match (cause, &header.content) {
+            (Cause::Superseded { report }, _) => {
+                Event::Superseded(Box::new(self.lost_write(*report, key, header).await))
+            }
+            (Cause::Expiry, _) => Event::Expire(key, header),
+            (Cause::LetGo, _) | (_, Content::Tombstone) => Event::Delete(key, header),
+            _ if !self.options.with_values => Event::BarePut(key, header),
+            _ => {
+                let mut body = entry.body.clone();
+                if body.is_none() && header.content.size() <= CURRENT_BYTES_MAX {
+                    body =
+                        self.value(key, header).await.inspect_err(log_unreadable).unwrap_or(None);
+                }
+                Event::Put(key, Box::new(Entry { header: header.clone(), body }))
+            }
+        }
+    }
+
+    /// Loads the value of this exact version, if it is still stored.
+    async fn value(&self, key: &Key, header: &Header) -> Result<Option<Bytes>, StorageError> {
+        let found = self.ops.store().revision(key, header.version.uuid).await?;
+        Ok(found.filter(|revision| revision.header == *header).and_then(|revision| revision.body))
+    }
+
+    /// Loads the report of a lost write, omitting large values.
+    async fn lost_write(&self, report: u64, key: &Key, header: &Header) -> Superseded {
+        let mut item = self.report(report).await.unwrap_or_else(|| Superseded {
+            // The report was dismissed, or evicted to make room for newer ones.
+            key: key.clone(),
+            at: self.ops.clock().now(),
+            causal: Causal::Unknown,
+            txn: None,
+            lost: Entry { header: header.clone(), body: None },
+            winner: None,
+        });
+        for entry in std::iter::once(&mut item.lost).chain(&mut item.winner) {
+            if !self.options.with_values || entry.header.content.size() > CURRENT_BYTES_MAX {
+                entry.body = None;
+            }
+        }
+        item
+    }
+
+    async fn report(&self, number: u64) -> Option<Superseded> {
+        let store = self.ops.store();
+        let before = FeedPosition { position: number.saturating_sub(1), ..store.feed().position() };
+        let page = store.reports().page(&Prefix::all(), Some(before), 1, SHOWN_BYTES_MAX).await;
+        let page = page.inspect_err(log_unreadable).ok()?;
+        if page.next.position == number { page.items.into_iter().next() } else { None }
+    }
+}
+
+fn log_unreadable(error: &StorageError) {
+    tracing::warn!(%error, "cannot read a value; sending the watch event without it");
+}

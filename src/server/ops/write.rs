@@ -1,0 +1,204 @@
+//! Writing. [`Ops::commit`] is the only way from a client to the store's writer or the quorum.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+
+use super::Ops;
+use super::access::Caller;
+use super::detached::run_to_completion;
+use super::error::Error;
+use super::memory::BodyPermit;
+use super::strong::{self, Consistency, screen};
+use super::waiting::check_wait;
+use kvs_cluster::quorum::QuorumError;
+use kvs_core::model::{Condition, Key, Prefix, Receipt};
+use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;
+use kvs_store::{Change, Store, Wait, Write};
+
+/// What is known about a write before its body has been read.
+#[derive(Clone, Copy)]
+pub(crate) enum Intent<'a> {
+    /// A put, delete or touch with these conditions.
+    Write(&'a Key, &'a [Condition]),
+    Patch(&'a Key, &'a [Condition]),
+    /// A write whose condition is in the body.
+    Swap(&'a Key),
+    Txn,
+    DeleteRange(&'a Prefix),
+}
+
+#[derive(Default)]
+pub(crate) struct WriteOptions {
+    /// How long to wait for the conditions to hold.
+    pub(crate) wait: Option<Duration>,
+    /// Whether to take turns with other clients that swap the key.
+    pub(crate) queue: bool,
+    /// The memory of the request body, which is in use until the write is done.
+    pub(crate) body: BodyPermit,
+}
+
+impl Ops {
+    /// Fails if a write is certain to be rejected. Call this before reading its body, so that a
+    /// client without the right cannot use the node's memory. The write itself checks again.
+    pub(crate) fn admit(&self, caller: &Caller, intent: Intent<'_>) -> Result<(), Error> {
+        if self.store().admission().is_crowded() && !self.in_flight.begin(caller).is_within_share {
+            self.metrics().store_crowded.inc();
+            return Err(Error::TOO_MANY_WRITES);
+        }
+        let is_conditional = match intent {
+            Intent::Write(key, conditions) => {
+                caller.check_write(key, conditions)?;
+                !conditions.is_empty()
+            }
+            Intent::Patch(key, conditions) => {
+                caller.check_write(key, conditions)?;
+                // Whether a patch applies, and how large its result is, depends on the value.
+                caller.check_read(key)?;
+                !conditions.is_empty()
+            }
+            Intent::Swap(key) => {
+                caller.check_swap(key)?;
+                true
+            }
+            Intent::Txn => false,
+            Intent::DeleteRange(prefix) => {
+                caller.check_write_prefix(prefix)?;
+                false
+            }
+        };
+        self.check_cas_enabled(is_conditional)?;
+        self.check_serving()
+    }
+
+    /// Changes one key, and returns once that is durable: on this node or, for a strong key, on a
+    /// majority of the voters.
+    pub(crate) async fn write(
+        self: &Arc<Self>,
+        caller: &Caller,
+        write: Write,
+        mut options: WriteOptions,
+    ) -> Result<Receipt, Error> {
+        if write.key.is_strong() {
+            // Boxed to keep the future of an ordinary write small.
+            let written = Box::pin(self.write_strong(caller, write, options)).await;
+            return written.map_err(|error| Error { by: Some(Consistency::Quorum), ..error });
+        }
+        self.check_write(caller, &write, &mut options)?;
+        let key = write.key.clone();
+        let is_hidden = !caller.may_read(&key);
+        let turns = if options.queue { Some(Arc::clone(self)) } else { None };
+        let written = self.commit(caller, options, move |store, wait| async move {
+            match turns {
+                Some(ops) if wait.is_none() => Box::pin(ops.turns.write(&store, write)).await,
+                _ => store.write_within(write, wait).await,
+            }
+        });
+        written.await?.map_err(|error| Error::of_write(error, &key, is_hidden))
+    }
+
+    async fn write_strong(
+        self: &Arc<Self>,
+        caller: &Caller,
+        write: Write,
+        mut options: WriteOptions,
+    ) -> Result<Receipt, Error> {
+        self.check_write(caller, &write, &mut options)?;
+        let key = write.key.clone();
+        let is_hidden = !caller.may_read(&key);
+        if write.uuid.is_some() {
+            self.pace_uuid(caller, 1, matches!(write.change, Change::Patch(_))).await?;
+        }
+        let _room = self.reserve_strong(caller, vec![(&key, &write.change)]).await?;
+        let ops = Arc::clone(self);
+        let author = caller.author.clone();
+        let written = self.commit(caller, options, move |_, wait| async move {
+            strong::write(&ops, write, author, wait).await
+        });
+        written.await?.map_err(|error| match screen(error, caller) {
+            QuorumError::Rejected(error) => Error::of_write(error, &key, is_hidden),
+            error => error.into(),
+        })
+    }
+
+    /// Checks the rights and limits, and removes `wait` if the write has nothing to wait for.
+    fn check_write(
+        &self,
+        caller: &Caller,
+        write: &Write,
+        options: &mut WriteOptions,
+    ) -> Result<(), Error> {
+        let key = &write.key;
+        let has_test = if let Change::Patch(change) = &write.change {
+            self.admit(caller, Intent::Patch(key, &write.conditions))?;
+            change.patch.has_test()
+        } else {
+            self.admit(caller, Intent::Write(key, &write.conditions))?;
+            false
+        };
+        self.check_cas_enabled(has_test)?;
+        self.check_value_size(key, &write.change)?;
+        check_wait(options.wait)?;
+        if !has_test && write.conditions.is_empty() {
+            options.wait = None;
+        }
+        Ok(())
+    }
+
+    /// Runs an admitted `write` on a handle that attributes its changes to the caller.
+    ///
+    /// A write finishes even if its client leaves, unless it may wait. Then it is cancelled, as it
+    /// is when the caller's token becomes invalid.
+    pub(super) async fn commit<F>(
+        &self,
+        caller: &Caller,
+        options: WriteOptions,
+        write: impl FnOnce(Store, Option<Wait>) -> F,
+    ) -> Result<F::Output, Error>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let store = match &caller.author {
+            Some(author) => self.store().by(Arc::clone(author)),
+            None => self.store().clone(),
+        };
+        let Some(wait) = options.wait else {
+            let in_flight = self.in_flight.begin(caller);
+            let store = if in_flight.is_within_share { store.never_shed() } else { store };
+            // An async block would hold the write's future twice, and copy it.
+            let work = write(store, None).inspect(move |_| drop((in_flight, options.body)));
+            return Ok(run_to_completion(&self.detached, work).await);
+        };
+        // From here on, the body counts against the memory for waiting requests.
+        let _place = self.reserve_wait(caller, options.body.size)?;
+        drop(options.body);
+        let wait = Wait { until: self.clock().instant() + wait, stop: self.stop.clone() };
+        tokio::select! {
+            biased;
+            // Both are boxed to keep the future of an ordinary write small.
+            written = Box::pin(write(store, Some(wait))) => Ok(written),
+            why = Box::pin(self.interrupted(caller)) => Err(why),
+        }
+    }
+
+    pub(super) fn check_cas_enabled(&self, is_conditional: bool) -> Result<(), Error> {
+        if is_conditional && !self.config().cas_enabled {
+            return Err(Error::feature_disabled("cas_enabled = true"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_value_size(&self, key: &Key, change: &Change) -> Result<(), Error> {
+        let mut bytes_max = self.config().limits.value_bytes_max;
+        if key.is_strong() {
+            bytes_max = bytes_max.min(STRONG_VALUE_BYTES_MAX);
+        }
+        match change {
+            Change::Put { body, .. } if body.len() > bytes_max => {
+                Err(Error::value_too_large(bytes_max))
+            }
+            _ => Ok(()),
+        }
+    }
+}

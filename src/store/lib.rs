@@ -1,0 +1,459 @@
+//! The store: all access to this node's data goes through [`Store`].
+//!
+//! Reads go straight to the [`engine`] (`read`). Every change, whether from a client, a peer or
+//! expiry, goes through a single writer (`write`) and becomes visible only once it is durable.
+//! `families` defines what is stored, one file per kind of data, and `ask` has the request and
+//! response types. `damage` and [`repair`] deal with a disk that has lost data.
+//!
+//! [`Store`] itself has what clients ask for: reads, writes and transactions. Everything else has a
+//! handle of its own:
+//!
+//! | handle | for |
+//! |---|---|
+//! | [`SyncSessions`] | replication between members |
+//! | [`Votes`] | the quorum and its strong keys |
+//! | [`HubSide`], [`SiteSide`], [`SharedRanges`] | the exchange between a site and its hub |
+//! | [`Clocks`] | clocks that may be wrong |
+//! | [`Feed`] | watching changes |
+//! | [`LossReports`] | writes that have lost a merge |
+//! | [`StoredSystemSet`] | revocations and gossip keys |
+//! | [`WriteAdmission`], [`Disk`] | whether the node takes writes, and whether it can |
+//! | [`Maintenance`] | background tasks |
+
+mod admission;
+mod ask;
+pub mod audit;
+pub mod backup;
+mod clocks;
+mod damage;
+mod disk;
+pub mod engine;
+mod error;
+mod families;
+pub mod feed;
+mod maintenance;
+mod pinned;
+mod read;
+pub mod repair;
+mod replay;
+mod session;
+mod settings;
+mod sites;
+mod system;
+pub mod verify;
+mod votes;
+mod write;
+
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+/// The parts of the disk format that the simulator and fuzzers inspect.
+pub mod layout {
+    pub use super::families::log::entry_number as report_number;
+    pub use super::families::meta::{GRANT, Grant, decode as decode_meta, encode as encode_meta};
+    pub use super::families::records::blob_key;
+    pub use super::families::stored::{Body, Marks, Revisions, Stored, Touched, decode_summary};
+}
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+
+use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use admission::AdmissionState;
+pub use admission::WriteAdmission;
+pub use ask::{
+    Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
+    OperationResult, Outcome, Page, PatchChange, Revision, Superseded, SupersededPage, Txn,
+    TxnDone, Write,
+};
+use audit::{AuditLog, Author};
+use clocks::ClockState;
+pub use clocks::{ClockReading, ClockVote, Clocks, VoterTime};
+pub use damage::{Damage, visit_values};
+use disk::DiskState;
+pub use disk::{Disk, Obstacle, StorageRoom};
+use engine::Engine;
+pub use engine::{StorageError, memory, rocks};
+pub use error::WriteError;
+use families::check::Check;
+use families::context::Knowledge;
+use families::digest::SavedDigest;
+use families::feed::Window;
+pub use families::identity;
+pub use families::meta::NodeMode;
+pub use families::reports::LossReports;
+pub use families::votes::Standing;
+use families::{Bookkeeping, meta};
+use feed::{Feed, FeedState};
+use identity::{Identity, OpenError};
+use kvs_core::model::{Key, NodeId};
+use kvs_core::proto::digest::ElementKey;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::telemetry::Metrics;
+pub use maintenance::Maintenance;
+pub use pinned::Pinned;
+pub use read::children::{ChildEntry, ChildPlace};
+use read::digest::Tree;
+use read::large::LargeReads;
+use read::recent::Recent;
+pub use read::site_reports::{SiteReport, SiteReports};
+use session::SyncState;
+pub use session::{Exchange, ExchangeError, Opening, SyncSessions};
+pub use settings::Settings;
+use sites::SitesState;
+pub use sites::lost::LostWrite;
+pub use sites::on_site::Followed;
+pub use sites::{HubSide, SharedRanges, SiteSide};
+pub use system::StoredSystemSet;
+use system::SystemState;
+use votes::VoteState;
+pub use votes::{
+    Answer, Decision, Made, Selection, StrongAttempt, StrongBatch, StrongRefusal, StrongRequest,
+    Task, Verdict, Votes,
+};
+pub use write::crowding::Overrun;
+use write::job::Job;
+pub use write::waiting::Wait;
+pub use write::writer;
+use writer::Writer;
+
+/// The capacity of the writer's queue. Senders wait while it is full.
+const QUEUE_JOBS_MAX: usize = 1024;
+
+/// State shared by the writer and all handles of a [`Store`].
+struct Shared {
+    engine: Arc<dyn Engine>,
+    clock: Clock,
+    metrics: Arc<Metrics>,
+    settings: Settings,
+    digest_key: ElementKey,
+    identity: Identity,
+    /// See [`meta::FORMER_IDS`].
+    former_ids: Vec<NodeId>,
+
+    // These mirror the disk and are updated after each commit.
+    tree: RwLock<Tree>,
+    saved_digest: Mutex<SavedDigest>,
+    knowledge: Mutex<Knowledge>,
+    bookkeeping: Mutex<Bookkeeping>,
+    recent: Recent,
+    /// The two differ from the start of a commit until the digest shows it.
+    commits_begun: AtomicU64,
+    commits_published: AtomicU64,
+    /// The number of reopenings. Each one ends all sessions.
+    reopenings: AtomicU64,
+
+    // Each of these belongs to the module that defines it.
+    admission: AdmissionState,
+    audit: Option<AuditLog>,
+    clocks: ClockState,
+    disk: Mutex<DiskState>,
+    feed: FeedState,
+    sites: SitesState,
+    sync: SyncState,
+    system: SystemState,
+    votes: VoteState,
+
+    /// Cancelled once a repair has given the data a new id.
+    outlived: CancellationToken,
+    /// Wakes the sweep when a new value expires sooner than any it knew about.
+    due_earlier: Notify,
+
+    // These limit how many operations of each kind run at once.
+    backups: Mutex<()>,
+    comparisons: Semaphore,
+    large_reads: LargeReads,
+}
+
+/// A handle to this node's data. Cheap to clone.
+#[derive(Clone)]
+pub struct Store {
+    shared: Arc<Shared>,
+    jobs: mpsc::Sender<Job>,
+    /// The client that the audit log attributes this handle's writes to.
+    author: Option<Arc<Author>>,
+    /// Whether a writer that has fallen behind may reject this handle's writes.
+    may_be_shed: bool,
+}
+
+impl std::fmt::Debug for Store {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Store")
+    }
+}
+
+impl Store {
+    /// Opens the store, reading the records that the saved digest does not cover. The caller must
+    /// run the returned writer, or writes will never complete.
+    ///
+    /// # Errors
+    /// Fails if the data needs a [`repair`] or belongs to a different cluster.
+    pub fn open(
+        engine: Arc<dyn Engine>,
+        clock: Clock,
+        metrics: Arc<Metrics>,
+        settings: &Settings,
+    ) -> Result<(Self, Writer), OpenError> {
+        let identity = identity::open(engine.as_ref(), &clock, settings)?;
+        let digest_key = ElementKey::new(&settings.digest_key);
+        let (saved_digest, leaves) = SavedDigest::load(engine.as_ref(), &digest_key)?;
+        let tree = Tree::complete(engine.as_ref(), &digest_key, leaves, &saved_digest.gaps())?;
+        let window = Window::open(engine.as_ref(), &clock, settings.boot.as_deref(), 1)?;
+        let mut bookkeeping = Bookkeeping::load(engine.as_ref())?;
+        bookkeeping.marker =
+            bookkeeping.marker.vouch(settings.digest_key, tree.digest.root().all)?;
+        let knowledge = Knowledge::load(engine.as_ref())?;
+        let has_written = settings.site.is_none() && !knowledge.actors.is_empty();
+        let shared = Arc::new(Shared {
+            settings: settings.clone(),
+            digest_key,
+            identity,
+            former_ids: meta::get(engine.as_ref(), meta::FORMER_IDS)?.unwrap_or_default(),
+            tree: tree.into(),
+            saved_digest: saved_digest.into(),
+            knowledge: knowledge.into(),
+            bookkeeping: Mutex::default(),
+            recent: Recent::new(settings.recent_bytes_max, &clock),
+            commits_begun: 0.into(),
+            commits_published: 0.into(),
+            reopenings: 0.into(),
+            audit: settings.audit.as_ref().map(AuditLog::open),
+            disk: DiskState::new(settings.free_bytes_min, metrics.clone()).into(),
+            admission: AdmissionState::new(clock.instant()),
+            clocks: ClockState::new(&clock, settings),
+            feed: FeedState::new(window, settings.feed_entries_max),
+            sites: SitesState::load(engine.as_ref(), settings)?,
+            sync: SyncState::load(engine.as_ref(), has_written)?,
+            system: SystemState::load(engine.as_ref())?,
+            votes: VoteState::load(engine.as_ref())?,
+            outlived: CancellationToken::new(),
+            due_earlier: Notify::new(),
+            backups: Mutex::default(),
+            comparisons: Semaphore::new(write::COMPARISONS_MAX),
+            large_reads: LargeReads::default(),
+            engine,
+            clock,
+            metrics,
+        });
+        shared.publish_bookkeeping(&bookkeeping);
+        shared.init_disk_state();
+        let (jobs, queue) = mpsc::channel(QUEUE_JOBS_MAX);
+        let writer = Writer::new(shared.clone(), queue);
+        Ok((Self { shared, jobs, author: None, may_be_shed: true }, writer))
+    }
+
+    /// The persistent identity of this node.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        self.shared.identity
+    }
+
+    /// Returns a handle whose writes never fail with [`WriteError::Crowded`].
+    #[must_use]
+    pub fn never_shed(self) -> Self {
+        Self { may_be_shed: false, ..self }
+    }
+
+    /// Waits until a repair has given the data a new id. This store then stays closed, and the node
+    /// has to open a new one.
+    pub fn outlived(&self) -> impl Future<Output = ()> + use<> {
+        self.shared.outlived.clone().cancelled_owned()
+    }
+
+    /// The fingerprint of the whole store.
+    #[must_use]
+    pub fn fingerprint(&self) -> [u8; 32] {
+        self.shared.tree().digest.root().all.fingerprint()
+    }
+
+    /// Counts the records. Up to 10,000 expired values that the sweep has not reached yet are
+    /// counted as dead, provided that storage is readable.
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        let Counts { keys, tombstones } = self.shared.tree().counts;
+        // A sweep may have run between the two reads.
+        let due = self.shared.count_due().unwrap_or_default().min(keys);
+        Counts { keys: keys - due, tombstones: tombstones + due }
+    }
+
+    /// Checks the digest for consistency, for tests and the simulator. If `settled` is set, also
+    /// compares all in-memory state with the disk; no write may be in progress.
+    ///
+    /// # Panics
+    /// Panics if an invariant is violated or storage cannot be read.
+    #[expect(clippy::expect_used, reason = "the caller knows that the store can be read")]
+    pub fn check_invariants(&self, settled: bool) {
+        let tree = self.shared.tree();
+        tree.digest.check_invariants();
+        if settled {
+            let engine = self.shared.engine.as_ref();
+            let scanned = Tree::build(engine, &tree.element_key()).expect("the store can be read");
+            tree.digest.check_against(&scanned.digest);
+            assert_eq!(tree.counts, scanned.counts, "the counts do not match the records");
+            assert_eq!(
+                Window::load(engine).expect("the feed can be read"),
+                *self.shared.feed.window()
+            );
+            let saved = lock(&self.shared.saved_digest).check_invariants(engine, &tree);
+            saved.expect("the saved digest can be read");
+            let cached = self.shared.bookkeeping();
+            let stored = Bookkeeping::load(engine).expect("the meta entries can be read");
+            let marker =
+                stored.marker.vouch(self.shared.settings.digest_key, tree.digest.root().all);
+            let marker = marker.expect("the last commit left these records");
+            let Bookkeeping { due, let_go_from, .. } = cached;
+            assert_eq!(Bookkeeping { marker, let_go_from, due, ..stored }, cached);
+            let mut problems = Vec::new();
+            let mut report = |found| problems.push(found);
+            let mut check = Check::new(engine, &|_| {}, &mut report);
+            families::reports::verify(&mut check).expect("the reports can be read");
+            assert_eq!(problems, []);
+            let stored = Knowledge::load(engine).expect("the context can be read");
+            assert_eq!(
+                stored.context,
+                self.sessions().context(),
+                "the cached context differs from the disk"
+            );
+            self.shared.recent.check_invariants(engine).expect("the records can be read");
+        }
+    }
+
+    /// Recomputes [`Self::fingerprint`] from all records. No write may be in progress.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn recomputed_fingerprint(&self) -> Result<[u8; 32], StorageError> {
+        let key = self.shared.tree().element_key();
+        let tree = Tree::build(self.shared.engine.as_ref(), &key)?;
+        Ok(tree.digest.root().all.fingerprint())
+    }
+
+    /// Runs `work` on a blocking thread, or inline on a single-threaded runtime such as the
+    /// simulator's.
+    pub async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let store = self.clone();
+        let runtime = tokio::runtime::Handle::current();
+        if runtime.runtime_flavor() == tokio::runtime::RuntimeFlavor::CurrentThread {
+            return work(&store);
+        }
+        match runtime.spawn_blocking(move || work(&store)).await {
+            Ok(result) => result,
+            Err(failed) => match failed.try_into_panic() {
+                Ok(panic) => std::panic::resume_unwind(panic),
+                // The runtime is shutting down and will not poll this future again.
+                Err(_) => std::future::pending().await,
+            },
+        }
+    }
+}
+
+impl Store {
+    /// The handle for replication.
+    #[must_use]
+    pub fn sessions(&self) -> SyncSessions<'_> {
+        SyncSessions { store: self }
+    }
+
+    /// The handle for the quorum.
+    #[must_use]
+    pub fn votes(&self) -> Votes<'_> {
+        Votes { store: self }
+    }
+
+    /// The handle for a hub.
+    #[must_use]
+    pub fn hub(&self) -> HubSide<'_> {
+        HubSide { store: self }
+    }
+
+    /// The handle for a site.
+    #[must_use]
+    pub fn site(&self) -> SiteSide<'_> {
+        SiteSide { store: self }
+    }
+
+    /// The handle for the reads that a hub and a site have in common.
+    #[must_use]
+    pub fn shared_ranges(&self) -> SharedRanges<'_> {
+        SharedRanges { store: self }
+    }
+
+    /// The handle for the clock rules.
+    #[must_use]
+    pub fn clocks(&self) -> Clocks<'_> {
+        Clocks { store: self }
+    }
+
+    /// The handle for the feed.
+    #[must_use]
+    pub fn feed(&self) -> Feed<'_> {
+        Feed { store: self }
+    }
+
+    /// The handle for reports of lost writes.
+    #[must_use]
+    pub fn reports(&self) -> LossReports<'_> {
+        LossReports { store: self }
+    }
+
+    /// The handle for the system set.
+    #[must_use]
+    pub fn system_set(&self) -> StoredSystemSet<'_> {
+        StoredSystemSet { store: self }
+    }
+
+    /// The handle for stopping clients' writes.
+    #[must_use]
+    pub fn admission(&self) -> WriteAdmission<'_> {
+        WriteAdmission { store: self }
+    }
+
+    /// The handle for the disk.
+    #[must_use]
+    pub fn disk(&self) -> Disk<'_> {
+        Disk { store: self }
+    }
+
+    /// The handle for background tasks.
+    #[must_use]
+    pub fn maintenance(&self) -> Maintenance {
+        Maintenance { store: self.clone() }
+    }
+}
+
+impl Shared {
+    fn is_site(&self) -> bool {
+        self.settings.site.is_some()
+    }
+
+    fn tree(&self) -> std::sync::RwLockReadGuard<'_, Tree> {
+        self.tree.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
+        lock(&self.knowledge)
+    }
+}
+
+/// Locks a mutex, even if it is poisoned.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn missing_value(key: &Key) -> StorageError {
+    StorageError::Damaged { key: key.to_string(), problem: "its value is missing".to_owned() }
+}
+
+fn checked_key(bytes: &[u8]) -> Result<Key, StorageError> {
+    Key::from_bytes(bytes).map_err(|error| StorageError::Damaged {
+        key: String::from_utf8_lossy(bytes).into_owned(),
+        problem: error.to_string(),
+    })
+}

@@ -1,0 +1,169 @@
+//! The conventions that neither the compiler nor clippy can check. Above all, the documents must
+//! keep up with the code.
+
+#[path = "support/skip.rs"]
+mod skip;
+
+use std::fs;
+use std::process::Command;
+
+fn read(path: &str) -> String {
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+}
+
+/// Reads a Rust file without its comment lines.
+fn code(path: &str) -> String {
+    read(path).split_inclusive('\n').filter(|line| !line.trim_start().starts_with("//")).collect()
+}
+
+fn has_word(text: &str, word: &str) -> bool {
+    let is_letter = |c: char| c.is_alphanumeric() || c == '_';
+    text.match_indices(word).any(|(at, _)| {
+        !text[..at].ends_with(is_letter) && !text[at + word.len()..].starts_with(is_letter)
+    })
+}
+
+/// Lists the Rust files in `dir` whose code matches.
+fn sources_with(dir: &str, matches: impl Fn(&str) -> bool) -> Vec<String> {
+    let entries = walkdir::WalkDir::new(dir).into_iter();
+    let paths = entries.map(|entry| entry.unwrap().path().display().to_string());
+    paths.filter(|path| path.ends_with(".rs") && matches(&code(path))).collect()
+}
+
+fn tracked_files() -> Option<String> {
+    let output = Command::new("git").args(["-c", "safe.directory=*", "ls-files"]).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[track_caller]
+fn report(findings: Vec<String>) {
+    assert!(findings.is_empty(), "{findings:#?}");
+}
+
+#[test]
+fn select_is_biased_so_that_the_simulator_is_deterministic() {
+    let is_random = |code: &str| {
+        let mut bodies = code.split("select!").skip(1);
+        bodies.any(|body| !body.trim_start_matches([' ', '\n', '{', '(']).starts_with("biased;"))
+    };
+    assert!(is_random("tokio::select! {\n    x = f() => {}\n}"));
+    report(sources_with("src", is_random));
+    report(sources_with("tests/sim", is_random));
+}
+
+#[test]
+fn http_and_the_store_meet_only_through_ops() {
+    report(sources_with("src/server/ops", |code| has_word(code, "axum")));
+    let users = sources_with("src/server/http", |code| has_word(code, "Store"));
+    report(users.into_iter().filter(|path| !path.contains("/tests")).collect());
+}
+
+/// Checks the names in the quoted lines that follow the rules. A switch belongs to the model that
+/// the page has linked to last.
+fn stale_names(page: &str) -> Vec<String> {
+    let bugs = read("tests/mutants/bugs.toml");
+    let mut model = String::new();
+    let mut findings = Vec::new();
+    for (number, line) in (1..).zip(page.lines()) {
+        if let Some((_, rest)) = line.split_once("The model is ") {
+            model = linked_code(rest);
+        }
+        let Some(line) = line.strip_prefix("> ") else { continue };
+        let mut parts = line.split('`').skip(1);
+        while let (Some(name), Some(rest)) = (parts.next(), parts.next()) {
+            let exists = if let Some(switch) = name.strip_prefix("Rule::") {
+                has_word(&model, switch)
+            } else if rest.starts_with("](") {
+                has_word(&linked_code(rest), &format!("fn {name}"))
+            } else {
+                bugs.contains(&format!("\n[{name}]\n"))
+            };
+            if !exists {
+                findings.push(format!("src/DESIGN.md:{number}: `{name}` has moved or is gone"));
+            }
+        }
+    }
+    findings
+}
+
+/// Returns the code in the file that the first link in `text` points to.
+fn linked_code(text: &str) -> String {
+    let path = text.split(['(', ')']).nth(1).unwrap_or_default();
+    code(&format!("src/{path}"))
+}
+
+#[test]
+fn the_design_names_only_what_exists() {
+    let stale = "> Code: [`main`](core/lib.rs). Bug: `no-such-bug`. Model: `Rule::Missing`.";
+    assert_eq!(stale_names(stale).len(), 3, "the rule overlooks a name");
+    let page = read("src/DESIGN.md");
+    assert!(page.contains("\n> Code: "), "the page no longer has the form that this test reads");
+    report(stale_names(&page));
+}
+
+/// Finds forbidden lines in a tracked file. The patterns are concatenated so that this file does
+/// not match them.
+fn check_content(path: &str, text: &str) -> Vec<String> {
+    // Match whole lines only, since code may mention the marker.
+    let key = |line: &str| {
+        let line = line.trim();
+        line.starts_with("-----BEGIN ") && line.ends_with(concat!("PRIVATE", " KEY-----"))
+    };
+    let homes = [concat!("/ho", "me/"), concat!("/Us", "ers/"), concat!("/ro", "ot/")];
+    let mut findings = Vec::new();
+    for (number, line) in text.lines().enumerate() {
+        let mut add = |rule: &str| findings.push(format!("{path}:{}: {rule}", number + 1));
+        if key(line) {
+            add("a private key");
+        }
+        if homes.iter().any(|home| line.contains(home)) {
+            add("a path of one machine");
+        }
+    }
+    findings
+}
+
+#[test]
+fn no_private_key_and_no_path_of_one_machine_is_tracked() {
+    let key = concat!("-----BEGIN EC ", "PRIVATE", " KEY-----");
+    assert_eq!(check_content("a.pem", key).len(), 1);
+    assert!(check_content("a.rs", &format!("assert!(x == \"{key}\");")).is_empty());
+    assert_eq!(check_content("a.md", concat!("see /ho", "me/ann/x")).len(), 1);
+    assert!(check_content("a.md", "see ~/.cache/kvs and $HOME").is_empty());
+    let Some(files) = tracked_files() else { return skip::skip("this is not a git checkout") };
+    report(files.lines().flat_map(|path| check_content(path, &read(path))).collect());
+}
+
+fn missing_from(page: &str, names: &[&str], what: &str) -> Vec<String> {
+    let gone = names.iter().filter(|name| !page.contains(*name));
+    gone.map(|name| format!("deploy/docs/OPERATE.md:1: {what} `{name}` is not described")).collect()
+}
+
+#[test]
+fn the_page_for_operators_describes_every_metric() {
+    let telemetry = read("src/runtime/telemetry/mod.rs");
+    let table = telemetry.split("\nmetrics! {").nth(1).unwrap_or_default();
+    let rows = table.lines().take_while(|line| *line != "}").filter(|line| !line.contains("///"));
+    let names: Vec<_> = rows.filter_map(|line| Some(line.trim().split_once(": ")?.0)).collect();
+    assert!(names.len() > 5 && names.contains(&"http_requests"), "{names:?}");
+    assert_eq!(missing_from("kvs_members", &["members", "pushes"], "metric").len(), 1);
+    report(missing_from(&read("deploy/docs/OPERATE.md"), &names, "metric"));
+}
+
+#[test]
+fn the_page_for_operators_describes_every_limit() {
+    let defaults = read("src/runtime/config/default.toml");
+    let table = defaults.split("[limits]").nth(1).unwrap_or_default();
+    let lines = table.lines().filter(|line| !line.starts_with(['#', '[']));
+    let names: Vec<_> = lines.filter_map(|line| Some(line.split_once(" = ")?.0)).collect();
+    assert!(names.contains(&"value_bytes_max"), "{names:?}");
+    report(missing_from(&read("deploy/docs/OPERATE.md"), &names, "limit"));
+}
+
+#[test]
+fn the_changelog_names_this_version_or_what_is_unreleased() {
+    let heading = format!("## [{}]", env!("CARGO_PKG_VERSION"));
+    let names = |log: &str| log.contains(&heading) || log.contains("## [Unreleased]");
+    assert!(!names("# Changelog\n"));
+    assert!(names(&read("CHANGELOG.md")), "CHANGELOG.md has no section for this version");
+}
