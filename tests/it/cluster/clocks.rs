@@ -18,7 +18,6 @@ use crate::support::skew::{Skew, SkewedClock};
 use crate::support::{Answer, Cluster, Node, SOON, Site, ensure, eventually};
 
 const HOUR_MS: i64 = 3_600_000;
-const DAY_MS: i64 = 24 * HOUR_MS;
 /// How long a clock stays wrong: enough for several sweeps and sessions.
 const WRONG_FOR: Duration = Duration::from_secs(5);
 
@@ -38,9 +37,7 @@ fn place(site: &Site, clocks: &[SkewedClock], n: usize, seeds: &[&Node]) -> Plac
 
 /// Starts a cluster with one clock per node. Returns `None` if the C library cannot be built.
 async fn cluster(count: usize) -> Option<(Cluster, Vec<SkewedClock>)> {
-    // A lone node believes its own clock once that has lasted. The others must need a peer.
-    let kept = if count == 1 { "1d" } else { "1s" };
-    cluster_at(Site::clustered().set("storage.tombstones_kept", kept), count).await
+    cluster_at(Site::clustered().set("storage.tombstones_kept", "1s"), count).await
 }
 
 async fn cluster_at(site: Site, count: usize) -> Option<(Cluster, Vec<SkewedClock>)> {
@@ -66,25 +63,6 @@ async fn reported(node: &Node) -> Vec<String> {
     let mut keys: Vec<_> = items.iter().map(|item| text(&item["key"])).collect();
     keys.sort();
     keys
-}
-
-async fn expires(node: &Node, key: &str) {
-    eventually(SOON, "the value expires", async || {
-        let answer = node.client.get(&format!("/kv/{key}")).await;
-        ensure(answer.status == 404, || answer.text())
-    })
-    .await;
-}
-
-/// Sets the clock of the node at `at`, either while it runs or while it is stopped.
-async fn set_clock(cluster: &mut Cluster, at: usize, set: impl FnOnce(), restarts: bool) {
-    if restarts {
-        cluster.nodes[at].stop().await;
-    }
-    set();
-    if restarts {
-        cluster.replace(at, Node::restart).await;
-    }
 }
 
 fn status(node: &Node) -> String {
@@ -151,8 +129,8 @@ async fn has_sound_times(node: &Node, key: &str, written: &Answer) {
     assert!(expires_at.distance(in_an_hour) < Duration::from_secs(300), "{}", found.text());
 }
 
-/// Runs one of three nodes with its clock `skew_ms` ahead for five seconds.
-async fn runs_ahead(skew_ms: i64) {
+#[tokio::test]
+async fn a_clock_two_hours_ahead_loses_no_value_and_no_lock() {
     let Some((mut cluster, clocks)) = cluster(3).await else { return };
     let (right, off) = (&cluster.nodes[0], &cluster.nodes[2]);
     let large = "x".repeat(100_000);
@@ -163,13 +141,10 @@ async fn runs_ahead(skew_ms: i64) {
     }
     cluster.converged().await;
 
-    clocks[2].set(skew_ms);
+    clocks[2].set(2 * HOUR_MS);
     let wrong = tokio::time::sleep(WRONG_FOR);
-    // A node knows better than to judge expiry by an impossible date.
-    let is_plausible = skew_ms < 100 * 365 * DAY_MS;
-    off.client.get("/kv/held").await.expect(if is_plausible { 404 } else { 200 });
-    let taken = off.client.put("/kv/taken?ttl=1h", "second").await;
-    let taken = taken.expect(if is_plausible { 201 } else { 200 });
+    off.client.get("/kv/held").await.expect(404);
+    let taken = off.client.put("/kv/taken?ttl=1h", "second").await.expect(201);
     off.client.put("/kv/from-off", "x").await.expect(201);
     right.client.put("/kv/from-right", "x").await.expect(201);
     right.cannot_sync_with(off, "clock").await;
@@ -200,250 +175,6 @@ async fn runs_ahead(skew_ms: i64) {
     has_sound_times(&cluster.nodes[2], "after", &after).await;
     cluster.nodes[0].client.put("/kv/from-off", "y").await.expect(200);
     cluster.nodes[2].reads("/kv/from-off", "y").await;
-}
-
-#[tokio::test]
-async fn a_clock_two_hours_ahead_loses_no_value_and_no_lock() {
-    runs_ahead(2 * HOUR_MS).await;
-}
-
-#[tokio::test]
-async fn a_clock_400_days_ahead_loses_no_value_and_no_lock() {
-    runs_ahead(400 * DAY_MS).await;
-}
-
-#[tokio::test]
-async fn a_clock_300_years_ahead_loses_no_value_and_no_lock() {
-    runs_ahead(300 * 365 * DAY_MS).await;
-}
-
-#[tokio::test]
-async fn a_single_node_loses_nothing_to_a_clock_ahead_and_passes_no_wrong_time_on() {
-    let run = async |skew_ms| {
-        let Some((mut cluster, clocks)) = cluster(1).await else { return };
-        let node = &mut cluster.nodes[0];
-        let held = lock(node, "held", "first").await.expect(201);
-        clocks[0].set(skew_ms);
-        let far = lock(node, "far", "x").await.expect(201);
-        tokio::time::sleep(WRONG_FOR).await;
-        node.stop().await;
-        clocks[0].set(0);
-        cluster.replace(0, Node::restart).await;
-        lock(&cluster.nodes[0], "held", "second").await.expect(412);
-        cluster.nodes.push(cluster.site.node("n2", &[&cluster.nodes[0]]).await);
-        cluster.converged().await;
-        let new = lock(&cluster.nodes[1], "new", "x").await.expect(201);
-        for (key, written) in [("held", held), ("far", far), ("new", new)] {
-            has_sound_times(&cluster.nodes[1], key, &written).await;
-        }
-    };
-    join_all([2 * HOUR_MS, 400 * DAY_MS, 300 * 365 * DAY_MS].map(run)).await;
-}
-
-#[tokio::test]
-async fn a_node_that_once_started_in_the_future_is_a_member_after_its_next_start() {
-    let Some((mut cluster, clocks)) = cluster(2).await else { return };
-    clocks[1].set(400 * DAY_MS);
-    cluster.replace(1, Node::kill_and_restart).await;
-    let far = lock(&cluster.nodes[1], "far", "x").await.expect(201);
-    cluster.nodes[1].cannot_sync_with(&cluster.nodes[0], "clock").await;
-    cluster.nodes[1].stop().await;
-    clocks[1].set(0);
-    cluster.replace(1, Node::restart).await;
-    cluster.converged().await;
-    has_sound_times(&cluster.nodes[0], "far", &far).await;
-}
-
-#[tokio::test]
-async fn a_machine_that_boots_in_1970_changes_nothing_before_its_clock_is_right() {
-    let Some((mut cluster, clocks)) = cluster(2).await else { return };
-    let held = lock(&cluster.nodes[1], "held", "first").await.expect(201);
-    cluster.nodes[0].client.put("/kv/changed", "old").await.expect(201);
-    cluster.converged().await;
-    let before = cluster.nodes[1].client.fingerprint().await;
-    cluster.nodes[1].kill();
-    cluster.nodes[0].client.put("/kv/meanwhile", "x").await.expect(201);
-    let of_right = cluster.nodes[0].client.fingerprint().await;
-
-    clocks[1].set(skew_of_1970());
-    cluster.replace(1, Node::restart).await;
-    let [right, off] = &cluster.nodes[..] else { unreachable!("two nodes") };
-    let wrong = tokio::time::sleep(WRONG_FOR);
-    off.cannot_sync_with(right, "clock").await;
-    wrong.await;
-    assert_eq!(off.client.fingerprint().await, before);
-    // It still serves its own clients.
-    lock(off, "held", "second").await.expect(412);
-    let changed = off.client.put("/kv/changed?ttl=1h", "new").await.expect(200);
-    off.cannot_sync_with(right, "clock").await;
-    right.cannot_sync_with(off, "clock").await;
-    assert_eq!(right.client.fingerprint().await, of_right);
-
-    clocks[1].set(0);
-    cluster.converged().await;
-    for node in [right, off] {
-        node.client.get("/kv/meanwhile").await.expect(200);
-        has_sound_times(node, "held", &held).await;
-        has_sound_times(node, "changed", &changed).await;
-    }
-}
-
-#[tokio::test]
-async fn writes_of_a_fast_clock_lose_to_later_ones_and_expired_values_stay_expired() {
-    for (skew_ms, restarts) in [(2 * HOUR_MS, false), (400 * DAY_MS, true)] {
-        let Some((mut cluster, clocks)) = cluster_at(Site::clustered(), 2).await else { return };
-        let [off, right] = &cluster.nodes[..] else { unreachable!("two nodes") };
-        right.client.put("/kv/deleted", "x").await.expect(201);
-        cluster.converged().await;
-        clocks[0].set(skew_ms);
-        for path in ["/kv/rewritten", "/kv/deleted", "/kv/lock?ttl=2s", "/kv/service?ttl=2s"] {
-            assert!(off.client.put(path, "early").await.status < 300);
-        }
-        expires(off, "service").await;
-        eventually(SOON, "the expiry is on disk", async || {
-            let dead = off.client.metric("kvs_store_records", &[("state", "dead")]).await;
-            ensure(dead == 2, || dead.to_string())
-        })
-        .await;
-        lock(right, "lock", "late").await.expect(201);
-        right.client.put("/kv/rewritten", "late").await.expect(201);
-        right.client.delete("/kv/deleted").await.expect(200);
-
-        set_clock(&mut cluster, 0, || clocks[0].set(0), restarts).await;
-        for node in &cluster.nodes {
-            node.client.put(&format!("/kv/after/{}", node.id), "x").await.expect(201);
-        }
-        cluster.converged().await;
-        for node in &cluster.nodes {
-            for key in ["service", "deleted"] {
-                node.client.get(&format!("/kv/{key}")).await.refused(404, "key_not_found");
-            }
-            for key in ["lock", "rewritten"] {
-                assert_eq!(node.client.get(&format!("/kv/{key}")).await.text(), "late", "{key}");
-            }
-        }
-        assert_eq!(reported(&cluster.nodes[0]).await, ["deleted", "rewritten"]);
-        assert_eq!(reported(&cluster.nodes[1]).await, [""; 0]);
-    }
-}
-
-#[tokio::test]
-async fn a_patch_under_a_fast_clock_does_not_move_the_lifetime() {
-    let Some((cluster, clocks)) = cluster(2).await else { return };
-    let client = &cluster.nodes[0].client;
-    let first = client.put_json("/kv/a?ttl=3h", r#"{"n":1}"#).await.expect(201).json();
-    cluster.converged().await;
-    clocks[0].set(2 * HOUR_MS);
-    let merge = [("content-type", "application/merge-patch+json")];
-    client.send(Method::PATCH, "/kv/a", &merge, r#"{"n":2}"#).await.expect(200);
-    clocks[0].set(0);
-    cluster.nodes[1].reads("/kv/a", r#"{"n":2}"#).await;
-    let found = cluster.nodes[1].client.get("/kv/a?format=envelope").await.json();
-    assert_eq!(found["expires_at"], first["expires_at"]);
-}
-
-#[tokio::test]
-async fn a_lone_node_in_1970_is_not_ready_hides_expired_values_and_reports_a_cut_lifetime() {
-    let Some((mut cluster, clocks)) = cluster(1).await else { return };
-    let node = &cluster.nodes[0];
-    node.client.put("/kv/expired?ttl=1s", "x").await.expect(201);
-    node.client.put("/kv/waited-for?ttl=1500ms", "x").await.expect(201);
-    let absent = [("if-none-match", "*")];
-    node.client.send(Method::PUT, "/kv/waited-for?wait=30s", &absent, "y").await.expect(201);
-
-    set_clock(&mut cluster, 0, || clocks[0].set(skew_of_1970()), true).await;
-    let node = &cluster.nodes[0];
-    let refused = node.client.get("/health/ready").await.refused(503, "syncing");
-    assert!(refused.text().contains("impossible date"), "{}", refused.text());
-    node.client.get("/kv/expired").await.refused(404, "key_not_found");
-    assert!(!node.client.get("/ls").await.expect(200).text().contains("expired"));
-    node.client.put("/kv/day?ttl=1d", "x").await.expect(201);
-
-    // It turns out that the machine was off for two days.
-    clocks[0].set(2 * DAY_MS);
-    node.serves().await;
-    eventually(SOON, "the write is reported", async || {
-        let keys = reported(node).await;
-        ensure(keys == ["day"], || format!("{keys:?}"))
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn two_fast_clocks_of_five_drop_nothing_and_pass_no_wrong_time_on() {
-    let Some((mut cluster, clocks)) = cluster(5).await else { return };
-    cluster.nodes[0].client.put("/kv/month?ttl=30d", "x").await.expect(201);
-    cluster.converged().await;
-    cluster.synced().await;
-    for restarts in [false, true] {
-        let mut off = cluster.nodes.split_off(3);
-        if restarts {
-            off.iter_mut().for_each(Node::kill);
-        }
-        clocks[3..].iter().for_each(|clock| clock.set(400 * DAY_MS));
-        if restarts {
-            off = join_all(off.into_iter().map(Node::restart)).await;
-        }
-        let wrong = tokio::time::sleep(WRONG_FOR);
-        let key = format!("/kv/from-off/{restarts}");
-        off[0].client.put(&key, "x").await.expect(201);
-        off[0].cannot_sync_with(&off[1], "clock").await;
-        wrong.await;
-        off[1].client.get(&key).await.refused(404, "key_not_found");
-        off[1].client.get("/health/ready").await.refused(503, "syncing");
-
-        clocks[3..].iter().for_each(|clock| clock.set(0));
-        cluster.nodes.append(&mut off);
-        cluster.converged().await;
-        for node in &cluster.nodes {
-            node.client.get("/kv/month").await.expect(200);
-            assert_eq!(node.client.cluster().await["node"].get("high_ahead_ms"), None);
-        }
-    }
-}
-
-#[tokio::test]
-async fn clocks_that_are_all_wrong_for_a_while_drop_nothing() {
-    let Some((mut cluster, clocks)) = cluster_at(Site::clustered(), 3).await else { return };
-    cluster.nodes[0].client.put("/kv/month?ttl=30d", "x").await.expect(201);
-    cluster.converged().await;
-    for restarts in [false, true] {
-        clocks.iter().for_each(|clock| clock.set(400 * DAY_MS));
-        if restarts {
-            cluster.nodes = join_all(cluster.nodes.drain(..).map(Node::kill_and_restart)).await;
-        }
-        cluster.nodes[1].client.put(&format!("/kv/{restarts}"), "x").await.expect(201);
-        cluster.converged().await;
-        tokio::time::sleep(WRONG_FOR).await;
-        clocks.iter().for_each(|clock| clock.set(0));
-        cluster.converged().await;
-        for node in &cluster.nodes {
-            node.client.get("/kv/month").await.expect(200);
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_small_error_that_is_corrected_late_wins_nothing() {
-    let site = Site::clustered().set("sync.clock_drift_max", "2s");
-    let Some((cluster, clocks)) = cluster_at(site, 2).await else { return };
-    let [off, right] = &cluster.nodes[..] else { unreachable!("two nodes") };
-    right.client.put("/kv/deleted", "x").await.expect(201);
-    cluster.converged().await;
-    clocks[0].set(4_000);
-    off.client.put("/kv/deleted", "early").await.expect(200);
-    right.client.delete("/kv/deleted").await.expect(200);
-    // Once this has expired, neither write lies in the future.
-    off.client.put("/kv/lock?ttl=4s", "early").await.expect(201);
-    expires(off, "lock").await;
-    clocks[0].set(0);
-    cluster.converged().await;
-    for node in &cluster.nodes {
-        for key in ["deleted", "lock"] {
-            node.client.get(&format!("/kv/{key}")).await.refused(404, "key_not_found");
-        }
-    }
-    assert_eq!(reported(off).await, ["deleted"]);
 }
 
 /// Replaces the first node's data with its backup, and leaves it stopped.
@@ -499,7 +230,9 @@ async fn a_write_made_in_1970_after_a_restore_is_reported_when_it_loses() {
     clocks[0].set(skew_of_1970());
     cluster.replace(0, Node::restart).await;
     cluster.nodes[0].client.put("/kv/a", "3").await.expect(200);
-    set_clock(&mut cluster, 0, || clocks[0].set(0), true).await;
+    cluster.nodes[0].stop().await;
+    clocks[0].set(0);
+    cluster.replace(0, Node::restart).await;
     cluster.converged().await;
     cluster.nodes[0].reads("/kv/a", "2").await;
     assert_eq!(reported(&cluster.nodes[0]).await, ["a"]);

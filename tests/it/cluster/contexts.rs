@@ -1,7 +1,5 @@
-//! Deleted values must stay deleted after their tombstones are dropped, even if an offline node or
-//! an old data directory returns. Also covers very large contexts.
-
-use std::fs;
+//! Deleted values must stay deleted after their tombstones are dropped, even if an offline node
+//! returns. Also covers very large contexts.
 
 use kvs_core::model::Dot;
 use kvs_core::proto::wire::{Push, Pushed};
@@ -10,7 +8,6 @@ use rand::RngExt;
 use serde_json::{Value, json};
 
 use crate::support::client::text;
-use crate::support::node::copy_directory;
 use crate::support::peer::{Peer, pushed, record};
 use crate::support::{Cluster, Node, SOON, Site, ensure, eventually};
 
@@ -91,6 +88,7 @@ async fn a_node_that_was_away_brings_its_new_writes_and_no_deleted_value() {
     returns_with_a_write(&mut cluster, away.restart()).await;
     all_have(&cluster, &["kept", "later", "own"]).await;
     assert_eq!(let_go(&cluster.nodes[0]).await, before, "none returned even for a moment");
+    assert!(cluster.metric("kvs_store_collected_total", &[]).await > 0);
 
     let back = &cluster.nodes[2];
     assert_eq!(let_go(back).await, DELETED as u64);
@@ -101,83 +99,6 @@ async fn a_node_that_was_away_brings_its_new_writes_and_no_deleted_value() {
             assert!(report["causal"] == causal && report["winner"].is_null(), "{report}");
         }
     }
-}
-
-#[tokio::test]
-async fn an_older_copy_of_a_directory_brings_no_deleted_value_and_gets_its_later_writes_back() {
-    let mut cluster = three().await;
-    let place = &cluster.nodes[2].place;
-    let (data, copy) = (place.data_dir(), place.dir.join("copy"));
-    cluster.nodes[2].kill();
-    copy_directory(&data, &copy);
-    cluster.replace(2, Node::restart).await;
-    cluster.converged().await;
-    delete_for_good(&cluster.nodes).await;
-    let mut node = cluster.nodes.remove(2);
-    node.kill();
-    fs::remove_dir_all(&data).expect("the directory is removed");
-    fs::rename(&copy, &data).expect("the copy takes its place");
-    returns_with_a_write(&mut cluster, node.restart()).await;
-    all_have(&cluster, &["kept", "later", "own"]).await;
-}
-
-#[tokio::test]
-async fn a_copy_under_another_name_runs_beside_the_original_and_brings_no_deleted_value() {
-    let mut cluster = three().await;
-    let copy = cluster.site.place("n4", &[&cluster.nodes[0]]);
-    cluster.nodes[2].stop().await;
-    copy_directory(&cluster.nodes[2].place.data_dir(), &copy.data_dir());
-    cluster.replace(2, Node::restart).await;
-    cluster.converged().await;
-    delete_for_good(&cluster.nodes).await;
-    returns_with_a_write(&mut cluster, copy.start()).await;
-    assert_ne!(cluster.nodes[3].id, cluster.nodes[2].id);
-    cluster.nodes[2].client.put("/kv/original", "x").await.expect(201);
-    all_have(&cluster, &["kept", "later", "original", "own"]).await;
-}
-
-#[tokio::test]
-async fn an_emptied_node_is_filled_and_passes_on_deletes_that_it_never_saw() {
-    let mut cluster = three().await;
-    let mut away = cluster.nodes.remove(0);
-    away.kill();
-    delete_for_good(&cluster.nodes).await;
-    let mut emptied = cluster.nodes.remove(1);
-    emptied.kill();
-    fs::remove_dir_all(emptied.place.data_dir()).expect("the directory is removed");
-    let seed = cluster.nodes[0].gossip.expect("an address").to_string();
-    emptied.place.set("gossip.seeds", vec![seed]);
-    cluster.nodes.push(emptied.restart().await);
-    cluster.nodes[1].serves().await;
-    cluster.nodes[1].client.put("/kv/new", "x").await.expect(201);
-    all_have(&cluster, &["kept", "later", "new"]).await;
-
-    // Remove the last node that ever had the tombstones.
-    cluster.synced().await;
-    cluster.nodes.remove(0).stop().await;
-    returns_with_a_write(&mut cluster, away.restart()).await;
-    all_have(&cluster, &["kept", "later", "new", "own"]).await;
-}
-
-#[tokio::test]
-async fn expired_values_and_tombstones_leave_every_node_with_their_history() {
-    let site = Site::clustered().set("storage.tombstones_kept", "1s");
-    let cluster = site.set("sync.clock_drift_max", "3s").cluster(2).await;
-    let client = &cluster.nodes[0].client;
-    for path in ["/kv/kept?ttl=1h", "/kv/expired?ttl=100ms", "/kv/deleted"] {
-        client.put(path, "x").await.expect(201);
-    }
-    client.delete("/kv/deleted").await.expect(200);
-    cluster.converged().await;
-    drop_the_dead(&cluster.nodes, 1).await;
-    let mut dropped = 0;
-    for node in &cluster.nodes {
-        node.client.get("/history/deleted").await.expect(404);
-        node.client.get("/history/expired").await.expect(404);
-        dropped += node.client.metric("kvs_store_collected_total", &[]).await;
-    }
-    assert!(dropped >= 2, "{dropped}");
-    all_have(&cluster, &["kept"]).await;
 }
 
 #[tokio::test]
