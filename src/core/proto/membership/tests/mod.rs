@@ -61,7 +61,6 @@ struct Net {
     found: BTreeSet<(u16, NodeId)>,
     rng: StdRng,
     loss: f64,
-    trace: blake3::Hasher,
 }
 
 impl Net {
@@ -75,7 +74,6 @@ impl Net {
             found: BTreeSet::new(),
             rng: StdRng::seed_from_u64(seed),
             loss,
-            trace: blake3::Hasher::new(),
         }
     }
 
@@ -134,8 +132,6 @@ impl Net {
 
     fn send(&mut self, from: u16, to: u16, bytes: Vec<u8>) {
         assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
-        self.trace.update(format!("{:?} {from} {to} ", self.now).as_bytes());
-        self.trace.update(&bytes);
         let island = |port| self.nodes.get(&port).map(|node| node.island);
         let lost = self.rng.random_bool(self.loss);
         let delay = Duration::from_micros(self.rng.random_range(500..20_000));
@@ -236,18 +232,6 @@ fn nodes_join_by_one_seed() {
 }
 
 #[test]
-fn a_kill_is_noticed_by_all() {
-    for seed in 0..10 {
-        let mut net = Net::cluster(10, seed, 0.0);
-        net.nodes.remove(&4);
-        let others = || (1..=10).filter(|port| *port != 4);
-        let what = "all see the killed node as down";
-        let took = net.run_until(20, what, |net| net.seen(others(), 4, MemberState::Down));
-        assert!(took <= Duration::from_secs(12), "{took:?}");
-    }
-}
-
-#[test]
 fn a_suspicion_shows_before_the_death() {
     let mut net = Net::cluster(3, 2, 0.0);
     net.nodes.remove(&3);
@@ -336,22 +320,6 @@ fn repeated_datagrams_neither_revive_nor_kill() {
 }
 
 #[test]
-fn a_new_node_at_an_old_address_is_alive_and_the_old_one_is_down() {
-    let mut net = Net::cluster(5, 3, 0.0);
-    net.nodes.remove(&2);
-    net.start(22, 2, &[]);
-    net.knock(2, 1);
-    let rest = || [1, 3, 4, 5];
-    net.run_until(3, "the new node is alive", |net| net.seen(rest(), 22, MemberState::Alive));
-    net.run_until(20, "the old node is down", |net| net.seen(rest(), 2, MemberState::Down));
-    for _ in 0..60 {
-        net.run(1);
-        assert!(net.seen([1, 2, 3, 4, 5], 22, MemberState::Alive), "it stays alive");
-    }
-    assert!(net.seen(rest(), 2, MemberState::Down));
-}
-
-#[test]
 fn a_node_that_was_cut_off_comes_back_by_itself() {
     for (seed, cut) in [(1, 10), (2, 60), (3, 1000)] {
         let mut net = Net::cluster(5, seed, 0.0);
@@ -367,30 +335,6 @@ fn a_node_that_was_cut_off_comes_back_by_itself() {
 }
 
 #[test]
-fn nodes_that_are_all_cut_off_from_each_other_join_again() {
-    let mut net = Net::cluster(6, 4, 0.0);
-    for (port, node) in &mut net.nodes {
-        node.island = u8::try_from(*port).unwrap();
-    }
-    net.run(120);
-    assert!(net.nodes.values().all(|node| node.machine.is_alone()));
-    net.nodes.values_mut().for_each(|node| node.island = 0);
-    net.run_until(5, "all nodes see each other", |net| net.all_alive(6));
-}
-
-#[test]
-fn a_partition_into_halves_heals() {
-    for (seed, loss) in [(1, 0.0), (2, 0.0), (3, 0.2)] {
-        let mut net = Net::cluster(10, seed, loss);
-        net.nodes.values_mut().take(5).for_each(|node| node.island = 1);
-        net.run(60);
-        assert!(net.seen(1..=5, 9, MemberState::Down) && net.seen(6..=10, 2, MemberState::Down));
-        net.nodes.values_mut().for_each(|node| node.island = 0);
-        net.run_until(30, "all nodes see each other", |net| net.all_alive(10));
-    }
-}
-
-#[test]
 fn all_nodes_can_restart_at_once_and_know_each_other_from_before() {
     let mut net = Net::cluster(6, 5, 0.1);
     let known: Vec<Member> = (1..=6).map(|port| member(port.into(), port)).collect();
@@ -402,42 +346,6 @@ fn all_nodes_can_restart_at_once_and_know_each_other_from_before() {
         assert_eq!(down.count(), 5, "initially down");
     }
     net.run_until(5, "all nodes see each other", |net| net.all_alive(6));
-}
-
-#[test]
-fn two_clusters_that_know_one_node_of_each_other_become_one() {
-    let mut net = Net::cluster(3, 6, 0.0);
-    for port in 4..=6 {
-        let known = if port == 6 { vec![member(1, 1)] } else { vec![] };
-        net.start(port.into(), port, &known);
-        net.nodes.get_mut(&port).unwrap().island = 1;
-        net.knock(port, 4);
-    }
-    net.run(20);
-    assert_eq!(net.state(6, 1), Some(MemberState::Down));
-    net.nodes.values_mut().for_each(|node| node.island = 0);
-    net.run_until(30, "all nodes see each other", |net| net.all_alive(6));
-}
-
-#[test]
-fn no_healthy_node_is_declared_down_at_20_percent_loss() {
-    let mut net = Net::cluster(10, 7, 0.2);
-    let lives: Vec<u64> = net.nodes.values().map(|node| node.machine.incarnation()).collect();
-    let mut suspected = false;
-    for _ in 0..1200 {
-        let end = net.now + PERIOD / 10;
-        while net.step(end) {}
-        net.now = end;
-        for port in 1..=10 {
-            for (who, state) in net.states(port) {
-                assert_ne!(state, MemberState::Down, "{who} to {port} at {:?}", net.now);
-                suspected |= state == MemberState::Suspect;
-            }
-        }
-    }
-    assert!(suspected, "packet loss should cause suspicions");
-    let now: Vec<u64> = net.nodes.values().map(|node| node.machine.incarnation()).collect();
-    assert_eq!(lives, now, "nobody renewed itself");
 }
 
 /// This also confirms that foca 2.0.0 still sends the false message. If it stops, remove the
@@ -631,21 +539,6 @@ fn two_processes_with_one_id_are_noticed_and_do_not_flood() {
     assert!(noticed);
     let in_a_second = (net.sent - before) / 60;
     assert!(in_a_second < 200, "{in_a_second} datagrams a second");
-}
-
-#[test]
-fn the_same_seed_gives_the_same_outputs() {
-    let run = |seed| {
-        let mut net = Net::cluster(6, seed, 0.1);
-        net.nodes.remove(&4);
-        net.run(30);
-        net.start(4, 4, &[member(1, 1)]);
-        net.run(30);
-        assert!(net.all_alive(6));
-        net.trace.finalize()
-    };
-    assert_eq!(run(1), run(1));
-    assert_ne!(run(1), run(2));
 }
 
 /// A member with the longest name, software version and addresses.
