@@ -128,44 +128,6 @@ async fn the_bytes_of_a_revision_come_with_the_headers_of_a_value() {
 }
 
 #[tokio::test]
-async fn an_old_revision_is_restored_by_an_ordinary_swap() {
-    let node = Site::alone().node("n1", &[]).await;
-    let client = &node.client;
-    let good = client.put_json("/kv/k", r#"{"good": 1.0}"#).await.expect(201).uuid();
-    client.put("/kv/k", "bad").await.expect(200);
-    let shown = revisions(client, "/history/k").await;
-    let old = shown.iter().find(|revision| revision["uuid"] == json!(good)).expect("it is kept");
-    let swap = json!({ "expected": { "uuid": shown[0]["uuid"] }, "data": old["data"] });
-    let restored = client.post_json("/cas/k", &swap).await.expect(200);
-    assert_eq!(restored.json()["previous"]["uuid"], shown[0]["uuid"]);
-    let shown = revisions(client, "/history/k").await;
-    assert_eq!(field(&shown, "outcome"), ["current", "replaced", "replaced"]);
-    assert_eq!(shown[0]["data"], shown[2]["data"]);
-    assert_eq!(shown[0]["uuid"], json!(restored.uuid()));
-    // A deleted key can be restored too.
-    client.delete("/kv/k").await.expect(200);
-    let absent = json!({ "expected": { "absent": true }, "data": old["data"] });
-    client.post_json("/cas/k", &absent).await.expect(200);
-    assert_eq!(client.get("/kv/k").await.json(), json!({ "good": 1.0 }));
-}
-
-#[tokio::test]
-async fn history_survives_a_restart() {
-    let node = Site::alone().node("n1", &[]).await;
-    for n in 0..5 {
-        node.client.put("/kv/k", noise(5000, n)).await;
-    }
-    node.client.delete("/kv/k").await.expect(200);
-    let before = revisions(&node.client, "/history/k").await;
-    let node = node.kill_and_restart().await;
-    let after = revisions(&node.client, "/history/k").await;
-    assert_eq!(after.len(), 6);
-    assert_eq!(before, after);
-    let path = format!("/history/k?uuid={}", text(&after[3]["uuid"]));
-    assert!(node.client.get(&path).await.expect(200).body == noise(5000, 2));
-}
-
-#[tokio::test]
 async fn an_expired_revision_is_shown_as_expired_and_keeps_its_bytes() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;

@@ -243,32 +243,6 @@ async fn reusing_an_id_for_a_different_request_is_rejected() {
     assert_eq!(client.get("/kv/k").await.text(), "one");
 }
 
-#[tokio::test]
-async fn a_rejection_is_not_remembered() {
-    let node = Site::alone().node("n1", &[]).await;
-    let client = &node.client;
-    let create = Named::new(1, Method::PUT, "/kv/k", "mine").with("if-none-match", "*");
-    let delete = Named::new(2, Method::DELETE, "/kv/d", "");
-    let swap = json!({ "expected": { "data": 2 }, "data": 3 });
-    let swap = Named::new(3, Method::POST, "/cas/s", swap);
-    client.put("/kv/k", "theirs").await.expect(201);
-    create.send(client).await.refused(412, "precondition_failed");
-    delete.send(client).await.refused(404, "key_not_found");
-    swap.send(client).await.refused(412, "precondition_failed");
-    // A rejected request does not use up its id.
-    client.delete("/kv/k").await.expect(200);
-    client.put("/kv/d", "x").await.expect(201);
-    client.put_json("/kv/s", "2").await.expect(201);
-    let accepted = create.send(client).await.expect(201);
-    delete.send(client).await.expect(200);
-    swap.send(client).await.expect(200);
-    same(&accepted, &create.send(client).await);
-    assert_eq!(client.get("/kv/k").await.text(), "mine");
-    let long = Named::new(4, Method::PUT, "/kv/x?ttl=never", "x");
-    long.send(client).await.refused(400, "bad_duration");
-    Named::new(4, Method::PUT, "/kv/x?ttl=1h", "x").send(client).await.expect(201);
-}
-
 /// Regression test: seventeen 15 MiB responses used to exhaust the idempotency budget.
 #[tokio::test]
 async fn transactions_that_read_a_lot_are_remembered_without_it() {

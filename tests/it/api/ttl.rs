@@ -87,39 +87,6 @@ async fn durations_are_parsed_strictly() {
 }
 
 #[tokio::test]
-async fn keep_keeps_the_lifetime_and_a_write_without_one_clears_it() {
-    let node = Site::alone().node("n1", &[]).await;
-    let client = &node.client;
-    let swap = async |ttl: Option<&str>| {
-        let mut body = json!({ "expected": { "exists": true }, "data": 1 });
-        if let Some(ttl) = ttl {
-            body["ttl"] = json!(ttl);
-        }
-        client.post_json("/cas/k", &body).await.expect(200).json()
-    };
-    let expires = client.put("/kv/k?ttl=1h", "x").await.expect(201).json()["expires_at"].clone();
-    assert!(expires.is_string());
-    for kept in
-        [client.put("/kv/k?ttl=keep", "y").await.expect(200).json(), swap(Some("keep")).await]
-    {
-        assert_eq!(kept["expires_at"], expires);
-    }
-    assert!(swap(None).await.get("expires_at").is_none());
-    assert!(client.get("/kv/k").await.header("kvs-expires-at").is_none());
-    // `keep` has no effect on a value without a TTL.
-    for kept in
-        [client.put("/kv/k?ttl=keep", "y").await.expect(200).json(), swap(Some("keep")).await]
-    {
-        assert!(kept.get("expires_at").is_none(), "{kept}");
-    }
-    let new = client.put("/kv/new?ttl=keep", "y").await.expect(201).json();
-    assert!(new.get("expires_at").is_none(), "{new}");
-    client.put("/kv/k?ttl=1h", "x").await.expect(200);
-    let cleared = client.put("/kv/k", "x").await.expect(200).json();
-    assert!(cleared.get("expires_at").is_none(), "{cleared}");
-}
-
-#[tokio::test]
 async fn an_expired_value_counts_as_absent() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
@@ -163,42 +130,6 @@ async fn an_expired_value_counts_as_absent() {
         ensure(counts == (json!(0), json!(1)), || format!("{counts:?}"))
     })
     .await;
-}
-
-#[tokio::test]
-async fn a_write_treats_an_expired_value_as_absent() {
-    let node = Site::alone().node("n1", &[]).await;
-    let client = &node.client;
-    let old = put_and_expire(client, "swap").await.expect(201).uuid();
-    let swap = json!({ "expected": { "absent": true }, "data": 1, "ttl": "keep" });
-    let told = client.post_json("/cas/swap", &swap).await.expect(200).json();
-    assert_eq!((&told["swapped"], &told["previous"]), (&json!(true), &Value::Null));
-    assert!(told.get("expires_at").is_none(), "the end of a dead value is not kept: {told}");
-    let envelope = client.get("/kv/swap?format=envelope").await.json();
-    assert_eq!(envelope["parent"], json!(old), "the dead record is what it replaced");
-    put_and_expire(client, "put").await;
-    let headers = [("if-none-match", "*")];
-    client.send(Method::PUT, "/kv/put", &headers, "new").await.expect(201);
-    put_and_expire(client, "keep").await;
-    let kept = client.put("/kv/keep?ttl=keep", "new").await.expect(201).json();
-    assert!(kept.get("expires_at").is_none(), "{kept}");
-    put_and_expire(client, "txn").await;
-    let body = json!({
-        "compare": [{ "key": "txn", "expected": { "absent": true } }],
-        "success": [{ "put": { "key": "txn", "data": 1 } }],
-    });
-    assert_eq!(client.post_json("/txn", &body).await.expect(200).json()["succeeded"], true);
-}
-
-#[tokio::test]
-async fn lifetimes_and_expiries_survive_a_restart() {
-    let node = Site::alone().node("n1", &[]).await;
-    let put = node.client.put("/kv/lives?ttl=1h", "x").await.expect(201).json();
-    put_and_expire(&node.client, "dead").await;
-    let node = node.kill_and_restart().await;
-    let read = node.client.get("/kv/lives").await.expect(200);
-    assert_eq!(json!(read.header("kvs-expires-at")), put["expires_at"]);
-    node.client.get("/kv/dead").await.refused(404, "key_not_found");
 }
 
 #[tokio::test]

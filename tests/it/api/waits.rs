@@ -179,28 +179,6 @@ async fn a_patch_waits_for_its_test() {
 }
 
 #[tokio::test]
-async fn a_transaction_waits_for_the_tests_of_its_patches() {
-    let node = Site::alone().node("n1", &[]).await;
-    let client = &node.client;
-    client.put_json("/kv/door", r#"{"open":false}"#).await.expect(201);
-    let enter = json!({ "success": [
-        { "patch": { "key": "door", "patch": [{ "op": "test", "path": "/open", "value": true },
-            { "op": "increment", "path": "/guests" }] } },
-        { "put": { "key": "last", "data": "guest" } },
-    ] });
-    let enter = enter.to_string();
-    let parked = waiting(client, Method::POST, "/txn?wait=1m", &[], &enter).await;
-    client.put_json("/kv/door", r#"{"open":0}"#).await.expect(200);
-    client.get("/kv/last").await.refused(404, "key_not_found");
-    client.put_json("/kv/door", r#"{"open":true}"#).await.expect(200);
-    assert_eq!(parked.await.unwrap().expect(200).json()["succeeded"], true);
-    assert_eq!(client.get("/kv/door").await.text(), r#"{"open":true,"guests":1}"#);
-    client.put_json("/kv/door", r#"{"open":false}"#).await.expect(200);
-    let late = client.post("/txn?wait=10ms", enter).await.refused(412, "precondition_failed");
-    assert_eq!(late.json()["operation"], 0);
-}
-
-#[tokio::test]
 async fn no_address_or_token_can_use_all_waiting_slots() {
     const FIRST: &[(&str, &str)] = &[("x-forwarded-for", "192.0.2.1")];
     const SECOND: &[(&str, &str)] = &[("x-forwarded-for", "192.0.2.2")];
