@@ -84,12 +84,18 @@ impl Site {
         self
     }
 
+    /// Probes so rarely that a stall of a few seconds does not count as an outage. A real one then
+    /// takes about 20 seconds to notice.
+    #[must_use]
+    pub fn steady(self) -> Self {
+        self.set("gossip.probe_period", "3s")
+    }
+
     /// Leaves only the sessions that a test asks for, or that follow a connect or a missed push.
     #[must_use]
     pub fn without_routine_sessions(self) -> Self {
-        // With a short probe period, a stall of a busy machine would count as an outage, and the
-        // end of an outage starts a session.
-        self.set("sync.interval", "1h").set("gossip.probe_period", "1s")
+        // The end of an outage starts a session too.
+        self.steady().set("sync.interval", "1h")
     }
 
     /// The path of a file that the nodes share.
@@ -192,11 +198,15 @@ impl Cluster {
     /// be listed as up, so its failure does not count.
     pub async fn synced(&self) {
         for node in &self.nodes {
-            let answer = node.client.post("/cluster/sync", "").await.expect(200).json();
-            for peer in answer["peers"].as_array().expect("peers") {
-                let is_running = self.nodes.iter().any(|other| peer["id"] == other.id);
-                assert!(!is_running || peer.get("error").is_none(), "a session failed: {answer}");
-            }
+            eventually(SOON, "the sessions succeed", async || {
+                let answer = node.client.post("/cluster/sync", "").await.expect(200).json();
+                for peer in answer["peers"].as_array().expect("peers") {
+                    let is_running = self.nodes.iter().any(|other| peer["id"] == other.id);
+                    ensure(!is_running || peer.get("error").is_none(), || answer.to_string())?;
+                }
+                Ok(())
+            })
+            .await;
         }
     }
 

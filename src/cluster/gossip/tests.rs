@@ -138,6 +138,7 @@ async fn three() -> [Node; 3] {
 #[tokio::test]
 async fn three_nodes_join_by_one_seed_and_see_one_leave() {
     let [mut first, mut second, third] = three().await;
+    first.sees(&ALL).await;
     assert!(first.line("kvs_members{state=\"alive\"} 3"), "{}", first.metrics.text());
     assert!(first.metrics.gossip_bytes.get_or_create(&[("direction", "sent")]).get() > 0);
     third.stop.cancel();
@@ -158,7 +159,7 @@ async fn members_announce_that_they_are_syncing_and_stay_alive() {
         for node in [&mut first, &mut third] {
             let wait = node.syncing_seen.wait_for(|seen| *seen == expected);
             assert!(timeout(DEADLINE, wait).await.is_ok_and(|seen| seen.is_ok()), "{syncing}");
-            assert!(node.members.borrow().iter().all(|(_, state)| *state == MemberState::Alive));
+            node.sees(&ALL).await;
         }
     }
 }

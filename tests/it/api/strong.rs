@@ -7,7 +7,7 @@ use crate::support::client::noise;
 use crate::support::{Node, Site};
 
 async fn start() -> Node {
-    Site::alone().node("n1", &[]).await
+    Site::alone().set("quorum.timeout", "60s").node("n1", &[]).await
 }
 
 #[tokio::test]

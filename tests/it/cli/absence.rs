@@ -19,7 +19,7 @@ async fn is_ahead_by(node: &Node, count: u64) {
 
 #[tokio::test]
 async fn status_counts_what_a_member_has_missed_since_it_left() {
-    let site = Site::clustered();
+    let site = Site::clustered().steady();
     let stays = site.node("n2", &[]).await;
     let mut leaves = site.node("n1", &[&stays]).await;
     leaves.serves().await;

@@ -83,7 +83,7 @@ async fn a_node_whose_certificate_expired_serves_its_data_and_takes_a_new_certif
 
 #[tokio::test]
 async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Site::clustered().steady().cluster(2).await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
     // Either node may dial.
     let dialed = || cluster.metric("kvs_peer_dials_total", &[("outcome", "connected")]);

@@ -71,7 +71,7 @@ fn status(node: &Node) -> String {
 
 #[tokio::test]
 async fn a_node_whose_clock_disagrees_with_most_is_not_ready_and_says_why() {
-    let Some((cluster, clocks)) = cluster(3).await else { return };
+    let Some((cluster, clocks)) = cluster_at(Site::clustered().steady(), 3).await else { return };
     let off = &cluster.nodes[2];
     off.serves().await;
     for (skew_ms, way) in [(HOUR_MS, "ahead of"), (-HOUR_MS, "behind")] {

@@ -69,7 +69,7 @@ async fn one_stays(nodes: &[Node], path: &str) {
 
 #[tokio::test]
 async fn two_voters_of_three_cannot_leave_at_once() {
-    let cluster = Site::clustered().cluster(3).await;
+    let cluster = Site::clustered().steady().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     for node in &cluster.nodes {
         node.sees_all_vote().await;

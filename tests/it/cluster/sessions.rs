@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Node, Site, command::kvs_with};
+use crate::support::{Cluster, Node, SOON, Site, command::kvs_with, ensure, eventually};
 
 const RECORDS: usize = 60_000;
 const BYTES_MAX: u64 = 20_000;
@@ -33,8 +33,7 @@ async fn filled() -> Cluster {
     let url = cluster.nodes[0].url().to_owned();
     let imported = kvs_with(["--url", &url, "-o", "json", "import", "-"], lines.as_bytes());
     assert_eq!(imported.expect(0).json()["imported"], RECORDS);
-    let bulk = cluster.nodes[1].client.sync().await;
-    assert_eq!(sum(&bulk, "records_received"), RECORDS as u64);
+    cluster.synced().await;
     cluster.converged().await;
     for node in &cluster.nodes {
         assert_eq!(node.client.cluster().await["keys"], RECORDS);
@@ -76,10 +75,13 @@ async fn one_difference_among_60_000_records_costs_less_than_20_000_bytes() {
         // The nodes cannot tell which version is newer until one has been sent.
         assert!(records <= if *kind == "added" { 1 } else { 2 }, "{kind}: {answer}");
         let told = sum(&answer, "bytes_sent") + sum(&answer, "bytes_received");
+        assert!((1..BYTES_MAX).contains(&told), "{kind}: {answer}");
         for (node, before) in [(a, before.0), (b, before.1)] {
-            let counted = session_bytes(node).await - before;
-            assert!((1..BYTES_MAX).contains(&counted), "{kind}: {counted} bytes: {answer}");
-            assert_eq!(counted, told, "{} counts what the answer tells", node.place.name);
+            eventually(SOON, "the node counts what the answer tells", async || {
+                let counted = session_bytes(node).await - before;
+                ensure(counted == told, || format!("{kind}: {counted} bytes: {answer}"))
+            })
+            .await;
         }
         let read = b.client.get(path).await;
         assert_eq!((read.status, &read.body), (expected.status, &expected.body), "{kind}");

@@ -82,7 +82,7 @@ async fn no_increment_is_lost_or_counted_twice_while_each_voter_is_emptied() {
 
 #[tokio::test]
 async fn the_voters_can_be_replaced_and_recovered() {
-    let mut cluster = founded(Site::clustered().set("quorum.timeout", "2s"), 4).await;
+    let mut cluster = founded(Site::clustered(), 4).await;
     cluster.nodes[3].client.put("/kv/strong/a", "1").await.expect(201);
     on(&cluster.nodes[0], &["quorum", "set", "n1,n9"]).failed(1, &["n9 does not answer"]);
     on(&cluster.nodes[0], &["quorum", "recover", "n1"]).expect(1);
@@ -119,7 +119,7 @@ async fn the_voters_can_be_replaced_and_recovered() {
 
 #[tokio::test]
 async fn retiring_the_spare_voter_is_not_silent() {
-    let cluster = founded(Site::clustered(), 3).await;
+    let cluster = founded(Site::clustered().steady(), 3).await;
     let left = on(&cluster.nodes[2], &["leave", "n3"]).expect(0);
     assert!(left.err.contains("with 2 of 3 voting, strong keys stop if one more fails"));
 }
@@ -137,7 +137,7 @@ async fn a_recovery_waits_until_the_lost_voters_are_down() {
 
 #[tokio::test]
 async fn a_node_that_was_away_brings_no_old_values_into_an_interrupted_recovery() {
-    let mut cluster = founded(Site::clustered().set("quorum.timeout", "2s"), 4).await;
+    let mut cluster = founded(Site::clustered(), 4).await;
     let paths: Vec<_> = (0..40).map(|n| format!("/kv/strong/k{n}")).collect();
     for path in &paths {
         cluster.nodes[3].client.put(path, "old").await.expect(201);
@@ -235,7 +235,7 @@ async fn grown(site: &Site, name: &str, seeds: &[&Node]) -> Node {
 
 #[tokio::test]
 async fn a_node_grows_into_a_cluster_and_an_early_read_destroys_nothing() {
-    let site = Site::clustered().set("quorum.timeout", "2s");
+    let site = Site::clustered();
     let first = grown(&site, "n1", &[]).await;
     first.pause();
     let early = site.node("n2", &[&first]).await;
@@ -276,7 +276,7 @@ async fn a_quorum_begins_only_once_and_only_on_request() {
 
 #[tokio::test]
 async fn a_voter_that_was_set_back_is_noticed_and_a_recovery_keeps_the_write() {
-    let mut cluster = founded(Site::clustered().set("quorum.timeout", "2s"), 4).await;
+    let mut cluster = founded(Site::clustered(), 4).await;
     for node in &mut cluster.nodes {
         node.place.bear("have lost strong writes");
     }
@@ -346,7 +346,7 @@ async fn restored_strong_keys_wait_for_their_own_quorum() {
 
 #[tokio::test]
 async fn half_of_the_members_recover_only_by_force() {
-    let cluster = founded(Site::clustered().set("quorum.timeout", "2s"), 4).await;
+    let cluster = founded(Site::clustered(), 4).await;
     cluster.nodes[..2].iter().for_each(Node::pause);
     on(&cluster.nodes[3], &["quorum", "recover", "n3,n4"])
         .failed(1, &["no majority of the members"]);
@@ -355,7 +355,7 @@ async fn half_of_the_members_recover_only_by_force() {
 
 #[tokio::test]
 async fn a_former_member_that_has_recovered_alone_deposes_nobody() {
-    let mut cluster = founded(Site::clustered().set("quorum.timeout", "2s"), 4).await;
+    let mut cluster = founded(Site::clustered(), 4).await;
     cluster.nodes[3].client.put("/kv/strong/a", "old").await.expect(201);
     let mut former = cluster.nodes.pop().expect("four nodes");
     former.kill();

@@ -29,7 +29,7 @@ async fn error_about(node: &Node, other: &str) -> Value {
 
 #[tokio::test]
 async fn an_empty_node_with_a_foreign_certificate_waits_unless_told_to_serve_alone() {
-    let (site, others) = (Site::clustered(), Site::clustered());
+    let (site, others) = (Site::clustered().steady(), Site::clustered());
     let cluster = site.cluster(2).await;
     cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);
     others.certify("n3");
@@ -134,15 +134,20 @@ async fn stale_state_is_not_shown_as_current() {
         .await;
         let name = &other.place.name;
         node.logs(&["WARN", &format!("cannot sync with {name}")]).await;
-        let member = node.member(&other.id).await.expect("a member");
-        assert_eq!(member["state"], "alive", "gossip still reaches it");
-        assert!(text(&member["error"]).contains("no answer"), "{member}");
-        assert!(member["clock_skew_ms"].is_null(), "{member}");
-        assert!(member["fingerprint_at"].is_string());
-        assert_eq!(node.client.metric("kvs_peer_unreached", &[("peer", name)]).await, 1);
-        let shown = status(node);
-        assert!(shown.contains("converged        unknown") && shown.contains("ago"), "{shown}");
-        assert!(shown.contains(&format!("no sync with     {name}")), "{shown}");
+        eventually(SOON, "gossip reaches it, and its state is stale", async || {
+            let member = node.member(&other.id).await.expect("a member");
+            let is_stale = member["state"] == "alive"
+                && member["error"].as_str().is_some_and(|error| error.contains("no answer"))
+                && member["clock_skew_ms"].is_null()
+                && member["fingerprint_at"].is_string();
+            ensure(is_stale, || member.to_string())?;
+            let unreached = node.client.metric("kvs_peer_unreached", &[("peer", name)]).await;
+            ensure(unreached == 1, || format!("{unreached} unreached"))?;
+            let (shown, line) = (status(node), format!("no sync with     {name}"));
+            let parts = ["converged        unknown", "ago", line.as_str()];
+            ensure(parts.iter().all(|part| shown.contains(part)), || shown.clone())
+        })
+        .await;
     }
     b.client.put("/kv/b", "x").await.expect(201);
     assert_eq!(b.client.cluster().await["converged"], false, "it differs from what it last knew");
@@ -160,7 +165,7 @@ async fn stale_state_is_not_shown_as_current() {
 #[tokio::test]
 async fn a_duplicate_name_joins_only_after_the_original_is_gone() {
     // The original keeps its name only while it is heard, so a stall must not count as silence.
-    let mut cluster = Site::clustered().set("gossip.probe_period", "3s").cluster(2).await;
+    let mut cluster = Site::clustered().steady().cluster(2).await;
     cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);
     let mut place = cluster.site.place("n2-again", &[&cluster.nodes[0]]);
     place.set("node.name", "n2");
