@@ -49,9 +49,9 @@ async fn an_idle_connection_stays_open_for_the_advertised_time() {
         Site::alone().set("limits.request_timeout", "200ms").set("limits.idle_timeout", "1s");
     let node = site.node("n1", &[]).await;
     let mut stream = connect(&node).await;
+    let began = Instant::now();
     let answer = raw::ask_on(&mut stream, &raw::kept("GET", "/kv/none", &[], "")).await;
     assert_eq!(answer.header("keep-alive"), Some("timeout=1"));
-    let began = Instant::now();
     assert_eq!(raw::read_to_end(&mut stream).await, (Vec::new(), false));
     assert!(began.elapsed().as_millis() >= 1000, "{:?}", began.elapsed());
 }

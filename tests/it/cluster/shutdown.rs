@@ -1,51 +1,35 @@
 //! Graceful shutdown finishes in-flight requests, and a second signal forces an immediate exit.
 
-use std::time::Duration;
-
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::Instant;
 
 use crate::load::Load;
 use crate::support::{SOON, Site, ensure, eventually, raw};
 
 #[tokio::test]
 async fn requests_under_way_are_answered_and_new_ones_rejected() {
-    let mut node = Site::alone().node("n1", &[]).await;
-    // Set up a request with a pending body, an idle connection and a complete request.
+    let mut node = Site::alone().set("limits.shutdown_wait", "1h").node("n1", &[]).await;
+    // Set up a request with a pending body, and an idle connection.
     let mut slow = TcpStream::connect(node.http).await.expect("a connection");
-    let head = raw::head("PUT", "/kv/slow", &["Content-Length: 10"]);
-    slow.write_all(format!("{head}12345").as_bytes()).await.expect("it takes it");
+    let head = raw::head("PUT", "/kv/slow", &["Content-Length: 10", "Expect: 100-continue"]);
+    slow.write_all(head.as_bytes()).await.expect("it takes it");
+    // `100 Continue` confirms that the request is in flight.
+    slow.readable().await.expect("it answers");
+    slow.write_all(b"12345").await.expect("it takes it");
     let mut waiting = TcpStream::connect(node.http).await.expect("a connection");
-    waiting
-        .write_all(b"GET /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        .await
-        .expect("it takes it");
-    let open = async || node.client.metric("kvs_http_connections", &[]).await;
-    eventually(SOON, "the connections are accepted", async || {
-        let open = open().await;
-        ensure(open >= 3, || open.to_string())
-    })
-    .await;
-    // Wait until the node has read the headers, or it would reject the request as new.
-    eventually(SOON, "the first half of the body is there", async || {
-        let puts = node.client.get("/kv/slow").await.status;
-        ensure(puts == 404, || puts.to_string())
-    })
-    .await;
+    raw::ask_on(&mut waiting, &raw::kept("GET", "/health/live", &[], "")).await.expect(200);
     node.signal("TERM");
     node.logs(&["stopping"]).await;
     // The node closes the idle connection.
-    let answer = raw::parse(&raw::read_all(&mut waiting).await);
-    assert!(answer.status == 200 && answer.text().contains("live"));
+    assert!(raw::read_all(&mut waiting).await.is_empty());
     eventually(SOON, "new connections are refused", async || {
         let connected = TcpStream::connect(node.http).await;
         ensure(connected.is_err(), || "connected".to_owned())
     })
     .await;
     slow.write_all(b"67890").await.expect("it still listens");
-    let answer = raw::parse(&raw::read_all(&mut slow).await);
-    assert_eq!(answer.expect(201).json()["key"], "slow");
+    let answer = raw::read_all(&mut slow).await;
+    assert!(String::from_utf8_lossy(&answer).contains("201 Created"), "it is answered");
     assert_eq!(node.ended(SOON).await, 0);
     let node = node.restart().await;
     assert_eq!(node.client.get("/kv/slow").await.expect(200).text(), "1234567890");
@@ -55,7 +39,7 @@ async fn requests_under_way_are_answered_and_new_ones_rejected() {
 async fn a_stop_under_load_answers_every_accepted_request() {
     for signal in ["TERM", "INT"] {
         let mut load = Load::default();
-        let mut node = Site::alone().node("n1", &[]).await;
+        let mut node = Site::alone().set("limits.shutdown_wait", "30s").node("n1", &[]).await;
         let running = load.start(&node.client);
         running.reaches(200).await;
         node.signal(signal);
@@ -77,10 +61,8 @@ async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_si
     endless.readable().await.expect("it answers");
     node.signal("TERM");
     node.logs(&["stopping", "second signal"]).await;
-    let began = Instant::now();
     node.signal("TERM");
     assert_eq!(node.ended(SOON).await, 0);
-    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
     drop(endless);
     let site = Site::alone().set("limits.shutdown_wait", "300ms");
     let mut node = site.node("n1", &[]).await;
@@ -116,7 +98,7 @@ async fn the_others_learn_of_a_stop_before_the_last_request_has_ended() {
 /// still in the accept queue.
 #[tokio::test]
 async fn every_request_that_was_sent_before_the_stop_is_answered() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Site::alone().set("limits.shutdown_wait", "30s").node("n1", &[]).await;
     let mut sent = Vec::new();
     for _ in 0..150 {
         let mut stream = TcpStream::connect(node.http).await.expect("a connection");

@@ -14,12 +14,12 @@ use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
 
 #[tokio::test]
 async fn a_node_with_dead_seeds_serves_after_the_bootstrap_wait() {
-    let site = Site::clustered().set("sync.bootstrap_wait", "3s");
+    let site = Site::clustered().set("sync.bootstrap_wait", "10m");
     let dead = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let mut place = site.place("n1", &[]);
     let seed = dead.local_addr().expect("an address").to_string();
     place.set("gossip.seeds", vec![seed]);
-    let node = place.start().await;
+    let mut node = place.start().await;
     let client = &node.client;
     let swap = json!({ "expected": { "absent": true }, "data": 1 }).to_string();
     for (method, path, body) in [
@@ -39,15 +39,15 @@ async fn a_node_with_dead_seeds_serves_after_the_bootstrap_wait() {
     client.get("/health/live").await.expect(200);
     client.get("/metrics").await.expect(200);
     assert_eq!(client.cluster().await["node"]["syncing"], true);
-    eventually(SOON, "it serves at last", async || {
-        let answer = client.get("/health/ready").await;
-        ensure(answer.status == 200, || answer.text())
-    })
-    .await;
+    node.place.set("sync.bootstrap_wait", "1s");
+    let mut node = node.kill_and_restart().await;
+    node.serves().await;
+    let client = &node.client;
     assert_eq!(client.cluster().await["node"]["syncing"], false);
     client.get("/kv/a").await.refused(404, "key_not_found");
     client.put("/kv/a", "x").await.expect(201);
     // A node with data does not wait again.
+    node.place.set("sync.bootstrap_wait", "10m");
     let node = node.kill_and_restart().await;
     assert_eq!(node.client.get("/kv/a").await.expect(200).text(), "x");
 }

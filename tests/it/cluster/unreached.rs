@@ -37,6 +37,8 @@ async fn an_empty_node_with_a_foreign_certificate_waits_unless_told_to_serve_alo
     place.set("peer.ca", others.file("ca.pem"));
     place.set("peer.cert", others.file("n3.pem"));
     place.set("peer.key", others.file("n3-key.pem"));
+    // Time enough to hear of the others, but over before the first warning.
+    place.set("sync.bootstrap_wait", "9s");
     let mut node = place.start().await;
     let peer = cluster.nodes[0].peer.expect("it is clustered").to_string();
     waits_for(&node, &["refused: n1 at", &peer, "refused: n2 at", "certificate", "serve_alone"])
@@ -61,6 +63,7 @@ async fn an_empty_node_with_a_foreign_certificate_waits_unless_told_to_serve_alo
     node.client.get("/health/ready").await.refused(503, "syncing");
     node.kill();
     node.place.set("sync.serve_alone", true);
+    node.place.set("sync.bootstrap_wait", "1s");
     let node = node.restart().await;
     node.serves().await;
     node.client.get("/kv/a").await.refused(404, "key_not_found");
@@ -85,7 +88,7 @@ pub(super) async fn behind_a_relay(
 
 #[tokio::test]
 async fn an_empty_node_waits_for_a_member_whose_peer_port_is_blocked_and_then_takes_its_data() {
-    let site = Site::clustered();
+    let site = Site::clustered().set("sync.bootstrap_wait", "10m");
     let (full, to_full) = behind_a_relay(&site, "n1", &[], false).await;
     full.client.put("/kv/a", "x").await.expect(201);
     let (node, to_node) = behind_a_relay(&site, "n2", &[&full], false).await;
@@ -171,6 +174,7 @@ async fn a_duplicate_name_joins_only_after_the_original_is_gone() {
     place.set("node.name", "n2");
     place.set("peer.cert", cluster.site.file("n2.pem"));
     place.set("peer.key", cluster.site.file("n2-key.pem"));
+    place.set("sync.bootstrap_wait", "10m");
     let late = place.start().await;
     late.logs(&["WARN", "the other members refuse this node", "node.name and certificate"]).await;
     waits_for(&late, &["n1 at", "an older member named n2"]).await;
