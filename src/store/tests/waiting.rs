@@ -160,10 +160,10 @@ async fn a_request_retried_while_waiting_is_applied_once() {
         let store = &opened.store;
         store.write(put("lock", b"held")).await.unwrap();
         let named = |n| Write { uuid: Some(Uuid::from_u128(n)), ..absent("lock", b"x") };
-        let soon = Clock::system().instant() + Duration::from_millis(200);
-        let brief = waiting(&opened, named(7), Wait { until: soon, ..for_long() }).await;
         let first = waiting(&opened, named(7), for_long()).await;
-        assert!(matches!(brief.await.unwrap(), Err(WriteError::PreconditionFailed { .. })));
+        let soon = Clock::system().instant() + Duration::from_millis(50);
+        let brief = store.write_within(named(7), Some(Wait { until: soon, ..for_long() })).await;
+        assert!(matches!(brief, Err(WriteError::PreconditionFailed { .. })));
         let again = waiting(&opened, named(7), for_long()).await;
         let other = waiting(&opened, named(8), for_long()).await;
         store.write(delete("lock")).await.unwrap();

@@ -64,19 +64,6 @@ async fn a_developer_with_a_cas_token_swaps_locks_and_reads_nothing() {
 }
 
 #[tokio::test]
-async fn waiting_requests_and_watches_end_with_their_token() {
-    let door = Guarded::new().await;
-    let short = door.token(&["read:"], "2s");
-    let (waits, watches) = tokio::join!(
-        door.ask_with(&short, Method::GET, "/kv/none?wait=1m", &[], ""),
-        door.ask_with(&short, Method::GET, "/watch/", &[], ""),
-    );
-    let waits = waits.refused(401, "unauthenticated");
-    assert!(waits.text().contains("expired while the request was waiting"), "{}", waits.text());
-    assert!(watches.expect(200).text().starts_with("id: "), "the stream has an end");
-}
-
-#[tokio::test]
 async fn a_revoked_token_is_rejected() {
     let door = Guarded::new().await;
     let (admin, worker) = (door.token(&["admin"], "1h"), door.token(&["read:"], "1h"));

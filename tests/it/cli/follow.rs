@@ -2,7 +2,6 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -116,29 +115,30 @@ async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
     assert_eq!(shown.expect(7).out, b"l\n");
     node.client.get("/kv/l").await.refused(404, "key_not_found");
 
-    // The command outlives its initial lease.
+    // A second client has to wait.
     let done = node.place.dir.join("done");
     let script = format!("until [ -e {} ]; do sleep 0.1; done", done.display());
-    let mut first = start(&node, &["lock", "l", "--ttl", "4s", "--", "sh", "-c", &script]);
+    let mut first = start(&node, &["lock", "l", "--ttl", "5m", "--", "sh", "-c", &script]);
     eventually(SOON, "it is taken", async || {
         ensure(node.client.get("/kv/l").await.status == 200, || "not yet".to_owned())
     })
     .await;
-    let late = on(&node, &["lock", "l", "--wait", "5s", "--", "true"]).expect(1);
+    let late = on(&node, &["lock", "l", "--wait", "100ms", "--", "true"]).expect(1);
     assert!(late.err.contains("held by another client") && late.err.contains("timed out"));
-    assert!(first.try_wait().unwrap().is_none(), "it renews its lease");
+    assert!(first.try_wait().unwrap().is_none(), "it still runs");
     std::fs::write(done, "").unwrap();
     on(&node, &["lock", "l", "--", "true"]).expect(0);
     assert_eq!(first.wait().unwrap().code(), Some(0));
 
-    // Another client steals the lock.
-    let mut robbed = start(&node, &["lock", "l", "--ttl", "4s", "--", "sleep", "600"]);
-    eventually(SOON, "it is taken", async || {
-        ensure(node.client.get("/kv/l").await.status == 200, || "not yet".to_owned())
+    // The holder renews its lease until another client steals the lock.
+    let mut robbed = start(&node, &["lock", "l", "--ttl", "15s", "--", "sleep", "600"]);
+    eventually(SOON, "it is renewed twice", async || {
+        let history = node.client.get("/history/l").await.json();
+        ensure(history["revisions"][0]["touched"].as_u64() >= Some(2), || history.to_string())
     })
     .await;
     node.client.put("/kv/l", "mine").await.expect(200);
-    let status = eventually(Duration::from_secs(30), "it ends", async || {
+    let status = eventually(SOON, "it ends", async || {
         robbed.try_wait().unwrap().ok_or("it runs".to_owned())
     });
     assert_eq!(status.await.code(), Some(1));

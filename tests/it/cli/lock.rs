@@ -58,7 +58,7 @@ async fn signals_end_the_whole_group() {
 #[tokio::test]
 async fn losing_the_lock_kills_a_group_that_ignores_sigterm() {
     let node = Site::alone().node("n1", &[]).await;
-    let child = hold(&node, "l", "3s", &format!("trap '' TERM; {NESTED}")).await;
+    let child = hold(&node, "l", "9s", &format!("trap '' TERM; {NESTED}")).await;
     node.client.put("/kv/l", "mine").await;
     let (code, message) = ended(child).await;
     assert!(code == Some(1) && message.contains("was lost"), "{code:?}: {message}");
@@ -131,7 +131,7 @@ async fn a_child_that_leaves_the_group_does_not_outlive_the_lock() {
     let kvs = format!("{} --url {}", binary().display(), node.url());
     let script = format!("{kvs} wait l --absent --for 300ms; echo $?");
     assert_eq!(on(&node, &["lock", "l", "--", "setsid", "sh", "-c", &script]).text(), "1\n");
-    let child = hold(&node, "l", "3s", STRAY).await;
+    let child = hold(&node, "l", "9s", STRAY).await;
     node.client.put("/kv/l", "mine").await;
     assert_eq!(ended(child).await.0, Some(1));
 }

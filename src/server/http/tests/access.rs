@@ -209,6 +209,32 @@ async fn anonymous_access_follows_the_settings() {
 }
 
 #[tokio::test]
+async fn waiting_requests_and_watches_end_with_their_token() {
+    let node = Fixture::new(|_| {});
+    let bearer = format!("Bearer {}", node.signed(|claims| claims.exp = NOW + 1));
+    let get = |path: &'static str| {
+        let mut request = rig::request("GET", path, "");
+        request.headers_mut().insert("authorization", bearer.parse().unwrap());
+        rig::send(&node.ops, request)
+    };
+    let mut waiting = Box::pin(get("/kv/a?wait=5m"));
+    while node.ops.metrics().http_waiting.get() == 0 {
+        assert!(futures_util::poll!(&mut waiting).is_pending());
+        tokio::task::yield_now().await;
+    }
+    let watching = get("/watch/").await;
+    assert_eq!(watching.status(), 200);
+    node.clock.pass(Duration::from_secs(1));
+    let soon = Duration::from_secs(60);
+    let ended = tokio::time::timeout(soon, waiting).await.unwrap();
+    assert_eq!(ended.status(), 401);
+    let problem = rig::json(ended).await;
+    assert!(problem["detail"].as_str().unwrap().contains("expired while"), "{problem}");
+    let events = axum::body::to_bytes(watching.into_body(), usize::MAX);
+    tokio::time::timeout(soon, events).await.expect("the stream ends").unwrap();
+}
+
+#[tokio::test]
 async fn revoking_a_token_or_removing_its_key_ends_a_waiting_request() {
     for (removes_key, why) in [(false, "was revoked"), (true, "had its public key removed")] {
         let node = Fixture::new(|_| {});

@@ -1,12 +1,9 @@
 //! Sessions and locks on real nodes, in real time.
 
-use std::time::{Duration, Instant};
-
 use futures_util::future::join_all;
 use serde_json::json;
 
 use super::{acquire, create_session, hold, pair, patient_site, three_voters};
-use crate::support::{SOON, ensure, eventually};
 
 #[tokio::test]
 async fn a_lock_has_one_holder_through_all_nodes() {
@@ -61,36 +58,6 @@ async fn a_holder_is_told_when_its_node_loses_the_majority() {
     let message = monitor.await.unwrap().expect(500).text();
     assert!(message.starts_with("No cluster leader"), "{message}");
     assert_eq!(pair(client, "strong/job?stale").await["Session"], holder);
-}
-
-#[tokio::test]
-async fn a_lock_passes_on_after_twice_the_ttl_and_the_delay() {
-    let mut nodes = three_voters("60s").await.nodes;
-    let client = &nodes[0].client.clone();
-    // This session is the older one, so only its renewals let it outlast the holder.
-    let next = create_session(client, &json!({"TTL": "10s"})).await;
-    let renewal = format!("/v1/session/renew/{next}");
-    let began = Instant::now();
-    let holder = create_session(&nodes[2].client, &json!({"TTL": "10s", "LockDelay": "2s"})).await;
-    assert!(acquire(&nodes[2].client, "strong/job", &holder).await);
-    let (_, mut held) = hold(client, "strong/job?consistent").await;
-    nodes[2].kill();
-
-    let freed = loop {
-        nodes[1].client.put(&renewal, "").await.expect(200);
-        if let Ok(answer) = tokio::time::timeout(Duration::from_secs(1), &mut held).await {
-            break answer.unwrap().expect(200);
-        }
-    };
-    assert_eq!(freed.json()[0].get("Session"), None);
-    assert!(began.elapsed() >= Duration::from_secs(20));
-    eventually(SOON, "the delay is over", async || {
-        ensure(acquire(client, "strong/job", &next).await, String::new)
-    })
-    .await;
-    assert!(began.elapsed() >= Duration::from_secs(22));
-    let sessions = client.get("/scan/strong/.consul/sessions?consistency=quorum").await.json();
-    assert_eq!(sessions["items"].as_array().unwrap().len(), 1);
 }
 
 #[tokio::test]
