@@ -60,7 +60,8 @@ groups:
           description: "A member is down or has different records. Run `kvs status` to see which, and `kvs sync` if it is alive."
 
       - alert: KvsReplicationLags
-        expr: kvs_replication_lag_seconds > 60
+        # KvsPeerDown covers a member that is unreachable.
+        expr: kvs_replication_lag_seconds > 60 and kvs_peer_up == 1
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -275,18 +275,6 @@ pub struct PeerStatus {
     pub unconfirmed_since: Option<Instant>,
 }
 
-impl PeerStatus {
-    /// The age of the oldest unacknowledged push, or zero if there is none. Returns `None` while
-    /// the peer is unreachable.
-    #[must_use]
-    pub fn lag(&self, now: Instant) -> Option<Duration> {
-        if self.reach != Reach::Reached {
-            return None;
-        }
-        Some(now.saturating_duration_since(self.unconfirmed_since.unwrap_or(now)))
-    }
-}
-
 /// The status of a seed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Seed")]

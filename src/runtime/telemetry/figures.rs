@@ -59,8 +59,8 @@ pub struct PeerFigures {
     pub name: String,
     /// Whether the peer is alive and reachable.
     pub is_up: bool,
-    /// Age of the oldest unconfirmed push, in seconds.
-    pub lag: Option<f64>,
+    /// Age of the oldest unconfirmed write, in seconds.
+    pub lag: f64,
     /// When the latest session ended, in seconds since the Unix epoch.
     pub synced_at: Option<f64>,
     /// How far its clock is ahead, in seconds.
@@ -162,8 +162,8 @@ impl NodeFigures {
             Some(peer.is_up.into())
         });
         let help =
-            "Age of the oldest unconfirmed write pushed to the member; absent if unreachable";
-        per_peer("replication_lag_seconds", help, |peer| peer.lag);
+            "Age of the oldest unconfirmed push to the member; grows while it is unreachable";
+        per_peer("replication_lag_seconds", help, |peer| Some(peer.lag));
         let help = "Unix time of the last completed session with the member";
         per_peer("peer_synced_timestamp_seconds", help, |peer| peer.synced_at);
         let help = "How far the member's clock is ahead of this node's";

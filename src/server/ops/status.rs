@@ -18,6 +18,7 @@ use kvs_cluster::quorum::QuorumStatus;
 use kvs_cluster::site::{Site, Uplink};
 use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp};
+use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::{NodeFigures, PeerFigures, SiteFigures};
 use kvs_store::{NodeMode, Obstacle, StorageRoom, Store, backup};
 
@@ -341,9 +342,20 @@ fn peer_figures(node: &Handles, member: api::MemberBody) -> PeerFigures {
         id: member.id.to_string(),
         name: member.name,
         is_up: member.state == MemberState::Alive && status.reach == Reach::Reached,
-        lag: status.lag(node.clock.instant().into_std()).map(|lag| lag.as_secs_f64()),
+        lag: lag(&status, member.unseen, node.me.started_at, &node.clock).as_secs_f64(),
         synced_at: status.last_sync_at.map(seconds),
         clock_skew: member.clock_skew_ms.map(|ms| SignedDuration::from_millis(ms).as_secs_f64()),
+    }
+}
+
+/// Returns the age of the oldest push that a member has not confirmed. If it is unreachable, the
+/// `unseen` writes that could not be pushed count too.
+fn lag(status: &PeerStatus, unseen: Option<u64>, started_at: Timestamp, clock: &Clock) -> Duration {
+    match status.unconfirmed_since {
+        Some(since) => clock.instant().into_std().saturating_duration_since(since),
+        None if status.reach == Reach::Reached || unseen == Some(0) => Duration::ZERO,
+        // Nothing is pushed without a connection, so the write's time is not known.
+        None => clock.now().since(status.report.map_or(started_at, |held| held.at)),
     }
 }
 
@@ -355,6 +367,7 @@ fn seconds(at: Timestamp) -> f64 {
 mod tests {
     use super::*;
     use kvs_core::model::member::{HeldReport, Report};
+    use kvs_runtime::clock::Fixed;
 
     /// Creates a member named `n{id}`.
     fn member(id: u128) -> Member {
@@ -377,6 +390,29 @@ mod tests {
         let ids: Vec<_> = all_members(&known, &member(2)).iter().map(|(m, _)| m.id).collect();
         assert_eq!(ids, [1, 10, 2].map(NodeId::from_u128));
         assert_eq!(all_members(&known, &member(1)).len(), 2);
+    }
+
+    #[test]
+    fn the_lag_keeps_growing_while_a_member_is_unreachable() {
+        let time = Fixed::still(0, 1);
+        let clock = Clock::from_source(time.clone());
+        time.pass(Duration::from_secs(100));
+        let heard = Some(HeldReport { report: Report::default(), at: clock.now() });
+        time.pass(Duration::from_secs(10));
+        let pushed = Some(clock.instant().into_std());
+        time.pass(Duration::from_secs(1));
+        let seconds = |reach, report, unconfirmed_since, unseen| {
+            let status = PeerStatus { report, reach, unconfirmed_since, ..PeerStatus::default() };
+            lag(&status, unseen, Timestamp::ZERO, &clock).as_secs()
+        };
+        assert_eq!(seconds(Reach::Reached, heard, None, Some(1)), 0, "about to be pushed");
+        assert_eq!(seconds(Reach::Reached, heard, pushed, Some(1)), 1);
+        for reach in [Reach::Untried, Reach::Unreached] {
+            assert_eq!(seconds(reach, heard, pushed, Some(1)), 1, "lost after the push");
+            assert_eq!(seconds(reach, heard, None, Some(1)), 11, "lost before the write");
+            assert_eq!(seconds(reach, heard, None, Some(0)), 0, "it has missed nothing");
+            assert_eq!(seconds(reach, None, None, None), 111, "not heard since the start");
+        }
     }
 
     #[test]

@@ -104,6 +104,11 @@ async fn the_lag_of_a_member_is_the_age_of_what_it_has_not_confirmed() {
     cluster.synced().await;
     confirmed().await;
     second.pause();
+    eventually(SOON, "the member is unreachable", async || {
+        let view = first.client.cluster().await;
+        ensure(view["members"][1]["connected"] != true, || view.to_string())
+    })
+    .await;
     first.client.put("/kv/late", "x").await.expect(201);
     eventually(SOON, "the lag grows", async || {
         let lag = lag().await;
