@@ -10,7 +10,7 @@
 #   --down        stop the nodes at the end
 #
 # The demo writes keys under demo/ and strong/demo/, and adds and removes the site demo-shop.
-# The first build takes about 20 minutes on two cores.
+# It makes a debug build, which the tests reuse. To deploy or measure kvs, run `cargo build --release`.
 # Exit status: 0 success, 1 a step failed, 2 usage error or missing dependency.
 set -euo pipefail
 
@@ -152,18 +152,19 @@ heartbeat() {
 
 build() {
     local beat status=0
-    step "Building kvs (release)"
-    say "The first build takes about 20 minutes on two cores."
+    step "Building kvs (a debug build; to deploy or measure it, run: cargo build --release)"
+    say "The first build takes about 11 minutes on two cores."
     heartbeat &
     beat=$!
-    (cd "$root" && cargo build --release --locked --bin kvs) || status=$?
+    # With a test among its targets, cargo builds the dependencies so that the tests can reuse them.
+    (cd "$root" && cargo build --locked --bin kvs --test tidy) || status=$?
     kill "$beat" 2>/dev/null || true
     wait "$beat" 2>/dev/null || true
     ((status == 0)) || {
         printf 'demo.sh: the build failed; see the messages above\n' >&2
         exit 1
     }
-    bin="$CARGO_TARGET_DIR/release/kvs"
+    bin="$CARGO_TARGET_DIR/debug/kvs"
 }
 
 start_cluster() {
@@ -408,6 +409,7 @@ main() {
         # shellcheck source=deploy/release/prepare.sh
         . "$root/deploy/release/prepare.sh"
         prepare "${prepare_options[@]}"
+        use_prebuilt_rocksdb
         build
     fi
     start_cluster

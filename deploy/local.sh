@@ -18,7 +18,8 @@
 # Node I serves HTTP on port http-base + I - 1. Each node also uses two UDP ports, starting at
 # http-base + 1000. All ports are bound to 127.0.0.1.
 # DIR defaults to $XDG_STATE_HOME/kvs-local (~/.local/state/kvs-local). --bin defaults to the
-# release build or, failing that, the kvs on PATH. The nodes ignore your KVS_* variables.
+# binary that this cluster last used, then the release build, the debug build and the kvs on PATH.
+# The nodes ignore your KVS_* variables.
 # Exit status: 0 success, 1 failure, 2 usage error.
 set -euo pipefail
 
@@ -66,9 +67,11 @@ load_cluster() {
 }
 
 find_bin() {
-    local built="${CARGO_TARGET_DIR:-$(dirname "$0")/../target}/release/kvs"
+    local built
     if [[ -z $bin ]]; then bin=$(remembered bin); fi
-    if [[ -z $bin && -x $built ]]; then bin=$built; fi
+    for built in "${CARGO_TARGET_DIR:-$(dirname "$0")/../target}"/{release,debug}/kvs; do
+        if [[ -z $bin && -x $built ]]; then bin=$built; fi
+    done
     if [[ -z $bin ]]; then bin=$(command -v kvs || true); fi
     [[ -n $bin ]] || fail "kvs binary not found; build it with deploy/demo.sh or pass --bin PATH"
     [[ -f $bin && -x $bin ]] || fail "$bin is not executable; specify the kvs binary with --bin PATH"

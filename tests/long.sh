@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the tests that are too slow for the gate. Defaults are in parentheses.
+# Runs the tests that are too slow for CI. Defaults are in parentheses.
 #
 #   tests/long.sh SUITE [ARGUMENT ...]
 #
@@ -14,8 +14,8 @@
 #   machine     Compares both storage engines with a model for KVS_SIM_MINUTES (30). A failure
 #               prints its seed and a minimal history.
 #   crash [MODULE]
-#               Runs all of tests/it/crash, or one module, KVS_TEST_SCALE (5) times as long as the
-#               gate does. Every system call fails in turn, and every file is damaged in turn.
+#               Runs all of tests/it/crash, or one module, KVS_TEST_SCALE (5) times as long as
+#               CI does. Every system call fails in turn, and every file is damaged in turn.
 #   limits      Stores a million records and 300 maximum-size values under `ulimit -n 256`, opens
 #               1,100 idle connections under `ulimit -n 1024`, and scales the 512 MiB memory test by
 #               KVS_TEST_SCALE (5).
@@ -72,8 +72,8 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-# shellcheck source=deploy/release/prepare.sh
-. deploy/release/prepare.sh
+# shellcheck source=tests/e2e/tools.sh
+. tests/e2e/tools.sh
 build_environment
 
 stop() {
@@ -93,10 +93,14 @@ test_binary() {
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
+debug=$CARGO_TARGET_DIR/debug/kvs
+# With a test among its targets, cargo can reuse the dependencies of the tests.
+build_debug() { cargo build --locked --bin kvs --test tidy; }
+
 release=${KVS_TEST_BIN:-$CARGO_TARGET_DIR/release/kvs}
 build_release() { [[ ${KVS_TEST_BIN:-} ]] || cargo build --locked --release --bin kvs; }
 
-# The gate uses fixed seeds, so that it never fails by chance. Fresh ones are tried here.
+# CI uses fixed seeds, so that it never fails by chance. Fresh ones are tried here.
 fresh_seed() { echo $((RANDOM << 30 | RANDOM << 15 | RANDOM)); }
 
 run_sim() { simulate fresh_seeds_violate_no_promise; }
@@ -109,15 +113,15 @@ simulate() {
     binary=$(test_binary sim)
     [[ -x $binary ]] || stop "the simulation could not be built; see above"
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-5000} \
-        "$binary" --exact "$test" --nocapture | tee "$work/sim"
+        "$binary" --exact "$test" --include-ignored --nocapture | tee "$work/sim"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/sim"
 }
 
 run_machine() {
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} \
-        KVS_SIM_MINUTES=${KVS_SIM_MINUTES:-30} cargo test --locked --lib -- \
-        --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
+        KVS_SIM_MINUTES=${KVS_SIM_MINUTES:-30} cargo test --locked --lib -p kvs -p kvs-store -- \
+        --include-ignored --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/machine"
 }
@@ -135,7 +139,9 @@ count_tests() {
 }
 
 # Runs through cargo, which also builds the kvs binary that these tests start.
-slow_tests() { KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test it -- "$1" --nocapture; }
+slow_tests() {
+    KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test it -- "$1" --include-ignored --nocapture
+}
 
 run_crash() { count_tests "crash::${1:-}" && slow_tests "crash::${1:-}"; }
 
@@ -153,46 +159,13 @@ run_limits() {
     done
 }
 
-# Excludes watches (they never end), and leave and mode (they disable the node). Other tests cover
-# these routes.
 run_api() {
-    local seconds=${KVS_API_SECONDS:-300} address node status=0
-    # Build the tests too, so that cargo can reuse the gate's artifacts.
-    cargo test --locked --no-run --test it || return 1
-    prepare_schemathesis
-    [[ -x $kvs_tools/schemathesis/bin/schemathesis ]] ||
-        stop "cannot install schemathesis; it needs python3 with venv, and PyPI"
-    # Only a member of a cluster serves /sites.
-    local kvs=$CARGO_TARGET_DIR/debug/kvs
-    "$kvs" cluster init --node n1=127.0.0.1 --dir "$work" >/dev/null || return 1
-    cat >"$work/n1.toml" <<EOF
-node = { name = "n1", data_dir = "$work/data" }
-http.listen = "127.0.0.1:0"
-backup.dir = "$work/backups"
-gossip = { listen = "127.0.0.1:0", key_file = "$work/gossip.key" }
-peer = { listen = "127.0.0.1:0", ca = "$work/ca.pem", cert = "$work/n1.pem", key = "$work/n1-key.pem" }
-EOF
-    "$kvs" serve --config "$work/n1.toml" >"$work/ready" &
-    node=$!
-    until grep -qs '^ready ' "$work/ready"; do
-        kill -0 "$node" 2>/dev/null || return 1
-        sleep 0.1
-    done
-    address=$(sed -n 's/^ready http=\([^ ]*\).*/\1/p' "$work/ready")
-    "$kvs" --url "http://$address" quorum init n1 --force >/dev/null || status=$?
-    local config=$PWD/tests/e2e/schemathesis.toml
-    # schemathesis writes its findings to the working directory.
-    (cd "$work" && "$kvs_tools/schemathesis/bin/schemathesis" --config-file "$config" run \
-        "http://$address/openapi.json" --exclude-path-regex 'watch|leave|mode|quorum' \
-        --seed 1 --max-examples 100000 --max-time "$seconds") || status=$?
-    # It writes to $work until it has stopped.
-    kill "$node" && wait "$node" || status=$?
-    return "$status"
+    build_debug && prepare_schemathesis && tests/e2e/api.sh "$debug" "${KVS_API_SECONDS:-300}"
 }
 
 run_clients() {
-    (($# > 0)) || cargo test --locked --no-run --test it || return 1
-    tests/e2e/generated/run.sh "${1:-$CARGO_TARGET_DIR/debug/kvs}"
+    (($# > 0)) || build_debug || return 1
+    tests/e2e/generated/run.sh "${1:-$debug}"
 }
 
 run_page() {
@@ -206,7 +179,7 @@ run_page() {
 
 run_consul() {
     local programs=$kvs_tools/consul
-    (($# > 0)) || cargo test --locked --no-run --test it || return 1
+    (($# > 0)) || build_debug || return 1
     prepare_pytest
     if [[ ! -x $programs/bin/consul ]]; then
         command -v micromamba >/dev/null || stop "micromamba is missing; it installs the programs"
@@ -217,7 +190,7 @@ run_consul() {
     "$kvs_tools/pytest/bin/pip" download --quiet --no-deps --no-binary py-consul -d "$work" \
         py-consul==1.8.0 && tar -C "$work" -xf "$work"/py_consul-*.tar.gz || return 1
     KVS_PY_CONSUL_SOURCE=$work/py_consul-1.8.0 PATH=$programs/bin:$PATH \
-        tests/e2e/pytest.sh "${1:-$CARGO_TARGET_DIR/debug/kvs}" consul -rP "${@:2}"
+        tests/e2e/pytest.sh "${1:-$debug}" consul -rP "${@:2}"
 }
 
 run_chaos() {
@@ -244,9 +217,9 @@ build_patched() {
         git -C "$work/source" apply "tests/fixtures/$1.patch" || return 1
     # Under the usual name, it would replace the real binary in the target directory.
     sed -i '/^\[\[bin\]\]/{n;s/kvs/kvs-patched/}' "$work/source/Cargo.toml"
-    # With a test among its targets, cargo can reuse the dependencies that the gate has built.
+    # Another profile for the lowest crate keeps all patched crates apart from the real ones.
     KVS_COMMIT=$1 cargo build --locked --manifest-path "$work/source/Cargo.toml" --bin kvs-patched \
-        --test tidy --config=profile.dev.package.kvs.opt-level=0 &&
+        --test tidy --config=profile.dev.package.kvs-core.opt-level=0 &&
         mv "$CARGO_TARGET_DIR/debug/kvs-patched" "$work/$1"
 }
 
@@ -262,7 +235,7 @@ run_record() {
     build_patched record || return 1
     export KVS_TEST_BIN=$work/record KVS_TEST_SCALE=1
     # These are only run for the variety of their messages. Their random keys must not be kept.
-    cargo test --locked --test it -- cluster::{sessions,sites,strong,upgrade}:: || return 1
+    cargo test --locked --test it -- --include-ignored cluster::{sessions,sites,strong,upgrade}:: || return 1
     sed -i '/^SystemSet/d' "$work/record.messages"
     KVS_TEST_RECORD=$into slow_tests cluster::releases::this_build || return 1
     # Keep the shortest message for each combination of variants and fields.
@@ -277,7 +250,7 @@ run_members() {
     [[ -x $binary ]] || stop "the simulation could not be built; see above"
     found=$("$binary" membership:: --list 2>/dev/null | grep -c ': test$' || true)
     ((found > 0)) || stop "no test in tests/sim starts with membership::"
-    KVS_SIM_MEMBERS=${KVS_SIM_MEMBERS:-200} "$binary" membership:: --nocapture
+    KVS_SIM_MEMBERS=${KVS_SIM_MEMBERS:-200} "$binary" membership:: --include-ignored --nocapture
 }
 
 # fuzz_line NAME LOG FINDINGS: prints a target's row of the summary table.
@@ -358,15 +331,15 @@ run_hosts() {
 
 run_model() {
     KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-50000} KVS_RULES_DEPTH=${KVS_RULES_DEPTH:-6} \
-        cargo test --locked --lib -- --nocapture store::tests::rules | tee "$work/model"
+        cargo test --locked --lib -p kvs -p kvs-store -- --include-ignored --nocapture tests::rules | tee "$work/model"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. [1-9]' "$work/model" || return 1
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-500000} \
-        cargo test --locked -p kvs-models --test context -- --nocapture || return 1
+        cargo test --locked -p kvs-models --test context -- --include-ignored --nocapture || return 1
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-50000} \
-        cargo test --locked -p kvs-models --test quorum -- --nocapture || return 1
+        cargo test --locked -p kvs-models --test quorum -- --include-ignored --nocapture || return 1
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-300000} \
-        cargo test --locked -p kvs-models --test site -- --nocapture
+        cargo test --locked -p kvs-models --test site -- --include-ignored --nocapture
 }
 
 run_bench() {
@@ -415,6 +388,8 @@ bench_table() {
 
 # A separate target directory keeps faulty binaries away from ordinary builds.
 run_mutants() {
+    # Each run builds a new copy of the source, for which cargo compiles RocksDB again.
+    install_optional ccache ccache
     CARGO_TARGET_DIR=${KVS_MUTANTS_TARGET:-$HOME/.cache/kvs/mutants} tests/mutants/run.py "$@"
 }
 

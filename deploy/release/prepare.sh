@@ -1,12 +1,10 @@
 #!/usr/bin/env bash
 # Installs the build dependencies on Debian or Ubuntu and sets up the build environment.
 #
-#   deploy/release/prepare.sh [--no-install] [--gate]
+#   deploy/release/prepare.sh [--no-install]
 #
 # Packages that are already installed are left alone.
 #   --no-install   list missing dependencies and exit instead of installing them
-#   --gate         also prepare for tests/gate.sh (rustfmt and clippy, and if possible the tools
-#                  that run the samples and the optional checks)
 # Other scripts source this file and call `prepare` with the same options.
 #
 # Exit status: 0 ready, 2 a dependency is missing (the output shows how to install it).
@@ -15,7 +13,6 @@ set -euo pipefail
 kvs_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 kvs_tools=${HOME:-}/.cache/kvs/tools
 prepare_install=1
-prepare_gate=0
 prepare_updated=0
 # With --no-install, collect the missing items and their install commands to print at the end.
 prepare_missing=()
@@ -54,7 +51,7 @@ build_environment() {
 }
 
 # Clones may share a target directory, as they do in CI. Cargo only compares mtimes, so it could
-# mistake another clone's output for ours. Force a rebuild of this crate if another clone built last.
+# mistake another clone's output for ours. Force a rebuild of our crates if another clone built last.
 mark_other_clone() {
     local mark="$CARGO_TARGET_DIR/.built-from"
     if [[ -f $mark && $(<"$mark") != "$kvs_root" ]]; then
@@ -124,7 +121,7 @@ has_ca_certificates() {
 missing_packages() {
     { can_compile && command -v make >/dev/null; } || echo build-essential
     has_libclang || echo libclang
-    command -v ccache >/dev/null || echo ccache
+    command -v patch >/dev/null || echo patch
     command -v git >/dev/null || echo git
     command -v curl >/dev/null || echo curl
     has_ca_certificates || echo ca-certificates
@@ -158,12 +155,12 @@ prepare_packages() {
     if [[ $(id -u) != 0 ]]; then root_note='    # as root'; fi
     mapfile -t missing < <(missing_packages)
     if ((${#missing[@]} == 0)); then
-        prepare_say "found compiler, libclang, ccache, git and curl"
+        prepare_say "found compiler, libclang, patch, git and curl"
         return
     fi
     if ! command -v apt-get >/dev/null; then
         prepare_stop "missing: ${missing[*]}, and this system has no apt-get. Install a C and C++ \
-compiler, libclang with its headers, ccache, git and curl with your system's package manager"
+compiler, libclang with its headers, patch, git and curl with your system's package manager"
     fi
     mapfile -t names < <(named_packages "${missing[@]}")
     command_line="apt-get install --no-install-recommends ${names[*]}"
@@ -190,7 +187,7 @@ compiler, libclang with its headers, ccache, git and curl with your system's pac
 may_use_apt() { ((prepare_install)) && command -v apt-get >/dev/null; }
 
 # install_optional PACKAGE COMMAND...: installs PACKAGE unless one of the commands exists. A failure
-# is not fatal: the gate skips the checks that need the package, and lists them.
+# is not fatal: CI skips the checks that need the package, and lists them.
 install_optional() {
     local package=$1 name
     for name in "${@:2}"; do
@@ -205,82 +202,6 @@ install_optional() {
             apt_get install -q -y --no-install-recommends "$package" >/dev/null 2>&1 && return 0
     fi
     prepare_say "continuing without $package"
-}
-
-# extract_optional PACKAGE FILE OPTION: copies one program from a package into the gate's own tools,
-# if it runs with OPTION. Installing the package could start a server, and the gate's result must
-# not depend on another version that happens to be on the PATH.
-extract_optional() {
-    local package=$1 file=$2 option=$3 work
-    if [[ -x $kvs_tools/bin/${file##*/} ]] || ! may_use_apt; then return 0; fi
-    update_package_lists
-    prepare_say "extracting ${file##*/} from the $package package"
-    work=$(mktemp -d)
-    (
-        cd "$work" && timeout 600 apt-get download "$package" && dpkg -x ./*.deb . &&
-            "./$file" "$option" && mkdir -p "$kvs_tools/bin" && cp "$file" "$kvs_tools/bin/"
-    ) >/dev/null 2>&1 </dev/null || prepare_say "cannot extract ${file##*/}; continuing"
-    rm -rf "$work"
-}
-
-prepare_gate_tools() {
-    export PATH="$kvs_tools/bin:$PATH:/usr/sbin:/sbin"
-    install_optional nftables nft
-    install_optional iproute2 ip
-    install_optional chromium chromium chromium-browser google-chrome
-    install_optional golang-go go
-    install_optional nodejs node
-    install_optional npm npm
-    install_optional python3-venv python3
-    if [[ $(id -u) == 0 ]]; then install_optional openssh-server /usr/sbin/sshd; fi
-    extract_optional shellcheck usr/bin/shellcheck --version
-    extract_optional prometheus usr/bin/promtool --version
-    extract_optional nginx usr/sbin/nginx -v
-    extract_optional caddy usr/bin/caddy version
-    prepare_schemathesis
-    prepare_pytest
-    prepare_typescript
-}
-
-# prepare_venv NAME PACKAGE...: installs Python packages into the gate's tools, unless the program
-# NAME is there already. The gate skips the phases that need it if this fails.
-prepare_venv() {
-    local dir="$kvs_tools/$1"
-    if [[ -x $dir/bin/$1 ]]; then return 0; fi
-    if ((!prepare_install)) || ! command -v python3 >/dev/null; then return 0; fi
-    prepare_say "installing $1"
-    {
-        python3 -m venv "$dir" && timeout 300 "$dir/bin/pip" install --quiet "${@:2}"
-    } >/dev/null 2>&1 </dev/null || {
-        rm -rf "$dir"
-        prepare_say "continuing without $1"
-    }
-}
-
-# prepare_npm DIR PACKAGE VERSION: installs an npm package into DIR, unless that version is there.
-prepare_npm() {
-    if grep -qsF "\"version\": \"$3\"" "$1/node_modules/$2/package.json"; then return 0; fi
-    if ((!prepare_install)); then return 0; fi
-    prepare_say "installing $2"
-    timeout 300 npm install --silent --ignore-scripts --prefix "$1" "$2@$3" \
-        >/dev/null 2>&1 </dev/null || {
-        rm -rf "$1/node_modules"
-        prepare_say "continuing without $2"
-    }
-}
-
-# TypeScript checks the page's JavaScript against its JSDoc.
-prepare_typescript() { prepare_npm "$kvs_tools/typescript" typescript 7.1.2; }
-
-# schemathesis tests the API against its OpenAPI document.
-prepare_schemathesis() { prepare_venv schemathesis schemathesis==4.32.5; }
-
-# pytest tests the page and the programs for Consul. Playwright drives the system's Chromium, and
-# axe-core checks the page's accessibility.
-prepare_pytest() {
-    local dir="$kvs_tools/pytest"
-    prepare_venv pytest 'pytest>=8,<10' playwright==1.66.1 py-consul==1.8.0
-    if [[ -d $dir ]]; then prepare_npm "$dir" axe-core 4.14.1; fi
 }
 
 # install_tool NAME VERSION: installs a cargo tool into the cache, using a throwaway target
@@ -379,25 +300,32 @@ with rustup (https://rustup.rs) or another way, so that \`cargo\` is on the PATH
         rust_is_new_enough "$wanted" || prepare_stop "the active toolchain is still older than $wanted" "$install"
     fi
     prepare_say "found $(cd "$kvs_root" && rustc --version)"
-    if ((prepare_gate)); then prepare_rust_components; fi
 }
 
-prepare_rust_components() {
-    local missing=()
-    (cd "$kvs_root" && cargo fmt --version) >/dev/null 2>&1 || missing+=(rustfmt)
-    (cd "$kvs_root" && cargo clippy --version) >/dev/null 2>&1 || missing+=(clippy)
-    ((${#missing[@]} > 0)) || return 0
-    if ! command -v rustup >/dev/null; then
-        prepare_stop "missing: ${missing[*]}; this toolchain is not managed by rustup, so install them with \
-its package manager, or install Rust from https://rustup.rs"
+# Makes later builds link conda-forge's RocksDB instead of compiling it, if a conda client is installed
+# and KVS_ROCKSDB is not `source`. Such a binary runs only on this machine, and lacks rocksdb.patch.
+use_prebuilt_rocksdb() {
+    local version dir client
+    version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p}' "$kvs_root/Cargo.lock")
+    dir=$HOME/.cache/kvs/rocksdb-$version
+    if [[ ${KVS_ROCKSDB:-} == source || ${ROCKSDB_LIB_DIR:-} || -f $dir.failed ]]; then return 0; fi
+    # In these cases, RUSTFLAGS could not pass the directory to the linker.
+    if [[ ${CARGO_ENCODED_RUSTFLAGS:-} || $dir == *[[:space:],:]* ]]; then return 0; fi
+    if [[ ! -f $dir/complete ]]; then
+        client=$(type -P micromamba || type -P mamba || type -P conda) || return 0
+        ((prepare_install)) || return 0
+        prepare_say "downloading RocksDB $version from conda-forge"
+        rm -rf "$dir"
+        if ! timeout --foreground 300 "$client" create --yes --quiet --prefix "$dir" --override-channels \
+            --channel conda-forge "rocksdb=$version=*default*" </dev/null >/dev/null; then
+            prepare_say "that failed, so RocksDB will be compiled; to try again, delete $dir.failed"
+            install -D /dev/null "$dir.failed"
+            return 0
+        fi
+        touch "$dir/complete"
     fi
-    if ((!prepare_install)); then
-        prepare_note "${missing[*]}" "rustup component add ${missing[*]}"
-        return
-    fi
-    prepare_say "installing ${missing[*]}"
-    (cd "$kvs_root" && rustup component add "${missing[@]}") ||
-        prepare_stop "rustup component add failed; see above" "rustup component add ${missing[*]}"
+    prepare_say "using the RocksDB in $dir; set KVS_ROCKSDB=source to compile it instead"
+    export ROCKSDB_LIB_DIR=$dir/lib RUSTFLAGS="${RUSTFLAGS:-} -Clink-arg=-Wl,-rpath,$dir/lib"
 }
 
 # Installs dependencies and sets up the environment, or exits with status 2.
@@ -405,15 +333,13 @@ prepare() {
     while (($# > 0)); do
         case $1 in
             --no-install) prepare_install=0 ;;
-            --gate) prepare_gate=1 ;;
-            *) prepare_stop "unknown option $1 (known: --no-install, --gate)" ;;
+            *) prepare_stop "unknown option $1 (known: --no-install)" ;;
         esac
         shift
     done
     build_environment
     prepare_packages
     prepare_rust
-    if ((prepare_gate)); then prepare_gate_tools; fi
     if ((${#prepare_missing[@]} > 0)); then
         local list
         printf -v list '; %s' "${prepare_missing[@]}"

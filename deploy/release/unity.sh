@@ -87,7 +87,7 @@ work=$(mktemp -d "$object.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 
 # Some headers are in the target directory. Removing their directories from the preprocessed source
-# lets all profiles and clones share one entry in ccache.
+# lets all target directories share one entry in ccache.
 compile_unit() {
     printf '#include "%s"\n' "${files[@]#rocksdb/}" | "${compiler[@]}" "${flags[@]}" -E -x c++ - |
         sed -E 's|^(# [0-9]+ ")/.*/|\1|' >"$work/unit.ii" &&

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Runs the Python tests in tests/e2e against a kvs binary. `deploy/release/prepare.sh --gate` installs
-# what they need.
+# Runs the Python tests in tests/e2e against a kvs binary. .ci/run installs what they need.
 #
 #   tests/e2e/pytest.sh BIN consul|page|programs [PYTEST_OPTION ...]
 set -euo pipefail

@@ -7,7 +7,7 @@
 #   ```sh         One command per line, run in order in a single shell. Each must succeed. If the
 #                 block is followed by the line → `TEXT`, its last command must print TEXT.
 #                 `kvs serve` runs in the background and must shut down cleanly.
-#   ```sh gate    Part of the gate. Not run here, but the script must exist.
+#   ```sh ci      Part of CI. Not run here, but the script must exist.
 #   ```sh long    A long run. Not run here, but the script must exist.
 #   ```sh programs  Needs programs written for Consul. `tests/long.sh consul` runs it.
 #   ```toml FILE  Written to FILE before any command runs.
@@ -121,7 +121,7 @@ run() {
     printf '%s\n' "$(head -c 4000 "$work/printed")"
 }
 
-# Checks that the scripts in `sh gate` and `sh long` blocks exist.
+# Checks that the scripts in `sh ci` and `sh long` blocks exist.
 check_called() {
     local line word
     while IFS= read -r line; do
@@ -133,13 +133,13 @@ check_called() {
         case $word in
             '' | cargo) ;;
             */*) [[ -x $word ]] || fail "$word is not executable: $line" ;;
-            *) fail "gate and long blocks may only call cargo or scripts in this repository: $line" ;;
+            *) fail "ci and long blocks may only call cargo or scripts in this repository: $line" ;;
         esac
         if [[ $word == tests/long.sh ]]; then
             word=${line#*tests/long.sh } && word=${word%% *}
             grep -q "^run_$word()" tests/long.sh || fail "tests/long.sh has no suite $word: $line"
         fi
-    done < <(blocks 'sh gate' && blocks 'sh long')
+    done < <(blocks 'sh ci' && blocks 'sh long')
 }
 
 main() {
@@ -149,9 +149,9 @@ main() {
     mapfile -t lines < <(blocks sh)
     readme=$(realpath "$readme")
     # copy the binary, so that a concurrent build cannot change it
-    mkdir -p "$work/clone/target/release" "$work/user"
-    cp "$bin" "$work/clone/target/release/kvs"
-    bin=$work/clone/target/release/kvs
+    mkdir -p "$work/clone/target/debug" "$work/user"
+    cp "$bin" "$work/clone/target/debug/kvs"
+    bin=$work/clone/target/debug/kvs
     cp -r deploy src "$work/clone"
     mkdir "$work/clone/certs"
     for name in "${names[@]}"; do
@@ -164,7 +164,7 @@ main() {
     unset "${!KVS_@}" CARGO_TARGET_DIR XDG_STATE_HOME BROWSER DISPLAY WAYLAND_DISPLAY
     # keep using the real toolchain
     export CARGO_HOME=${CARGO_HOME:-$HOME/.cargo} RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}
-    export HOME=$work/user PATH="$work/clone/target/release:$PATH"
+    export HOME=$work/user PATH="$work/clone/target/debug:$PATH"
     # `kvs serve --dev` listens here instead of on the default port
     export KVS_URL="http://127.0.0.1:$((http_base + 3))"
     local top=$PWD

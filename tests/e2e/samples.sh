@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Loads the sample configurations in deploy/ that no other test in the gate runs.
+# Loads the sample configurations in deploy/ that no other test in CI runs.
 #
 #   tests/e2e/samples.sh BIN     BIN is the kvs binary
 #

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The test scripts source this file. tests/support/skip.rs does the same for the Rust tests.
 
-# skip WHAT REASON: reports a check that cannot begin, and records it for the gate's summary.
+# skip WHAT REASON: reports a check that cannot begin, and records it for CI's summary.
 skip() {
     printf 'SKIPPED %s: %s\n' "$1" "$2"
     printf '%s: %s\n' "$1" "$2" >>"${KVS_TEST_SKIPPED:-/dev/null}"

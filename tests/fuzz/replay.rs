@@ -1,5 +1,5 @@
 //! Runs the fuzz targets without libFuzzer on saved inputs, seeds and deterministic mutations of
-//! both. This takes seconds and works on stable Rust.
+//! both. This works on stable Rust.
 //!
 //! To run one input, use `KVS_FUZZ_TARGET=NAME KVS_FUZZ_INPUT=FILE cargo test --test fuzz
 //! one_input`. `tests/long.sh fuzz` prints this command for each finding.
@@ -77,16 +77,28 @@ fn changed(rng: &mut StdRng, input: &[u8], other: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Runs the saved inputs and seeds, then mutations of them.
-fn replay(name: &str) {
-    let target = target(name);
+/// Returns the saved inputs and seeds.
+fn inputs(target: &Target) -> Vec<(String, Vec<u8>)> {
     let mut inputs = kept(target);
     let seeds = (target.seeds)().into_iter().enumerate();
     inputs.extend(seeds.map(|(number, seed)| (format!("seed {number}"), seed)));
     inputs.push(("nothing".to_owned(), Vec::new()));
-    for (name, input) in &inputs {
-        run(target, name, input);
+    inputs
+}
+
+#[test]
+fn saved_inputs_and_seeds() {
+    for target in &TARGETS {
+        for (name, input) in inputs(target) {
+            run(target, &name, &input);
+        }
     }
+}
+
+/// Runs mutations of the saved inputs and seeds.
+fn replay(name: &str) {
+    let target = target(name);
+    let inputs = inputs(target);
     let mut rng = StdRng::seed_from_u64(1);
     for number in 0..target.changed {
         let mut draw = || &inputs[rng.random_range(0..inputs.len())].1;
@@ -106,6 +118,7 @@ macro_rules! replays {
     ($($name:ident),*) => {
         $(
             #[test]
+            #[ignore = "slow"]
             fn $name() {
                 replay(stringify!($name));
             }

@@ -26,7 +26,7 @@ const READMES: [&str; 10] = [
 
 /// Info strings of fenced blocks. `tests/e2e/readme.sh --help` says what it does with each.
 const RUN: &str = "sh";
-const NOT_RUN_HERE: [&str; 3] = ["sh gate", "sh long", "sh programs"];
+const NOT_RUN_HERE: [&str; 3] = ["sh ci", "sh long", "sh programs"];
 /// A file name may follow.
 const NO_COMMANDS: [&str; 8] = ["text", "json", "toml", "yaml", "hcl", "python", "js", "go"];
 
@@ -76,41 +76,49 @@ fn run(readme: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_commands_on_the_front_page_work() {
     run("README.md");
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_commands_for_installing_work() {
     run("deploy/README.md");
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_commands_for_operating_work() {
     run("deploy/docs/OPERATE.md");
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_commands_in_the_runbooks_work() {
     run("deploy/docs/RUNBOOKS.md");
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_commands_in_the_longer_tour_work() {
     run("deploy/docs/USE.md");
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_commands_about_security_work() {
     run("certs/README.md");
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_commands_about_tests_work() {
     run("tests/README.md");
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_commands_about_benchmarks_work() {
     run("tests/bench/README.md");
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Plants the bugs in bugs.toml and checks that the tests catch each one. Needs Python 3.11.
 
-All bugs go into one copy of the source, each behind a switch, so the crate is built only once.
+All bugs go into one copy of the source, each behind a switch, so kvs is built only once.
 Run this through `tests/long.sh mutants`, which sets up the build environment.
 """
 
@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+from collections import namedtuple
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -26,6 +27,7 @@ fn planted(bug: &str) -> bool {
     ACTIVE.get_or_init(|| std::fs::read_to_string(%s).unwrap()) == bug
 }
 """
+Test = namedtuple("Test", "is_ignored suite name")
 
 
 def plant(sources, name, bug):
@@ -47,41 +49,47 @@ def plant(sources, name, bug):
 
 
 @functools.cache
-def build(suite):
-    """Builds a suite without optimisation and returns its executable."""
+def build():
+    """Returns the executable and the working directory of each suite, such as `sim` or `store`."""
     command = ["cargo", "test", "--locked", "--no-run", "--message-format=json-render-diagnostics"]
-    command += [f"--config=profile.dev.package.kvs.{key}=0" for key in ("opt-level", "debug")]
-    command += ["--lib"] if suite == "lib" else ["--test", suite]
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode:
         sys.exit(done.stderr)
-    messages = map(json.loads, done.stdout.splitlines())
-    return next(m["executable"] for m in messages if m.get("executable") and m["profile"]["test"])
-
-
-def select(selection):
-    """Returns the executable and the name of each test that a bug's `tests` selects."""
-    suite, *filters = selection.split()
-    listed = subprocess.check_output([build(suite), "--list", *filters], text=True)
-    tests = re.findall(r"^(\S+): test$", listed, re.M)
-    if not tests:
-        sys.exit(f"`{selection}` selects no test")
-    return [(build(suite), test) for test in tests]
+    return {
+        m["target"]["name"].removeprefix("kvs_"): (m["executable"], Path(m["manifest_path"]).parent)
+        for m in map(json.loads, done.stdout.splitlines())
+        if m.get("executable") and m["profile"]["test"]
+    }
 
 
 @functools.cache
-def run(program, test, bug=""):
-    """Runs one test, with the named bug switched on."""
+def run(suite, *arguments, bug=""):
+    """Runs a suite, with the named bug switched on."""
     Path(SWITCH_FILE).write_text(bug)
-    return subprocess.run([program, "--exact", test], capture_output=True, text=True, timeout=900)
+    program, home = build()[suite]
+    command = [program, *arguments]
+    return subprocess.run(command, cwd=home, capture_output=True, text=True, timeout=900)
+
+
+def list_tests(suite, *arguments):
+    return re.findall(r"^(\S+): test$", run(suite, "--list", *arguments).stdout, re.M)
+
+
+def select(selection):
+    """Returns the tests that a bug's `tests` selects, with the ignored ones last."""
+    suite, *filters = selection.split()
+    if not (names := list_tests(suite, *filters)):
+        sys.exit(f"`{selection}` selects no test")
+    return sorted(Test(name in list_tests(suite, "--ignored"), suite, name) for name in names)
 
 
 def find_catcher(bug, tests):
     """Returns the first test that fails with the bug, after checking that it passes without."""
-    for program, test in tests:
-        if run(program, test, bug).returncode:
-            if (control := run(program, test)).returncode:
-                sys.exit(f"{control.stdout}`{test}` fails even without a bug")
+    for test in tests:
+        command = test.suite, "--include-ignored", "--exact", test.name
+        if run(*command, bug=bug).returncode:
+            if (control := run(*command)).returncode:
+                sys.exit(f"{control.stdout}`{test.name}` fails even without a bug")
             return test
     return None
 
@@ -107,21 +115,25 @@ def main():
         shutil.copytree(ROOT, copy, ignore=ignore, dirs_exist_ok=True)
         os.chdir(copy)
         os.environ.update(CARGO_MANIFEST_DIR=copy, KVS_SIM_FIRST="0", RUST_BACKTRACE="0")
-        # Property tests play the same cases as in the gate, and need not shrink a failure.
+        # Property tests play the same cases as in CI, and need not shrink a failure.
         os.environ.update(PROPTEST_RNG_SEED="1", PROPTEST_MAX_SHRINK_ITERS="0")
         switch = Path(copy, SWITCH_FILE)
-        lib = Path("src/README.md")
-        sources[lib] = "#![allow(warnings)]\n" + sources[lib] + SWITCH % json.dumps(str(switch))
+        for lib in Path().glob("src/*/lib.rs"):
+            sources[lib] = "#![allow(warnings)]\n" + sources[lib] + SWITCH % json.dumps(str(switch))
         for path, text in sources.items():
             path.write_text(text)
         selections = {name: select(bug["tests"]) for name, bug in bugs.items()}
-        survivors = 0
+        catchers = []
         for name, tests in selections.items():
-            catcher = find_catcher(name, tests)
-            survivors += not catcher
-            print(f"{name}: {'caught by ' + catcher if catcher else 'SURVIVED'}", flush=True)
-    print(f"{len(bugs) - survivors} of {len(bugs)} bugs caught")
-    sys.exit(survivors > 0)
+            if test := find_catcher(name, tests):
+                catchers.append(test)
+                where = " (only in CI)" if test.is_ignored else ""
+                print(f"{name}: caught by {test.name}{where}", flush=True)
+            else:
+                print(f"{name}: SURVIVED", flush=True)
+    quickly = sum(not test.is_ignored for test in catchers)
+    print(f"{len(catchers)} of {len(bugs)} bugs caught, {quickly} of them by plain `cargo test`")
+    sys.exit(len(catchers) < len(bugs))
 
 
 main()

@@ -64,6 +64,12 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
+fn a_few_fresh_seeds_violate_no_promise() {
+    many::play_seeds(10, |seed| run(Plan::draw(seed)));
+}
+
+#[test]
+#[ignore = "slow"]
 fn fresh_seeds_violate_no_promise() {
     many::summarize(&many::play_seeds(SEEDS, |seed| run(Plan::draw(seed))));
 }

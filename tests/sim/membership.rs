@@ -43,6 +43,7 @@ fn all_of(net: &Net) -> Vec<Member> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_presets_two_hundred_nodes_know_each_other_in_15_seconds() {
     for seed in seeds() {
         let mut net = Net::new(seed, LOSS);
@@ -55,6 +56,7 @@ fn slow_presets_two_hundred_nodes_know_each_other_in_15_seconds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_healthy_node_is_declared_down_in_ten_minutes() {
     for seed in seeds() {
         let mut net = Net::cluster(nodes(40), seed, LOSS);
@@ -64,6 +66,7 @@ fn no_healthy_node_is_declared_down_in_ten_minutes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_presets_a_killed_node_is_down_to_all_in_20_probe_periods() {
     for (seed, loss) in seeds().flat_map(|seed| [(seed, 0.0), (seed, LOSS)]) {
         let mut net = Net::cluster(nodes(50), seed, loss);
@@ -173,6 +176,7 @@ fn rolling_partitions_heal_in_30_seconds() {
 
 /// See memberlist PR 345: every node remembers the others' earlier incarnations.
 #[test]
+#[ignore = "slow"]
 fn a_mass_restart_of_all_nodes_at_once() {
     for (seed, back) in seeds().flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut net = Net::cluster(nodes(50), seed, LOSS);

@@ -42,7 +42,9 @@ pub fn missing() -> Option<String> {
 pub fn rerun(name: &str) -> (ExitStatus, String) {
     let binary = std::env::current_exe().expect("the path of this binary");
     let mut command = unshared(binary.to_str().expect("a path of text"));
-    command.args(["--exact", name, "--nocapture", "--test-threads=1"]).env(INSIDE, "1");
+    command
+        .args(["--exact", name, "--include-ignored", "--nocapture", "--test-threads=1"])
+        .env(INSIDE, "1");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("unshare starts");
     // Keep stdin open, because the child exits when it closes. See `end_with_the_outside`.

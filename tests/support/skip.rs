@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Write;
 
 /// Reports that the current test, or a part of it, cannot begin because a prerequisite is missing.
-/// The gate lists these in its summary.
+/// CI lists these in its summary.
 pub fn skip(reason: &str) {
     let thread = std::thread::current();
     let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ");

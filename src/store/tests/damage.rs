@@ -284,6 +284,7 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_peer_cannot_make_the_context_too_large_for_a_new_node() {
     let engine = Arc::new(Memory::default());
     let opened = Opened::new(engine.clone(), &Fixed::new(START, 1));

@@ -204,7 +204,7 @@ def boot_member(cluster, lacks):
     yield from boot(cluster, node, data, lacks, network_comes)
 
 
-@case("gate-proxy", 25)
+@case("ci-proxy", 25)
 @case("proxy", 25)
 def proxy(cluster):
     hub, middle = cluster.start_hub(), cluster.internet.host()
@@ -795,10 +795,10 @@ def replay(cluster):
     yield at_most("afterwards, writes reach every node", cluster.exchange(), 3, "s")
 
 
-# --- the gate: behaviour only, because its machine may be busy ------------------------------------
+# --- CI: behaviour only, because its machine may be busy ------------------------------------------
 
 
-@case("gate-nat", 30)
+@case("ci-nat", 30)
 def gate_nat(cluster):
     site, _ = join(cluster, cluster.start_hub())
     yield works("a site behind NAT joins and syncs both ways")
@@ -807,7 +807,7 @@ def gate_nat(cluster):
     yield works("it is back after its address changes")
 
 
-@case("gate-star", 20)
+@case("ci-star", 20)
 def gate_star(cluster):
     hub = cluster.start_hub(settings=NO_TIMER)
     cluster.start_sites(3, hub, nat=True, settings=NO_TIMER)

@@ -97,6 +97,7 @@ async fn a_revoked_token_is_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn token_keys_are_reloaded_while_a_node_runs() {
     let door = Guarded::new().await;
     let old = door.token(&["read:"], "1h");

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::support::command::finish;
 use crate::support::{Site, skip};
 
-/// Finds `promtool`, which the gate installs in its tools directory.
+/// Finds `promtool`, which CI installs in its tools directory.
 fn promtool() -> Option<PathBuf> {
     let own = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache/kvs/tools/bin"));
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -42,6 +42,7 @@ fn named(text: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs promtool"]
 async fn prometheus_and_the_dashboard_find_the_metrics_that_they_expect() {
     let cluster = Site::clustered().cluster(2).await;
     let client = &cluster.nodes[0].client;

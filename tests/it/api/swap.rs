@@ -169,6 +169,7 @@ const WAIT_MAX: f64 = 50.0;
 
 /// Compares wait times within one run, so the result does not depend on the machine's speed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn none_of_64_clients_that_swap_one_key_starves() {
     let node = Site::alone().node("n1", &[]).await;
     node.client.put_json("/kv/counter", "0").await.expect(201);

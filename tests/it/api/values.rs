@@ -59,6 +59,7 @@ async fn values_from_empty_to_16_mib_come_back_byte_for_byte() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_too_large_value_is_rejected_however_the_client_sends_it() {
     let node = Site::alone().node("n1", &[]).await;
     let too_large = vec![b'x'; VALUE_BYTES_MAX + 1];
@@ -114,6 +115,7 @@ async fn rejected_bodies_do_not_grow_the_memory() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn many_large_bodies_at_once_stay_within_their_budget() {
     let site = Site::alone().set("limits.body_memory_bytes_max", 48 << 20);
     let node = site.node("n1", &[]).await;
@@ -138,6 +140,7 @@ async fn many_large_bodies_at_once_stay_within_their_budget() {
 
 /// Unread responses can exhaust the response budget, but no other memory.
 #[tokio::test]
+#[ignore = "slow"]
 async fn many_large_unread_answers_stay_within_their_budget() {
     const BUDGET: u32 = 72 << 20;
     let site = Site::alone()

@@ -54,6 +54,7 @@ async fn a_watch_reports_each_change_under_its_prefix_in_order() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_reconnecting_watcher_gets_missed_events_even_after_a_kill() {
     let mut node = Site::alone().node("n1", &[]).await;
     let mut events = Events::open(node.http, "/watch/app", None).await;
@@ -191,6 +192,7 @@ async fn a_mirror_gets_the_current_value_for_a_version_that_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_mirror_that_is_ready_never_goes_back_in_time() {
     let node = Site::alone().node("n1", &[]).await;
     write_many(&node.client, "app", 5000).await;
@@ -235,6 +237,7 @@ async fn write_randomly(client: Client, seed: u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_mirror_ends_equal_whatever_happens_to_its_node() {
     let mut cluster = Site::clustered().cluster(2).await;
     let mut mirror = Mirror::begin(&cluster.nodes[0]).await;

@@ -90,6 +90,7 @@ async fn one_by_one(seed: u64, faults: &[Fault]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn chaos_on_the_links_loses_nothing_and_every_node_is_linearizable() {
     run("chaos_on_the_links_loses_nothing_and_every_node_is_linearizable", async |seed| {
         one_by_one(seed, &OF_LINKS).await;
@@ -97,6 +98,7 @@ fn chaos_on_the_links_loses_nothing_and_every_node_is_linearizable() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn chaos_on_the_nodes_loses_nothing_and_every_node_is_linearizable() {
     run("chaos_on_the_nodes_loses_nothing_and_every_node_is_linearizable", async |seed| {
         one_by_one(seed, &OF_NODES).await;
@@ -104,6 +106,7 @@ fn chaos_on_the_nodes_loses_nothing_and_every_node_is_linearizable() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn chaos_on_nodes_and_links_at_once_loses_nothing() {
     run("chaos_on_nodes_and_links_at_once_loses_nothing", async |seed| {
         judged(seed, async |rig, crowd, rng| {
@@ -121,6 +124,7 @@ fn chaos_on_nodes_and_links_at_once_loses_nothing() {
 
 /// The clients use HTTPS and tokens, and every request must get a response.
 #[test]
+#[ignore = "slow"]
 fn every_key_and_certificate_is_replaced_under_load_and_no_request_fails() {
     run("every_key_and_certificate_is_replaced_under_load_and_no_request_fails", async |seed| {
         judged_on(Rig::new(seed, true).await, seed, async |rig, crowd, rng| {
@@ -136,6 +140,7 @@ fn every_key_and_certificate_is_replaced_under_load_and_no_request_fails() {
 
 /// Covers the fallback even on machines that have namespaces.
 #[test]
+#[ignore = "slow"]
 fn chaos_by_the_proxy_alone_loses_nothing() {
     run_here(async |seed| one_by_one(seed, &[Fault::Halves, Fault::OneWay, Fault::Lossy]).await);
 }

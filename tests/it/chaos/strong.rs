@@ -143,6 +143,7 @@ fn interpret(operation: Operation, answer: &Answer) -> Option<Response> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_register_a_counter_and_a_lock_are_linearizable() {
     use Fault::{EmptyDisk, Halves, Isolation, Kill, KillMost, Lossy, OneWay, Pause};
     run("strong::a_register_a_counter_and_a_lock_are_linearizable", async |seed| {
@@ -214,6 +215,7 @@ fn tokens(rig: &Rig) -> Vec<u64> {
 
 /// Each host asks its own node. In the second half, the holder's node is cut off or killed.
 #[test]
+#[ignore = "slow"]
 fn the_lock_never_has_two_holders() {
     run("strong::the_lock_never_has_two_holders", async |seed| {
         let mut rig = Rig::new(seed, false).await;

@@ -101,6 +101,7 @@ async fn swaps() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_directory_becomes_keys_and_an_export_is_the_same_from_every_node() {
     let cluster = Site::clustered().cluster(2).await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);

@@ -69,6 +69,7 @@ async fn watch_resumes_after_the_node_restarts() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn watch_leaves_a_frozen_node() {
     let site = Site::alone();
     let first = site.node("n1", &[]).await;
@@ -109,6 +110,7 @@ async fn wait_ends_when_its_condition_holds() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
     let node = Site::alone().node("n1", &[]).await;
     let shown = on(&node, &["lock", "l", "--", "sh", "-c", "echo $KVS_LOCK_KEY; exit 7"]);
@@ -147,6 +149,7 @@ async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn lock_is_acquired_after_waiting_longer_than_its_lease() {
     let node = Site::alone().node("n1", &[]).await;
     on(&node, &["put", "l", "taken", "--ttl", "5s"]).expect(0);

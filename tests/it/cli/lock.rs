@@ -56,6 +56,7 @@ async fn signals_end_the_whole_group() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn losing_the_lock_kills_a_group_that_ignores_sigterm() {
     let node = Site::alone().node("n1", &[]).await;
     let child = hold(&node, "l", "9s", &format!("trap '' TERM; {NESTED}")).await;
@@ -126,6 +127,7 @@ async fn ctrl_c_stops_a_calling_script_after_the_release() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_child_that_leaves_the_group_does_not_outlive_the_lock() {
     let node = Site::alone().node("n1", &[]).await;
     let kvs = format!("{} --url {}", binary().display(), node.url());

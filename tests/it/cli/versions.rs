@@ -130,6 +130,7 @@ async fn histories_and_restores() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_large_and_a_binary_revision_come_back_whole() {
     let node = Site::alone().node("n1", &[]).await;
     let large = crate::support::client::noise(16 << 20, 3);

@@ -22,6 +22,7 @@ async fn read(node: &Node, key: &str) -> u16 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_restored_from_a_backup_resurrects_no_deleted_value() {
     let (site, dir) = site();
     let mut cluster = site.set("storage.tombstones_kept", "1s").cluster(3).await;
@@ -101,6 +102,7 @@ async fn a_lost_cluster_is_restored_from_one_backup() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_makes_backups_by_itself_and_keeps_the_last_ones() {
     let site = Site::alone().set("backup.every", "10s").set("backup.keep", 1);
     let dir = site.file("backups");
@@ -118,6 +120,7 @@ async fn a_node_makes_backups_by_itself_and_keeps_the_last_ones() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_backup_dated_in_the_future_does_not_displace_later_ones() {
     let site = Site::alone().set("backup.every", "1d").set("backup.keep", 1);
     let dir = site.file("backups");

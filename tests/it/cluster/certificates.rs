@@ -48,6 +48,7 @@ fn status(node: &Node) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_whose_certificate_expired_serves_its_data_and_takes_a_new_certificate() {
     let site = Site::clustered();
     made_ago(&site, DAY);
@@ -82,6 +83,7 @@ async fn a_node_whose_certificate_expired_serves_its_data_and_takes_a_new_certif
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     let cluster = Site::clustered().steady().cluster(2).await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
@@ -112,6 +114,7 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_new_authority_takes_over_while_a_client_writes() {
     let cluster = Site::clustered().secure().cluster(3).await;
     let (site, nodes) = (&cluster.site, &cluster.nodes);

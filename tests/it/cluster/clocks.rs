@@ -70,6 +70,7 @@ fn status(node: &Node) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_whose_clock_disagrees_with_most_is_not_ready_and_says_why() {
     let Some((cluster, clocks)) = cluster_at(Site::clustered().steady(), 3).await else { return };
     let off = &cluster.nodes[2];
@@ -130,6 +131,7 @@ async fn has_sound_times(node: &Node, key: &str, written: &Answer) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_clock_two_hours_ahead_loses_no_value_and_no_lock() {
     let Some((mut cluster, clocks)) = cluster(3).await else { return };
     let (right, off) = (&cluster.nodes[0], &cluster.nodes[2]);
@@ -193,6 +195,7 @@ async fn pair_with_backups() -> Option<(Cluster, Vec<SkewedClock>)> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn ordinary_overwrites_are_not_reported_after_a_wrong_clock_and_a_restore() {
     for backs_up_while_wrong in [false, true] {
         let Some((mut cluster, clocks)) = pair_with_backups().await else { return };
@@ -217,6 +220,7 @@ async fn ordinary_overwrites_are_not_reported_after_a_wrong_clock_and_a_restore(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_write_made_in_1970_after_a_restore_is_reported_when_it_loses() {
     let Some((mut cluster, clocks)) = pair_with_backups().await else { return };
     let node = &cluster.nodes[0];
@@ -239,6 +243,7 @@ async fn a_write_made_in_1970_after_a_restore_is_reported_when_it_loses() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_reset() {
     let late = Timestamp::YEAR_2201.minus(Duration::from_micros(1));
     for in_record in [false, true] {

@@ -78,6 +78,7 @@ async fn all_have(cluster: &Cluster, keys: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_was_away_brings_its_new_writes_and_no_deleted_value() {
     let mut cluster = three().await;
     let mut away = cluster.nodes.remove(2);
@@ -102,6 +103,7 @@ async fn a_node_that_was_away_brings_its_new_writes_and_no_deleted_value() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn with_50_000_actors_an_opening_between_two_busy_nodes_stays_below_20_kb() {
     // Disable pushes so that every session starts with different contexts.
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();

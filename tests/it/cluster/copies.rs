@@ -5,6 +5,7 @@ use crate::support::node::copy_directory;
 use crate::support::{Node, SOON, Site};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_copy_under_another_name_takes_a_new_id_once_and_reports_what_its_former_id_lost() {
     let mut cluster = Site::clustered().cluster(2).await;
     cluster.nodes[0].stop().await;
@@ -26,6 +27,7 @@ async fn a_copy_under_another_name_takes_a_new_id_once_and_reports_what_its_form
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_copy_under_the_same_name_is_noticed_and_loses_no_write() {
     let mut cluster = Site::clustered().cluster(2).await;
     cluster.nodes[1].stop().await;

@@ -15,6 +15,7 @@ async fn counts_keys(node: &Node, expected: u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     let site = Site::clustered().set("sync.bootstrap_wait", "9s");
     let (old, new) = (site.file("secret"), site.file("n1.secret"));

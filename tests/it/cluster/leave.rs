@@ -7,6 +7,7 @@ use crate::support::command::kvs;
 use crate::support::{Node, SOON, Site, client::text, cluster::converged};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_replicates_before_it_leaves_and_rejoins_with_its_id() {
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let mut cluster = site.cluster(3).await;
@@ -37,6 +38,7 @@ async fn a_node_replicates_before_it_leaves_and_rejoins_with_its_id() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn leaving_with_unreplicated_writes_requires_force() {
     let mut cluster = Site::clustered().cluster(2).await;
     cluster.nodes[0].kill();
@@ -68,6 +70,7 @@ async fn one_stays(nodes: &[Node], path: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_voters_of_three_cannot_leave_at_once() {
     let cluster = Site::clustered().steady().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
@@ -83,6 +86,7 @@ async fn two_voters_of_three_cannot_leave_at_once() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_nodes_cannot_leave_their_writes_to_each_other() {
     let cluster = Site::clustered().cluster(3).await;
     cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);

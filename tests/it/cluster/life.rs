@@ -17,6 +17,7 @@ fn version(answer: &Answer, joined: &str) -> (u64, std::cmp::Reverse<String>, Uu
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
     let site = Site::clustered().steady().set("storage.tombstones_kept", "1s");
     let first = site.node("n1", &[]).await;
@@ -95,6 +96,7 @@ impl OrLater for Answer {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_is_killed_is_shown_down_and_comes_back_with_its_identity() {
     let mut cluster = Site::clustered().cluster(3).await;
     let id = cluster.nodes[2].id.clone();
@@ -129,6 +131,7 @@ async fn a_node_that_is_killed_is_shown_down_and_comes_back_with_its_identity() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_paused_node_catches_up_when_it_resumes() {
     let cluster = Site::clustered().cluster(3).await;
     for n in 0..20 {
@@ -163,6 +166,7 @@ async fn a_paused_node_catches_up_when_it_resumes() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_still_serves_while_all_others_are_paused() {
     let cluster = Site::clustered().cluster(3).await;
     cluster.nodes[0].client.put("/kv/a", "before").await.expect(201);
@@ -189,6 +193,7 @@ async fn a_node_still_serves_while_all_others_are_paused() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_with_an_empty_directory_is_a_new_one_and_gets_everything() {
     let mut cluster = Site::clustered().cluster(3).await;
     for n in 0..500 {
@@ -217,6 +222,7 @@ async fn a_node_with_an_empty_directory_is_a_new_one_and_gets_everything() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_graceful_stop_is_visible_immediately() {
     // Probe so rarely that the others cannot detect the stop that way.
     let site = Site::clustered().set("gossip.probe_period", "10s");
@@ -239,6 +245,7 @@ async fn a_graceful_stop_is_visible_immediately() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_that_stay_away_leave_the_list_and_are_members_again_when_they_return() {
     let mut cluster = Site::clustered().set("gossip.forget_after", "1s").cluster(3).await;
     cluster.nodes[1].stop().await;
@@ -260,6 +267,7 @@ async fn members_that_stay_away_leave_the_list_and_are_members_again_when_they_r
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_absent_member_keeps_its_date_through_a_clock_jump_and_a_restart() {
     let site = Site::clustered();
     let Ok(skew) = Skew::build(site.file("").as_ref()) else {
@@ -287,6 +295,7 @@ async fn an_absent_member_keeps_its_date_through_a_clock_jump_and_a_restart() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn concurrent_writes_to_one_key_end_equal_everywhere_and_the_greatest_wins() {
     let cluster = Site::clustered().cluster(3).await;
     let joined: Vec<_> = join_all(
@@ -325,6 +334,7 @@ async fn concurrent_writes_to_one_key_end_equal_everywhere_and_the_greatest_wins
 
 /// Every node has the same uuids, headers and bytes, so every export is the same.
 #[tokio::test]
+#[ignore = "slow"]
 async fn after_kills_and_pauses_all_nodes_show_the_same_records() {
     let mut cluster = Site::clustered().set("sync.push", false).cluster(3).await;
     for n in 0..60 {

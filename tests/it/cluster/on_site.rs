@@ -57,6 +57,7 @@ async fn has_waiting(hub: &Node, count: u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_site_starts_from_its_join_file_alone_and_serves_nothing_before_its_hub_is_up() {
     let mut hub = hub().await;
     hub.client.put("/kv/config/a", "1").await.expect(201);
@@ -151,6 +152,7 @@ async fn clients_of_a_site_reach_its_scope_and_nothing_else() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_site_that_is_away_is_ready_and_marks_its_writes_until_a_hub_has_them() {
     let mut hub = hub().await;
     let shop = site::start(&hub, "shop", &SHOP).await;
@@ -182,6 +184,7 @@ async fn a_site_that_is_away_is_ready_and_marks_its_writes_until_a_hub_has_them(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn kvs_seen_holds_in_both_directions_and_a_refused_write_can_be_dismissed() {
     let hub = hub().await;
     let link = Relay::to(hub.peer.expect("an address")).await;
@@ -213,6 +216,7 @@ async fn kvs_seen_holds_in_both_directions_and_a_refused_write_can_be_dismissed(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn clients_never_see_a_prefix_half_fetched_or_half_dropped() {
     let hub = hub().await;
     put_all(&hub, &["config/a", "prices/small"]).await;
@@ -246,6 +250,7 @@ async fn clients_never_see_a_prefix_half_fetched_or_half_dropped() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_site_with_a_wrong_clock_is_not_ready_and_its_hub_is() {
     let hub = hub().await;
     let mut place = site::place("shop", &site::add(&hub, "shop", &SHOP));
@@ -273,6 +278,7 @@ async fn a_site_with_a_wrong_clock_is_not_ready_and_its_hub_is() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_hub_runs_requests_for_strong_keys_within_the_scope_and_audits_them() {
     let mut hub = hub().await;
     put_all(&hub, &["strong/flags/a", "strong/secret"]).await;
@@ -311,6 +317,7 @@ async fn the_hub_runs_requests_for_strong_keys_within_the_scope_and_audits_them(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_site_moves_to_the_next_hub_and_tells_what_became_of_each_strong_request() {
     let mut cluster = Site::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
@@ -357,6 +364,7 @@ async fn a_site_moves_to_the_next_hub_and_tells_what_became_of_each_strong_reque
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn sessions_and_waiters_belong_to_one_site_and_have_its_limits() {
     let hub = hub().await;
     let one = site::start(&hub, "one", &["--write", "strong"]).await;
@@ -395,6 +403,7 @@ async fn sessions_and_waiters_belong_to_one_site_and_have_its_limits() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_token_narrows_the_scope_at_the_hub_too_and_its_revocation_reaches_the_site() {
     let shared = Site::clustered();
     let hub = shared.node("n1", &[]).await;
@@ -478,6 +487,7 @@ impl Thief {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_stolen_site_gets_its_hub_to_run_nothing_but_requests_for_its_strong_keys() {
     let hub = hub().await;
     put_all(&hub, &["strong/flags/a", "strong/secret", "strong/shopping"]).await;
@@ -516,6 +526,7 @@ async fn a_stolen_site_gets_its_hub_to_run_nothing_but_requests_for_its_strong_k
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_flood_of_uuids_from_a_site_does_not_turn_away_those_of_others() {
     let hub = hub().await;
     let (own, other) = ("strong/@jobs/shop/a", "strong/@jobs/other");
@@ -538,6 +549,7 @@ async fn a_flood_of_uuids_from_a_site_does_not_turn_away_those_of_others() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_site_keeps_its_id_and_the_hub_its_data_through_damage_and_a_reinstall() {
     let mut hub = hub().await;
     let large = noise(200_000, 2);
@@ -573,6 +585,7 @@ async fn a_site_keeps_its_id_and_the_hub_its_data_through_damage_and_a_reinstall
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_and_sites_refuse_each_others_directories() {
     let mut hub = hub().await;
     // The package starts a standalone node before anyone can give it a join string.

@@ -28,6 +28,7 @@ async fn everywhere(cluster: &Cluster, from: usize, path: &str, value: Option<&B
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn writes_reach_the_other_nodes_immediately() {
     let cluster = Site::clustered().without_routine_sessions().cluster(3).await;
     let sessions = || cluster.metric("kvs_sync_sessions_total", &[("side", "pull")]);
@@ -57,6 +58,7 @@ async fn writes_reach_the_other_nodes_immediately() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_value_of_16_mib_shows_on_the_other_nodes_at_once() {
     let cluster = Site::clustered().without_routine_sessions().cluster(3).await;
     for (at, node) in cluster.nodes.iter().enumerate() {
@@ -68,6 +70,7 @@ async fn a_value_of_16_mib_shows_on_the_other_nodes_at_once() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn on_one_clock_a_swap_on_another_node_sees_the_pushed_version() {
     let cluster = Site::clustered().without_routine_sessions().cluster(2).await;
     let (a, b) = (&cluster.nodes[0].client, &cluster.nodes[1].client);

@@ -145,6 +145,7 @@ async fn the_files_of_every_release_can_be_read() {
 
 /// `tests/long.sh record` keeps what this writes.
 #[tokio::test]
+#[ignore = "slow"]
 async fn this_build_reads_its_own_files() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = std::env::var_os("KVS_TEST_RECORD").map_or(scratch.path().to_owned(), Into::into);

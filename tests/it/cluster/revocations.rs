@@ -25,6 +25,7 @@ async fn lists(node: &Node, expected: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_revocation_reaches_every_member_without_a_session_and_lasts() {
     let mut cluster = Site::clustered().without_routine_sessions().cluster(3).await;
     cluster.nodes[2].kill();

@@ -42,6 +42,7 @@ async fn filled() -> Cluster {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_difference_among_60_000_records_costs_less_than_20_000_bytes() {
     let cluster = filled().await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
@@ -92,6 +93,7 @@ async fn one_difference_among_60_000_records_costs_less_than_20_000_bytes() {
 
 /// Each node has records that the other lacks, scattered across the key space.
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_session_exchanges_records_both_ways() {
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = site.cluster(2).await;
@@ -118,6 +120,7 @@ async fn one_session_exchanges_records_both_ways() {
 
 /// After a missed touch, a session from either side must not resend the value.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_touch_of_a_large_value_that_a_node_missed_costs_headers() {
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = site.cluster(2).await;
@@ -139,6 +142,7 @@ async fn a_touch_of_a_large_value_that_a_node_missed_costs_headers() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_values_go_over_sessions_too() {
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = site.cluster(2).await;

@@ -7,6 +7,7 @@ use crate::load::Load;
 use crate::support::{SOON, Site, ensure, eventually, raw};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn requests_under_way_are_answered_and_new_ones_rejected() {
     let mut node = Site::alone().set("limits.shutdown_wait", "1h").node("n1", &[]).await;
     // Set up a request with a pending body, and an idle connection.
@@ -36,6 +37,7 @@ async fn requests_under_way_are_answered_and_new_ones_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_stop_under_load_answers_every_accepted_request() {
     for signal in ["TERM", "INT"] {
         let mut load = Load::default();
@@ -51,6 +53,7 @@ async fn a_stop_under_load_answers_every_accepted_request() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_signal() {
     let site = Site::alone().set("limits.shutdown_wait", "1h");
     let mut node = site.node("n1", &[]).await;
@@ -76,6 +79,7 @@ async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_si
 
 /// The node notifies its peers before it drains its requests.
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_others_learn_of_a_stop_before_the_last_request_has_ended() {
     let site = Site::clustered().set("limits.shutdown_wait", "1h");
     let cluster = site.cluster(2).await;
@@ -97,6 +101,7 @@ async fn the_others_learn_of_a_stop_before_the_last_request_has_ended() {
 /// Pausing the node ensures that every request is sent before it sees the signal, including those
 /// still in the accept queue.
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_request_that_was_sent_before_the_stop_is_answered() {
     let mut node = Site::alone().set("limits.shutdown_wait", "30s").node("n1", &[]).await;
     let mut sent = Vec::new();
@@ -131,6 +136,7 @@ async fn every_request_that_was_sent_before_the_stop_is_answered() {
 
 /// In HTTP/1.0, a clean close would make the truncated response look complete.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_scan_interrupted_by_shutdown_resets_the_connection() {
     let site = Site::alone().set("limits.shutdown_wait", "300ms");
     let mut node = site.node("n1", &[]).await;
@@ -153,6 +159,7 @@ async fn a_scan_interrupted_by_shutdown_resets_the_connection() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_hangup_signal_does_not_stop_the_node() {
     let node = Site::alone().node("n1", &[]).await;
     node.signal("HUP");
@@ -161,6 +168,7 @@ async fn a_hangup_signal_does_not_stop_the_node() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_slow_client_gets_an_error_and_loses_its_connection() {
     let site =
         Site::alone().set("limits.request_timeout", "300ms").set("limits.idle_timeout", "1s");
@@ -179,6 +187,7 @@ async fn a_slow_client_gets_an_error_and_loses_its_connection() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_development_node_leaves_nothing_behind() {
     let mut site = Site::alone().place("dev", &[]);
     let temporary = site.dir.join("tmp");

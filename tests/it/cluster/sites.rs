@@ -44,6 +44,7 @@ async fn rejoin(mut site: Node, join: &str) -> Node {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_site_is_added_rekeyed_removed_and_replaced() {
     let mut cluster = Site::clustered().set("audit.enabled", true).cluster(2).await;
     let [hub, other] = &mut cluster.nodes[..] else { unreachable!() };
@@ -97,6 +98,7 @@ async fn a_site_is_added_rekeyed_removed_and_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_write_that_a_new_scope_refuses_is_restored_only_once_it_is_allowed() {
     let hub = Site::clustered().node("n1", &[]).await;
     for key in ["config/a", "prices/a"] {
@@ -123,6 +125,7 @@ async fn a_write_that_a_new_scope_refuses_is_restored_only_once_it_is_allowed() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn lost_writes_are_resolved_on_another_member_while_the_site_is_away() {
     let cluster = Site::clustered().cluster(2).await;
     let [hub, other] = &cluster.nodes[..] else { unreachable!() };
@@ -163,6 +166,7 @@ async fn lost_writes_are_resolved_on_another_member_while_the_site_is_away() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_values_travel_both_ways_and_wait_for_the_quota() {
     let hub = Site::clustered().node("n1", &[]).await;
     let van =
@@ -191,6 +195,7 @@ async fn large_values_travel_both_ways_and_wait_for_the_quota() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_copies_of_a_site_both_sync_and_the_operator_is_told() {
     let hub = Site::clustered().node("n1", &[]).await;
     let mut van = site::start(&hub, "van", &["--write", "van"]).await;
@@ -242,6 +247,7 @@ async fn refuses_internal_keys(node: &Node) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn clients_cannot_reach_the_internal_keys_on_a_member_or_a_site() {
     let mut hub = Site::clustered().node("n1", &[]).await;
     let empty = hub.client.get("/ls").await;

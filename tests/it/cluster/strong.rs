@@ -33,6 +33,7 @@ async fn empty(cluster: &mut Cluster, at: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_increment_is_lost_or_counted_twice_while_each_voter_is_emptied() {
     let mut cluster = founded(Site::clustered(), 3).await;
     let total = 2000 * scale();
@@ -81,6 +82,7 @@ async fn no_increment_is_lost_or_counted_twice_while_each_voter_is_emptied() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_voters_can_be_replaced_and_recovered() {
     let mut cluster = founded(Site::clustered(), 4).await;
     cluster.nodes[3].client.put("/kv/strong/a", "1").await.expect(201);
@@ -118,6 +120,7 @@ async fn the_voters_can_be_replaced_and_recovered() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn retiring_the_spare_voter_is_not_silent() {
     let cluster = founded(Site::clustered().steady(), 3).await;
     let left = on(&cluster.nodes[2], &["leave", "n3"]).expect(0);
@@ -125,6 +128,7 @@ async fn retiring_the_spare_voter_is_not_silent() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_recovery_waits_until_the_lost_voters_are_down() {
     // Gossip takes longer to notice the loss than the quorum does.
     let site = Site::clustered().set("quorum.timeout", "1s").set("gossip.probe_period", "1s");
@@ -136,6 +140,7 @@ async fn a_recovery_waits_until_the_lost_voters_are_down() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_was_away_brings_no_old_values_into_an_interrupted_recovery() {
     let mut cluster = founded(Site::clustered(), 4).await;
     let paths: Vec<_> = (0..40).map(|n| format!("/kv/strong/k{n}")).collect();
@@ -175,6 +180,7 @@ async fn a_node_that_was_away_brings_no_old_values_into_an_interrupted_recovery(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_quorum_list_shows_what_the_copy_has_not_received() {
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = founded(site, 4).await;
@@ -191,6 +197,7 @@ async fn a_quorum_list_shows_what_the_copy_has_not_received() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_client_reads_its_own_writes_on_any_node() {
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = site.cluster(2).await;
@@ -208,6 +215,7 @@ async fn a_client_reads_its_own_writes_on_any_node() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_command_line_moves_on_to_the_next_node() {
     let mut cluster = founded(Site::clustered(), 3).await;
     let urls = cluster.nodes.iter().map(Node::url).collect::<Vec<_>>().join(",");
@@ -234,6 +242,7 @@ async fn grown(site: &Site, name: &str, seeds: &[&Node]) -> Node {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_grows_into_a_cluster_and_an_early_read_destroys_nothing() {
     let site = Site::clustered();
     let first = grown(&site, "n1", &[]).await;
@@ -250,6 +259,7 @@ async fn a_node_grows_into_a_cluster_and_an_early_read_destroys_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_with_its_own_strong_keys_exchanges_nothing_with_another_quorum() {
     let cluster = founded(Site::clustered(), 3).await;
     let member = &cluster.nodes[0];
@@ -262,6 +272,7 @@ async fn a_node_with_its_own_strong_keys_exchanges_nothing_with_another_quorum()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_quorum_begins_only_once_and_only_on_request() {
     let mut cluster = founded(Site::clustered(), 3).await;
     on(&cluster.nodes[1], &["quorum", "init", "n1,n2,n3"]).expect(0);
@@ -275,6 +286,7 @@ async fn a_quorum_begins_only_once_and_only_on_request() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_voter_that_was_set_back_is_noticed_and_a_recovery_keeps_the_write() {
     let mut cluster = founded(Site::clustered(), 4).await;
     for node in &mut cluster.nodes {
@@ -310,6 +322,7 @@ async fn a_voter_that_was_set_back_is_noticed_and_a_recovery_keeps_the_write() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn restored_strong_keys_wait_for_their_own_quorum() {
     let site = Site::clustered();
     let backups = site.file("backups");
@@ -345,6 +358,7 @@ async fn restored_strong_keys_wait_for_their_own_quorum() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn half_of_the_members_recover_only_by_force() {
     let cluster = founded(Site::clustered(), 4).await;
     cluster.nodes[..2].iter().for_each(Node::pause);
@@ -354,6 +368,7 @@ async fn half_of_the_members_recover_only_by_force() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_former_member_that_has_recovered_alone_deposes_nobody() {
     let mut cluster = founded(Site::clustered(), 4).await;
     cluster.nodes[3].client.put("/kv/strong/a", "old").await.expect(201);

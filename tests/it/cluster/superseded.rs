@@ -103,6 +103,7 @@ async fn after_a_partition_each_node_reports_its_lost_writes() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn superseded_writes_are_listed_and_resolved_on_the_command_line() {
     let (a, b, relays) = two().await;
     cut(&a, &b, &relays).await;

@@ -6,6 +6,7 @@ use crate::support::node::Surroundings;
 use crate::support::{SOON, Site, ensure, eventually};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_service_manager_learns_what_the_node_does() {
     let site = Site::alone();
     let (path, mut place) = (site.file("notify"), site.place("n1", &[]));

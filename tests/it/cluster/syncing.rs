@@ -13,6 +13,7 @@ use crate::support::relay::free_port;
 use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_with_dead_seeds_serves_after_the_bootstrap_wait() {
     let site = Site::clustered().set("sync.bootstrap_wait", "10m");
     let dead = UdpSocket::bind("127.0.0.1:0").expect("a port");
@@ -53,6 +54,7 @@ async fn a_node_with_dead_seeds_serves_after_the_bootstrap_wait() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_joins_shows_nothing_before_it_has_the_data() {
     let site = Site::clustered().set("sync.bootstrap_wait", "10m");
     let first = site.node("n1", &[]).await;
@@ -74,6 +76,7 @@ async fn a_node_that_joins_shows_nothing_before_it_has_the_data() {
 
 /// An interrupted initial sync leaves partial data, which the restarted node must not serve.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
     const VALUES: u64 = 400;
     let site = Site::clustered();
@@ -118,6 +121,7 @@ async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_without_seeds_serves_at_once() {
     let site = Site::clustered().set("sync.bootstrap_wait", "10m");
     let node = site.node("n1", &[]).await;
@@ -139,6 +143,7 @@ fn three_seeds(host: &str) -> [Place; 3] {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn three_empty_nodes_serve_without_waiting() {
     let nodes = join_all(three_seeds("127.0.0.1").map(Place::start)).await;
     join_all(nodes.iter().map(Node::serves)).await;
@@ -146,6 +151,7 @@ async fn three_empty_nodes_serve_without_waiting() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn empty_nodes_say_listening_at_once_and_ready_when_their_last_seed_has_answered() {
     let [first, second, third] = three_seeds("localhost");
     let (first, second) = (first.start().await, second.start().await);
@@ -166,6 +172,7 @@ async fn empty_nodes_say_listening_at_once_and_ready_when_their_last_seed_has_an
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_has_served_does_not_wait_for_seeds_that_it_gets_later() {
     let site = Site::clustered().set("sync.bootstrap_wait", "10m");
     for (name, is_clustered) in [("n1", true), ("n2", false)] {

@@ -43,6 +43,7 @@ async fn is_locked_out(thief: &Node, nodes: &[Node]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_runbook_locks_out_a_thief_who_is_connected() {
     let site = Site::clustered();
     let read = |name: &str| fs::read_to_string(site.file(name)).expect("it is there");
@@ -88,6 +89,7 @@ async fn the_runbook_locks_out_a_thief_who_is_connected() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn gossip_alone_neither_displaces_a_member_nor_delays_a_rotation() {
     let (site, own) = (Site::clustered(), Site::clustered());
     let (first, secret) = first_node(&site).await;

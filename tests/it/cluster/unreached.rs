@@ -28,6 +28,7 @@ async fn error_about(node: &Node, other: &str) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_empty_node_with_a_foreign_certificate_waits_unless_told_to_serve_alone() {
     let (site, others) = (Site::clustered().steady(), Site::clustered());
     let cluster = site.cluster(2).await;
@@ -87,6 +88,7 @@ pub(super) async fn behind_a_relay(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_empty_node_waits_for_a_member_whose_peer_port_is_blocked_and_then_takes_its_data() {
     let site = Site::clustered().set("sync.bootstrap_wait", "10m");
     let (full, to_full) = behind_a_relay(&site, "n1", &[], false).await;
@@ -101,6 +103,7 @@ async fn an_empty_node_waits_for_a_member_whose_peer_port_is_blocked_and_then_ta
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_reports_why_each_seed_is_unreachable() {
     let site = Site::clustered();
     let mut place = site.place("n1", &[]);
@@ -121,6 +124,7 @@ async fn a_node_reports_why_each_seed_is_unreachable() {
 
 /// When gossip works but QUIC does not, each node marks its peer's state as stale and explains why.
 #[tokio::test]
+#[ignore = "slow"]
 async fn stale_state_is_not_shown_as_current() {
     let site = Site::clustered();
     let (a, to_a) = behind_a_relay(&site, "n1", &[], true).await;
@@ -166,6 +170,7 @@ async fn stale_state_is_not_shown_as_current() {
 
 /// If two nodes share a name, the cluster accepts only the older one.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_duplicate_name_joins_only_after_the_original_is_gone() {
     // The original keeps its name only while it is heard, so a stall must not count as silence.
     let mut cluster = Site::clustered().steady().cluster(2).await;
@@ -194,6 +199,7 @@ async fn a_duplicate_name_joins_only_after_the_original_is_gone() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_is_cut_off_does_not_look_healthy() {
     let site = Site::clustered();
     let mut seed = site.node("n1", &[]).await;

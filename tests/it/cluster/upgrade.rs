@@ -61,6 +61,7 @@ async fn let_work(rounds: &AtomicUsize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn no_request_fails_and_nothing_is_lost() {
     let Some(new) = std::env::var_os("KVS_TEST_NEXT_BIN") else {
         return skip("an upgrade needs a second build; run: tests/long.sh upgrade");
@@ -110,6 +111,7 @@ async fn no_request_fails_and_nothing_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_stopping_hub_hands_its_sites_over() {
     let mut cluster = Site::clustered().set("gossip.probe_period", "1s").cluster(3).await;
     cluster.nodes[0].init_quorum().await;

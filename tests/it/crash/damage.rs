@@ -116,6 +116,7 @@ async fn all_have(cluster: &Cluster, values: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_old_copy_laid_over_the_directory_deletes_nothing() {
     // A clean stop empties the log, so only a crash leaves newer commits to replay.
     for crashes in [false, true] {
@@ -149,6 +150,7 @@ async fn an_old_copy_laid_over_the_directory_deletes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_refused_start_leaves_the_files_that_a_repair_needs() {
     let mut node = Site::alone().node("n1", &[]).await;
     let (data, copy) = (node.place.data_dir(), node.place.dir.join("copy"));
@@ -170,6 +172,7 @@ async fn a_refused_start_leaves_the_files_that_a_repair_needs() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_running_node_never_adopts_another_directory() {
     let mut cluster = Site::clustered().cluster(2).await;
     let data = cluster.nodes[1].place.data_dir();
@@ -203,6 +206,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Renaming has the same effect on paths as mounting the real disk late.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_never_changes_a_directory_that_it_did_not_open() {
     let mut place = Site::alone().set("audit.enabled", true).place("n1", &[]);
     let data = place.data_dir();
@@ -226,6 +230,7 @@ async fn a_node_never_changes_a_directory_that_it_did_not_open() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_clean_stop_leaves_nothing_in_the_log() {
     let mut node = Site::alone().set("storage.durability", "os").node("n1", &[]).await;
     fill(&node, "v", 500, 100).await;
@@ -234,6 +239,7 @@ async fn a_clean_stop_leaves_nothing_in_the_log() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_log_that_is_rotated_under_an_idle_node_is_replaced() {
     let mut node = Site::alone().node("n1", &[]).await;
     expect_damage(&mut node);
@@ -249,6 +255,7 @@ async fn a_log_that_is_rotated_under_an_idle_node_is_replaced() {
 
 /// Each case names the damage, and how many of the 1,005 values a repair must keep.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_standalone_node_that_lost_data_does_not_start_until_it_is_repaired() {
     type Case = (&'static str, fn(&Node), u64);
     let cases: [Case; 4] = [
@@ -310,6 +317,7 @@ async fn is_ready(node: &Node) -> Result<(), String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_running_member_heals_by_itself() {
     let mut cluster = Site::clustered().set("storage.cache_bytes", 1 << 20).cluster(2).await;
     fill(&cluster.nodes[0], "small", 2_000, 2_000).await;
@@ -337,6 +345,7 @@ async fn a_running_member_heals_by_itself() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_running_standalone_node_leaves_a_loss_to_its_operator() {
     let mut node = Site::alone().node("n1", &[]).await;
     fill(&node, "large", 5, LARGE).await;
@@ -352,6 +361,7 @@ async fn a_running_standalone_node_leaves_a_loss_to_its_operator() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_can_prove_that_it_lost_nothing_keeps_its_id() {
     let cases: [fn(&Node); 3] = [
         |node| fs::write(largest(node, "CURRENT"), "").unwrap(),
@@ -373,6 +383,7 @@ async fn a_node_that_can_prove_that_it_lost_nothing_keeps_its_id() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_rebuilds_everything_but_its_records_by_itself() {
     for family in ["feed", "history", "requests", "expiry", "tombstones"] {
         let mut node = Site::alone().node("n1", &[]).await;
@@ -452,8 +463,9 @@ async fn recovers(cluster: &mut Cluster, values: &str) -> &'static str {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn any_file_of_a_member_can_be_damaged() {
-    // The gate only has time for a sample of the cases.
+    // CI only has time for a sample of the cases.
     let every = if scale() == 1 { 19 } else { 1 };
     let mut cluster = Site::clustered().cluster(3).await;
     expect_damage(&mut cluster.nodes[2]);

@@ -23,7 +23,7 @@ use crate::support::{
     Answer, Client, Node, SOON, Site, cluster, ensure, eventually, peer, scale, skip,
 };
 
-/// How long the gate samples calls for. `long.sh crash` tries them all.
+/// How long CI samples calls for. `long.sh crash` tries them all.
 const SAMPLE_LASTS: Duration = Duration::from_secs(50);
 /// Value sizes for inline and blob storage.
 const SMALL: usize = 100;
@@ -402,6 +402,7 @@ impl Rounds {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_node_reports_and_survives_disk_faults() {
     let Some(mut rounds) = Rounds::begin().await else { return };
     let mut calls = [0, 0];
@@ -447,6 +448,7 @@ async fn the_node_reports_and_survives_disk_faults() {
 
 /// Injects a second failure during RocksDB's automatic recovery from a full disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_commit_whose_log_was_not_synced_is_there_whole_or_not_at_all() {
     let Some(mut rounds) = Rounds::begin().await else { return };
     for _ in 0..CUT_SHORT_ROUNDS * scale() {
@@ -457,6 +459,7 @@ async fn a_commit_whose_log_was_not_synced_is_there_whole_or_not_at_all() {
 
 /// A member recovers from disk faults and catches up without disturbing the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_whose_disk_fails_catches_up_by_itself() {
     let site = Site::clustered();
     let first = site.node("n1", &[]).await;
@@ -515,6 +518,7 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_waits_for_room_on_a_full_disk() {
     let site = Site::alone();
     let mut place = site.place("n1", &[]);

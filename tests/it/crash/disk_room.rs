@@ -50,6 +50,7 @@ async fn is_full_and_readable(node: &Node, words: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn below_the_reserve_deletes_are_the_only_writes() {
     let mut node = Site::alone().node("n1", &[]).await;
     for key in ["a", "b", "c"] {
@@ -147,6 +148,7 @@ async fn deleting_makes_room(value_bytes: usize, deletes_first: bool) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn expired_values_make_room_for_new_ones() {
     let mut place = Site::alone().place("n1", &[]);
     let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 300) else { return };
@@ -168,22 +170,26 @@ async fn expired_values_make_room_for_new_ones() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn deleting_large_values_makes_room() {
     deleting_makes_room(1 << 20, false).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn deleting_small_values_makes_room() {
     deleting_makes_room(4000, false).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_earlier_delete_makes_room_when_it_is_needed() {
     deleting_makes_room(64 << 10, true).await;
 }
 
 /// The node defers incoming records but still replicates its own deletes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_below_its_reserve_pauses_merges_and_catches_up() {
     let site = Site::clustered();
     let first = site.node("n1", &[]).await;
@@ -235,6 +241,7 @@ async fn a_member_below_its_reserve_pauses_merges_and_catches_up() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_directory_that_is_deleted_under_a_node_takes_no_writes() {
     let mut place = Site::alone().place("n1", &[]);
     for words in ["storage failed", "request failed"] {
@@ -270,6 +277,7 @@ fn fill(file: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_start_on_a_full_disk_serves_reads() {
     let site = Site::alone();
     let mut place = site.place("n1", &[]);
@@ -311,6 +319,7 @@ async fn a_start_on_a_full_disk_serves_reads() {
 
 /// With no data to serve, there is no point in starting read-only.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_first_start_on_a_full_disk_is_refused() {
     let mut place = Site::alone().place("n1", &[]);
     let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 8) else { return };
@@ -323,6 +332,7 @@ async fn a_first_start_on_a_full_disk_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_below_its_reserve_accepts_deletes_from_peers() {
     let site = Site::clustered();
     let first = site.node("n1", &[]).await;

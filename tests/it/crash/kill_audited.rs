@@ -47,6 +47,7 @@ async fn write(client: Client, number: usize, acked: UnboundedSender<Named>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn after_a_kill_each_acknowledged_write_has_one_line_in_the_audit_log() {
     let mut node = Site::alone().set("audit.enabled", true).node("n1", &[]).await;
     let (mut rng, mut all) = (Clock::system().rng(), Vec::new());

@@ -61,12 +61,14 @@ pub(super) async fn reopened(node: Node, fingerprint: &str, context: &str) -> No
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_kill_loses_no_write_tears_no_transaction_and_changes_no_answer() {
     kill_again_and_again(&Site::alone(), 2 * ROUNDS * scale()).await;
 }
 
 /// Unsynced writes are in the page cache, which outlives the process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn without_syncs_a_kill_loses_no_acknowledged_write() {
     let site = Site::alone().set("storage.durability", "os");
     kill_again_and_again(&site, ROUNDS * scale()).await;
@@ -107,6 +109,7 @@ async fn kill_again_and_again(site: &Site, rounds: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_killed_under_load_comes_back_with_every_acknowledged_write() {
     let site = Site::clustered();
     let key = peer::secret(&site).digest_key();

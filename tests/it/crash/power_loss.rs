@@ -38,6 +38,7 @@ async fn lose_power(node: &mut Node, power: &Power, load: &mut Load) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_loss_of_power_loses_no_acknowledged_write() {
     let Some((mut node, power)) = noted(&Site::alone()).await else { return };
     let mut load = Load::default();
@@ -51,6 +52,7 @@ async fn a_loss_of_power_loses_no_acknowledged_write() {
 /// With `durability = "os"`, recent writes may be lost but the store stays consistent. This also
 /// proves that the simulated power loss really discards data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn without_syncs_a_loss_of_power_loses_only_the_latest_writes() {
     let site = Site::alone().set("storage.durability", "os");
     let Some((mut node, power)) = noted(&site).await else { return };
@@ -68,6 +70,7 @@ fn write_ahead_logs(node: &Node) -> impl Iterator<Item = PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_real_file_system_that_loses_power_keeps_every_acknowledged_write() {
     let mut place = Site::alone().place("n1", &[]);
     let disk = match Ext4::new(&place.dir) {

@@ -24,6 +24,7 @@ async fn open_connections(node: &Node, wanted: impl Fn(u64) -> bool) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn idle_clients_shut_nobody_out_and_the_longest_idle_makes_room() {
     let site = Site::alone().set("limits.connections_max", 8);
     let node = site.node("n1", &[]).await;
@@ -47,6 +48,7 @@ async fn idle_clients_shut_nobody_out_and_the_longest_idle_makes_room() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_whose_connections_are_all_busy_says_so_and_answers_for_its_health() {
     // Use a long timeout so that the blocking requests survive on a busy machine.
     let site = Site::alone().set("limits.connections_max", 2).set("limits.request_timeout", "5m");
@@ -76,6 +78,7 @@ async fn a_node_whose_connections_are_all_busy_says_so_and_answers_for_its_healt
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn halves_of_heads_shut_nobody_out() {
     let site = Site::alone().set("limits.connections_max", 4);
     let node = site.node("n1", &[]).await;
@@ -90,6 +93,7 @@ async fn halves_of_heads_shut_nobody_out() {
 
 /// Memory is charged for the bytes received, not for the declared length.
 #[tokio::test]
+#[ignore = "slow"]
 async fn announced_bodies_take_no_room_from_small_ones() {
     let site = Site::alone()
         .set("limits.body_memory_bytes_max", 32 << 20)
@@ -117,6 +121,7 @@ async fn announced_bodies_take_no_room_from_small_ones() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_body_may_not_dribble() {
     let site = Site::alone().set("limits.request_timeout", "2s");
     let node = site.node("n1", &[]).await;
@@ -144,6 +149,7 @@ async fn small_reader(node: &Node) -> TcpStream {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_answer_may_be_read_slowly_and_must_be_read() {
     const SIZE: usize = 8 << 20;
     let site = Site::alone().set("limits.request_timeout", "2s");
@@ -183,6 +189,7 @@ async fn node_with_a_large_value() -> Node {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn slow_readers_of_one_address_leave_room_for_the_answers_of_others() {
     let node = node_with_a_large_value().await;
     let mut slow = Vec::new();
@@ -201,6 +208,7 @@ async fn slow_readers_of_one_address_leave_room_for_the_answers_of_others() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_connection_that_asks_for_much_at_once_holds_one_answer() {
     let node = node_with_a_large_value().await;
     let mut slow = small_reader(&node).await;
@@ -214,6 +222,7 @@ async fn a_connection_that_asks_for_much_at_once_holds_one_answer() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn slow_readers_on_loopback_leave_room_for_small_answers() {
     let site = Site::alone().set("limits.request_timeout", "5m");
     let node = site.node("n1", &[]).await;

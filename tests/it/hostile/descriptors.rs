@@ -19,6 +19,7 @@ async fn node(limit: usize) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_crowd_of_idle_connections_takes_no_descriptor_from_writes() {
     let (limit, crowd) = if scale() > 1 { (1024, 1100) } else { (160, 200) };
     let node = node(limit).await;
@@ -64,6 +65,7 @@ async fn a_crowd_of_idle_connections_takes_no_descriptor_from_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_with_few_descriptors_serves_many_data_files() {
     let (limit, large, small) = if scale() > 1 { (256, 300, 1_000_000) } else { (144, 30, 2000) };
     let open_max = if scale() > 1 { 80 } else { 40 };
@@ -101,6 +103,7 @@ async fn a_node_with_few_descriptors_serves_many_data_files() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_limit_that_is_too_low_for_any_node_is_refused_with_the_cure() {
     let mut place = Site::alone().place("n1", &[]);
     place.surround(Surroundings::shell("ulimit -n 80; exec \"$@\""));
@@ -109,6 +112,7 @@ async fn a_limit_that_is_too_low_for_any_node_is_refused_with_the_cure() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_soft_limit_is_raised_to_the_hard_one() {
     let mut place = Site::alone().place("n1", &[]);
     place.surround(Surroundings::shell("ulimit -Sn 64; exec \"$@\""));

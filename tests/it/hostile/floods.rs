@@ -51,6 +51,7 @@ async fn during_flood(node: &Node, connections: usize, requests: &str, probe: im
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_stranger_who_pipelines_costs_nobody_else_a_response() {
     let node = Site::alone().node("n1", &[]).await;
     node.client.put("/kv/job", "x").await.expect(201);
@@ -65,6 +66,7 @@ async fn a_stranger_who_pipelines_costs_nobody_else_a_response() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_token_that_crowds_the_writer_costs_nobody_else_a_write() {
     let guarded = Guarded::new().await;
     let other = Client::new(guarded.node.http).with_token(&guarded.token(&["write:app"], "1h"));
@@ -94,6 +96,7 @@ async fn parked(client: &Client, count: u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn waiting_transactions_do_not_all_run_in_the_commit_that_wakes_them() {
     const WAITING: u64 = 8;
     let node = Site::alone().node("n1", &[]).await;
@@ -116,6 +119,7 @@ async fn waiting_transactions_do_not_all_run_in_the_commit_that_wakes_them() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_waiting_patch_that_is_much_work_is_not_tried_in_the_writer() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;

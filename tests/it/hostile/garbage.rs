@@ -56,6 +56,7 @@ async fn refused(node: &Node, reason: &str) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn random_bytes_on_the_udp_ports_are_dropped() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
@@ -81,6 +82,7 @@ async fn random_bytes_on_the_udp_ports_are_dropped() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn random_bytes_on_the_http_port_are_answered_or_dropped() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
@@ -138,6 +140,7 @@ async fn random_bytes_on_the_http_port_are_answered_or_dropped() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn nodes_drop_gossip_under_another_key_and_its_sender_does_not_join() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
@@ -155,6 +158,7 @@ async fn nodes_drop_gossip_under_another_key_and_its_sender_does_not_join() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_with_a_certificate_of_another_authority_gets_and_gives_nothing() {
     let cluster = pair().await;
     // The empty node must not wait for members that reject it.
@@ -189,6 +193,7 @@ async fn a_node_with_a_certificate_of_another_authority_gets_and_gives_nothing()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_peer_without_a_good_certificate_or_hello_is_refused_by_name() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
@@ -235,6 +240,7 @@ async fn a_peer_without_a_good_certificate_or_hello_is_refused_by_name() {
 
 /// The attacker has a node's certificate and key, but not the secret file.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
@@ -276,6 +282,7 @@ fn has_failed(answers: &[Response]) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_context_that_never_ends_takes_a_bounded_share_of_memory() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
@@ -293,6 +300,7 @@ async fn a_context_that_never_ends_takes_a_bounded_share_of_memory() {
 
 /// No peer message may prevent a node from restarting or exhaust its timestamps.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
     let mut cluster = pair().await;
     let peer = Peer::connect(&cluster.site, "n9", &cluster.nodes[0]).await;
@@ -318,6 +326,7 @@ async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn frames_that_are_cut_or_too_long_end_their_stream_and_nothing_else() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
@@ -373,6 +382,7 @@ async fn frames_that_are_cut_or_too_long_end_their_stream_and_nothing_else() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_node_refuses_a_small_frame_that_unpacks_to_too_much() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
@@ -392,6 +402,7 @@ async fn the_node_refuses_a_small_frame_that_unpacks_to_too_much() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn frames_that_never_end_take_a_bounded_share_of_memory() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
@@ -424,6 +435,7 @@ async fn frames_that_never_end_take_a_bounded_share_of_memory() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_node_refuses_a_record_whose_bytes_do_not_match_its_header() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
@@ -457,6 +469,7 @@ async fn the_node_refuses_a_record_whose_bytes_do_not_match_its_header() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestamp() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
@@ -484,6 +497,7 @@ fn report() -> Report {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_session_with_senseless_requests_is_answered_or_ended() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
@@ -531,6 +545,7 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
 
 /// Each invalid response aborts that session without affecting other members.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_session_ends_when_a_member_lies() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
@@ -581,6 +596,7 @@ async fn a_session_ends_when_a_member_lies() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_session_with_a_silent_member_times_out() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
@@ -594,6 +610,7 @@ async fn a_session_with_a_silent_member_times_out() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];

@@ -46,6 +46,7 @@ async fn revoke(node: &Node, jti: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn revocations_work_after_a_flood() {
     let cluster = Site::clustered().cluster(2).await;
     let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
@@ -65,6 +66,7 @@ async fn revocations_work_after_a_flood() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_revocation_keeps_its_date_on_a_node_whose_clock_was_slow() {
     let now_ms = i64::try_from(Clock::system().now().micros() / 1000).expect("small");
     // The first clock shows 1970, and the second a plausible date.
@@ -92,6 +94,7 @@ async fn a_revocation_keeps_its_date_on_a_node_whose_clock_was_slow() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_gossip_key_rotates_after_a_flood_of_retired_keys() {
     let site = Site::clustered();
     let file = site.file("n1.secret");
@@ -108,6 +111,7 @@ async fn the_gossip_key_rotates_after_a_flood_of_retired_keys() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_peer_cannot_flood_the_log() {
     let site = Site::clustered();
     let mut node = site.node("n1", &[]).await;

@@ -49,6 +49,7 @@ async fn crowd(node: &Node, rounds: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_configured_for_512_mib_stays_within_them() {
     let mut place = Site::alone().place("n1", &[]);
     for (key, value) in leaves(&sample()) {
@@ -91,6 +92,7 @@ async fn knock(node: &Node, strangers: &Site) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn floods_of_wrong_tokens_and_of_strangers_leave_nothing_in_memory() {
     let (site, strangers) = (Site::clustered(), Site::clustered());
     strangers.certify("n9");

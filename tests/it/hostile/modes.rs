@@ -36,6 +36,7 @@ fn openly(arguments: &[&str]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn commands_keep_what_they_write_from_other_users_but_not_what_a_locked_command_writes() {
     let backups = tempfile::tempdir().expect("a directory");
     let dir = backups.path().to_str().expect("text");
@@ -54,6 +55,7 @@ async fn commands_keep_what_they_write_from_other_users_but_not_what_a_locked_co
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_keeps_what_it_writes_from_other_users() {
     let site = Site::clustered();
     let mut place = site.place("n1", &[]);

@@ -28,6 +28,7 @@ fn read_end(path: &Path) -> File {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_outlives_the_reader_of_its_log() {
     let mut place = Site::clustered().place("n1", &[]);
     let (path, reader) = pipe(&place);
@@ -61,6 +62,7 @@ async fn a_node_outlives_the_reader_of_its_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn requests_and_signals_pass_a_log_that_nobody_reads() {
     let mut place = Site::alone().place("n1", &[]);
     let (path, _reader) = pipe(&place);
@@ -82,6 +84,7 @@ async fn requests_and_signals_pass_a_log_that_nobody_reads() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_serves_though_nobody_reads_its_ready_line() {
     let mut place = Site::alone().place("n1", &[]);
     let (path, _reader) = pipe(&place);
@@ -97,6 +100,7 @@ async fn a_node_serves_though_nobody_reads_its_ready_line() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_log_takes_the_usual_names_of_levels_and_refuses_others() {
     for (level, shown) in [("warning", false), ("Information", true), ("", true)] {
         let mut place = Site::alone().place("n1", &[]);

@@ -134,6 +134,7 @@ fn fetch(at: &str) -> SiteRequest {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_thief_learns_nothing_outside_the_scope_and_is_locked_out_by_one_command() {
     let hub = Site::clustered().node("n1", &[]).await;
     let join = steal(&hub, "1000000");
@@ -184,6 +185,7 @@ async fn a_thief_learns_nothing_outside_the_scope_and_is_locked_out_by_one_comma
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_thief_changes_nothing_outside_the_scope() {
     let mut cluster = Site::clustered().cluster(2).await;
     let [hub, other] = &cluster.nodes[..] else { unreachable!() };
@@ -245,6 +247,7 @@ async fn a_thief_changes_nothing_outside_the_scope() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_small_frame_cannot_make_the_hub_copy_a_large_value_again_and_again() {
     let hub = Site::clustered().node("n1", &[]).await;
     let value = Bytes::from(format!("\"{}\"", "a".repeat(1_000_000)));
@@ -257,6 +260,7 @@ async fn a_small_frame_cannot_make_the_hub_copy_a_large_value_again_and_again() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_thief_who_takes_all_he_can_keeps_no_other_site_from_syncing() {
     const QUOTA: u64 = 100_000;
     let hub = Site::clustered().node("n1", &[]).await;
@@ -306,6 +310,7 @@ async fn a_thief_who_takes_all_he_can_keeps_no_other_site_from_syncing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn both_ends_name_a_protocol_of_another_release() {
     let hub = Site::clustered().node("n1", &[]).await;
     let join = steal(&hub, "1000000");

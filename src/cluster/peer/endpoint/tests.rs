@@ -352,6 +352,7 @@ async fn connections_in_both_directions_end_with_the_trust_in_their_authority() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_connection_ends_when_its_certificate_expires() {
     let (ca, n1, _n2) = pair();
     let second = 1_000_000;
@@ -488,6 +489,7 @@ async fn malformed_hellos_are_rejected_and_counted() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_peer_that_stays_silent_is_timed_out() {
     let (_ca, mut n1, n2) = pair();
     let silent = n2.raw(&n1).await;

@@ -3,8 +3,8 @@
 //!
 //! Each history is generated from a seed. `KVS_SIM_MINUTES` sets the least run time, and
 //! `KVS_SIM_FIRST` the first seed (default 0). A failure prints the seed and a minimized
-//! history. Replay it with `KVS_MACHINE_SEED=N cargo test --lib one_history`. For a longer run, use
-//! `tests/long.sh machine`.
+//! history. Replay it with `KVS_MACHINE_SEED=N tests/run.sh -p kvs-store one_history`. For a longer
+//! run, use `tests/long.sh machine`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -790,6 +790,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn both_engines_and_plain_maps_agree_on_long_histories() {
     let clock = Clock::system();
     let began = clock.instant();

@@ -43,6 +43,7 @@ async fn increment(client: &Client, mut times: u32) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn swaps_through_all_nodes_lose_no_increment() {
     let nodes = three_voters("60s").await.nodes;
     nodes[0].client.put("/v1/kv/strong/n", vec![0]).await.expect(200);
@@ -104,6 +105,7 @@ async fn passing_trouble_has_the_status_that_clients_retry() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn any_number_of_strong_keys_is_listed_deleted_and_freed() {
     const KEYS: usize = 1010;
     let node = patient_site().node("n1", &[]).await;

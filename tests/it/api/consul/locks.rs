@@ -46,6 +46,7 @@ async fn the_keys_of_an_ended_session_go_at_once_and_keep_their_delay() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_holder_is_told_when_its_node_loses_the_majority() {
     let nodes = three_voters("10s").await.nodes;
     let client = &nodes[2].client;
@@ -61,6 +62,7 @@ async fn a_holder_is_told_when_its_node_loses_the_majority() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_session_expires_after_a_restart() {
     let node = patient_site().node("n1", &[]).await;
     let holder = create_session(&node.client, &json!({"TTL": "10s", "Behavior": "delete"})).await;

@@ -1,0 +1,97 @@
+# shellcheck shell=bash
+# Installs the tools of CI and the long runs. Source this file in the root of the repository.
+
+# shellcheck source=deploy/release/prepare.sh
+. deploy/release/prepare.sh
+
+# extract_optional PACKAGE FILE OPTION: copies one program from a package into $kvs_tools,
+# if it runs with OPTION. Installing the package could start a server, and CI's result must
+# not depend on another version that happens to be on the PATH.
+extract_optional() {
+    local package=$1 file=$2 option=$3 work
+    if [[ -x $kvs_tools/bin/${file##*/} ]] || ! may_use_apt; then return 0; fi
+    update_package_lists
+    prepare_say "extracting ${file##*/} from the $package package"
+    work=$(mktemp -d)
+    (
+        cd "$work" && timeout 600 apt-get download "$package" && dpkg -x ./*.deb . &&
+            "./$file" "$option" && mkdir -p "$kvs_tools/bin" && cp "$file" "$kvs_tools/bin/"
+    ) >/dev/null 2>&1 </dev/null || prepare_say "cannot extract ${file##*/}; continuing"
+    rm -rf "$work"
+}
+
+prepare_ci_tools() {
+    prepare_rust_components
+    export PATH="$kvs_tools/bin:$PATH:/usr/sbin:/sbin"
+    install_optional nftables nft
+    install_optional iproute2 ip
+    install_optional chromium chromium chromium-browser google-chrome
+    install_optional golang-go go
+    install_optional nodejs node
+    install_optional npm npm
+    install_optional python3-venv python3
+    if [[ $(id -u) == 0 ]]; then install_optional openssh-server /usr/sbin/sshd; fi
+    extract_optional shellcheck usr/bin/shellcheck --version
+    extract_optional prometheus usr/bin/promtool --version
+    extract_optional nginx usr/sbin/nginx -v
+    extract_optional caddy usr/bin/caddy version
+    prepare_schemathesis
+    prepare_pytest
+    prepare_typescript
+}
+
+# prepare_venv NAME PACKAGE...: installs Python packages into $kvs_tools, unless the program
+# NAME is there already. CI skips the phases that need it if this fails.
+prepare_venv() {
+    local dir="$kvs_tools/$1"
+    if [[ -x $dir/bin/$1 ]]; then return 0; fi
+    if ((!prepare_install)) || ! command -v python3 >/dev/null; then return 0; fi
+    prepare_say "installing $1"
+    {
+        python3 -m venv "$dir" && timeout 300 "$dir/bin/pip" install --quiet "${@:2}"
+    } >/dev/null 2>&1 </dev/null || {
+        rm -rf "$dir"
+        prepare_say "continuing without $1"
+    }
+}
+
+# prepare_npm DIR PACKAGE VERSION: installs an npm package into DIR, unless that version is there.
+prepare_npm() {
+    if grep -qsF "\"version\": \"$3\"" "$1/node_modules/$2/package.json"; then return 0; fi
+    if ((!prepare_install)); then return 0; fi
+    prepare_say "installing $2"
+    timeout 300 npm install --silent --ignore-scripts --prefix "$1" "$2@$3" \
+        >/dev/null 2>&1 </dev/null || {
+        rm -rf "$1/node_modules"
+        prepare_say "continuing without $2"
+    }
+}
+
+# TypeScript checks the page's JavaScript against its JSDoc.
+prepare_typescript() { prepare_npm "$kvs_tools/typescript" typescript 7.1.2; }
+
+# schemathesis tests the API against its OpenAPI document.
+prepare_schemathesis() { prepare_venv schemathesis schemathesis==4.32.5; }
+
+# pytest tests the page and the programs for Consul. Playwright drives the system's Chromium, and
+# axe-core checks the page's accessibility.
+prepare_pytest() {
+    local dir="$kvs_tools/pytest"
+    prepare_venv pytest 'pytest>=8,<10' playwright==1.66.1 py-consul==1.8.0
+    if [[ -d $dir ]]; then prepare_npm "$dir" axe-core 4.14.1; fi
+}
+
+prepare_rust_components() {
+    local missing=()
+    (cd "$kvs_root" && cargo fmt --version) >/dev/null 2>&1 || missing+=(rustfmt)
+    (cd "$kvs_root" && cargo clippy --version) >/dev/null 2>&1 || missing+=(clippy)
+    ((${#missing[@]} > 0)) || return 0
+    if ! command -v rustup >/dev/null; then
+        prepare_stop "missing: ${missing[*]}; this toolchain is not managed by rustup, so install them with \
+its package manager, or install Rust from https://rustup.rs"
+    fi
+    ((prepare_install)) || prepare_stop "missing: ${missing[*]}" "rustup component add ${missing[*]}"
+    prepare_say "installing ${missing[*]}"
+    (cd "$kvs_root" && rustup component add "${missing[@]}") ||
+        prepare_stop "rustup component add failed; see above" "rustup component add ${missing[*]}"
+}

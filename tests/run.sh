@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# Installs what the build needs, and runs `cargo test` on the same build as the demo.
+#
+#   tests/run.sh [--no-install] [ARGUMENT ...]    passes the arguments to `cargo test`
+#   tests/run.sh [--no-install] -p CRATE [NAME]   runs the unit tests of one crate, such as kvs-store
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+# shellcheck source=deploy/release/prepare.sh
+. deploy/release/prepare.sh
+
+case ${1:-} in
+    -h | --help) sed -n '2,/^set /p' tests/run.sh | sed '$d; s/^# \{0,1\}//' && exit ;;
+    --no-install) prepare_install=0 && shift ;;
+esac
+# shellcheck disable=SC2119
+prepare
+use_prebuilt_rocksdb
+# Without the root package, cargo would choose other features and build the dependencies again.
+if [[ ${1:-} == -p ]]; then set -- --lib -p kvs "$@"; fi
+# Many tests wait for other processes, so one thread per core would leave the cores idle.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
+exec cargo test --locked "$@"
