@@ -1,6 +1,6 @@
-# Pushing a tag such as v0.1.0 builds the archive and the Debian package for x86-64 and arm64,
-# attaches them to a draft release, and publishes an image with the same binaries. A manual run only
-# builds the files.
+# Pushing a tag such as v0.1.0 builds the archive and the Debian package for x86-64 and arm64. If CI
+# passes, it attaches them to a draft release, and publishes an image with the same binaries. A manual
+# run publishes nothing.
 #
 # The image needs the host of a container registry in the repository variable IMAGE_REGISTRY. Unless
 # that is GitHub's own, also set the secrets IMAGE_USER and IMAGE_PASSWORD.
@@ -15,6 +15,9 @@ permissions:
   contents: read
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
   package:
     strategy:
       matrix:
@@ -40,7 +43,7 @@ jobs:
 
   release:
     if: github.event_name == 'push'
-    needs: package
+    needs: [ci, package]
     runs-on: ubuntu-latest
     permissions:
       contents: write
