@@ -166,13 +166,16 @@ async fn members_announce_that_they_are_syncing_and_stay_alive() {
 
 #[tokio::test]
 async fn a_seed_without_a_response_is_shown_with_its_reason() {
-    let silent = bind().local_addr().to_string();
+    // The socket stays open, so that no other test gets its port.
+    let unread = bind();
+    let silent = unread.local_addr().to_string();
     let other = start(2, &secret(2), &[]);
     let known = other.address.to_string();
     let mut node = start(1, &secret(1), &["no.such.host.invalid:1".into(), silent.clone(), known]);
     let shown = |seeds: &Vec<SeedAnswer>| {
         let errors: Vec<_> = seeds.iter().filter_map(|seed| seed.error.as_deref()).collect();
-        errors.len() == 3 && errors[0].contains("cannot be resolved") && errors[1] == "no answer"
+        // The lookup fails or times out, depending on the machine's resolver.
+        errors.len() == 3 && errors[0].contains("its name") && errors[1] == "no answer"
     };
     assert!(timeout(DEADLINE, node.seeds.wait_for(shown)).await.is_ok_and(|s| s.is_ok()));
     assert_eq!(node.seeds.borrow()[1].seed, silent);
