@@ -197,17 +197,8 @@ impl Cluster {
     /// Waits until the nodes have had sessions with each other. A member that was killed may still
     /// be listed as up, so its failure does not count.
     pub async fn synced(&self) {
-        for node in &self.nodes {
-            eventually(SOON, "the sessions succeed", async || {
-                let answer = node.client.post("/cluster/sync", "").await.expect(200).json();
-                for peer in answer["peers"].as_array().expect("peers") {
-                    let is_running = self.nodes.iter().any(|other| peer["id"] == other.id);
-                    ensure(!is_running || peer.get("error").is_none(), || answer.to_string())?;
-                }
-                Ok(())
-            })
-            .await;
-        }
+        let all: Vec<_> = self.nodes.iter().collect();
+        synced(&all).await;
     }
 
     /// Applies `change` to the node at `at`; it may replace the node.
@@ -241,6 +232,21 @@ pub async fn converged(nodes: &[&Node], within: Duration) {
         ensure(fingerprints.len() == 1, || format!("fingerprints differ: {fingerprints:?}"))
     })
     .await;
+}
+
+/// See [`Cluster::synced`].
+pub async fn synced(nodes: &[&Node]) {
+    for node in nodes {
+        eventually(SOON, "the sessions succeed", async || {
+            let answer = node.client.post("/cluster/sync", "").await.expect(200).json();
+            for peer in answer["peers"].as_array().expect("peers") {
+                let is_running = nodes.iter().any(|other| peer["id"] == other.id);
+                ensure(!is_running || peer.get("error").is_none(), || answer.to_string())?;
+            }
+            Ok(())
+        })
+        .await;
+    }
 }
 
 /// Waits until each node has logged `times` certificate reloads.

@@ -104,8 +104,20 @@ async fn the_lag_of_a_member_is_the_age_of_what_it_has_not_confirmed() {
         })
         .await;
     };
+    let unseen = async || {
+        let view = first.client.cluster().await;
+        (view["members"][1]["unseen"].as_u64(), view["unreplicated"].as_u64())
+    };
+    let all_seen = async || {
+        eventually(SOON, "it has seen everything", async || {
+            let unseen = unseen().await;
+            ensure(unseen == (Some(0), Some(0)), || format!("{unseen:?}"))
+        })
+        .await;
+    };
     cluster.synced().await;
     confirmed().await;
+    all_seen().await;
     second.pause();
     eventually(SOON, "the member is unreachable", async || {
         let view = first.client.cluster().await;
@@ -118,18 +130,10 @@ async fn the_lag_of_a_member_is_the_age_of_what_it_has_not_confirmed() {
         ensure(lag >= Some(Duration::from_millis(200)), || format!("{lag:?}"))
     })
     .await;
-    let unseen = async || {
-        let view = first.client.cluster().await;
-        (view["members"][1]["unseen"].as_u64(), view["unreplicated"].as_u64())
-    };
     assert_eq!(unseen().await, (Some(1), Some(1)));
     second.resume();
     confirmed().await;
-    eventually(SOON, "it has seen everything", async || {
-        let unseen = unseen().await;
-        ensure(unseen == (Some(0), Some(0)), || format!("{unseen:?}"))
-    })
-    .await;
+    all_seen().await;
     let storage = first.client.cluster().await["node"]["storage"].clone();
     let bytes = |name: &str| storage[name].as_u64().expect("a number");
     assert!(storage["writable"] == true && bytes("free_bytes") > 0 && bytes("used_bytes") > 0);

@@ -46,7 +46,7 @@ async fn rejoin(mut site: Node, join: &str) -> Node {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_site_is_added_rekeyed_removed_and_replaced() {
-    let mut cluster = Site::clustered().set("audit.enabled", true).cluster(2).await;
+    let mut cluster = Site::clustered().set("audit.enabled", true).steady().cluster(2).await;
     let [hub, other] = &mut cluster.nodes[..] else { unreachable!() };
     for key in ["config/a", "secret"] {
         other.client.put(&format!("/kv/{key}"), "1").await.expect(201);
@@ -127,7 +127,7 @@ async fn a_write_that_a_new_scope_refuses_is_restored_only_once_it_is_allowed() 
 #[tokio::test]
 #[ignore = "slow"]
 async fn lost_writes_are_resolved_on_another_member_while_the_site_is_away() {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Site::clustered().steady().cluster(2).await;
     let [hub, other] = &cluster.nodes[..] else { unreachable!() };
     let (mut van, link) = van_of(hub, &["--write", "van"]).await;
     link.set_open(false);

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::unreached::behind_a_relay;
 use crate::support::client::noise;
-use crate::support::cluster::converged;
+use crate::support::cluster::{converged, synced};
 use crate::support::command::{on, on_with};
 use crate::support::relay::Relay;
 use crate::support::{Node, SOON, Site, client::text, ensure, eventually};
@@ -95,8 +95,7 @@ async fn after_a_partition_each_node_reports_its_lost_writes() {
     assert_eq!(a.log().matches("lost a merge").count(), 1, "four writes share one line");
 
     // Reports are durable, and further syncs do not duplicate them.
-    a.client.sync().await;
-    b.client.sync().await;
+    synced(&[&a, &b]).await;
     let a = a.kill_and_restart().await;
     converged(&[&a, &b], SOON).await;
     assert_eq!(reports(&a).await, lost);

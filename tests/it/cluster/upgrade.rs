@@ -67,7 +67,7 @@ async fn no_request_fails_and_nothing_is_lost() {
         return skip("an upgrade needs a second build; run: tests/long.sh upgrade");
     };
     let old = binary();
-    let mut cluster = Site::clustered().set("gossip.probe_period", "1s").cluster(3).await;
+    let mut cluster = Site::clustered().steady().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
     let behind = site::start(&cluster.nodes[0], "behind", &SCOPE).await;
@@ -113,7 +113,7 @@ async fn no_request_fails_and_nothing_is_lost() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_stopping_hub_hands_its_sites_over() {
-    let mut cluster = Site::clustered().set("gossip.probe_period", "1s").cluster(3).await;
+    let mut cluster = Site::clustered().steady().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
     let shop = site::start(&cluster.nodes[0], "shop", &SCOPE).await;
