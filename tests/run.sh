@@ -17,6 +17,8 @@ prepare
 use_prebuilt_rocksdb
 # Without the root package, cargo would choose other features and build the dependencies again.
 if [[ ${1:-} == -p ]]; then set -- --lib -p kvs "$@"; fi
-# Many tests wait for other processes, so one thread per core would leave the cores idle.
-export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
+# Many tests wait for other processes, so one thread per core would leave the cores idle. The
+# threads share one limit of open files, which is often 1,024.
+threads=$(($(nproc) + 2))
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((threads < 16 ? threads : 16))}
 exec cargo test --locked "$@"
