@@ -15,8 +15,12 @@ esac
 # shellcheck disable=SC2119
 prepare
 use_prebuilt_rocksdb
-# Without the root package, cargo would choose other features and build the dependencies again.
-if [[ ${1:-} == -p ]]; then set -- --lib -p kvs "$@"; fi
+if [[ ${1:-} == -p ]]; then
+    # For a few tests, optimising an edited crate takes longer than it saves.
+    if (($# > 2)); then set -- "--config=profile.dev.package.$2.opt-level=0" "$@"; fi
+    # Without the root package, cargo would choose other features and build the dependencies again.
+    set -- --lib -p kvs "$@"
+fi
 # Many tests wait for other processes, so one thread per core would leave the cores idle. The
 # threads share one limit of open files, which is often 1,024.
 threads=$(($(nproc) + 2))
