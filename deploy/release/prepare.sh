@@ -50,7 +50,7 @@ build_environment() {
     fi
 }
 
-# Clones may share a target directory, as they do in CI. Cargo only compares mtimes, so it could
+# Clones may share a target directory. Cargo only compares mtimes, so it could
 # mistake another clone's output for ours. Force a rebuild of our crates if another clone built last.
 mark_other_clone() {
     local mark="$CARGO_TARGET_DIR/.built-from"
