@@ -185,7 +185,11 @@ impl Place {
         let mut command = command::clean("timeout");
         command.arg(SOON.as_secs().to_string()).arg(serve.get_program()).args(serve.get_args());
         command.envs(serve.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        command::finish(command, b"")
+        let mut ended = command::finish(command, b"");
+        // Whether this warning comes first depends on the machine's limit of open files.
+        let is_warning = |line: &&str| line.contains(" WARN ") && line.contains("ulimit -Hn");
+        ended.err = ended.err.split_inclusive('\n').filter(|line| !is_warning(line)).collect();
+        ended
     }
 
     /// Starts the node and waits until it is ready or, if it has seeds or hubs, until it is listening.

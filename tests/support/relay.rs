@@ -161,11 +161,16 @@ impl Relay {
     }
 }
 
-/// A port of the loopback interface that was free a moment ago.
+/// A free port on a random loopback address, where no other test will take it.
 pub fn free_port() -> SocketAddr {
+    free_port_on(Ipv4Addr::new(127, rand::random_range(1..255), rand::random(), 1))
+}
+
+/// A port that was free a moment ago.
+pub fn free_port_on(ip: Ipv4Addr) -> SocketAddr {
     // Callers may need the port for either TCP or UDP.
     let free = std::iter::repeat_with(|| {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let listener = std::net::TcpListener::bind((ip, 0)).expect("a port");
         listener.local_addr().expect("an address")
     });
     let mut free = free.take(100).filter(|at| std::net::UdpSocket::bind(at).is_ok());

@@ -440,12 +440,9 @@ mod tests {
 
     #[test]
     fn an_unreachable_node_gives_status_3_and_its_url() {
-        // Dropping the listener leaves a port that refuses connections.
-        let url = {
-            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-            format!("http://{}", listener.local_addr().unwrap())
-        };
-        let client = open(&url);
+        // No other test can be given this port.
+        let url = "http://127.0.0.1:1";
+        let client = open(url);
         let (_, ended) = run(Format::Text, async |_| {
             client.send(NodeRequest::get("/cluster")).await.map(|_| ())
         });
@@ -453,7 +450,7 @@ mod tests {
         let text = error.to_string();
         assert_eq!(error.exit_code(), 3);
         assert!(
-            text.contains(&url) && text.contains("refused") && text.contains("KVS_URL"),
+            text.contains(url) && text.contains("refused") && text.contains("KVS_URL"),
             "{text}"
         );
         assert!(matches!(error, CliError::Unreachable { connected: false, .. }));

@@ -69,11 +69,8 @@ async fn the_position_of_a_quiet_watcher_moves_on_with_the_feed() {
     let engine: Arc<dyn Engine> = Arc::new(Memory::default());
     let node = open(&engine, 4096);
     let mut watcher = watch(&node.0, "quiet", None);
-    let waits = async |watcher: &mut Watcher| {
-        let pause = Duration::from_millis(20);
-        assert!(tokio::time::timeout(pause, watcher.next()).await.is_err(), "nothing changed");
-    };
-    waits(&mut watcher).await;
+    let subscribed = soon(watcher.next_until(node.0.store.feed().position())).await;
+    assert!(subscribed.unwrap().is_none(), "nothing changed");
     // Receiving every change here ensures that the dispatcher keeps up with the window.
     let mut loud = watch(&node.0, "loud", None);
     for n in 0..400 {
@@ -82,7 +79,8 @@ async fn the_position_of_a_quiet_watcher_moves_on_with_the_feed() {
     }
     drop(loud);
     // The watcher's starting position has left the window by now.
-    waits(&mut watcher).await;
+    let pause = Duration::from_millis(20);
+    assert!(tokio::time::timeout(pause, watcher.next()).await.is_err(), "nothing changed");
     assert_eq!(watcher.position(), node.0.store.feed().position());
     node.0.store.write(put("quiet/1", b"x")).await.unwrap();
     assert_eq!(next(&mut watcher).await, "quiet/1");

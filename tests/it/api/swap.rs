@@ -146,7 +146,8 @@ async fn eight_clients_that_increment_one_counter_lose_no_increment() {
     assert!(refused > 0, "nobody ever met anybody: this run proves nothing");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+// On one thread, so that a stall cannot hold up the reader alone.
+#[tokio::test]
 async fn a_reader_never_sees_a_counter_go_back() {
     let node = Site::alone().node("n1", &[]).await;
     node.client.put_json("/kv/counter", "0").await.expect(201);

@@ -50,8 +50,9 @@ async fn peers_learn_of_a_touch_at_once_and_keep_the_value_that_they_have() {
     cluster.converged().await;
     for _ in 0..3 {
         first.client.post("/touch/k?ttl=1h", "").await.expect(200);
+        // Otherwise a session could bring the last touch first, and the others would not count.
+        cluster.converged().await;
     }
-    cluster.converged().await;
     for node in others {
         eventually(SOON, "the value is touched", async || {
             let history = node.client.get("/history/k").await.json();

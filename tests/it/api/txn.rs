@@ -313,7 +313,8 @@ async fn transfer(client: &Client, number: usize) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+// On one thread, so that a stall cannot hold up the reader alone.
+#[tokio::test]
 async fn concurrent_transfers_neither_create_nor_lose_money() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
@@ -363,6 +364,10 @@ async fn a_transaction_stays_atomic_if_its_client_disconnects() {
         stream.write_all(&request.as_bytes()[..sent]).await.expect("the node takes it");
         if number % 2 == 0 {
             stream.shutdown().await.expect("no more is sent");
+        }
+        // The other rounds race, so none of them is sure to be applied.
+        if number == 1 {
+            node.reads("/kv/1/a", "1").await;
         }
         drop(stream);
         let gets: Vec<_> = keys.iter().map(|key| get(key)).collect();

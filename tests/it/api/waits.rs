@@ -27,8 +27,17 @@ async fn waiting(
 }
 
 async fn waits(client: &Client, count: u64) {
-    eventually(SOON, "the requests wait", async || {
-        let found = client.metric("kvs_http_waiting", &[]).await;
+    gauge_reaches(client, "kvs_http_waiting", count).await;
+}
+
+/// Waits until `count` writes have their place in the line. They are reported as waiting earlier.
+async fn parked(client: &Client, count: u64) {
+    gauge_reaches(client, "kvs_store_parked", count).await;
+}
+
+async fn gauge_reaches(client: &Client, name: &str, count: u64) {
+    eventually(SOON, name, async || {
+        let found = client.metric(name, &[]).await;
         ensure(found == count, || format!("{found} wait, not {count}"))
     })
     .await;
@@ -99,11 +108,14 @@ async fn waiters_get_a_released_or_expired_lock_in_order() {
     let held = client.post("/cas/lock", lease).await.expect(200);
     let take = r#"{"expected":{"absent":true},"data":"taken"}"#;
     let first = waiting(client, Method::POST, "/cas/lock?wait=1m", &[], take).await;
+    parked(client, 1).await;
     let second =
         waiting(client, Method::PUT, "/kv/lock?wait=1m", &[("if-none-match", "*")], "second").await;
+    parked(client, 2).await;
     let txn = r#"{"compare":[{"key":"lock","expected":{"absent":true}}],
         "success":[{"put":{"key":"lock","data":"third"}}],"failure":[{"get":{"key":"lock"}}]}"#;
     let third = waiting(client, Method::POST, "/txn?wait=1m", &[], txn).await;
+    parked(client, 3).await;
     client.post("/touch/lock?ttl=50ms", "").await.expect(200);
     let first = first.await.unwrap().expect(200).json();
     assert_eq!((&first["swapped"], &first["previous"]), (&json!(true), &json!(null)));

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::support::client::noise;
 use crate::support::command::{binary, clean, finish, kvs, mode};
 pub(super) use crate::support::command::{on, on_with};
+use crate::support::relay::free_port;
 use crate::support::{Site, client::text};
 
 /// Writes a file and creates its parent directories.
@@ -241,7 +242,7 @@ async fn listings_and_the_state_of_a_cluster() {
 
 #[tokio::test]
 async fn exit_codes_distinguish_rejected_from_unreachable() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Site::alone().set("http.listen", free_port().to_string()).node("n1", &[]).await;
     on(&node, &["put", "a", "x"]).expect(0);
     on(&node, &["get", "b"]).failed(1, &["kvs: no such key: "]);
     kvs(["--url", "nonsense", "get", "a"]).expect(2);

@@ -1,9 +1,10 @@
 //! The `ls`, `watch`, `wait`, `lock` and `del --prefix` commands.
 
-use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::ChildStdout;
 
 use super::commands::on;
 use crate::support::command::{binary, clean};
@@ -45,21 +46,24 @@ async fn ls_shows_names_and_del_takes_a_prefix() {
 
 #[tokio::test]
 async fn watch_resumes_after_the_node_restarts() {
-    // Use a reserved port, since a client could take an ephemeral one while the node is down.
     let site = Site::alone().set("http.listen", free_port().to_string());
     let node = site.node("n1", &[]).await;
     let mut watch = start(&node, &["-o", "json", "watch", "app"]);
-    let lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    let output = ChildStdout::from_std(watch.stdout.take().unwrap()).unwrap();
+    let mut lines = BufReader::new(output).lines();
+    let mut next = async || -> Value {
+        let line = tokio::time::timeout(SOON, lines.next_line()).await.expect("in time");
+        serde_json::from_str(&line.unwrap().expect("another line")).unwrap()
+    };
     metric(&node, "kvs_watchers", 1).await;
     node.client.put("/kv/app/a", "1").await.expect(201);
+    // Only now is the command sure to have a position to resume from.
+    let first = next().await;
     node.client.put("/kv/other", "1").await.expect(201);
     let node = node.kill_and_restart().await;
     node.client.put_json("/kv/app/b", "2").await.expect(201);
     node.client.delete("/kv/app/a").await.expect(200);
-    let told = tokio::task::spawn_blocking(move || {
-        lines.take(3).map(|line| serde_json::from_str(&line.unwrap()).unwrap()).collect()
-    });
-    let told: Vec<Value> = tokio::time::timeout(SOON, told).await.expect("in time").unwrap();
+    let told = [first, next().await, next().await];
     let seen = told.iter().map(|line| (&line["event"], &line["data"]["key"]));
     let (put, delete, a, b) = (&json!("put"), &json!("delete"), &json!("app/a"), &json!("app/b"));
     assert_eq!(seen.collect::<Vec<_>>(), [(put, a), (put, b), (delete, a)]);

@@ -19,6 +19,11 @@ const NESTED: &str = "ulimit -c 0; sh -c 'echo started; exec sleep 100'; true";
 /// Like [`NESTED`], but the child leaves the process group and ignores SIGTERM.
 const STRAY: &str = r#"setsid sh -c 'trap "" TERM; echo started; exec sleep 100'; true"#;
 
+/// Starts a node whose strong requests outlast a stall.
+async fn lone_node() -> Node {
+    Site::alone().set("quorum.timeout", "60s").node("n1", &[]).await
+}
+
 /// Runs `script` under the lock `key` and waits for its first line of output.
 async fn hold(node: &Node, key: &str, ttl: &str, script: &str) -> Child {
     // The test runner may have been started with some signals ignored.
@@ -41,7 +46,7 @@ async fn ended(child: Child) -> (Option<i32>, String) {
 
 #[tokio::test]
 async fn signals_end_the_whole_group() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = lone_node().await;
     for signal in [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::KILL]
     {
         let child = hold(&node, "l", "5m", NESTED).await;
@@ -58,7 +63,7 @@ async fn signals_end_the_whole_group() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn losing_the_lock_kills_a_group_that_ignores_sigterm() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = lone_node().await;
     let child = hold(&node, "l", "9s", &format!("trap '' TERM; {NESTED}")).await;
     node.client.put("/kv/l", "mine").await;
     let (code, message) = ended(child).await;
@@ -67,7 +72,7 @@ async fn losing_the_lock_kills_a_group_that_ignores_sigterm() {
 
 #[tokio::test]
 async fn the_lock_is_held_until_the_group_is_empty() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = lone_node().await;
     let kvs = format!("{} --url {}", binary().display(), node.url());
     let script = format!("({kvs} wait l --absent --for 300ms; echo $?) & exit 7");
     assert_eq!(on(&node, &["lock", "l", "--", "sh", "-c", &script]).expect(7).text(), "1\n");
@@ -89,7 +94,7 @@ async fn a_holder_on_another_node_is_reported_even_before_the_first_renewal() {
 
 #[tokio::test]
 async fn the_command_can_read_the_terminal_and_gives_it_back() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = lone_node().await;
     let lock = "$KVS lock strong/l -- sh -c 'read a </dev/tty; echo got $a'";
     // Like `top`, this one stops itself until it is in the foreground.
     let polite = "$KVS lock strong/l -- sh -c 'kill -STOP $$' | cat";
@@ -100,7 +105,7 @@ async fn the_command_can_read_the_terminal_and_gives_it_back() {
 
 #[tokio::test]
 async fn ctrl_z_does_not_suspend_the_holder() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = lone_node().await;
     let script = "set -m; $KVS lock strong/l -- sh -c 'echo; read a; exit $a'; exit $?";
     let mut command = Command::from(in_terminal(node.url(), script));
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -112,7 +117,7 @@ async fn ctrl_z_does_not_suspend_the_holder() {
 
 #[tokio::test]
 async fn ctrl_c_stops_a_calling_script_after_the_release() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = lone_node().await;
     let script =
         r#"exec env --default-signal bash -c '$KVS lock strong/l -- sh -c "$JOB"; exit 7'"#;
     let mut command = Command::from(in_terminal(node.url(), script));
@@ -129,7 +134,7 @@ async fn ctrl_c_stops_a_calling_script_after_the_release() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_child_that_leaves_the_group_does_not_outlive_the_lock() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = lone_node().await;
     let kvs = format!("{} --url {}", binary().display(), node.url());
     let script = format!("{kvs} wait l --absent --for 300ms; echo $?");
     assert_eq!(on(&node, &["lock", "l", "--", "setsid", "sh", "-c", &script]).text(), "1\n");
@@ -140,14 +145,14 @@ async fn a_child_that_leaves_the_group_does_not_outlive_the_lock() {
 
 #[tokio::test]
 async fn a_child_inherited_from_the_shell_is_not_awaited() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = lone_node().await;
     let script = "bash -c 'exec $KVS lock strong/l -- true > >(cat)'";
     finish(in_terminal(node.url(), script), b"").expect(0);
 }
 
 #[tokio::test]
 async fn the_terminal_is_returned_even_if_the_binary_is_gone() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = lone_node().await;
     let dir = tempfile::tempdir_in(Path::new(&binary()).parent().unwrap()).unwrap();
     let script = "ln $KVS $OLD; exec 3<$OLD; rm $OLD; /dev/fd/3 lock l -- true && read a; exit $a";
     let mut command = in_terminal(node.url(), script);

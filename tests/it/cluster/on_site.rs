@@ -28,7 +28,8 @@ const LOCKS: [&str; 6] = ["--read", "strong/flags", "--write", "strong/shop", "-
 
 /// Starts a cluster of one member, which is also its voter.
 async fn hub() -> Node {
-    let hub = Site::clustered().set("audit.enabled", true).node("n1", &[]).await;
+    let site = Site::clustered().set("audit.enabled", true).set("quorum.timeout", "60s");
+    let hub = site.node("n1", &[]).await;
     on(&hub, &["quorum", "init", "n1", "--force"]).expect(0);
     hub
 }

@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::support::node::Place;
-use crate::support::relay::free_port;
+use crate::support::relay::{free_port, free_port_on};
 use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
 
 #[tokio::test]
@@ -133,7 +133,7 @@ async fn a_node_without_seeds_serves_at_once() {
 /// during a test.
 fn three_seeds(host: &str) -> [Place; 3] {
     let site = Site::clustered().set("sync.bootstrap_wait", "10m").without_routine_sessions();
-    let homes = [(); 3].map(|()| free_port());
+    let homes = [(); 3].map(|()| free_port_on(std::net::Ipv4Addr::LOCALHOST));
     [0, 1, 2].map(|at| {
         let mut place = site.place(&format!("n{}", at + 1), &[]);
         place.set("gossip.listen", homes[at].to_string());
