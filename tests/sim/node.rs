@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kvs_cluster::gossip::Gossip;
-use kvs_cluster::gossip::seal::Keyring;
 use kvs_cluster::quorum::Quorum;
 use kvs_cluster::replication::{Replication, SyncRequest};
 use kvs_cluster::site::{Hub, HubParts};
 use kvs_core::model::member::PeerStatus;
 use kvs_core::model::{CaHash, Key, Member, MemberState, NodeId, Version};
 use kvs_core::proto::reconcile::SessionLimits;
+use kvs_core::proto::seal::Keyring;
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::site::Join;
 use kvs_runtime::clock::Clock;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kvs_cluster::gossip::seal::Keyring;
 use kvs_cluster::gossip::{Gossip, GossipSocket};
 use kvs_cluster::peer::{Bound, Endpoint, Link, Stream, StreamKind};
 use kvs_core::model::member::Report;
 use kvs_core::model::{Member, MemberState, NodeId};
+use kvs_core::proto::seal::Keyring;
 use kvs_core::proto::wire::{self, Push, Request, Response};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;

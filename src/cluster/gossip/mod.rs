@@ -4,7 +4,6 @@
 //! dropped. Network errors never stop the task.
 
 mod attendance;
-pub mod seal;
 mod seeds;
 mod socket;
 
@@ -19,13 +18,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::attendance::Attendance;
-use self::seal::{Keyring, LOCKED_OUT, SEALED_BYTES_MAX, Seal, SealError};
 use self::seeds::Seeds;
 pub use self::socket::{Datagrams, GossipSocket, Received};
 use kvs_core::model::member::{Connected, Found, KnownMember, SeedAnswer};
 use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
 use kvs_core::proto::membership::{Membership, MembershipError};
 use kvs_core::proto::probe;
+use kvs_core::proto::seal::{Keyring, LOCKED_OUT, SEALED_BYTES_MAX, Seal, SealError};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config;
 use kvs_runtime::telemetry::Metrics;

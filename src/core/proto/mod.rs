@@ -12,6 +12,7 @@
 //! - [`probe`]: how a site finds out whether a hub is there.
 //! - [`context`]: the set of writes that a node has seen.
 //! - [`membership`]: failure detection.
+//! - [`seal`]: the encryption of gossip datagrams.
 //! - [`quorum`]: the registers, votes and rosters behind the strong keys.
 //! - [`system`]: cluster-wide metadata, such as revoked tokens.
 //! - [`secret`]: the cluster secret and the keys derived from it.
@@ -25,6 +26,7 @@ pub mod probe;
 pub mod quorum;
 pub mod reconcile;
 pub mod release;
+pub mod seal;
 pub mod secret;
 pub mod site;
 pub mod sketch;

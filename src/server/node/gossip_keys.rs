@@ -11,9 +11,9 @@ use uuid::Uuid;
 
 use super::{NodeError, process};
 use crate::ops::Handles;
-use kvs_cluster::gossip::seal::Keyring;
 use kvs_core::model::member::Connected;
 use kvs_core::model::{NodeId, Timestamp};
+use kvs_core::proto::seal::Keyring;
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::system::{GossipKey, GossipKeys, KeysInUse};
 use kvs_runtime::clock::Clock;

@@ -1,6 +1,6 @@
 //! Fuzzes gossip decryption with anything an unauthenticated sender could send.
 
-use kvs_cluster::gossip::seal::{NONCE_BYTES, SEAL_BYTES, Seal, SealError};
+use kvs_core::proto::seal::{NONCE_BYTES, SEAL_BYTES, Seal, SealError};
 use uuid::Uuid;
 
 use super::memory::peak;

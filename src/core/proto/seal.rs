@@ -1,4 +1,4 @@
-//! Encrypts and authenticates datagrams with XChaCha20-Poly1305.
+//! Encrypts and authenticates gossip datagrams with XChaCha20-Poly1305.
 //!
 //! ```text
 //! format (1) | key id (4) | nonce (24) | ciphertext | tag (16)
@@ -13,9 +13,9 @@ use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
 use uuid::Uuid;
 
-use kvs_core::proto::membership::DATAGRAM_BYTES_MAX;
-use kvs_core::proto::secret::Secret;
-use kvs_core::proto::system::KeysInUse;
+use crate::proto::membership::DATAGRAM_BYTES_MAX;
+use crate::proto::secret::Secret;
+use crate::proto::system::KeysInUse;
 
 /// Bytes that sealing adds to a datagram.
 pub const SEAL_BYTES: usize = 1 + KEY_ID_BYTES + NONCE_BYTES + 16;
@@ -160,7 +160,7 @@ mod tests {
         DATAGRAM_BYTES_MAX, Keyring, KeysInUse, LOCKED_OUT, SEAL_BYTES, SEALED_BYTES_MAX, Seal,
         SealError, Uuid,
     };
-    use kvs_core::proto::system::GossipKey;
+    use crate::proto::system::GossipKey;
 
     fn seal(key: u8, cluster: u128) -> Seal {
         Seal::new(&[key; 32], Uuid::from_u128(cluster))
