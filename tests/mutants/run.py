@@ -38,6 +38,7 @@ def plant(sources, name, bug):
     places = [
         (path, found)
         for path, text in sources.items()
+        if f"fn {bug['fn']}" in text
         for body in function.finditer(text)
         for found in expression.finditer(text, *body.span())
     ]
