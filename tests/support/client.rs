@@ -12,6 +12,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 
+use super::wait::{SOON, ensure, eventually};
+
 /// Longer than any request should take.
 const ANSWER_WAIT: Duration = Duration::from_secs(60);
 
@@ -177,6 +179,15 @@ impl Client {
                 .then(|| value.trim_end_matches(".0").parse::<u64>().expect("a whole number"))
         });
         samples.sum()
+    }
+
+    /// Waits until a gauge has the `wanted` value.
+    pub async fn gauge_reaches(&self, name: &str, wanted: u64) {
+        eventually(SOON, name, async || {
+            let found = self.metric(name, &[]).await;
+            ensure(found == wanted, || format!("{found}, not {wanted}"))
+        })
+        .await;
     }
 }
 

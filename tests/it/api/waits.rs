@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
 use crate::support::guarded::Guarded;
-use crate::support::{Answer, Client, SOON, Site, ensure, eventually, raw};
+use crate::support::{Answer, Client, Site, raw};
 
 /// Sends a request and returns once the node reports it as waiting.
 async fn waiting(
@@ -27,20 +27,12 @@ async fn waiting(
 }
 
 async fn waits(client: &Client, count: u64) {
-    gauge_reaches(client, "kvs_http_waiting", count).await;
+    client.gauge_reaches("kvs_http_waiting", count).await;
 }
 
 /// Waits until `count` writes have their place in the line. They are reported as waiting earlier.
 async fn parked(client: &Client, count: u64) {
-    gauge_reaches(client, "kvs_store_parked", count).await;
-}
-
-async fn gauge_reaches(client: &Client, name: &str, count: u64) {
-    eventually(SOON, name, async || {
-        let found = client.metric(name, &[]).await;
-        ensure(found == count, || format!("{found} wait, not {count}"))
-    })
-    .await;
+    client.gauge_reaches("kvs_store_parked", count).await;
 }
 
 #[tokio::test]

@@ -19,14 +19,6 @@ fn start(node: &Node, arguments: &[&str]) -> Child {
     command.spawn().expect("kvs starts")
 }
 
-async fn metric(node: &Node, name: &str, wanted: u64) {
-    eventually(SOON, name, async || {
-        let found = node.client.metric(name, &[]).await;
-        ensure(found == wanted, || format!("{found}, not {wanted}"))
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn ls_shows_names_and_del_takes_a_prefix() {
     let node = Site::alone().node("n1", &[]).await;
@@ -55,7 +47,7 @@ async fn watch_resumes_after_the_node_restarts() {
         let line = tokio::time::timeout(SOON, lines.next_line()).await.expect("in time");
         serde_json::from_str(&line.unwrap().expect("another line")).unwrap()
     };
-    metric(&node, "kvs_watchers", 1).await;
+    node.client.gauge_reaches("kvs_watchers", 1).await;
     node.client.put("/kv/app/a", "1").await.expect(201);
     // Only now is the command sure to have a position to resume from.
     let first = next().await;
@@ -81,9 +73,9 @@ async fn watch_leaves_a_frozen_node() {
     let mut command = clean(binary());
     command.args(["--url", &format!("{},{}", first.url(), second.url()), "watch", "app"]);
     let mut watch = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    metric(&first, "kvs_watchers", 1).await;
+    first.client.gauge_reaches("kvs_watchers", 1).await;
     first.pause();
-    metric(&second, "kvs_watchers", 1).await;
+    second.client.gauge_reaches("kvs_watchers", 1).await;
     first.resume();
     watch.kill().unwrap();
     let noted = String::from_utf8(watch.wait_with_output().unwrap().stderr).unwrap();
@@ -99,12 +91,12 @@ async fn wait_ends_when_its_condition_holds() {
             .code()
     };
     let exists = start(&node, &["wait", "k"]);
-    metric(&node, "kvs_http_waiting", 1).await;
+    node.client.gauge_reaches("kvs_http_waiting", 1).await;
     let uuid = node.client.put("/kv/k", "x").await.expect(201).uuid();
     assert_eq!(ends(exists).await, Some(0));
     let changed = start(&node, &["wait", "k", "--changed", &uuid]);
     let absent = start(&node, &["wait", "k", "--absent"]);
-    metric(&node, "kvs_http_waiting", 2).await;
+    node.client.gauge_reaches("kvs_http_waiting", 2).await;
     node.client.put("/kv/k", "y").await.expect(200);
     assert_eq!(ends(changed).await, Some(0));
     node.client.delete("/kv/k").await.expect(200);

@@ -49,14 +49,6 @@ async fn new_session(client: &Client) -> String {
     text(&client.put("/v1/session/create", r#"{"LockDelay":"0s"}"#).await.expect(200).json()["ID"])
 }
 
-async fn has_waiting(hub: &Node, count: u64) {
-    eventually(SOON, &format!("{count} requests wait at the hub"), async || {
-        let waiting = hub.client.metric("kvs_http_waiting", &[]).await;
-        ensure(waiting == count, || waiting.to_string())
-    })
-    .await;
-}
-
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_site_starts_from_its_join_file_alone_and_serves_nothing_before_its_hub_is_up() {
@@ -241,7 +233,7 @@ async fn clients_never_see_a_prefix_half_fetched_or_half_dropped() {
     let known = [("if-none-match", read.header("etag").expect("a tag"))];
     let waiting = shop.client.send(Method::GET, "/kv/config/a?wait=25s", &known, "");
     let (waited, ()) = tokio::join!(waiting, async {
-        has_waiting(&shop, 1).await;
+        shop.client.gauge_reaches("kvs_http_waiting", 1).await;
         hub.client.put_json("/sites/shop", r#"{"read":["prices"]}"#).await.expect(200);
     });
     waited.refused(503, "syncing");
@@ -340,7 +332,7 @@ async fn a_site_moves_to_the_next_hub_and_tells_what_became_of_each_strong_reque
         client.send(Method::PUT, "/kv/strong/@g/a?wait=1m", &[("if-none-match", "*")], "2"),
         client.get("/kv/strong/@g/b?wait=1m"),
         async {
-            has_waiting(&first, 2).await;
+            first.client.gauge_reaches("kvs_http_waiting", 2).await;
             first.kill();
         }
     );
@@ -400,7 +392,7 @@ async fn sessions_and_waiters_belong_to_one_site_and_have_its_limits() {
     one.client.get("/kv/strong/never?wait=10ms").await.expect(404);
     two.client.delete("/kv/strong/job").await.expect(200);
     drop(waiters);
-    has_waiting(&hub, 0).await;
+    hub.client.gauge_reaches("kvs_http_waiting", 0).await;
 }
 
 #[tokio::test]
@@ -432,7 +424,7 @@ async fn a_token_narrows_the_scope_at_the_hub_too_and_its_revocation_reaches_the
 
     let jti = kvs_server::ops::read_token(&token).expect("a token").0.jti;
     let (waited, ()) = tokio::join!(ann.get("/kv/strong/shop/till/never?wait=1m"), async {
-        has_waiting(&hub, 1).await;
+        hub.client.gauge_reaches("kvs_http_waiting", 1).await;
         hub.client.post_json("/access/revocations", &json!({ "jti": jti })).await.expect(200);
     });
     waited.refused(401, "unauthenticated");
