@@ -260,14 +260,7 @@ pause_step() {
     say "Node 3 caught up within $(since "$begin") s of its return, including the delete:"
     show_fingerprints
     bytes=$(($(session_bytes 3) - before))
-    say "It compared digests with nodes 1 and 2 and fetched what it had missed, exchanging $bytes bytes"
-    say "in total. For comparison, the store contains $(values_bytes 1) bytes of values."
-}
-
-# Prints the total size of all values on node $1.
-values_bytes() {
-    at "$1" export | sed -nE 's/.*"content_type":"[^"]*","size":([0-9]+).*/\1/p' |
-        awk '{ sum += $1 } END { printf "%d", sum }'
+    say "It compared digests with nodes 1 and 2 and fetched what it had missed, exchanging $bytes bytes."
 }
 
 all_vote() { at "$1" quorum | grep -q '3 of 3 voting'; }
