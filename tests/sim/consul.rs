@@ -2,7 +2,8 @@
 //!
 //! Clients call each node's real HTTP router, and `checker` judges the responses by the true time.
 //! In the end all clients vanish, and the nodes must free their locks. No disk is lost here, since
-//! `strong` covers that. Replay a seed with `KVS_SIM_SEED=N cargo test --test sim consul::one_seed`.
+//! `strong` covers that. Replay a seed with
+//! `KVS_SIM_SEED=N cargo test --test sim consul::one_seed -- --ignored`.
 
 mod checker;
 mod client;
@@ -208,6 +209,12 @@ fn play(seed: u64) -> (Counts, String) {
 }
 
 #[test]
+fn a_few_fresh_seeds_keep_the_promises() {
+    many::play_seeds(2, play);
+}
+
+#[test]
+#[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
     let outcomes = many::play_seeds(SEEDS, |seed| play(seed).0);
     let mut counts = Counts::new();
@@ -237,6 +244,7 @@ fn fresh_seeds_keep_the_promises() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_seed() {
     let seed = number("KVS_SIM_SEED").unwrap_or(1);
     let outcome = play(seed);

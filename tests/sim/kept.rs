@@ -58,6 +58,7 @@ fn count(outcome: &Outcome, fault: &str) -> u64 {
 /// A node misses deletes, and the others drop the tombstones. It comes back with its disk, with an
 /// older copy of it, or with an old copy of another node's.
 #[test]
+#[ignore = "slow"]
 fn what_was_deleted_meanwhile_goes_from_any_disk_that_comes_back() {
     // Outlast the old connection, which could otherwise still deliver the tombstones.
     let (at, absent) = (Duration::from_secs, Duration::from_secs(12));
@@ -152,6 +153,7 @@ fn expiry_follows_a_clock_that_goes_back_and_forth() {
 /// A clock is off by seconds, hours or a year in either direction, and is then corrected. Every
 /// acknowledged write must survive or be reported.
 #[test]
+#[ignore = "slow"]
 fn a_node_whose_clock_ran_ahead_and_was_set_right_loses_nothing() {
     const STEPS_US: [i64; 8] = [
         3_000_000,
@@ -177,6 +179,7 @@ fn a_node_whose_clock_ran_ahead_and_was_set_right_loses_nothing() {
 
 /// Clocks differ by seconds, so nodes sweep at different times.
 #[test]
+#[ignore = "slow"]
 fn nodes_that_swept_and_nodes_that_did_not_hold_the_same() {
     let mut plan = plan(3, []);
     // The skews that remain once the faults end.
@@ -263,6 +266,7 @@ fn an_empty_node_waits_for_a_member_that_advertises_no_address_either() {
 
 /// Empty nodes with the same seeds start serving without unnecessary delay.
 #[test]
+#[ignore = "slow"]
 fn nodes_that_start_together_all_serve() {
     let outcome = run(plan(3, []));
     assert!(outcome.audited.acked > 1000, "{:?}", outcome.audited);

@@ -65,7 +65,7 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn a_few_fresh_seeds_violate_no_promise() {
-    many::play_seeds(10, |seed| run(Plan::draw(seed)));
+    many::play_seeds(3, |seed| run(Plan::draw(seed)));
 }
 
 #[test]

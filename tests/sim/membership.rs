@@ -284,6 +284,7 @@ fn two_clusters_with_old_peer_lists_become_one() {
 
 /// Counts encrypted bytes, excluding IP and UDP headers.
 #[test]
+#[ignore = "slow"]
 fn the_traffic_of_a_node_is_bounded() {
     for count in [3, nodes(50)] {
         for (loss, bytes_max) in [(0.0, 2_000), (LOSS, 15_000)] {

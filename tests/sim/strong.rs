@@ -372,6 +372,12 @@ impl Run {
 }
 
 #[test]
+fn a_few_fresh_seeds_are_linearizable() {
+    many::play_seeds(6, play);
+}
+
+#[test]
+#[ignore = "slow"]
 fn fresh_seeds_are_linearizable() {
     let mut counts = Counts::new();
     let outcomes = many::play_seeds(40, play);

@@ -117,7 +117,10 @@ struct SeedOnPanic(u64);
 impl Drop for SeedOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("seed {0}: KVS_SIM_SEED={0} cargo test --test sim one_seed", self.0);
+            eprintln!(
+                "seed {0}: KVS_SIM_SEED={0} cargo test --test sim one_seed -- --include-ignored",
+                self.0
+            );
         }
     }
 }

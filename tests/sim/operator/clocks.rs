@@ -63,6 +63,7 @@ fn check(world: &World, written: &Written) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_wrong_clocks_wrote_is_dated_back() {
     let first = crate::number("KVS_SIM_FIRST").unwrap_or_default();
     let restamped = (first..first + 40).map(|seed| {

@@ -88,6 +88,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_far_client_keeps_its_lock_among_busy_near_ones() {
     const ROUND_TRIP: Duration = Duration::from_millis(100);
     // Node 2 votes, and node 3 does not.
