@@ -13,6 +13,7 @@ use rand::{Rng, RngExt};
 use tokio::time::Instant;
 
 use super::timing::{LAN_ROUND_TRIP, LONG_PAUSE, PAUSE, SHORT_PAUSE, SLOW};
+use crate::pacing::{Backoff, Silence};
 
 /// Silence is measured in quarters of the heartbeat interval.
 const TICKS_PER_HEARTBEAT: u32 = 4;
@@ -131,9 +132,7 @@ pub(super) struct Pacer {
     outset: Outset,
 
     first_report: FirstReport,
-    /// The link's count at the last tick, and for how long it had not changed by then.
-    received: u64,
-    silence: Duration,
+    silence: Silence,
     pulse: Pulse,
 
     /// How many requests for a session there have been.
@@ -143,8 +142,8 @@ pub(super) struct Pacer {
     paused_until: Instant,
     /// The operators' orders that have to wait for the end of the pause.
     orders_deferred: usize,
-    /// The longest pause after the next session that fails or has to wait.
-    backoff: Duration,
+    /// For sessions that fail or have to wait.
+    backoff: Backoff,
     /// The number of consecutive sessions that have failed.
     failures: u32,
 
@@ -168,14 +167,13 @@ impl Pacer {
         Self {
             outset,
             first_report: FirstReport::Awaited,
-            received: outset.received,
-            silence: Duration::ZERO,
+            silence: Silence { received: outset.received, lasted: Duration::ZERO },
             pulse: Pulse::Heard,
             requests: 0,
             synced: None,
             paused_until: if goes_first { now } else { now + head_start },
             orders_deferred: 0,
-            backoff: SHORT_PAUSE,
+            backoff: Backoff::default(),
             failures: 0,
             moving: Moving::No,
             has_backlog: is_syncing,
@@ -205,13 +203,7 @@ impl Pacer {
 
     /// A [`Self::tick_interval`] has passed, and the link's count stands at `received`.
     pub(super) fn tick(&mut self, received: u64, round_trip: Duration) -> Pulse {
-        if received == self.received {
-            // Counting ticks instead of time keeps a stall of this process from counting.
-            self.silence += self.tick_interval();
-        } else {
-            self.received = received;
-            self.silence = Duration::ZERO;
-        }
+        self.silence.tick(self.tick_interval(), received);
         let pulse = self.judge_silence(round_trip);
         if self.pulse >= Pulse::Silent && pulse < Pulse::Silent {
             // The peer's clock was forgotten in the meantime, and only a session measures it.
@@ -227,7 +219,7 @@ impl Pacer {
         // One heartbeat and its acknowledgement serve both ends, so the dialer goes first.
         let due = if is_dialed { heartbeat.saturating_sub(tick) } else { heartbeat };
         let patience = heartbeat + tick / 2 + 2 * round_trip;
-        match self.silence {
+        match self.silence.lasted {
             Duration::ZERO => Pulse::Heard,
             silence if silence < due => Pulse::Quiet,
             silence if silence < patience => Pulse::Overdue,
@@ -244,7 +236,8 @@ impl Pacer {
     /// Whether it has been silent for so long that a new connection would recover sooner. QUIC
     /// doubles the pause before each retransmission.
     pub(super) fn is_stale(&self, received: u64) -> bool {
-        received == self.received && self.silence >= self.outset.heartbeat.max(REPLACED_AFTER_MIN)
+        received == self.silence.received
+            && self.silence.lasted >= self.outset.heartbeat.max(REPLACED_AFTER_MIN)
     }
 }
 
@@ -296,14 +289,12 @@ impl Pacer {
     ) {
         let pause = match end {
             SessionEnd::Done => {
-                self.backoff = SHORT_PAUSE;
+                self.backoff = Backoff::default();
                 Duration::ZERO
             }
             SessionEnd::Busy | SessionEnd::Failed => {
                 // Jitter keeps nodes that turn each other away from doing so again.
-                let pause = self.backoff.mul_f64(rng.random_range(0.5..1.0));
-                self.backoff = (2 * self.backoff).min(4 * PAUSE);
-                pause
+                self.backoff.next(SHORT_PAUSE, 4 * PAUSE).mul_f64(rng.random_range(0.5..1.0))
             }
             SessionEnd::Paused | SessionEnd::WrongClock => PAUSE,
             // The peer starts its own session when it recovers.

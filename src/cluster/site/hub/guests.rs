@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::outbox::Outbox;
 use super::status::Status;
 use super::{Hub, TICK};
+use crate::pacing::Silence;
 use crate::peer::{Link, SitePeer};
 use crate::site::pieces::Arriving;
 use crate::site::{LinkError, patience};
@@ -32,8 +33,7 @@ pub struct Visit {
     pub authorities: Vec<CaHash>,
     pub outbox: Outbox,
     pub site_clock: Mutex<ClockReading>,
-    /// [`Link::received`] at the last tick, and for how long it had not changed by then.
-    pub heard: Mutex<(u64, Duration)>,
+    pub silence: Mutex<Silence>,
     /// Held during each request's work. It adds up the time for which the site has yet to rest.
     pub busy: tokio::sync::Mutex<Duration>,
     /// Held while a large value is sent, so that a site ties up the memory of only one.
@@ -58,13 +58,10 @@ impl Visit {
         hub.is_caught_up(*self.first_request_at.get_or_init(|| hub.clock().instant()))
     }
 
-    /// Fails if the visit has to end. Call this once in each [`TICK`]: counting ticks instead of time
-    /// keeps a pause of this process from counting as silence.
+    /// Fails if the visit has to end. Call this once in each [`TICK`].
     pub fn check(&self, hub: &Hub, authorities: &[CaHash]) -> Result<(), LinkError> {
-        let received = self.link.received();
-        let mut heard = lock(&self.heard);
-        *heard = (received, if heard.0 == received { heard.1 + TICK } else { Duration::ZERO });
-        if heard.1 > patience(self.hello.is_metered) + 4 * self.link.round_trip() {
+        let silence = lock(&self.silence).tick(TICK, self.link.received());
+        if silence > patience(self.hello.is_metered) + 4 * self.link.round_trip() {
             return Err(LinkError::Silent);
         }
         if self.authorities != authorities {

@@ -48,7 +48,7 @@ impl Drop for Leaving<'_> {
     fn drop(&mut self) {
         let Self(hub, visit) = self;
         visit.ended.cancel();
-        let heard_at = hub.clock().now().minus(lock(&visit.heard).1);
+        let heard_at = hub.clock().now().minus(lock(&visit.silence).lasted);
         if hub.guests().leave(visit) {
             hub.change_status(&visit.site, |status| status.leave(visit.id, heard_at));
         }
@@ -188,7 +188,7 @@ impl Hub {
             first_request_at: OnceLock::new(),
             authorities: self.authorities(),
             outbox: Outbox::default(),
-            heard: Mutex::default(),
+            silence: Mutex::default(),
             busy: tokio::sync::Mutex::default(),
             fetching: tokio::sync::Mutex::default(),
             ended: CancellationToken::new(),

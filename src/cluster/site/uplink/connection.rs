@@ -12,20 +12,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::Site;
+use super::pacer::{Pacer, Pulse, Setback, TICK};
 use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
 use crate::site::pieces::Arriving;
 use crate::site::queue::KeyQueue;
-use crate::site::{HANDOVER_WAIT, LinkError, heartbeat, patience, receive, send, stopping};
+use crate::site::{HANDOVER_WAIT, LinkError, receive, send, stopping};
 use kvs_core::model::member::SyncReport;
 use kvs_core::model::{Dot, Share, SiteScope, Timestamp};
 use kvs_core::proto::context::{Context, Run};
-use kvs_core::proto::reconcile::SessionTally;
 use kvs_core::proto::site::{Difference, Farewell, HubResponse, SiteRequest, Welcome};
 use kvs_store::{ClockReading, lock};
 
-const TICK: Duration = Duration::from_millis(500);
-/// A hub counts as silent if it owes an answer for this long, besides a few round trips.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// How long after a hub has announced its stop a request may wait for the next hub.
 const MOVE_WAIT: Duration = Duration::from_secs(4);
 
@@ -57,7 +54,6 @@ pub struct Downloads {
 }
 
 #[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts about the connection")]
 pub struct Work {
     pub downloads: Downloads,
     /// The keys whose records the hub may lack, and those whose large values it does lack.
@@ -65,34 +61,20 @@ pub struct Work {
     pub to_upload: KeyQueue,
     /// The writes that the hub has acknowledged since the session began.
     pub given: Context,
-    pub is_session_due: bool,
     /// Each waits for a session that has yet to begin.
     pub orders: Vec<oneshot::Sender<SyncReport>>,
-    /// Why some write of the site's may not have reached the hub since the session began.
-    pub setback: Option<String>,
-    /// The size of the smallest value that the hub has postponed since then. The backlog skips larger
-    /// ones, or a site over its quota would send all of them in every session.
-    pub postponed_size: Option<u64>,
-    /// Whether some record of the hub's has not been stored since then.
-    pub has_missed: bool,
-    /// Whether the last session was whole.
-    pub is_whole: bool,
-    /// Whether the hub lacks a record that the site got from another.
-    pub has_stayed: bool,
-    pub is_hub_cut_off: bool,
-    pub is_silent: bool,
-    /// [`Link::received`] when the site last sent something.
-    received_at_send: Option<u64>,
-    // These count from the start of the session.
-    pub tally: SessionTally,
-    pub bytes_sent: u64,
-    pub bytes_received: u64,
+    pub pacer: Pacer,
+    pub traffic: Traffic,
 }
 
-impl Work {
-    pub fn is_hub_behind(&self) -> bool {
-        self.has_stayed || self.is_hub_cut_off
-    }
+/// What has travelled since the session began.
+#[derive(Clone, Copy, Default)]
+pub struct Traffic {
+    pub rounds: u64,
+    pub records_sent: u64,
+    pub records_received: u64,
+    pub bytes_sent: u64,
+    pub bytes_received: u64,
 }
 
 impl Connection {
@@ -102,6 +84,7 @@ impl Connection {
             downloads = Downloads { scope: scope.clone(), ..Downloads::default() };
         }
         downloads.lacking.rewind();
+        let pacer = Pacer::new(site.settings());
         Self {
             share: Arc::new(Share::new(site.0.node.join.id, scope)),
             hub_clock: Mutex::new((welcome.now, site.clock().instant())),
@@ -111,7 +94,7 @@ impl Connection {
             heartbeat_due: Notify::new(),
             ended: CancellationToken::new(),
             forwards: TaskTracker::new(),
-            work: Mutex::new(Work { downloads, ..Work::default() }),
+            work: Mutex::new(Work { downloads, pacer, ..Work::default() }),
             changed: Notify::new(),
         }
     }
@@ -195,46 +178,33 @@ impl Connection {
 
     pub fn is_up_to_date(&self) -> bool {
         let work = self.work();
-        work.is_whole
-            && !(work.is_session_due || work.has_missed)
+        work.pacer.is_up_to_date()
             && work.downloads.lacking.is_idle()
             && self.site.store().site().unsent() == 0
     }
 
     pub fn expect_answer(&self) {
-        self.work().received_at_send = Some(self.link.received());
+        self.work().pacer.sent(self.link.received());
     }
 
-    /// Asks for heartbeats while nothing arrives, and fails when it is time to give up. It counts
-    /// ticks instead of time, so that a pause of this process does not count.
+    /// Asks for heartbeats while nothing arrives, and fails when it is time to give up.
     pub async fn watch(&self) -> Result<Infallible, LinkError> {
-        let clock = self.site.clock();
-        let is_metered = self.site.settings().metered;
-        let mut received = 0;
-        let mut silence = Duration::ZERO;
-        let mut owed = Duration::ZERO;
+        let Self { site, link, .. } = self;
         loop {
-            clock.tick(TICK).await;
-            if !self.site.store().clocks().accepts_push(self.hub_time()) {
+            site.clock().tick(TICK).await;
+            if !site.store().clocks().accepts_push(self.hub_time()) {
                 return Err(clocks_disagree());
             }
-            if std::mem::replace(&mut received, self.link.received()) != received {
-                silence = Duration::ZERO;
-                owed = Duration::ZERO;
-                self.site.state().uplink.last_contact_at = Some(clock.now());
+            let was_silent = self.work().pacer.is_silent();
+            let pulse = self.work().pacer.tick(link.received(), link.round_trip());
+            match pulse {
+                Pulse::Heard => site.state().uplink.last_contact_at = Some(site.clock().now()),
+                Pulse::Quiet => {}
+                Pulse::HeartbeatDue => self.heartbeat_due.notify_one(),
+                Pulse::Lost => return Err(LinkError::Silent),
             }
-            silence += TICK;
-            if self.work().received_at_send == Some(received) {
-                owed += TICK;
-            } else if silence > heartbeat(is_metered) {
-                self.heartbeat_due.notify_one();
-            }
-            let overdue = owed.saturating_sub(4 * self.link.round_trip());
-            if overdue > patience(false) {
-                return Err(LinkError::Silent);
-            }
-            if self.work().is_silent != (overdue > ANSWER_WAIT) {
-                self.change(|work| work.is_silent = !work.is_silent);
+            if self.work().pacer.is_silent() != was_silent {
+                self.changed.notify_waiters();
             }
         }
     }
@@ -255,19 +225,17 @@ impl Connection {
         let followed = store.site().follow_hub(&self.share, differences).await?;
         self.count_records("received", count);
         self.change(|work| {
-            work.tally.records_received += count;
+            work.traffic.records_received += count;
             work.downloads.lacking.extend(followed.lacking);
             if followed.is_full {
-                work.has_missed = true;
-                work.setback = Some("this site's disk is full".to_owned());
+                work.pacer.set_back(Setback::DiskFull);
             }
             if compared {
                 work.to_give.extend(followed.newer);
                 // The record that stays may have replaced one of the site's own, which the hub would
                 // then take for let go.
                 if followed.has_stayed {
-                    work.has_stayed = true;
-                    work.setback = Some("the hub is behind this site's last one".to_owned());
+                    work.pacer.set_back(Setback::HubBehind);
                 }
             }
         });
@@ -305,7 +273,7 @@ impl<'a> Requests<'a> {
         let before = stream.bytes_sent();
         self.connection.expect_answer();
         send(stream, request).await?;
-        self.connection.work().bytes_sent += stream.bytes_sent() - before;
+        self.connection.work().traffic.bytes_sent += stream.bytes_sent() - before;
         Ok(())
     }
 
@@ -314,7 +282,7 @@ impl<'a> Requests<'a> {
         let Some(stream) = &mut self.stream else { return std::future::pending().await };
         let before = stream.bytes_received();
         let response = receive(stream).await?;
-        self.connection.work().bytes_received += stream.bytes_received() - before;
+        self.connection.work().traffic.bytes_received += stream.bytes_received() - before;
         Ok(response)
     }
 }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 
 use super::connection::{Connection, Requests, Work};
+use super::pacer::Setback;
 use crate::peer::printable;
 use crate::site::queue::KeyQueue;
 use crate::site::{LinkError, PUSH_WAIT, pieces};
@@ -82,7 +83,7 @@ pub async fn keep_pushing(
             first = feed.next(), if has_room => first,
         };
         let Ok(first) = first else {
-            connection.change(|work| work.is_session_due = true);
+            connection.change(|work| work.pacer.request_session());
             continue;
         };
         let mut offers = Vec::new();
@@ -110,7 +111,7 @@ fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, S
         // The backlog skips the writes that are replaced meanwhile, and a session accounts for them.
         connection.change(|work| {
             work.to_give.push(key.clone());
-            work.is_session_due = true;
+            work.pacer.request_session();
         });
         return Ok(None);
     }
@@ -173,7 +174,7 @@ async fn next_offer(connection: &Connection, size: Size) -> Result<Option<Offer>
         if let Some(offer) = offer
             && connection.share.may_give(&key, &offer.header)
             && !connection.work().given.contains(offer.header.dot)
-            && connection.work().postponed_size.is_none_or(|it| offer.header.content.size() < it)
+            && connection.work().pacer.is_worth_sending(offer.header.content.size())
         {
             return Ok(Some(offer));
         }
@@ -244,7 +245,7 @@ impl<'a> Giver<'a> {
         connection.count_records("sent", sent.count());
         connection.change(|work| {
             work.given.unite(&sent);
-            work.tally.records_sent += sent.count();
+            work.traffic.records_sent += sent.count();
             for ((key, header), uptake) in records.into_iter().zip(uptakes) {
                 if let Some(size) = size {
                     size.queue(work).finish(&key);
@@ -258,31 +259,16 @@ impl<'a> Giver<'a> {
 
 /// Queues what follows from the hub's answer about one record.
 fn note(work: &mut Work, size: Option<Size>, (key, header): (Key, &Header), uptake: Uptake) {
-    let why = match uptake {
-        Uptake::Held => {
-            // A delete may have made room in the quota for the writes that are waiting.
-            work.is_session_due |= header.content == Content::Tombstone && work.setback.is_some();
-            return;
-        }
-        Uptake::Outdated => {
-            work.is_session_due = true;
-            return;
-        }
-        Uptake::Lacking if size != Some(Size::Large) => {
-            work.to_upload.push(key);
-            return;
-        }
-        Uptake::Lacking => "a large value has to be sent again".to_owned(),
+    let waiting = |why: &str| Setback::Waiting(why.to_owned());
+    match uptake {
+        Uptake::Held if header.content == Content::Tombstone => work.pacer.room_made(),
+        Uptake::Held => {}
+        Uptake::Outdated => work.pacer.request_session(),
+        Uptake::Lacking if size != Some(Size::Large) => work.to_upload.extend([key]),
+        Uptake::Lacking => work.pacer.set_back(waiting("a large value has to be sent again")),
         Uptake::Postponed(why) => {
-            // Deletes are always worth sending.
-            let size = header.content.size().max(1);
-            work.postponed_size = Some(work.postponed_size.map_or(size, |least| least.min(size)));
-            printable(&why)
+            work.pacer.value_postponed(header.content.size(), printable(&why))
         }
-        Uptake::Refused => "the hub refuses them".to_owned(),
-    };
-    // A session shows the problem, and later ones try again.
-    work.is_session_due |= work.is_whole;
-    work.is_whole = false;
-    work.setback = Some(format!("writes are waiting: {why}"));
+        Uptake::Refused => work.pacer.set_back(waiting("the hub refuses them")),
+    }
 }

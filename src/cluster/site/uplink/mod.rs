@@ -2,10 +2,12 @@
 //!
 //! `search` finds the hub. On the `connection`, `give` sends the site's writes, `take` receives the
 //! hub's, and `session` finds what both have missed. Each kind of traffic has a stream of its own,
-//! and they share the link equally, so a new write never waits for a backlog.
+//! and they share the link equally, so a new write never waits for a backlog. The `pacer` decides
+//! whether the hub is alive, and when a session is due.
 
 mod connection;
 mod give;
+mod pacer;
 mod search;
 mod session;
 mod take;
@@ -213,7 +215,7 @@ impl Site {
 
     fn connection(&self) -> Result<Arc<Connection>, String> {
         let connection = self.state().connection.clone();
-        let connection = connection.filter(|it| !it.work().is_silent);
+        let connection = connection.filter(|it| !it.work().pacer.is_silent());
         connection.ok_or_else(|| "this site is not connected to a hub".to_owned())
     }
 

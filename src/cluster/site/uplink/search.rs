@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Site;
 use super::connection::{Connection, HubLink};
+use crate::pacing::Backoff;
 use crate::peer::{Closed, PeerError, Stream, StreamKind, printable};
 use crate::site::{LinkError, receive, send};
 use kvs_core::model::HubAddress;
@@ -32,7 +33,7 @@ pub type Found = (HubLink, Option<(Stream, Welcome)>);
 
 /// A hub that is left alone for a while.
 struct Refusal {
-    pause: Duration,
+    backoff: Backoff,
     until: Instant,
     why: String,
     is_about_clock: bool,
@@ -41,12 +42,12 @@ struct Refusal {
 pub struct Search<'a> {
     site: &'a Site,
     refusals: Mutex<BTreeMap<HubAddress, Refusal>>,
-    look_pause: Mutex<Duration>,
+    look_pause: Mutex<Backoff>,
 }
 
 impl<'a> Search<'a> {
     pub fn new(site: &'a Site) -> Self {
-        Self { site, refusals: Mutex::default(), look_pause: PAUSE_MIN.into() }
+        Self { site, refusals: Mutex::default(), look_pause: Mutex::default() }
     }
 
     /// Dials until a hub welcomes the site, beginning with one that was `found` already.
@@ -69,13 +70,13 @@ impl<'a> Search<'a> {
         loop {
             tokio::select! {
                 biased;
-                () = current.until(|work| work.is_silent) => {}
+                () = current.until(|work| work.pacer.is_silent()) => {}
                 found = self.look_around(current) => return found,
             }
             // The old connection stays meanwhile, since it often recovers on a lossy link.
             tokio::select! {
                 biased;
-                () = current.until(|work| !work.is_silent) => self.site.set_error(None),
+                () = current.until(|work| !work.pacer.is_silent()) => self.site.set_error(None),
                 link = self.dial_any() => return (link, None),
             }
         }
@@ -86,18 +87,17 @@ impl<'a> Search<'a> {
         let address = &current.link.peer().address;
         loop {
             if !address.is_url() {
-                current.until(|work| work.is_hub_behind() || work.is_whole).await;
-                if !current.work().is_hub_behind() {
-                    *lock(&self.look_pause) = PAUSE_MIN;
+                current.until(|work| work.pacer.is_hub_behind() || work.pacer.was_whole()).await;
+                if !current.work().pacer.is_hub_behind() {
+                    *lock(&self.look_pause) = Backoff::default();
                 }
-                current.until(super::connection::Work::is_hub_behind).await;
+                current.until(|work| work.pacer.is_hub_behind()).await;
             }
-            let pause = *lock(&self.look_pause);
-            *lock(&self.look_pause) = (pause * 2).min(self.pause_max(LOOK_PAUSE_MAX));
+            let pause = lock(&self.look_pause).next(PAUSE_MIN, self.pause_max(LOOK_PAUSE_MAX));
             sleep(pause).await;
             let mut hubs = self.hubs();
             hubs.retain(|hub| hub != address);
-            if !current.work().is_hub_behind() {
+            if !current.work().pacer.is_hub_behind() {
                 hubs.retain(|hub| address.is_url() && !hub.is_url());
                 match self.dial(&hubs).await {
                     Some(Ok(link)) => return (link, None),
@@ -142,7 +142,7 @@ impl<'a> Search<'a> {
     }
 
     async fn dial_any(&self) -> HubLink {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::default();
         loop {
             let hubs = self.hubs();
             let began = self.site.clock().instant();
@@ -152,8 +152,7 @@ impl<'a> Search<'a> {
                     lock(&self.refusals).retain(|hub, _| !hubs.contains(hub));
                     self.show(Some(error.to_string()));
                     if matches!(error, PeerError::Rejected(_)) {
-                        sleep(pause).await;
-                        pause = (pause * 2).min(self.pause_max(PAUSE_MAX));
+                        sleep(backoff.next(PAUSE_MIN, self.pause_max(PAUSE_MAX))).await;
                     }
                 }
                 None => {}
@@ -197,7 +196,9 @@ impl<'a> Search<'a> {
     /// Takes note of why a connection has ended.
     pub fn ended(&self, connection: &Connection, error: &LinkError) {
         let hub = &connection.link.peer().address;
-        if connection.work().is_whole && !matches!(error, LinkError::Farewell(Farewell::Replaced)) {
+        if connection.work().pacer.was_whole()
+            && !matches!(error, LinkError::Farewell(Farewell::Replaced))
+        {
             lock(&self.refusals).clear();
         }
         match error {
@@ -219,9 +220,10 @@ impl<'a> Search<'a> {
             _ => self.pause_max(PAUSE_MAX),
         };
         let mut refusals = lock(&self.refusals);
-        let pause = refusals.get(hub).map_or(PAUSE_MIN, |it| (it.pause * 2).min(pause_max));
+        let mut backoff = refusals.get(hub).map(|it| it.backoff).unwrap_or_default();
+        let pause = backoff.next(PAUSE_MIN, pause_max);
         let refusal = Refusal {
-            pause,
+            backoff,
             until: self.site.clock().instant() + pause,
             why: printable(&error.to_string()),
             is_about_clock: matches!(error, LinkError::Farewell(Farewell::WrongClock(_))),

@@ -15,13 +15,13 @@ use futures_util::FutureExt as _;
 use rand::RngExt as _;
 use tokio::time::{sleep, timeout};
 
-use super::connection::{Connection, Requests, Work};
+use super::connection::{Connection, Requests, Traffic, Work};
 use crate::site::LinkError;
 use crate::site::queue::KeyQueue;
 use kvs_core::model::member::SyncReport;
 use kvs_core::model::site::KeyRange;
 use kvs_core::proto::context::{Context, Run, SITE_RUNS_MAX};
-use kvs_core::proto::reconcile::{Replica as _, SessionTally};
+use kvs_core::proto::reconcile::Replica as _;
 use kvs_core::proto::site::{Compared, Holding, HubResponse, Inventory, SiteRequest};
 use kvs_store::{StorageError, Store, lock};
 
@@ -35,33 +35,21 @@ const REQUEST_BYTES_MAX: usize = 32 << 10;
 const ENTRY_BYTES: usize = 32;
 /// Up to this many responses that have arrived together are stored with one sync.
 const PARTS_MAX: usize = 64;
-/// While all is well, a site has one session in this many sync intervals.
-const IDLE_INTERVALS: u32 = 6;
-/// The same on a metered link. It is also the longest pause after a setback.
-const METERED_IDLE: Duration = Duration::from_secs(900);
 /// The pause after a comparison that pushes have asked for, since more will follow under load.
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub async fn keep_synced(connection: &Connection) -> Result<Infallible, LinkError> {
-    let settings = connection.site.settings();
     let mut rng = connection.site.clock().rng();
     let mut session = Session { connection, requests: Requests::new(connection) };
     // The site's own writes go first, and then what the last connection left undone.
     let unsent = connection.work().to_give.mark();
     connection.until(|work| work.to_give.has_taken(unsent)).await;
     session.compare_rest().await?;
-    let mut retry = settings.interval / 4;
     loop {
-        let is_whole = session.run().await?;
-        retry = if is_whole { settings.interval / 4 } else { METERED_IDLE.min(retry * 2) };
-        let idle = match (settings.push, settings.metered) {
-            (false, _) => settings.interval,
-            (true, false) => settings.interval * IDLE_INTERVALS,
-            (true, true) => METERED_IDLE,
-        };
-        let wait = if is_whole { idle } else { retry.min(idle) };
+        let wait = session.run().await?;
         let _ = timeout(PAUSE, connection.until(|work| !work.orders.is_empty())).await;
-        let is_due = connection.until(|work| work.is_session_due || !work.orders.is_empty());
+        let is_due =
+            connection.until(|work| work.pacer.is_session_due() || !work.orders.is_empty());
         // Jitter spreads out the sites that a restart of their hub has lined up.
         let _ = timeout(wait.mul_f64(rng.random_range(0.75..1.25)), is_due).await;
     }
@@ -73,19 +61,15 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Runs one session, and returns whether it was whole.
-    async fn run(&mut self) -> Result<bool, LinkError> {
+    /// Runs one session, and returns the pause before the next.
+    async fn run(&mut self) -> Result<Duration, LinkError> {
         let connection @ Connection { site, share, .. } = self.connection;
         let store = site.store();
         let began = site.clock().instant();
         let orders = connection.change(|work| {
-            work.setback = None;
-            work.postponed_size = None;
-            work.has_missed = false;
+            work.pacer.session_began();
             work.given = Context::default();
-            work.tally = SessionTally::default();
-            work.bytes_sent = 0;
-            work.bytes_received = 0;
+            work.traffic = Traffic::default();
             std::mem::take(&mut work.orders)
         });
         // The claim is fixed first, because the comparison may pass a key before it is written.
@@ -99,15 +83,14 @@ impl Session<'_> {
         self.settle(|work| &work.to_give).await?;
         self.settle(|work| &work.to_upload).await?;
         self.settle(|work| &work.downloads.lacking).await?;
-        let (setback, has_missed) =
-            connection.change(|work| (work.setback.clone(), work.has_missed));
-        let is_whole = setback.is_none() && !has_missed;
+        let outcome = connection.work().pacer.outcome();
+        let is_whole = outcome.is_whole();
         if !is_whole {
             claim.clear();
         }
         let now = site.clock().now();
         self.ask(&SiteRequest::Finish { now, is_whole, claim }).await?;
-        if !has_missed {
+        if !outcome.has_missed {
             self.show(seen).await?;
         }
         let HubResponse::Finished(hub_time) = self.requests.receive().await? else {
@@ -123,32 +106,30 @@ impl Session<'_> {
         } else if store.clocks().high_ahead().is_some() {
             self.adopt_high().await?;
         }
-        site.set_error(setback.clone());
+        let error = outcome.setback.map(|setback| setback.to_string());
+        site.set_error(error.clone());
         let labels = [("side", "pull"), ("outcome", if is_whole { "done" } else { "paused" })];
         site.0.node.metrics.sync_sessions.get_or_create(&labels).inc();
         let duration = site.clock().instant() - began;
-        let report = connection.change(|work| {
-            work.is_whole = is_whole;
-            work.has_stayed &= !is_whole;
-            SyncReport {
-                id: connection.welcome.id,
-                rounds: work.tally.rounds,
-                bytes_sent: work.bytes_sent,
-                bytes_received: work.bytes_received,
-                records_sent: work.tally.records_sent,
-                records_received: work.tally.records_received,
-                duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
-                error: setback,
-            }
-        });
+        let (pause, traffic) = connection.change(|work| (work.pacer.session_ended(), work.traffic));
+        let report = SyncReport {
+            id: connection.welcome.id,
+            rounds: traffic.rounds,
+            bytes_sent: traffic.bytes_sent,
+            bytes_received: traffic.bytes_received,
+            records_sent: traffic.records_sent,
+            records_received: traffic.records_received,
+            duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
+            error,
+        };
         for order in orders {
             let _ = order.send(report.clone());
         }
-        Ok(is_whole)
+        Ok(pause)
     }
 
     async fn ask(&mut self, request: &SiteRequest) -> Result<(), LinkError> {
-        self.connection.work().tally.rounds += 1;
+        self.connection.work().traffic.rounds += 1;
         self.requests.send(request).await
     }
 
@@ -200,28 +181,23 @@ impl Session<'_> {
     async fn settle(&mut self, queue: fn(&Work) -> &KeyQueue) -> Result<(), LinkError> {
         let connection = self.connection;
         let mark = queue(&connection.work()).mark();
-        let mut has_compared = false;
         loop {
             let is_due = async {
                 sleep(PAUSE).await;
-                connection.until(|work| work.is_session_due).await;
+                connection.until(|work| work.pacer.is_comparison_due()).await;
             };
             tokio::select! {
                 biased;
-                () = connection.until(|work| queue(work).has_finished(mark)) => break,
+                () = connection.until(|work| queue(work).has_finished(mark)) => return Ok(()),
                 () = is_due => self.compare_all().await?,
             }
-            has_compared = true;
         }
-        // Only a session of their own accounts for the later writes.
-        connection.work().is_session_due |= has_compared;
-        Ok(())
     }
 
     async fn compare_all(&mut self) -> Result<(), LinkError> {
         let all = self.connection.share.ranges.iter().cloned();
         self.connection.change(|work| {
-            work.is_whole &= !std::mem::take(&mut work.is_session_due);
+            work.pacer.comparison_began();
             work.downloads.ranges = all.map(|range| (range.start, (range.end, false))).collect();
         });
         self.compare_rest().await

@@ -31,8 +31,10 @@ pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infa
                     .await?;
                 send(stream, &Sign::Taken).await?;
             }
-            News::SessionDue => connection.change(|work| work.is_session_due = true),
-            News::CutOff(is_cut_off) => connection.change(|work| work.is_hub_cut_off = is_cut_off),
+            News::SessionDue => connection.change(|work| work.pacer.request_session()),
+            News::CutOff(is_cut_off) => {
+                connection.change(|work| work.pacer.set_hub_cut_off(is_cut_off));
+            }
             News::Revoked(revoked, tag) => {
                 site.store().system_set().change(|set, _| set.learn_revoked(&revoked)).await?;
                 site.state().revocations = tag;
@@ -83,7 +85,9 @@ async fn store_fetched(
         if let Some((header, body)) = &mut difference.held {
             *body = arrived.finish(header);
             // The value was replaced just as the hub read it. The key is queued again.
-            connection.work().has_missed |= body.is_none();
+            if body.is_none() {
+                connection.work().pacer.value_missed();
+            }
         }
         connection.follow(vec![*difference], true).await?;
     }

@@ -1,0 +1,34 @@
+//! What the pacers of members and sites have in common. Nothing here reads a clock.
+
+use std::time::Duration;
+
+/// For how long nothing has arrived on a link. It counts ticks instead of time, so that a stall of
+/// this process does not count.
+#[derive(Clone, Copy, Default)]
+pub struct Silence {
+    /// The link's count of what has arrived, as of the last tick.
+    pub received: u64,
+    pub lasted: Duration,
+}
+
+impl Silence {
+    /// An `interval` has passed, and the link's count stands at `received`.
+    pub fn tick(&mut self, interval: Duration, received: u64) -> Duration {
+        let lasted =
+            if received == self.received { self.lasted + interval } else { Duration::ZERO };
+        *self = Self { received, lasted };
+        lasted
+    }
+}
+
+/// Exponential backoff. The default is the state after a success.
+#[derive(Clone, Copy, Default)]
+pub struct Backoff(Duration);
+
+impl Backoff {
+    /// Returns twice the previous pause, within the bounds.
+    pub fn next(&mut self, min: Duration, max: Duration) -> Duration {
+        self.0 = (2 * self.0).max(min).min(max);
+        self.0
+    }
+}

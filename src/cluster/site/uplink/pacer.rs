@@ -1,0 +1,301 @@
+//! The policy of a site's connection: whether its hub is alive, and when a session is due.
+//!
+//! Like a member's, this [`Pacer`] is told what has happened. It reads no clock and waits for
+//! nothing, and it keeps a request until a session that *began after it*.
+
+use std::time::Duration;
+
+use crate::pacing::{Backoff, Silence};
+use crate::site::{heartbeat, patience};
+use kvs_runtime::config::SyncConfig;
+
+/// How often [`Pacer::tick`] has to be called.
+pub const TICK: Duration = Duration::from_millis(500);
+/// A hub counts as silent if it owes an answer for this long, besides a few round trips.
+const ANSWER_WAIT: Duration = Duration::from_secs(2);
+/// While all is well, a site has one session in this many sync intervals.
+const IDLE_INTERVALS: u32 = 6;
+/// The time between those on a metered link. It is also the longest pause after a setback.
+const METERED_IDLE: Duration = Duration::from_secs(900);
+
+/// What a tick calls for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pulse {
+    /// Something has arrived since the last tick.
+    Heard,
+    Quiet,
+    HeartbeatDue,
+    /// It is time to close the connection.
+    Lost,
+}
+
+/// Why the site and its hub will still differ after the present session.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Setback {
+    #[error("this site's disk is full")]
+    DiskFull,
+    #[error("the hub is behind this site's last one")]
+    HubBehind,
+    #[error("writes are waiting: {0}")]
+    Waiting(String),
+}
+
+/// What has gone wrong since the latest session began.
+#[derive(Clone, Default)]
+pub struct Outcome {
+    pub setback: Option<Setback>,
+    /// Whether some record of the hub's has not been stored.
+    pub has_missed: bool,
+    /// The size of the smallest value that the hub has postponed.
+    postponed_size: Option<u64>,
+}
+
+impl Outcome {
+    pub fn is_whole(&self) -> bool {
+        self.setback.is_none() && !self.has_missed
+    }
+}
+
+/// Makes the decisions for one connection.
+#[derive(Default)]
+pub struct Pacer {
+    heartbeat: Duration,
+    /// The pauses after a whole session, and after the first one that is not.
+    idle: Duration,
+    retry_min: Duration,
+
+    silence: Silence,
+    /// The link's count when the site last sent something, and for how long that has had no answer.
+    received_at_send: Option<u64>,
+    unanswered: Duration,
+    is_silent: bool,
+
+    /// How many requests for a session there have been.
+    requests: u64,
+    /// That number when the latest session began, and when the latest comparison did.
+    begun: u64,
+    compared: u64,
+    /// That number when the last finished session began, if it was whole.
+    synced: Option<u64>,
+    outcome: Outcome,
+    retry: Backoff,
+
+    /// Whether the hub lacks a record that the site got from another.
+    has_stayed: bool,
+    is_hub_cut_off: bool,
+}
+
+impl Pacer {
+    pub fn new(settings: &SyncConfig) -> Self {
+        let idle = match (settings.push, settings.metered) {
+            (false, _) => settings.interval,
+            (true, false) => settings.interval * IDLE_INTERVALS,
+            (true, true) => METERED_IDLE,
+        };
+        let heartbeat = heartbeat(settings.metered);
+        Self { heartbeat, idle, retry_min: settings.interval / 2, ..Self::default() }
+    }
+}
+
+/// Whether the hub is worth staying with.
+impl Pacer {
+    /// The site has sent something, while the link's count stood at `received`.
+    pub fn sent(&mut self, received: u64) {
+        self.received_at_send = Some(received);
+    }
+
+    /// A [`TICK`] has passed, and the link's count stands at `received`.
+    pub fn tick(&mut self, received: u64, round_trip: Duration) -> Pulse {
+        let silence = self.silence.tick(TICK, received);
+        if silence.is_zero() {
+            self.unanswered = Duration::ZERO;
+        }
+        let expects_answer = self.received_at_send == Some(received);
+        if expects_answer {
+            self.unanswered += TICK;
+        }
+        let overdue = self.unanswered.saturating_sub(4 * round_trip);
+        self.is_silent = overdue > ANSWER_WAIT;
+        if silence.is_zero() {
+            Pulse::Heard
+        } else if overdue > patience(false) {
+            Pulse::Lost
+        } else if silence >= self.heartbeat && !expects_answer {
+            Pulse::HeartbeatDue
+        } else {
+            Pulse::Quiet
+        }
+    }
+
+    pub fn is_silent(&self) -> bool {
+        self.is_silent
+    }
+
+    pub fn set_hub_cut_off(&mut self, is_cut_off: bool) {
+        self.is_hub_cut_off = is_cut_off;
+    }
+
+    pub fn is_hub_behind(&self) -> bool {
+        self.has_stayed || self.is_hub_cut_off
+    }
+}
+
+/// When a session is due.
+impl Pacer {
+    /// Asks for a session that begins after this call.
+    pub fn request_session(&mut self) {
+        self.requests += 1;
+    }
+
+    pub fn is_session_due(&self) -> bool {
+        self.requests > self.begun
+    }
+
+    /// Whether a long session should compare the keys again, without waiting for the next one.
+    pub fn is_comparison_due(&self) -> bool {
+        self.requests > self.compared
+    }
+
+    pub fn session_began(&mut self) {
+        self.begun = self.requests;
+        self.outcome = Outcome::default();
+    }
+
+    pub fn comparison_began(&mut self) {
+        self.compared = self.requests;
+    }
+
+    /// Returns the pause before the next session, unless one is requested.
+    pub fn session_ended(&mut self) -> Duration {
+        debug_assert!(self.compared >= self.begun, "every session compares the keys");
+        if !self.outcome.is_whole() {
+            self.synced = None;
+            return self.retry.next(self.retry_min, self.idle.min(METERED_IDLE));
+        }
+        self.synced = Some(self.begun);
+        self.has_stayed = false;
+        self.retry = Backoff::default();
+        self.idle
+    }
+
+    /// Whether the last session was whole, and there has been no setback since.
+    pub fn was_whole(&self) -> bool {
+        self.synced.is_some()
+    }
+
+    pub fn is_up_to_date(&self) -> bool {
+        self.synced == Some(self.requests) && self.outcome.is_whole()
+    }
+}
+
+/// What did not get through.
+impl Pacer {
+    pub fn outcome(&self) -> Outcome {
+        self.outcome.clone()
+    }
+
+    pub fn set_back(&mut self, setback: Setback) {
+        self.outcome.has_missed |= setback == Setback::DiskFull;
+        self.has_stayed |= setback == Setback::HubBehind;
+        self.outcome.setback = Some(setback);
+        // One session shows the problem at once. Later ones try again after a pause.
+        if self.synced.take().is_some() {
+            self.request_session();
+        }
+    }
+
+    /// A value of the hub's has to be fetched again.
+    pub fn value_missed(&mut self) {
+        self.outcome.has_missed = true;
+    }
+
+    pub fn value_postponed(&mut self, size: u64, why: String) {
+        // Deletes are always worth sending.
+        let size = size.max(1);
+        if self.is_worth_sending(size) {
+            self.outcome.postponed_size = Some(size);
+        }
+        self.set_back(Setback::Waiting(why));
+    }
+
+    /// Without this, a site over its quota would send all of its values in every session.
+    pub fn is_worth_sending(&self, size: u64) -> bool {
+        self.outcome.postponed_size.is_none_or(|postponed| size < postponed)
+    }
+
+    /// The hub may now have room for the writes that are waiting.
+    pub fn room_made(&mut self) {
+        if self.outcome.setback.is_some() {
+            self.request_session();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvs_runtime::config::Config;
+
+    use super::*;
+
+    fn pacer(metered: bool) -> Pacer {
+        let interval = Duration::from_secs(4);
+        Pacer::new(&SyncConfig { metered, interval, ..Config::defaults().unwrap().sync })
+    }
+
+    /// Returns the seconds until the next one.
+    fn session(pacer: &mut Pacer, meanwhile: impl FnOnce(&mut Pacer)) -> u64 {
+        pacer.session_began();
+        pacer.comparison_began();
+        meanwhile(pacer);
+        pacer.session_ended().as_secs()
+    }
+
+    #[test]
+    fn a_request_during_a_session_needs_another_even_if_the_keys_were_compared_again() {
+        let pacer = &mut pacer(false);
+        session(pacer, |pacer| {
+            pacer.request_session();
+            assert!(pacer.is_comparison_due());
+            pacer.comparison_began();
+            assert!(!pacer.is_comparison_due());
+        });
+        assert!(pacer.is_session_due());
+        session(pacer, |pacer| assert!(!pacer.is_up_to_date()));
+        assert!(!pacer.is_session_due());
+        session(pacer, |pacer| assert!(pacer.is_up_to_date(), "this one is routine"));
+    }
+
+    #[test]
+    fn a_lasting_setback_is_shown_at_once_and_then_retried_ever_more_rarely() {
+        let pacer = &mut pacer(false);
+        let postpone = |pacer: &mut Pacer| pacer.value_postponed(100, "quota".to_owned());
+        assert_eq!(session(pacer, |_| {}), 24);
+        postpone(pacer);
+        assert!(pacer.is_session_due() && !pacer.is_up_to_date());
+        assert_eq!([(); 6].map(|()| session(pacer, postpone)), [2, 4, 8, 16, 24, 24]);
+        assert!(!pacer.is_session_due());
+        assert_eq!([99, 100].map(|size| pacer.is_worth_sending(size)), [true, false]);
+        pacer.room_made();
+        assert!(pacer.is_session_due());
+        session(pacer, |pacer| assert!(pacer.is_worth_sending(100)));
+        assert_eq!(session(pacer, postpone), 2);
+    }
+
+    #[test]
+    fn only_an_unanswered_message_counts_against_the_hub() {
+        for (is_metered, quiet_ticks) in [(false, 7), (true, 49)] {
+            let pacer = &mut pacer(is_metered);
+            let ticks = |pacer: &mut Pacer, wanted| {
+                (0..100).take_while(|_| pacer.tick(1, Duration::ZERO) == wanted).count()
+            };
+            assert_eq!(pacer.tick(1, Duration::ZERO), Pulse::Heard);
+            assert_eq!(ticks(pacer, Pulse::Quiet), quiet_ticks);
+            assert_eq!(ticks(pacer, Pulse::HeartbeatDue), 100);
+            assert!(!pacer.is_silent());
+            pacer.sent(1);
+            assert_eq!(ticks(pacer, Pulse::Quiet), 32);
+            assert_eq!((pacer.tick(1, Duration::ZERO), pacer.is_silent()), (Pulse::Lost, true));
+            assert_eq!((pacer.tick(2, Duration::ZERO), pacer.is_silent()), (Pulse::Heard, false));
+        }
+    }
+}
