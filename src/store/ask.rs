@@ -355,10 +355,9 @@ pub enum Causal {
     /// The order is unknown, because the winner is gone or its ancestry does not go back far
     /// enough. Also used when a clock correction cut the value's lifetime short.
     Unknown,
-    /// Another node's value, which a peer had deleted while this node was away.
+    /// Another node's value, which a peer had deleted while this node was away. On a site, one that
+    /// the members have lost.
     LetGo,
-    /// A site made the write, and its scope changed before a hub had it.
-    Refused,
 }
 
 impl Causal {
@@ -369,7 +368,6 @@ impl Causal {
             Self::Concurrent => "concurrent",
             Self::Unknown => "unknown",
             Self::LetGo => "let_go",
-            Self::Refused => "refused",
         }
     }
 }
@@ -392,7 +390,8 @@ pub struct Applied {
     pub replaced: u64,
     /// Records that were already here or lost to a newer one.
     pub kept: u64,
-    /// Keys whose winning record arrived without a value that this node needs.
+    /// Keys whose winning record arrived without a value that this node needs, or would exceed the
+    /// cap on a site's runs.
     pub lacking: Vec<Key>,
     /// Live values that were removed because the peer had let them go.
     pub let_go: u64,

@@ -107,6 +107,7 @@ pub use settings::Settings;
 use sites::SitesState;
 pub use sites::lost::LostWrite;
 pub use sites::on_site::Followed;
+pub use sites::outbox::OutboxBatch;
 pub use sites::{HubSide, SharedRanges, SiteSide};
 pub use system::StoredSystemSet;
 use system::SystemState;

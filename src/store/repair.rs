@@ -407,6 +407,7 @@ impl<'a> NewDatabase<'a> {
             self.totals.raise(old.high);
             self.totals.clock = old.clock;
             self.totals.belief = old.belief;
+            self.totals.site_actor = old.site_actor;
         }
         last.put(Family::Meta, meta::TOTALS.as_bytes(), &meta::encode(&self.totals));
         last.put(Family::Meta, meta::MUST_SYNC.as_bytes(), &meta::encode(&()));

@@ -153,22 +153,19 @@ impl SyncSessions<'_> {
 
     /// Returns whether this process can keep `actor`. If a peer has `seen` more writes than this
     /// process made, the machine was resumed from a snapshot.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn check_actor(self, actor: u64, seen: Context) -> Result<bool, WriteError> {
+    async fn check_actor(self, actor: u64, seen: Context) -> Result<bool, WriteError> {
         let job = self.store.run(None, move |group| {
             let stamps = &mut group.pending.stamps;
             let Some(last) = stamps.last.filter(|last| last.actor == actor) else {
                 return Ok(false);
             };
-            if seen.runs().all(|Run(_, end)| end <= last.counter.get()) {
+            if seen.runs().all(|Run(_, end)| end <= last) {
                 stamps.sure = Some(last);
                 return Ok(true);
             }
             let sure = stamps.sure.filter(|sure| sure.actor == actor);
-            let unsure = Run(sure.map_or(Dot::new(actor, 1), Dot::next), last.counter.get());
-            group.restamp_unsure(Context::from_iter([unsure]))?;
+            let unsure = Run(sure.map_or(Dot::new(actor, 1), Dot::next), last);
+            group.restamp_unsure(unsure.into())?;
             Ok(false)
         });
         job.await
@@ -237,8 +234,7 @@ impl SyncSessions<'_> {
     /// All writes that this process has made.
     #[must_use]
     pub fn writes_so_far(self) -> Option<Run> {
-        let last = self.store.shared.knowledge().stamps.last?;
-        Some(Run(Dot::new(last.actor, 1), last.counter.get()))
+        self.store.shared.knowledge().stamps.last.map(Run::up_to)
     }
 
     /// Whether the node has ever served from this data directory.

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use super::audit::AuditSettings;
 use kvs_core::model::{NodeId, Timestamp};
+use kvs_core::proto::context::SITE_RUNS_MAX;
 
 /// Store settings. Disk limits apply to uncompressed sizes.
 #[derive(Clone, Debug)]
@@ -40,6 +41,8 @@ pub struct Settings {
     pub cluster: Option<Uuid>,
     /// The id from the join string, if this node is a site.
     pub site: Option<NodeId>,
+    /// See [`SITE_RUNS_MAX`]. It must be at least 4.
+    pub site_runs_max: usize,
     /// How many earlier revisions to keep per key.
     pub history_depth: u32,
     /// The disk limit for remembered requests.
@@ -72,6 +75,7 @@ impl Default for Settings {
             unsaved_records_max: 100_000,
             cluster: None,
             site: None,
+            site_runs_max: SITE_RUNS_MAX,
             history_depth: 8,
             idempotency_bytes_max: 256 << 20,
             superseded_bytes_max: 64 << 20,

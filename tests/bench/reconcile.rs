@@ -228,7 +228,7 @@ fn header(at: u64) -> Header {
 impl Side {
     fn new(records: u64) -> Self {
         let element = ElementKey::new(&[3; 32]);
-        let run = |n: u64| Run(Dot::new(n.wrapping_mul(0x9E37_79B9_7F4A_7C15), 1), records);
+        let run = |n: u64| Run::up_to(Dot::new(n.wrapping_mul(0x9E37_79B9_7F4A_7C15), records));
         let mut context: Context = (1..number("KVS_BENCH_ACTORS", 100)).map(run).collect();
         context.insert(header(1).dot);
         let mut side = Self {

@@ -121,6 +121,7 @@ pub struct Common {
     pub network: Network,
     pub config: Config,
     pub limits: SessionLimits,
+    pub site_runs_max: usize,
     pub secret: Arc<Secret>,
     pub topology: Topology,
 }
@@ -329,6 +330,7 @@ impl Node {
             recent_bytes_max: 8192,
             unsaved_records_max: 0,
             site: join.map(|join| join.id),
+            site_runs_max: common.site_runs_max,
             digest_key: join.map_or(common.secret.digest_key(), Join::digest_key),
             cluster: Some(common.secret.cluster_id()),
             history_depth: common.config.revision_history_depth,

@@ -5,6 +5,7 @@
 //! exactly its share of what the members hold. Replay a seed with
 //! `KVS_SIM_SEED=N cargo test --test sim sites::one_seed`.
 
+mod ageing;
 mod audit;
 mod client;
 mod faults;
@@ -112,10 +113,17 @@ fn fresh_seeds_keep_the_promises() {
         && has("changes of hub", seeds / 2)
         && has("changes of scope", seeds / 2)
         && has("writes of the thief", seeds / 10)
-        && has("refusals", seeds / 20)
+        && has("scopes widened for waiting writes", seeds / 20)
+        && has("floors", seeds / 10)
+        && has("moments at the cap", seeds)
         && has("restamps", seeds / 20)
         && has("replaced disks", seeds / 10);
     assert!(seeds < 40 || is_enough, "too little happened to prove anything");
+}
+
+#[test]
+fn a_large_value_that_would_join_two_runs_is_sent_at_the_cap() {
+    play(1390);
 }
 
 #[test]

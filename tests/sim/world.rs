@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kvs_core::model::{Content, Header, Key, MemberState, Timestamp, Version};
+use kvs_core::proto::context::SITE_RUNS_MAX;
 use kvs_core::proto::reconcile::SessionLimits;
 use kvs_core::proto::secret::Secret;
 use kvs_runtime::clock::Source as _;
@@ -171,6 +172,7 @@ impl World {
             ),
             config,
             limits: if plan.seed.is_multiple_of(2) { SMALL } else { SessionLimits::STANDARD },
+            site_runs_max: if plan.seed.is_multiple_of(2) { 4 } else { SITE_RUNS_MAX },
             secret: Arc::new(Secret::from_entropy(entropy)),
             topology: plan.topology.clone(),
         };

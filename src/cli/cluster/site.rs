@@ -55,7 +55,7 @@ pub enum SiteCommand {
     /// Change a site's scope, hubs or quota. Each option replaces the whole list that it names
     ///
     /// Settings that you leave out stay as they are. The site drops the keys that it may no longer
-    /// read. If it has unsent writes that it may no longer make, `kvs superseded` lists them.
+    /// read. Unsent writes that it may no longer make wait there until you allow them again.
     Set {
         #[command(flatten)]
         site: Name,
@@ -75,7 +75,7 @@ pub enum SiteCommand {
     ///
     /// The site keeps its data and its unsent writes. Restart it with the new join string.
     Rekey(Name),
-    /// Lock a site out for good. What it has written stays, but its unsent writes never arrive
+    /// Lock a site out for good. What it has sent stays, and its unsent writes remain on its disk
     #[command(visible_alias = "rm")]
     Remove(Name),
 }

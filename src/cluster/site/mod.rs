@@ -30,6 +30,10 @@ const PUSH_WAIT: Duration = Duration::from_secs(2);
 const HANDOVER_WAIT: Duration = Duration::from_secs(1);
 const HANDOVER_POLL: Duration = Duration::from_millis(10);
 
+const AT_CAP: &str = "writes are waiting until the members can compact their record of this site's \
+                      writes; if this lasts, check that no member is down or missing, and that the \
+                      site runs on only one machine";
+
 /// How long a site lets its connection be idle. NAT routers forget a flow after 30 s at the earliest.
 fn heartbeat(is_metered: bool) -> Duration {
     Duration::from_secs(if is_metered { 25 } else { 4 })

@@ -12,7 +12,10 @@ use super::{Header, Invalid, Key, NodeId, Prefix};
 
 /// Set in the actors of sites, and in no others. The next 23 bits are the site's number.
 pub const SITE_ACTOR: u64 = 1 << 63;
-const ACTOR_RANDOM_BITS: u32 = 40;
+/// The rest of an actor is a serial number, followed by random bits.
+const ACTOR_BITS: u32 = 40;
+const RANDOM_BITS: u32 = 14;
+const SERIAL_MAX: u64 = (1 << (ACTOR_BITS - RANDOM_BITS)) - 1;
 const NUMBER_MAX: u32 = (1 << 23) - 1;
 /// The most prefixes in a scope.
 pub const PREFIXES_MAX: usize = 64;
@@ -56,7 +59,7 @@ impl SiteNumber {
     /// The site that writes under this actor, or `None` for a member or a register.
     #[must_use]
     pub fn of_actor(actor: u64) -> Option<Self> {
-        u32::try_from(actor.checked_sub(SITE_ACTOR)? >> ACTOR_RANDOM_BITS).ok().map(Self)
+        u32::try_from(actor.checked_sub(SITE_ACTOR)? >> ACTOR_BITS).ok().map(Self)
     }
 
     /// The site whose report is stored under `key`, if any.
@@ -65,10 +68,26 @@ impl SiteNumber {
         key.as_str().strip_prefix(LOST)?.split_once('/')?.0.parse().ok()
     }
 
-    /// Makes one of this site's actors from a random number.
+    /// The actor of this site that ends in these `bits`.
     #[must_use]
-    pub fn actor(self, random: u64) -> u64 {
-        SITE_ACTOR | u64::from(self.0) << ACTOR_RANDOM_BITS | (random % (1 << ACTOR_RANDOM_BITS))
+    pub fn actor(self, bits: u64) -> u64 {
+        SITE_ACTOR | u64::from(self.0) << ACTOR_BITS | (bits % (1 << ACTOR_BITS))
+    }
+
+    /// Makes an actor that is greater than the `previous` one, if that was this site's. The clock, in
+    /// `minutes` since 2026, also puts it above those that a rolled-back disk has forgotten.
+    #[must_use]
+    pub fn actor_after(self, previous: u64, minutes: u64, random: u64) -> u64 {
+        let next = if Self::of_actor(previous) == Some(self) { serial(previous) + 1 } else { 0 };
+        // A wild clock must not use up the serial numbers.
+        let minutes = if minutes <= SERIAL_MAX / 2 { minutes } else { 0 };
+        self.actor(next.clamp(minutes, SERIAL_MAX) << RANDOM_BITS | (random % (1 << RANDOM_BITS)))
+    }
+
+    /// Whether [`Self::actor_after`] has nothing greater to offer.
+    #[must_use]
+    pub fn is_last_actor(actor: u64) -> bool {
+        serial(actor) == SERIAL_MAX
     }
 
     /// All actors that this site can have.
@@ -82,6 +101,10 @@ impl SiteNumber {
     pub fn lost_prefix(self) -> Prefix {
         Prefix::parse(&format!("{LOST}{self}")).unwrap_or_else(|_| unreachable!("it is valid"))
     }
+}
+
+fn serial(actor: u64) -> u64 {
+    actor >> RANDOM_BITS & SERIAL_MAX
 }
 
 impl fmt::Display for SiteNumber {
@@ -358,6 +381,12 @@ impl Share {
         SiteNumber::within(self.site)
     }
 
+    /// The ranges in which the site writes.
+    #[must_use]
+    pub fn writable_ranges(&self) -> rangemap::RangeSet<Bytes> {
+        Self::new(self.site, SiteScope { read: Vec::new(), write: self.scope.write.clone() }).ranges
+    }
+
     fn is_report(&self, key: &Key) -> bool {
         SiteNumber::of_report(key) == Some(self.number())
     }
@@ -443,6 +472,19 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn actors_rise_whatever_the_clock_shows() {
+        let site = SiteNumber(7);
+        let mut previous = site.actor_after(SiteNumber(8).actor(u64::MAX), 0, u64::MAX);
+        for minutes in [0, 500, 500, 3, SERIAL_MAX, u64::MAX] {
+            let next = site.actor_after(previous, minutes, 0);
+            assert!(next > previous && !SiteNumber::is_last_actor(next), "{minutes}");
+            previous = next;
+        }
+        assert!(site.actor_after(0, 600, 0) > previous, "after a rollback");
+        assert!(site.actors().contains(&site.actor_after(site.actor(u64::MAX), 0, 0)));
     }
 
     #[test]

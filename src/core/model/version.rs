@@ -14,7 +14,7 @@ use super::Timestamp;
 /// Identifies a write by its actor and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
-    /// A random id that a process generates before its first write.
+    /// An id that a process draws before its first write. A site's ids rise.
     pub actor: u64,
     /// The actor's sequence number, starting at 1.
     pub counter: NonZeroU64,

@@ -4,70 +4,112 @@
 //! was removed on purpose. This keeps deleted values from coming back without retaining tombstones
 //! for absent nodes. See Almeida et al., "Delta state replicated data types" (2018).
 
-use std::num::NonZeroU64;
 use std::ops::RangeInclusive;
 
-use rangemap::RangeInclusiveSet;
+use rangemap::{RangeInclusiveSet, StepLite};
 use serde::{Deserialize, Serialize};
 
 use super::list::list;
 use crate::model::{Dot, SiteNumber};
 
 /// Actors are grouped into this many buckets for comparison. With 50,000 actors, the sums take 5 kB
-/// and each bucket's runs take 1.4 kB.
-const BUCKETS: u128 = 512;
-const BUCKET_WIDTH: u128 = u128::MAX / BUCKETS + 1;
+/// and each bucket's runs take 2.3 kB.
+const BUCKETS: u64 = 512;
+const BUCKET_ACTORS: u64 = u64::MAX / BUCKETS + 1;
 
 /// The most runs that a node stores. Each process that ever wrote usually needs one.
 pub const RUNS_STORED_MAX: usize = 1 << 19;
-/// The most runs that a member stores for one site.
+/// With this many runs of one site, a member postpones whatever would add another.
 pub const SITE_RUNS_MAX: usize = 512;
 
-/// A set of dots, stored as runs of consecutive counters. Most actors need a single run.
+/// A set of dots, stored as runs. Most actors need a single run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Context(
-    /// The actor is in the high bits and the counter in the low bits. Counters start at 1, so runs
-    /// of different actors never merge.
-    RangeInclusiveSet<u128>,
-);
+pub struct Context(RangeInclusiveSet<Dot>);
 
-/// Consecutive dots of one actor, given as the first dot and the last counter. An inverted run is
+/// The dots from the first to the last. Only a site's runs span several actors. An inverted run is
 /// treated as empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run(pub Dot, pub u64);
+pub struct Run(pub Dot, pub Dot);
 
 /// One hash per bucket, used to find where two contexts differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sums(#[serde(deserialize_with = "list")] Vec<u64>);
 
-fn number(actor: u64, counter: u64) -> u128 {
-    u128::from(actor) << 64 | u128::from(counter)
+/// An actor's first dot follows the greatest possible one of the actor before it.
+impl StepLite for Dot {
+    fn add_one(&self) -> Self {
+        match self.actor.checked_add(1) {
+            Some(actor) if self.counter.get() == u64::MAX => Self::new(actor, 1),
+            _ => self.next(),
+        }
+    }
+
+    fn sub_one(&self) -> Self {
+        match self.actor.checked_sub(1) {
+            Some(actor) if self.counter.get() == 1 => Self::new(actor, u64::MAX),
+            _ => Self::new(self.actor, self.counter.get() - 1),
+        }
+    }
+}
+
+impl Run {
+    /// An actor's writes from its first to `last`.
+    #[must_use]
+    pub fn up_to(last: Dot) -> Self {
+        Self(Dot::new(last.actor, 1), last)
+    }
+
+    fn of_actors(actors: RangeInclusive<u64>) -> Self {
+        Self(Dot::new(*actors.start(), 1), Dot::new(*actors.end(), u64::MAX))
+    }
+
+    fn of_range(range: &RangeInclusive<Dot>) -> Self {
+        Self(*range.start(), *range.end())
+    }
+
+    /// The dots of this run, and one more at each end.
+    fn widened(self) -> RangeInclusive<Dot> {
+        self.0.sub_one()..=self.1.add_one()
+    }
+
+    /// The number of dots, up to `u64::MAX`.
+    fn count(self) -> u64 {
+        let index =
+            |dot: Dot| u128::from(dot.actor) * u128::from(u64::MAX) + u128::from(dot.counter.get());
+        u64::try_from(index(self.1) - index(self.0) + 1).unwrap_or(u64::MAX)
+    }
+}
+
+/// All dots that the site can have.
+impl From<SiteNumber> for Run {
+    fn from(site: SiteNumber) -> Self {
+        Self::of_actors(site.actors())
+    }
 }
 
 impl Context {
     /// Returns whether the write has been seen.
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
-        self.0.contains(&number(dot.actor, dot.counter.get()))
+        self.0.contains(&dot)
     }
 
     /// Returns whether every write of `run` has been seen.
     #[must_use]
     pub fn covers(&self, Run(first, last): Run) -> bool {
-        let found = self.0.get(&number(first.actor, first.counter.get()));
-        found.is_some_and(|run| *run.end() >= number(first.actor, last))
+        self.0.get(&first).is_some_and(|run| *run.end() >= last)
     }
 
     /// Returns the highest counter of `actor`, or 0.
     #[must_use]
     pub fn last(&self, actor: u64) -> u64 {
-        let mut runs = self.0.overlapping(number(actor, 1)..=number(actor, u64::MAX));
-        runs.next_back().and_then(run).map_or(0, |Run(_, last)| last)
+        let mut runs = self.within(Run::of_actors(actor..=actor));
+        runs.next_back().map_or(0, |Run(_, last)| last.counter.get())
     }
 
     /// Adds one write.
     pub fn insert(&mut self, dot: Dot) {
-        self.extend([Run(dot, dot.counter.get())]);
+        self.0.insert(dot..=dot);
     }
 
     /// Adds every dot in `other`.
@@ -86,65 +128,82 @@ impl Context {
         other.0.iter().for_each(|run| self.0.remove(run.clone()));
     }
 
+    /// Returns the dots that are also in `other`.
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Self {
+        self.runs().flat_map(|run| other.within(run)).collect()
+    }
+
+    /// Returns whether adding `run` would only extend or join existing runs.
+    #[must_use]
+    pub fn touches(&self, run: Run) -> bool {
+        self.0.overlaps(&run.widened())
+    }
+
     /// Returns the complete runs that overlap or adjoin a run in `other`.
     #[must_use]
     pub fn touching(&self, other: &Self) -> Self {
-        let wider = other.0.iter().map(|run| run.start() - 1..=run.end().saturating_add(1));
-        Self(wider.flat_map(|run| self.0.overlapping(run)).cloned().collect())
+        Self(other.runs().flat_map(|run| self.0.overlapping(run.widened())).cloned().collect())
     }
 
     /// Returns the dots that belong to the given actors.
     #[must_use]
     pub fn of(&self, actors: impl IntoIterator<Item = u64>) -> Self {
-        self.touching(&actors.into_iter().map(|actor| Run(Dot::new(actor, 1), u64::MAX)).collect())
+        actors.into_iter().flat_map(|actor| self.within(Run::of_actors(actor..=actor))).collect()
     }
 
     /// Iterates over the runs in order.
     pub fn runs(&self) -> impl Iterator<Item = Run> {
-        self.0.iter().filter_map(run)
+        self.0.iter().map(Run::of_range)
     }
 
     /// Iterates over the runs of a site's actors.
     pub fn runs_of(&self, site: SiteNumber) -> impl Iterator<Item = Run> {
-        let (first, last) = site.actors().into_inner();
-        self.0.overlapping(number(first, 1)..=number(last, u64::MAX)).filter_map(run)
+        self.within(site.into())
+    }
+
+    fn within(&self, Run(first, last): Run) -> impl DoubleEndedIterator<Item = Run> {
+        let runs = self.0.overlapping(first..=last);
+        runs.map(move |run| Run(first.max(*run.start()), last.min(*run.end())))
     }
 
     /// Returns the number of runs.
     #[must_use]
-    #[expect(clippy::len_without_is_empty, reason = "only limits need it")]
     pub fn len(&self) -> usize {
         self.0.len()
+    }
+
+    /// Returns whether there are no dots.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Returns the `count` shortest runs, and all others that are no longer than those. Different
     /// nodes therefore pick the same ones.
     #[must_use]
     pub fn shortest(&self, count: usize) -> Self {
-        let length = |run: &RangeInclusive<u128>| run.end() - run.start();
-        let mut lengths: Vec<_> = self.0.iter().map(length).collect();
+        let mut lengths: Vec<_> = self.runs().map(Run::count).collect();
         lengths.sort_unstable();
         let longest = lengths.into_iter().take(count).next_back();
-        Self(self.0.iter().filter(|run| Some(length(run)) <= longest).cloned().collect())
+        self.runs().filter(|run| Some(run.count()) <= longest).collect()
     }
 
     /// Returns the number of dots.
     #[must_use]
     pub fn count(&self) -> u64 {
-        self.runs()
-            .map(|Run(first, last)| last - first.counter.get() + 1)
-            .fold(0, u64::saturating_add)
+        self.runs().map(Run::count).fold(0, u64::saturating_add)
     }
 
     /// Computes the hash of each bucket.
     #[must_use]
     pub fn sums(&self) -> Sums {
-        Sums(buckets().map(|bucket| self.sum(&bucket)).collect())
+        Sums(buckets().map(|bucket| self.sum(bucket)).collect())
     }
 
     /// Returns the runs that a peer with the sums `theirs` needs to reconstruct this context.
     pub fn difference(&self, theirs: &Sums) -> impl Iterator<Item = Run> {
-        self.unlike(theirs).flat_map(|bucket| self.0.overlapping(bucket)).filter_map(run)
+        self.unlike(theirs).flat_map(|bucket| self.within(bucket))
     }
 
     /// Returns the buckets that match the peer's sums. Adding the peer's
@@ -152,27 +211,28 @@ impl Context {
     #[must_use]
     pub fn shared(&self, theirs: &Sums) -> Self {
         let mut shared = self.clone();
-        self.unlike(theirs).for_each(|bucket| shared.0.remove(bucket));
+        self.unlike(theirs).for_each(|Run(first, last)| shared.0.remove(first..=last));
         shared
     }
 
     /// Returns the buckets that don't match `theirs`.
-    fn unlike(&self, theirs: &Sums) -> impl Iterator<Item = RangeInclusive<u128>> {
+    fn unlike(&self, theirs: &Sums) -> impl Iterator<Item = Run> {
         let theirs = theirs.0.iter().map(Some).chain(std::iter::repeat(None));
         let pairs = buckets().zip(theirs);
-        pairs.filter(|(bucket, sum)| *sum != Some(&self.sum(bucket))).map(|(bucket, _)| bucket)
+        pairs.filter(|(bucket, sum)| *sum != Some(&self.sum(*bucket))).map(|(bucket, _)| bucket)
     }
 
     /// Hashes a bucket to a full 64 bits. A collision would lose data, because writes that the peer
     /// never saw would look deleted.
-    fn sum(&self, bucket: &RangeInclusive<u128>) -> u64 {
-        if !self.0.overlaps(bucket) {
+    fn sum(&self, bucket: Run) -> u64 {
+        if self.within(bucket).next().is_none() {
             // Most buckets are empty, and zero encodes compactly.
             return 0;
         }
         let mut hasher = blake3::Hasher::new();
-        for run in self.0.overlapping(bucket) {
-            hasher.update(&run.start().to_le_bytes()).update(&run.end().to_le_bytes());
+        for Run(first, last) in self.within(bucket) {
+            let numbers = [first.actor, first.counter.get(), last.actor, last.counter.get()];
+            hasher.update(numbers.map(u64::to_le_bytes).as_flattened());
         }
         let mut sum = [0; 8];
         hasher.finalize_xof().fill(&mut sum);
@@ -182,9 +242,7 @@ impl Context {
 
 impl Extend<Run> for Context {
     fn extend<T: IntoIterator<Item = Run>>(&mut self, runs: T) {
-        let numbers =
-            |Run(first, last)| number(first.actor, first.counter.get())..=number(first.actor, last);
-        self.0.extend(runs.into_iter().map(numbers).filter(|run| !run.is_empty()));
+        self.0.extend(runs.into_iter().map(|run| run.0..=run.1).filter(|run| !run.is_empty()));
     }
 }
 
@@ -196,24 +254,21 @@ impl FromIterator<Run> for Context {
     }
 }
 
-fn run(numbers: &RangeInclusive<u128>) -> Option<Run> {
-    let [actor, first] = halves(*numbers.start());
-    let [_, last] = halves(*numbers.end());
-    Some(Run(Dot { actor, counter: NonZeroU64::new(first)? }, last))
+impl From<Run> for Context {
+    fn from(run: Run) -> Self {
+        Self::from_iter([run])
+    }
 }
 
-fn buckets() -> impl Iterator<Item = RangeInclusive<u128>> {
-    (0..BUCKETS).map(|n| n * BUCKET_WIDTH..=n * BUCKET_WIDTH + (BUCKET_WIDTH - 1))
-}
-
-#[expect(clippy::cast_possible_truncation, reason = "the truncation is intended")]
-fn halves(number: u128) -> [u64; 2] {
-    [(number >> 64) as u64, number as u64]
+fn buckets() -> impl Iterator<Item = Run> {
+    let firsts = (0..BUCKETS).map(|n| n * BUCKET_ACTORS);
+    firsts.map(|first| Run::of_actors(first..=first + (BUCKET_ACTORS - 1)))
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::num::NonZeroU64;
 
     use proptest::collection::vec;
     use proptest::prelude::*;
@@ -252,6 +307,7 @@ mod tests {
             prop_assert_eq!(united == of_b, plain_a == plain_b);
             let only_a: Vec<_> = plain_a.difference(&plain_b).map(|dot| **dot).collect();
             prop_assert_eq!(united.without(&of_b), context(&only_a));
+            prop_assert_eq!(united.intersection(&of_b), united.without(&context(&only_a)));
             prop_assert_eq!(united.count(), plain_a.len() as u64);
             let of_one: Vec<_> = a.iter().copied().filter(|dot| dot.actor == other.actor).collect();
             prop_assert_eq!(united.of([other.actor]), context(&of_one));
@@ -273,11 +329,12 @@ mod tests {
 
         #[test]
         fn arbitrary_runs_and_sums_cause_no_panic(
-            first in any_dot(), last: u64, sums in vec(any::<u64>(), 0..600), a in any_dots(),
+            first in any_dot(), last in any_dot(), a in any_dots(),
+            sums in vec(any::<u64>(), 0..600),
         ) {
             let mut context = context(&a);
             context.extend([Run(first, last)]);
-            prop_assert!(context.contains(first) || last < first.counter.get());
+            prop_assert!(context.contains(first) || last < first);
             let all: Vec<_> = context.difference(&Sums(sums)).collect();
             let mut copy = Context::default();
             copy.extend(all);
@@ -292,7 +349,7 @@ mod tests {
             counter: NonZeroU64::new(counter).unwrap(),
         };
         let mut old = Context::default();
-        old.extend((0..50_000).map(|nth| Run(dot(nth, 1), 1 << 20)));
+        old.extend((0..50_000).map(|nth| Run::up_to(dot(nth, 1 << 20))));
         let [a, b] = [1, 2].map(|busy| {
             let mut context = old.clone();
             context.insert(dot(busy, (1 << 20) + 1));

@@ -123,8 +123,6 @@ pub struct Hello {
     pub now: Timestamp,
     /// Drawn at each start. It tells two machines with one join string apart.
     pub process: u64,
-    /// The actor that the process writes under, if it has written.
-    pub actor: Option<u64>,
     /// The [`Terms::changed_at`] that the site was last given.
     pub terms_changed_at: Timestamp,
     /// The last tag in a [`News::Revoked`].
@@ -161,8 +159,9 @@ pub struct Welcome {
     pub now: Timestamp,
     /// The site's current terms.
     pub terms: Terms,
-    /// The last counter of [`Hello::actor`] that the hub has seen.
-    pub last_seen: u64,
+    /// The site's dots that the hub has seen.
+    #[serde(deserialize_with = "list")]
+    pub seen: Vec<Run>,
     /// What the hub has of a value that the site was sending.
     pub progress: Progress,
 }
@@ -201,8 +200,8 @@ pub enum Farewell {
     Changed,
     /// A newer connection has the same key.
     #[error(
-        "two machines use this site's join string, and take turns; give one of them a site of its \
-         own with `kvs site add`, or run `kvs site rekey` if it was stolen"
+        "two machines have used this site's join string; give one of them a site of its own with \
+         `kvs site add`, and the other a new join string with `kvs site rekey`"
     )]
     Replaced,
 }
@@ -300,9 +299,40 @@ pub struct Difference {
     /// The key.
     pub key: Key,
     /// The site's record that goes, even if the hub has an older one or none.
-    pub goes: Option<Dot>,
+    pub goes: Option<(Dot, Removal)>,
     /// The hub's record. The value is left out if it is large.
     pub held: Option<(Header, Option<Bytes>)>,
+}
+
+/// Why a site's record goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Removal {
+    /// The members have seen it.
+    Seen,
+    /// The members have lost it or never had it, and no hub takes it from this site.
+    NeverSeen,
+}
+
+/// How a site's session has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ending {
+    /// Nothing was left over.
+    Whole,
+    /// Writes are waiting for a wider scope. The hub cannot see those by itself.
+    OutOfScope,
+    /// Something else was left over.
+    Incomplete,
+}
+
+/// Whether a hub wants the site to claim its whole past.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Floor {
+    /// The site has few runs, or runs on two machines.
+    Unwanted,
+    /// Once the hub has caught up with the other members.
+    Later,
+    /// The next session should claim it.
+    Now,
 }
 
 impl From<Offer> for Difference {
@@ -350,6 +380,8 @@ pub enum Uptake {
     Lacking,
     /// The hub cannot take it now, for this reason.
     Postponed(String),
+    /// Its dot would add a run, and the hub has too many of the site's.
+    AtCap,
     /// It is not the site's, or is outside its scope.
     Refused,
 }
@@ -367,15 +399,14 @@ pub enum SiteRequest {
     Fetch(Key, Option<Holding>, Progress),
     /// Asks whether the hub has seen these writes.
     HasSeen(#[serde(deserialize_with = "list")] Vec<Run>),
+    /// Asks the hub to count these dots of the site's as seen.
+    Claim(#[serde(deserialize_with = "list")] Vec<Run>),
     /// Ends a session.
     Finish {
         /// The site's clock.
         now: Timestamp,
-        /// Whether the session was whole.
-        is_whole: bool,
-        /// The site's writes that the hub may count as seen. Empty unless the session was whole.
-        #[serde(deserialize_with = "list")]
-        claim: Vec<Run>,
+        /// How the session went.
+        ending: Ending,
     },
     /// Asks how far the members' timestamps reach, because the site's lie in the future.
     High,
@@ -392,10 +423,11 @@ pub enum HubResponse {
     Piece(Piece),
     /// Answers [`SiteRequest::Fetch`]. `None` if the key does not differ.
     Fetched(Option<Box<Difference>>),
-    /// Answers [`SiteRequest::HasSeen`] with the runs that the hub has seen in full.
+    /// Answers [`SiteRequest::HasSeen`] with the runs that the hub has seen in full, and
+    /// [`SiteRequest::Claim`] with all of its runs of the site.
     Seen(#[serde(deserialize_with = "list")] Vec<Run>),
     /// Answers [`SiteRequest::Finish`] with the hub's clock.
-    Finished(Timestamp),
+    Finished(Timestamp, Floor),
     /// Answers [`SiteRequest::High`] with a time that no member's record from a site exceeds. Only a
     /// hub that is caught up can tell.
     High(Option<Timestamp>),

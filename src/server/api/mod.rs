@@ -386,7 +386,7 @@ pub struct SupersededItem<'a> {
     pub lost: Envelope<'a>,
     /// The write that replaced it, or `null` if the peer no longer had a record of the key.
     pub winner: Option<Envelope<'a>>,
-    #[schemars(extend("enum" = ["concurrent", "unknown", "let_go", "refused"]))]
+    #[schemars(extend("enum" = ["concurrent", "unknown", "let_go"]))]
     pub causal: Cow<'a, str>,
     /// The transaction the lost write belonged to. All its writes share this uuid.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -36,7 +36,7 @@ pub(crate) struct Seen(Vec<Run>);
 
 impl Seen {
     pub(crate) fn of(dot: Dot) -> Self {
-        Self(vec![Run(dot, dot.counter.get())])
+        Self(vec![Run(dot, dot)])
     }
 
     /// Names the current records of `keys`. A retry can rebuild this, even after a restart.
@@ -50,9 +50,9 @@ impl Seen {
             match runs.iter_mut().find(|Run(first, _)| first.actor == dot.actor) {
                 Some(Run(first, last)) => {
                     *first = dot.min(*first);
-                    *last = dot.counter.get().max(*last);
+                    *last = dot.max(*last);
                 }
-                None => runs.push(Run(dot, dot.counter.get())),
+                None => runs.push(Run(dot, dot)),
             }
         }
         runs.truncate(RUNS_MAX);
@@ -69,7 +69,7 @@ impl Seen {
         let mut all = Vec::new();
         for (count, token) in tokens.enumerate() {
             let bytes = URL_SAFE_NO_PAD.decode(token).ok().filter(|it| it.len() <= TOKEN_BYTES_MAX);
-            match bytes.and_then(|bytes| wire::decode::<Vec<Run>>(&bytes).ok()) {
+            match bytes.and_then(|bytes| wire::decode::<Vec<(Dot, u64)>>(&bytes).ok()) {
                 Some(runs) if count < TOKENS_MAX => all.extend(runs),
                 _ => {
                     return Err(Error::bad(format!(
@@ -79,13 +79,16 @@ impl Seen {
                 }
             }
         }
-        Ok(Self(all))
+        let run = |(first, last): (Dot, u64)| Run(first, Dot::new(first.actor, last));
+        Ok(Self(all.into_iter().map(run).collect()))
     }
 }
 
 impl fmt::Display for Seen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&URL_SAFE_NO_PAD.encode(wire::encode(&self.0)))
+        // Each run has a single actor, and naming it once keeps the header short.
+        let runs: Vec<_> = self.0.iter().map(|Run(first, last)| (first, last.counter)).collect();
+        f.write_str(&URL_SAFE_NO_PAD.encode(wire::encode(&runs)))
     }
 }
 

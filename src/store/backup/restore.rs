@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::{Backup, BackupError, COPY, FileSum, MANIFEST, PARTIAL, at, sync_and_hash, sync_dir};
 use crate::engine::Engine;
 use crate::families::commits::commit_meta;
+use crate::families::context::Totals;
 use crate::families::meta;
 use crate::identity::{Identity, OpenError};
 use crate::rocks::{DATABASE_DIR, Rocks, database_dir};
@@ -92,6 +93,9 @@ fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Res
         };
         entries.push((meta::SYSTEM.into(), system.map(keyless)));
         entries.extend([(meta::MEMBERS.into(), None), (meta::NAME.into(), None)]);
+        let mut totals: Totals = meta::get(engine, meta::TOTALS)?.unwrap_or_default();
+        totals.belief.has_had_peer = false;
+        entries.push((meta::TOTALS.into(), Some(meta::encode(&totals))));
     }
     Ok(commit_meta(engine, entries)?)
 }

@@ -284,7 +284,7 @@ impl<'a> Clocks<'a> {
         self.store.shared.knowledge().stamps.totals.belief.time
     }
 
-    /// Whether this node has ever had a session with another member.
+    /// Whether this node has had a session with another member, which may still be running.
     #[must_use]
     pub fn has_had_peer(self) -> bool {
         self.store.shared.knowledge().stamps.totals.belief.has_had_peer

@@ -3,7 +3,7 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | actor, first counter | the last counter of a run of dots |
+//! | actor, first counter | the last actor and counter of a run of dots |
 //! | actor | empty; this data directory has written under that actor |
 //! | empty | the number of the last [commit](super::commits) |
 
@@ -23,7 +23,8 @@ use crate::clocks::trust::ClockReading;
 use crate::engine::{Engine, Family};
 use kvs_core::model::site::SITE_ACTOR;
 use kvs_core::model::{Dot, Key, SiteNumber, Timestamp};
-use kvs_core::proto::context::{Context, RUNS_STORED_MAX, Run, SITE_RUNS_MAX};
+use kvs_core::proto::context::{Context, RUNS_STORED_MAX, Run};
+use kvs_runtime::clock::EARLIEST;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
@@ -35,6 +36,8 @@ pub struct Totals {
     pub clock: Timestamp,
     pub belief: Belief,
     pub dead_bytes: u64,
+    /// On a site, the greatest of its actors that it has used or heard of.
+    pub site_actor: u64,
 }
 
 impl Totals {
@@ -102,9 +105,8 @@ impl Knowledge {
         scan_while(engine, Family::Context, &[0], None, |key, value| {
             match (key.as_chunks(), value.as_chunks()) {
                 (([actor], []), ([], [])) => actors.push(u64::from_be_bytes(*actor)),
-                (([actor, first], []), ([last], [])) if first <= last => {
-                    let [actor, first, last] = [*actor, *first, *last].map(u64::from_be_bytes);
-                    context.extend([Run(Dot::new(actor, first), last)]);
+                (([actor, first], []), ([last_actor, last], [])) if key <= value => {
+                    context.extend([Run(dot_from(*actor, *first), dot_from(*last_actor, *last))]);
                 }
                 _ => return Err(StorageError::damaged("context", "malformed run of counters")),
             }
@@ -123,17 +125,21 @@ impl Knowledge {
     }
 }
 
-fn run_key(first: Dot) -> [[u8; 8]; 2] {
-    [first.actor, first.counter.get()].map(u64::to_be_bytes)
+fn dot_bytes(dot: Dot) -> [[u8; 8]; 2] {
+    [dot.actor, dot.counter.get()].map(u64::to_be_bytes)
+}
+
+fn dot_from(actor: [u8; 8], counter: [u8; 8]) -> Dot {
+    Dot::new(u64::from_be_bytes(actor), u64::from_be_bytes(counter))
 }
 
 pub fn put_run(batch: &mut Batch<'_>, Run(first, last): Run) {
-    batch.put(Family::Context, run_key(first).as_flattened(), &last.to_be_bytes());
+    batch.put(Family::Context, dot_bytes(first).as_flattened(), dot_bytes(last).as_flattened());
 }
 
 impl Pending {
     pub(super) fn stores_context(&self) -> bool {
-        self.stores_totals || self.seen.runs().chain(self.forgotten.runs()).next().is_some()
+        self.stores_totals || !self.seen.is_empty() || !self.forgotten.is_empty()
     }
 
     fn change_context(&self, context: &mut Context) {
@@ -164,8 +170,11 @@ impl Group<'_> {
             return last.next();
         }
         let random = self.shared.clock.actor(self.shared.clocks.opened_at);
-        let site = self.shared.settings.site.map(SiteNumber::within);
-        Dot::new(site.map_or(random & !SITE_ACTOR, |site| site.actor(random)), 1)
+        let Some(site) = self.shared.settings.site.map(SiteNumber::within) else {
+            return Dot::new(random & !SITE_ACTOR, 1);
+        };
+        let minutes = self.clock.since(EARLIEST).as_secs() / 60;
+        Dot::new(site.actor_after(self.pending.stamps.totals.site_actor, minutes, random), 1)
     }
 
     pub(super) fn use_dot(&mut self, dot: Dot) {
@@ -176,6 +185,9 @@ impl Group<'_> {
         if dot.counter.get() == 1 && !self.has_seen(dot) {
             self.batch.put(Family::Context, &dot.actor.to_be_bytes(), &[]);
             self.pending.new_actors.push(dot.actor);
+            if self.shared.is_site() {
+                self.raise_site_actor(dot.actor);
+            }
         }
         self.pending.stamps.last = Some(dot);
         self.see(dot);
@@ -203,7 +215,6 @@ impl Group<'_> {
         if !self.pending.stores_context() && self.context.len() <= RUNS_STORED_MAX {
             return;
         }
-        self.limit_runs_of_sites();
         let (mut old, mut runs) = self.changed_runs();
         if self.context.len() - old.len() + runs.len() > RUNS_STORED_MAX {
             self.forget_short_runs();
@@ -215,7 +226,7 @@ impl Group<'_> {
             put_run(&mut self.batch, run);
         }
         for first in stale {
-            self.batch.delete(Family::Context, run_key(first).as_flattened());
+            self.batch.delete(Family::Context, dot_bytes(first).as_flattened());
         }
         let totals = *self.totals();
         self.put_meta(meta::TOTALS, &totals);
@@ -228,29 +239,6 @@ impl Group<'_> {
         let mut new = old.clone();
         self.pending.change_context(&mut new);
         (old, new)
-    }
-
-    /// Keeps each site's part of a member's context small, so that it cannot crowd out the others.
-    fn limit_runs_of_sites(&mut self) {
-        if self.shared.is_site() {
-            return;
-        }
-        let actors = self.pending.seen.runs().map(|Run(first, _)| first.actor);
-        for site in actors.filter_map(SiteNumber::of_actor).collect::<BTreeSet<_>>() {
-            if self.context.runs_of(site).chain(self.pending.seen.runs_of(site)).count()
-                <= SITE_RUNS_MAX
-            {
-                continue;
-            }
-            let all: Context =
-                self.context.runs_of(site).chain(self.pending.seen.runs_of(site)).collect();
-            if all.len() > SITE_RUNS_MAX {
-                // The runs after a gap go first, because the site's next whole session restores them.
-                let mut kept: Context = all.runs().filter(|run| run.0.counter.get() == 1).collect();
-                kept.remove(&kept.shortest(kept.len().saturating_sub(SITE_RUNS_MAX * 3 / 4)));
-                self.pending.forgotten.unite(&all.without(&kept));
-            }
-        }
     }
 
     /// Halves a context that has grown too large for a new node to read. Forgetting a dot never
@@ -317,8 +305,8 @@ mod tests {
         plant(&engine, Family::Context, b"?", Some(b""), &[("context", "")]);
         // Cut the run of local writes short.
         let dot = stored(&engine, "swept").header.dot;
-        let (run, last) = ([dot.actor, 1].map(u64::to_be_bytes), dot.counter.get().to_be_bytes());
-        plant(&engine, Family::Context, run.as_flattened(), Some(&last), &[("context", "expires")]);
+        let [first, last] = [Dot::new(dot.actor, 1), dot].map(|dot| dot_bytes(dot).concat());
+        plant(&engine, Family::Context, &first, Some(&last), &[("context", "expires")]);
         let totals: Totals = meta::get(engine.as_ref(), meta::TOTALS).unwrap().unwrap();
         let early = Timestamp::saturating(START + 50_000_000 - 1);
         for wrong in [

@@ -149,8 +149,7 @@ fn open_site(
             }
         }
         Some(_) => tracing::warn!(
-            "this data directory belonged to another site; its unsent writes will be reported as \
-             refused, see `kvs superseded`"
+            "this data directory belonged to another site; this one takes over its unsent writes"
         ),
         None => {}
     }

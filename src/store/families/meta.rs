@@ -1,7 +1,6 @@
 //! Single values stored by name, such as the member list, the node's mode and the system set.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -13,7 +12,7 @@ use super::codec::{self, DECODE_BYTES_MAX};
 use crate::engine::{Engine, Family};
 use crate::{StorageError, Store, WriteError};
 use kvs_core::model::member::KnownMember;
-use kvs_core::model::{NodeId, SiteScope};
+use kvs_core::model::{MemberState, NodeId, SiteScope};
 use kvs_core::proto::site::Terms;
 use kvs_core::proto::system::SystemSet;
 use kvs_runtime::telemetry::Metrics;
@@ -56,8 +55,6 @@ pub struct Grant {
     pub terms: Terms,
     /// The part of the scope whose keys have all arrived.
     pub served: SiteScope,
-    /// The actors from before the last change of scope. No session compares all of their keys.
-    pub unclaimed: BTreeSet<u64>,
 }
 
 /// Whether a node accepts client writes. Merges, sweeps and retries of remembered requests work in
@@ -131,12 +128,27 @@ impl Store {
         .await
     }
 
-    /// Stores the list of known members.
+    /// Stores the list of known members. Once the last of the others has stopped and been forgotten,
+    /// this node counts as one that never had a peer.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn put_members(&self, members: &[KnownMember]) -> Result<(), WriteError> {
-        self.put_meta(MEMBERS, encode(&members)).await
+        let new = members.to_vec();
+        let job = self.run(None, move |group| {
+            let old: Vec<KnownMember> = group.meta(MEMBERS).unwrap_or_default().unwrap_or_default();
+            let is_other = |it: &KnownMember| it.member.id != group.shared.identity.node;
+            let others: Vec<_> = old.into_iter().filter(is_other).collect();
+            // A member that has only fallen silent may be running on the other side of a cut.
+            let have_left = others.iter().all(|it| it.state == MemberState::Stopped);
+            if !others.is_empty() && have_left && !new.iter().any(is_other) {
+                group.totals().belief.has_had_peer = false;
+                group.pending.stores_totals = true;
+            }
+            group.put_meta(MEMBERS, &new);
+            Ok(())
+        });
+        job.await
     }
 
     /// Returns the list saved by [`Self::put_members`].

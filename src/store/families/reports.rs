@@ -321,8 +321,8 @@ impl Maintenance {
     pub async fn log_lost_writes(self, stop: CancellationToken) {
         // This also exports the counters at zero. Otherwise Prometheus would miss their first
         // increase.
-        let [concurrent, unknown, refused, _] =
-            [Causal::Concurrent, Causal::Unknown, Causal::Refused, Causal::LetGo].map(|causal| {
+        let [concurrent, unknown, _] =
+            [Causal::Concurrent, Causal::Unknown, Causal::LetGo].map(|causal| {
                 self.store
                     .shared
                     .metrics
@@ -331,7 +331,7 @@ impl Maintenance {
             });
         let mut logged = 0;
         while stop.run_until_cancelled(self.store.shared.clock.tick(CHECK_EVERY)).await.is_some() {
-            let writes = concurrent.get() + unknown.get() + refused.get() - logged;
+            let writes = concurrent.get() + unknown.get() - logged;
             if writes > 0 {
                 tracing::warn!(writes, "acknowledged writes lost a merge; see `kvs superseded`");
                 stop.run_until_cancelled(tokio::time::sleep(WARN_EVERY)).await;

@@ -10,8 +10,10 @@ use super::digest::{self, RangeSums};
 use crate::families::stored::{Body, Stored};
 use crate::feed::Scope;
 use crate::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
+use kvs_core::model::site::covers;
 use kvs_core::model::{Header, Key, Prefix, Timestamp};
 use kvs_core::proto::digest::Sum;
+use kvs_core::proto::wire;
 
 /// After this many dead records in a row, a scan asks the digest where to continue.
 const DEAD_RUN_MAX: usize = 128;
@@ -20,7 +22,8 @@ impl Shared {
     /// Visits the records from `from` up to `end` that are live at `now`, in key order.
     /// After a long run of dead records, it continues in a newer snapshot.
     ///
-    /// Every list and prefix delete comes through here, so this is where internal keys are hidden.
+    /// Every list and prefix delete comes through here, so this is where internal keys are hidden,
+    /// and a site's writes that wait outside its scope.
     pub(crate) fn visit_live(
         &self,
         end: Option<&[u8]>,
@@ -43,6 +46,7 @@ impl Shared {
     ) -> Result<bool, StorageError> {
         // The digest counts a value as dead until the sweep notices that the clock has gone back.
         let may_skip = may_skip && !self.may_revive(now);
+        let scope = self.sites.scope();
         let mut has_skipped = false;
         let mut next = Some(from.to_vec());
         while let Some(from) = next.take() {
@@ -64,6 +68,9 @@ impl Shared {
                     return Ok(ControlFlow::Continue(()));
                 }
                 dead_run = 0;
+                if scope.as_ref().is_some_and(|scope| !scope.reads(&key)) {
+                    return Ok(ControlFlow::Continue(()));
+                }
                 Ok(visit(key, stored))
             })?;
             if let Some(mut key) = stopped_at {
@@ -158,7 +165,15 @@ impl Store {
         }
         let from = prefix.first();
         let to = prefix.end();
-        let sums = self.blocking(move |store| store.client_sums(&from, to.as_deref())).await?;
+        let mut sums = self.blocking(move |store| store.client_sums(&from, to.as_deref())).await?;
+        // A site's scope can hide a value and show it again, without changing its record.
+        if let Some(scope) = self
+            .site()
+            .scope()
+            .filter(|scope| !scope.prefixes().any(|own| covers(own, prefix.as_str())))
+        {
+            sums.live.add(&self.shared.digest_key.element(&wire::encode(&scope), &[0; 32]));
+        }
         Ok(Some(digest::tag_of(&sums.live)))
     }
 

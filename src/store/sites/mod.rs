@@ -2,12 +2,13 @@
 //!
 //! A site shows what its hub has, plus its own writes that the hub has not seen. `on_hub` has the
 //! rules of the member, which believes nothing that a site says about others, and `on_site` those of
-//! the site. Both compare the `sums` of ranges. `quota` counts what a site costs, and `lost` turns
-//! its reports into records.
+//! the site, whose unsent writes are in its `outbox`. Both compare the `sums` of ranges. `quota`
+//! counts what a site costs, and `lost` turns its reports into records.
 
 pub(super) mod lost;
 mod on_hub;
 pub(super) mod on_site;
+pub(super) mod outbox;
 pub(super) mod quota;
 mod sums;
 
@@ -22,7 +23,7 @@ use super::families::records::NewValue;
 use super::families::stored::Stored;
 use super::families::{Group, meta};
 use super::read::digest::visit_headers;
-use super::{Settings, StorageError, Store, WriteError};
+use super::{Settings, StorageError, Store, WriteError, lock};
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Content, ContentType, Header, Key, SiteScope};
 use kvs_core::proto::site::Offer;
@@ -45,6 +46,10 @@ impl SitesState {
             served: watch::Sender::new(grant.served.into()),
             public_sums: OnceLock::new(),
         })
+    }
+
+    pub fn scope(&self) -> Option<Arc<SiteScope>> {
+        self.scope.as_ref().map(|scope| lock(scope).clone())
     }
 }
 

@@ -18,11 +18,11 @@ use crate::families::feed::Cause;
 use crate::families::records::has_value;
 use crate::families::stored::Stored;
 use crate::read::digest::try_scan;
-use crate::{HubSide, StorageError, WriteError, checked_key};
+use crate::{HubSide, Settings, StorageError, WriteError, checked_key};
 use kvs_core::model::site::KeyRange;
-use kvs_core::model::{Content, Header, Share, Timestamp};
-use kvs_core::proto::context::{Context, Run};
-use kvs_core::proto::site::{Difference, Holding, Offer, PART_BYTES, Uptake};
+use kvs_core::model::{Content, Dot, Header, Share, SiteNumber, Timestamp};
+use kvs_core::proto::context::{Context, RUNS_STORED_MAX, Run};
+use kvs_core::proto::site::{Difference, Holding, Offer, PART_BYTES, Removal, Uptake};
 
 /// The largest `limits.value_bytes_max`. Only a report, which contains a value, may be larger.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
@@ -31,6 +31,19 @@ pub(super) const LEEWAY: Duration = Duration::from_secs(1);
 const LEEWAY_EVERY: Duration = Duration::from_secs(10);
 /// Once a commit has this much, no more values are copied for records that came without one.
 const COPIED_BYTES_MAX: usize = 1 << 20;
+/// With this many runs, a site is asked for a floor.
+const FLOOR_RUNS: usize = 17;
+
+/// The limit on the runs of one site. It shrinks before all sites together can fill the context.
+fn cap(settings: &Settings, context: &Context) -> usize {
+    let is_crowded = context.len() > RUNS_STORED_MAX / 4 * 3;
+    if is_crowded { settings.site_runs_max.min(FLOOR_RUNS) } else { settings.site_runs_max }
+}
+
+/// Claims stop at half the cap, so that the gaps between waiting writes cannot block new ones.
+fn cap_for_claims(settings: &Settings, context: &Context) -> usize {
+    cap(settings, context) / 2
+}
 
 impl HubSide<'_> {
     /// Returns why this member cannot serve sites, in words that a site may see.
@@ -99,22 +112,35 @@ impl HubSide<'_> {
         job.await
     }
 
-    /// Adds the writes that a site claims after a whole session to the context.
+    /// Adds the dots that a site claims to the context, as far as there is room.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn believe(self, share: &Share, mut claim: Vec<Run>) -> Result<(), WriteError> {
         // Otherwise a thief could make the members let go of any write.
-        claim.retain(|Run(first, _)| share.owns(first.actor));
+        claim.retain(|Run(first, last)| share.owns(first.actor) && share.owns(last.actor));
         let news = Context::from_iter(claim).without(&self.store.sessions().context());
-        if news.len() == 0 {
+        if news.is_empty() {
             return Ok(());
         }
         let job = self.store.run(None, move |group| {
-            group.pending.seen.unite(&news);
+            let cap = cap_for_claims(&group.shared.settings, &group.context);
+            for run in news.runs() {
+                if group.fits(run, cap) {
+                    group.pending.seen.extend([run]);
+                }
+            }
             Ok(())
         });
         job.await
+    }
+
+    /// Whether a site has so many runs that it should merge them.
+    #[must_use]
+    pub fn needs_floor(self, site: SiteNumber) -> bool {
+        let context = self.store.sessions().context();
+        context.runs_of(site).count()
+            >= FLOOR_RUNS.min(cap_for_claims(&self.store.shared.settings, &context))
     }
 
     /// Decides each key of `range` in which the site's `holdings` differ, until a frame is full.
@@ -137,9 +163,10 @@ impl HubSide<'_> {
         let goes = |theirs: &Holding, held: Option<&Header>| {
             // A restamped write keeps its dot, and the versions then decide.
             let is_twin = held.is_some_and(|held| held.dot == theirs.dot);
-            let is_let_go = context.contains(theirs.dot) && !is_twin;
-            let is_foreign = !share.owns(theirs.dot.actor) || !share.may_write(&theirs.key);
-            if is_let_go || (is_foreign && is_caught_up) { Some(theirs.dot) } else { None }
+            let is_seen = context.contains(theirs.dot);
+            let is_mirrored = is_caught_up && !share.owns(theirs.dot.actor);
+            let why = if is_seen || is_twin { Removal::Seen } else { Removal::NeverSeen };
+            ((is_seen && !is_twin) || is_mirrored).then_some((theirs.dot, why))
         };
         let mut theirs: BTreeMap<_, _> =
             holdings.iter().map(|it| (it.key.as_bytes(), it)).collect();
@@ -178,6 +205,19 @@ impl HubSide<'_> {
 }
 
 impl Group<'_> {
+    /// Whether this member can take a write without exceeding the cap on the runs of its site.
+    pub fn has_room_for(&self, dot: Dot) -> bool {
+        self.fits(Run(dot, dot), cap(&self.shared.settings, &self.context))
+    }
+
+    fn fits(&self, run: Run, cap: usize) -> bool {
+        let Some(site) = SiteNumber::of_actor(run.0.actor) else { return true };
+        let parts = [&*self.context, &self.pending.seen];
+        // Runs that this group joins only make room for the next group.
+        parts.iter().any(|part| part.touches(run))
+            || parts.iter().flat_map(|part| part.runs_of(site)).take(cap).count() < cap
+    }
+
     /// Fails unless records may be exchanged with a site. Unlike a member's clock, the site's is not
     /// remembered, so it has no say in anything else.
     fn check_site_clock(&mut self, site_clock: ClockReading) -> Result<(), StorageError> {
@@ -222,6 +262,9 @@ impl Group<'_> {
         let postponed = |why: &str| Ok(Uptake::Postponed(why.to_owned()));
         if header.version.timestamp > latest {
             return postponed("they are dated in the future; check the site's clock");
+        }
+        if !self.has_room_for(header.dot) {
+            return Ok(Uptake::AtCap);
         }
         let current = self.current(&key)?;
         let ours = current.as_ref().map(|current| &current.header);

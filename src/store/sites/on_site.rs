@@ -1,8 +1,7 @@
 //! How a site follows its hub.
 //!
-//! A site's context has only its *unsent* writes: a dot enters with the write, and leaves once a hub
-//! has it. The site lets nothing go by itself, since a tombstone is its only way to tell of a
-//! delete. A record goes when a newer one arrives, or when the hub names it.
+//! The site lets nothing go by itself, since a tombstone is its only way to tell of a delete. A record
+//! goes when a newer one arrives, when the hub names it, or when it leaves the scope.
 
 use std::sync::Arc;
 
@@ -12,13 +11,9 @@ use crate::families::meta::Grant;
 use crate::families::stored::Stored;
 use crate::families::{Group, meta};
 use crate::{Causal, SiteSide, StorageError, WriteError, lock};
-use kvs_core::model::site::ALL_KEYS;
-use kvs_core::model::{Content, Dot, Header, Key, Share, SiteScope, Timestamp};
-use kvs_core::proto::context::{Context, Run, SITE_RUNS_MAX};
-use kvs_core::proto::site::{Difference, Terms};
+use kvs_core::model::{Content, Key, Share, SiteScope, Timestamp};
+use kvs_core::proto::site::{Difference, Removal, Terms};
 
-/// The most records that one job drops.
-const DROPPED_MAX: usize = 256;
 /// Reports copy values, so a job leaves the rest to the next one once its group is this large.
 const GROUP_BYTES_MAX: usize = 8 << 20;
 
@@ -29,6 +24,8 @@ pub struct Followed {
     pub lacking: Vec<Key>,
     /// The keys where the site's own record is newer than the hub's.
     pub newer: Vec<Key>,
+    /// One such key that the site may no longer write.
+    pub waiting: Option<Key>,
     /// Whether another node's record has stayed because the hub is behind.
     pub has_stayed: bool,
     /// Whether something was left out because the disk is low.
@@ -39,7 +36,7 @@ impl SiteSide<'_> {
     /// The scope of this site, which is empty until a hub has given one. `None` on a member.
     #[must_use]
     pub fn scope(self) -> Option<Arc<SiteScope>> {
-        self.store.shared.sites.scope.as_ref().map(|scope| lock(scope).clone())
+        self.store.shared.sites.scope()
     }
 
     /// The part of the scope that clients may use. It lacks a new prefix until all of its keys have
@@ -74,18 +71,6 @@ impl SiteSide<'_> {
         Ok(())
     }
 
-    /// Whether this is a site, and no hub has acknowledged this write of its own.
-    #[must_use]
-    pub fn is_unsent(self, dot: Dot) -> bool {
-        self.store.shared.is_site() && self.store.shared.knowledge().context.contains(dot)
-    }
-
-    /// Counts the writes that [`Self::is_unsent`] is true of.
-    #[must_use]
-    pub fn unsent(self) -> u64 {
-        if self.store.shared.is_site() { self.store.sessions().context().count() } else { 0 }
-    }
-
     /// Whether this data directory has written under `actor`.
     #[must_use]
     pub fn has_written_as(self, actor: u64) -> bool {
@@ -110,12 +95,7 @@ impl SiteSide<'_> {
         let store = self.store.run(None, move |group| {
             let old: Grant = group.meta(meta::GRANT)?.unwrap_or_default();
             let served = terms.scope.within(&old.served);
-            let mut new = Grant { join, terms, served, unclaimed: old.unclaimed.clone() };
-            if new.terms.scope != old.terms.scope {
-                let unsent = group.context.runs().chain(group.pending.seen.runs());
-                new.unclaimed = unsent.map(|Run(first, _)| first.actor).collect();
-                group.pending.stamps.last = None;
-            }
+            let new = Grant { join, terms, served };
             if new != old {
                 group.put_meta(meta::GRANT, &new);
             }
@@ -174,68 +154,6 @@ impl SiteSide<'_> {
         job.await
     }
 
-    /// Returns the writes that a whole session accounts for if it begins now, and those of them that
-    /// its hub may then count as seen.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn begin_claim(self) -> Result<(Context, Vec<Run>), WriteError> {
-        // As a job, this returns only once the digest shows all of these writes.
-        let job = self.store.run(None, |group| {
-            let Grant { unclaimed, .. } = group.meta(meta::GRANT)?.unwrap_or_default();
-            let last = group.pending.stamps.last.map(|dot| Run(dot, dot.counter.get()));
-            let from_start = |Run(first, last)| Run(Dot::new(first.actor, 1), last);
-            let written: Context = group.context.runs().chain(last).map(from_start).collect();
-            let claim = written.runs().filter(|Run(first, _)| !unclaimed.contains(&first.actor));
-            let claim = claim.take(SITE_RUNS_MAX).collect();
-            Ok((written, claim))
-        });
-        job.await
-    }
-
-    /// Records that a hub has these writes, or what has replaced them.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn mark_sent(self, writes: Context) -> Result<(), WriteError> {
-        let job = self.store.run(None, move |group| {
-            // A snapshot that has this acknowledgement will not give these dots out again.
-            if let Some(Dot { actor, .. }) = group.pending.stamps.last
-                && let counter @ 1.. = writes.last(actor)
-            {
-                let sure = group.pending.stamps.sure.filter(|sure| sure.actor == actor);
-                group.pending.stamps.sure = sure.max(Some(Dot::new(actor, counter)));
-            }
-            let sent_before = writes.without(&group.context);
-            group.pending.forgotten.unite(&writes.without(&sent_before));
-            Ok(())
-        });
-        job.await
-    }
-
-    /// Drops the records that the site may no longer read.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn drop_unshared(self, share: &Arc<Share>) -> Result<(), WriteError> {
-        let gaps: Vec<_> = share.ranges.gaps(&ALL_KEYS).collect();
-        for mut gap in gaps {
-            loop {
-                let range = gap.clone();
-                let goes =
-                    |key, it: &Header| Some(Difference { key, goes: Some(it.dot), held: None });
-                let found = self
-                    .store
-                    .blocking(move |store| store.shared_ranges().find(&range, DROPPED_MAX, goes))
-                    .await?;
-                let Some(last) = found.last() else { break };
-                gap.start = [last.key.as_bytes(), &[0]].concat().into();
-                self.follow_hub(share, found).await?;
-            }
-        }
-        Ok(())
-    }
-
     /// Applies a hub's decisions, whose values must match their headers.
     ///
     /// # Errors
@@ -280,15 +198,15 @@ impl Group<'_> {
             return Ok(());
         }
         let is_unsent = ours.is_some_and(|ours| self.has_seen(ours.dot));
-        let may_give = ours.is_some_and(|ours| share.may_give(&key, ours));
-        let is_refused = is_unsent && !may_give;
         // The key may have been written again since the hub decided.
-        let is_named = goes.is_some() && goes == ours.map(|ours| ours.dot);
-        if !(is_named || is_refused || theirs.is_some_and(|theirs| theirs.beats(ours))) {
-            if may_give {
-                followed.newer.push(key);
-            } else {
-                followed.has_stayed = true;
+        let removal =
+            goes.filter(|(dot, _)| ours.is_some_and(|ours| ours.dot == *dot)).map(|(_, why)| why);
+        let is_beaten = theirs.is_some_and(|theirs| theirs.beats(ours));
+        if removal.is_none() && !is_beaten {
+            match ours {
+                Some(ours) if share.may_give(&key, ours) => followed.newer.push(key),
+                Some(ours) if share.owns(ours.dot.actor) => followed.waiting = Some(key),
+                _ => followed.has_stayed = true,
             }
             return Ok(());
         }
@@ -297,18 +215,27 @@ impl Group<'_> {
             followed.is_full = true;
             return Ok(());
         }
-        let causal =
-            match (ours, theirs) {
-                (Some(ours), Some(theirs)) => self.conflict(ours, theirs, is_unsent),
-                // A write that has reached a hub is not lost by leaving the scope.
-                (Some(ours), None)
-                    if is_refused || (share.holds(&key) && ours.is_live(self.now)) =>
-                {
-                    if self.is_at_stake(ours) { Some(Causal::Unknown) } else { None }
-                }
-                _ => None,
-            };
-        let causal = causal.map(|causal| if is_refused { Causal::Refused } else { causal });
+        let is_live = ours.is_some_and(|ours| ours.is_live(self.now));
+        // This may be the last copy. For a strong key, only what the voters have counts.
+        let is_undone = removal == Some(Removal::NeverSeen) && !is_beaten && !key.is_strong();
+        let needs_new_dot = if key.is_internal() {
+            // A copy of this site may have claimed the dot of this report before anyone could read it.
+            is_live && is_unsent && theirs.is_none() && share.holds(&key)
+        } else {
+            // The site wrote this before it was removed and added again.
+            is_undone && ours.is_some_and(|ours| self.is_local(ours))
+        };
+        if needs_new_dot && let Some(current) = &current {
+            self.renumber(&key, current);
+            followed.newer.push(key);
+            return Ok(());
+        }
+        let causal = match ours.zip(theirs) {
+            _ if is_undone && is_live => Some(Causal::LetGo),
+            Some((ours, theirs)) => self.conflict(ours, theirs, is_unsent),
+            // If a hub has acknowledged the write, whoever removed it knew of it.
+            None => (is_live && is_unsent).then_some(Causal::Unknown),
+        };
         if let Some((header, body)) = held {
             let Some(value) = self.value_for(&key, current.as_deref(), &header, body)? else {
                 followed.lacking.push(key);
@@ -319,10 +246,14 @@ impl Group<'_> {
             if let Some(causal) = causal {
                 self.report(&key, current, None, causal);
             }
-            if current.is_live(self.now) {
+            if is_live {
                 self.announce(&key, &current.header, Cause::LetGo);
             }
             self.remove(&key, current);
+            // If the site claimed it, a hub that is behind would take the key for deleted.
+            if is_unsent {
+                self.pending.forgotten.insert(current.header.dot);
+            }
         }
         if !has_value && share.holds(&key) {
             self.dismiss_shared(&key)?;

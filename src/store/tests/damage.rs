@@ -261,7 +261,7 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
     store.write(put("before", b"v")).await.unwrap();
     watcher.next().await.unwrap();
     let own = store.sessions().open(store.shared.now()).await.unwrap().unwrap();
-    let theirs = Arc::new(Context::from_iter([Run(Dot::new(1, 1), 9)]));
+    let theirs = Arc::new(Context::from_iter([Run::up_to(Dot::new(1, 9))]));
     let mut exchange =
         store.sessions().exchange(NodeId::from_u128(1), &own, theirs, own.high).await.unwrap();
 
@@ -290,9 +290,9 @@ async fn a_peer_cannot_make_the_context_too_large_for_a_new_node() {
     let opened = Opened::new(engine.clone(), &Fixed::new(START, 1));
     let store = &opened.store;
     let written = store.write(put("own", b"v")).await.unwrap().dot;
-    let honest = Run(Dot::new(7, 1), 100);
+    let honest = Run::up_to(Dot::new(7, 100));
     for actor in [8, 9] {
-        let scattered = (1..=300_000).map(|n| Run(Dot::new(actor, 2 * n), 2 * n));
+        let scattered = (1..=300_000).map(|n| Dot::new(actor, 2 * n)).map(|dot| Run(dot, dot));
         let theirs = Arc::new(scattered.chain([honest]).collect::<Context>());
         let own = store.sessions().open(store.shared.now()).await.unwrap().unwrap();
         let exchange = store.sessions().exchange(NodeId::from_u128(1), &own, theirs, own.high);

@@ -46,7 +46,7 @@ pub enum Via {
 enum Reception {
     /// The peer's record was stored.
     Taken,
-    /// The peer's record wins, but arrived without its value.
+    /// A session has to bring the peer's record. It came without its value, or its site is at the cap.
     Lacking,
     /// Nothing changed.
     Kept,
@@ -82,7 +82,10 @@ impl Group<'_> {
         let mut applied = Applied::default();
         for (key, sent) in records.chain(outlines) {
             let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
-            let reception = self.merge_key(&key, sent, via, is_low)?;
+            let reception = match (via, write) {
+                (Via::Push { .. }, Some((dot, _))) if !self.has_room_for(dot) => Reception::Lacking,
+                _ => self.merge_key(&key, sent, via, is_low)?,
+            };
             let is_merged = matches!(reception, Reception::Taken | Reception::Kept);
             // A write that counted as seen without being merged would look deleted to the peers.
             if is_merged && let Some((dot, timestamp)) = write {
@@ -239,7 +242,7 @@ impl Group<'_> {
     }
 
     /// Whether this node made the write, under its current id or an earlier one.
-    fn is_local(&self, write: &Header) -> bool {
+    pub fn is_local(&self, write: &Header) -> bool {
         write.origin == self.shared.identity.node || self.shared.former_ids.contains(&write.origin)
     }
 }

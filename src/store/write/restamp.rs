@@ -1,12 +1,12 @@
-//! Corrects local writes that were made after the machine was resumed from a snapshot. That is rare,
-//! so the writer simply scans all headers to find them.
+//! Corrects local writes that were made after the machine was resumed from a snapshot, or on a copy
+//! of a site's disk. That is rare, so the writer simply scans all headers to find them.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use crate::families::Group;
 use crate::families::records::NewValue;
-use crate::families::stored::Marks;
+use crate::families::stored::{Marks, Stored};
 use crate::read::digest::visit_headers;
 use crate::{StorageError, checked_key};
 use kvs_core::model::{Header, Key};
@@ -17,11 +17,19 @@ impl Group<'_> {
     /// The records keep their versions, so the outcome of merges does not change.
     pub fn restamp_unsure(&mut self, mut unsure: Context) -> Result<(), StorageError> {
         let last = self.pending.stamps.last.take();
-        let cutoff = self.now.minus(self.shared.settings.tombstones_kept);
+        if unsure.is_empty() {
+            return Ok(());
+        }
+        let Self { now, uptime, shared, .. } = *self;
         let mut kept = Context::default();
-        let is_wrong = |header: &Header, _| {
+        let is_wrong = |header: &Header, marks: Marks| {
+            let age = match marks.written_after {
+                // A site may have started without a clock.
+                Some(written) if shared.is_site() => uptime.saturating_sub(written),
+                _ => now.since(header.version.timestamp),
+            };
             // An old write may have been deleted since, and a new dot would bring it back.
-            if unsure.contains(header.dot) && header.version.timestamp < cutoff {
+            if unsure.contains(header.dot) && age > shared.settings.tombstones_kept {
                 kept.insert(header.dot);
             }
             unsure.contains(header.dot) && !kept.contains(header.dot)
@@ -31,7 +39,7 @@ impl Group<'_> {
         let count = count.inspect_err(|_| self.pending.stamps.last = last)?;
         tracing::warn!(
             count,
-            "this machine was resumed from a snapshot; resending its last writes"
+            "this machine was resumed from a snapshot or a copy; resending its last writes"
         );
         unsure.remove(&kept);
         self.pending.forgotten.unite(&unsure);
@@ -45,13 +53,20 @@ impl Group<'_> {
     ) -> Result<usize, StorageError> {
         let keys = self.find_keys(usize::MAX, is_wrong)?;
         for key in &keys {
-            let Some(old) = self.current(key)? else { continue };
-            let mut stamp = self.stamp(Some(old.header.version.uuid), false);
-            stamp.marks = Marks { expired: false, ..old.marks };
-            let header = Header { dot: stamp.dot, ..old.header.clone() };
-            self.put_local(key, stamp.draft(header, NewValue::Restamped), "restamp");
+            if let Some(old) = self.current(key)? {
+                self.renumber(key, &old);
+            }
         }
         Ok(keys.len())
+    }
+
+    /// Stores the current record of `key` again under this node's next dot, and forgets its old one.
+    pub fn renumber(&mut self, key: &Key, old: &Stored) {
+        let mut stamp = self.stamp(Some(old.header.version.uuid), false);
+        stamp.marks = Marks { expired: false, ..old.marks };
+        let header = Header { dot: stamp.dot, origin: stamp.identity.node, ..old.header.clone() };
+        self.put_local(key, stamp.draft(header, NewValue::Restamped), "restamp");
+        self.pending.forgotten.insert(old.header.dot);
     }
 
     /// Returns the keys of up to roughly `limit` matching records.

@@ -128,9 +128,10 @@ def screens(browser, directory):
         cluster.add_unused_sites(996)
         uplink.is_cut = True
         bus.put("/kv/notes/door", "stuck")
+        hub.put("/kv/notes/door", "mended")
         bus.put("/kv/buses/bus-3/settings", *settings(tax_percent=20))
         hub.put("/kv/buses/bus-3/settings", *settings())
-        hub.put("/sites/bus-3", '{"write": ["buses/bus-3"]}', "application/json")
+        hub.put("/sites/bus-3", '{"read": ["notes"], "write": ["buses/bus-3"]}', "application/json")
         shoot("site-offline", bus, "", "This site is offline")
         shoot("site-unsent", bus, "#/keys/buses/bus-3/settings", "Not sent yet")
         uplink.is_cut = False

@@ -122,7 +122,8 @@ def test_a_site_is_added_cut_off_changed_and_removed(browser, page):
             expect(parked.locator(".bad, .warn")).to_have_count(0)
         for key in ["vans/7/route", "vans/7/sale", "notes/a"]:
             van.put(f"/kv/{key}", "from the van")
-        n1.put("/kv/vans/7/route", "from the depot")
+        for key in ["vans/7/route", "notes/a"]:
+            n1.put(f"/kv/{key}", "from the depot")
         shows(van_page, "3 writes to send")
         van_page.goto(f"{van.url}/ui/#/keys/vans/7/sale")
         expect(van_page.get_by_text("Not sent")).to_have_count(3)
@@ -134,17 +135,16 @@ def test_a_site_is_added_cut_off_changed_and_removed(browser, page):
         check_accessible(van_page)
 
         # Saving one field must not undo a colleague's change of another.
-        n2.put("/sites/van-7", '{"read": ["prices"]}', JSON)
+        n2.put("/sites/van-7", '{"read": ["notes"]}', JSON)
         page.get_by_label("Read and write").fill("vans/7")
         click(page, "Save")
         eventually("n1 knows", lambda: n1.get("/sites/van-7").json()["write"] == ["vans/7"])
-        assert n1.get("/sites/van-7").json()["read"] == ["prices"]
+        assert n1.get("/sites/van-7").json()["read"] == ["notes"]
         uplink.is_cut = False
         expect(van_page.get_by_text("Not sent")).to_have_count(0)
 
         click(page, "2 writes", "link")
         report = lambda key: page.locator("section", has=page.get_by_role("link", name=key))
-        expect(report("notes/a")).to_contain_text("its hub refused it")
         expect(report("notes/a")).to_contain_text("Unverified")
         expect(report("notes/a").get_by_role("button")).to_have_text(["Dismiss"])
         expect(report("vans/7/route")).to_contain_text("on van-7")

@@ -313,7 +313,10 @@ fn pushes() -> [Push; 3] {
 }
 
 fn context() -> Context {
-    Context::from_iter([Run(Dot::new(7, 1), 300), Run(Dot::new(u64::MAX, 5), u64::MAX)])
+    Context::from_iter([
+        Run::up_to(Dot::new(7, 300)),
+        Run(Dot::new(u64::MAX - 1, 5), Dot::new(u64::MAX, u64::MAX)),
+    ])
 }
 
 const NOW: Timestamp = Timestamp::saturating(9);

@@ -20,8 +20,8 @@ use kvs_core::model::{
 use kvs_core::proto::context::{Context, Run};
 use kvs_core::proto::release::PROTOCOLS;
 use kvs_core::proto::site::{
-    Hello, Holding, HubResponse, Inventory, Offer, Piece, Progress, Release, Sign, SiteRequest,
-    Uptake,
+    Ending, Hello, Holding, HubResponse, Inventory, Offer, Piece, Progress, Release, Sign,
+    SiteRequest, Uptake,
 };
 use kvs_core::proto::wire;
 use kvs_runtime::config::Config;
@@ -188,10 +188,7 @@ impl World {
             .without(&store.sessions().context().runs_of(number).collect());
         let records = store.shared_ranges().find(&ALL_KEYS, usize::MAX, |key, header| {
             if header.origin == store.identity().node {
-                context.remove(&Context::from_iter([Run(
-                    Dot::new(header.dot.actor, 1),
-                    header.dot.counter.get(),
-                )]));
+                context.remove(&Run::up_to(header.dot).into());
                 if key == status {
                     return None;
                 }
@@ -267,7 +264,7 @@ pub fn run(data: &[u8]) {
 }
 
 fn attacks(World { side, thief, honest, .. }: &World) -> Vec<Vec<SiteRequest>> {
-    use SiteRequest::{Compare, Fetch, Finish, Give, HasSeen};
+    use SiteRequest::{Claim, Compare, Fetch, Finish, Give, HasSeen};
     let held =
         side.store.record_now(&key("w/a")).expect("a good disk").expect("it is there").header;
     let holding = |at| Holding { key: key(at), id: [0; 8], dot: held.dot };
@@ -282,14 +279,14 @@ fn attacks(World { side, thief, honest, .. }: &World) -> Vec<Vec<SiteRequest>> {
     let after = Progress { hash, offset: 0 };
     let piece = SiteRequest::Piece(Piece { after, size: VALUE.len(), bytes: VALUE.into() });
     let dots = [own("w", 1).header.dot, held.dot, offer(honest, "x", 1).header.dot];
-    let claim = dots.map(|first| Run(first, u64::MAX)).to_vec();
+    let claim = dots.map(|first| dots.map(|last| Run(first, last.next()))).concat();
     let report = |site: &SiteRecord| own(&format!(".kvs/lost/{}/1", site.number()), 1);
     let mut attacks = vec![
         vec![Give(vec![touch, outline("w/a", 2), delete])],
         vec![Give(vec![outline("w/b", 1)]), piece, Give(vec![outline("w/b", 1)])],
         vec![Give((1..9).map(|counter| own("w/b", counter)).collect())],
         vec![Give(vec![own("w/b", 3600), offer(honest, "w/b", 1), report(honest), report(thief)])],
-        vec![Finish { now: now(), is_whole: true, claim: claim.clone() }, HasSeen(claim)],
+        vec![Claim(claim.clone()), Finish { now: now(), ending: Ending::Whole }, HasSeen(claim)],
     ];
     for at in ["w/a", "r/a", "x/a", ".kvs/sites/w"] {
         attacks.push(vec![Give(vec![own(at, 1)]), Fetch(key(at), Some(holding(at)), after)]);

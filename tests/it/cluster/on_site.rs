@@ -178,7 +178,7 @@ async fn a_site_that_is_away_is_ready_and_marks_its_writes_until_a_hub_has_them(
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn kvs_seen_holds_in_both_directions_and_a_refused_write_can_be_dismissed() {
+async fn kvs_seen_holds_in_both_directions() {
     let hub = hub().await;
     let link = Relay::to(hub.peer.expect("an address")).await;
     let address = link.address.to_string();
@@ -193,19 +193,6 @@ async fn kvs_seen_holds_in_both_directions_and_a_refused_write_can_be_dismissed(
         link.set_open(true);
         to.client.send(Method::GET, &patient, &seen, "").await.expect(200);
     }
-
-    link.set_open(false);
-    on(&hub, &["site", "set", "shop", "--write", "shops/9"]).expect(0);
-    let lost = shop.client.put("/kv/shops/7/late", "1").await.expect(201).uuid();
-    link.set_open(true);
-    eventually(SOON, "the write is reported", async || {
-        let page = shop.client.get("/superseded/shops/7").await.expect(200).json();
-        ensure(column(&page["items"], "causal") == ["refused"], || page.to_string())
-    })
-    .await;
-    shop.client.get("/kv/shops/7/late").await.refused(403, "out_of_scope");
-    let dismissed = shop.client.delete(&format!("/superseded/shops/7/late?uuid={lost}")).await;
-    assert_eq!(dismissed.expect(200).json()["deleted"], 1);
 }
 
 #[tokio::test]

@@ -99,7 +99,7 @@ async fn a_site_is_added_rekeyed_removed_and_replaced() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_write_that_a_new_scope_refuses_is_restored_only_once_it_is_allowed() {
+async fn writes_outside_a_new_scope_wait_until_they_are_allowed_again() {
     let hub = Site::clustered().node("n1", &[]).await;
     for key in ["config/a", "prices/a"] {
         hub.client.put(&format!("/kv/{key}"), "1").await.expect(201);
@@ -112,16 +112,41 @@ async fn a_write_that_a_new_scope_refuses_is_restored_only_once_it_is_allowed() 
     link.set_open(true);
     van.reads("/kv/prices/a", "1").await;
     until(&van, "/scan", |page| items(page).len() == 1).await;
-    let page = until(&hub, "/superseded", |page| items(page).len() == 1).await;
-    assert_eq!([&page["items"][0]["causal"], &page["items"][0]["site"]], ["refused", "van"]);
-    assert!(on(&hub, &["superseded"]).expect(0).text().contains("van (unverified)"));
-    let restore = ["superseded", "--resolve", "van/a", "--keep", "lost"];
-    on(&hub, &restore).failed(1, &["could be forged"]);
+    van.client.get("/kv/van/a").await.refused(403, "out_of_scope");
+    assert!(!van.client.get("/ls").await.expect(200).text().contains("van"));
+    let status = until(&van, "/cluster", |it| says(&it["site"]["error"], "`van/a`")).await;
+    assert!(status["unreplicated"] == 1 && status["converged"] == false, "{status}");
+    until(&hub, "/sites/van", |it| says(&it["error"], "no longer make them")).await;
+
+    // A second mistake does no harm either.
+    on(&hub, &["site", "remove", "van"]).expect(0);
+    let van = rejoin(van, &site::add(&hub, "van", &["--read", "van"])).await;
+    until(&van, "/cluster", |it| says(&it["site"]["error"], "`van/a`")).await;
     hub.client.get("/kv/van/a").await.expect(404);
 
     on(&hub, &["site", "set", "van", "--write", "van"]).expect(0);
-    on(&hub, &restore).expect(0);
-    van.reads("/kv/van/a", "late").await;
+    hub.reads("/kv/van/a", "late").await;
+    site::settled(&van).await;
+    until(&hub, "/sites/van", |it| it["error"].is_null() && it["lost_writes"] == 0).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_report_outside_the_scope_can_be_dismissed_but_not_restored() {
+    let hub = Site::clustered().node("n1", &[]).await;
+    let (van, link) = van_of(&hub, &["--write", "van"]).await;
+    link.set_open(false);
+    let lost = van.client.put("/kv/van/a", "lost").await.expect(201).uuid();
+    hub.client.put("/kv/van/a", "won").await.expect(201);
+    link.set_open(true);
+    until(&hub, "/superseded", |page| items(page).len() == 1).await;
+    on(&hub, &["site", "set", "van", "--write", "bus"]).expect(0);
+    assert!(on(&hub, &["superseded"]).expect(0).text().contains("van (unverified)"));
+    on(&hub, &["superseded", "--resolve", "van/a", "--keep", "lost"])
+        .failed(1, &["could be forged"]);
+    until(&van, "/cluster", |it| it["site"]["write"] == json!(["bus"])).await;
+    let dismissed = van.client.delete(&format!("/superseded/van/a?uuid={lost}")).await;
+    assert_eq!(dismissed.expect(200).json()["deleted"], 1);
 }
 
 #[tokio::test]
@@ -210,6 +235,8 @@ async fn two_copies_of_a_site_both_sync_and_the_operator_is_told() {
         until(node, "/scan/van", |page| items(page).len() == 2).await;
     }
     until(&hub, "/sites/van", |it| says(&it["error"], "machines")).await;
+    on(&hub, &["site", "rekey", "van"]).expect(0);
+    until(&hub, "/sites/van", |it| says(&it["error"], "old key")).await;
 }
 
 async fn refuses_internal_keys(node: &Node) {

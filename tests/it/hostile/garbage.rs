@@ -288,7 +288,7 @@ async fn a_context_that_never_ends_takes_a_bounded_share_of_memory() {
     let node = &cluster.nodes[0];
     let peer = Peer::connect(&cluster.site, "n9", node).await;
     let before = node.memory_peak();
-    let piece = |n: u64| (n << 32..).map(|actor| Run(Dot::new(actor, 1), 1)).take(RUNS_MAX);
+    let piece = |n: u64| (n << 32..).map(|actor| Run::up_to(Dot::new(actor, 1))).take(RUNS_MAX);
     let pieces = (0..1_000).map(|n| Request::Runs(piece(n).collect()));
     let answers = peer.says(opening(Timestamp::ZERO).into_iter().chain(pieces)).await;
     assert!(answers.len() > 10 && has_failed(&answers), "{:?}", answers.last());
@@ -307,7 +307,11 @@ async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
     let session = |high| {
         let (first, last) = (Dot::new(0, 1), Dot::new(u64::MAX, u64::MAX));
         opening(high).into_iter().chain([
-            Request::Runs(vec![Run(first, u64::MAX), Run(last, u64::MAX), Run(last, 0)]),
+            Request::Runs(vec![
+                Run::up_to(Dot::new(0, u64::MAX)),
+                Run(last, last),
+                Run(last, first),
+            ]),
             Request::Begin { report: report(), root: Sum::default() },
             Request::End { report: report() },
         ])

@@ -228,9 +228,12 @@ async fn a_thief_changes_nothing_outside_the_scope() {
     }
 
     // If the hub believed this, it would ignore the next writes of both, and have them dropped.
-    let claim = known.iter().map(|it| Run(it.dot, u64::MAX)).collect();
-    let finish = SiteRequest::Finish { now: Clock::system().now(), is_whole: true, claim };
-    assert!(matches!(thief.ask(finish).await, Some(HubResponse::Finished(_))));
+    let around = |dot: Dot| {
+        let last = Dot::new(dot.actor, u64::MAX);
+        [Run(dot, last), Run(dot, thief.next), Run(thief.next, last)]
+    };
+    let claim = SiteRequest::Claim(known.iter().flat_map(|it| around(it.dot)).collect());
+    assert!(matches!(thief.ask(claim).await, Some(HubResponse::Seen(_))));
     other.client.put("/kv/config/c", "kept").await.expect(201);
     honest.client.put("/kv/config/d", "kept").await.expect(201);
     site::settled(&honest).await;

@@ -1,52 +1,132 @@
-//! The promises that must hold once everything has healed.
+//! The promises that must hold once everything has healed, and their exact exceptions.
 
-use crate::Setting;
-use crate::world::{KEYS, MEMBERS, NODES, Record, SCOPES, THIEF, World, Write, one};
+use crate::Setting::{All, Away, Behind, Cloned, NoClock, Scopes, Thief};
+use crate::world::{CAP, KEYS, MEMBERS, Record, SCOPES, THIEF, VAN, World};
 
-pub type Verdict = Result<(), &'static str>;
+/// A set of indexes into [`Ledger::writes`].
+pub type Writes = u64;
+/// A fault, or else the documented exception that the schedule has met, if any.
+pub type Verdict = Result<Option<&'static str>, &'static str>;
+
+pub fn one(id: usize) -> Writes {
+    1 << id
+}
+
+pub struct Write {
+    pub key: usize,
+    pub record: Record,
+    /// The writes to this key that its node had seen.
+    pub saw: Writes,
+}
+
+/// What has happened. No rule depends on it.
+#[derive(Default)]
+pub struct Ledger {
+    pub writes: Vec<Write>,
+    pub reported: Writes,
+    /// After the loss of a disk, neither a member nor their own site had them.
+    pub destroyed: Writes,
+    /// A site dropped them because their key left its scope.
+    pub out_of_sight: Writes,
+    /// A site dropped them without a report, because a hub had acknowledged them.
+    pub consumed: Writes,
+    /// A site dropped them although its hub had never seen them.
+    pub undone: Writes,
+    /// They got a new dot because a copy of their site's disk had claimed the old one.
+    pub renumbered: Writes,
+    /// A member removed the key's record without a successor.
+    pub vanished: [bool; KEYS],
+    /// A write's acknowledgement was lost, and the site claimed it at a hub that never got it.
+    pub claimed_early: [bool; KEYS],
+    pub is_scope_undone: bool,
+    /// The most runs that a member ever had for one site.
+    pub runs_max: usize,
+}
+
+impl Ledger {
+    pub fn select(&self, is_wanted: impl Fn(&Write) -> bool) -> Writes {
+        self.writes.iter().filter(|it| is_wanted(it)).fold(0, |all, it| all | one(it.record.id))
+    }
+}
 
 pub fn judge(world: &World) -> Verdict {
-    if world.setting == Setting::Behind && world.has_vanished {
-        return Err("a key that nobody deleted has vanished");
+    let ledger = &world.ledger;
+    let mut exception = None;
+    for key in (0..KEYS).filter(|key| world.setting != Thief || !SCOPES[1].writes(*key)) {
+        exception = exception.or(judge_key(world, key)?);
     }
-    let is_judged = |key: &usize| world.setting != Setting::Thief || !SCOPES[1].writes(*key);
-    (0..KEYS).filter(is_judged).try_for_each(|key| judge_key(world, key))
+    // Each member can fill the cap by itself, and a push has two dots.
+    if ledger.runs_max > MEMBERS * (CAP + 1) {
+        return Err("a site's runs exceed their bound");
+    }
+    if world.runs(0, VAN) > 1 {
+        return Err("a site's runs do not collapse into one");
+    }
+    if ledger.undone & !ledger.reported != 0 {
+        return Err("a site silently erased a value that the members lack");
+    }
+    if ledger.is_scope_undone {
+        return Err("a hub that is behind took keys away");
+    }
+    Ok(exception)
 }
 
 fn judge_key(world: &World, key: usize) -> Verdict {
-    let left = world.nodes[0].held[key];
-    let mut holders = (0..NODES).filter(|n| *n < MEMBERS || world.nodes[*n].scope.reads(key));
+    let (ledger, setting, left) = (&world.ledger, world.setting, world.nodes[0].held[key]);
+    let mut holders = (0..world.running).filter(|n| world.nodes[*n].scope.reads(key));
     if holders.any(|n| world.nodes[n].held[key] != left) {
         return Err("copies differ");
-    }
-    if world.setting == Setting::Restore {
-        return Ok(());
     }
     let is_forged = |it: Record| it.origin == THIEF && !SCOPES[1].writes(key);
     if left.is_some_and(is_forged) {
         return Err("a site wrote outside its scope");
     }
+    let writes = ledger.writes.iter().filter(|it| it.key == key && !is_forged(it.record));
+    let live =
+        |record: Option<Record>| record.filter(|it| !it.is_tombstone).map_or(0, |it| one(it.id));
+    let mut exception = None;
 
-    let void = world.cancelled & !world.arrived;
-    let counts = |it: &&Write| !is_forged(it.record) && void & one(it.record.dot) == 0;
-    let writes = world.writes.iter().filter(|it| it.key == key).filter(counts);
-    let replaced = writes.clone().fold(0, |dots, it| dots | it.saw);
-    let may_return = matches!(world.setting, Setting::Apart | Setting::SetBack);
-    if !may_return && left.is_some_and(|it| !it.is_tombstone && replaced & one(it.dot) != 0) {
+    // Deleted stays deleted, as long as one member that knew of it has kept its disk.
+    let replaced = writes.clone().fold(0, |all, it| all | it.saw);
+    let is_calm = matches!(setting, Scopes | Thief | Behind);
+    if live(left) & world.nodes[0].gone & !ledger.renumbered != 0
+        || is_calm && live(left) & replaced != 0
+    {
         return Err("a replaced or deleted value is back");
     }
-    let mut last = writes.map(|it| it.record).filter(|it| replaced & one(it.dot) == 0);
-    let best = last.clone().max_by_key(|it| it.version()).filter(|it| !it.is_tombstone);
-    if left.map(Record::version) < best.map(Record::version) {
-        return Err("the greatest write is lost");
+    let greatest = writes.clone().map(|it| it.record).max_by_key(|it| it.version());
+    if live(left) & !live(greatest) & world.nodes[0].gone != 0 {
+        exception = Some("a renumbered write is back");
+    } else if setting == Away && live(left) & replaced != 0 {
+        exception = Some("a value that only a site had replaced is back");
     }
 
-    // A write that its site has overwritten needs no report, even if the new one was refused.
-    let known = world.writes.iter().fold(world.reported, |dots, it| dots | it.saw);
-    let is_silent = |it: Record| !it.is_tombstone && left != Some(it) && known & one(it.dot) == 0;
-    let can_report = world.setting != Setting::SetBack && world.out_of_sight & 1 << key == 0;
-    if can_report && last.any(is_silent) {
+    // A floor can cover a write that neither the site nor any listed member has.
+    let lost = live(greatest) & !live(left) & !ledger.destroyed;
+    if lost != 0 {
+        let is_reported = lost & ledger.reported != 0;
+        exception = Some(match setting {
+            Away if lost & ledger.out_of_sight == 0 => return Err("the greatest write is lost"),
+            Away | NoClock | Cloned | All if is_reported => "a floor covered a write, reported",
+            All if lost & ledger.consumed & !ledger.out_of_sight != 0 => {
+                "a floor covered a write, and its site took it for deleted"
+            }
+            Away | All => "a floor covered a write that its site no longer had, not reported",
+            _ => return Err("the greatest write is lost"),
+        });
+    }
+
+    let explained = replaced | live(left) | ledger.reported | ledger.consumed;
+    if (is_calm || setting == Away)
+        && writes.clone().any(|it| live(Some(it.record)) & !explained != 0)
+    {
         return Err("a write is lost in silence");
     }
-    Ok(())
+    if setting == Behind && ledger.vanished[key] {
+        if !ledger.claimed_early[key] {
+            return Err("a key that nobody deleted has vanished");
+        }
+        exception = Some("a key was absent until its new value arrived");
+    }
+    Ok(exception)
 }

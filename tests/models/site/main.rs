@@ -3,25 +3,61 @@
 //! The model shares no code with kvs, and plays far more schedules in a minute than the
 //! simulator. Each [`Rule`] can be dropped, to show that it is needed. Change a rule here first.
 //!
-//! There are three members, two sites and three keys. A site's session runs message by message.
-//! Pushes and acknowledgements are lost or late, and sites restart and change their hub and scope.
-//! Sessions between members are atomic. Lifetimes, wrong clocks, large values and limits are left
-//! to the simulator.
+//! There are three members, two sites, a clone and three keys, and the cap is three runs. A site's
+//! session runs message by message. In every [`Setting`], pushes, claims and acknowledgements are
+//! lost or late, writes wait for quota, and sites restart and change their hub and scope. Sessions
+//! between members are atomic. Lifetimes, wrong dates, large values, resumed memory snapshots,
+//! former ids and the bound on ancestry are left out.
 //!
 //! - `KVS_SIM_SEEDS` (5000): the number of schedules in each [`Setting`] that must pass
 //! - `KVS_SIM_FIRST` (0): the seed of the first
 
+mod context;
 mod judge;
 mod schedule;
 mod world;
 
-use world::World;
+use std::collections::BTreeMap;
+
+use Setting::*;
 
 /// A rule that is dropped must cause a fault within this many schedules.
 const SEARCH_MAX: u64 = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rule {
+    /// Each start takes a new actor.
+    Fresh,
+    /// A site's new actor is greater than its last.
+    Order,
+    /// It is also no less than the clock.
+    Clock,
+    /// A site claims the replaced writes in its outbox at any hub.
+    Gaps,
+    /// A site claims everything below its next dot.
+    Floor,
+    /// It does so only at a hub that is caught up.
+    CaughtUp,
+    /// No claim includes a record that the site holds.
+    Except,
+    /// A record that is dropped without a successor leaves the outbox.
+    Leave,
+    /// At the cap, a member postpones whatever would add a run.
+    Cap,
+    /// A site whose hub has a later dot of it takes an actor above that.
+    Above,
+    /// It then gives new dots to this process's recent unsent writes that the hub counts as seen.
+    Renumber,
+    /// A site keeps its own writes that the hub has not seen, whatever the scope.
+    Wait,
+    /// A site never accepts older terms.
+    Terms,
+    /// A site reports a value that it drops although the hub never saw it.
+    Rescue,
+    /// A site does not report an acknowledged write that the hub has since deleted.
+    Quiet,
+    /// No floor is taken from a site that is known to run twice, until it is rekeyed.
+    Twice,
     /// A hub takes a record only for a key that the site may write.
     Scope,
     /// A hub believes only the dots of the site's own actors.
@@ -32,80 +68,100 @@ enum Rule {
     Keep,
     /// A hub that is caught up takes away the foreign records that it has never seen.
     Mirror,
-    /// A site claims its dots only after a whole session.
-    Whole,
-    /// A session is not whole if a record stayed that the hub has not seen.
-    Stayed,
-    /// A site never claims the dots that it drew before a change of scope.
-    Forget,
     /// A site reports a write of its own that loses.
     Report,
 }
 
-/// What happens in a schedule, besides writes, cuts and restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Setting {
-    /// The first site's scope changes, and the members learn that at different times. This also
-    /// happens in the other settings.
+    /// Only the faults that all settings have.
     #[default]
     Scopes,
     /// The second site sends whatever it likes. Only the keys that it may not write are judged.
     Thief,
-    /// All members go back to a backup. Only the equality of the copies is judged.
-    Restore,
-    /// Members stay apart, no hub is caught up and nothing is deleted, so no key may vanish.
+    /// Members rarely meet and nothing is deleted, so no key should vanish.
     Behind,
-    /// Members stay apart for longer than a tombstone is kept, so a replaced value may come back.
-    Apart,
-    /// The first site goes back to a copy of its disk. It may lose writes that no hub has, and a
-    /// replaced value may come back.
+    /// A member is cut off for so long that the others count as caught up without it.
+    Away,
+    /// A member loses its disk, also right after an acknowledgement.
+    DiskLoss,
+    /// All members go back to a backup. Sites have to give their newer writes back.
+    Restore,
+    /// The first site goes back to a copy of its disk.
     SetBack,
+    /// The same, and it has no clock to order its actors by.
+    NoClock,
+    /// Lost disks, restores and rollbacks together.
+    Disks,
+    /// Two machines run as the first site at once.
+    Cloned,
+    /// All of these but the thief, and members rarely meet. Lost writes are only counted.
+    All,
 }
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a whole number"))
 }
 
-/// Plays the script and then the `seeds`, and describes the first fault.
-fn find_fault(
-    setting: Setting,
-    dropped: Option<Rule>,
-    mut seeds: impl Iterator<Item = u64>,
-) -> Option<String> {
-    if let Err(fault) = schedule::visit_a_stale_hub(World::new(Setting::Behind, dropped)) {
-        return Some(format!("{fault} after a visit to a stale hub"));
-    }
-    seeds.find_map(|seed| {
-        let fault = schedule::play(World::new(setting, dropped), seed).err()?;
-        Some(format!("{fault} with {setting:?} and seed {seed}"))
-    })
+fn scripted_fault(dropped: Option<Rule>) -> Option<String> {
+    use schedule::{copied_card, many_gaps, offline_starts, old_image, ten_years};
+    let scripts = [ten_years, many_gaps, offline_starts, old_image, copied_card];
+    scripts.iter().find_map(|script| Some(format!("{} in a script", script(dropped).err()?)))
 }
 
 #[test]
 fn the_rules_keep_the_promises() {
-    use Setting::{Apart, Behind, Restore, Scopes, SetBack, Thief};
+    assert_eq!(scripted_fault(None), None);
     let first = number("KVS_SIM_FIRST").unwrap_or_default();
     let runs = number("KVS_SIM_SEEDS").unwrap_or(5000);
-    for setting in [Scopes, Thief, Restore, Behind, Apart, SetBack] {
-        assert_eq!(find_fault(setting, None, first..first + runs), None);
-        println!("{setting:?}: {runs} schedules from {first}");
+    for setting in
+        [Scopes, Thief, Behind, Away, DiskLoss, Restore, SetBack, NoClock, Disks, Cloned, All]
+    {
+        let mut exceptions = BTreeMap::<_, u64>::new();
+        for seed in first..first + runs {
+            match schedule::play(setting, None, seed) {
+                Ok(None) => {}
+                Ok(Some(exception)) => *exceptions.entry(exception).or_default() += 1,
+                Err(fault) => panic!("{fault} with {setting:?} and seed {seed}"),
+            }
+        }
+        println!("{setting:?}: {runs} schedules from {first}, with the exceptions {exceptions:?}");
     }
 }
 
 #[test]
 fn every_rule_is_needed() {
     for (rule, setting) in [
-        (Rule::Scope, Setting::Thief),
-        (Rule::Actor, Setting::Thief),
-        (Rule::Named, Setting::Scopes),
-        (Rule::Keep, Setting::Scopes),
-        (Rule::Mirror, Setting::Restore),
-        (Rule::Whole, Setting::Scopes),
-        (Rule::Stayed, Setting::Behind),
-        (Rule::Forget, Setting::Scopes),
-        (Rule::Report, Setting::Scopes),
+        (Rule::Fresh, Some(SetBack)),
+        (Rule::Order, None),
+        (Rule::Clock, Some(SetBack)),
+        (Rule::Gaps, None),
+        (Rule::Floor, None),
+        (Rule::CaughtUp, Some(SetBack)),
+        (Rule::Except, Some(Scopes)),
+        (Rule::Leave, Some(Behind)),
+        (Rule::Cap, Some(Thief)),
+        (Rule::Above, None),
+        (Rule::Renumber, None),
+        (Rule::Wait, Some(Restore)),
+        (Rule::Terms, Some(Scopes)),
+        (Rule::Rescue, Some(Restore)),
+        (Rule::Quiet, None),
+        (Rule::Twice, None),
+        (Rule::Scope, Some(Thief)),
+        (Rule::Actor, Some(Thief)),
+        (Rule::Named, Some(Scopes)),
+        (Rule::Keep, Some(Scopes)),
+        (Rule::Mirror, Some(Restore)),
+        (Rule::Report, Some(Scopes)),
     ] {
-        let fault = find_fault(setting, Some(rule), 0..SEARCH_MAX);
+        let fault = match setting {
+            None => scripted_fault(Some(rule)),
+            Some(setting) => (0..SEARCH_MAX).find_map(|seed| {
+                let fault = schedule::play(setting, Some(rule), seed).err()?;
+                Some(format!("{fault} with {setting:?} and seed {seed}"))
+            }),
+        };
         let fault = fault.unwrap_or_else(|| panic!("nothing goes wrong without {rule:?}"));
         println!("without {rule:?}: {fault}");
     }

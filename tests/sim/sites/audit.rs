@@ -31,6 +31,8 @@ struct Made {
     is_copied: bool,
     /// Whether its node has yet to account for it.
     is_at_stake: bool,
+    /// Whether another record has taken its place on its own node.
+    is_replaced: bool,
 }
 
 /// One key on one disk.
@@ -82,6 +84,8 @@ pub struct Audit {
     /// Every scope that each site has been given.
     pub granted: BTreeMap<NodeId, Vec<SiteScope>>,
     pub thief: Option<NodeId>,
+    /// The sites that have run on more than one disk. One's floor can cover another's writes.
+    pub copied: BTreeSet<NodeId>,
     journal: Journal,
     nodes: usize,
     member_clocks: Vec<Arc<SimClock>>,
@@ -117,6 +121,7 @@ impl Audit {
             seats: BTreeMap::new(),
             granted: BTreeMap::new(),
             thief: None,
+            copied: BTreeSet::new(),
             journal: nodes[0].disk.host.journal.clone(),
             nodes: plan.nodes,
             member_clocks: nodes[..plan.founders].iter().map(|node| node.clock.clone()).collect(),
@@ -185,9 +190,16 @@ impl Audit {
             old.zip(new).filter(|(old, new)| old.version.uuid == new.version.uuid)
         {
             self.count("restamps");
+            // A write with two dots can return under the second.
+            if old.dot != new.dot && (self.copied.contains(&old.origin) || key.is_internal()) {
+                fate.in_doubt = fate.in_doubt.max(version);
+            }
             return Self::check_lowered(slot, fate, old, new);
         }
         fate.places[slot].gone.extend(old.map(|old| old.version.uuid));
+        if let Some(made) = old.and_then(|old| fate.writes.get_mut(&old.version.uuid)) {
+            made.is_replaced |= made.slot == slot && new.is_some();
+        }
         match new {
             Some(new) if !fate.writes.contains_key(&new.version.uuid) => {
                 let is_own = match self.seats.get(&slot) {
@@ -202,6 +214,7 @@ impl Audit {
                     is_shared: false,
                     is_copied: false,
                     is_at_stake: true,
+                    is_replaced: false,
                 };
                 fate.writes.insert(new.version.uuid, made);
                 old.map_or(Ok(()), |old| Self::check_lowered(slot, fate, old, new))?;
@@ -278,6 +291,8 @@ impl Audit {
     fn check_fall(&mut self, commit: &Commit, key: &Key, fate: &mut Fate, old: &Header) -> Verdict {
         let (version, is_dead) = (Some(old.version), !old.is_live(commit.now));
         let is_explained = version <= fate.dropped.max(fate.in_doubt);
+        let made = &fate.writes[&old.version.uuid];
+        let may_be_covered = self.copied.contains(&old.origin);
         let Some(Seat { id, scopes }) = self.seats.get(&commit.slot) else {
             // The members' own simulation checks that they wait for long enough.
             if is_dead {
@@ -286,16 +301,22 @@ impl Audit {
                 }
                 fate.dropped = fate.dropped.max(version);
             }
-            return require(is_dead || is_explained, "a value that nobody deleted has vanished");
-        };
-        let lacks = |right: fn(&SiteScope, &Key) -> bool| {
-            !key.is_internal() && scopes.iter().any(|scope| !right(scope, key))
-        };
-        let is_refused = old.origin == *id && lacks(SiteScope::writes);
-        if is_refused || lacks(SiteScope::reads) {
-            if !fate.writes[&old.version.uuid].has_arrived {
-                self.count("refusals");
+            if is_dead || is_explained {
+                return Ok(());
             }
+            // After a lost acknowledgement, a claim can overtake the record that replaced the write.
+            let may_be_claimed = made.slot >= self.members() && made.is_replaced;
+            self.count("early claims");
+            fate.in_doubt = version;
+            return require(
+                may_be_claimed || may_be_covered,
+                "a value that nobody deleted has vanished",
+            );
+        };
+        let has_left = !key.is_internal() && scopes.iter().any(|scope| !scope.reads(key));
+        let is_beaten = fate.places[..self.members()].iter().any(|place| place.top > version);
+        let is_due = old.origin == *id && !made.has_arrived && !is_beaten && !is_explained;
+        if (has_left && !is_due) || (may_be_covered && old.origin == *id && !is_explained) {
             fate.places[commit.slot].gone.clear();
             return Ok(());
         }
@@ -336,9 +357,8 @@ impl Audit {
             let is_to_site = new.is_some_and(|new| SiteNumber::of_node(new.origin).is_some());
             return require(commit.reports > 0 || !is_to_site, "a write is lost in silence");
         };
-        // A write that a hub has is not lost by leaving the scope. A damaged disk cannot tell.
-        let has_left =
-            (has_arrived || is_copied) && seat.scopes.iter().any(|scope| !scope.reads(key));
+        // A write that a hub has had may be deleted or leave the scope. A damaged disk cannot tell.
+        let has_left = (has_arrived || is_copied) && new.is_none();
         let is_reported = commit.records.iter().any(|(key, _)| LostWrite::describes(key, uuid));
         // The spare machine may have become another site since.
         let is_own = seat.id == old.origin;
@@ -348,6 +368,7 @@ impl Audit {
     /// Records that a disk was damaged or swapped, and now has these records.
     pub fn disk_replaced(&mut self, slot: usize, mut records: BTreeMap<Key, Header>) {
         self.count("replaced disks");
+        self.copied.extend(self.seats.get(&slot).map(|seat| seat.id));
         let is_member = slot < self.members();
         for (key, fate) in &mut self.fates {
             let held = records.remove(key);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kvs_cluster::site::SiteChange;
 use kvs_core::model::SiteNumber;
+use kvs_core::proto::context::SITE_RUNS_MAX;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom, SliceRandom};
@@ -224,9 +225,13 @@ fn act(
             fleet.swap_disk(at, copies.get(&at));
             return vec![(SECOND, Event::Start(at))];
         }
-        Event::Clone(of) if copies.contains_key(&of) => {
+        // Two machines get no floor, so they would stay at a tiny cap.
+        Event::Clone(of)
+            if copies.contains_key(&of) && fleet.common.site_runs_max == SITE_RUNS_MAX =>
+        {
             fleet.audit.count("clones");
             fleet.swap_disk(spare, copies.get(&of));
+            fleet.audit.copied.insert(fleet.installs[&of].join.id);
             fleet.install(spare, fleet.installs[&of].clone());
             return vec![(SECOND, Event::Start(spare))];
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use kvs_cluster::site::{Hub, Site, SiteChange, SiteParts};
 use kvs_core::model::{CaHash, Header, HubAddress, Key, Prefix, SiteKey, SiteNumber, SiteScope};
+use kvs_core::proto::context::Run;
 use kvs_core::proto::site::Join;
 use kvs_runtime::clock::{Clock, Source as _};
 use kvs_runtime::config::SyncConfig;
@@ -40,6 +41,8 @@ const PATIENCE: Duration = Duration::from_secs(180);
 const PATIENCE_LONG: Duration = Duration::from_secs(2_000);
 /// No run fills this quota.
 pub const AMPLE_BYTES: u64 = 1 << 30;
+/// Part of the error of a site whose hub has too many of its runs.
+pub const AT_CAP: &str = "compact";
 
 /// How a machine is set up as a site.
 #[derive(Clone)]
@@ -286,8 +289,11 @@ impl Fleet {
                 self.audit.count(if is_first { "first contacts" } else { "changes of scope" });
                 self.audit.story.add(None, format!("node {slot} has {scope:?}"));
             }
-            if let Some(hub) = up.site.status().hub.filter(|hub| Some(hub) != up.last_hub.as_ref())
-            {
+            let status = up.site.status();
+            if status.error.is_some_and(|error| error.contains(AT_CAP)) {
+                self.audit.count("moments at the cap");
+            }
+            if let Some(hub) = status.hub.filter(|hub| Some(hub) != up.last_hub.as_ref()) {
                 self.audit.story.add(None, format!("node {slot} has the hub {hub}"));
                 if up.last_hub.replace(hub).is_some() {
                     self.audit.count("changes of hub");
@@ -345,7 +351,7 @@ impl Fleet {
         while calm_since.elapsed() < 3 * SECOND {
             self.pass(SECOND).await;
             self.audit.count("seconds of healing");
-            self.lift_quotas();
+            self.mend_settings();
             self.hurry_metered_sites();
             if let Some((key, what)) = self.slots().into_iter().find_map(|slot| self.flaw(slot)) {
                 if Instant::now() > deadline {
@@ -357,17 +363,29 @@ impl Fleet {
         self.check_stores();
     }
 
-    fn lift_quotas(&mut self) {
+    /// Does what the sites' errors ask of an operator.
+    fn mend_settings(&mut self) {
         for (slot, Install { join, .. }) in self.installs.clone() {
-            let record = self.hubs[&0].record(SiteNumber::within(join.id));
-            if record.is_some_and(|record| record.quota_bytes < 1 << 20) {
+            let Some(record) = self.hubs[&0].record(SiteNumber::within(join.id)) else { continue };
+            let error = self.sites[&slot].site.status().error.unwrap_or_default();
+            let is_waiting = error.contains("no longer make") || error.contains(AT_CAP);
+            if record.quota_bytes < 1 << 20 || error.contains("newer settings") {
                 self.change_site(
                     0,
                     slot,
                     SiteChange { quota_bytes: Some(AMPLE_BYTES), ..SiteChange::default() },
                 );
+            } else if is_waiting && record.scope.write() != [Prefix::all()] {
+                self.audit.count("scopes widened for waiting writes");
+                self.change_site(0, slot, scope(&[], &[""]));
             }
         }
+    }
+
+    /// The runs of a site's dots in a member's context.
+    pub fn runs(&self, member: usize, site: usize) -> Vec<Run> {
+        let site = SiteNumber::within(self.installs[&site].join.id);
+        self.store(member).expect("it is up").sessions().context().runs_of(site).collect()
     }
 
     /// Runs `kvs sync` on the metered sites that have a dead record to drop. They would get to that
@@ -415,6 +433,11 @@ impl Fleet {
     /// Checks the stores' invariants, and that every value and report can be read.
     fn check_stores(&mut self) {
         for slot in self.slots() {
+            if slot >= self.plan.founders
+                && self.runs(0, slot).iter().any(|run| run.0.actor < run.1.actor)
+            {
+                self.audit.count("floors");
+            }
             let store = self.store(slot).expect("all are up").clone();
             store.check_invariants(match &self.nodes[slot].up {
                 Some(up) => up.is_settled(),

@@ -12,24 +12,24 @@ use crate::plan::{Plan, YEAR_US};
 use crate::topology::Site;
 use crate::world::in_virtual_time;
 
-const MEMBERS: [usize; 3] = [0, 1, 2];
-const SITE: usize = 3;
+pub const MEMBERS: [usize; 3] = [0, 1, 2];
+pub const SITE: usize = 3;
 /// The machine of a thief, or of a copy of the site.
-const SPARE: usize = 4;
+pub const SPARE: usize = 4;
 
 /// Three members and a site that reaches at most one of them. All writes are to one key.
-struct Script {
-    fleet: Fleet,
-    key: Key,
+pub struct Script {
+    pub fleet: Fleet,
+    pub key: Key,
     cut: u64,
 }
 
 impl Script {
-    async fn begin() -> Self {
+    pub async fn begin() -> Self {
         Self::begin_with(kept::plan(5, []), false).await
     }
 
-    async fn begin_with(plan: Plan, is_metered: bool) -> Self {
+    pub async fn begin_with(plan: Plan, is_metered: bool) -> Self {
         let mut fleet = Fleet::found(Plan { founders: 3, ..plan }).await;
         fleet.add_site(SITE, &MEMBERS, is_metered).await;
         let (key, cut) = (Key::parse("shop/1").expect("a key"), fleet.cut(&[], &[]));
@@ -38,13 +38,13 @@ impl Script {
         script
     }
 
-    fn cut_site_from(&mut self, members: &[usize]) {
+    pub fn cut_site_from(&mut self, members: &[usize]) {
         self.fleet.network().uncut(self.cut);
         self.cut = self.fleet.cut(&[SITE], members);
     }
 
     /// Moves the site to this hub, and leaves it time for a few sessions.
-    async fn visit(&mut self, hub: usize) {
+    pub async fn visit(&mut self, hub: usize) {
         self.cut_site_from(&[(hub + 1) % 3, (hub + 2) % 3]);
         let is_there = |fleet: &Fleet| {
             let status = fleet.sites[&SITE].site.status();
@@ -55,26 +55,32 @@ impl Script {
     }
 
     /// Cuts the site off, and waits until it has noticed.
-    async fn leave(&mut self) {
+    pub async fn leave(&mut self) {
         self.cut_site_from(&MEMBERS);
         self.fleet
             .until("the site is away", |it| !it.sites[&SITE].site.status().is_connected)
             .await;
     }
 
-    async fn write(&mut self, slot: usize, change: Change) {
+    pub async fn write(&mut self, slot: usize, change: Change) {
         let write = Write { key: self.key.clone(), change, conditions: Vec::new(), uuid: None };
         self.fleet.store(slot).expect("it is up").write(write).await.expect("the disk is good");
         self.fleet.pass(SECOND).await;
     }
 
-    async fn put(&mut self, slot: usize, value: impl Into<Bytes>) {
+    pub async fn put(&mut self, slot: usize, value: impl Into<Bytes>) {
         self.write(slot, Change::put(ContentType::text(), value.into(), Lifetime::Unbounded)).await;
     }
 
+    /// The number of the site's reports on the members, once everything has healed.
+    pub fn reports(&self) -> u64 {
+        self.fleet.audit.counts.get("reports read on members").copied().unwrap_or_default()
+    }
+
     /// Heals everything, and checks the value that all nodes agree on.
-    async fn end_with(&mut self, value: Option<&str>) {
+    pub async fn end_with(&mut self, value: Option<&str>) {
         self.fleet.heal_and_judge().await;
+        assert!(!self.fleet.audit.counts.contains_key("early claims"));
         let found =
             self.fleet.store(0).expect("it is up").record_now(&self.key).expect("a good disk");
         let found = found.filter(|it| it.header.content != Content::Tombstone).map(|it| it.body);
@@ -138,17 +144,17 @@ fn a_stale_hub_takes_nothing_away() {
 }
 
 #[test]
-fn a_key_that_has_left_the_scope_keeps_its_value() {
+fn a_write_that_has_left_the_scope_waits() {
     in_virtual_time(1, async {
         let mut script = Script::begin().await;
         script.fleet.cut(&[0], &MEMBERS);
         script.put(SITE, "sent").await;
         script.leave().await;
-        script.put(SITE, "refused").await;
+        script.put(SITE, "waiting").await;
         script.fleet.change_site(1, SITE, scope(&["config"], &[]));
         script.visit(1).await;
-        script.end_with(Some("sent")).await;
-        assert_eq!(script.fleet.audit.counts.get("reports read on members"), Some(&1));
+        script.end_with(Some("waiting")).await;
+        assert_eq!(script.reports(), 0);
     });
 }
 
@@ -156,20 +162,24 @@ fn a_key_that_has_left_the_scope_keeps_its_value() {
 fn a_write_that_loses_during_a_session_is_reported_when_it_leaves_the_scope() {
     in_virtual_time(1, async {
         let mut script = Script::begin_with(Plan { push: false, ..far_site() }, false).await;
-        let site = script.fleet.sites[&SITE].site.clone();
-        site.sync().await.expect("the link is good");
-        // The hub writes after it has compared the key, and before the site's write arrives.
-        let (session, ()) = tokio::join!(site.sync(), async {
-            script.put(SITE, "lost").await;
-            script.fleet.pass(2 * SECOND).await;
-            script.put(0, "won").await;
-        });
-        assert_eq!(session.expect("the link is good").records_sent, 1);
         script.leave().await;
+        script.put(SITE, "lost").await;
+        // A large value takes another round trip.
+        let won = "won".repeat(10_000);
+        script.put(0, won.clone()).await;
+        script.fleet.kill(SITE);
+        script.fleet.start(SITE);
+        script.cut_site_from(&[1, 2]);
+        script.fleet.until("the hub has seen the write", |it| !it.runs(0, SITE).is_empty()).await;
+        // The hub's answer arrives, but not yet the winner.
+        script.fleet.pass(SECOND).await;
+        script.leave().await;
+        let held = script.fleet.store(SITE).expect("it is up").record_now(&script.key);
+        assert_eq!(held.expect("a good disk").expect("a record").body, "lost");
         script.fleet.change_site(0, SITE, scope(&["config"], &[]));
         script.fleet.pass(30 * SECOND).await;
-        script.end_with(Some("won")).await;
-        assert_eq!(script.fleet.audit.counts.get("reports read on members"), Some(&1));
+        script.end_with(Some(&won)).await;
+        assert_eq!(script.reports(), 1);
     });
 }
 
@@ -188,10 +198,9 @@ fn copies_of_a_metered_site_get_each_others_writes_at_once() {
 }
 
 #[test]
-fn a_delete_outlasts_a_long_absence_and_reaches_a_hub_that_was_cut_off() {
+fn a_delete_outlasts_a_long_absence() {
     in_virtual_time(1, async {
         let mut script = Script::begin().await;
-        script.fleet.cut(&[0], &MEMBERS);
         script.put(SITE, "deleted").await;
         script.leave().await;
         script.write(SITE, Change::Delete).await;
@@ -225,6 +234,7 @@ fn a_site_follows_a_cluster_that_was_restored() {
         script.put(0, "undone").await;
         faults::restore(&mut script.fleet, &backup);
         script.end_with(Some("saved")).await;
+        assert_eq!(script.reports(), 1, "the site had the last copy");
     });
 }
 

@@ -118,8 +118,10 @@ impl Thief {
                 SiteRequest::Compare(vec![(range, Inventory::Records(Vec::new()))])
             }
             2 | 3 => {
-                let claim = vec![Run(real.dot, real.dot.counter.get() + 5)];
-                SiteRequest::Finish { now: self.clock.now(), is_whole: true, claim }
+                let own = Dot::new(SiteNumber::within(self.join.id).actor(self.rng.random()), 1);
+                let last = Dot::new(real.dot.actor, real.dot.counter.get() + 5);
+                let runs = [Run(real.dot, last), Run(real.dot, own), Run(own, last), Run(own, own)];
+                SiteRequest::Claim(runs.into())
             }
             _ => SiteRequest::Give(vec![self.forge_record(key, real)]),
         }

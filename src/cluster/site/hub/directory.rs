@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Hub;
+use super::status::Status;
 use kvs_core::model::site::{HUBS_MAX, below};
 use kvs_core::model::{
     Content, HubAddress, Key, Member, NodeId, Prefix, SiteKey, SiteNumber, SiteRecord, SiteScope,
@@ -276,7 +277,12 @@ impl Hub {
     pub(super) fn update_directory(&self, key: &Key) {
         let mut directory = self.directory();
         match directory.read(self.store(), key) {
-            Ok(Some(name)) => self.end_changed(&directory, |site| site.name == name),
+            Ok(Some(name)) => {
+                self.end_changed(&directory, |site| site.name == name);
+                if let Some(site) = directory.get(&name) {
+                    self.change_status(site, Status::terms_changed);
+                }
+            }
             Ok(None) => {}
             Err(_) => directory.is_stale = true,
         }

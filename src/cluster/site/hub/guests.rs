@@ -15,8 +15,10 @@ use crate::pacing::Silence;
 use crate::peer::{Link, SitePeer};
 use crate::site::pieces::Arriving;
 use crate::site::{LinkError, patience};
-use kvs_core::model::{CaHash, Key, Share, SiteNumber, SiteRecord, Timestamp};
+use kvs_core::model::{CaHash, Key, Share, SiteNumber, SiteRecord};
+use kvs_core::proto::context::Run;
 use kvs_core::proto::site::{Farewell, Hello};
+use kvs_core::proto::wire::RUNS_MAX;
 use kvs_store::{ClockReading, lock};
 
 /// A site's connection, once it has been welcomed.
@@ -58,6 +60,13 @@ impl Visit {
         hub.is_caught_up(*self.first_request_at.get_or_init(|| hub.clock().instant()))
     }
 
+    /// The site's dots that the hub has seen. Leaving out the oldest only makes the site send more.
+    pub fn seen(&self, hub: &Hub) -> Vec<Run> {
+        let mut runs: Vec<_> =
+            hub.store().sessions().context().runs_of(self.site.number()).collect();
+        runs.split_off(runs.len().saturating_sub(RUNS_MAX))
+    }
+
     /// Fails if the visit has to end. Call this once in each [`TICK`].
     pub fn check(&self, hub: &Hub, authorities: &[CaHash]) -> Result<(), LinkError> {
         let silence = lock(&self.silence).tick(TICK, self.link.received());
@@ -85,8 +94,6 @@ pub struct Guest {
     pub greeting: CancellationToken,
     /// The earliest time for its next welcome.
     pub next_welcome: Option<Instant>,
-    /// The date of its terms, if they are newer than this member's, and when it first showed them.
-    pub newer_terms: Option<(Timestamp, Instant)>,
     /// The last process that another one has pushed out.
     pub displaced: Option<u64>,
     /// Each site has its own, so that none can resume or spoil another's value.

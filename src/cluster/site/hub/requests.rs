@@ -11,13 +11,13 @@ use super::Hub;
 use super::guests::Visit;
 use crate::peer::Stream;
 use crate::site::pieces::{self, Arriving};
-use crate::site::{LinkError, receive, send};
+use crate::site::{AT_CAP, LinkError, receive, send};
 use kvs_core::model::site::{KeyRange, only};
 use kvs_core::model::{Key, Share, Timestamp};
 use kvs_core::proto::context::{Run, SITE_RUNS_MAX};
 use kvs_core::proto::site::{
-    Compared, Difference, Holding, HubResponse, Inventory, Offer, PART_BYTES, Piece, Progress,
-    SiteRequest, Uptake,
+    Compared, Difference, Ending, Floor, Holding, HubResponse, Inventory, Offer, PART_BYTES, Piece,
+    Progress, SiteRequest, Uptake,
 };
 use kvs_store::audit::Author;
 use kvs_store::{StorageError, Store, lock};
@@ -78,9 +78,10 @@ impl Responder<'_> {
                 runs.retain(|run| context.covers(*run));
                 HubResponse::Seen(runs)
             }
-            SiteRequest::Finish { now, is_whole, claim } => {
-                finish(self.hub, self.visit, now, is_whole, claim).await?;
-                HubResponse::Finished(self.hub.clock().now())
+            SiteRequest::Claim(runs) => HubResponse::Seen(self.believe(runs).await?),
+            SiteRequest::Finish { now, ending } => {
+                let floor = finish(self.hub, self.visit, now, ending)?;
+                HubResponse::Finished(self.hub.clock().now(), floor)
             }
             SiteRequest::High if !self.visit.has_caught_up(self.hub) => HubResponse::High(None),
             SiteRequest::High => {
@@ -171,10 +172,14 @@ impl Responder<'_> {
             .await?;
         *busy += WRITE_COST_MAX.min(hub.clock().instant() - began);
         drop((busy, room));
-        match uptakes.iter().find(|it| matches!(it, Uptake::Postponed(_) | Uptake::Refused)) {
+        match uptakes
+            .iter()
+            .find(|it| matches!(it, Uptake::Postponed(_) | Uptake::AtCap | Uptake::Refused))
+        {
             Some(Uptake::Postponed(why)) => {
                 hub.note_error(site, &format!("writes are waiting: {why}"));
             }
+            Some(Uptake::AtCap) => hub.note_error(site, AT_CAP),
             Some(_) => hub.note_error(
                 site,
                 "the site has sent records that it may not write; if it may be stolen, remove it",
@@ -182,6 +187,14 @@ impl Responder<'_> {
             None => {}
         }
         Ok(uptakes)
+    }
+
+    async fn believe(&mut self, mut claim: Vec<Run>) -> Result<Vec<Run>, LinkError> {
+        claim.truncate(SITE_RUNS_MAX);
+        let mut busy = self.visit.busy.lock().await;
+        *busy += REQUEST_COST * u32::try_from(claim.len()).unwrap_or_default();
+        self.hub.store().hub().believe(&self.visit.share, claim).await?;
+        Ok(self.visit.seen(self.hub))
     }
 
     async fn compare(
@@ -257,24 +270,29 @@ impl Responder<'_> {
     }
 }
 
-async fn finish(
-    hub: &Hub,
-    visit: &Visit,
-    now: Timestamp,
-    is_whole: bool,
-    mut claim: Vec<Run>,
-) -> Result<(), LinkError> {
+fn finish(hub: &Hub, visit: &Visit, now: Timestamp, ending: Ending) -> Result<Floor, LinkError> {
+    let site = &visit.site;
     hub.check_clock(now)?;
     *lock(&visit.site_clock) = (now, hub.clock().instant());
-    claim.truncate(SITE_RUNS_MAX);
-    let mut busy = visit.busy.lock().await;
-    *busy += REQUEST_COST * u32::try_from(claim.len()).unwrap_or_default();
-    hub.store().hub().believe(&visit.share, claim).await?;
-    if !is_whole && !visit.has_caught_up(hub) {
+    if ending == Ending::OutOfScope {
+        let why = "writes are waiting on the site, because it may no longer make them; `kvs status` \
+                   there names one, and `kvs site set NAME --write` lets them in";
+        hub.note_error(site, why);
+    }
+    let is_whole = ending == Ending::Whole;
+    hub.change_status(site, |status| status.finish_session(is_whole, hub.clock().now()));
+    let is_caught_up = visit.has_caught_up(hub);
+    // One machine's floor would cover the other's unsent writes.
+    let wants_floor = hub.store().hub().needs_floor(site.number()) && !hub.may_run_twice(visit)?;
+    if !is_caught_up && (wants_floor || !is_whole) {
         hub.catch_up();
     }
-    hub.change_status(&visit.site, |status| status.finish_session(is_whole, hub.clock().now()));
-    Ok(())
+    Ok(match (wants_floor, is_caught_up) {
+        (false, _) => Floor::Unwanted,
+        // A floor would delete the writes that only other members have.
+        (true, false) => Floor::Later,
+        (true, true) => Floor::Now,
+    })
 }
 
 /// Compares the first `ranges` until a frame is full, and removes what is done.

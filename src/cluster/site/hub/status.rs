@@ -10,10 +10,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::directory::key_in;
+use super::guests::Visit;
 use super::{Hub, SiteError};
 use crate::site::patience;
 use kvs_core::model::site::below;
-use kvs_core::model::{Key, SiteNumber, SiteRecord, Timestamp};
+use kvs_core::model::{Key, SiteKey, SiteNumber, SiteRecord, Timestamp};
 use kvs_core::proto::site::{Farewell, Hello};
 use kvs_store::{StorageError, WriteError};
 
@@ -21,10 +22,11 @@ use kvs_store::{StorageError, WriteError};
 const WRITE_AFTER: Duration = Duration::from_millis(250);
 /// A status is renewed this often, so that the last contact is roughly right if the hub crashes.
 const RENEW_AFTER: Duration = Duration::from_secs(6 * 3600);
-/// Two machines take turns much more often than this.
-const CLONE_SHOWN_FOR: Duration = Duration::from_secs(1800);
 /// The shortest time between two warnings about one site.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
+
+pub const NEWER_TERMS: &str = "the site has newer settings than this hub; if the cluster was \
+                               restored, repeat the lost changes with `kvs site set`";
 
 /// Whether a site is connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,8 +73,8 @@ pub struct Status {
     error: Option<String>,
     /// When the site last arrived or the error was set. Only the latest hub's error counts.
     judged_at: Timestamp,
-    /// When a second machine was last noticed.
-    cloned_at: Option<Timestamp>,
+    /// The last key that two machines were found to use.
+    cloned_key: Option<SiteKey>,
     #[serde(skip)]
     logged_at: Timestamp,
 }
@@ -92,6 +94,10 @@ impl Status {
         if self.presence.take_if(|it| it.visit == visit).is_some() {
             self.heard_at = self.heard_at.max(Some(heard_at));
         }
+    }
+
+    pub fn terms_changed(&mut self) {
+        self.error.take_if(|error| error == NEWER_TERMS);
     }
 
     pub fn finish_session(&mut self, is_whole: bool, now: Timestamp) {
@@ -144,10 +150,9 @@ impl Hub {
                     && now.since(it.since) > patience(other.is_metered) * 3 / 2
             })
         };
-        let is_cloned = all.iter().any(|it| {
-            it.presence.is_some_and(is_rival)
-                || it.cloned_at.is_some_and(|at| now.distance(at) < CLONE_SHOWN_FOR)
-        });
+        let is_cloned = all
+            .iter()
+            .any(|it| it.presence.is_some_and(is_rival) || it.cloned_key == Some(record.key));
         let judge =
             if presence.is_some() { latest } else { all.iter().max_by_key(|it| it.judged_at) };
         let error = judge.and_then(|it| it.error.clone());
@@ -166,6 +171,17 @@ impl Hub {
             used_bytes: self.store().hub().used_bytes(number).map_err(WriteError::from)?,
             error: if is_cloned { Some(Farewell::Replaced.to_string()) } else { error },
         })
+    }
+
+    /// Whether a second machine has been found with the site's key, or seems to be at another hub.
+    pub(super) fn may_run_twice(
+        &self,
+        Visit { site, hello, .. }: &Visit,
+    ) -> Result<bool, StorageError> {
+        Ok(self.statuses(site)?.iter().any(|it| {
+            it.cloned_key == Some(site.key)
+                || it.presence.is_some_and(|it| it.process != hello.process)
+        }))
     }
 
     /// Returns what each hub knows of a site.
@@ -239,7 +255,7 @@ impl Hub {
             status.error = None;
             status.software = Some(software);
             if is_cloned {
-                status.cloned_at = Some(now);
+                status.cloned_key = Some(site.key);
             }
         });
     }

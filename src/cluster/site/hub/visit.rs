@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::guests::Visit;
 use super::outbox::Outbox;
+use super::status::NEWER_TERMS;
 use super::{Forwarded, Hub, requests};
 use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
 use crate::site::{LinkError, receive, send, stopping};
@@ -92,10 +93,11 @@ async fn serve(
     stream: &mut Stream,
     changed_at: Timestamp,
 ) -> Result<Infallible, LinkError> {
-    let Visit { site, share, hello, outbox, site_clock, .. } = &**visit;
+    let Visit { site, hello, outbox, site_clock, .. } = &**visit;
     let me = &hub.0.node.me;
     let store = hub.store();
-    let actor = hello.actor.filter(|actor| share.owns(*actor));
+    // The site will refuse earlier terms, so their date must never be corrected.
+    store.hub().release(changed_at, visit.site_clock()).await?;
     let welcome = Welcome {
         protocol: visit.protocol,
         name: me.name.clone(),
@@ -107,7 +109,7 @@ async fn serve(
             authorities: visit.authorities.clone(),
             changed_at,
         },
-        last_seen: actor.map_or(0, |actor| store.sessions().context().last(actor)),
+        seen: visit.seen(hub),
         progress: hub.guests().of(site).arriving.progress(),
     };
     outbox.show(hub.is_cut_off(), &store.system_set().current());
@@ -215,27 +217,21 @@ impl Hub {
     /// Fails if the site knows better than this member, or has a hub that is no worse.
     fn check_useful(
         &self,
-        site: &SiteRecord,
+        site: &Arc<SiteRecord>,
         hello: &Hello,
         changed_at: Timestamp,
     ) -> Result<(), Farewell> {
         if hello.has_hub && (self.is_cut_off() || self.guests().of(site).visit.is_some()) {
             return Err(Farewell::Refused("it is no better than the current hub".to_owned()));
         }
-        if hello.terms_changed_at > changed_at {
-            let since = match self.guests().of(site).newer_terms {
-                Some((shown, since)) if shown == hello.terms_changed_at => since,
-                _ => self.clock().instant(),
-            };
-            self.guests().of(site).newer_terms = Some((hello.terms_changed_at, since));
-            // Once this member is caught up, the cluster must have been restored from a backup.
-            if !self.is_caught_up(since) {
-                self.catch_up();
-                let why = "it has not received the latest settings for this site yet";
-                return Err(Farewell::Refused(why.to_owned()));
-            }
+        // No new change could overtake one that a fast clock has dated before a restore.
+        let fastest = self.clock().now().plus(self.0.node.settings.clock_drift_max);
+        let latest = fastest.max(self.store().clocks().high());
+        if hello.terms_changed_at > changed_at && hello.terms_changed_at <= latest {
+            self.catch_up();
+            self.note_error(site, NEWER_TERMS);
+            return Err(Farewell::Refused(NEWER_TERMS.to_owned()));
         }
-        self.guests().of(site).newer_terms = None;
         Ok(())
     }
 

@@ -18,8 +18,8 @@ use crate::site::pieces::Arriving;
 use crate::site::queue::KeyQueue;
 use crate::site::{HANDOVER_WAIT, LinkError, receive, send, stopping};
 use kvs_core::model::member::SyncReport;
-use kvs_core::model::{Dot, Share, SiteScope, Timestamp};
-use kvs_core::proto::context::{Context, Run};
+use kvs_core::model::{Share, SiteScope, Timestamp};
+use kvs_core::proto::context::Context;
 use kvs_core::proto::site::{Difference, Farewell, HubResponse, SiteRequest, Welcome};
 use kvs_store::{ClockReading, lock};
 
@@ -61,6 +61,8 @@ pub struct Work {
     pub to_upload: KeyQueue,
     /// The writes that the hub has acknowledged since the session began.
     pub given: Context,
+    /// The site's dots that the hub is known to have seen. It may never have had their records.
+    pub seen: Context,
     /// Each waits for a session that has yet to begin.
     pub orders: Vec<oneshot::Sender<SyncReport>>,
     pub pacer: Pacer,
@@ -103,14 +105,10 @@ impl Connection {
     pub async fn open(self: &Arc<Self>) -> Result<(), LinkError> {
         let site = &self.site;
         let store = self.site.store();
-        let Welcome { protocol, name, id, terms, last_seen, .. } = &self.welcome;
+        let Welcome { protocol, name, id, terms, seen, .. } = &self.welcome;
         store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_disagree)?;
-        if let Some(Run(Dot { actor, .. }, _)) = store.sessions().writes_so_far() {
-            let seen = Context::from_iter([Run(Dot::new(actor, 1), *last_seen)]);
-            store.sessions().check_actor(actor, seen).await?;
-        }
+        self.learn_seen(seen.iter().copied().collect()).await?;
         store.site().accept_terms(site.0.join_hash, terms.clone()).await?;
-        store.site().drop_unshared(&self.share).await?;
         let name = printable(name);
         let address = &self.link.peer().address;
         tracing::info!(protocol, "connected to the hub {name} at {address}");
@@ -127,6 +125,17 @@ impl Connection {
         uplink.last_contact_at = Some(site.clock().now());
         uplink.has_wrong_clock = false;
         Ok(())
+    }
+
+    /// Takes note of all the hub's runs of this site.
+    pub async fn learn_seen(&self, seen: Context) -> Result<(), LinkError> {
+        self.work().seen.unite(&seen);
+        if self.site.store().site().rise_above(seen).await? {
+            return Ok(());
+        }
+        let why = "someone else with this site's join string has used up its write ids; remove the \
+                   site, and add it again";
+        Err(Farewell::Refused(why.to_owned()).into())
     }
 
     /// Holds new requests for the next hub, and waits for those already sent to this one. Returns the
@@ -232,8 +241,9 @@ impl Connection {
             }
             if compared {
                 work.to_give.extend(followed.newer);
-                // The record that stays may have replaced one of the site's own, which the hub would
-                // then take for let go.
+                if let Some(key) = followed.waiting {
+                    work.pacer.set_back(Setback::OutOfScope(key));
+                }
                 if followed.has_stayed {
                     work.pacer.set_back(Setback::HubBehind);
                 }

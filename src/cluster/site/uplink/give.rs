@@ -8,13 +8,12 @@ use super::pacer::Setback;
 use crate::peer::printable;
 use crate::site::queue::KeyQueue;
 use crate::site::{LinkError, PUSH_WAIT, pieces};
-use kvs_core::model::site::{below, only};
 use kvs_core::model::{Content, Header, Key};
-use kvs_core::proto::context::Context;
+use kvs_core::proto::context::{Context, Run};
 use kvs_core::proto::site::{HubResponse, Offer, PART_BYTES, SiteRequest, Uptake};
 use kvs_core::proto::wire::record_bytes;
+use kvs_store::StorageError;
 use kvs_store::feed::{Cause, FeedEntry, FeedReader};
-use kvs_store::{StorageError, Store};
 
 /// How much of the backlog may be unacknowledged.
 const WINDOW_BYTES: usize = 512 << 10;
@@ -36,34 +35,6 @@ impl Size {
     fn is_ready(self, work: &Work) -> bool {
         if self == Self::Small { work.to_give.is_ready() } else { work.to_upload.is_ready() }
     }
-}
-
-/// Queues the unsent writes, oldest first. They need no comparison, so they leave at once.
-pub async fn queue_unsent(connection: &Connection) -> Result<(), StorageError> {
-    let share = connection.share.clone();
-    let unsent = connection.site.store().sessions().context();
-    if unsent.len() == 0 {
-        return Ok(());
-    }
-    let begun = connection.welcome.progress;
-    let find = move |store: &Store| {
-        let mut found = Vec::new();
-        for prefix in share.scope.write().iter().chain([&share.number().lost_prefix()]) {
-            for range in [only(prefix.as_str().as_bytes()), below(prefix.as_str())] {
-                found.extend(store.shared_ranges().find(&range, usize::MAX, |key, it| {
-                    let is_begun = begun.offset > 0 && pieces::hash_of(it) == begun.hash;
-                    unsent.contains(it.dot).then_some((it.version.timestamp, it.dot, is_begun, key))
-                })?);
-            }
-        }
-        found.sort_unstable();
-        Ok::<_, StorageError>(found)
-    };
-    for (.., is_begun, key) in connection.site.store().blocking(find).await? {
-        let size = if is_begun { Size::Large } else { Size::Small };
-        size.queue(&mut connection.work()).push(key);
-    }
-    Ok(())
 }
 
 /// Pushes each new write. Those that the link cannot keep up with join the backlog.
@@ -173,14 +144,18 @@ async fn next_offer(connection: &Connection, size: Size) -> Result<Option<Offer>
         };
         if let Some(offer) = offer
             && connection.share.may_give(&key, &offer.header)
-            && !connection.work().given.contains(offer.header.dot)
-            && connection.work().pacer.is_worth_sending(offer.header.content.size())
+            && is_due(&connection.work(), &offer.header)
         {
             return Ok(Some(offer));
         }
         connection.change(|work| size.queue(work).finish(&key));
     }
     Ok(None)
+}
+
+fn is_due(work: &Work, Header { dot, content, .. }: &Header) -> bool {
+    let adds_run = !work.seen.touches(Run(*dot, *dot));
+    !work.given.contains(*dot) && work.pacer.is_worth_sending(content.size(), adds_run)
 }
 
 struct Giver<'a> {
@@ -245,6 +220,10 @@ impl<'a> Giver<'a> {
         connection.count_records("sent", sent.count());
         connection.change(|work| {
             work.given.unite(&sent);
+            work.seen.unite(&sent);
+            if size.is_some() && uptakes.contains(&Uptake::Held) {
+                work.pacer.progressed();
+            }
             work.traffic.records_sent += sent.count();
             for ((key, header), uptake) in records.into_iter().zip(uptakes) {
                 if let Some(size) = size {
@@ -262,13 +241,15 @@ fn note(work: &mut Work, size: Option<Size>, (key, header): (Key, &Header), upta
     let waiting = |why: &str| Setback::Waiting(why.to_owned());
     match uptake {
         Uptake::Held if header.content == Content::Tombstone => work.pacer.room_made(),
-        Uptake::Held => {}
-        Uptake::Outdated => work.pacer.request_session(),
+        // A session brings the winner. The backlog has one already.
+        Uptake::Outdated if size.is_none() => work.pacer.request_session(),
+        Uptake::Held | Uptake::Outdated => {}
         Uptake::Lacking if size != Some(Size::Large) => work.to_upload.extend([key]),
         Uptake::Lacking => work.pacer.set_back(waiting("a large value has to be sent again")),
         Uptake::Postponed(why) => {
-            work.pacer.value_postponed(header.content.size(), printable(&why))
+            work.pacer.value_postponed(header.content.size(), printable(&why));
         }
+        Uptake::AtCap => work.pacer.cap_reached(),
         Uptake::Refused => work.pacer.set_back(waiting("the hub refuses them")),
     }
 }

@@ -3,10 +3,11 @@
 //! `search` finds the hub. On the `connection`, `give` sends the site's writes, `take` receives the
 //! hub's, and `session` finds what both have missed. Each kind of traffic has a stream of its own,
 //! and they share the link equally, so a new write never waits for a backlog. The `pacer` decides
-//! whether the hub is alive, and when a session is due.
+//! whether the hub is alive, and when a session is due. Each session begins with the `outbox`.
 
 mod connection;
 mod give;
+mod outbox;
 mod pacer;
 mod search;
 mod session;
@@ -285,7 +286,6 @@ async fn sync_over(
     connection.open().await?;
     // The feed begins before the search for unsent writes, so none is missed by both.
     let feed = connection.site.store().feed().read_from_now();
-    give::queue_unsent(connection).await?;
     let requests = Box::pin(try_join5(
         give::keep_pushing(connection, feed),
         give::keep_giving(connection, give::Size::Small),

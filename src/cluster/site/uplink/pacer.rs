@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use crate::pacing::{Backoff, Silence};
-use crate::site::{heartbeat, patience};
+use crate::site::{AT_CAP, heartbeat, patience};
+use kvs_core::model::Key;
+use kvs_core::proto::site::{Ending, Floor};
 use kvs_runtime::config::SyncConfig;
 
 /// How often [`Pacer::tick`] has to be called.
@@ -38,9 +40,16 @@ pub enum Setback {
     HubBehind,
     #[error("writes are waiting: {0}")]
     Waiting(String),
+    #[error(
+        "writes are waiting, such as one to `{0}`, because this site may no longer make them; let \
+         them in with `kvs site set NAME --write`"
+    )]
+    OutOfScope(Key),
+    #[error("{AT_CAP}")]
+    AtCap,
 }
 
-/// What has gone wrong since the latest session began.
+/// How things have gone since the latest session began.
 #[derive(Clone, Default)]
 pub struct Outcome {
     pub setback: Option<Setback>,
@@ -48,16 +57,28 @@ pub struct Outcome {
     pub has_missed: bool,
     /// The size of the smallest value that the hub has postponed.
     postponed_size: Option<u64>,
+    is_at_cap: bool,
+    /// Whether the hub has taken a claim or a part of the backlog.
+    has_progressed: bool,
 }
 
 impl Outcome {
     pub fn is_whole(&self) -> bool {
         self.setback.is_none() && !self.has_missed
     }
+
+    pub fn ending(&self) -> Ending {
+        match self.setback {
+            _ if self.is_whole() => Ending::Whole,
+            Some(Setback::OutOfScope(_)) => Ending::OutOfScope,
+            _ => Ending::Incomplete,
+        }
+    }
 }
 
 /// Makes the decisions for one connection.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the connection")]
 pub struct Pacer {
     heartbeat: Duration,
     /// The pauses after a whole session, and after the first one that is not.
@@ -79,6 +100,7 @@ pub struct Pacer {
     synced: Option<u64>,
     outcome: Outcome,
     retry: Backoff,
+    claims_floor: bool,
 
     /// Whether the hub lacks a record that the site got from another.
     has_stayed: bool,
@@ -165,15 +187,25 @@ impl Pacer {
         self.compared = self.requests;
     }
 
+    /// Whether the present session should claim a floor.
+    pub fn claims_floor(&self) -> bool {
+        self.claims_floor
+    }
+
     /// Returns the pause before the next session, unless one is requested.
-    pub fn session_ended(&mut self) -> Duration {
+    pub fn session_ended(&mut self, floor: Floor) -> Duration {
         debug_assert!(self.compared >= self.begun, "every session compares the keys");
-        if !self.outcome.is_whole() {
-            self.synced = None;
+        // If a floor has not helped, another one straight away would not either.
+        self.claims_floor = floor == Floor::Now && !self.claims_floor;
+        if self.claims_floor || (self.outcome.is_at_cap && self.outcome.has_progressed) {
+            self.request_session();
+        }
+        let is_whole = self.outcome.is_whole();
+        self.synced = is_whole.then_some(self.begun);
+        self.has_stayed &= !is_whole;
+        if !is_whole || floor == Floor::Later {
             return self.retry.next(self.retry_min, self.idle.min(METERED_IDLE));
         }
-        self.synced = Some(self.begun);
-        self.has_stayed = false;
         self.retry = Backoff::default();
         self.idle
     }
@@ -197,7 +229,10 @@ impl Pacer {
     pub fn set_back(&mut self, setback: Setback) {
         self.outcome.has_missed |= setback == Setback::DiskFull;
         self.has_stayed |= setback == Setback::HubBehind;
-        self.outcome.setback = Some(setback);
+        // The cap is often only a result of the other setback.
+        if setback != Setback::AtCap || self.outcome.setback.is_none() {
+            self.outcome.setback = Some(setback);
+        }
         // One session shows the problem at once. Later ones try again after a pause.
         if self.synced.take().is_some() {
             self.request_session();
@@ -212,15 +247,25 @@ impl Pacer {
     pub fn value_postponed(&mut self, size: u64, why: String) {
         // Deletes are always worth sending.
         let size = size.max(1);
-        if self.is_worth_sending(size) {
-            self.outcome.postponed_size = Some(size);
-        }
+        self.outcome.postponed_size = Some(self.outcome.postponed_size.unwrap_or(size).min(size));
         self.set_back(Setback::Waiting(why));
     }
 
-    /// Without this, a site over its quota would send all of its values in every session.
-    pub fn is_worth_sending(&self, size: u64) -> bool {
+    /// The hub has postponed a record because its dot would add a run.
+    pub fn cap_reached(&mut self) {
+        self.outcome.is_at_cap = true;
+        self.set_back(Setback::AtCap);
+    }
+
+    /// Without this, a site at its quota or cap would send all of its values in every session.
+    pub fn is_worth_sending(&self, size: u64, adds_run: bool) -> bool {
         self.outcome.postponed_size.is_none_or(|postponed| size < postponed)
+            && !(adds_run && self.outcome.is_at_cap)
+    }
+
+    /// The hub has taken a claim or a part of the backlog.
+    pub fn progressed(&mut self) {
+        self.outcome.has_progressed = true;
     }
 
     /// The hub may now have room for the writes that are waiting.
@@ -247,7 +292,7 @@ mod tests {
         pacer.session_began();
         pacer.comparison_began();
         meanwhile(pacer);
-        pacer.session_ended().as_secs()
+        pacer.session_ended(Floor::Unwanted).as_secs()
     }
 
     #[test]
@@ -274,11 +319,22 @@ mod tests {
         assert!(pacer.is_session_due() && !pacer.is_up_to_date());
         assert_eq!([(); 6].map(|()| session(pacer, postpone)), [2, 4, 8, 16, 24, 24]);
         assert!(!pacer.is_session_due());
-        assert_eq!([99, 100].map(|size| pacer.is_worth_sending(size)), [true, false]);
+        assert_eq!([99, 100].map(|size| pacer.is_worth_sending(size, true)), [true, false]);
         pacer.room_made();
         assert!(pacer.is_session_due());
-        session(pacer, |pacer| assert!(pacer.is_worth_sending(100)));
+        session(pacer, |pacer| assert!(pacer.is_worth_sending(100, true)));
         assert_eq!(session(pacer, postpone), 2);
+    }
+
+    #[test]
+    fn a_floor_is_claimed_at_once_but_not_twice_in_a_row() {
+        let pacer = &mut pacer(false);
+        let steps = [Floor::Later, Floor::Now, Floor::Now].map(|floor| {
+            pacer.session_began();
+            pacer.comparison_began();
+            (pacer.session_ended(floor).as_secs(), pacer.claims_floor(), pacer.is_session_due())
+        });
+        assert_eq!(steps, [(2, false, false), (24, true, true), (24, false, false)]);
     }
 
     #[test]

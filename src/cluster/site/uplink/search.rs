@@ -168,7 +168,6 @@ impl<'a> Search<'a> {
         let hello = Hello {
             now: site.clock().now(),
             process: site.0.process,
-            actor: site.store().sessions().writes_so_far().map(|run| run.0.actor),
             terms_changed_at,
             revocations: site.state().revocations,
             is_metered: site.settings().metered,

@@ -2,9 +2,7 @@
 //!
 //! The site sends a fingerprint for each range of its share, splits those that differ, and lists its
 //! records once few are left. The hub answers with its decision for each key that differs. A
-//! session is *whole* if nothing was postponed, and no record stayed that the hub lacks. Only then
-//! may the hub count all of the site's earlier writes as seen, including the replaced ones that it
-//! never got.
+//! session is *whole* if nothing was postponed, and no record stayed that the hub lacks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -18,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::connection::{Connection, Requests, Traffic, Work};
 use crate::site::LinkError;
 use crate::site::queue::KeyQueue;
+use kvs_core::model::Timestamp;
 use kvs_core::model::member::SyncReport;
 use kvs_core::model::site::KeyRange;
 use kvs_core::proto::context::{Context, Run, SITE_RUNS_MAX};
@@ -40,11 +39,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 pub async fn keep_synced(connection: &Connection) -> Result<Infallible, LinkError> {
     let mut rng = connection.site.clock().rng();
-    let mut session = Session { connection, requests: Requests::new(connection) };
-    // The site's own writes go first, and then what the last connection left undone.
-    let unsent = connection.work().to_give.mark();
-    connection.until(|work| work.to_give.has_taken(unsent)).await;
-    session.compare_rest().await?;
+    let mut session = Session { connection, requests: Requests::new(connection), is_first: true };
     loop {
         let wait = session.run().await?;
         let _ = timeout(PAUSE, connection.until(|work| !work.orders.is_empty())).await;
@@ -55,63 +50,69 @@ pub async fn keep_synced(connection: &Connection) -> Result<Infallible, LinkErro
     }
 }
 
-struct Session<'a> {
-    connection: &'a Connection,
-    requests: Requests<'a>,
+pub struct Session<'a> {
+    pub connection: &'a Connection,
+    pub requests: Requests<'a>,
+    pub is_first: bool,
 }
 
 impl Session<'_> {
     /// Runs one session, and returns the pause before the next.
     async fn run(&mut self) -> Result<Duration, LinkError> {
-        let connection @ Connection { site, share, .. } = self.connection;
+        let connection @ Connection { site, .. } = self.connection;
         let store = site.store();
         let began = site.clock().instant();
+        let is_retry = !connection.work().pacer.outcome().is_whole();
         let orders = connection.change(|work| {
             work.pacer.session_began();
             work.given = Context::default();
             work.traffic = Traffic::default();
             std::mem::take(&mut work.orders)
         });
-        // The claim is fixed first, because the comparison may pass a key before it is written.
-        let (written, mut claim) = store.site().begin_claim().await?;
-        // A client may have written outside the scope just as that changed.
-        store.site().drop_unshared(share).await?;
+        let unsent = store.sessions().context();
+        let gaps = self.begin(is_retry || !unsent.is_empty()).await?;
         // Only what the hub has seen before the comparison is sure to be here after it.
-        let seen = self.ask_seen().await?;
+        let awaited = std::mem::take(&mut site.state().awaited);
+        let seen = self.ask_seen(awaited).await?;
         self.compare_all().await?;
         // A record can move from the first queue to the second, so the order matters.
         self.settle(|work| &work.to_give).await?;
         self.settle(|work| &work.to_upload).await?;
+        if !gaps.is_empty() {
+            self.claim(gaps).await?;
+        }
         self.settle(|work| &work.downloads.lacking).await?;
         let outcome = connection.work().pacer.outcome();
         let is_whole = outcome.is_whole();
-        if !is_whole {
-            claim.clear();
-        }
         let now = site.clock().now();
-        self.ask(&SiteRequest::Finish { now, is_whole, claim }).await?;
+        self.ask(&SiteRequest::Finish { now, ending: outcome.ending() }).await?;
         if !outcome.has_missed {
             self.show(seen).await?;
         }
-        let HubResponse::Finished(hub_time) = self.requests.receive().await? else {
+        let HubResponse::Finished(hub_time, floor) = self.requests.receive().await? else {
             return Err(LinkError::unexpected());
         };
         *lock(&connection.hub_clock) = (hub_time, site.clock().instant());
         if is_whole {
-            // A write may have lost at the hub since it was compared. It stays unsent until the next
-            // session brings the winner, and with it the report.
-            let settled = written.without(&connection.work().given);
-            store.site().mark_sent(settled).await?;
+            // These writes were replaced during the session, and the next one claims them.
+            if !unsent.intersection(&store.sessions().context()).is_empty() {
+                connection.work().pacer.request_session();
+            }
             site.state().uplink.last_sync_at = Some(now);
-        } else if store.clocks().high_ahead().is_some() {
-            self.adopt_high().await?;
+        } else if store.clocks().high_ahead().is_some()
+            && let Some(high) = self.ask_high().await?
+        {
+            // A site that has shared a fast clock with its hub can be left with later timestamps than
+            // any member. All of its writes would be postponed until that time came.
+            store.site().lower_high(high).await?;
         }
         let error = outcome.setback.map(|setback| setback.to_string());
         site.set_error(error.clone());
         let labels = [("side", "pull"), ("outcome", if is_whole { "done" } else { "paused" })];
         site.0.node.metrics.sync_sessions.get_or_create(&labels).inc();
         let duration = site.clock().instant() - began;
-        let (pause, traffic) = connection.change(|work| (work.pacer.session_ended(), work.traffic));
+        let (pause, traffic) =
+            connection.change(|work| (work.pacer.session_ended(floor), work.traffic));
         let report = SyncReport {
             id: connection.welcome.id,
             rounds: traffic.rounds,
@@ -128,39 +129,46 @@ impl Session<'_> {
         Ok(pause)
     }
 
-    async fn ask(&mut self, request: &SiteRequest) -> Result<(), LinkError> {
+    /// Does what comes before the comparison. Returns the gaps to claim once the queues are empty.
+    async fn begin(&mut self, has_backlog: bool) -> Result<Vec<Run>, LinkError> {
+        let connection = self.connection;
+        if has_backlog && !self.is_first {
+            // The hub may have learnt more from other members, or from a copy of this site.
+            self.claim(Vec::new()).await?;
+        }
+        let with_floor = connection.work().pacer.claims_floor();
+        let gaps = if has_backlog || with_floor {
+            self.queue_outbox(with_floor).await?
+        } else {
+            Vec::new()
+        };
+        if std::mem::take(&mut self.is_first) {
+            // The site's own writes go first, and then what the last connection left undone.
+            let mark = connection.work().to_give.mark();
+            connection.until(|work| work.to_give.has_taken(mark)).await;
+            self.compare_rest().await?;
+        }
+        // Every session does this, since a client may write outside the scope just as that changes.
+        self.drop_unshared().await?;
+        Ok(gaps)
+    }
+
+    pub async fn ask(&mut self, request: &SiteRequest) -> Result<(), LinkError> {
         self.connection.work().traffic.rounds += 1;
         self.requests.send(request).await
     }
 
-    /// Returns the writes that clients are waiting for and that the hub has seen.
-    async fn ask_seen(&mut self) -> Result<Vec<Run>, LinkError> {
-        let awaited = std::mem::take(&mut self.connection.site.state().awaited);
-        if awaited.is_empty() {
-            return Ok(awaited);
-        }
-        self.ask(&SiteRequest::HasSeen(awaited)).await?;
-        match self.requests.receive().await? {
-            HubResponse::Seen(seen) => Ok(seen),
-            _ => Err(LinkError::unexpected()),
-        }
-    }
-
-    /// A site that has shared a fast clock with its hub can be left with later timestamps than any
-    /// member. All of its writes would be postponed until that time came.
-    async fn adopt_high(&mut self) -> Result<(), LinkError> {
+    /// Asks how far the members' timestamps reach. A hub only tells once it has caught up.
+    pub async fn ask_high(&mut self) -> Result<Option<Timestamp>, LinkError> {
         self.ask(&SiteRequest::High).await?;
         match self.requests.receive().await? {
-            HubResponse::High(Some(high)) => {
-                Ok(self.connection.site.store().site().lower_high(high).await?)
-            }
-            HubResponse::High(None) => Ok(()),
+            HubResponse::High(high) => Ok(high),
             _ => Err(LinkError::unexpected()),
         }
     }
 
     /// Lets clients rely on all that the hub had when the session began, such as the `seen` writes.
-    async fn show(&mut self, seen: Vec<Run>) -> Result<(), LinkError> {
+    async fn show(&mut self, seen: Context) -> Result<(), LinkError> {
         let site = &self.connection.site;
         site.store().site().serve_whole_scope().await?;
         site.store().sessions().set_filled().await?;
@@ -172,7 +180,7 @@ impl Session<'_> {
         if shown.len() > SITE_RUNS_MAX {
             *shown = Context::default();
         }
-        shown.extend(seen);
+        shown.unite(&seen);
         Ok(())
     }
 
@@ -190,6 +198,10 @@ impl Session<'_> {
                 biased;
                 () = connection.until(|work| queue(work).has_finished(mark)) => return Ok(()),
                 () = is_due => self.compare_all().await?,
+            }
+            // A busy key leaves gaps meanwhile, and they would take the hub to its cap.
+            if connection.site.store().sessions().context().len() > SITE_RUNS_MAX / 2 {
+                self.queue_outbox(false).await?;
             }
         }
     }

@@ -6,7 +6,8 @@ use std::convert::Infallible;
 use super::connection::{Connection, Requests};
 use crate::peer::Stream;
 use crate::site::{LinkError, receive, send};
-use kvs_core::model::Key;
+use kvs_core::model::{Dot, Key};
+use kvs_core::proto::context::Run;
 use kvs_core::proto::site::{Difference, Holding, HubResponse, News, Sign, SiteRequest};
 
 /// How many values are asked for at once, so that each does not cost a round trip.
@@ -59,15 +60,15 @@ pub async fn keep_fetching(connection: &Connection) -> Result<Infallible, LinkEr
                 let Some(key) = connection.work().downloads.lacking.take() else { continue };
                 let held = connection.site.store().shared_ranges().offer(key.clone(), 0)?;
                 let holding = held.map(|it| Holding::of(it.key, &it.header));
-                asked.push_back(key.clone());
+                asked.push_back((key.clone(), holding.as_ref().map(|it| it.dot)));
                 let has = std::mem::take(&mut progress);
                 requests.send(&SiteRequest::Fetch(key, holding, has)).await?;
             }
             response = requests.receive() => match response? {
                 HubResponse::Piece(piece) => connection.work().downloads.arriving.append(&piece),
                 HubResponse::Fetched(difference) => {
-                    let key = asked.pop_front().ok_or_else(LinkError::unexpected)?;
-                    store_fetched(connection, &key, difference).await?;
+                    let (key, dot) = asked.pop_front().ok_or_else(LinkError::unexpected)?;
+                    store_fetched(connection, &key, dot, difference).await?;
                 }
                 _ => return Err(LinkError::unexpected()),
             },
@@ -78,6 +79,7 @@ pub async fn keep_fetching(connection: &Connection) -> Result<Infallible, LinkEr
 async fn store_fetched(
     connection: &Connection,
     key: &Key,
+    held: Option<Dot>,
     difference: Option<Box<Difference>>,
 ) -> Result<(), LinkError> {
     let arrived = std::mem::take(&mut connection.work().downloads.arriving);
@@ -90,6 +92,9 @@ async fn store_fetched(
             }
         }
         connection.follow(vec![*difference], true).await?;
+    } else if let Some(dot) = held {
+        // The hub has the same record, which is as good as an acknowledgement.
+        connection.site.store().site().mark_sent(Run(dot, dot).into()).await?;
     }
     connection.change(|work| work.downloads.lacking.finish(key));
     Ok(())

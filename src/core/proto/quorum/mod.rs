@@ -116,7 +116,7 @@ impl Head {
     /// The dots of those writes.
     #[must_use]
     pub fn writes(&self) -> Option<Run> {
-        self.last.map(|last| Run(Dot::new(last.actor, 1), last.counter.get()))
+        self.last.map(Run::up_to)
     }
 }
 

@@ -408,8 +408,8 @@ static HISTORY: ApiEndpoint = ApiEndpoint {
 static SUPERSEDED: ApiEndpoint = ApiEndpoint {
     summary: "Lists writes under a prefix that this node acknowledged but that lost to a \
               concurrent write. Values that other nodes deleted while this node was away are \
-              listed as `let_go`. A member also lists the reports of all sites, including writes \
-              that a change of scope has `refused`.",
+              listed as `let_go`. A member also lists the reports of all sites. There, `let_go` is \
+              a value that the members have lost, as in a restore.",
     query: Some(schema_of::<superseded::SupersededQuery>),
     replies: &[Success::json::<SupersededBody<'_>>(
         "Up to `limit` reports (default 1,000) in merge order, or fewer if they exceed \

@@ -15,7 +15,7 @@ const TAGS = /** @type {const} */ ({ same: 'span', old: 'del', new: 'ins' });
 
 /** @typedef {{kind: 'same' | 'old' | 'new', text: string}} Line */
 /** @typedef {Line | {kind: 'gap', lines: number}} Row */
-/** @typedef {{title: string, value: Value | Stored | null, action?: Content, absence?: Content}} Side */
+/** @typedef {{title: string, value: Value | Stored | null, action?: Content}} Side */
 
 /** @param {Value | null} value */
 function comparable(value) {
@@ -170,9 +170,9 @@ export function difference(before, after) {
 export function sideBySide(left, right) {
   const rows = folded(compare(comparable(left.value), comparable(right.value)));
   /** @param {Side} side @param {'old' | 'new'} otherKind */
-  const side = ({ title, value, action, absence }, otherKind) => {
+  const side = ({ title, value, action }, otherKind) => {
     /** @type {Element} */
-    let content = remark(absence || 'No value: the key is deleted.');
+    let content = remark('No value: the key is deleted.');
     if (value?.bytes && value.size > 0)
       content = listing(
         rows.filter(({ kind }) => kind !== otherKind),

@@ -17,8 +17,7 @@ const PAGE_ITEMS = 20;
 const CAUSES = {
   concurrent: 'Two nodes wrote this key without seeing each other’s write.',
   unknown: 'The winning write may not have seen the lost one.',
-  let_go: 'Other nodes deleted this key while this one was away.',
-  refused: 'The site’s scope changed before it sent this write, so its hub refused it.',
+  let_go: 'The other nodes no longer have this value. It was deleted, or a restore undid it.',
 };
 
 /** @param {Element} place @param {AbortSignal} signal */
@@ -237,10 +236,9 @@ function report(item, signal, onResolved) {
       {
         title: 'Won',
         value: winner,
-        absence: item.causal === 'refused' && 'The key stayed as it was on the members.',
         action:
           mayResolve &&
-          (item.unverified || item.causal === 'refused'
+          (item.unverified
             ? button('Dismiss', () => dismiss('Dismissed the report.'))
             : button('Keep the winner', () => dismiss('Kept the winner.'))),
       },

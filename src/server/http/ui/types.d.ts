@@ -93,7 +93,7 @@ declare namespace Api {
         key: string;
         lost: Envelope;
         winner: Envelope | null;
-        causal: 'concurrent' | 'unknown' | 'let_go' | 'refused';
+        causal: 'concurrent' | 'unknown' | 'let_go';
         at: string;
         txn?: string;
         site?: string;

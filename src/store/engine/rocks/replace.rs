@@ -2,10 +2,10 @@
 //!
 //! | directory | contents |
 //! |---|---|
-//! | `db-6.partial` | the new database, until it is complete |
-//! | `db-6.new` | the complete one, until the old one is out of the way |
-//! | `db-6.old` | the old one, until it is deleted or kept |
-//! | `db-6.damaged` | the last old one that may have had more than its replacement |
+//! | `db-7.partial` | the new database, until it is complete |
+//! | `db-7.new` | the complete one, until the old one is out of the way |
+//! | `db-7.old` | the old one, until it is deleted or kept |
+//! | `db-7.damaged` | the last old one that may have had more than its replacement |
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -513,7 +513,7 @@ impl Machine {
 }
 
 fn context(dots: impl IntoIterator<Item = Dot>) -> Arc<Context> {
-    Arc::new(dots.into_iter().map(|dot| Run(dot, dot.counter.get())).collect())
+    Arc::new(dots.into_iter().map(|dot| Run(dot, dot)).collect())
 }
 
 fn verify(store: &Store) -> Result<(), String> {

@@ -1,0 +1,141 @@
+//! Works through the site's outbox: queues its records, and claims the gaps between them. Also
+//! decides what has to wait there when the scope shrinks.
+
+use super::connection::Connection;
+use super::pacer::Setback;
+use super::session::Session;
+use crate::site::{LinkError, pieces};
+use kvs_core::model::site::{ALL_KEYS, only};
+use kvs_core::model::{Dot, Key};
+use kvs_core::proto::context::{Context, Run, SITE_RUNS_MAX};
+use kvs_core::proto::site::{Difference, HubResponse, Removal, SiteRequest};
+use kvs_store::{OutboxBatch, StorageError, Store};
+
+impl Session<'_> {
+    /// Queues the writes that the hub lacks, oldest first. They need no comparison, so they leave at
+    /// once. Returns the gaps to claim when they have arrived.
+    pub async fn queue_outbox(&mut self, with_floor: bool) -> Result<Vec<Run>, LinkError> {
+        let connection = self.connection;
+        let share = connection.share.clone();
+        let seen = connection.work().seen.clone();
+        let read = move |store: &Store| store.site().outbox(&share, &seen, with_floor);
+        let mut unclaimed = Vec::new();
+        for OutboxBatch { records, gaps } in connection.site.store().blocking(read).await? {
+            if !unclaimed.is_empty() {
+                let mark = connection.work().to_give.mark();
+                connection.until(|work| work.to_give.has_finished(mark)).await;
+                self.claim(unclaimed).await?;
+            }
+            unclaimed = gaps;
+            records.into_iter().try_for_each(|(dot, key)| self.queue(dot, key))?;
+        }
+        Ok(unclaimed)
+    }
+
+    fn queue(&self, dot: Dot, key: Key) -> Result<(), StorageError> {
+        let share = &self.connection.share;
+        let is_begun = self.is_upload_begun(&key)?;
+        self.connection.change(|work| {
+            if share.owns(dot.actor) && share.may_write(&key) {
+                if is_begun { &mut work.to_upload } else { &mut work.to_give }.push(key);
+            } else if share.holds(&key) && (work.seen.contains(dot) || work.pacer.was_whole()) {
+                // The hub would refuse it, but seems to have it already.
+                work.downloads.lacking.push(key);
+            }
+        });
+        Ok(())
+    }
+
+    /// Whether the hub has a part of this value, which sending another one first would discard.
+    fn is_upload_begun(&self, key: &Key) -> Result<bool, StorageError> {
+        let begun = self.connection.welcome.progress;
+        if begun.offset == 0 || !self.is_first {
+            return Ok(false);
+        }
+        let offer = self.connection.site.store().shared_ranges().offer(key.clone(), 0)?;
+        Ok(offer.is_some_and(|offer| pieces::hash_of(&offer.header) == begun.hash))
+    }
+
+    /// Asks the hub to count these dots as seen, and learns which it has accepted.
+    pub async fn claim(&mut self, gaps: Vec<Run>) -> Result<(), LinkError> {
+        let connection = self.connection;
+        let claimed: Context = gaps.iter().copied().collect();
+        let seen = self.ask_for_runs(&SiteRequest::Claim(gaps)).await?;
+        // No hub will ever take the dots of a former id, so those are done with.
+        let own = Run::from(connection.share.number()).into();
+        let taken = claimed.without(&claimed.intersection(&own).without(&seen));
+        connection.change(|work| {
+            if taken != claimed {
+                work.pacer.set_back(Setback::AtCap);
+            }
+            if !taken.is_empty() {
+                work.pacer.progressed();
+            }
+        });
+        connection.site.store().site().mark_sent(taken).await?;
+        connection.learn_seen(seen).await
+    }
+
+    /// Drops the records that the site may no longer read. Its own writes wait for a wider scope,
+    /// unless the hub has seen them.
+    pub async fn drop_unshared(&mut self) -> Result<(), LinkError> {
+        let Connection { site, share, .. } = self.connection;
+        let unshared: Vec<_> = share.ranges.gaps(&ALL_KEYS).collect();
+        for mut rest in unshared {
+            loop {
+                let range = rest.clone();
+                let found = site.store().blocking(move |store| {
+                    store.shared_ranges().find(&range, SITE_RUNS_MAX, |key, it| Some((key, it.dot)))
+                });
+                let found = found.await?;
+                let Some((last, _)) = found.last() else { break };
+                rest.start = only(last.as_bytes()).end;
+                self.drop_records(found).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn drop_records(&mut self, records: Vec<(Key, Dot)>) -> Result<(), LinkError> {
+        let connection @ Connection { site, share, .. } = self.connection;
+        let others = records.iter().filter(|(_, dot)| !share.owns(dot.actor));
+        let mut others: Vec<_> = others.map(|(_, dot)| Run(*dot, *dot)).collect();
+        let mut seen = self.ask_seen(others.clone()).await?;
+        others.retain(|run| !seen.covers(*run));
+        // Only an answer from after the hub has caught up shows that no member has a write.
+        let is_caught_up = !others.is_empty() && self.ask_high().await?.is_some();
+        seen.unite(&self.ask_seen(others).await?);
+        seen.unite(&connection.work().seen);
+        let mut dropped = Vec::new();
+        for (key, dot) in records {
+            let why = if seen.contains(dot) { Removal::Seen } else { Removal::NeverSeen };
+            match why {
+                Removal::NeverSeen if share.owns(dot.actor) => {
+                    connection.change(|work| work.pacer.set_back(Setback::OutOfScope(key)));
+                }
+                Removal::NeverSeen if !is_caught_up => {
+                    connection.change(|work| work.pacer.set_back(Setback::HubBehind));
+                }
+                _ => dropped.push(Difference { key, goes: Some((dot, why)), held: None }),
+            }
+        }
+        site.store().site().follow_hub(share, dropped).await?;
+        Ok(())
+    }
+
+    /// Returns those of the `runs` that the hub has seen in full.
+    pub async fn ask_seen(&mut self, runs: Vec<Run>) -> Result<Context, LinkError> {
+        if runs.is_empty() {
+            return Ok(Context::default());
+        }
+        self.ask_for_runs(&SiteRequest::HasSeen(runs)).await
+    }
+
+    async fn ask_for_runs(&mut self, request: &SiteRequest) -> Result<Context, LinkError> {
+        self.ask(request).await?;
+        match self.requests.receive().await? {
+            HubResponse::Seen(runs) => Ok(runs.into_iter().collect()),
+            _ => Err(LinkError::unexpected()),
+        }
+    }
+}
