@@ -221,6 +221,8 @@ pub enum News {
     CutOff(bool),
     /// Revoked tokens. The last of a series has a tag for all of the hub's revocations.
     Revoked(#[serde(deserialize_with = "list")] Vec<(TokenId, Timestamp)>, ShortId),
+    /// The new [`Terms::hubs`], after the members have changed.
+    Hubs(#[serde(deserialize_with = "list")] Vec<HubAddress>),
     /// The hub is about to stop. The site should finish its forwarded requests, and find another.
     Stopping,
 }

@@ -6,6 +6,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::support::client::{noise, text};
+use crate::support::cluster::synced;
 use crate::support::command::{kvs, on, on_with};
 use crate::support::events::Events;
 use crate::support::node::{audited, copy_directory};
@@ -237,6 +238,22 @@ async fn two_copies_of_a_site_both_sync_and_the_operator_is_told() {
     until(&hub, "/sites/van", |it| says(&it["error"], "machines")).await;
     on(&hub, &["site", "rekey", "van"]).expect(0);
     until(&hub, "/sites/van", |it| says(&it["error"], "old key")).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_only_member_is_replaced_without_touching_its_site() {
+    let members = Site::clustered().steady();
+    let mut old = members.node("n1", &[]).await;
+    let van = site::start(&old, "van", &["--write", "van"]).await;
+    let new = members.node("n2", &[&old]).await;
+    old.shows(&new.id, "alive").await;
+    new.serves().await;
+    synced(&[&old, &new]).await;
+    on(&old, &["leave", "n1"]).expect(0);
+    assert_eq!(old.ended(SOON).await, 0);
+    van.client.put("/kv/van/a", "moved").await.expect(201);
+    new.reads("/kv/van/a", "moved").await;
 }
 
 async fn refuses_internal_keys(node: &Node) {

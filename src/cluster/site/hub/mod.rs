@@ -174,10 +174,19 @@ impl Hub {
     /// still serves: a site cannot know what became of a write that raced with the shutdown.
     pub async fn hand_over(self) {
         self.guests().is_closed = true;
+        self.show_hubs();
         self.guests().visits().for_each(|visit| visit.outbox.announce_stop());
         let until = self.clock().instant() + HANDOVER_WAIT;
         while self.guests().visits().next().is_some() && self.clock().instant() < until {
             sleep(HANDOVER_POLL).await;
+        }
+    }
+
+    /// Lets the sites learn of new members before the ones that they know are gone.
+    fn show_hubs(&self) {
+        let visits: Vec<_> = self.guests().visits().cloned().collect();
+        for visit in visits {
+            visit.outbox.show_hubs(self.hubs_for(&visit.site));
         }
     }
 
@@ -282,8 +291,12 @@ impl Hub {
     }
 
     async fn watch_visits(&self) -> Infallible {
+        let mut members = self.0.node.members.clone();
         loop {
             self.clock().tick(TICK).await;
+            if members.borrow_and_update().has_changed() {
+                self.show_hubs();
+            }
             if self.directory().is_stale {
                 self.reload_directory();
             }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::peer::Stream;
 use crate::site::queue::KeyQueue;
 use crate::site::{LinkError, PUSH_WAIT, receive, send};
-use kvs_core::model::Key;
+use kvs_core::model::{HubAddress, Key};
 use kvs_core::proto::element::ShortId;
 use kvs_core::proto::site::{News, Offer, PART_BYTES, Sign};
 use kvs_core::proto::system::SystemSet;
@@ -42,6 +42,7 @@ struct State {
     is_stop_due: bool,
     is_cut_off: bool,
     system: Arc<SystemSet>,
+    hubs: Option<Vec<HubAddress>>,
 }
 
 #[derive(Default)]
@@ -101,13 +102,20 @@ impl Outbox {
         }
     }
 
-    /// Sends the news. `revocations` is the tag of those that the site has.
+    /// Tells the site where to dial, if that has changed.
+    pub fn show_hubs(&self, hubs: Vec<HubAddress>) {
+        lock(&self.state).hubs = Some(hubs);
+        self.changed.notify_one();
+    }
+
+    /// Sends the news to a site that has these `hubs`, and the `revocations` with this tag.
     pub async fn keep_sending(
         &self,
         store: &Store,
         clock: &Clock,
         stream: &mut Stream,
         site_clock: &Mutex<ClockReading>,
+        mut hubs: Vec<HubAddress>,
         revocations: ShortId,
     ) -> Result<Infallible, LinkError> {
         let mut told = lock(&self.state).system.clone();
@@ -117,6 +125,11 @@ impl Outbox {
         let mut was_cut_off = false;
         let mut in_flight = VecDeque::new();
         loop {
+            let new_hubs = lock(&self.state).hubs.take().filter(|new| *new != hubs);
+            if let Some(new) = new_hubs {
+                hubs.clone_from(&new);
+                send(stream, &News::Hubs(new)).await?;
+            }
             if std::mem::take(&mut lock(&self.state).is_stop_due) {
                 send(stream, &News::Stopping).await?;
             }

@@ -113,9 +113,10 @@ async fn serve(
         progress: hub.guests().of(site).arriving.progress(),
     };
     outbox.show(hub.is_cut_off(), &store.system_set().current());
+    let hubs = welcome.terms.hubs.clone();
     let tell = async {
         send(stream, &News::Welcome(welcome)).await?;
-        outbox.keep_sending(store, hub.clock(), stream, site_clock, hello.revocations).await
+        outbox.keep_sending(store, hub.clock(), stream, site_clock, hubs, hello.revocations).await
     };
     tokio::select! {
         biased;

@@ -40,6 +40,11 @@ pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infa
                 site.store().system_set().change(|set, _| set.learn_revoked(&revoked)).await?;
                 site.state().revocations = tag;
             }
+            News::Hubs(hubs) => {
+                site.state().terms.hubs = hubs;
+                let terms = site.state().terms.clone();
+                site.store().site().accept_terms(site.0.join_hash, terms).await?;
+            }
             News::Stopping => return Err(connection.drain().await),
             News::Farewell(farewell) => return Err(farewell.into()),
             News::Welcome(_) => return Err(LinkError::unexpected()),
