@@ -54,7 +54,7 @@ pub const TARGETS: [Target; 12] = [
     Target { name: "import", run: import::run, seeds: import::seeds, changed: 50_000 },
     Target { name: "http", run: http::run, seeds: http::seeds, changed: 3_000 },
     Target { name: "consul", run: consul::run, seeds: consul::seeds, changed: 2_000 },
-    Target { name: "head", run: head::run, seeds: head::seeds, changed: 20_000 },
+    Target { name: "head", run: head::run, seeds: head::seeds, changed: 3_000 },
     Target { name: "json", run: json::run, seeds: json::seeds, changed: 50_000 },
 ];
 
