@@ -108,6 +108,7 @@ use sites::SitesState;
 pub use sites::lost::LostWrite;
 pub use sites::on_site::Followed;
 pub use sites::outbox::OutboxBatch;
+pub use sites::quota::{OverQuota, Usage};
 pub use sites::{HubSide, SharedRanges, SiteSide};
 pub use system::StoredSystemSet;
 use system::SystemState;

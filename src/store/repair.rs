@@ -27,7 +27,7 @@ use super::families::identity::Identity;
 use super::families::meta::{self, NodeMode};
 use super::families::stored::{Body, Revisions, Stored};
 use super::families::{expiry, history, records, reports, requests, scan_while, votes};
-use super::sites::quota::{Usage, payer};
+use super::sites::quota::Usage;
 use super::{Counts, StorageError};
 use kvs_core::model::member::KnownMember;
 use kvs_core::model::{Key, NodeId, SiteNumber};
@@ -333,8 +333,8 @@ impl<'a> NewDatabase<'a> {
             self.batch.put(family, &expiry::expiry_key(at, key), &[]);
         }
         self.totals.add(key, &stored);
-        if let Some(site) = payer(&stored) {
-            self.usage.entry(site).or_default().change(&stored, u64::saturating_add);
+        if let Some(site) = stored.payer() {
+            self.usage.entry(site).or_default().change(key, &stored, u64::saturating_add);
         }
         self.sum.add(&self.element_key.element(key.as_bytes(), &stored.header.hash()));
         self.done.counts.add(key.as_bytes(), stored.is_dead());
@@ -406,6 +406,7 @@ impl<'a> NewDatabase<'a> {
         if let Some(old) = self.entry::<Totals>(source, last, meta::TOTALS)? {
             self.totals.raise(old.high);
             self.totals.clock = old.clock;
+            self.totals.before_jump = old.before_jump;
             self.totals.belief = old.belief;
             self.totals.site_actor = old.site_actor;
         }

@@ -100,6 +100,14 @@ groups:
           summary: "Sites with an error: {{ $value }}"
           description: "Run `kvs site list` to see which and why, such as a wrong clock, a full quota or a cloned disk."
 
+      - alert: KvsSitesNearQuota
+        expr: max(kvs_sites_near_quota) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Sites that use over 80% of their quota: {{ $value }}"
+          description: "Run `kvs site list --wide` to see which. Delete some of their keys, or run `kvs site set NAME --quota SIZE`."
+
       - alert: KvsSiteWritesLost
         expr: max(kvs_sites_lost_writes) > 0
         for: 15m

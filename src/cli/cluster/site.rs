@@ -99,7 +99,7 @@ pub struct SiteOptions {
     /// port (repeatable). A new site defaults to the addresses that the members advertise
     #[arg(long = "hub", value_name = "HOST[:PORT]|URL", value_delimiter = ',')]
     hubs: Option<Vec<HubAddress>>,
-    /// How much it may store on the members, with history. A new site defaults to `256MiB`
+    /// The limit on its live values. A new site defaults to `256MiB`
     #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
     quota: Option<u64>,
 }
@@ -312,7 +312,12 @@ fn show(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
         ("version", or_dash(site.software.as_ref())),
     ];
     lines.extend(setting_lines(&site));
-    lines.extend([("used", size(site.used_bytes)), ("lost writes", site.lost_writes.to_string())]);
+    lines.extend([
+        ("used", size(site.used_bytes)),
+        ("deleted keys", size(site.dead_bytes)),
+        ("history", size(site.history_bytes)),
+        ("lost writes", site.lost_writes.to_string()),
+    ]);
     lines.extend(site.error.map(|error| ("error", error)));
     lines.iter().try_for_each(|(label, text)| {
         out.red_if(*label == "error", &format!("{label:<13} {}", printable(text)))

@@ -294,9 +294,10 @@ impl Quorum {
         if task.size() > REQUEST_BYTES_MAX {
             return Err(WriteError::ContentTooLarge.into());
         }
+        let origin = author.as_ref().and_then(|author| author.site_id).unwrap_or(*id);
         // A retry changes nothing, so it succeeds even while new writes are rejected.
         let admitted = store.votes().admit(&task);
-        let request = StrongRequest { task, origin: *id, is_admitted: admitted.is_ok() };
+        let request = StrongRequest { task, origin, is_admitted: admitted.is_ok() };
         let change = async {
             if admitted.is_err() && !request.task.has_uuid() {
                 return Err(WriteError::ReadOnly.into());

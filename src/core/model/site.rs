@@ -37,6 +37,18 @@ pub type CaHash = [u8; 32];
 pub struct SiteNumber(u32);
 
 impl SiteNumber {
+    /// Returns `None` if the number is out of range.
+    #[must_use]
+    pub fn new(number: u64) -> Option<Self> {
+        u32::try_from(number).ok().filter(|number| *number <= NUMBER_MAX).map(Self)
+    }
+
+    /// The number itself.
+    #[must_use]
+    pub fn get(self) -> u64 {
+        self.0.into()
+    }
+
     /// Makes an id for a new site from random bytes. Unlike a member's, it is a version 8 UUID.
     #[must_use]
     pub fn new_id(random: [u8; 16]) -> NodeId {
@@ -59,7 +71,7 @@ impl SiteNumber {
     /// The site that writes under this actor, or `None` for a member or a register.
     #[must_use]
     pub fn of_actor(actor: u64) -> Option<Self> {
-        u32::try_from(actor.checked_sub(SITE_ACTOR)? >> ACTOR_BITS).ok().map(Self)
+        Self::new(actor.checked_sub(SITE_ACTOR)? >> ACTOR_BITS)
     }
 
     /// The site whose report is stored under `key`, if any.
@@ -435,7 +447,7 @@ pub struct SiteRecord {
     pub scope: SiteScope,
     /// Where it dials. If this is empty, it dials what the members advertise.
     pub hubs: Vec<HubAddress>,
-    /// The limit on its values with their history, in bytes.
+    /// The limit on its live values, in bytes.
     pub quota_bytes: u64,
 }
 

@@ -46,6 +46,8 @@ pub struct SiteFigures {
     pub connected: u64,
     /// Those that have an error.
     pub failing: u64,
+    /// Those that use over four fifths of their quota.
+    pub near_quota: u64,
     /// Their unresolved reports.
     pub lost_writes: u64,
 }
@@ -136,11 +138,13 @@ impl NodeFigures {
             let help = "Unix time of the latest backup, or 0 if there is none";
             gauge(registry, "backup_timestamp_seconds", help, at);
         }
-        if let Some(SiteFigures { all, connected, failing, lost_writes }) = self.sites {
+        if let Some(SiteFigures { all, connected, failing, near_quota, lost_writes }) = self.sites {
             gauge(registry, "sites", "Sites in the cluster", number(all));
             gauge(registry, "sites_connected", "Sites connected to this member", number(connected));
             let help = "Sites in the cluster that have an error; being away is not one";
             gauge(registry, "sites_failing", help, number(failing));
+            let help = "Sites in the cluster that use over 80% of their quota";
+            gauge(registry, "sites_near_quota", help, number(near_quota));
             let help = "Unresolved lost writes of all sites in the cluster";
             gauge(registry, "sites_lost_writes", help, number(lost_writes));
         }

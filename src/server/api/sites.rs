@@ -31,7 +31,7 @@ pub struct SiteBody {
     #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Vec<String>>")]
     pub hubs: Option<Vec<HubAddress>>,
-    /// How much the site may store on the members, with history. A new site gets 256 MiB.
+    /// The limit on the site's live values. A new site gets 256 MiB.
     #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
 }
@@ -59,8 +59,13 @@ pub struct SiteStatus {
     /// Whether `hubs` follows the addresses that the members advertise.
     pub default_hubs: bool,
     pub quota_bytes: u64,
-    /// Roughly how much of the quota is in use.
+    /// The size of its live values on this member, which the quota limits.
     pub used_bytes: u64,
+    /// The size of its tombstones and expired values. Together with the live values, they may take
+    /// twice the quota.
+    pub dead_bytes: u64,
+    /// The size of its keys' history, which is cut to fit the quota and never blocks a write.
+    pub history_bytes: u64,
     #[schemars(extend("enum" = ["connected", "away", "never"]))]
     pub state: String,
     /// The member that it is, or was last, connected to.

@@ -139,6 +139,13 @@ impl Ops {
         }
     }
 
+    /// Fails if the caller is a site whose quota has no room for values of these sizes.
+    pub(super) fn check_quota(&self, caller: &Caller, sizes: &[(&Key, u64)]) -> Result<(), Error> {
+        let Some(site) = caller.site() else { return Ok(()) };
+        let over = self.store().hub().over_quota(site, sizes)?;
+        over.map_or(Ok(()), |why| Err(Error::new(Code::StorageFull, why.to_string())))
+    }
+
     /// Reserves room for a site's strong writes until they are done. Deletes and touches always pass.
     /// The count is rough, since it comes from this node's copy.
     pub(super) async fn reserve_strong(
@@ -152,18 +159,26 @@ impl Ops {
             return Ok(None);
         }
         let mut replaced = BTreeSet::new();
+        let mut sizes = Vec::new();
         let mut bytes = 0;
         for (key, change) in writes {
             let added = match change {
                 Change::Put { body, .. } => {
                     replaced.insert(key.clone());
+                    sizes.push((key, body.len() as u64));
                     body.len()
                 }
-                Change::Patch(change) => growth(&change.patch),
+                Change::Patch(change) => {
+                    let added = growth(&change.patch);
+                    let current = self.store().head(key)?.map_or(0, |header| header.content.size());
+                    sizes.push((key, current + added as u64));
+                    added
+                }
                 Change::Delete | Change::Touch(_) => continue,
             };
             bytes += STRONG_KEY_BYTES + key.as_str().len() + added;
         }
+        self.check_quota(caller, &sizes)?;
         if bytes == 0 || !visit.shares_registers() {
             return Ok(None);
         }

@@ -61,9 +61,10 @@ impl<'a> Gate<'a> {
         Ok(caller)
     }
 
-    /// Names the caller's writes in the audit log, if there is one.
-    pub(crate) fn attribute(self, mut caller: Caller, author: Author) -> Caller {
-        if self.is_audited() {
+    /// Names the caller's writes in the audit log, if there is one, and charges them to its site.
+    pub(crate) fn attribute(self, mut caller: Caller, mut author: Author) -> Caller {
+        author.site_id = caller.site().map(|site| site.id);
+        if self.is_audited() || author.site_id.is_some() {
             caller.author = Some(Arc::new(with_claims(author, caller.claims())));
         }
         caller

@@ -113,6 +113,8 @@ impl<'a> NodeStatus<'a> {
             all: views.len() as u64,
             connected: hub.counts().1 as u64,
             failing: views.iter().filter(|view| view.error.is_some()).count() as u64,
+            near_quota: views.iter().filter(|it| it.usage.is_near(it.record.quota_bytes)).count()
+                as u64,
             lost_writes: views.iter().map(|view| view.lost_writes).sum(),
         })
     }

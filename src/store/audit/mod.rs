@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::pinned::Pinned;
 use super::{Maintenance, Store, lock};
 use files::AuditFiles;
-use kvs_core::model::{Key, Timestamp};
+use kvs_core::model::{Key, NodeId, Timestamp};
 pub use refusals::RejectedAccess;
 use refusals::RejectionWindow;
 
@@ -51,6 +51,9 @@ pub struct Author {
     /// The site that the write came from, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
+    /// That site's id. It is the origin of the strong writes that the site asks for.
+    #[serde(skip)]
+    pub site_id: Option<NodeId>,
 }
 
 /// The line for one write.

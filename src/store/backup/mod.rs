@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! NAME/backup.json    the manifest, with the size and hash of each file
-//! NAME/db-7/          a point-in-time copy of the database
+//! NAME/db-8/          a point-in-time copy of the database
 //! ```
 //!
 //! The manifest is written last, after the copy has been verified, and only then is the directory

@@ -54,6 +54,14 @@ impl Group<'_> {
         self.resize_history(key, current.revisions, 0)
     }
 
+    /// Drops the revisions up to and including the number `last`.
+    pub fn drop_revisions(&mut self, key: &Key, ring: &mut Revisions, last: u64) {
+        for number in ring.numbers().take_while(|number| *number <= last) {
+            self.forget_oldest(key, ring);
+            self.batch.delete(Family::History, &revision_key(key, *ring, number));
+        }
+    }
+
     /// Moves the newest revisions to a ring of the given size, and drops those that don't fit.
     fn resize_history(&mut self, key: &Key, old: Revisions, slots: u8) -> Revisions {
         if old.slots == slots {
@@ -101,7 +109,7 @@ impl Group<'_> {
         &mut self,
         key: &Key,
         current: &Stored,
-        matches: impl Fn(&Stored) -> bool,
+        mut matches: impl FnMut(&Stored) -> bool,
     ) -> Result<Option<Stored>, StorageError> {
         if matches(current) {
             return Ok(Some(current.clone()));

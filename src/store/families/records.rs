@@ -233,7 +233,7 @@ impl Group<'_> {
         for slot in self.pending.records.values() {
             let Some(stored) = &slot.now else { continue };
             let is_same = |old: &Stored| {
-                let marks = Marks { charged_bytes: old.marks.charged_bytes, ..stored.marks };
+                let marks = Marks { charge: old.marks.charge, ..stored.marks };
                 (&old.header, old.marks) == (&stored.header, marks)
             };
             assert!(

@@ -10,7 +10,7 @@ use super::codec::{FORMAT, Reader, put_number, put_timestamp};
 use super::header;
 use crate::StorageError;
 use kvs_core::model::record::RecordHash;
-use kvs_core::model::{Content, Header, Timestamp};
+use kvs_core::model::{Content, Header, SiteNumber, Timestamp};
 use kvs_core::proto::wire::record_bytes;
 
 /// Identifies a large value within its key. This is the hash of the record that first stored it,
@@ -60,8 +60,17 @@ pub struct Marks {
     pub written_after: Option<Duration>,
     /// The uptime of that process at which its lifetime ends, if that process set it.
     pub ends_after: Option<Duration>,
-    /// What it counts against its site's quota, with its history. Zero unless a site wrote it.
-    pub charged_bytes: u64,
+    /// Set if it counts against a site's quota.
+    pub charge: Option<Charge>,
+}
+
+/// Who pays for a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Charge {
+    /// The site.
+    pub payer: SiteNumber,
+    /// The size of the key's earlier revisions.
+    pub history_bytes: u64,
 }
 
 impl Marks {
@@ -157,7 +166,7 @@ impl Stored {
         };
         let flags = self.marks.bits() | apart | self.touched.map_or(0, |_| TOUCHED);
         let format = FORMAT
-            + CHARGED * u8::from(self.marks.charged_bytes > 0)
+            + CHARGED * u8::from(self.marks.charge.is_some())
             + WRITTEN_AFTER * u8::from(self.marks.written_after.is_some())
             + ENDS_AFTER * u8::from(self.marks.ends_after.is_some())
             + ENDS_EARLY * u8::from(self.marks.ends_early)
@@ -177,8 +186,9 @@ impl Stored {
         for uptime in [self.marks.written_after, self.marks.ends_after].into_iter().flatten() {
             put_number(&mut bytes, Timestamp::ZERO.plus(uptime).micros());
         }
-        if self.marks.charged_bytes > 0 {
-            put_number(&mut bytes, self.marks.charged_bytes);
+        if let Some(Charge { payer, history_bytes }) = self.marks.charge {
+            put_number(&mut bytes, payer.get());
+            put_number(&mut bytes, history_bytes);
         }
         // The cache keeps this buffer, and counts only its length.
         bytes.reserve_exact(body.len());
@@ -263,7 +273,8 @@ fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
         marks.ends_after = Some(read_uptime(from)?);
     }
     if format & CHARGED != 0 {
-        marks.charged_bytes = from.number()?;
+        let payer = SiteNumber::new(from.number()?)?;
+        marks.charge = Some(Charge { payer, history_bytes: from.number()? });
     }
     let body =
         if flags & APART == 0 { Body::Inline(Bytes::new()) } else { Body::Apart(from.array()?) };

@@ -12,6 +12,7 @@ pub(super) mod outbox;
 pub(super) mod quota;
 mod sums;
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -25,7 +26,7 @@ use super::families::{Group, meta};
 use super::read::digest::visit_headers;
 use super::{Settings, StorageError, Store, WriteError, lock};
 use kvs_core::model::site::KeyRange;
-use kvs_core::model::{Content, ContentType, Header, Key, SiteScope};
+use kvs_core::model::{Content, ContentType, Header, Key, SiteNumber, SiteScope};
 use kvs_core::proto::site::Offer;
 
 /// What the three handles of this module keep in memory.
@@ -33,6 +34,8 @@ pub(super) struct SitesState {
     /// `None` on a member.
     scope: Option<Mutex<Arc<SiteScope>>>,
     served: watch::Sender<Arc<SiteScope>>,
+    /// On a member, the quota of each site that it has heard of.
+    quotas: Mutex<BTreeMap<SiteNumber, u64>>,
     /// Created when it is first needed, since most members have no sites.
     public_sums: OnceLock<sums::PublicSums>,
 }
@@ -44,6 +47,7 @@ impl SitesState {
         Ok(Self {
             scope,
             served: watch::Sender::new(grant.served.into()),
+            quotas: Mutex::default(),
             public_sums: OnceLock::new(),
         })
     }

@@ -285,11 +285,10 @@ impl Group<'_> {
             if self.shared.require_space().is_err() {
                 return postponed("the hub's disk is full");
             }
-            if !self.usage(share.number())?.has_room(charge_for(&key, &header), quota_bytes) {
-                return postponed(
-                    "the site has reached its quota; delete some of its values, or raise the \
-                     quota with `kvs site set NAME --quota SIZE`",
-                );
+            let write = (&key, current.as_deref(), header.content.size());
+            let usage = self.usage(share.number())?;
+            if let Err(why) = usage.check_writes(share.number(), quota_bytes, [write]) {
+                return postponed(&why.to_string());
             }
         }
         // One small frame could otherwise have a large value copied hundreds of times.

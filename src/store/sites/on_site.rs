@@ -135,7 +135,7 @@ impl SiteSide<'_> {
             }
             // The hub may have pushed later records since it answered.
             group.find_keys(1, |header, _| {
-                if header.origin != me {
+                if header.origin != me || !group.is_local(header) {
                     high = high.max(header.version.timestamp);
                 }
                 false

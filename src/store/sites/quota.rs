@@ -1,50 +1,101 @@
-//! Counts what each site's records take on this member, together with their history.
+//! Bounds what a site makes this member store.
 //!
-//! Each record carries its own charge, so the count is exact when that record goes. It is still
-//! rough: a site's revisions no longer count once another node has written the key.
-
-use std::cell::Cell;
+//! | what | limit | at the limit |
+//! |---|---|---|
+//! | live values | the quota | writes that add to them wait |
+//! | live and dead records | twice the quota | the same, until the dead ones are dropped |
+//! | history | the quota | a key that is written keeps fewer revisions |
+//!
+//! Each record names the site that pays for it, so the counts are exact when that record goes.
 
 use serde::{Deserialize, Serialize};
 
-use crate::families::stored::Stored;
+use crate::families::stored::{Charge, Stored};
 use crate::families::{Group, meta};
-use crate::{HubSide, StorageError};
-use kvs_core::model::{Header, Key, SiteNumber};
+use crate::{HubSide, StorageError, lock};
+use kvs_core::model::{Content, Header, Key, SiteNumber, SiteRecord};
 use kvs_core::proto::wire::record_bytes;
 
-/// The bytes of one site's live and dead records.
+/// What one site's records take on this member, in bytes.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
-    live: u64,
-    dead: u64,
+    /// Its live values.
+    pub live: u64,
+    /// Its tombstones and expired values.
+    pub dead: u64,
+    /// The earlier revisions of both.
+    pub history: u64,
+}
+
+/// Why a site's write does not fit.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum OverQuota {
+    /// Its live values fill the quota.
+    #[error(
+        "the site has reached its quota; delete some of its values, or raise the quota with `kvs \
+         site set NAME --quota SIZE`"
+    )]
+    Live,
+    /// Its dead records take the room.
+    #[error(
+        "the site's deleted and expired keys fill its quota until storage.tombstones_kept has \
+         passed; wait, or raise the quota with `kvs site set NAME --quota SIZE`"
+    )]
+    Dead,
 }
 
 impl Usage {
-    pub fn meta_name(site: SiteNumber) -> String {
+    pub(crate) fn meta_name(site: SiteNumber) -> String {
         format!("usage/{site}")
     }
 
-    /// Adds or subtracts the charge of a record.
-    pub fn change(&mut self, stored: &Stored, change: fn(u64, u64) -> u64) {
+    /// Adds or subtracts a record with its history.
+    pub(crate) fn change(&mut self, key: &Key, stored: &Stored, change: fn(u64, u64) -> u64) {
         let bytes = if stored.is_dead() { &mut self.dead } else { &mut self.live };
-        *bytes = change(*bytes, stored.marks.charged_bytes);
+        *bytes = change(*bytes, charge_for(key, &stored.header));
+        self.history = change(self.history, stored.marks.charge.map_or(0, |it| it.history_bytes));
     }
 
-    /// A delete makes room at once, although the history stays for as long as the tombstone. So the
-    /// dead records get a second quota.
-    pub(super) fn has_room(self, bytes: u64, quota: u64) -> bool {
-        let live = self.live.saturating_add(bytes);
-        live <= quota && live.saturating_add(self.dead) <= quota.saturating_mul(2)
+    /// Whether four fifths of the room for new writes are taken.
+    #[must_use]
+    pub fn is_near(self, quota: u64) -> bool {
+        self.check(quota - quota / 5).is_err()
+    }
+
+    fn check(self, quota: u64) -> Result<(), OverQuota> {
+        if self.live > quota {
+            Err(OverQuota::Live)
+        } else if self.live.saturating_add(self.dead) > quota.saturating_mul(2) {
+            Err(OverQuota::Dead)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks writes of a `site`, each given by its key, the current record and the size of the new
+    /// value. Writes that add nothing always fit, even if the quota has been lowered.
+    pub(super) fn check_writes<'a>(
+        self,
+        site: SiteNumber,
+        quota: u64,
+        writes: impl IntoIterator<Item = (&'a Key, Option<&'a Stored>, u64)>,
+    ) -> Result<(), OverQuota> {
+        let mut after = self;
+        for (key, old, size) in writes {
+            if let Some(old) = old.filter(|old| old.payer() == Some(site)) {
+                after.change(key, old, u64::saturating_sub);
+            }
+            after.live = after.live.saturating_add(record_bytes(key.as_bytes().len(), size) as u64);
+        }
+        if after.live <= self.live { Ok(()) } else { after.check(quota) }
     }
 }
 
-/// The site that pays for a record, if any.
-pub fn payer(stored: &Stored) -> Option<SiteNumber> {
-    if stored.marks.charged_bytes == 0 {
-        return None;
+impl Stored {
+    /// The site that pays for this record, if any.
+    pub(crate) fn payer(&self) -> Option<SiteNumber> {
+        self.marks.charge.map(|charge| charge.payer)
     }
-    SiteNumber::of_actor(stored.header.dot.actor)
 }
 
 pub(super) fn charge_for(key: &Key, header: &Header) -> u64 {
@@ -56,8 +107,7 @@ impl Group<'_> {
         Ok(self.meta(&Usage::meta_name(site))?.unwrap_or_default())
     }
 
-    /// Sets the charge of the `new` record of `key`, whose history must be up to date, and updates
-    /// the counts.
+    /// Updates the counts for the `new` record of `key`, and cuts its history to what fits.
     pub fn charge(
         &mut self,
         key: &Key,
@@ -65,32 +115,55 @@ impl Group<'_> {
         new: Option<&mut Stored>,
     ) -> Result<(), StorageError> {
         if let Some(old) = old {
-            self.change_usage(old, u64::saturating_sub)?;
+            self.change_usage(key, old, u64::saturating_sub)?;
         }
-        let Some(new) = new else { return Ok(()) };
-        let origin = new.header.origin;
-        if self.shared.is_site() || SiteNumber::of_node(origin).is_none() {
+        let Some(new) = new.filter(|_| !self.shared.is_site()) else { return Ok(()) };
+        // A site can make members write for it: they expire its strong keys, and free its locks.
+        let keeps_payer = key.is_strong() || new.header.content == Content::Tombstone;
+        let previous = old.and_then(Stored::payer).filter(|_| keeps_payer);
+        let Some(payer) = SiteNumber::of_node(new.header.origin).or(previous) else {
             return Ok(());
-        }
-        let bytes = Cell::new(0_u64);
-        self.find_version(key, new, |version| {
-            if version.header.origin == origin {
-                bytes.set(bytes.get().saturating_add(charge_for(key, &version.header)));
+        };
+        let history_bytes = self.fit_history(key, new, payer)?;
+        new.marks.charge = Some(Charge { payer, history_bytes });
+        self.change_usage(key, new, u64::saturating_add)
+    }
+
+    /// Drops the oldest revisions of `key` that exceed the quota. Returns the size of the rest.
+    fn fit_history(
+        &mut self,
+        key: &Key,
+        current: &mut Stored,
+        payer: SiteNumber,
+    ) -> Result<u64, StorageError> {
+        let quota = lock(&self.shared.sites.quotas).get(&payer).copied().unwrap_or(u64::MAX);
+        let room = quota.saturating_sub(self.usage(payer)?.history);
+        let mut bytes = 0;
+        let too_old = self.find_version(key, current, |version| {
+            if version.revisions.next == current.revisions.next {
+                return false;
             }
-            false
+            let with_it = bytes + charge_for(key, &version.header);
+            if with_it <= room {
+                bytes = with_it;
+            }
+            with_it > room
         })?;
-        new.marks.charged_bytes = bytes.get();
-        self.change_usage(new, u64::saturating_add)
+        if let Some(revision) = too_old {
+            self.drop_revisions(key, &mut current.revisions, revision.revisions.next);
+        }
+        Ok(bytes)
     }
 
     fn change_usage(
         &mut self,
+        key: &Key,
         stored: &Stored,
         change: fn(u64, u64) -> u64,
     ) -> Result<(), StorageError> {
-        if let Some(site) = payer(stored) {
+        if let Some(site) = stored.payer() {
             let mut usage = self.usage(site)?;
-            usage.change(stored, change);
+            usage.change(key, stored, change);
             self.put_meta(&Usage::meta_name(site), &usage);
         }
         Ok(())
@@ -98,13 +171,33 @@ impl Group<'_> {
 }
 
 impl HubSide<'_> {
-    /// The bytes of a site's live values and their history.
+    /// Limits the history of a site's records, whichever member they arrive from.
+    pub fn set_quota(self, site: SiteNumber, bytes: u64) {
+        lock(&self.store.shared.sites.quotas).insert(site, bytes);
+    }
+
+    /// What a site's records take.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn used_bytes(self, site: SiteNumber) -> Result<u64, StorageError> {
-        let usage: Option<Usage> =
-            meta::get(self.store.shared.engine.as_ref(), &Usage::meta_name(site))?;
-        Ok(usage.unwrap_or_default().live)
+    pub fn usage(self, site: SiteNumber) -> Result<Usage, StorageError> {
+        Ok(meta::get(self.store.shared.engine.as_ref(), &Usage::meta_name(site))?
+            .unwrap_or_default())
+    }
+
+    /// Returns why a site has no room for values of these sizes, if it has none.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn over_quota(
+        self,
+        site: &SiteRecord,
+        sizes: &[(&Key, u64)],
+    ) -> Result<Option<OverQuota>, StorageError> {
+        let current = sizes.iter().map(|(key, _)| self.store.shared.stored(key));
+        let current = current.collect::<Result<Vec<_>, _>>()?;
+        let writes =
+            sizes.iter().zip(&current).map(|((key, size), old)| (*key, old.as_ref(), *size));
+        Ok(self.usage(site.number())?.check_writes(site.number(), site.quota_bytes, writes).err())
     }
 }

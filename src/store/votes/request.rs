@@ -43,7 +43,7 @@ pub enum Task {
 pub struct StrongRequest {
     /// The task.
     pub task: Task,
-    /// That node.
+    /// That node, or the site that has forwarded the request to it.
     pub origin: NodeId,
     /// Whether it accepts the changes. If not, only a retry can succeed.
     pub is_admitted: bool,

@@ -15,9 +15,9 @@ use crate::families::Group;
 use crate::families::feed::Cause;
 use crate::families::records::{Draft, NewValue, has_value};
 use crate::families::stored::{Marks, Stored};
-use crate::{Applied, Causal, StorageError, WriteError};
+use crate::{Applied, Causal, Shared, StorageError, WriteError};
 use kvs_core::model::ancestry::Kinship;
-use kvs_core::model::{Content, Dot, Header, Key, Record};
+use kvs_core::model::{Content, Dot, Header, Key, Record, SiteNumber};
 use kvs_core::proto::context::Context;
 use kvs_core::proto::wire::Outline;
 
@@ -243,6 +243,9 @@ impl Group<'_> {
 
     /// Whether this node made the write, under its current id or an earlier one.
     pub fn is_local(&self, write: &Header) -> bool {
-        write.origin == self.shared.identity.node || self.shared.former_ids.contains(&write.origin)
+        // A site is also the origin of the strong writes that the voters have made for it.
+        let is_by_voters = self.shared.is_site() && SiteNumber::of_actor(write.dot.actor).is_none();
+        let Shared { identity, former_ids, .. } = self.shared;
+        !is_by_voters && (write.origin == identity.node || former_ids.contains(&write.origin))
     }
 }

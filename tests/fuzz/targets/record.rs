@@ -91,7 +91,7 @@ pub fn laws(key: &Key, record: &Record) {
     let marks = [(true, false), (false, true), (true, true)];
     for ((displaced_twin, named), body) in marks.into_iter().zip(bodies) {
         let marks = Marks {
-            charged_bytes: 0,
+            charge: None,
             displaced_twin,
             named,
             in_txn: named,

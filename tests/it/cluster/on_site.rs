@@ -298,6 +298,32 @@ async fn the_hub_runs_requests_for_strong_keys_within_the_scope_and_audits_them(
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn strong_keys_count_against_the_quota_even_after_they_are_gone() {
+    const QUOTA: u64 = 16 << 10;
+    let hub = Site::clustered().set("quorum.timeout", "60s").node("n1", &[]).await;
+    on(&hub, &["quorum", "init", "n1", "--force"]).expect(0);
+    let shop = site::start(&hub, "shop", &["--write", "strong/shop", "--quota", "16KiB"]).await;
+    let mut written = 0;
+    let refusal = loop {
+        let path = format!("/kv/strong/shop/{written}");
+        let answer = shop.client.put(&path, noise(4_000, written)).await;
+        if answer.status != 201 || written == 400 {
+            break answer.refused(503, "storage_full").text();
+        }
+        let deleter = if written % 2 == 0 { &shop } else { &hub };
+        deleter.client.delete(&path).await.expect(200);
+        written += 1;
+    };
+    assert!(refusal.contains("deleted and expired keys"), "{refusal}");
+    let site = hub.client.get("/sites/shop").await.json();
+    let bytes = |field: &str| site[field].as_u64().expect("a size");
+    assert_eq!((bytes("used_bytes"), bytes("lost_writes")), (0, 0));
+    assert!(bytes("history_bytes") <= QUOTA && bytes("dead_bytes") <= 2 * QUOTA, "{site}");
+    assert_eq!(hub.client.metric("kvs_sites_near_quota", &[]).await, 1);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_site_moves_to_the_next_hub_and_tells_what_became_of_each_strong_request() {
     let mut cluster = Site::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;

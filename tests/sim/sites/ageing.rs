@@ -223,3 +223,26 @@ fn a_site_that_is_added_again_sends_only_what_has_not_arrived() {
         assert_eq!(orders_on(&script.fleet, 0), 3);
     });
 }
+
+#[test]
+fn rewrites_pass_a_full_quota_and_their_history_fits_it_on_every_member() {
+    const QUOTA: u64 = 25_000;
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        for quota in [QUOTA, QUOTA / 10] {
+            let change = SiteChange { quota_bytes: Some(quota), ..SiteChange::default() };
+            script.fleet.change_site(0, SITE, change);
+            script.fleet.pass(5 * SECOND).await;
+            for round in 0..9 {
+                script.put(SITE, vec![round; 10_000]).await;
+                script.until_sent().await;
+            }
+            for member in MEMBERS {
+                let store = script.fleet.store(member).expect("it is up");
+                let versions = store.history(&script.key, 10, 0).await.expect("a good disk");
+                assert_eq!(versions.len() as u64, 1 + quota / 10_000, "on n{member}");
+            }
+        }
+        script.fleet.heal_and_judge().await;
+    });
+}

@@ -107,8 +107,9 @@ impl Directory {
         if folder == SITES {
             self.sites.remove(name);
             if let Some(found) = found
-                && let Ok(site) = serde_json::from_slice(&found.body)
+                && let Ok(site) = serde_json::from_slice::<Arc<SiteRecord>>(&found.body)
             {
+                store.hub().set_quota(site.number(), site.quota_bytes);
                 self.sites.insert(name.to_owned(), (site, found.header.version.timestamp));
             }
             return Ok(Some(name.to_owned()));

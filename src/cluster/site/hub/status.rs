@@ -16,7 +16,7 @@ use crate::site::patience;
 use kvs_core::model::site::below;
 use kvs_core::model::{Key, SiteKey, SiteNumber, SiteRecord, Timestamp};
 use kvs_core::proto::site::{Farewell, Hello};
-use kvs_store::{StorageError, WriteError};
+use kvs_store::{StorageError, Usage, WriteError};
 
 /// Changes are gathered for this long, since a site that arrives is soon up to date as well.
 const WRITE_AFTER: Duration = Duration::from_millis(250);
@@ -57,7 +57,7 @@ pub struct SiteView {
     /// The number of its unresolved reports.
     pub lost_writes: u64,
     /// What counts against its quota.
-    pub used_bytes: u64,
+    pub usage: Usage,
     /// What an operator should fix.
     pub error: Option<String>,
 }
@@ -168,7 +168,7 @@ impl Hub {
             is_up_to_date: latest.is_some_and(|it| it.is_up_to_date),
             software: latest.and_then(|it| it.software.clone()),
             lost_writes: self.store().hub().lost_writes(number).map_err(WriteError::from)?,
-            used_bytes: self.store().hub().used_bytes(number).map_err(WriteError::from)?,
+            usage: self.store().hub().usage(number).map_err(WriteError::from)?,
             error: if is_cloned { Some(Farewell::Replaced.to_string()) } else { error },
         })
     }

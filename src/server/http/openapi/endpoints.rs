@@ -592,7 +592,8 @@ macro_rules! site_example {
             r#"{"name":"shop-7","id":"3f1c9a52-7c3c-8b6f-9d11-0f5f0c2b9a10",
         "public_key":"cc0be6c3063c2ab47041db56ae356e80867821057bddadb9923ff6d666d2aa45",
         "read":["config"],"write":["shops/7"],"hubs":["a.example.com:7947"],"default_hubs":false,
-        "quota_bytes":268435456,"used_bytes":0,"state":"never","hub":null,"last_contact_at":null,
+        "quota_bytes":268435456,"used_bytes":0,"dead_bytes":0,"history_bytes":0,
+        "state":"never","hub":null,"last_contact_at":null,
         "up_to_date":false,"software":null,"lost_writes":0,"error":null"#,
             $more,
             "}"

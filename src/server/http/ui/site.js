@@ -113,10 +113,12 @@ function summary(site) {
       button('Remove', () => remove(site.name), { class: 'danger' }),
     ),
     site.error && notice('warn', sentence(site.error)),
-    facts(...known.filter(([, about]) => about), [
-      'Stored',
-      `${size(site.used_bytes)} of ${size(site.quota_bytes)}`,
-    ]),
+    facts(
+      ...known.filter(([, about]) => about),
+      ['Stored', `${size(site.used_bytes)} of ${size(site.quota_bytes)}`],
+      ['Deleted keys', size(site.dead_bytes)],
+      ['History', size(site.history_bytes)],
+    ),
   ];
 }
 

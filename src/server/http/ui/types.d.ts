@@ -166,6 +166,8 @@ declare namespace Api {
         state: 'connected' | 'away' | 'never';
         quota_bytes: number;
         used_bytes: number;
+        dead_bytes: number;
+        history_bytes: number;
         up_to_date: boolean;
         lost_writes: number;
         hub?: string;

@@ -37,7 +37,7 @@ use witness::Witness;
 
 /// The database's subdirectory in a data directory or backup. The number is the disk format
 /// version, which keeps kvs from opening a format it doesn't support.
-pub const DATABASE_DIR: &str = "db-7";
+pub const DATABASE_DIR: &str = "db-8";
 /// The default limit on open data files.
 const DATA_FILES_MAX: u32 = 1024;
 /// Closing waits up to five seconds for running reads to finish.

@@ -2,10 +2,10 @@
 //!
 //! | directory | contents |
 //! |---|---|
-//! | `db-7.partial` | the new database, until it is complete |
-//! | `db-7.new` | the complete one, until the old one is out of the way |
-//! | `db-7.old` | the old one, until it is deleted or kept |
-//! | `db-7.damaged` | the last old one that may have had more than its replacement |
+//! | `db-8.partial` | the new database, until it is complete |
+//! | `db-8.new` | the complete one, until the old one is out of the way |
+//! | `db-8.old` | the old one, until it is deleted or kept |
+//! | `db-8.damaged` | the last old one that may have had more than its replacement |
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
