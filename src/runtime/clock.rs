@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rand::rngs::StdRng;
@@ -42,6 +43,8 @@ pub struct Clock {
     source: Arc<dyn Source>,
     /// The instant that ticks are counted from.
     origin: Instant,
+    /// After [`Self::set`], the wall time at `origin` in microseconds. Otherwise 0.
+    set_origin: Arc<AtomicU64>,
 }
 
 impl fmt::Debug for Clock {
@@ -81,13 +84,29 @@ impl Clock {
     /// Returns a clock backed by `source`, for the simulator and tests.
     #[must_use]
     pub fn from_source(source: Arc<dyn Source>) -> Self {
-        Self { origin: source.instant(), source }
+        Self { origin: source.instant(), source, set_origin: Arc::default() }
     }
 
     /// Returns wall time, which may jump in either direction.
     #[must_use]
     pub fn now(&self) -> Timestamp {
+        match self.set_origin.load(Relaxed) {
+            0 => self.machine_time(),
+            micros => Timestamp::saturating(micros).plus(self.instant() - self.origin),
+        }
+    }
+
+    /// Returns what the machine's clock shows, regardless of [`Self::set`].
+    #[must_use]
+    pub fn machine_time(&self) -> Timestamp {
         self.source.now()
+    }
+
+    /// Makes this clock and its clones count on from `now`, or follow the machine's again. They count
+    /// by monotonic time, since an offset would be wrong once the machine's clock is corrected.
+    pub fn set(&self, now: Option<Timestamp>) {
+        let origin = now.map(|now| now.minus(self.instant() - self.origin));
+        self.set_origin.store(origin.map_or(0, Timestamp::micros), Relaxed);
     }
 
     /// Returns monotonic time. This is tokio's clock, so it is virtual in a paused runtime.
@@ -156,9 +175,9 @@ pub fn unix_time(now: Timestamp) -> UnixTime {
 #[cfg(any(test, feature = "test-util"))]
 #[derive(Debug)]
 pub struct Fixed {
-    now: std::sync::atomic::AtomicU64,
+    now: AtomicU64,
     /// Microseconds added by [`Self::pass`].
-    passed: std::sync::atomic::AtomicU64,
+    passed: AtomicU64,
     /// The instant at which monotonic time is frozen, if it is.
     stands: Option<Instant>,
     rng: std::sync::Mutex<StdRng>,

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use kvs_core::model::{Header, Key, NodeId, SiteScope, Timestamp};
-use kvs_runtime::clock::Source;
+use kvs_runtime::clock::{Clock, Source};
 use kvs_store::engine::{Changes, Engine, EngineEntry, Family, Fill, ScanVisitor, StorageError};
 use kvs_store::layout::{self, GRANT, Grant, Stored};
 use kvs_store::memory::Memory;
@@ -72,6 +72,8 @@ pub struct Host {
 
 #[derive(Default)]
 struct State {
+    /// The clock of the process that uses the disk.
+    clock: Option<Clock>,
     commits: usize,
     /// If set, the next commit fails. `true` means that it is applied anyway.
     commit_fails: Option<bool>,
@@ -106,6 +108,11 @@ impl Disk {
         Self { memory: Memory::default(), host, state: Mutex::default() }
     }
 
+    /// Dates the commits by this clock, which a site may set to its hub's time.
+    pub fn use_clock(&self, clock: &Clock) {
+        self.state().clock = Some(clock.clone());
+    }
+
     pub fn commits(&self) -> usize {
         self.state().commits
     }
@@ -136,7 +143,8 @@ impl Disk {
             // These can only be about strays, which a recovery has left behind.
             reports = 0;
         }
-        let (at, now) = (Instant::now(), self.host.clock.now());
+        let now = state.clock.as_ref().map_or_else(|| self.host.clock.now(), Clock::now);
+        let at = Instant::now();
         Commit { slot: self.host.slot, number: state.commits + 1, records, reports, scope, at, now }
     }
 

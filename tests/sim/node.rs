@@ -190,15 +190,15 @@ impl Node {
         common: &Common,
         join: Option<&Join>,
         metrics: &Arc<Metrics>,
+        clock: &Clock,
         rng: &mut StdRng,
     ) -> Option<(Store, Arc<AtomicBool>, JoinHandle<()>)> {
         self.disk.reopen().ok()?;
         let failures = self.disk.failures();
-        let opened = match self.open(common, join, metrics) {
+        let opened = match self.open(common, join, metrics, clock) {
             Err(OpenError::Storage(why)) if why.is_damage() && self.disk.is_damaged() => {
-                let clock = Clock::from_source(self.clock.clone());
-                repair(self.disk.as_ref(), &clock).expect("the disk can be repaired");
-                self.open(common, join, metrics)
+                repair(self.disk.as_ref(), clock).expect("the disk can be repaired");
+                self.open(common, join, metrics, clock)
             }
             opened => opened,
         };
@@ -217,7 +217,8 @@ impl Node {
     /// Starts the process. Returns `false` on a disk error, which would also stop a real node.
     pub fn start(&mut self, common: &Common, rng: &mut StdRng) -> bool {
         let (metrics, clock) = (Metrics::new(), Clock::from_source(self.clock.clone()));
-        let Some((store, between, writer)) = self.start_store(common, None, &metrics, rng) else {
+        let Some((store, between, writer)) = self.start_store(common, None, &metrics, &clock, rng)
+        else {
             return false;
         };
         let identity = store.identity();
@@ -314,6 +315,7 @@ impl Node {
         common: &Common,
         join: Option<&Join>,
         metrics: &Arc<Metrics>,
+        clock: &Clock,
     ) -> Result<(Store, Writer), OpenError> {
         let settings = Settings {
             blob_threshold_bytes: BLOB_THRESHOLD_BYTES,
@@ -338,8 +340,8 @@ impl Node {
             audit: None,
             compared_bytes_max: common.config.limits.body_bytes_max,
         };
-        let clock = Clock::from_source(self.clock.clone());
-        Store::open(self.disk.clone(), clock, metrics.clone(), &settings)
+        self.disk.use_clock(clock);
+        Store::open(self.disk.clone(), clock.clone(), metrics.clone(), &settings)
     }
 
     /// Runs the writer with simulated disk latency.

@@ -21,6 +21,7 @@ mod tls;
 mod trust;
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use futures_util::future::BoxFuture;
 pub use endpoint::{Bound, Endpoint};
 pub use framing::{Counters, FRAME_BYTES_MAX, Stream};
 pub use hello::{decode_member, encode_member};
-use kvs_core::model::{CaHash, HubAddress, Member, SiteKey};
+use kvs_core::model::{CaHash, HubAddress, Member, SiteKey, Timestamp};
 use kvs_core::proto::release::PROTOCOLS;
 pub use rejection::printable;
 pub use site::{SiteDialer, SiteDoor, Tunnel, site_key, websocket_accept};
@@ -128,9 +129,9 @@ pub struct SitePeer {
 pub struct HubPeer {
     /// The address that answered.
     pub address: HubAddress,
-    /// Whether the hub's certificate is valid by the site's clock. The handshake ignores dates, so
-    /// that both ends can name a wrong clock. The site must not sync if this is false.
-    pub is_certificate_current: bool,
+    /// When the hub's certificates are valid. The handshake ignores dates, because the site may not
+    /// know the time yet. It has to check this before it syncs.
+    pub validity: RangeInclusive<Timestamp>,
 }
 
 /// Opens a site's connection to a hub.

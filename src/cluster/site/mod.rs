@@ -89,3 +89,10 @@ async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> Result<T, LinkErro
 fn stopping() -> Farewell {
     Farewell::Refused("it is stopping".to_owned())
 }
+
+/// One of the clocks has jumped or drifted. The next connection sets the site's again.
+fn clocks_parted() -> Farewell {
+    let why = "the clocks have moved apart; if this lasts, give the site and the members the same \
+               sync.clock_drift_max";
+    Farewell::Refused(why.to_owned())
+}

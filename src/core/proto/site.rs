@@ -119,7 +119,7 @@ pub struct Release {
 /// A site's second message. It is sent before the protocol is chosen, so it never changes either.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The site's clock.
+    /// The clock of the site's machine. A time that it has from a hub must not confirm that hub's.
     pub now: Timestamp,
     /// Drawn at each start. It tells two machines with one join string apart.
     pub process: u64,
@@ -192,7 +192,7 @@ pub enum Farewell {
     /// The site should try another hub. This stays the first variant, for other releases.
     #[error("{0}")]
     Refused(String),
-    /// The clocks disagree.
+    /// The clocks disagree, and the hub's may be the wrong one.
     #[error("{0}")]
     WrongClock(String),
     /// The site should connect again at once.

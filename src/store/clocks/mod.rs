@@ -290,6 +290,15 @@ impl<'a> Clocks<'a> {
         self.store.shared.knowledge().stamps.totals.belief.has_had_peer
     }
 
+    /// Whether sites may take their time from this member: a peer has confirmed its clock, or it has
+    /// never had one.
+    #[must_use]
+    pub fn is_reference(self) -> bool {
+        let state = self.state();
+        let peer_clock = self.store.shared.knowledge().stamps.peer_clock;
+        !self.has_had_peer() || peer_clock.is_some_and(|it| state.confirms(it, state.clock.now()))
+    }
+
     /// The greatest timestamp this node has received from a peer or may have sent to one.
     #[must_use]
     pub fn high(self) -> Timestamp {

@@ -579,13 +579,11 @@ def wrong_clock(cluster):
     for site in sites:
         site.environment = clock
         site.start()
-    cluster.wait_each("the sites name their clocks", sites, lambda site: site.complains("clock"))
-    yield names_cause(cluster, "a wrong clock", sites[0], hub, "clock")
-    time.sleep(GAP)
-    for node in [hub, healthy]:
-        expect(node.is_ready(), f"{node.name} has stopped serving")
-        cluster.spread(node.write(values(node.name, 1, 100)), [hub, healthy])
-    yield works("three sites share a wrong clock, and only they stop")
+    nodes = [hub, healthy, *sites]
+    cluster.wait_each("all are ready", nodes, lambda node: node.is_ready())
+    for node in nodes:
+        cluster.spread(node.write(values(node.name, 1, 100)), nodes)
+    yield works("three sites share a wrong clock, and work by their hub's time")
 
 
 @case("wrong-settings", 30)

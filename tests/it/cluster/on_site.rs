@@ -231,7 +231,7 @@ async fn clients_never_see_a_prefix_half_fetched_or_half_dropped() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_site_with_a_wrong_clock_is_not_ready_and_its_hub_is() {
+async fn a_site_with_a_wrong_clock_is_ready_and_goes_by_the_time_of_its_hub() {
     let hub = hub().await;
     let mut place = site::place("shop", &site::add(&hub, "shop", &SHOP));
     let clock = match Skew::build(&place.dir) {
@@ -242,19 +242,18 @@ async fn a_site_with_a_wrong_clock_is_not_ready_and_its_hub_is() {
         environment: clock.environment.clone(),
         ..Surroundings::default()
     });
-    let mut shop = place.start().await;
-    shop.serves().await;
-    shop.stop().await;
-    clock.set(3_600_000);
-    let shop = shop.restart().await;
-    eventually(SOON, "the site blames its clock", async || {
-        let answer = shop.client.get("/health/ready").await;
-        ensure(answer.status == 503 && answer.text().contains("clock"), || answer.text())
-    })
-    .await;
-    hub.client.get("/health/ready").await.expect(200);
-    clock.set(0);
-    shop.serves().await;
+    let since_1970_ms = Clock::system().now().micros().cast_signed() / 1000;
+    for skew_ms in [-since_1970_ms, 90_000] {
+        clock.set(skew_ms);
+        let mut shop = place.clone().start().await;
+        site::settled(&shop).await;
+        shop.client.get("/health/ready").await.expect(200);
+        let path = format!("/kv/shops/7/{skew_ms}");
+        let written = shop.client.put(&format!("{path}?ttl=1h"), "1").await.expect(201);
+        assert!(written.timestamp() <= Clock::system().now().micros());
+        hub.reads(&path, "1").await;
+        shop.stop().await;
+    }
 }
 
 #[tokio::test]

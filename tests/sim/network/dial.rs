@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, select_all};
 use kvs_cluster::peer::{Dialed, Dialer, HubDialer, HubPeer, Link, PeerError, SitePeer};
-use kvs_core::model::{CaHash, HubAddress, Member, SiteKey};
+use kvs_core::model::{CaHash, HubAddress, Member, SiteKey, Timestamp};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -124,7 +124,7 @@ impl SimSiteDialer {
         let gate = hub.gate.filter(|_| !hub.ended.is_cancelled())?;
 
         let site = SitePeer { key: *key, address: network.state().source(*own, Port::Peer) };
-        let peers = (HubPeer { address, is_certificate_current: true }, site);
+        let peers = (HubPeer { address, validity: Timestamp::ZERO..=Timestamp::MAX }, site);
         let parties = [(*own, ended), (hub.slot, &hub.ended)];
         let (dialed, accepted) = connect(network, parties, peers, round_trip, Order::InTurn);
         // A gate that refuses drops its link, which tells the site.

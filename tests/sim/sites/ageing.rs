@@ -4,13 +4,15 @@ use std::ops::Range;
 
 use kvs_cluster::site::SiteChange;
 use kvs_core::model::{ContentType, Key};
+use kvs_runtime::clock::Source as _;
 use kvs_store::{Change, Lifetime, Write};
 
 use super::fleet::{AMPLE_BYTES, AT_CAP, Fleet, Install, scope};
 use super::scripts::{MEMBERS, SITE, SPARE, Script};
 use super::{SECOND, faults};
+use crate::clock::EPOCH_US;
 use crate::kept;
-use crate::plan::Plan;
+use crate::plan::{Plan, YEAR_US};
 use crate::world::in_virtual_time;
 
 fn order(number: usize) -> Key {
@@ -244,5 +246,40 @@ fn rewrites_pass_a_full_quota_and_their_history_fits_it_on_every_member() {
             }
         }
         script.fleet.heal_and_judge().await;
+    });
+}
+
+#[test]
+fn a_site_goes_by_the_time_of_its_hub_whatever_its_clock_does() {
+    for skew_us in [90_000_000, -90_000_000, YEAR_US, -EPOCH_US] {
+        in_virtual_time(1, async {
+            let mut script = Script::begin().await;
+            script.fleet.nodes[SITE].clock.set(skew_us);
+            script.one_order_for_each_start(SITE, 0..1).await;
+            script.until_sent().await;
+            // The second write follows a correction, which must not count twice.
+            for _ in 0..2 {
+                script.put(SITE, "dated").await;
+                let head = script.fleet.store(0).expect("it is up").head(&script.key);
+                let date = head.expect("a good disk").expect("it has arrived").version.timestamp;
+                assert!(date.distance(script.fleet.nodes[0].clock.now()) < 2 * SECOND);
+                script.fleet.nodes[SITE].clock.set(0);
+            }
+            script.end_with(Some("dated")).await;
+            assert_eq!(orders_on(&script.fleet, 0), 1);
+        });
+    }
+}
+
+#[test]
+fn a_site_takes_no_time_that_no_other_member_has_confirmed() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        script.fleet.cut(&[0], &MEMBERS);
+        script.fleet.nodes[0].clock.set(YEAR_US);
+        script.restart(0);
+        script.until_error("no other member has confirmed").await;
+        script.put(0, "ahead").await;
+        script.end_with(Some("ahead")).await;
     });
 }

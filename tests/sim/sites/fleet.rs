@@ -204,7 +204,8 @@ impl Fleet {
         let Install { join, is_metered } = self.installs[&slot].clone();
         let (node, metrics, ended) =
             (&mut self.nodes[slot], Metrics::new(), CancellationToken::new());
-        let started = node.start_store(&self.common, Some(&join), &metrics, &mut self.rng);
+        let clock = Clock::from_source(node.clock.clone());
+        let started = node.start_store(&self.common, Some(&join), &metrics, &clock, &mut self.rng);
         let (store, between, writer) = started.expect("the disk is good");
         let (network, key) = (self.common.network.clone(), SiteKey(join.secret));
         let (syncing_sender, syncing) = watch::channel(!store.sessions().is_filled());
@@ -212,7 +213,7 @@ impl Fleet {
             store: store.clone(),
             join,
             dialer: Arc::new(SimSiteDialer { network, slot, key, ended: ended.clone() }),
-            clock: Clock::from_source(node.clock.clone()),
+            clock,
             metrics,
             settings: SyncConfig { metered: is_metered, ..self.common.config.sync.clone() },
             software: "sim".to_owned(),

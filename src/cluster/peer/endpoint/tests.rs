@@ -642,7 +642,7 @@ async fn a_site_accepts_only_hubs_of_its_authority_and_notes_an_expired_certific
     assert!(matches!(refused, Err(PeerError::Rejected(why)) if why.contains("CA")));
     let link = dial_hubs(&site(SITE), &[&impostor, &hub], &ca).await.unwrap();
     assert_eq!(link.peer().address, hub.me.peer.into());
-    assert!(link.peer().is_certificate_current);
+    assert!(link.peer().validity.contains(&Clock::system().now()));
 
     let authorities = hub.endpoint.authorities();
     let long_ago = Clock::from_source(Fixed::new(1_000_000_000_000_000, 1));
@@ -650,7 +650,7 @@ async fn a_site_accepts_only_hubs_of_its_authority_and_notes_an_expired_certific
     assert!(authorities.has_changed().unwrap());
     assert!(matches!(dial_hubs(&site(SITE), &[&hub], &ca).await, Err(PeerError::Rejected(_))));
     let link = dial_hubs(&site(SITE), &[&hub], &other).await.unwrap();
-    assert!(!link.peer().is_certificate_current);
+    assert!(!link.peer().validity.contains(&Clock::system().now()));
 }
 
 #[tokio::test]

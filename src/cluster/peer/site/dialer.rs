@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
 
-use super::identity::{check_hub, signer, site_config};
+use super::identity::{signer, site_config, validity};
 use super::link::QuicSiteLink;
 use super::probe::Prober;
 use super::tunnel;
@@ -227,10 +227,10 @@ impl HubDialer for SiteDialer {
                 return Err(summarize(&ways));
             };
             ways.iter_mut().filter_map(|way| way.prober.as_mut()).for_each(Prober::close);
-            let current = check_hub(&chain(&connection), authorities, Some(self.clock.now()));
+            let validity = validity(&chain(&connection), authorities);
             Ok(Arc::new(QuicSiteLink {
                 connection,
-                peer: HubPeer { address, is_certificate_current: current.is_ok() },
+                peer: HubPeer { address, validity },
                 frame_bytes_max: FRAME_BYTES_MAX,
                 metrics: self.metrics.clone(),
                 _tunnel: task,

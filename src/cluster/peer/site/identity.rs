@@ -3,6 +3,7 @@
 //! A site presents a bare Ed25519 key (RFC 7250), which cannot expire. A hub presents its
 //! certificate together with the CA, of which the site knows only a hash.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use quinn::congestion::BbrConfig;
@@ -71,7 +72,7 @@ pub(super) fn hub_config(material: &Material, clock: &Clock) -> Result<quinn::Se
     // Sending the other CAs would only cost bytes, and then a round trip.
     let is_issuer = |authority: &&CertificateDer<'static>| {
         let chain = [material.chain.as_slice(), std::slice::from_ref(*authority)].concat();
-        check_hub(&chain, &[ca_hash(authority)], None).is_ok()
+        check_hub(&chain, &[ca_hash(authority)]).is_ok()
     };
     chain.extend(material.authorities.iter().filter(is_issuer).cloned());
     let mut server = ServerConfig::builder_with_details(provider(), Arc::new(clock.clone()))
@@ -133,22 +134,27 @@ fn transport(streams_max: u32) -> TransportConfig {
     transport
 }
 
-/// Checks that `chain` leads to one of `authorities`, and is valid `at` that time or at any time.
-pub(super) fn check_hub(
+/// Returns when all certificates of `chain` are valid, apart from the `authorities` themselves.
+pub(super) fn validity(
     chain: &[CertificateDer<'static>],
     authorities: &[CaHash],
-    at: Option<Timestamp>,
-) -> Result<(), Error> {
+) -> RangeInclusive<Timestamp> {
+    let issued = chain.iter().filter(|der| !authorities.contains(&ca_hash(der)));
+    let periods = issued.map(|der| certificate::validity(der).unwrap_or_default());
+    periods.fold(Timestamp::ZERO..=Timestamp::MAX, |all, (from, until)| {
+        from.max(*all.start())..=until.min(*all.end())
+    })
+}
+
+/// Checks that `chain` leads to one of `authorities`, and is valid at some time.
+fn check_hub(chain: &[CertificateDer<'static>], authorities: &[CaHash]) -> Result<(), Error> {
     let (own, rest) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
     let (known, others): (Vec<_>, Vec<_>) =
         rest.iter().cloned().partition(|der| authorities.contains(&ca_hash(der)));
     if known.is_empty() {
         return Err(Verdict::UnknownIssuer.into());
     }
-    let periods = others.iter().chain([own]).filter_map(|der| certificate::validity(der).ok());
-    let at = kvs_runtime::clock::unix_time(
-        at.or(periods.map(|(from, _)| from).max()).unwrap_or_default(),
-    );
+    let at = kvs_runtime::clock::unix_time(*validity(chain, authorities).start());
     // A member's certificate is valid in both roles, unlike that of a web server with the same CA.
     tls::verifiers(&known)?.1.verify_client_cert(own, &others, at)?;
     let mut roots = RootCertStore::empty();
@@ -179,7 +185,7 @@ impl ServerCertVerifier for TrustedServer {
     ) -> Result<ServerCertVerified, Error> {
         if let Self::Member(authorities) = self {
             let chain = [own].into_iter().chain(rest).map(|der| der.clone().into_owned());
-            check_hub(&chain.collect::<Vec<_>>(), authorities, None)?;
+            check_hub(&chain.collect::<Vec<_>>(), authorities)?;
         }
         Ok(ServerCertVerified::assertion())
     }

@@ -14,7 +14,7 @@ use super::outbox::Outbox;
 use super::status::NEWER_TERMS;
 use super::{Forwarded, Hub, requests};
 use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
-use crate::site::{LinkError, receive, send, stopping};
+use crate::site::{LinkError, clocks_parted, receive, send, stopping};
 use kvs_core::model::member::SOFTWARE_BYTES_MAX;
 use kvs_core::model::{Share, SiteRecord, Timestamp};
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
@@ -173,8 +173,7 @@ impl Hub {
             return Err(Farewell::Refused(why).into());
         };
         let hello: Hello = receive(stream).await?;
-        let began = self.clock().instant();
-        self.check_clock(hello.now)?;
+        let site_clock = (self.agree_on_time(hello.now)?, self.clock().instant());
         self.check_useful(site, &hello, changed_at)?;
         let next_welcome = self.guests().of(site).next_welcome;
         if let Some(at) = next_welcome {
@@ -185,7 +184,7 @@ impl Hub {
             link: link.clone(),
             site: site.clone(),
             share: Arc::new(Share::new(site.id, site.scope.clone())),
-            site_clock: Mutex::new((hello.now, began)),
+            site_clock: Mutex::new(site_clock),
             protocol,
             hello,
             first_request_at: OnceLock::new(),
@@ -200,19 +199,28 @@ impl Hub {
         Ok(self.enter(Arc::new(visit), software)?)
     }
 
-    /// Fails if the site's clock, which shows `theirs`, is wrong. This member has judged its own.
-    pub(super) fn check_clock(&self, theirs: Timestamp) -> Result<(), Farewell> {
+    /// Returns the time that a site will go by, whose machine's clock shows `theirs`.
+    fn agree_on_time(&self, theirs: Timestamp) -> Result<Timestamp, Farewell> {
         let now = self.clock().now();
-        if theirs.distance(now) <= self.0.node.settings.clock_drift_max {
-            return Ok(());
+        if self.store().clocks().is_reference() {
+            return Ok(now);
+        }
+        if self.check_clock(theirs).is_ok() {
+            return Ok(theirs);
         }
         let way = if theirs > now { "ahead of" } else { "behind" };
         // An exact figure would differ at each attempt, and so be written and logged each time.
         let minutes = ((theirs.distance(now).as_secs() + 30) / 60).max(1);
         Err(Farewell::WrongClock(format!(
-            "the site's clock is about {minutes} min {way} the hub's; the site cannot sync until \
-             the clock is corrected (check NTP)"
+            "the site's clock is about {minutes} min {way} the hub's, and no other member has \
+             confirmed the hub's; start another member, or correct the wrong clock (check NTP)"
         )))
+    }
+
+    /// Fails unless the site's clock, which shows `theirs`, agrees with this member's.
+    pub(super) fn check_clock(&self, theirs: Timestamp) -> Result<(), Farewell> {
+        let agrees = theirs.distance(self.clock().now()) <= self.0.node.settings.clock_drift_max;
+        if agrees { Ok(()) } else { Err(clocks_parted()) }
     }
 
     /// Fails if the site knows better than this member, or has a hub that is no worse.

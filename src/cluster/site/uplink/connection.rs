@@ -16,7 +16,7 @@ use super::pacer::{Pacer, Pulse, Setback, TICK};
 use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
 use crate::site::pieces::Arriving;
 use crate::site::queue::KeyQueue;
-use crate::site::{HANDOVER_WAIT, LinkError, receive, send, stopping};
+use crate::site::{HANDOVER_WAIT, LinkError, clocks_parted, receive, send, stopping};
 use kvs_core::model::member::SyncReport;
 use kvs_core::model::{Share, SiteScope, Timestamp};
 use kvs_core::proto::context::Context;
@@ -106,7 +106,8 @@ impl Connection {
         let site = &self.site;
         let store = self.site.store();
         let Welcome { protocol, name, id, terms, seen, .. } = &self.welcome;
-        store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_disagree)?;
+        self.take_hub_time();
+        store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_parted)?;
         self.learn_seen(seen.iter().copied().collect()).await?;
         store.site().accept_terms(site.0.join_hash, terms.clone()).await?;
         let name = printable(name);
@@ -125,6 +126,22 @@ impl Connection {
         uplink.last_contact_at = Some(site.clock().now());
         uplink.has_wrong_clock = false;
         Ok(())
+    }
+
+    /// Goes by the hub's time, unless the machine's clock is close to it. That one keeps running
+    /// while the machine is suspended, and NTP may keep it right.
+    fn take_hub_time(&self) {
+        let clock = self.site.clock();
+        let hub_time = self.hub_time();
+        let tolerance = self.site.settings().clock_drift_max / 2;
+        let error = clock.machine_time().distance(hub_time);
+        if error <= tolerance {
+            clock.set(None);
+        } else if clock.now().distance(hub_time) > tolerance {
+            clock.set(Some(hub_time));
+            let seconds = error.as_secs();
+            tracing::warn!("this machine's clock is off by {seconds} s; using the hub's time");
+        }
     }
 
     /// Takes note of all the hub's runs of this site.
@@ -202,7 +219,7 @@ impl Connection {
         loop {
             site.clock().tick(TICK).await;
             if !site.store().clocks().accepts_push(self.hub_time()) {
-                return Err(clocks_disagree());
+                return Err(clocks_parted().into());
             }
             let was_silent = self.work().pacer.is_silent();
             let pulse = self.work().pacer.tick(link.received(), link.round_trip());
@@ -256,12 +273,6 @@ impl Connection {
         let records = &self.site.0.node.metrics.sync_records;
         records.get_or_create(&[("direction", direction)]).inc_by(count);
     }
-}
-
-fn clocks_disagree() -> LinkError {
-    let why =
-        "the site's clock differs from the hub's by more than sync.clock_drift_max; check NTP";
-    Farewell::WrongClock(why.to_owned()).into()
 }
 
 /// A stream of requests. It is only opened for the first one, since many are never needed.

@@ -11,7 +11,7 @@ use super::connection::{Connection, HubLink};
 use crate::pacing::Backoff;
 use crate::peer::{Closed, PeerError, Stream, StreamKind, printable};
 use crate::site::{LinkError, receive, send};
-use kvs_core::model::HubAddress;
+use kvs_core::model::{HubAddress, Timestamp};
 use kvs_core::proto::release::PROTOCOLS;
 use kvs_core::proto::site::{Farewell, Hello, News, Release, Welcome};
 use kvs_store::lock;
@@ -166,7 +166,7 @@ impl<'a> Search<'a> {
         let release = Release { protocols: PROTOCOLS, software: site.0.node.software.clone() };
         let terms_changed_at = site.state().terms.changed_at;
         let hello = Hello {
-            now: site.clock().now(),
+            now: site.clock().machine_time(),
             process: site.0.process,
             terms_changed_at,
             revocations: site.state().revocations,
@@ -178,7 +178,9 @@ impl<'a> Search<'a> {
             send(&mut stream, &release).await?;
             send(&mut stream, &hello).await?;
             match receive(&mut stream).await? {
-                News::Welcome(welcome) if link.peer().is_certificate_current => {
+                News::Welcome(welcome)
+                    if link.peer().validity.contains(&self.time_by(&welcome)) =>
+                {
                     Ok((stream, welcome))
                 }
                 News::Welcome(_) => {
@@ -190,6 +192,16 @@ impl<'a> Search<'a> {
             }
         });
         greet.await.unwrap_or(Err(LinkError::Silent)).inspect_err(|_| link.close(Closed::Lost))
+    }
+
+    /// The time at which to check a hub's certificate. A thief with an expired one would name an
+    /// earlier time, so the hub's word alone cannot take the site back before its own data.
+    fn time_by(&self, welcome: &Welcome) -> Timestamp {
+        let site = self.site;
+        if site.clock().now().distance(welcome.now) <= site.settings().clock_drift_max {
+            return welcome.now;
+        }
+        welcome.now.max(site.store().clocks().high())
     }
 
     /// Takes note of why a connection has ended.
