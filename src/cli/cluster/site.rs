@@ -129,6 +129,7 @@ pub async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -
             let site = issue(client, &name, IF_NONE_MATCH, settings.into(), out).await?;
             if !out.is_json() {
                 welcome(&site);
+                warn_of_unreached(client).await;
             }
             Ok(())
         }
@@ -243,6 +244,7 @@ async fn set(client: &Client, name: &str, change: &SiteBody, out: &mut Output<'_
     }
     out.flush()?;
     warn_of_patterns(&after);
+    warn_of_unreached(client).await;
     if after.hubs != before.hubs && before.state != "connected" {
         note(&format!(
             "{name} learns of this from one of its previous hubs; if it cannot reach any, give it \
@@ -262,13 +264,16 @@ fn warn_of_patterns(site: &SiteStatus) {
     }
 }
 
-/// Names the members at which a join string that was just withdrawn may still work.
+/// Names the members that have not heard of a change, and may have made one of their own.
 async fn warn_of_unreached(client: &Client) {
     let cluster = client.get("/cluster").await.and_then(|body| client.parse(&body));
     let Ok(Cluster { node, members, .. }) = cluster else { return };
     for member in members.iter().filter(|it| !it.connected && it.id != node.member.id) {
         let name = &member.name;
-        note(&format!("{name} is not connected; it accepts the old join string until it syncs"));
+        note(&format!(
+            "{name} is not connected, and goes by the old settings and join string until it syncs. If \
+             the site is changed there too, one change undoes the other; `kvs site list` will say so"
+        ));
     }
 }
 

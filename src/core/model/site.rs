@@ -23,6 +23,10 @@ pub const PREFIXES_MAX: usize = 64;
 pub const HUBS_MAX: usize = 16;
 const HUB_BYTES_MAX: usize = 300;
 const PEER_PORT: u16 = 7947;
+/// The folder with the [`SiteRecord`] of each site.
+pub const SITES: &str = ".kvs/sites";
+/// The folder with the last record of each site that has lost to a concurrent change.
+pub const UNDONE: &str = ".kvs/undone";
 const LOST: &str = ".kvs/lost/";
 /// No scope covers these.
 const WITHHELD: [&str; 2] = [".kvs", "strong/.consul"];
@@ -456,6 +460,23 @@ impl SiteRecord {
     #[must_use]
     pub fn number(&self) -> SiteNumber {
         SiteNumber::within(self.id)
+    }
+
+    /// Describes the settings in which this record differs from the `current` one.
+    #[must_use]
+    pub fn changes_from(&self, current: &Self) -> Vec<String> {
+        fn list(items: &[impl fmt::Display]) -> String {
+            items.iter().map(|item| format!("`{item}`")).collect::<Vec<_>>().join(", ")
+        }
+        let Self { scope, hubs, quota_bytes, key, .. } = self;
+        let changes = [
+            (*key != current.key, "a new join string".to_owned()),
+            (scope.read != current.scope.read, format!("read [{}]", list(&scope.read))),
+            (scope.write != current.scope.write, format!("write [{}]", list(&scope.write))),
+            (*hubs != current.hubs, format!("hubs [{}]", list(hubs))),
+            (*quota_bytes != current.quota_bytes, format!("a quota of {quota_bytes} bytes")),
+        ];
+        changes.into_iter().filter(|(differs, _)| *differs).map(|(_, text)| text).collect()
     }
 }
 

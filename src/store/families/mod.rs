@@ -103,7 +103,7 @@ pub struct Pending {
     /// Dots to remove from the context.
     pub forgotten: Context,
     new_actors: Vec<u64>,
-    /// The records that a site has yet to write or delete for its reports.
+    /// The internal records that have yet to be written or deleted for reports.
     pub shared_reports: Vec<(Key, Option<bytes::Bytes>)>,
     pub feed: Vec<FeedEntry>,
     feed_blocks: Vec<FeedBlock>,
@@ -179,6 +179,8 @@ impl<'a> Group<'a> {
         let mut stamps = knowledge.stamps;
         let now = if shared.clocks.rules.is_plausible(clock) {
             stamps.totals.clock = stamps.totals.clock.max(clock);
+            let jump = shared.clocks.jump(clock, stamps.totals.belief.time);
+            stamps.totals.before_jump = jump.map(|jump| jump.from);
             clock
         } else {
             stamps.totals.known_time()

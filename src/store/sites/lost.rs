@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::families::Group;
+use crate::families::stored::Stored;
 use crate::{Causal, Entry, HubSide, StorageError, Superseded};
-use kvs_core::model::site::below;
+use kvs_core::model::site::{SITES, UNDONE, below};
 use kvs_core::model::{Header, Key, Record, SiteNumber, Timestamp};
 use kvs_core::proto::wire;
 
@@ -63,6 +64,20 @@ impl Group<'_> {
         let key = format!("{}/{number:012}.{uuid}", SiteNumber::within(site).lost_prefix());
         let value = lost.map(|lost| wire::encode(lost).into());
         self.pending.shared_reports.extend(Key::parse(&key).map(|key| (key, value)));
+    }
+
+    /// Keeps a site's settings that have lost to a concurrent change, so that every member can show
+    /// them. Does nothing for other keys. A removal needs no report, because it cannot lose.
+    pub fn keep_undone_settings(&mut self, key: &Key, lost: &Stored, winner: Option<&Header>) {
+        if let Some((SITES, name)) = key.as_str().rsplit_once('/')
+            && lost.is_live(self.now)
+            && winner.is_some_and(|winner| winner.is_live(self.now))
+            && let Ok(undone) = Key::parse(&format!("{UNDONE}/{name}"))
+        {
+            tracing::warn!("a change to site {name} has lost to one on another member");
+            let value = self.value(key, lost).ok();
+            self.pending.shared_reports.push((undone, value));
+        }
     }
 
     /// Writes those records. This waits for the commit, because a report can arise in the middle of

@@ -3,6 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `.kvs/sites/NAME` | the [`SiteRecord`], in JSON |
+//! | `.kvs/undone/NAME` | one that has lost to a concurrent change, until the next change |
 //! | `.kvs/removed/NUMBER` | the name of a site that was removed |
 //! | `.kvs/retired/KEY` | `NAME/NUMBER` of the site that had this public key |
 //!
@@ -15,7 +16,7 @@ use bytes::Bytes;
 
 use super::Hub;
 use super::status::Status;
-use kvs_core::model::site::{HUBS_MAX, below};
+use kvs_core::model::site::{HUBS_MAX, SITES, UNDONE, below};
 use kvs_core::model::{
     Content, HubAddress, Key, Member, NodeId, Prefix, SiteKey, SiteNumber, SiteRecord, SiteScope,
     Timestamp,
@@ -23,7 +24,6 @@ use kvs_core::model::{
 use kvs_core::proto::site::Farewell;
 use kvs_store::{StorageError, Store, WriteError};
 
-const SITES: &str = ".kvs/sites";
 const REMOVED: &str = ".kvs/removed";
 const RETIRED: &str = ".kvs/retired";
 const SITES_MAX: usize = 10_000;
@@ -223,7 +223,8 @@ impl Hub {
             return Err(invalid(format!("name 1 to {HUBS_MAX} hubs for the site to dial (--hub)")));
         }
         let json = serde_json::to_vec(&site).map_err(invalid)?;
-        let mut values = vec![(key_in(SITES, name), Some(json.into()))];
+        let mut values =
+            vec![(key_in(SITES, name), Some(json.into())), (key_in(UNDONE, name), None)];
         if old.as_ref().is_none_or(|old| old.key != site.key) {
             let all = self.directory();
             if all.retired.contains_key(&site.key) || all.records().any(|it| it.key == site.key) {
@@ -243,10 +244,26 @@ impl Hub {
         let _editing = self.0.editing.lock().await;
         let site = self.directory().get(name).cloned().ok_or(SiteError::NotFound)?;
         let removal = (key_in(REMOVED, site.number()), Some(site.name.clone().into()));
-        let mut values = vec![removal, retirement(&site), (key_in(SITES, name), None)];
+        let mut values = vec![removal, retirement(&site)];
+        values.extend([SITES, UNDONE].map(|folder| (key_in(folder, name), None)));
         let statuses = self.status_keys(site.number()).map_err(WriteError::from)?;
         values.extend(statuses.into_iter().map(|key| (key, None)));
         Ok(self.write_directory(store, values).await?)
+    }
+
+    /// Describes a change to the site that a concurrent one has undone.
+    pub(super) fn undone_change(&self, site: &SiteRecord) -> Result<Option<String>, StorageError> {
+        let lost = self.store().record_now(&key_in(UNDONE, &site.name))?;
+        let lost = lost.and_then(|it| serde_json::from_slice::<SiteRecord>(&it.body).ok());
+        let changes = lost.map(|lost| lost.changes_from(site)).filter(|it| !it.is_empty());
+        Ok(changes.map(|changes| {
+            format!(
+                "two members changed this site while they were apart, and these settings were \
+                 undone: {}; repeat them or confirm the current ones, with `kvs site set` or `kvs \
+                 site rekey`",
+                changes.join(", ")
+            )
+        }))
     }
 
     fn new_id(&self) -> Result<NodeId, SiteError> {

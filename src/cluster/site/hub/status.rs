@@ -155,7 +155,10 @@ impl Hub {
             .any(|it| it.presence.is_some_and(is_rival) || it.cloned_key == Some(record.key));
         let judge =
             if presence.is_some() { latest } else { all.iter().max_by_key(|it| it.judged_at) };
-        let error = judge.and_then(|it| it.error.clone());
+        let undone = self.undone_change(&record).map_err(WriteError::from)?;
+        let error = undone
+            .or_else(|| is_cloned.then(|| Farewell::Replaced.to_string()))
+            .or_else(|| judge?.error.clone());
         Ok(SiteView {
             record,
             state: match (presence, latest) {
@@ -169,7 +172,7 @@ impl Hub {
             software: latest.and_then(|it| it.software.clone()),
             lost_writes: self.store().hub().lost_writes(number).map_err(WriteError::from)?,
             usage: self.store().hub().usage(number).map_err(WriteError::from)?,
-            error: if is_cloned { Some(Farewell::Replaced.to_string()) } else { error },
+            error,
         })
     }
 
