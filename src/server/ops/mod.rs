@@ -122,7 +122,13 @@ impl Ops {
     pub fn new(node: Handles, stop: CancellationToken) -> Arc<Self> {
         let Handles { config, clock, store, keys, .. } = &node;
         Arc::new(Self {
-            access: AccessControl::new(keys.clone(), store.system_set().watch(), config, clock),
+            access: AccessControl::new(
+                keys.clone(),
+                store.system_set().watch(),
+                config,
+                clock,
+                node.site.is_some(),
+            ),
             memory: RequestMemory::new(store.clone(), &config.limits),
             waits: WaitLimits::new(&config.limits),
             in_flight: WritesInFlight::default(),

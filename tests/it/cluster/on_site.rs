@@ -444,6 +444,52 @@ async fn a_token_narrows_the_scope_at_the_hub_too_and_its_revocation_reaches_the
     bob.get("/cluster").await.expect(200);
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn tills_work_through_a_year_offline_with_credentials_that_open_nothing_else() {
+    let members = Site::clustered().guarded();
+    let mut hub = members.node("n1", &[]).await;
+    let admin = hub.client.authorization().expect("a token").trim_start_matches("Bearer ");
+    let options = [&SHOP[..], &["--token", admin]].concat();
+    let mut place = site::place("shop", &site::add(&hub, "shop", &options));
+    let clock = match Skew::build(&place.dir) {
+        Ok(skew) => skew.clock(&place.dir.join("clock")),
+        Err(why) => return skip(&why),
+    };
+    place.surround(Surroundings {
+        environment: clock.environment.clone(),
+        ..Surroundings::default()
+    });
+    let file = |name: &str| members.file(&format!("office/{name}"));
+    kvs(["cert", "ca", "--dir", &file("")]).expect(0);
+    kvs(["cert", "node", "shop", "--dir", &file(""), "--host", "127.0.0.1"]).expect(0);
+    let key = file("keys/tills.key");
+    kvs(["token", "key", "--file", &key]).expect(0);
+    let new = ["token", "new", "--key", &key, "--scope", "write:shops/7", "--expires", "730d"];
+    let token = kvs(new).expect(0).text().trim().to_owned();
+    place.set("http.tls.cert", file("shop.pem"));
+    place.set("http.tls.key", file("shop-key.pem"));
+    place.set("auth.keys_dir", file("keys"));
+    place.set("auth.token_lifetime_max", "730d");
+    place.secure(file("ca.pem"));
+    place.guard(&token);
+    let mut shop = place.start().await;
+    shop.serves().await;
+    hub.new_client().with_token(&token).put("/kv/shops/7/a", "1").await.expect(401);
+    hub.stop().await;
+
+    let since_1970_ms = Clock::system().now().micros().cast_signed() / 1000;
+    for (sale, skew_ms) in [("a", 365 * 86_400_000), ("b", -since_1970_ms)] {
+        shop.stop().await;
+        clock.set(skew_ms);
+        shop = shop.restart().await;
+        shop.client.put(&format!("/kv/shops/7/{sale}"), "1").await.expect(201);
+    }
+    let hub = hub.restart().await;
+    hub.reads("/kv/shops/7/a", "1").await;
+    hub.reads("/kv/shops/7/b", "1").await;
+}
+
 /// Speaks a site's protocol without any of a site's own checks.
 struct Thief {
     link: Arc<dyn Link<HubPeer>>,

@@ -49,6 +49,7 @@ pub(super) struct AccessControl {
     system: watch::Receiver<Arc<SystemSet>>,
     config: Arc<Config>,
     clock: Clock,
+    is_site: bool,
     /// Verified tokens by their text. The hasher has a random key, so a client cannot arrange for
     /// a guess to be compared with one of them.
     verified: RwLock<HashMap<String, Arc<Token>>>,
@@ -61,12 +62,14 @@ impl AccessControl {
         system: watch::Receiver<Arc<SystemSet>>,
         config: &Arc<Config>,
         clock: &Clock,
+        is_site: bool,
     ) -> Self {
         Self {
             keys,
             system,
             config: Arc::clone(config),
             clock: clock.clone(),
+            is_site,
             verified: RwLock::default(),
             rates: ClientRates::new(&config.limits, clock),
         }
@@ -191,7 +194,12 @@ impl AccessControl {
 
     fn check_times(&self, token: &Token) -> Result<(), TokenError> {
         let Config { auth, sync, .. } = &*self.config;
-        token.check_times(self.clock.now(), auth.token_lifetime_max, sync.clock_drift_max)
+        let mut now = self.clock.now();
+        if self.is_site {
+            // It may have started offline without a clock. The token shows that its date has come.
+            now = now.max(Timestamp::saturating(token.claims.iat.saturating_mul(1_000_000)));
+        }
+        token.check_times(now, auth.token_lifetime_max, sync.clock_drift_max)
     }
 
     fn remember(&self, text: &str, token: &Arc<Token>) {
