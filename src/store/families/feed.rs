@@ -34,9 +34,9 @@ pub enum Cause {
     Peer,
     /// It expired. The header is unchanged.
     Expiry,
-    /// It had expired, but is live again because the clock was set back.
+    /// It is visible again, because the clock was set back or a site's scope has grown.
     Revival,
-    /// It was removed while live, because a peer had seen it and no longer has it.
+    /// It was removed while live, because a peer no longer has it or it has left a site's scope.
     LetGo,
     /// It lost a merge to the next change in the feed. The header belongs to the lost write.
     Superseded {

@@ -3,6 +3,7 @@
 //! The site lets nothing go by itself, since a tombstone is its only way to tell of a delete. A record
 //! goes when a newer one arrives, when the hub names it, or when it leaves the scope.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::on_hub::LEEWAY;
@@ -10,8 +11,10 @@ use crate::families::feed::Cause;
 use crate::families::meta::Grant;
 use crate::families::stored::Stored;
 use crate::families::{Group, meta};
-use crate::{Causal, SiteSide, StorageError, WriteError, lock};
+use crate::read::digest::visit_headers;
+use crate::{Causal, Shared, SiteSide, StorageError, WriteError, lock};
 use kvs_core::model::{Content, Key, Share, SiteScope, Timestamp};
+use kvs_core::proto::context::Context;
 use kvs_core::proto::site::{Difference, Removal, Terms};
 
 /// Reports copy values, so a job leaves the rest to the next one once its group is this large.
@@ -86,17 +89,23 @@ impl SiteSide<'_> {
         Ok(grant.filter(|grant| grant.join == join).map(|grant| grant.terms))
     }
 
-    /// Stores the terms that a hub has given.
+    /// Stores the terms that a hub has given, which has `seen` these dots of the site.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn accept_terms(self, join: [u8; 32], terms: Terms) -> Result<(), WriteError> {
+    pub async fn accept_terms(
+        self,
+        join: [u8; 32],
+        terms: Terms,
+        seen: Context,
+    ) -> Result<(), WriteError> {
         let scope = Arc::new(terms.scope.clone());
         let store = self.store.run(None, move |group| {
             let old: Grant = group.meta(meta::GRANT)?.unwrap_or_default();
             let served = terms.scope.within(&old.served);
             let new = Grant { join, terms, served };
             if new != old {
+                group.announce_waiting(&old.terms.scope, &new.terms.scope, &seen)?;
                 group.put_meta(meta::GRANT, &new);
             }
             Ok(new.served)
@@ -185,6 +194,33 @@ impl SiteSide<'_> {
 }
 
 impl Group<'_> {
+    /// Tells watchers of the values that a change of scope hides or shows again. Writes that the hub
+    /// has not `seen` stay on the disk meanwhile, so nothing else would.
+    fn announce_waiting(
+        &mut self,
+        old: &SiteScope,
+        new: &SiteScope,
+        seen: &Context,
+    ) -> Result<(), StorageError> {
+        let Shared { engine, identity, .. } = self.shared;
+        let [old, new] = [old, new].map(|scope| Share::new(identity.node, scope.clone()).ranges);
+        for (ranges, except, cause) in [(&old, &new, Cause::LetGo), (&new, &old, Cause::Revival)] {
+            for range in ranges.iter().flat_map(|range| except.gaps(range)) {
+                visit_headers(engine.as_ref(), &range.start, Some(&range.end), |key, it| {
+                    let is_waiting = self.is_local(&it.header) && !seen.contains(it.header.dot);
+                    if (is_waiting || cause == Cause::Revival)
+                        && it.header.is_live(self.now)
+                        && let Ok(key) = Key::from_bytes(key)
+                    {
+                        self.announce(&key, &it.header, cause);
+                    }
+                    ControlFlow::Continue(())
+                })?;
+            }
+        }
+        Ok(())
+    }
+
     fn follow(
         &mut self,
         share: &Share,

@@ -108,6 +108,7 @@ async fn writes_outside_a_new_scope_wait_until_they_are_allowed_again() {
     let (van, link) = van_of(&hub, &["--read", "config", "--write", "van"]).await;
     link.set_open(false);
     van.client.put("/kv/van/a", "late").await.expect(201);
+    let listed = van.client.get("/scan").await;
     let said = on(&hub, &["site", "set", "van", "--read", "prices", "--no-write"]).expect(0).text();
     assert!(said.contains("prices/ (was: config/)"), "{said}");
     link.set_open(true);
@@ -118,6 +119,11 @@ async fn writes_outside_a_new_scope_wait_until_they_are_allowed_again() {
     let status = until(&van, "/cluster", |it| says(&it["site"]["error"], "`van/a`")).await;
     assert!(status["unreplicated"] == 1 && status["converged"] == false, "{status}");
     until(&hub, "/sites/van", |it| says(&it["error"], "no longer make them")).await;
+
+    let mut events = Events::open(van.http, "/watch", listed.header("kvs-position")).await;
+    assert_eq!(events.told().await, "delete van/a");
+    on(&hub, &["site", "set", "van", "--read", "prices", "--read", "van"]).expect(0);
+    while events.told().await != "put van/a" {}
 
     // A second mistake does no harm either.
     on(&hub, &["site", "remove", "van"]).expect(0);

@@ -108,8 +108,9 @@ impl Connection {
         let Welcome { protocol, name, id, terms, seen, .. } = &self.welcome;
         self.take_hub_time();
         store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_parted)?;
-        self.learn_seen(seen.iter().copied().collect()).await?;
-        store.site().accept_terms(site.0.join_hash, terms.clone()).await?;
+        let seen: Context = seen.iter().copied().collect();
+        self.learn_seen(seen.clone()).await?;
+        store.site().accept_terms(site.0.join_hash, terms.clone(), seen).await?;
         let name = printable(name);
         let address = &self.link.peer().address;
         tracing::info!(protocol, "connected to the hub {name} at {address}");

@@ -7,6 +7,7 @@ use super::connection::{Connection, Requests};
 use crate::peer::Stream;
 use crate::site::{LinkError, receive, send};
 use kvs_core::model::{Dot, Key};
+use kvs_core::proto::context::Context;
 use kvs_core::proto::context::Run;
 use kvs_core::proto::site::{Difference, Holding, HubResponse, News, Sign, SiteRequest};
 
@@ -43,7 +44,10 @@ pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infa
             News::Hubs(hubs) => {
                 site.state().terms.hubs = hubs;
                 let terms = site.state().terms.clone();
-                site.store().site().accept_terms(site.0.join_hash, terms).await?;
+                site.store()
+                    .site()
+                    .accept_terms(site.0.join_hash, terms, Context::default())
+                    .await?;
             }
             News::Stopping => return Err(connection.drain().await),
             News::Farewell(farewell) => return Err(farewell.into()),
