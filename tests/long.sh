@@ -9,6 +9,7 @@
 #   strong      The same for the strong keys, with changes of voters and a linearizability checker.
 #   sites       The same for sites, with changes of hub and scope, stale hubs and a thief.
 #   sessions    The same for Consul's sessions and locks.
+#   decade      Plays ten years of two vans and three members in virtual time.
 #   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
 #               killed, then 10,000 strong increments while each voter in turn is emptied.
 #   machine     Compares both storage engines with a model for KVS_SIM_MINUTES (30). A failure
@@ -107,6 +108,10 @@ run_sim() { simulate fresh_seeds_violate_no_promise; }
 run_strong() { simulate strong::fresh_seeds_are_linearizable; }
 run_sites() { simulate sites::fresh_seeds_keep_the_promises; }
 run_sessions() { simulate consul::fresh_seeds_keep_the_promises; }
+
+run_decade() {
+    KVS_SIM_YEAR_DAYS=365 simulate sites::decade::ten_years_lose_nothing_revive_nothing_and_leave_little_behind
+}
 
 simulate() {
     local test=$1 binary

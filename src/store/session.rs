@@ -274,7 +274,12 @@ impl SyncSessions<'_> {
 
     /// This node's writes in `context`.
     fn written(self, context: &Context) -> Context {
-        context.of(self.store.shared.knowledge().actors.iter().copied())
+        let actors = &self.store.shared.knowledge().actors;
+        // Every push is confirmed with a few runs, and must not cost more with each start.
+        if context.len() < actors.len() {
+            return context.runs().filter(|run| actors.contains(&run.0.actor)).collect();
+        }
+        context.of(actors.iter().copied())
     }
 }
 

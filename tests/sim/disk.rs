@@ -195,6 +195,12 @@ impl Disk {
         held
     }
 
+    /// The bytes of all entries, apart from the feed, which is a ring of fixed size.
+    pub fn bytes(&self) -> usize {
+        let entries = self.contents().into_iter().filter(|(family, ..)| *family != Family::Feed);
+        entries.map(|(_, key, value)| key.len() + value.map_or(0, |it| it.len())).sum()
+    }
+
     /// Copies the visible contents to a healthy disk.
     pub fn copy(&self, host: Host) -> Self {
         let copy = Self::new(host);

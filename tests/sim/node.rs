@@ -51,6 +51,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 /// A machine, whose disk and clock outlive the process.
 pub struct Node {
     pub slot: usize,
+    pub name: String,
     pub disk: Arc<Disk>,
     pub clock: Arc<SimClock>,
     /// The current maximum commit latency.
@@ -174,6 +175,7 @@ impl Node {
         let disk = Arc::new(disk);
         Self {
             slot,
+            name: format!("n{slot}"),
             disk,
             clock,
             disk_ms_max,
@@ -222,7 +224,7 @@ impl Node {
             return false;
         };
         let identity = store.identity();
-        let me = member(self.slot, common.topology.advertised_ip(self.slot), identity, &clock);
+        let me = member(&self.name, common.topology.advertised_ip(self.slot), identity, &clock);
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let parts = Parts { slot: self.slot, store: &store, me, clock, metrics: metrics.clone() };
@@ -262,7 +264,7 @@ impl Node {
     pub fn start_api(&mut self, common: &Common) -> Api {
         let up = self.up.as_mut().expect("it is up");
         let clock = Clock::from_source(self.clock.clone());
-        let me = member(self.slot, common.topology.advertised_ip(self.slot), up.identity, &clock);
+        let me = member(&self.name, common.topology.advertised_ip(self.slot), up.identity, &clock);
         let config = Arc::new(common.config.clone());
         let metrics = up.metrics.clone();
         let handles = Handles {
@@ -290,7 +292,7 @@ impl Node {
         let authorities = watch::Sender::new(vec![CaHash::default()]);
         let (hub, runner) = Hub::new(HubParts {
             store: up.store.clone(),
-            me: member(self.slot, common.topology.advertised_ip(self.slot), up.identity, &clock),
+            me: member(&self.name, common.topology.advertised_ip(self.slot), up.identity, &clock),
             clock,
             metrics: up.metrics.clone(),
             settings: common.config.sync.clone(),
@@ -323,7 +325,7 @@ impl Node {
             clock_min: kvs_runtime::clock::EARLIEST,
             tombstones_kept: common.config.storage.tombstones_kept,
             dead_bytes_max: common.config.storage.dead_bytes_max,
-            name: format!("n{}", self.slot),
+            name: self.name.clone(),
             feed_entries_max: common.push_queue_max,
             feed_bytes_max: 16 << 10,
             superseded_bytes_max: 64 << 20,
@@ -370,10 +372,10 @@ impl Node {
 }
 
 /// Builds the member description that the process advertises.
-fn member(slot: usize, ip: IpAddr, identity: Identity, clock: &Clock) -> Member {
+fn member(name: &str, ip: IpAddr, identity: Identity, clock: &Clock) -> Member {
     Member {
         id: identity.node,
-        name: format!("n{slot}"),
+        name: name.to_owned(),
         joined_at: identity.joined_at,
         started_at: clock.now(),
         gossip: SocketAddr::new(ip, GOSSIP_PORT),

@@ -8,6 +8,7 @@
 mod ageing;
 mod audit;
 mod client;
+mod decade;
 mod faults;
 mod fleet;
 mod scripts;

@@ -17,7 +17,7 @@ use crate::model::{Dot, SiteNumber};
 const BUCKETS: u64 = 512;
 const BUCKET_ACTORS: u64 = u64::MAX / BUCKETS + 1;
 
-/// The most runs that a node stores. Each process that ever wrote usually needs one.
+/// The runs that a node has room for. Each process that ever wrote on a member needs one.
 pub const RUNS_STORED_MAX: usize = 1 << 19;
 /// With this many runs of one site, a member postpones whatever would add another.
 pub const SITE_RUNS_MAX: usize = 512;
@@ -177,16 +177,6 @@ impl Context {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
-    }
-
-    /// Returns the `count` shortest runs, and all others that are no longer than those. Different
-    /// nodes therefore pick the same ones.
-    #[must_use]
-    pub fn shortest(&self, count: usize) -> Self {
-        let mut lengths: Vec<_> = self.runs().map(Run::count).collect();
-        lengths.sort_unstable();
-        let longest = lengths.into_iter().take(count).next_back();
-        self.runs().filter(|run| Some(run.count()) <= longest).collect()
     }
 
     /// Returns the number of dots.

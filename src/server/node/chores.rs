@@ -19,7 +19,8 @@ use kvs_store::backup::{self, BackupError};
 /// Bounds on the delay before retrying a failed backup.
 const BACKUP_RETRY_MIN: Duration = Duration::from_secs(10);
 const BACKUP_RETRY_MAX: Duration = Duration::from_secs(3600);
-/// How often to check for expired revocations.
+/// How often to check for expired revocations. A van may never run for a whole hour.
+const FORGET_FIRST: Duration = Duration::from_secs(60);
 const FORGET_EVERY: Duration = Duration::from_secs(3600);
 
 /// Takes a backup at every `backup.every` interval, if set, and prunes old ones. Runs until `stop`.
@@ -78,7 +79,9 @@ async fn make_backup(
 /// Periodically drops revocations whose tokens have expired.
 pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: CancellationToken) {
     let kept = kept_for(config.auth.token_lifetime_max, config.sync.clock_drift_max);
-    while stop.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
+    let mut pause = FORGET_FIRST;
+    while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+        pause = FORGET_EVERY;
         // Otherwise a clock that was ahead for a while would make revoked tokens valid again.
         let now = store.clocks().believed_time();
         if let Err(error) =

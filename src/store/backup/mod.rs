@@ -247,7 +247,13 @@ impl Disk<'_> {
         if fs::symlink_metadata(dir).is_ok() {
             return Err(BackupError::Exists(dir.to_owned()));
         }
-        let mut partial = dir.as_os_str().to_owned();
+        // Each scheduled backup has a new name, so no later one would remove an interrupted one.
+        let stem = if scheduled {
+            dir.with_file_name(format!("scheduled-{}", self.store.shared.settings.name))
+        } else {
+            dir.to_owned()
+        };
+        let mut partial = stem.into_os_string();
         partial.push(PARTIAL);
         let partial = PathBuf::from(partial);
         remove(&partial, |path| fs::remove_dir_all(path))?;

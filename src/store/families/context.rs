@@ -23,7 +23,7 @@ use crate::clocks::trust::ClockReading;
 use crate::engine::{Engine, Family};
 use kvs_core::model::site::SITE_ACTOR;
 use kvs_core::model::{Dot, Key, SiteNumber, Timestamp};
-use kvs_core::proto::context::{Context, RUNS_STORED_MAX, Run};
+use kvs_core::proto::context::{Context, Run};
 use kvs_runtime::clock::EARLIEST;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +34,8 @@ pub struct Totals {
     pub latest: Timestamp,
     /// The greatest plausible reading of the local clock since a peer last confirmed it.
     pub clock: Timestamp,
+    /// The last reading before a [jump](crate::clocks::Jump) that has yet to last.
+    pub before_jump: Option<Timestamp>,
     pub belief: Belief,
     pub dead_bytes: u64,
     /// On a site, the greatest of its actors that it has used or heard of.
@@ -85,7 +87,7 @@ pub struct Stamps {
 pub struct Knowledge {
     pub context: Arc<Context>,
     /// The actors this data directory has written under.
-    pub actors: Vec<u64>,
+    pub actors: BTreeSet<u64>,
     pub stamps: Stamps,
     /// The totals on disk. They can lag, because raising *high* from clocks alone is not worth a
     /// sync.
@@ -101,10 +103,10 @@ impl Knowledge {
 
     fn load_context(engine: &dyn Engine) -> Result<Self, StorageError> {
         let mut context = Context::default();
-        let mut actors = Vec::new();
+        let mut actors = BTreeSet::new();
         scan_while(engine, Family::Context, &[0], None, |key, value| {
             match (key.as_chunks(), value.as_chunks()) {
-                (([actor], []), ([], [])) => actors.push(u64::from_be_bytes(*actor)),
+                (([actor], []), ([], [])) => actors.extend([u64::from_be_bytes(*actor)]),
                 (([actor, first], []), ([last_actor, last], [])) if key <= value => {
                     context.extend([Run(dot_from(*actor, *first), dot_from(*last_actor, *last))]);
                 }
@@ -212,14 +214,10 @@ impl Group<'_> {
 
     /// Writes the totals and the runs that changed.
     pub(super) fn finish_context(&mut self) {
-        if !self.pending.stores_context() && self.context.len() <= RUNS_STORED_MAX {
+        if !self.pending.stores_context() {
             return;
         }
-        let (mut old, mut runs) = self.changed_runs();
-        if self.context.len() - old.len() + runs.len() > RUNS_STORED_MAX {
-            self.forget_short_runs();
-            (old, runs) = self.changed_runs();
-        }
+        let (old, runs) = self.changed_runs();
         let mut stale: BTreeSet<Dot> = old.runs().map(|Run(first, _)| first).collect();
         for run in runs.runs() {
             stale.remove(&run.0);
@@ -239,20 +237,6 @@ impl Group<'_> {
         let mut new = old.clone();
         self.pending.change_context(&mut new);
         (old, new)
-    }
-
-    /// Halves a context that has grown too large for a new node to read. Forgetting a dot never
-    /// loses a value. At worst, it lets a deleted one return from a node that was away.
-    fn forget_short_runs(&mut self) {
-        let mut all = Context::clone(&self.context);
-        self.pending.change_context(&mut all);
-        let own = [&*self.shared.knowledge().actors, &self.pending.new_actors].concat();
-        let short = all.without(&all.of(own)).shortest(all.len() - RUNS_STORED_MAX / 2);
-        tracing::error!(
-            runs = short.len(),
-            "a faulty peer has made the context too large; forgetting its shortest runs"
-        );
-        self.pending.forgotten.unite(&short);
     }
 }
 

@@ -285,23 +285,13 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_peer_cannot_make_the_context_too_large_for_a_new_node() {
-    let engine = Arc::new(Memory::default());
-    let opened = Opened::new(engine.clone(), &Fixed::new(START, 1));
-    let store = &opened.store;
-    let written = store.write(put("own", b"v")).await.unwrap().dot;
-    let honest = Run::up_to(Dot::new(7, 100));
-    for actor in [8, 9] {
-        let scattered = (1..=300_000).map(|n| Dot::new(actor, 2 * n)).map(|dot| Run(dot, dot));
-        let theirs = Arc::new(scattered.chain([honest]).collect::<Context>());
-        let own = store.sessions().open(store.shared.now()).await.unwrap().unwrap();
-        let exchange = store.sessions().exchange(NodeId::from_u128(1), &own, theirs, own.high);
-        exchange.await.unwrap().finish().await.unwrap();
-        assert!(store.sessions().context().len() <= RUNS_STORED_MAX);
-    }
-    assert!(
-        store.sessions().context().contains(written)
-            && store.sessions().context().contains(honest.0)
-    );
-    store.check_invariants(true);
+async fn a_full_context_forgets_no_write() {
+    let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
+    let sessions = opened.store.sessions();
+    let runs = (0..=RUNS_STORED_MAX as u64).map(|actor| Run::up_to(Dot::new(actor, 1)));
+    let theirs = Arc::new(runs.collect::<Context>());
+    let own = sessions.open(opened.store.shared.now()).await.unwrap().unwrap();
+    let exchange = sessions.exchange(NodeId::from_u128(1), &own, theirs.clone(), own.high);
+    exchange.await.unwrap().finish().await.unwrap();
+    assert!(sessions.context() == theirs);
 }

@@ -1,8 +1,10 @@
 //! This node as a voter: it answers questions, follows the roster and fetches the registers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::Votes;
+use super::state::RegisterState;
 use crate::families::Group;
 use crate::families::votes::{START, Standing};
 use crate::{StorageError, Store, WriteError};
@@ -13,6 +15,8 @@ use kvs_core::proto::quorum::{
 
 /// A voter stops answering once its replies have this size. The last one can add a page.
 const REPLIES_BYTES_MAX: usize = 2 << 20;
+/// A register that has been due for a sweep for this long gets an attempt of its own.
+const IDLE_AFTER: Duration = Duration::from_secs(60);
 /// A page ends once it has this size.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
@@ -142,17 +146,21 @@ impl Votes<'_> {
         votes.all.iter().filter_map(|(register, vote)| Some((*register, vote.accepted?))).collect()
     }
 
-    /// Returns the registers whose vote and copy do not have the same writes, with their ballots.
+    /// Returns the registers whose vote and copy do not have the same writes, with their ballots. A
+    /// register is only swept by an attempt, so this includes idle ones that have something to drop.
     #[must_use]
     pub fn unsettled(self) -> BTreeMap<Register, Option<Ballot>> {
         let context = self.store.sessions().context();
+        let past = self.store.clocks().believed_time().minus(IDLE_AFTER);
         let votes = self.state().committed();
         let mut unsettled = BTreeMap::new();
         for register in Register::for_keys() {
             let Vote { accepted, head, .. } = votes.get(register);
             let is_ahead = head.writes().is_some_and(|writes| !context.covers(writes));
             let is_behind = head.count() < context.last(votes.standing.roster.actor(register));
-            if is_ahead || is_behind || votes.lost.contains(&register) {
+            let has_garbage = head.ends.is_some_and(|ends| ends <= past)
+                || RegisterState::is_forgetting_due(&head, past);
+            if is_ahead || is_behind || has_garbage || votes.lost.contains(&register) {
                 unsettled.insert(register, accepted);
             }
         }

@@ -329,6 +329,10 @@ impl Fleet {
     fn violated(&self, key: Option<&Key>, what: &str) -> ! {
         let states =
             self.sites.iter().map(|(slot, up)| format!("node {slot}: {:?}", up.site.status()));
+        let members = self.nodes.iter().filter_map(|node| Some((node.slot, node.up.as_ref()?)));
+        let states = states.chain(members.map(|(slot, up)| {
+            format!("node {slot}: {} {:?}", *up.waits_for.borrow(), *up.peers.borrow())
+        }));
         self.audit.violated(key, &format!("{what}\n{}", states.collect::<Vec<_>>().join("\n")))
     }
 

@@ -282,3 +282,17 @@ fn a_full_register_names_its_large_keys_and_still_takes_a_lock() {
         cluster.put(1, "strong/b/lock", 1000).await.expect("small values have a reserve");
     });
 }
+
+#[test]
+#[ignore = "slow"]
+fn an_idle_register_drops_its_expired_values_and_its_uuids() {
+    with_quorum(3, Plan { tombstones_kept: 2 * SECOND, ..calm() }, async |cluster| {
+        let write = Write { uuid: Some(uuid::Uuid::from_u128(1)), ..lock() };
+        cluster.write(0, write).await.expect("it is free");
+        sleep(800 * SECOND).await;
+        let votes = cluster.node(0).store.votes();
+        let roster = votes.standing().roster;
+        let head = votes.vote(&roster, roster.register(&key(LOCK))).0.head;
+        assert_eq!((head.bytes, head.remembered), (0, 0));
+    });
+}

@@ -1,7 +1,7 @@
 //! How each site is doing, as any member can tell.
 //!
 //! A hub writes what it knows of a site under `.kvs/status/NUMBER/HUB`, and only when that changes.
-//! With a key for each hub, no two members ever write the same one. Readers put them together.
+//! With a key for each hub, no two members write the same one. Readers put them together.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -211,6 +211,20 @@ impl Hub {
         self.store().shared_ranges().find(&below(&folder(site)), usize::MAX, |key, _| Some(key))
     }
 
+    /// Returns the keys of what former members have written about a site that has since come here.
+    fn obsolete_statuses(&self, site: &SiteRecord) -> Result<Vec<Key>, StorageError> {
+        let all = self.statuses(site)?;
+        let members = self.0.node.members.borrow();
+        let is_listed = |status: &&Status| members.iter().any(|(it, _)| it.name == status.hub);
+        let heard_at = all.iter().filter(is_listed).filter_map(|it| it.heard_at).max();
+        let obsolete = all.iter().filter(|it| {
+            !is_listed(it) && it.heard_at < heard_at && it.cloned_key != Some(site.key)
+        });
+        Ok(obsolete
+            .filter_map(|it| Key::parse(&format!("{}/{}", folder(site.number()), it.hub)).ok())
+            .collect())
+    }
+
     fn status_key(&self, site: &SiteRecord) -> Key {
         key_in(&folder(site.number()), &self.0.node.me.name)
     }
@@ -300,7 +314,13 @@ impl Hub {
             let json = serde_json::to_vec(&self.guests().of(site).status).ok();
             (self.status_key(site), json.map(Into::into))
         });
-        let written = self.store().hub().put_internal(values.collect()).await;
+        let mut values: Vec<_> = values.collect();
+        for site in sites.values() {
+            values.extend(
+                self.obsolete_statuses(site).unwrap_or_default().into_iter().map(|key| (key, None)),
+            );
+        }
+        let written = self.store().hub().put_internal(values).await;
         written.inspect_err(|_| self.guests().unwritten.append(&mut sites))
     }
 }

@@ -30,6 +30,8 @@ const WRITE_BUFFERS_MAX: i32 = 2;
 const WRITTEN_BUFFER_BYTES: i64 = 1;
 /// The total write-ahead log size that triggers a flush.
 pub(super) const LOG_BYTES_MAX: u64 = 64 << 20;
+/// Every flush adds to the manifest, which RocksDB would only rewrite at a gigabyte.
+const MANIFEST_BYTES_MAX: usize = 16 << 20;
 /// Compactions relocate live values from the oldest half of the blob files, and one is forced when
 /// those files are half garbage. This reclaims space without often moving cold values.
 const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
@@ -177,6 +179,7 @@ impl Rocks {
         options.create_missing_column_families(true);
         options.set_keep_log_file_num(INFO_LOGS_MAX);
         options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
+        options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
         options.set_max_background_jobs(2);
         // Don't recycle logs, although that makes syncs faster. After a crash, RocksDB reads on into
         // the file's old contents, where a client's value could pose as a log record.
