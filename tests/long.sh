@@ -45,7 +45,7 @@
 #               on a large regression. Takes about 30 minutes and needs an idle machine. Each file
 #               in tests/bench lists its settings. To repeat one comparison in reverse order:
 #               KVS_BENCH_REVERSE=1 KVS_BENCH_ONLY=put KVS_BENCH_STORES=redis long.sh bench peers
-#               `fleet`, a hub with 1,000 sites, only runs when it is named.
+#               `fleet`, three hubs with 10,000 sites, only runs when it is named.
 #   api         Runs schemathesis against /openapi.json for KVS_API_SECONDS (300). Requires python3
 #               with venv, and access to PyPI.
 #   clients [BIN]

@@ -1,12 +1,12 @@
-//! Measures one hub with a large fleet.
+//! Measures three hubs with a large fleet.
 //!
-//! The hub is a process. The sites run in this one, each with a store in memory and its own QUIC
+//! The hubs are processes. The sites run in this one, each with a store in memory and its own QUIC
 //! socket. `tests/long.sh bench fleet` runs a release build, and `cargo test --bench fleet` a debug
 //! build.
 //! Either fails if a figure misses its target.
 //!
-//! - `KVS_BENCH_SITES` (1000): number of sites
-//! - `KVS_BENCH_SECONDS` (60): how long the hub idles
+//! - `KVS_BENCH_SITES` (10000): number of sites
+//! - `KVS_BENCH_SECONDS` (60): how long the hubs idle
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -20,7 +20,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvs_cluster::peer::SiteDialer;
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use kvs_cluster::peer::{SiteDialer, site_key};
 use kvs_cluster::site::{Site, SiteParts};
 use kvs_core::model::{ContentType, Key};
 use kvs_core::proto::site::Join;
@@ -30,14 +32,18 @@ use kvs_runtime::telemetry::Metrics;
 use kvs_store::memory::Memory;
 use kvs_store::{Change, Lifetime, Settings, Store, Write};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::json;
 use settings::number;
 use support::Node;
+use support::client::text;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// The number of keys that all sites read.
 const SHARED_KEYS: usize = 100;
+/// How many sites start at once. They all share this process, and its cores with the hubs.
+const WAVE: usize = 1000;
 const CHANGES: usize = 5;
 const PATIENCE: Duration = Duration::from_secs(300);
 
@@ -53,6 +59,7 @@ impl Shop {
             site: Some(join.id),
             cluster: Some(join.cluster),
             digest_key: join.digest_key(),
+            feed_entries_max: 64,
             ..Settings::default()
         };
         let opened =
@@ -81,10 +88,13 @@ impl Shop {
     }
 }
 
-fn add_site(hub: &Node, number: usize) -> Join {
-    let (name, prefix) = (format!("shop-{number}"), format!("shops/{number}"));
-    let added = support::site::add(hub, &name, &["--read", "config", "--write", &prefix]);
-    Join::parse(&added).expect("a join string")
+async fn add_site(hub: &Node, number: usize) -> Join {
+    let secret = Clock::system().random();
+    let key = site_key(&secret).to_string();
+    let body = json!({"public_key": key, "read": ["config"], "write": [format!("shops/{number}")]});
+    let added = hub.client.put_json(&format!("/sites/shop-{number}"), body.to_string()).await;
+    let prefix = text(&added.expect(201).json()["join_prefix"]);
+    Join::parse(&(prefix + &BASE64_URL_SAFE_NO_PAD.encode(secret))).expect("a join string")
 }
 
 async fn until_all(shops: &[Shop], is_done: impl Fn(&Shop) -> bool) {
@@ -126,43 +136,50 @@ fn row(what: &str, value: f64, unit: &str, most: f64) -> bool {
 async fn main() -> ExitCode {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more descriptors");
-    let count = number("KVS_BENCH_SITES", 1000);
-    let home =
-        support::Site::clustered().set("gossip.probe_period", "1s").set("sync.interval", "10s");
-    let mut hub = home.node("hub", &[]).await;
+    let count = number("KVS_BENCH_SITES", 10_000);
+    let home = support::Site::clustered().guarded().set("gossip.probe_period", "1s");
+    let mut cluster = home.set("sync.interval", "10s").cluster(3).await;
+    let hub = &cluster.nodes[0];
     for number in 0..SHARED_KEYS {
-        spread(&hub, &[], &number.to_string()).await;
+        spread(hub, &[], &number.to_string()).await;
     }
     let alone = hub.memory_now();
-    let joins: Vec<_> = (0..count).map(|number| add_site(&hub, number)).collect();
+    let mut joins = Vec::new();
+    for number in 0..count {
+        joins.push(add_site(hub, number).await);
+    }
+    cluster.converged().await;
 
     let began = Instant::now();
-    let shops: Vec<_> = joins.into_iter().map(Shop::start).collect();
-    until_all(&shops, Shop::is_up_to_date).await;
+    let mut shops = Vec::new();
+    for wave in joins.chunks(WAVE) {
+        shops.extend(wave.iter().cloned().map(Shop::start));
+        until_all(&shops, Shop::is_up_to_date).await;
+    }
     println!("{count} new sites have their {SHARED_KEYS} keys after {:.1?}", began.elapsed());
     let began = Instant::now();
     write_on_each(&shops).await;
-    println!("the hub has a write from each after {:.1?}", began.elapsed());
+    cluster.converged().await;
+    println!("the hubs have a write from each after {:.1?}", began.elapsed());
     assert_eq!(hub.client.cluster().await["keys"], SHARED_KEYS + count);
 
     let (began, used) = (Instant::now(), load::cpu(&[hub.pid()]));
     sleep(load::span(60.0)).await;
     let share = (load::cpu(&[hub.pid()]) - used) / began.elapsed().as_secs_f64();
-    let mut is_met = row("the idle hub's share of a core", 100.0 * share, "%", 10.0);
+    let mut is_met = row("an idle hub's share of a core", 100.0 * share, "%", 33.0);
     let mut slowest = 0.0_f64;
     for change in 0..CHANGES {
-        slowest = slowest.max(spread(&hub, &shops, &format!("change-{change}")).await);
+        slowest = slowest.max(spread(hub, &shops, &format!("change-{change}")).await);
     }
-    is_met &= row(&format!("a change reaches all (slowest of {CHANGES})"), slowest, "s", 2.0);
+    is_met &= row(&format!("a change reaches all (slowest of {CHANGES})"), slowest, "s", 5.0);
 
-    let peak = hub.memory_peak();
     let began = Instant::now();
-    hub = hub.kill_and_restart().await;
-    spread(&hub, &shops, "restarted").await;
+    cluster.nodes.pop().expect("three hubs").kill();
+    spread(&cluster.nodes[0], &shops, "moved").await;
     until_all(&shops, Shop::is_up_to_date).await;
-    is_met &=
-        row("all are back after a kill and a restart", began.elapsed().as_secs_f64(), "s", 60.0);
-    let more = peak.max(hub.memory_peak()).saturating_sub(alone);
-    is_met &= row("the hub's additional memory, at its peak", more as f64 / 1e6, "MB", 300.0);
+    is_met &= row("all are back after a hub has died", began.elapsed().as_secs_f64(), "s", 120.0);
+    let peak = cluster.nodes.iter().map(Node::memory_peak).max().expect("two hubs");
+    let more = peak.saturating_sub(alone) as f64 / 1e6;
+    is_met &= row("a surviving hub's additional memory, at its peak", more, "MB", 500.0);
     if is_met { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -9,7 +9,7 @@
 //!
 //! The last two are never deleted or replaced, so a removal cannot lose to a concurrent edit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -80,6 +80,9 @@ type Denial = (Option<Arc<SiteRecord>>, String);
 pub struct Directory {
     /// Each record with its timestamp, by name.
     sites: BTreeMap<String, (Arc<SiteRecord>, Timestamp)>,
+    /// The names that each key and each number has been seen under. Check them against `sites`.
+    by_key: BTreeMap<SiteKey, BTreeSet<String>>,
+    by_number: BTreeMap<SiteNumber, BTreeSet<String>>,
     removed: BTreeMap<SiteNumber, String>,
     retired: BTreeMap<SiteKey, (String, Option<SiteNumber>)>,
     /// Set after a failed read. A removal may be missing, so no site is served.
@@ -110,6 +113,8 @@ impl Directory {
                 && let Ok(site) = serde_json::from_slice::<Arc<SiteRecord>>(&found.body)
             {
                 store.hub().set_quota(site.number(), site.quota_bytes);
+                self.by_key.entry(site.key).or_default().insert(name.to_owned());
+                self.by_number.entry(site.number()).or_default().insert(name.to_owned());
                 self.sites.insert(name.to_owned(), (site, found.header.version.timestamp));
             }
             return Ok(Some(name.to_owned()));
@@ -136,6 +141,16 @@ impl Directory {
         self.sites.get(name).map(|(site, _)| site).filter(|site| !self.is_removed(site))
     }
 
+    fn with_key(&self, key: SiteKey) -> Option<&(Arc<SiteRecord>, Timestamp)> {
+        let mut named = self.by_key.get(&key)?.iter().filter_map(|name| self.sites.get(name));
+        named.find(|(site, _)| site.key == key && !self.is_removed(site))
+    }
+
+    fn with_number(&self, number: SiteNumber) -> impl Iterator<Item = &Arc<SiteRecord>> {
+        let names = self.by_number.get(&number).into_iter().flatten();
+        names.filter_map(|name| self.get(name)).filter(move |site| site.number() == number)
+    }
+
     fn is_removed(&self, site: &SiteRecord) -> bool {
         self.removed.contains_key(&site.number())
     }
@@ -159,13 +174,12 @@ impl Directory {
             };
             return Err((site, why));
         }
-        let found = self.sites.values().find(|(site, _)| site.key == key && !self.is_removed(site));
-        let Some((site, changed_at)) = found.cloned() else {
+        let Some((site, changed_at)) = self.with_key(key).cloned() else {
             let why = "no site has the key in this join string; check that it was copied exactly \
                        and is for this cluster, or get a new one with `kvs site rekey`";
             return Err((None, why.to_owned()));
         };
-        if self.sites.values().filter(|(other, _)| other.number() == site.number()).count() > 1 {
+        if self.with_number(site.number()).count() > 1 {
             let why = "two sites were given the same number; remove both, and add them again";
             return Err((Some(site), why.to_owned()));
         }
@@ -177,7 +191,7 @@ impl Hub {
     /// The site with this number, unless it was removed.
     #[must_use]
     pub fn record(&self, number: SiteNumber) -> Option<Arc<SiteRecord>> {
-        self.directory().records().find(|site| site.number() == number).cloned()
+        self.directory().with_number(number).next().cloned()
     }
 
     /// The name of the site with this number, even if it was removed.
@@ -227,7 +241,7 @@ impl Hub {
             vec![(key_in(SITES, name), Some(json.into())), (key_in(UNDONE, name), None)];
         if old.as_ref().is_none_or(|old| old.key != site.key) {
             let all = self.directory();
-            if all.retired.contains_key(&site.key) || all.records().any(|it| it.key == site.key) {
+            if all.retired.contains_key(&site.key) || all.with_key(site.key).is_some() {
                 return Err(invalid("this public key has been used before; make a new one"));
             }
             values.extend(old.as_deref().map(retirement));
