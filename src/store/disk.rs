@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::engine::Family;
@@ -98,6 +99,8 @@ pub(super) struct DiskState {
     pub headroom: u64,
     /// Set when dead records were dropped to make room, which takes a compaction too.
     pub has_garbage: bool,
+    /// When the writer began the group that it is working on.
+    pub busy_since: Option<Instant>,
     metrics: Arc<Metrics>,
 }
 
@@ -109,6 +112,7 @@ impl DiskState {
             recovering: None,
             headroom: u64::MAX,
             has_garbage: false,
+            busy_since: None,
             metrics,
         }
     }
@@ -198,6 +202,13 @@ impl Disk<'_> {
     #[must_use]
     pub fn obstacle(self) -> Option<Obstacle> {
         self.store.shared.disk().obstacle()
+    }
+
+    /// How long the writer has been working on its current group.
+    #[must_use]
+    pub fn busy_for(self) -> Duration {
+        let since = self.store.shared.disk().busy_since;
+        since.map_or(Duration::ZERO, |since| self.store.shared.clock.instant() - since)
     }
 
     /// Returns the reason if merges are paused for lack of space. A later session catches up on the

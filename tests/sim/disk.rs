@@ -78,6 +78,8 @@ struct State {
     /// If set, the next commit fails. `true` means that it is applied anyway.
     commit_fails: Option<bool>,
     unreadable: bool,
+    /// What every write fails with from now on.
+    lasting_error: Option<StorageError>,
     /// Set after a failed commit until the disk is opened again.
     broken: bool,
     /// How many commits have failed.
@@ -160,6 +162,15 @@ impl Disk {
     /// Makes the next commit return an error. If `applied` is set, it still takes effect.
     pub fn fail_commit(&self, applied: bool) {
         self.state().commit_fails = Some(applied);
+    }
+
+    /// Makes every commit, reopening and repair fail.
+    pub fn fail_for_good(&self, error: StorageError) {
+        self.state().lasting_error = Some(error);
+    }
+
+    fn writable(&self) -> Result<(), StorageError> {
+        self.state().lasting_error.clone().map_or(Ok(()), Err)
     }
 
     pub fn set_readable(&self, readable: bool) {
@@ -331,6 +342,7 @@ impl Engine for Disk {
     }
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
+        self.writable()?;
         let mut state = self.state();
         if state.broken {
             return Err(broken("write before it is opened again"));
@@ -365,6 +377,7 @@ impl Engine for Disk {
     }
 
     fn replace(&self, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
+        self.writable()?;
         self.memory.replace(fill)?;
         let contents = self.contents();
         let mut state = self.state();
@@ -375,6 +388,7 @@ impl Engine for Disk {
 
     fn reopen(&self) -> Result<(), StorageError> {
         self.readable()?;
+        self.writable()?;
         let hidden = {
             let mut state = self.state();
             if state.reopen_fails > 0 {

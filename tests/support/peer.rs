@@ -272,6 +272,7 @@ fn client_config(site: &Site, name: &str) -> quinn::ClientConfig {
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![certificate(&format!("{name}.pem"))], key)
         .expect("a key that goes with it");
-    tls.alpn_protocols = vec![b"kvs-peer/8".to_vec()];
+    tls.alpn_protocols =
+        vec![format!("kvs-peer/{}", kvs_core::proto::release::PROTOCOLS.oldest).into()];
     quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).expect("QUIC")))
 }

@@ -131,6 +131,10 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
         }
         lines.push((state_name(member), text));
     }
+    // The warnings say more about the initial sync and the clock.
+    if !node.syncing && node.clock_error.is_none() {
+        lines.push(("not ready", node.unready.clone().unwrap_or_default()));
+    }
     lines.push(("mode", mode_name(node.mode).to_owned()));
     let mut storage = Vec::new();
     storage.extend(node.storage.used_bytes.map(|bytes| size(bytes) + " used"));

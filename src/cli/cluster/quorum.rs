@@ -87,6 +87,7 @@ pub async fn quorum(client: &Client, command: QuorumCommand, out: &mut Output<'_
         let state = match voter.state {
             VoterState::Voting => "voting",
             VoterState::Fetching => "fetching",
+            VoterState::Unfit => "unfit",
             VoterState::Absent => "absent",
         };
         vec![printable(&voter.name), state.to_owned()]
@@ -112,7 +113,9 @@ fn verdict(status: &QuorumStatus) -> &'static str {
             "votes were lost: see \"Votes were lost\" in deploy/docs/RUNBOOKS.md"
         }
         _ if is_available(status) => "strong keys are available",
-        _ => "no majority: start or reconnect the absent voters",
+        _ => {
+            "no majority: start or reconnect the absent voters, and run `kvs status` on unfit ones"
+        }
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Each end of a connection opens one stream, and has one frame of questions in flight on it.
 //! Questions that come up meanwhile share the next frame, and so one sync of the voter's disk. The
-//! stream also spreads the roster. Otherwise it is silent while no strong key is in use.
+//! stream also spreads the roster and each node's fitness. Otherwise it is silent while no strong key
+//! is in use.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -31,6 +32,8 @@ pub(super) const ASK_AGAIN_MIN: Duration = Duration::from_millis(5);
 pub(super) const ASK_AGAIN_MAX: Duration = Duration::from_millis(250);
 /// The delay before reopening a failed stream.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How soon an idle peer is told that this node has become unfit, or has recovered.
+const FITNESS_TOLD_EVERY: Duration = Duration::from_secs(1);
 /// Two steady clocks drift apart by less than one part in this many.
 const DRIFT_DIVISOR: u32 = 2000;
 
@@ -66,6 +69,7 @@ struct Heard {
     clock: Option<(Timestamp, Instant)>,
     uptime: Option<(Duration, Instant)>,
     round_trip: Duration,
+    is_unfit: bool,
     /// When this node first asked for something since the last frame arrived.
     asked_at: Option<Instant>,
 }
@@ -138,6 +142,11 @@ impl Channel {
     pub(super) fn delay(&self, now: Instant) -> Duration {
         let heard = lock(&self.heard);
         heard.round_trip.max(heard.asked_at.map_or(Duration::ZERO, |at| now - at))
+    }
+
+    /// Whether the peer has said that it cannot decide requests.
+    pub(super) fn is_unfit(&self) -> bool {
+        lock(&self.heard).is_unfit
     }
 
     pub(super) fn was_heard_within(&self, span: Duration, now: Instant) -> bool {
@@ -232,12 +241,14 @@ impl QuorumShared {
     ) -> Result<Infallible, ChannelError> {
         let mut stream = link.open(StreamKind::Quorum).await?;
         let mut told = None;
+        let mut was_unfit = false;
         let summary = |standing: &Standing| Some((standing.roster_id, standing.ready));
         loop {
             tokio::select! {
                 biased;
                 () = backlog.ready() => {}
                 _ = self.store.votes().await_standing(|standing| summary(standing) != told) => {}
+                () = self.clock.tick(FITNESS_TOLD_EVERY) => {}
             }
             self.add_whole_states(backlog).await?;
             let questions = backlog.frame();
@@ -247,11 +258,15 @@ impl QuorumShared {
             let standing =
                 if summary(&now) == told { None } else { Some(((*now.roster).clone(), now.ready)) };
             told = summary(&now);
-            if is_empty && standing.is_none() {
+            let is_unfit = self.fitness().is_err();
+            if std::mem::replace(&mut was_unfit, is_unfit) == is_unfit
+                && is_empty
+                && standing.is_none()
+            {
                 continue;
             }
             channel.note_asked(self.clock.instant());
-            stream.send(&wire::encode(&Questions { standing, questions })).await?;
+            stream.send(&wire::encode(&Questions { standing, is_unfit, questions })).await?;
 
             let Some(frame) = stream.receive().await? else {
                 return Err(PeerError::Unreachable("the peer closed the stream".to_owned()).into());
@@ -290,15 +305,22 @@ impl QuorumShared {
         stream: &mut Stream,
     ) -> Result<(), ChannelError> {
         while let Some(frame) = stream.receive().await? {
-            let Questions { standing, questions } = wire::decode(&frame)?;
+            let Questions { standing, is_unfit, questions } = wire::decode(&frame)?;
+            lock(&channel.heard).is_unfit = is_unfit;
             if let Some((roster, ready)) = standing {
                 // This comes first: the questions may be for this roster, and whoever waits for the
                 // peer's standing expects to find it stored.
                 self.store.votes().learn_roster(roster.clone()).await?;
-                let is_foreign = roster.is_foreign_to(&self.store.votes().standing().roster);
+                let own = self.store.votes().standing().roster;
+                let is_foreign = roster.is_foreign_to(&own);
+                let is_newcomer = own.is_standalone && !roster.is_standalone && roster.is_founded();
                 channel.standing.send_replace(Some(Standing::new(roster, ready)));
                 if is_foreign {
-                    tracing::warn!("{}", self.explain_foreign(channel));
+                    let advice = self.explain_foreign(channel);
+                    tracing::warn!("{advice}");
+                    if is_newcomer {
+                        self.store.votes().note_foreign(advice);
+                    }
                 }
             }
             let replies = self.store.votes().answer(questions).await;

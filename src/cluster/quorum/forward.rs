@@ -160,7 +160,9 @@ impl QuorumShared {
     pub(super) fn nearest_voter(&self, standing: &Standing, but: &[NodeId]) -> Option<Arc<Peer>> {
         let now = self.clock.instant();
         let voters = standing.roster.voters.iter().filter(|voter| !but.contains(&voter.id));
-        voters.filter_map(|voter| self.peer(voter.id)).min_by_key(|peer| peer.channel.delay(now))
+        voters
+            .filter_map(|voter| self.peer(voter.id))
+            .min_by_key(|peer| (peer.channel.is_unfit(), peer.channel.delay(now)))
     }
 
     /// Returns once another voter is likely to answer before `voter`. It checks after each `pause`.
@@ -180,8 +182,9 @@ impl QuorumShared {
         }
     }
 
-    /// Has the nearest voter that is willing run an errand. Returns `None` if the roster has changed,
-    /// and nothing has happened. An errand that `has_effect` is only ever accepted by one voter.
+    /// Has the nearest voter that is willing run an errand. Returns `None` if nothing has happened, and
+    /// the roster has changed or this node has recovered. An errand that `has_effect` is only ever
+    /// accepted by one voter.
     pub(super) async fn relay(
         &self,
         standing: &Standing,
@@ -197,7 +200,9 @@ impl QuorumShared {
         let mut declined = Vec::new();
         let mut pause = ASK_AGAIN_MIN;
         let mut patience = self.patience(&standing.roster);
-        while self.store.votes().standing().roster_id == standing.roster_id {
+        while self.store.votes().standing().roster_id == standing.roster_id
+            && !self.may_propose(standing)
+        {
             if self.is_too_late(their_deadline) {
                 return Err(self.no_quorum());
             }

@@ -37,8 +37,8 @@ use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::audit::Author;
 use kvs_store::{
-    Answer, Entry, Obstacle, Selection, Standing, Store, StrongBatch, StrongRequest, Task, Txn,
-    TxnDone, Verdict, Write, WriteError, lock,
+    Answer, Duty, Entry, Selection, Standing, Store, StrongBatch, StrongRequest, Task, Txn,
+    TxnDone, Unfit, Verdict, Write, WriteError, lock,
 };
 pub use queue::QuorumRunner;
 use queue::RoundInput;
@@ -54,6 +54,9 @@ const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// A request is only begun with this share of the timeout left. After an outage, the oldest request
 /// of every batch would otherwise leave no time for an attempt.
 const TIME_LEFT_DIVISOR: u32 = 5;
+/// A voter steps aside once a commit has taken this share of the timeout.
+const HANG_DIVISOR: u32 = 5;
+const FITNESS_POLL: Duration = Duration::from_millis(100);
 /// How long a node may take to fetch the registers.
 const FETCH_WAIT: Duration = Duration::from_secs(120);
 
@@ -365,13 +368,49 @@ impl QuorumShared {
         deadline < self.clock.instant() + self.timeout / TIME_LEFT_DIVISOR
     }
 
-    /// Whether this node's storage takes votes. It does so below its reserve, too.
-    fn can_store(&self) -> bool {
-        matches!(self.store.disk().obstacle(), None | Some(Obstacle::Low { .. }))
+    fn fitness(&self) -> Result<(), Unfit> {
+        self.store.check_fitness(Duty::Propose(self.timeout / HANG_DIVISOR), *self.syncing.borrow())
+    }
+
+    /// Whether this node should decide requests, rather than leave them to another voter.
+    fn is_willing(&self, roster: &Roster) -> bool {
+        match self.fitness() {
+            Ok(()) => true,
+            // If no voter is better off, a slow disk may yet finish, and a read needs no clock.
+            Err(Unfit::Hanging | Unfit::Clock(_)) => roster
+                .voters
+                .iter()
+                .filter_map(|it| self.peer(it.id))
+                .all(|it| it.channel.is_unfit()),
+            Err(_) => false,
+        }
+    }
+
+    /// Waits until `holds`, which depends on this node's fitness. Nothing announces that a disk hangs.
+    async fn await_fitness(&self, holds: impl Fn() -> bool) {
+        loop {
+            self.clock.tick(FITNESS_POLL).await;
+            if holds() {
+                return;
+            }
+        }
+    }
+
+    /// Runs `work`, which needs the writer, until this node steps aside because its disk hangs.
+    async fn unless_hanging<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let steps_aside = || {
+            self.fitness() == Err(Unfit::Hanging)
+                && !self.is_willing(&self.store.votes().standing().roster)
+        };
+        tokio::select! {
+            biased;
+            done = work => Some(done),
+            () = self.await_fitness(steps_aside) => None,
+        }
     }
 
     fn may_propose(&self, standing: &Standing) -> bool {
-        standing.votes(self.id) && self.can_store()
+        standing.votes(self.id) && self.is_willing(&standing.roster)
     }
 
     /// Counts the voters that this node is connected to, itself included.
@@ -395,6 +434,9 @@ impl QuorumShared {
 
     /// Waits until the quorum has been founded, unless nobody is known to be founding it.
     async fn founded(&self, deadline: Instant) -> Result<Standing, QuorumError> {
+        if let Err(Unfit::Foreign(why)) = self.fitness() {
+            return Err(QuorumError::NoQuorum(why));
+        }
         if !self.is_standalone && self.store.votes().standing().roster.voters.is_empty() {
             // A node that has just joined may not have been told of the quorum yet.
             let _ = timeout_at(deadline, self.hear_rosters()).await;
@@ -440,13 +482,14 @@ impl QuorumShared {
             let standing = self.founded(deadline).await?;
             // The hash that assigns the registers is keyed by the roster, so it is only known now.
             let register = register(&standing.roster);
-            let answer = if standing.roster.seat(self.id).is_some() && self.can_store() {
+            let answer = if standing.roster.seat(self.id).is_some()
+                && self.is_willing(&standing.roster)
+            {
                 self.decide_here(&standing, register, request, deadline).await?
             } else {
                 let errand = Errand::Request(register, Box::new(request.clone()));
                 match self.relay(&standing, &errand, request.task.has_effect(), deadline).await? {
                     Some(ErrandReport::Answers(mut answers)) => {
-                        self.take_records(answers.iter_mut().flatten()).await;
                         Some(answers.pop().flatten().ok_or(QuorumError::OutcomeUnknown)?)
                     }
                     Some(_) => return Err(QuorumError::OutcomeUnknown),
@@ -454,9 +497,20 @@ impl QuorumShared {
                 }
             };
             if let Some(answer) = answer {
+                self.update_copy(&answer).await;
                 return Ok(answer);
             }
         }
+    }
+
+    /// Waits until this node's copy shows what a request has written. If that fails, replication
+    /// brings it.
+    async fn update_copy(&self, answer: &Answer) {
+        if answer.version.is_some() && answer.records.is_empty() {
+            // The round may not have waited for a slow disk to publish it.
+            self.store.feed().settled_position().await;
+        }
+        let _ = self.store.votes().take_published(answer.records.clone()).await;
     }
 
     /// Decides a request as a voter. Returns `None` if it has had no effect, and has to be made again.
@@ -600,6 +654,8 @@ impl QuorumShared {
                 "too many of the voters ({names}) have been emptied, restored or repaired to regain \
                  their votes; see `kvs quorum recover --help`"
             )
+        } else if let Err(unfit) = self.fitness() {
+            format!("{unfit}; and no majority of the other voters answered within quorum.timeout")
         } else {
             format!("no majority of the voters ({names}) answered within quorum.timeout")
         })

@@ -110,19 +110,18 @@ impl Round {
         let guests_deadline = self.guests.iter().map(|guest| guest.deadline).max();
         let deadline = self.own.as_ref().map(|(_, deadline)| *deadline).or(guests_deadline)?;
         loop {
+            let was_willing = shared.is_willing(&standing.roster);
             let outcome = tokio::select! {
                 biased;
                 // Nothing may be proposed after the deadline, so that comes first.
                 () = sleep_until(deadline) => return None,
                 outcome = self.reach_consensus(&standing) => outcome,
                 _ = shared.store.votes().await_standing(|now| *now != standing) => None,
+                () = shared.await_fitness(|| shared.is_willing(&standing.roster) != was_willing) => None,
             };
             match outcome {
                 Some(RoundOutcome::Chosen(decision)) => return Some(self.finish(*decision).await),
-                Some(RoundOutcome::Reported(mut answers)) => {
-                    shared.take_records(answers.iter_mut().flatten()).await;
-                    return Some(answers);
-                }
+                Some(RoundOutcome::Reported(answers)) => return Some(answers),
                 None => self.guests.clear(),
             }
             standing = shared.store.votes().standing();
@@ -338,11 +337,12 @@ impl Round {
         debug_assert_eq!(answers.len(), self.batches().count(), "answers are matched by position");
         let store = &self.shared.store;
         let _ = store.votes().note_lost(self.register, false);
-        let published = match next_roster {
-            Some(next) => store.votes().learn_roster(next).await.map(|()| true),
-            None => {
-                store.votes().publish(self.register, proposal.ballot, proposal.head, made).await
-            }
+        let published = if let Some(next) = next_roster {
+            store.votes().learn_roster(next).await.map(|()| true)
+        } else {
+            let publish =
+                store.votes().publish(self.register, proposal.ballot, proposal.head, made);
+            self.shared.unless_hanging(publish).await.unwrap_or(Ok(false))
         };
         if !matches!(published, Ok(true)) {
             // No copy may have a record that its publisher lacks.
@@ -379,20 +379,13 @@ impl QuorumShared {
         if requests.is_empty() || !roster.is_founded() || roster.seat(self.id).is_none() {
             return None;
         }
-        let Ok(start) = self.start.get_or_try_init(|| self.store.votes().count_start()).await
-        else {
+        let start = self.start.get_or_try_init(|| self.store.votes().count_start());
+        let Ok(start) = self.unless_hanging(start).await? else {
             sleep(ASK_AGAIN_MAX).await;
             return None;
         };
         let number = (*start, self.batches.fetch_add(1, Relaxed));
         Some(StrongBatch { voter: self.id, number, made_in: (roster.seed, roster.epoch), requests })
-    }
-
-    /// Brings this node's copy up to date with answers from another voter.
-    pub(super) async fn take_records(&self, answers: impl Iterator<Item = &mut Answer>) {
-        let records = answers.flat_map(|answer| answer.records.clone()).collect();
-        // If this fails, replication brings them.
-        let _ = self.store.votes().take_published(records).await;
     }
 
     fn count_attempt(&self, outcome: &'static str) {

@@ -19,7 +19,7 @@ use kvs_core::model::NodeId;
 use kvs_core::proto::quorum::{
     Question, Register, Roster, Topic, Voter, VoterReply, VoterStatus, majority_of,
 };
-use kvs_store::{Standing, Task, VoterTime, WriteError, lock};
+use kvs_store::{Duty, Standing, Task, VoterTime, WriteError, lock};
 
 /// A node that takes longer to say whether it votes counts as absent.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
@@ -66,14 +66,15 @@ pub struct NamedVoter {
     pub state: VoterState,
 }
 
-/// `voting`, `fetching` if it answers but cannot vote yet, or `absent` if it does not answer this
-/// node.
+/// `voting`, `fetching` if it answers but cannot vote yet, `unfit` if its disk or clock has failed,
+/// or `absent` if it does not answer this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "comments on variants would complicate the API description")]
 pub enum VoterState {
     Voting,
     Fetching,
+    Unfit,
     Absent,
 }
 
@@ -100,6 +101,7 @@ impl Quorum {
         let mut voters = Vec::new();
         for (voter, status) in roster.voters.iter().zip(&probes) {
             let state = match status {
+                _ if self.0.is_unfit(voter.id) => VoterState::Unfit,
                 Some(it)
                     if roster.is_founded()
                         && it.roster == roster_id
@@ -144,7 +146,7 @@ impl Quorum {
         let standing = store.votes().standing();
         let votes = |voter: &&Voter| {
             let Some(peer) = self.0.peer(voter.id) else {
-                return voter.id == self.0.id && self.0.may_propose(&standing);
+                return voter.id == self.0.id && standing.votes(voter.id);
             };
             let told = peer.channel.standing.borrow();
             told.as_ref().is_some_and(|it| it.roster_id == standing.roster_id && it.votes(voter.id))
@@ -152,7 +154,9 @@ impl Quorum {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         let all = &standing.roster.voters;
         metrics.quorum_voters.set(gauge(all.len()));
-        metrics.quorum_voters_voting.set(gauge(all.iter().filter(votes).count()));
+        metrics
+            .quorum_voters_voting
+            .set(gauge(all.iter().filter(votes).filter(|it| !self.0.is_unfit(it.id)).count()));
         metrics.quorum_registers_lost.set(gauge(store.votes().lost_registers()));
     }
 
@@ -256,7 +260,11 @@ impl Quorum {
         let deadline = self.0.clock.instant() + FETCH_WAIT;
         while self.0.clock.instant() < deadline {
             let status = self.status().await?;
-            if status.voting() == status.voters.len() {
+            if status
+                .voters
+                .iter()
+                .all(|it| matches!(it.state, VoterState::Voting | VoterState::Unfit))
+            {
                 return Ok(status);
             }
             sleep(LOOK_AGAIN).await;
@@ -270,6 +278,13 @@ fn overtaken() -> QuorumError {
 }
 
 impl QuorumShared {
+    fn is_unfit(&self, node: NodeId) -> bool {
+        if node == self.id {
+            return self.fitness().is_err();
+        }
+        self.peer(node).is_some_and(|peer| peer.channel.is_unfit())
+    }
+
     /// Asks a node for its status once.
     async fn probe(&self, node: NodeId, within: Duration) -> Option<VoterStatus> {
         match timeout(within, self.ask(node, Question { roster: 0, topic: Topic::Status })).await {
@@ -621,7 +636,7 @@ impl QuorumShared {
         let mut strays_before = BTreeMap::new();
         loop {
             self.clock.tick(self.interval).await;
-            if *self.syncing.borrow() || self.store.disk().obstacle().is_some() {
+            if self.store.check_fitness(Duty::Serve, *self.syncing.borrow()).is_err() {
                 continue;
             }
             let mut unsettled = self.store.votes().unsettled();

@@ -421,7 +421,8 @@ pub struct Cluster {
     /// The number of deleted or expired records.
     pub tombstones: u64,
     /// Whether every connected member last reported the same fingerprint as this node. `null` if
-    /// none differs, but an alive member is neither connected nor reached through another.
+    /// none differs, but an alive member is neither connected nor reached through another. Never
+    /// true while this node is in its initial sync, or its storage has failed.
     pub converged: Option<bool>,
     /// The number of writes this node has acknowledged that no other member has seen, or `null` if
     /// unknown.
@@ -459,6 +460,10 @@ pub struct OwnSite {
 pub struct Node {
     #[serde(flatten)]
     pub member: MemberBody,
+    /// Present if the node is not ready, and says why.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub unready: Option<String>,
     /// Whether the node is still waiting for its initial sync and cannot serve data.
     pub syncing: bool,
     /// Which members the initial sync is waiting for, and why.

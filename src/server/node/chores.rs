@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::ops::LeaveRequest;
@@ -13,8 +13,8 @@ use kvs_cluster::replication::{LeaveError, SyncRequest, leave};
 use kvs_core::proto::system::revocations::kept_for;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
-use kvs_store::Store;
 use kvs_store::backup::{self, BackupError};
+use kvs_store::{Duty, Store};
 
 /// Bounds on the delay before retrying a failed backup.
 const BACKUP_RETRY_MIN: Duration = Duration::from_secs(10);
@@ -28,6 +28,7 @@ pub(super) async fn back_up(
     config: Arc<Config>,
     store: Store,
     clock: Clock,
+    mut syncing: watch::Receiver<bool>,
     stop: CancellationToken,
 ) {
     let settings = &config.backup;
@@ -38,6 +39,8 @@ pub(super) async fn back_up(
         let mut wait = until_due(dir, every, &clock);
         loop {
             tokio::time::sleep(wait).await;
+            // This only fails if the node has stopped, or has no cluster.
+            let _ = syncing.wait_for(|syncing| !syncing).await;
             wait = match make_backup(&store, dir, settings.keep, &clock).await {
                 Ok(()) => every,
                 Err(error) => {
@@ -66,6 +69,7 @@ async fn make_backup(
     keep: usize,
     clock: &Clock,
 ) -> Result<(), BackupError> {
+    store.check_fitness(Duty::Hold, false)?;
     let prune = |dir: PathBuf| store.blocking(move |_| backup::delete_old(&dir, keep));
     // If `backup.keep` was lowered because the disk is full, this makes room. An error must not
     // prevent the backup, and is reported by the second call.

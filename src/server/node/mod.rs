@@ -164,7 +164,7 @@ async fn serve(
     let me = describe(config, &store, clock.now(), http_address, bound);
     let mut writer = spawn_writer(writer)?;
     fill_if_standalone(config, &store).await?;
-    let mut parts = store_parts(config, &store, &clock);
+    let mut parts = store_parts(config, &store);
     let mut certificates = Vec::from_iter(sockets.as_ref().and_then(|s| s.peer.certificates()));
     let https = https.map(|(https, renewal)| {
         certificates.push(renewal.view());
@@ -213,6 +213,15 @@ async fn serve(
     }
     let hub = state.hub.clone();
     let syncing = state.syncing.clone();
+    start(&mut parts, "the backups", |stop| {
+        chores::back_up(
+            config.clone(),
+            state.store.clone(),
+            state.clock.clone(),
+            syncing.clone(),
+            stop,
+        )
+    });
     let waits_for = state.waits_for.clone();
     let stop_waiting = CancellationToken::new();
     let ops = Ops::new(state, stop_waiting.clone());
@@ -386,7 +395,7 @@ fn describe(
 }
 
 /// Starts the store's background tasks.
-fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<RunningPart> {
+fn store_parts(config: &Arc<Config>, store: &Store) -> Vec<RunningPart> {
     let mut parts = Vec::new();
     start(&mut parts, "the audit log", |stop| store.maintenance().keep_audited(stop));
     start(&mut parts, "the sweep", |stop| store.maintenance().keep_swept(stop));
@@ -399,9 +408,6 @@ fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<Runnin
     start(&mut parts, "the revocation cleanup", |stop| {
         chores::forget_revocations(config.clone(), store.clone(), stop)
     });
-    let config = Arc::clone(config);
-    let clock = clock.clone();
-    start(&mut parts, "the backups", |stop| chores::back_up(config, store.clone(), clock, stop));
     parts
 }
 

@@ -20,7 +20,7 @@ use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::{NodeFigures, PeerFigures, SiteFigures};
-use kvs_store::{NodeMode, Obstacle, StorageRoom, Store, backup};
+use kvs_store::{Duty, NodeMode, Obstacle, StorageRoom, Store, Unfit, backup};
 
 #[derive(Clone, Copy)]
 pub(crate) enum MetricsFormat {
@@ -65,21 +65,18 @@ impl<'a> NodeStatus<'a> {
     /// Fails unless this node can serve reads and writes.
     pub(crate) fn ready(self) -> Result<Health, Error> {
         self.ops.check_running()?;
-        check_writable(&self.ops.node, self.ops.store().disk().obstacle())?;
+        self.ops.node.check_fitness(Duty::Serve)?;
         Ok(self.health("ready", None))
     }
 
     /// Fails unless this node can serve reads.
     pub(crate) fn readable(self) -> Result<Health, Error> {
         self.ops.check_running()?;
-        let obstacle = self.ops.store().disk().obstacle();
-        let unready = match check_writable(&self.ops.node, obstacle) {
-            Ok(()) => None,
-            Err(error) if obstacle == Some(Obstacle::Gone) => return Err(error),
-            Err(Error { code, detail, .. }) => {
-                Some(Unready { code: code.info().name.to_owned(), detail: detail.into_owned() })
-            }
-        };
+        self.ops.node.check_fitness(Duty::Read)?;
+        let unready = self.ops.node.check_fitness(Duty::Serve).err().map(|error| Unready {
+            code: error.code.info().name.to_owned(),
+            detail: error.detail.into_owned(),
+        });
         // Reads fail while storage is being reopened.
         self.ops.store().disk().check_readable()?;
         Ok(self.health("readable", unready))
@@ -180,6 +177,7 @@ async fn status(node: &Handles) -> Cluster {
         api::MemberBody { unseen: store.sessions().unseen(member.id), ..body }
     };
     let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
+    let has_data = node.check_fitness(Duty::Hold).is_ok();
     let cluster = Cluster {
         cluster_id: node.cluster_id,
         node: node_body(node, describe(me, MemberState::Alive), room),
@@ -187,7 +185,7 @@ async fn status(node: &Handles) -> Cluster {
         fingerprint: hex(&fingerprint),
         keys: counts.keys,
         tombstones: counts.tombstones,
-        converged: converged(&others, &peers, fingerprint),
+        converged: if has_data { converged(&others, &peers, fingerprint) } else { Some(false) },
         unreplicated: store.sessions().unreplicated(others.iter().map(|(member, _)| member.id)),
         site: None,
     };
@@ -277,6 +275,7 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
     let high_ahead = if clock_error.is_none() { node.store.clocks().high_ahead() } else { None };
     Node {
         member,
+        unready: node.check_fitness(Duty::Serve).err().map(|error| error.detail.into_owned()),
         syncing,
         waits_for: if syncing { waits_for.borrow().clone() } else { String::new() },
         clock_error,
@@ -325,16 +324,21 @@ fn hex(fingerprint: &[u8; 32]) -> String {
     blake3::Hash::from_bytes(*fingerprint).to_hex().to_string()
 }
 
-/// Fails if a storage or clock problem keeps this node from being ready.
-fn check_writable(node: &Handles, obstacle: Option<Obstacle>) -> Result<(), Error> {
-    if let Some(obstacle) = obstacle {
-        let code = match obstacle {
-            Obstacle::Full | Obstacle::Low { .. } => Code::StorageFull,
-            Obstacle::Gone | Obstacle::Failed | Obstacle::Damaged => Code::Overloaded,
+impl Handles {
+    /// Fails if this node is unfit for `duty`.
+    pub(super) fn check_fitness(&self, duty: Duty) -> Result<(), Error> {
+        let verdict = self.store.check_fitness(duty, *self.syncing.borrow());
+        // Only its hub can tell a site that its clock is wrong.
+        let of_hub = || clock_error(self).filter(|_| duty == Duty::Serve).map(Unfit::Clock);
+        let Some(unfit) = verdict.err().or_else(of_hub) else { return Ok(()) };
+        let code = match unfit {
+            Unfit::Storage(Obstacle::Full | Obstacle::Low { .. }) => Code::StorageFull,
+            Unfit::Storage(_) | Unfit::Hanging => Code::Overloaded,
+            Unfit::Syncing | Unfit::Foreign(_) | Unfit::Clock(_) => Code::Syncing,
+            Unfit::Leaving => Code::ShuttingDown,
         };
-        return Err(Error::new(code, obstacle.to_string()));
+        Err(Error::new(code, unfit.to_string()))
     }
-    clock_error(node).map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew)))
 }
 
 fn peer_figures(node: &Handles, member: api::MemberBody) -> PeerFigures {

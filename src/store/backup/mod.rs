@@ -25,7 +25,7 @@ use super::engine::StorageError;
 use super::identity::OpenError;
 use super::rocks::{DATABASE_DIR, Rocks, RocksSettings};
 use super::verify::verify;
-use crate::Disk;
+use crate::{Disk, Unfit};
 use kvs_core::model::Timestamp;
 use kvs_runtime::clock::Clock;
 
@@ -91,6 +91,9 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
 /// attempt removes.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
+    /// The node may lack data, and its backup would push out a good one.
+    #[error(transparent)]
+    Unfit(#[from] Unfit),
     /// A backup with this name already exists.
     #[error("{0} already exists; choose another name")]
     Exists(PathBuf),

@@ -46,22 +46,6 @@ fn cap_for_claims(settings: &Settings, context: &Context) -> usize {
 }
 
 impl HubSide<'_> {
-    /// Returns why this member cannot serve sites, in words that a site may see.
-    #[must_use]
-    pub fn unfit_for_sites(self) -> Option<&'static str> {
-        if self.store.disk().merge_pause().is_some() {
-            Some("its disk is full")
-        } else if self.store.disk().obstacle().is_some() {
-            Some("its storage has failed")
-        } else if self.store.shared.admission.is_leaving() {
-            Some("it is leaving the cluster")
-        } else if self.store.shared.clocks.is_contradicted() {
-            Some("its clock is in doubt")
-        } else {
-            None
-        }
-    }
-
     /// Lets records up to the timestamp `latest` go to the site whose clock gave `site_clock`. Call
     /// this between reading and sending them. They can then no longer be restamped.
     ///

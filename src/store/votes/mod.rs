@@ -12,7 +12,7 @@ mod state;
 mod voter;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::Notify;
 
@@ -71,13 +71,20 @@ pub(super) struct VoteState {
     committed: Mutex<CommittedVotes>,
     standing_changed: Notify,
     keys: StrongKeys,
+    /// See [`Votes::note_foreign`].
+    foreign: OnceLock<String>,
 }
 
 impl VoteState {
     pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let committed = CommittedVotes::load(engine)?;
         let keys = StrongKeys::load(engine, &committed.standing.roster)?;
-        Ok(Self { committed: committed.into(), standing_changed: Notify::new(), keys })
+        Ok(Self {
+            committed: committed.into(),
+            standing_changed: Notify::new(),
+            keys,
+            foreign: OnceLock::new(),
+        })
     }
 
     pub fn reload(&self, engine: &dyn Engine) -> Result<(), StorageError> {

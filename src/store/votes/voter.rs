@@ -174,6 +174,17 @@ impl Votes<'_> {
         if is_lost { lost.insert(register) } else { lost.remove(&register) }
     }
 
+    /// Makes this node unfit for everything, because its cluster has another quorum.
+    pub fn note_foreign(self, advice: String) {
+        self.state().foreign.get_or_init(|| advice);
+    }
+
+    /// What [`Self::note_foreign`] was given.
+    #[must_use]
+    pub fn foreign(self) -> Option<String> {
+        self.state().foreign.get().cloned()
+    }
+
     /// The number of registers that lack writes which were chosen.
     #[must_use]
     pub fn lost_registers(self) -> usize {

@@ -87,6 +87,7 @@ impl Writer {
     /// Runs jobs on this thread until every store handle has been dropped.
     pub fn run_blocking(mut self) {
         while let Some(first) = self.queue.blocking_recv() {
+            self.begin();
             let committed = self.commit(first);
             if let Err(error) = self.publish(committed) {
                 self.recover_blocking(error);
@@ -104,6 +105,7 @@ impl Writer {
     /// each [`Moment`] to imitate a slow disk or a busy machine.
     pub async fn run(mut self, mut pause: impl AsyncFnMut(Moment)) {
         while let Some(first) = self.queue.recv().await {
+            self.begin();
             pause(Moment::BeforeCommit).await;
             let committed = self.commit(first);
             pause(Moment::AfterCommit).await;
@@ -113,6 +115,10 @@ impl Writer {
             pause(Moment::Published).await;
         }
         self.save_digest();
+    }
+
+    fn begin(&self) {
+        self.shared.disk().busy_since = Some(self.shared.clock.instant());
     }
 
     /// Saves the rest of the digest, as far as time allows, to speed up the next start.
@@ -197,6 +203,7 @@ impl Writer {
 
     /// Updates in-memory state and sends the responses. After an error, storage must be reopened.
     fn publish(&mut self, committed: Result<Pending, CommitError>) -> Result<(), StorageError> {
+        self.shared.disk().busy_since = None;
         let mut group = match committed.map_err(|error| self.resolve(error)) {
             Ok(group) => group,
             Err(failure) => {

@@ -66,7 +66,7 @@ pub fn run(data: &[u8]) {
             if let Ok(batch) = wire::decode(bytes) {
                 propose(store, Base::Own(None), batch).await;
             }
-        } else if let Ok(Questions { standing, questions }) = wire::decode(bytes) {
+        } else if let Ok(Questions { standing, questions, .. }) = wire::decode(bytes) {
             if let Some((roster, _)) = standing {
                 store.votes().learn_roster(roster).await.expect("a good disk");
             }
@@ -92,7 +92,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
             Topic::Status,
         ];
         let questions = topics.map(|topic| Question { roster: roster.id(), topic }).into();
-        let frame = wire::encode(&Questions { standing: Some((roster, 1)), questions });
+        let frame =
+            wire::encode(&Questions { standing: Some((roster, 1)), is_unfit: false, questions });
         let seeds = [
             (QUESTIONS, frame),
             (STATE, wire::encode(&proposal)),

@@ -1,14 +1,16 @@
 //! Strong keys in the situations that an operator meets: distance, poor links, a wrong clock, a
 //! power cut and a voter that was away.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kvs_cluster::quorum::QuorumError;
+use kvs_cluster::quorum::{QuorumError, VoterState};
 use kvs_core::model::{Condition, ContentType, Expected, Key, Receipt};
-use kvs_store::{Change, Lifetime, Write, WriteError};
+use kvs_store::{Change, Duty, Lifetime, StorageError, Write, WriteError};
 use tokio::time::{Instant, sleep};
 
-use crate::node::Up;
+use crate::clock::EPOCH_US;
+use crate::node::{Node, Up};
 use crate::plan::{DAY, HOUR_US, Plan};
 use crate::topology::{Site, Topology};
 use crate::world::{World, in_virtual_time};
@@ -295,4 +297,58 @@ fn an_idle_register_drops_its_expired_values_and_its_uuids() {
         let head = votes.vote(&roster, roster.register(&key(LOCK))).0.head;
         assert_eq!((head.bytes, head.remembered), (0, 0));
     });
+}
+
+/// Makes the voter that node 3 prefers sick at many moments of a renewal. Each write of the others
+/// must take under two seconds, and they must all know of the sickness.
+fn others_move_on(sicken: impl Fn(&Node)) {
+    for delay_ms in (0..24).step_by(4) {
+        let mut sites = vec![Site::default(); 4];
+        sites[1].distance = Duration::from_millis(3);
+        sites[2].distance = Duration::from_millis(3);
+        with_quorum(3, Plan { topology: Topology { sites }, ..calm() }, async |cluster| {
+            if delay_ms > 0 {
+                cluster.put(3, LOCK, 1).await.expect("all are well");
+            }
+            let writes = async {
+                for slot in [3, 3, 3, 1, 2, 3] {
+                    let began = Instant::now();
+                    cluster.put(slot, LOCK, 1).await.expect("two voters are well");
+                    assert!(began.elapsed() < 2 * SECOND, "n{slot}: {:?}", began.elapsed());
+                }
+            };
+            tokio::join!(writes, async {
+                sleep(Duration::from_millis(delay_ms)).await;
+                sicken(&cluster.0.nodes[0]);
+            });
+            sleep(4 * SECOND).await;
+            assert!(cluster.node(0).store.check_fitness(Duty::Serve, false).is_err());
+            for node in (0..4).map(|slot| cluster.node(slot)) {
+                let status = node.quorum.status().await.expect("there are voters");
+                assert_eq!((status.voters[0].state, status.voting()), (VoterState::Unfit, 2));
+                node.quorum.update_metrics();
+                assert_eq!(node.metrics.quorum_voters_voting.get(), 2);
+            }
+        });
+    }
+}
+
+#[test]
+fn others_move_on_from_a_voter_whose_disk_hangs() {
+    others_move_on(|node| node.disk_ms_max.store(1 << 36, Ordering::Relaxed));
+}
+
+#[test]
+fn others_move_on_from_a_voter_whose_clock_is_wrong() {
+    for by_us in [HOUR_US, -HOUR_US, -EPOCH_US] {
+        others_move_on(|node| node.clock.step(by_us));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn others_move_on_from_a_voter_whose_storage_fails() {
+    for error in [StorageError::Engine, StorageError::Full, StorageError::Corrupt] {
+        others_move_on(|node| node.disk.fail_for_good(error("simulated".to_owned())));
+    }
 }

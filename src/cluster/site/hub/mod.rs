@@ -35,7 +35,7 @@ use kvs_runtime::clock::Clock;
 use kvs_runtime::config::SyncConfig;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::feed::{Cause, FeedEntry, FeedReader};
-use kvs_store::{Store, lock};
+use kvs_store::{Duty, Obstacle, Store, Unfit, lock};
 pub use status::{SiteState, SiteView};
 
 /// The limit on connections that are waiting for their task.
@@ -206,18 +206,18 @@ impl Hub {
         lock(&self.0.guests)
     }
 
-    /// Fails if sites would be better off with another member.
+    /// Fails if sites would be better off with another member. They are told no details.
     fn check_fit(&self) -> Result<(), Farewell> {
-        let why = if *self.0.node.syncing.borrow() {
-            Some("it is still syncing")
-        } else if self.directory().is_stale {
-            Some("its storage has failed")
-        } else {
-            self.store().hub().unfit_for_sites()
+        let is_syncing = *self.0.node.syncing.borrow();
+        let why = match self.store().check_fitness(Duty::Hub, is_syncing) {
+            Ok(()) if !self.directory().is_stale => return Ok(()),
+            Err(Unfit::Syncing | Unfit::Foreign(_)) => "it is still syncing",
+            Err(Unfit::Storage(Obstacle::Full | Obstacle::Low { .. })) => "its disk is full",
+            Ok(()) | Err(Unfit::Storage(_) | Unfit::Hanging) => "its storage has failed",
+            Err(Unfit::Clock(_)) => "its clock is in doubt",
+            Err(Unfit::Leaving) => "it is leaving the cluster",
         };
-        why.map_or(Ok(()), |why| {
-            Err(Farewell::Refused(format!("it serves no sites, because {why}")))
-        })
+        Err(Farewell::Refused(format!("it serves no sites, because {why}")))
     }
 
     /// Returns for each other member whether `holds` is true of it. A name counts, not an id, because

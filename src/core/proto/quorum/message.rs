@@ -12,6 +12,8 @@ use crate::proto::list::list;
 pub struct Questions {
     /// The sender's roster and [`VoterStatus::ready`], in the first frame and after each change.
     pub standing: Option<(Roster, u64)>,
+    /// Whether the sender's disk or clock keeps it from deciding requests.
+    pub is_unfit: bool,
     /// The questions.
     #[serde(deserialize_with = "list")]
     pub questions: Vec<Question>,

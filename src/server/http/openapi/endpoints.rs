@@ -670,7 +670,7 @@ static BACK_UP: ApiEndpoint = ApiEndpoint {
               backup continues if the client disconnects. Use `kvs restore` to restore it.",
     body: Some(Payload::json::<BackupOptions>(r#"{"path":"before-the-upgrade"}"#).optional()),
     replies: &[Success::json::<BackupBody>("The backup is on disk and verified.")],
-    errors: &[ADMIN_ERRORS, &[Code::FeatureDisabled]],
+    errors: &[ADMIN_ERRORS, &[Code::FeatureDisabled, Code::Syncing]],
     example: r#"{"path":"before-the-upgrade","at":"2026-12-20T22:30:00.000000Z","keys":2,
         "bytes":104857,"scheduled":false,"duration_ms":31}"#,
     ..endpoint("back_up", Right::Admin)

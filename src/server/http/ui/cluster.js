@@ -130,6 +130,7 @@ function memberTable(cluster, quorum) {
   const votes = {
     voting: ['strong', 'Voting'],
     fetching: ['warn', 'Catching up'],
+    unfit: ['bad', 'Unfit'],
     absent: ['bad', 'Absent'],
   };
   /** @type {Columns<Api.Member>} */

@@ -141,7 +141,7 @@ declare namespace Api {
     interface Quorum {
         epoch: number;
         votes_lost?: boolean;
-        voters: { name: string; state: 'voting' | 'fetching' | 'absent' }[];
+        voters: { name: string; state: 'voting' | 'fetching' | 'unfit' | 'absent' }[];
     }
 
     interface OwnSite extends Scope {

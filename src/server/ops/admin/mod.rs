@@ -24,7 +24,7 @@ use kvs_core::model::{NodeId, Timestamp};
 use kvs_core::proto::system::TokenId;
 use kvs_core::proto::system::revocations::kept_for;
 use kvs_store::backup::{self, BackupError};
-use kvs_store::{NodeMode, StorageError};
+use kvs_store::{Duty, NodeMode, StorageError};
 
 /// How long a client waits for the session that it has asked for. The session itself continues.
 const SYNC_WAIT: Duration = Duration::from_secs(300);
@@ -117,6 +117,8 @@ impl Admin {
             let detail = "`path` must be a new directory under backup.dir, such as \"monday\"";
             return Err(Error::bad(detail));
         }
+        self.ops.check_serving()?;
+        self.ops.node.check_fitness(Duty::Hold)?;
         let store = self.ops.store().clone();
         let target = dir.join(&path);
         let began = self.ops.clock().instant();

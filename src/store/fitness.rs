@@ -1,0 +1,99 @@
+//! Decides what a node is fit for. Readiness, status, metrics, backups and the choice of a voter or
+//! a hub all follow from [`Store::check_fitness`].
+
+use std::time::Duration;
+
+use super::{Obstacle, Store};
+
+/// How long a commit may take before clients should go elsewhere.
+const HANG_FOR_CLIENTS: Duration = Duration::from_secs(3);
+/// The same for sites and backups. Moving thousands of sites is not worth a short stall.
+const HANG_FOR_OTHERS: Duration = Duration::from_secs(10);
+
+/// Something that others rely on a node for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Duty {
+    /// To answer reads.
+    Read,
+    /// To answer reads and writes. This is what *ready* means.
+    Serve,
+    /// To decide strong requests, with no commit taking longer than this.
+    Propose(Duration),
+    /// To serve sites.
+    Hub,
+    /// To have the cluster's data, as a backup or a claim of convergence implies.
+    Hold,
+}
+
+/// What is wrong with a node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unfit {
+    /// It is empty, or has only a part of the data.
+    #[error("this node is waiting for its initial sync")]
+    Syncing,
+    /// It has come into a cluster with a quorum of its own. The text says what to do.
+    #[error("{0}")]
+    Foreign(String),
+    /// Its storage takes no writes.
+    #[error("{0}")]
+    Storage(Obstacle),
+    /// A commit has not returned.
+    #[error("this node's disk is not responding; check the device and the system's log")]
+    Hanging,
+    /// Its clock is wrong, in the way described.
+    #[error("{0}")]
+    Clock(String),
+    /// It is handing over its writes.
+    #[error("this node is leaving the cluster")]
+    Leaving,
+}
+
+impl Store {
+    /// Judges this node for a duty. Only its caller knows whether it `is_syncing`.
+    ///
+    /// # Errors
+    /// Returns the first problem that rules out the duty.
+    pub fn check_fitness(&self, duty: Duty, is_syncing: bool) -> Result<(), Unfit> {
+        use Duty::{Hold, Hub, Propose, Read, Serve};
+
+        // Votes are fetched on their own, and need no other data.
+        if is_syncing && !matches!(duty, Propose(_)) {
+            return Err(Unfit::Syncing);
+        }
+        if let Some(why) = self.votes().foreign() {
+            return Err(Unfit::Foreign(why));
+        }
+        let obstacle = self.disk().obstacle().filter(|obstacle| match obstacle {
+            Obstacle::Gone => true,
+            Obstacle::Failed | Obstacle::Damaged => duty != Read,
+            Obstacle::Full => matches!(duty, Serve | Hub | Propose(_)),
+            // The reserve has room for votes.
+            Obstacle::Low { .. } => matches!(duty, Serve | Hub),
+        });
+        if let Some(obstacle) = obstacle {
+            return Err(Unfit::Storage(obstacle));
+        }
+        let hang_max = match duty {
+            Read => Duration::MAX,
+            Serve => HANG_FOR_CLIENTS,
+            Propose(limit) => limit,
+            Hub | Hold => HANG_FOR_OTHERS,
+        };
+        if self.disk().busy_for() > hang_max {
+            return Err(Unfit::Hanging);
+        }
+        if matches!(duty, Serve | Hub | Propose(_))
+            && let Some(why) = self.clocks().error()
+        {
+            return Err(Unfit::Clock(why));
+        }
+        // Of two members that disagree, each may serve its clients, but no site may settle it.
+        if duty == Hub && self.shared.clocks.is_contradicted() {
+            return Err(Unfit::Clock("this node's clock agrees with no peer's".to_owned()));
+        }
+        if matches!(duty, Serve | Hub) && self.shared.admission.is_leaving() {
+            return Err(Unfit::Leaving);
+        }
+        Ok(())
+    }
+}
