@@ -211,7 +211,6 @@ impl Store {
         bookkeeping.marker =
             bookkeeping.marker.vouch(settings.digest_key, tree.digest.root().all)?;
         let knowledge = Knowledge::load(engine.as_ref())?;
-        let has_written = settings.site.is_none() && !knowledge.actors.is_empty();
         let shared = Arc::new(Shared {
             settings: settings.clone(),
             digest_key,
@@ -231,7 +230,7 @@ impl Store {
             clocks: ClockState::new(&clock, settings),
             feed: FeedState::new(window, settings.feed_entries_max),
             sites: SitesState::load(engine.as_ref(), settings)?,
-            sync: SyncState::load(engine.as_ref(), has_written)?,
+            sync: SyncState::load(engine.as_ref())?,
             system: SystemState::load(engine.as_ref())?,
             votes: VoteState::load(engine.as_ref())?,
             outlived: CancellationToken::new(),

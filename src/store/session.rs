@@ -67,12 +67,11 @@ pub(super) struct SyncState {
 }
 
 impl SyncState {
-    /// A member that `has_written` has served, even if it never got to record that.
-    pub fn load(engine: &dyn Engine, has_written: bool) -> Result<Self, StorageError> {
+    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let has_served = meta::get::<()>(engine, meta::FILLED)?.is_some();
         Ok(Self {
             witnesses: Mutex::default(),
-            is_filled: (has_served || has_written).into(),
+            is_filled: has_served.into(),
             must_sync: meta::get::<()>(engine, meta::MUST_SYNC)?.is_some().into(),
         })
     }
@@ -237,7 +236,7 @@ impl SyncSessions<'_> {
         self.store.shared.knowledge().stamps.last.map(Run::up_to)
     }
 
-    /// Whether the node has ever served from this data directory.
+    /// Whether the node has ever served its cluster from this data directory.
     #[must_use]
     pub fn is_filled(self) -> bool {
         self.store.shared.sync.is_filled.load(Ordering::Relaxed)

@@ -17,7 +17,7 @@ use kvs_core::proto::seal::Keyring;
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::site::Join;
 use kvs_runtime::clock::Clock;
-use kvs_runtime::config::{self, Config};
+use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_server::node::members;
 use kvs_server::ops::{Consul, Handles, Ops};
@@ -450,8 +450,6 @@ impl Parts<'_> {
         let (connected, connected_seen) = watch::channel(BTreeMap::new());
         let (found_sender, found) = mpsc::channel(64);
         let (peers, peers_seen) = watch::channel(BTreeMap::new());
-        // The list may include this node.
-        let seeds = common.topology.seeds();
         let (syncing_sender, syncing) = watch::channel(!store.sessions().is_filled());
         let known = store.members().expect("the disk can be read");
         let (members_sender, members) = watch::channel(members::at_start(&me, &known));
@@ -462,7 +460,7 @@ impl Parts<'_> {
             socket,
             me: me.clone(),
             keys: watch::channel(Arc::new(Keyring::first(&common.secret))).1,
-            settings: config::GossipConfig { seeds, ..common.config.gossip.clone() },
+            settings: common.config.gossip.clone(),
             connected: connected_seen,
             found: found_sender,
             known,

@@ -143,6 +143,7 @@ impl World {
         config.revision_history_depth = plan.history_depth;
         config.storage.tombstones_kept = plan.tombstones_kept;
         config.storage.dead_bytes_max = plan.dead_bytes_max;
+        config.gossip.seeds = plan.topology.seeds().into_iter().take(plan.founders).collect();
         config.gossip.forget_after = plan.forget_after;
         let (journal, synced) = (Journal::default(), plan.synced);
         let nodes = (0..plan.nodes).map(|slot| {

@@ -2,8 +2,9 @@
 //!
 //! Normally, one whole session with a serving member ends the wait. This module handles the case
 //! where no member is serving yet. Once all members have the same records, the oldest starts
-//! serving and the others sync from it. It starts immediately if all of them are empty and every
-//! seed is present, and after `sync.bootstrap_wait` otherwise.
+//! serving and the others sync from it. A seed that does not answer may have data, so every seed has
+//! to. The node starts immediately if each is known to be an empty member, and otherwise leaves
+//! `sync.bootstrap_wait` for further members to show up.
 //!
 //! Once a node knows that the cluster has data, any member may be the one that has all of it. The
 //! node then waits for as long as one is away or unreachable, unless `sync.serve_alone` is set.
@@ -81,6 +82,7 @@ impl Candidate {
 }
 
 pub(super) struct Bootstrap {
+    /// The start, or when a seed was last found to be missing.
     began: Instant,
     wait: Duration,
     serve_alone: bool,
@@ -115,6 +117,11 @@ impl Bootstrap {
         seeds: &[SeedAnswer],
         absent: Option<&BTreeSet<String>>,
     ) -> Advice {
+        let missing = seeds.iter().filter(|seed| seed.error.is_some() || candidates.is_empty());
+        let missing: Vec<_> = missing.filter(|_| !self.serve_alone).map(describe_seed).collect();
+        if !missing.is_empty() {
+            self.began = now;
+        }
         let waited = now.saturating_duration_since(self.began) >= self.wait
             || (absent.is_none() && is_new_cluster(candidates, seeds));
         let obstacles: Vec<_> = candidates
@@ -133,12 +140,9 @@ impl Bootstrap {
             }
         }
         if waited && words.is_empty() {
-            let is_alone = candidates.is_empty() && !self.serve_alone;
-            return match seeds.iter().find(|seed| seed.is_locked && is_alone) {
-                Some(seed) => self.waits_for(now, locked_out(seed)),
-                None => Advice { serve: true, ..Advice::default() },
-            };
+            return Advice { serve: true, ..Advice::default() };
         }
+        words.extend(missing);
         let mut ask = Vec::new();
         if now - self.asked_at >= PAUSE {
             self.asked_at = now;
@@ -173,13 +177,16 @@ fn is_new_cluster(candidates: &[Candidate], seeds: &[SeedAnswer]) -> bool {
         && candidates.iter().all(|member| member.syncing && member.equal)
 }
 
-/// Returns advice for a seed that uses an unknown gossip key.
-fn locked_out(seed: &SeedAnswer) -> String {
-    format!(
-        "the seed {} uses another gossip key; copy gossip.key_file from a running node, or set \
-         sync.serve_alone = true to serve without the cluster's data",
-        seed.seed
-    )
+fn describe_seed(SeedAnswer { seed, error, is_locked, .. }: &SeedAnswer) -> String {
+    match error {
+        _ if *is_locked => {
+            format!(
+                "the seed {seed} uses another gossip key; copy gossip.key_file from a running node"
+            )
+        }
+        Some(error) => format!("the seed {seed} may have data ({error})"),
+        None => format!("the seed {seed} answers, but is not connected or has this node's name"),
+    }
 }
 
 #[cfg(test)]
@@ -271,7 +278,25 @@ mod tests {
     }
 
     #[test]
-    fn an_isolated_node_serves_when_the_wait_ends() {
+    fn no_wait_makes_up_for_a_seed() {
+        let began = Clock::system().instant();
+        let error = Some("its name cannot be resolved".to_owned());
+        let mut seeds =
+            [SeedAnswer { seed: "a".to_owned(), addresses: Vec::new(), error, is_locked: false }];
+        assert!(Bootstrap::new(began, WAIT, true).look(began + WAIT, &[], &seeds, None).serve);
+        let mut rule = Bootstrap::new(began, WAIT, false);
+        let empty = [member(true, Reach::Reached, true)];
+        assert!(rule.look(began + 9 * WAIT, &empty, &seeds, None).waits_for.contains("resolved"));
+        seeds[0].error = None;
+        assert!(
+            !rule.look(began + 9 * WAIT, &empty, &seeds, None).serve,
+            "it may be another member"
+        );
+        assert!(rule.look(began + 10 * WAIT, &empty, &seeds, None).serve);
+    }
+
+    #[test]
+    fn a_node_that_is_its_only_seed_serves_when_the_wait_ends() {
         assert!(!after(WAIT / 2, false, &[]).serve);
         assert!(after(WAIT, false, &[]).serve);
     }

@@ -163,7 +163,6 @@ async fn serve(
     let bound = sockets.as_ref().map(|it| (it.gossip.local_addr(), it.peer.local_addr()));
     let me = describe(config, &store, clock.now(), http_address, bound);
     let mut writer = spawn_writer(writer)?;
-    fill_if_standalone(config, &store).await?;
     let mut parts = store_parts(config, &store);
     let mut certificates = Vec::from_iter(sockets.as_ref().and_then(|s| s.peer.certificates()));
     let https = https.map(|(https, renewal)| {
@@ -610,20 +609,6 @@ async fn rebind_cluster(
 fn cannot_listen(key: &str, address: SocketAddr, error: &std::io::Error) -> NodeError {
     let advice = listen_advice(error);
     NodeError::Start(format!("{key}: cannot listen on {address}: {error}; {advice} {key}"))
-}
-
-/// Marks a standalone node as filled. A full disk does not prevent startup.
-async fn fill_if_standalone(config: &Config, store: &Store) -> Result<(), NodeError> {
-    let is_standalone = !config.clustering_enabled && store.site().scope().is_none();
-    if !is_standalone || store.sessions().is_filled() {
-        return Ok(());
-    }
-    match store.sessions().set_filled().await {
-        Err(_) if store.disk().obstacle().is_some() => Ok(()),
-        done => done.map_err(|error| {
-            NodeError::Start(format!("node.data_dir: the first write failed: {error}"))
-        }),
-    }
 }
 
 struct RunningPart {

@@ -25,7 +25,7 @@ pub const FORMER_IDS: &str = "former_ids";
 /// The known members, so that the node can find them after a restart.
 pub const MEMBERS: &str = "members";
 pub const TOTALS: &str = "totals";
-/// Present once the node has started serving. It then never waits for initial data again.
+/// Present once the node has served in a cluster. It then never waits for initial data again.
 pub const FILLED: &str = "filled";
 /// Present if the cluster is known to have data, so that the node must not start serving on its own.
 pub const MUST_SYNC: &str = "must_sync";

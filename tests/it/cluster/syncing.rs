@@ -14,13 +14,16 @@ use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_with_dead_seeds_serves_after_the_bootstrap_wait() {
-    let site = Site::clustered().set("sync.bootstrap_wait", "10m");
+async fn a_node_with_dead_seeds_serves_and_backs_up_only_when_told_to() {
+    let site = Site::clustered().set("sync.bootstrap_wait", "1ms");
     let dead = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let mut place = site.place("n1", &[]);
     let seed = dead.local_addr().expect("an address").to_string();
     place.set("gossip.seeds", vec![seed]);
+    place.set("backup.dir", site.file("backups"));
+    place.set("backup.every", "1h");
     let mut node = place.start().await;
+    node.logs(&["this node is alone"]).await;
     let client = &node.client;
     let swap = json!({ "expected": { "absent": true }, "data": 1 }).to_string();
     for (method, path, body) in [
@@ -31,6 +34,7 @@ async fn a_node_with_dead_seeds_serves_after_the_bootstrap_wait() {
         (Method::DELETE, "/kv/a", ""),
         (Method::POST, "/cas/a", swap.as_str()),
         (Method::GET, "/scan", ""),
+        (Method::POST, "/admin/backup", "{}"),
     ] {
         let answer = client.send(method, path, &[], body.to_owned()).await;
         answer.refused(503, "syncing");
@@ -40,7 +44,9 @@ async fn a_node_with_dead_seeds_serves_after_the_bootstrap_wait() {
     client.get("/health/live").await.expect(200);
     client.get("/metrics").await.expect(200);
     assert_eq!(client.cluster().await["node"]["syncing"], true);
-    node.place.set("sync.bootstrap_wait", "1s");
+    assert_eq!(client.cluster().await["converged"], false);
+    assert_eq!(client.get("/admin/backup").await.json()["backups"], json!([]));
+    node.place.set("sync.serve_alone", true);
     let mut node = node.kill_and_restart().await;
     node.serves().await;
     let client = &node.client;
@@ -48,7 +54,7 @@ async fn a_node_with_dead_seeds_serves_after_the_bootstrap_wait() {
     client.get("/kv/a").await.refused(404, "key_not_found");
     client.put("/kv/a", "x").await.expect(201);
     // A node with data does not wait again.
-    node.place.set("sync.bootstrap_wait", "10m");
+    node.place.set("sync.serve_alone", false);
     let node = node.kill_and_restart().await;
     assert_eq!(node.client.get("/kv/a").await.expect(200).text(), "x");
 }
@@ -173,7 +179,7 @@ async fn empty_nodes_say_listening_at_once_and_ready_when_their_last_seed_has_an
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_that_has_served_does_not_wait_for_seeds_that_it_gets_later() {
+async fn only_a_node_that_has_served_a_cluster_does_not_wait_for_new_seeds() {
     let site = Site::clustered().set("sync.bootstrap_wait", "10m");
     for (name, is_clustered) in [("n1", true), ("n2", false)] {
         let mut place = site.place(name, &[]);
@@ -183,6 +189,37 @@ async fn a_node_that_has_served_does_not_wait_for_seeds_that_it_gets_later() {
         node.stop().await;
         node.place.set("clustering_enabled", true);
         node.place.set("gossip.seeds", vec![free_port().to_string()]);
-        node.restart().await.client.get("/kv/a").await.expect(200);
+        node.restart().await.client.get("/kv/a").await.expect(if is_clustered { 200 } else { 503 });
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_voter_that_returns_with_a_quorum_of_its_own_grants_nothing() {
+    let mut cluster = Site::clustered().set("quorum.timeout", "60s").cluster(3).await;
+    cluster.nodes[0].init_quorum().await;
+    cluster.nodes[0].client.put("/kv/strong/lock", "held").await.expect(201);
+    // The first node has no seeds, so it only finds out when the others dial it.
+    for at in [2, 0] {
+        let mut node = cluster.nodes.remove(at);
+        node.stop().await;
+        std::fs::remove_dir_all(node.place.data_dir()).expect("it is removed");
+        let mut alone = Site::alone().place(&node.place.name, &[]);
+        alone.set("node.data_dir", node.place.data_dir().to_str().expect("text"));
+        let mut alone = alone.start().await;
+        alone.client.put("/kv/strong/test", "x").await.expect(201);
+        alone.stop().await;
+        let node = node.restart().await;
+        eventually(SOON, "it names the cause", async || {
+            let answer = node.client.get("/health/ready").await;
+            assert!(at == 0 || answer.status == 503);
+            ensure(answer.text().contains("two different quorums"), || answer.text())
+        })
+        .await;
+        node.client
+            .send(Method::PUT, "/kv/strong/lock", &[("if-none-match", "*")], "mine")
+            .await
+            .expect(503);
+        cluster.nodes[0].client.get("/health/ready").await.expect(200);
     }
 }
