@@ -497,7 +497,13 @@ impl Parts<'_> {
             syncing: syncing_sender,
             syncing_members: syncing_members.clone(),
             waits_for: waits_for_sender,
+            is_duplicate: CancellationToken::new(),
         };
+        let is_duplicate = replication.is_duplicate.clone().cancelled_owned();
+        let is_duplicate = stop.clone().run_until_cancelled_owned(is_duplicate);
+        tasks.spawn(async {
+            assert!(is_duplicate.await.is_none(), "VIOLATION: a restart was refused")
+        });
         tasks.spawn(gossip.run(stop.clone()));
         tasks.spawn(store.maintenance().keep_swept(stop.clone()));
         tasks.spawn(store.maintenance().keep_digest_saved(stop.clone()));

@@ -40,6 +40,8 @@ pub(super) const CONNECTIONS_PER_CERTIFICATE_MAX: usize = 2;
 pub(super) const GRACEFUL_CLOSE: VarInt = VarInt::from_u32(0);
 /// The QUIC error code with which a node closes its connections when it shuts down.
 pub(super) const SHUTTING_DOWN: VarInt = VarInt::from_u32(0x10);
+/// See [`Closed::Duplicate`](super::Closed::Duplicate).
+pub(super) const DUPLICATE: VarInt = VarInt::from_u32(0x11);
 
 /// Authenticates a connection. Returns `None` if it was rejected or lost.
 pub(super) async fn authenticate(

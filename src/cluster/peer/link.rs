@@ -1,5 +1,6 @@
 //! An authenticated QUIC connection. It works the same way on both ends.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use futures_util::future::BoxFuture;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
 use tokio::time::timeout;
 
-use super::accept::{AcceptedConnection, EndpointShared, GRACEFUL_CLOSE, SHUTTING_DOWN};
+use super::accept::{AcceptedConnection, DUPLICATE, EndpointShared, GRACEFUL_CLOSE, SHUTTING_DOWN};
 use super::framing::{Counters, Stream};
 use super::limits::FrameBudget;
 use super::rejection::{Reason, Rejection, printable, turned_away};
@@ -89,6 +90,11 @@ impl Link for QuicLink {
         self.protocol
     }
 
+    fn remote(&self) -> Option<SocketAddr> {
+        let address = self.connection.remote_address();
+        Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
+    }
+
     fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>> {
         Box::pin(async move {
             let (writer, reader) = open_halves(&self.connection).await?;
@@ -149,6 +155,9 @@ pub(super) async fn accept_halves(
         ConnectionError::ApplicationClosed(close) if close.error_code == SHUTTING_DOWN => {
             Closed::ShuttingDown
         }
+        ConnectionError::ApplicationClosed(close) if close.error_code == DUPLICATE => {
+            Closed::Duplicate
+        }
         _ => Closed::Lost,
     })
 }
@@ -157,6 +166,7 @@ pub(super) fn close(connection: &Connection, why: Closed) {
     match why {
         Closed::Lost => connection.close(GRACEFUL_CLOSE, b""),
         Closed::ShuttingDown => connection.close(SHUTTING_DOWN, b""),
+        Closed::Duplicate => connection.close(DUPLICATE, b"another process has this name"),
     }
 }
 

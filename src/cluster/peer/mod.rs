@@ -102,6 +102,10 @@ pub trait Link<Peer = Member>: Send + Sync + 'static {
     fn protocol(&self) -> u32 {
         PROTOCOLS.oldest
     }
+    /// Where a member's packets come from, if the transport can tell.
+    fn remote(&self) -> Option<SocketAddr> {
+        None
+    }
     /// Opens a stream. The peer doesn't see it until the first frame is sent.
     fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>>;
     /// Waits for the next stream that the peer opens, or for the end of the connection. Not
@@ -164,6 +168,8 @@ pub enum Closed {
     Lost,
     /// The node that closed it is shutting down.
     ShuttingDown,
+    /// The node that closed it is connected to another process with this one's name.
+    Duplicate,
 }
 
 /// An error communicating with a peer.

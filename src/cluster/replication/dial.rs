@@ -59,9 +59,12 @@ impl Dials {
         self.dial(member, DIAL_WAIT);
     }
 
-    /// Does nothing if the member is connected, or is being dialed. Two connections in the same
-    /// direction could each replace the other.
+    /// Does nothing if the member has this node's name, is connected, or is being dialed. Two
+    /// connections in the same direction could each replace the other.
     fn dial(&mut self, member: Member, within: Duration) {
+        if member.name == self.shared.me.name {
+            return;
+        }
         let old = self.shared.connections().get(member.id).cloned();
         if old.is_some_and(|old| old.peer().started_at == member.started_at && !old.is_stale()) {
             return;

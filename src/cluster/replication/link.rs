@@ -41,7 +41,12 @@ async fn serve_streams(
     quorum: &QuorumLink,
 ) {
     let mut streams = JoinSet::new();
-    while let Ok((kind, stream)) = connection.link.accept().await {
+    loop {
+        let (kind, stream) = match connection.link.accept().await {
+            Ok(accepted) => accepted,
+            Err(Closed::Duplicate) => return shared.is_duplicate.cancel(),
+            Err(Closed::Lost | Closed::ShuttingDown) => return,
+        };
         streams.spawn(serve(shared.clone(), connection.clone(), quorum.clone(), kind, stream));
         std::iter::from_fn(|| streams.try_join_next()).for_each(log_panic);
     }
@@ -130,11 +135,6 @@ async fn serve(
         StreamError::Session(SessionError::Busy) => Response::Busy,
         StreamError::OtherQuorum(why) => {
             shared.statuses.set_error(from.id, &why);
-            Response::Failed(why)
-        }
-        StreamError::Refused(why) => {
-            // `NameConflicts` has already logged this.
-            shared.metrics.peer_refused.get_or_create(&[("reason", "name")]).inc();
             Response::Failed(why)
         }
         error => {

@@ -11,10 +11,10 @@ mod bootstrap;
 mod connection;
 mod connections;
 mod dial;
+mod duplicates;
 mod lag;
 mod leave;
 mod link;
-mod names;
 mod orders;
 mod outage;
 mod pacer;
@@ -58,7 +58,6 @@ use kvs_runtime::config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::{Store, lock};
 pub use leave::{LeaveError, leave};
-use names::{NameConflicts, check_name};
 use orders::Orders;
 pub(crate) use partial::Partials;
 use shared::{RUNS_HELD_MAX, Shared};
@@ -117,6 +116,8 @@ pub struct Replication {
     pub syncing_members: watch::Receiver<BTreeSet<NodeId>>,
     /// Publishes what is blocking the initial sync, or an empty string.
     pub waits_for: watch::Sender<String>,
+    /// Cancelled when a peer has another process with this node's name. This node must then stop.
+    pub is_duplicate: CancellationToken,
 }
 
 impl Replication {
@@ -147,6 +148,7 @@ impl Replication {
             runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             members: self.members.clone(),
             syncing_members: self.syncing_members.clone(),
+            is_duplicate: self.is_duplicate.clone(),
         }
     }
 
@@ -184,6 +186,10 @@ impl Replication {
                 }
                 Some(link) = self.incoming.recv() => peers.adopt(link, false),
                 Some(link) = peers.dials.next_link() => peers.adopt(link, true),
+                Some(ended) = peers.contenders.join_next() => match ended {
+                    Ok(Some((link, is_dialed))) => peers.adopt(link, is_dialed),
+                    ended => log_panic(ended),
+                },
                 Some(found) = self.found.recv() => peers.dials.found(found),
                 Some(request) = self.requests.recv() => peers.sync_all(request),
                 () = &mut next => {
@@ -226,9 +232,11 @@ async fn publish_connected(shared: Arc<Shared>) {
 
 /// The state of the main replication task.
 struct Peers {
-    /// The other members that are up and not refused.
+    /// The other members that are up.
     up: BTreeMap<NodeId, Member>,
-    names: NameConflicts,
+    /// New connections that wait for a namesake to go, each with whether this node dialed.
+    contenders: JoinSet<Option<(Arc<dyn Link>, bool)>>,
+    met: duplicates::Processes,
     /// Whether [`Self::start_serving`] was called.
     is_starting: bool,
     dials: Dials,
@@ -249,7 +257,8 @@ impl Peers {
     fn new(shared: Arc<Shared>, dialer: Arc<dyn Dialer>) -> Self {
         Self {
             up: BTreeMap::new(),
-            names: NameConflicts::default(),
+            contenders: JoinSet::new(),
+            met: duplicates::Processes::default(),
             is_starting: false,
             dials: Dials::new(shared.clone(), dialer),
             tasks: JoinSet::new(),
@@ -267,6 +276,24 @@ impl Peers {
     /// crossed. Then both ends keep the one that the lesser id dialed.
     fn adopt(&mut self, link: Arc<dyn Link>, is_dialed: bool) {
         let shared = &self.shared;
+        if link.peer().name == shared.me.name {
+            // Only a third member can tell which of the two came first.
+            return link.close(Closed::Lost);
+        }
+        if let Some(old) = duplicates::namesake(shared, link.peer()) {
+            if self.met.is_original(&*link, &old) {
+                duplicates::send_away(shared, &*old.link, link.peer());
+            } else if !duplicates::is_gone(&old, &*link) {
+                let shared = shared.clone();
+                self.contenders.spawn(async move {
+                    duplicates::outlasts(&shared, &old, &*link).await.then_some((link, is_dialed))
+                });
+                return;
+            }
+            if old.peer().id != link.peer().id {
+                old.link.close(Closed::Lost);
+            }
+        }
         let connection = Arc::new(shared.connection(link, is_dialed));
         let peer = connection.peer();
         let old = shared.connections().get(peer.id).cloned();
@@ -283,6 +310,7 @@ impl Peers {
             return connection.link.close(Closed::Lost);
         }
         tracing::debug!(peer = %peer.name, is_dialed, "connected");
+        self.met.note(peer);
         // Insert before closing. If the old connection ended while it was still listed, it would
         // fail the peer's orders.
         shared.connections().insert(connection.clone());
@@ -296,17 +324,14 @@ impl Peers {
     /// Takes note of who is up.
     fn follow(&mut self, members: &[(Member, MemberState)]) {
         let shared = self.shared.clone();
-        let others = || members.iter().filter(|(member, _)| member.id != shared.me.id);
-        let up: Vec<&Member> = others()
-            .filter(|(_, state)| state.is_up())
-            .map(|(member, _)| member)
-            // Without a connection, a member at this node's own address must be a stale entry.
-            .filter(|member| {
-                !member.shares_address(&shared.me) || shared.statuses.is_reached(member.id)
-            })
-            .collect();
-        self.names.update(&shared, &up);
-        let up = up.into_iter().filter(|member| !self.names.is_refused(member.id));
+        let connected = shared.connected.borrow().clone();
+        // Without a connection, a member with this node's address or a running name is a stale entry.
+        let is_stale = |member: &Member| {
+            let mut running = connected.values().chain([&shared.me]);
+            member.shares_address(&shared.me) || running.any(|it| it.name == member.name)
+        };
+        let up = members.iter().filter(|(_, state)| state.is_up()).map(|(member, _)| member);
+        let up = up.filter(|member| connected.contains_key(&member.id) || !is_stale(member));
         let up: BTreeMap<_, _> = up.map(|member| (member.id, member.clone())).collect();
         for gone in self.up.keys().filter(|id| !up.contains_key(id)) {
             shared.orders.fail(*gone, PEER_GONE);
@@ -315,11 +340,6 @@ impl Peers {
             }
         }
         self.up = up;
-        for (member, _) in others().filter(|(member, _)| self.names.is_refused(member.id)) {
-            if let Err(why) = check_name(&shared, member) {
-                shared.statuses.set_error(member.id, &format!("refused: {why}"));
-            }
-        }
         shared.statuses.outages().keep_only(members);
     }
 
@@ -427,7 +447,6 @@ impl Peers {
         let running = || connected.iter().chain([&shared.me]);
         members.retain(|_, member| running().all(|node| node.name != member.name));
         members.extend(connected.into_iter().map(|peer| (peer.id, peer)));
-        members.retain(|id, _| !self.names.is_refused(*id));
         let mut answers = Vec::new();
         for (id, member) in members {
             // The order comes first, so that the task that the request wakes finds it.

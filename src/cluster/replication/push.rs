@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::connection::PeerConnection;
 use super::lag::Lag;
-use super::names::check_name;
 use super::pacer::PushAllowance;
 use super::shared::Shared;
 use super::stream::{StreamError, check_values, send};
@@ -169,9 +168,7 @@ impl<'a> Pusher<'a> {
         if records.is_empty() {
             return Ok(());
         }
-        if store.clocks().error().is_some()
-            || check_name(self.shared, self.connection.peer()).is_err()
-        {
+        if store.clocks().error().is_some() {
             self.leave_to_session();
             return Ok(());
         }
@@ -350,7 +347,7 @@ async fn take_pushed(
 ) -> Result<bool, StreamError> {
     let count = records.len() as u64;
     shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
-    if !shared.store.clocks().accepts_push(now) || check_name(shared, from).is_err() {
+    if !shared.store.clocks().accepts_push(now) {
         shared.metrics.pushes_untaken.inc_by(count);
         shared.request_session(from.id);
         return Ok(false);

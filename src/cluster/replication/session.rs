@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::connection::PeerConnection;
-use super::names::check_name;
 use super::pacer::{SessionEnd, SessionStart};
 use super::reserve;
 use super::shared::Shared;
@@ -102,7 +101,6 @@ fn count_records(shared: &Shared, direction: &'static str, records: u64) {
 /// Fails if the peer is refused, or a session with it would have to wait anyway. Finding that out
 /// now spares a slow link the exchange of contexts.
 fn admit(shared: &Shared, connection: &PeerConnection) -> Result<(), StreamError> {
-    check_name(shared, connection.peer())?;
     let id = connection.peer().id;
     let must_wait = shared.connections().must_wait(id, shared.clock.instant());
     if must_wait && !shared.statuses.is_equal(id) { Err(StreamError::busy()) } else { Ok(()) }
@@ -293,7 +291,6 @@ async fn serve(
         return Err(StreamError::unexpected());
     };
     let arrived = shared.clock.instant();
-    check_name(shared, connection.peer())?;
     shared.compared_clocks(id, clock, connection.round_trip());
     // If both sides have started a session, that of the lesser id goes on.
     if connection.is_initiating.load(Ordering::Relaxed) && shared.me.id < id {
@@ -344,7 +341,6 @@ async fn answer_requests(
     let mut first = None;
     loop {
         let (request, frame) = transfer.receive().await?;
-        check_name(shared, connection.peer())?;
         match request {
             Request::Begin { report, .. } => {
                 shared.statuses.reported(connection.peer().id, report);

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::connection::PeerConnection;
 use super::connections::PeerConnections;
@@ -60,6 +61,7 @@ pub(super) struct Shared {
     pub(super) members: watch::Receiver<Vec<(Member, MemberState)>>,
     /// The members that are in their initial sync, from gossip.
     pub(super) syncing_members: watch::Receiver<BTreeSet<NodeId>>,
+    pub(super) is_duplicate: CancellationToken,
 }
 
 impl Shared {

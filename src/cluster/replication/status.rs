@@ -99,10 +99,6 @@ impl Statuses {
         self.change(id, |status| status.error = Some(error.to_owned()));
     }
 
-    pub(super) fn clear_error(&self, id: NodeId) {
-        self.change(id, |status| status.error = None);
-    }
-
     /// Records that a peer was heard, so that its latest report is still current.
     pub(super) fn heard(&self, id: NodeId) {
         self.peers.send_if_modified(|peers| {

@@ -69,8 +69,6 @@ pub(super) enum StreamError {
     #[error("this node is not accepting records: {0}")]
     Paused(Obstacle),
     #[error("{0}")]
-    Refused(String),
-    #[error("{0}")]
     OtherQuorum(String),
     #[error(transparent)]
     Exchange(#[from] ExchangeError),

@@ -142,16 +142,6 @@ impl Member {
         }
     }
 
-    /// Returns the one of `running`, if any, with a prior claim to this member's name. The older
-    /// data directory wins, so a restart does not change the outcome.
-    #[must_use]
-    pub fn rival<'a>(&self, running: impl Iterator<Item = &'a Self>) -> Option<&'a Self> {
-        let rank = |member: &Self| (member.joined_at, member.id);
-        running
-            .filter(|other| other.name == self.name && rank(other) < rank(self))
-            .min_by_key(|other| rank(other))
-    }
-
     /// Fills in `ip` for the addresses of a member that listens on all interfaces and advertises
     /// none.
     #[must_use]

@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::NodeError;
 use crate::ops::LeaveRequest;
 use kvs_cluster::quorum::Quorum;
 use kvs_cluster::replication::{LeaveError, SyncRequest, leave};
@@ -96,14 +97,31 @@ pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: 
     }
 }
 
-/// Handles leave requests one at a time until `stop`. Notifies `left` when one succeeds.
+/// Stops the node once it is `found` to be a duplicate.
+pub(super) async fn yield_name(
+    store: Store,
+    name: String,
+    found: CancellationToken,
+    depart: mpsc::Sender<Result<(), NodeError>>,
+    stop: CancellationToken,
+) {
+    if stop.run_until_cancelled(found.cancelled()).await.is_some() {
+        if let Err(error) = store.give_up_identity().await {
+            tracing::error!(%error, "cannot mark this data directory as a copy; do not start it again");
+        }
+        let _ = depart.try_send(Err(NodeError::Duplicate(name)));
+    }
+    stop.cancelled().await;
+}
+
+/// Handles leave requests one at a time until `stop`. Stops the node when one succeeds.
 pub(super) async fn serve_leave(
     store: Store,
     quorum: Quorum,
     sync: mpsc::Sender<SyncRequest>,
     clock: Clock,
     mut requests: mpsc::Receiver<LeaveRequest>,
-    left: Arc<Notify>,
+    depart: mpsc::Sender<Result<(), NodeError>>,
     stop: CancellationToken,
 ) {
     while let Some(Some(request)) = stop.run_until_cancelled(requests.recv()).await {
@@ -120,7 +138,7 @@ pub(super) async fn serve_leave(
         });
         if has_left {
             tracing::info!("this node has left the cluster");
-            left.notify_one();
+            let _ = depart.try_send(Ok(()));
         }
     }
     stop.cancelled().await;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rustix::process::{getegid, geteuid};
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -74,6 +74,13 @@ pub enum NodeError {
     /// The operating system denied a resource, such as a thread or a signal handler.
     #[error("cannot start: {0}")]
     System(#[from] std::io::Error),
+    /// A process with this name is in the cluster already.
+    #[error(
+        "another {0} is already running in this cluster; give this node its own node.name and \
+         certificate, or stop the other one. To try out a copy or a backup, start it with \
+         clustering_enabled = false"
+    )]
+    Duplicate(String),
     /// The named part exited unexpectedly. This is a bug.
     #[error("{0} ended unexpectedly; this is a bug, please report it with the log")]
     Ended(&'static str),
@@ -85,7 +92,7 @@ impl NodeError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Ended(_) => 1,
-            Self::Start(_) | Self::System(_) => 2,
+            Self::Start(_) | Self::System(_) | Self::Duplicate(_) => 2,
         }
     }
 }
@@ -178,7 +185,7 @@ async fn serve(
     // This sender keeps the channel open for the other parts after gossip, which stops first.
     let members = watch::Sender::new(vec![(me.clone(), MemberState::Alive)]);
     let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
-    let left = Arc::new(Notify::new());
+    let (depart, mut departure) = mpsc::channel(1);
     let has_sources = !config.gossip.seeds.is_empty() || store.sessions().must_sync();
     let syncing =
         watch::Sender::new(sockets.is_some() && has_sources && !store.sessions().is_filled());
@@ -201,9 +208,8 @@ async fn serve(
     let (forward, forwarded) = mpsc::channel(FORWARDED_MAX);
     if let Some(sockets) = sockets {
         let members = members.clone();
-        let left = left.clone();
         let endpoint =
-            start_cluster(&mut state, sockets, members, syncing, requests, left, &mut parts)?;
+            start_cluster(&mut state, sockets, members, syncing, requests, depart, &mut parts)?;
         start_hub(&mut state, &endpoint, forward, &mut parts);
     } else if let Some(join) = join {
         start_site(&mut state, join, &mut parts)?;
@@ -235,7 +241,7 @@ async fn serve(
     let ended = tokio::select! {
         biased;
         () = signals.stop(&reload) => Ok(End::Stop),
-        () = left.notified() => Ok(End::Stop),
+        Some(departure) = departure.recv() => departure.map(|()| End::Stop),
         // On any other end, this closes the spare, so that new connections are refused at once.
         spare = outlived.map(|()| spare) => Ok(End::Restart(spare)),
         _ = &mut writer => Err(NodeError::Ended(WRITER)),
@@ -435,7 +441,7 @@ fn start_cluster(
     members: watch::Sender<Vec<(Member, MemberState)>>,
     syncing: watch::Sender<bool>,
     requests: mpsc::Receiver<SyncRequest>,
-    left: Arc<Notify>,
+    depart: mpsc::Sender<Result<(), NodeError>>,
     parts: &mut Vec<RunningPart>,
 ) -> Result<Arc<Endpoint>, NodeError> {
     let Handles { config, clock, metrics, store, me, .. } = &*state;
@@ -491,7 +497,12 @@ fn start_cluster(
         syncing,
         syncing_members: gossip.syncing_members.subscribe(),
         waits_for: watch::Sender::default(),
+        is_duplicate: CancellationToken::new(),
     };
+    start(parts, "the watch for duplicates", |stop| {
+        let found = replication.is_duplicate.clone();
+        chores::yield_name(store.clone(), me.name.clone(), found, depart.clone(), stop)
+    });
 
     let store = store.clone();
     let sync = state.sync.clone();
@@ -512,7 +523,7 @@ fn start_cluster(
     start(parts, "replication", |stop| replication.run(stop));
     start(parts, "the member table", |stop| members::persist(store.clone(), known, stop));
     start(parts, "the leave handler", |stop| {
-        chores::serve_leave(store, state.quorum.clone(), sync, clock, leave_requests, left, stop)
+        chores::serve_leave(store, state.quorum.clone(), sync, clock, leave_requests, depart, stop)
     });
     start(parts, "the membership log", |stop| members::log_changes(state, stop));
     Ok(endpoint)

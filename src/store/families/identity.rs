@@ -10,9 +10,8 @@ use super::context::Totals;
 use super::meta::{self, FEED_EPOCH, FORMER_IDS, IDENTITY, MetaChanges, NAME};
 use super::stored::decode_summary;
 use super::{scan_while, votes};
-use crate::Settings;
-use crate::StorageError;
 use crate::engine::{Engine, Family};
+use crate::{Settings, StorageError, Store, WriteError};
 use kvs_core::model::{Content, NodeId, Prefix, SiteNumber, Timestamp};
 use kvs_core::proto::quorum::Roster;
 use kvs_runtime::clock::Clock;
@@ -204,6 +203,17 @@ impl Identity {
         }
         entries.extend(votes::forget(engine)?);
         Ok(entries)
+    }
+}
+
+impl Store {
+    /// Makes the next start take a new id, as after a change of name. Otherwise a copy would take the
+    /// original's place with outdated votes, as soon as that was down.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn give_up_identity(&self) -> Result<(), WriteError> {
+        self.put_meta(NAME, meta::encode(&format!("a second {}", self.shared.settings.name))).await
     }
 }
 

@@ -1,4 +1,4 @@
-//! A copied data directory can run alongside the original without losing writes.
+//! A copied data directory can run alongside the original, but only under another name.
 
 use crate::support::cluster::converged;
 use crate::support::node::copy_directory;
@@ -28,22 +28,52 @@ async fn a_copy_under_another_name_takes_a_new_id_once_and_reports_what_its_form
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_copy_under_the_same_name_is_noticed_and_loses_no_write() {
-    let mut cluster = Site::clustered().cluster(2).await;
+async fn a_second_process_with_a_running_name_exits_and_loses_its_id() {
+    // The original keeps its name only while it is heard, so a stall must not count as silence.
+    let mut cluster = Site::clustered().steady().set("quorum.timeout", "60s").cluster(3).await;
+    cluster.nodes[0].init_quorum().await;
     cluster.nodes[1].stop().await;
-    let mut place = cluster.site.place("n2-again", &[&cluster.nodes[0], &cluster.nodes[1]]);
+    let mut place = cluster.site.place("n2-again", &[&cluster.nodes[0]]);
     place.set("node.name", "n2");
     place.set("peer.cert", cluster.site.file("n2.pem"));
     place.set("peer.key", cluster.site.file("n2-key.pem"));
     copy_directory(&cluster.nodes[1].place.data_dir(), &place.data_dir());
     cluster.replace(1, Node::restart).await;
-    let (copy, original) = (place.start().await, &cluster.nodes[1]);
-    assert_eq!(copy.id, original.id);
-    original.logs(&["WARN", "been copied", "change node.name"]).await;
-    copy.client.put("/kv/copy", "x").await.expect(201);
-    original.client.put("/kv/original", "y").await.expect(201);
-    for node in [&cluster.nodes[0], original, &copy] {
-        node.reads("/kv/copy", "x").await;
-        node.reads("/kv/original", "y").await;
+    cluster.nodes[1].sees_all_vote().await;
+    cluster.nodes[1].client.put("/kv/strong/a", "x").await.expect(201);
+    // First as a copy, and then under a new id.
+    for _ in 0..2 {
+        let said = place.start_in_vain().expect(2).err;
+        assert!(said.contains("another n2 is already running"), "{said}");
     }
+    cluster.nodes[1].client.put("/kv/strong/a", "y").await.expect(200);
+
+    cluster.nodes[1].stop().await;
+    let successor = place.start().await;
+    assert_ne!(successor.id, cluster.nodes[1].id);
+    successor.sees_all_vote().await;
+    successor.reads("/kv/strong/a", "y").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_copy_that_connected_while_the_original_was_frozen_exits_when_it_wakes() {
+    let mut cluster = Site::clustered().cluster(2).await;
+    cluster.nodes[1].stop().await;
+    let mut place = cluster.site.place("n2-again", &[&cluster.nodes[0]]);
+    place.set("node.name", "n2");
+    place.set("peer.cert", cluster.site.file("n2.pem"));
+    place.set("peer.key", cluster.site.file("n2-key.pem"));
+    copy_directory(&cluster.nodes[1].place.data_dir(), &place.data_dir());
+    cluster.replace(1, Node::restart).await;
+    let (first, original) = (&cluster.nodes[0], &cluster.nodes[1]);
+    original.client.put("/kv/a", "original").await.expect(201);
+    first.reads("/kv/a", "original").await;
+    original.pause();
+    let mut copy = place.start().await;
+    copy.reads("/kv/a", "original").await;
+    original.resume();
+    assert_eq!(copy.ended(SOON).await, 2);
+    original.client.put("/kv/a", "back").await.expect(200);
+    first.reads("/kv/a", "back").await;
 }

@@ -1,7 +1,5 @@
 //! How a node handles and reports members that it can gossip with but cannot sync with.
 
-use std::time::Duration;
-
 use serde_json::Value;
 
 use crate::support::client::text;
@@ -166,36 +164,6 @@ async fn stale_state_is_not_shown_as_current() {
         assert_eq!(node.client.metric("kvs_peer_unreached", &[("peer", name)]).await, 0);
         assert!(error_about(node, &other.id).await.is_null());
     }
-}
-
-/// If two nodes share a name, the cluster accepts only the older one.
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_duplicate_name_joins_only_after_the_original_is_gone() {
-    // The original keeps its name only while it is heard, so a stall must not count as silence.
-    let mut cluster = Site::clustered().steady().cluster(2).await;
-    cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);
-    let mut place = cluster.site.place("n2-again", &[&cluster.nodes[0]]);
-    place.set("node.name", "n2");
-    place.set("peer.cert", cluster.site.file("n2.pem"));
-    place.set("peer.key", cluster.site.file("n2-key.pem"));
-    place.set("sync.bootstrap_wait", "10m");
-    let late = place.start().await;
-    late.logs(&["WARN", "the other members refuse this node", "node.name and certificate"]).await;
-    waits_for(&late, &["n1 at", "an older member named n2"]).await;
-    for node in &cluster.nodes {
-        node.logs(&["WARN", "refusing member n2", &late.id]).await;
-        let shown = text(&error_about(node, &late.id).await);
-        assert!(shown.contains("an older member named n2"), "{shown}");
-    }
-    // The older node is unaffected and keeps its seniority across a restart.
-    cluster.replace(1, Node::kill_and_restart).await;
-    cluster.nodes[1].client.put("/kv/b", "x").await.expect(201);
-    late.client.get("/health/ready").await.refused(503, "syncing");
-    cluster.nodes[1].stop().await;
-    late.serves().await;
-    assert_eq!(late.client.get("/kv/a").await.expect(200).text(), "x");
-    converged(&[&cluster.nodes[0], &late], Duration::from_secs(60)).await;
 }
 
 #[tokio::test]

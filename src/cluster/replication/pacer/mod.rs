@@ -230,7 +230,12 @@ impl Pacer {
 
     /// Whether data flows.
     pub(super) fn is_live(&self) -> bool {
-        self.first_report != FirstReport::Awaited && self.pulse < Pulse::Silent
+        self.first_report != FirstReport::Awaited && !self.is_silent()
+    }
+
+    /// Whether a heartbeat has gone unanswered.
+    pub(super) fn is_silent(&self) -> bool {
+        self.pulse >= Pulse::Silent
     }
 
     /// Whether it has been silent for so long that a new connection would recover sooner. QUIC

@@ -77,6 +77,7 @@ fn replication(dialer: Arc<dyn Dialer>) -> Replication {
         seeds: watch::Sender::default().subscribe(),
         syncing: watch::channel(false).0,
         syncing_members: watch::channel(BTreeSet::new()).1,
+        is_duplicate: CancellationToken::new(),
         waits_for: watch::channel(String::new()).0,
     }
 }
