@@ -202,7 +202,8 @@ enum Command {
     },
     /// Remove a node from its cluster and stop it, once its writes are replicated
     Leave {
-        /// Name of the node at --url, as a safeguard against removing the wrong one
+        /// Name of the node at --url, as a safeguard against removing the wrong one. With --force,
+        /// it may also be a member that is dead
         name: String,
         /// Leave even if no other member has all of this node's writes. They remain in its data
         /// directory

@@ -463,6 +463,7 @@ impl Parts<'_> {
             settings: common.config.gossip.clone(),
             connected: connected_seen,
             found: found_sender,
+            retired: mpsc::channel(1).1,
             known,
             since: watch::Sender::default(),
             clock: clock.clone(),

@@ -65,6 +65,7 @@ impl Impostor {
             connected: watch::Sender::default().subscribe(),
             // It never dials.
             found: mpsc::channel(1).0,
+            retired: mpsc::channel(1).1,
             known: watch::Sender::default(),
             since: watch::Sender::default(),
             clock,

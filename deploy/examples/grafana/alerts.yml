@@ -25,7 +25,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $labels.name }}"
-          description: "Run `kvs status` for the cause. The member will catch up when it returns, or be dropped from the list after gossip.forget_after."
+          description: "Run `kvs status` for the cause. The member will catch up when it returns. If it is gone for good, run `kvs leave NAME --force`."
 
       - alert: KvsNoQuorum
         expr: kvs_quorum_voters > 0 and 2 * kvs_quorum_voters_voting <= kvs_quorum_voters

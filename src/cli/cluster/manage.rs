@@ -395,7 +395,7 @@ pub async fn leave(client: &Client, name: &str, force: bool, out: &mut Output<'_
     let api::Left { superseded } = client.parse(&body)?;
     out.json_or_text(
         &body,
-        &format!("{name} left the cluster and is stopping; restart it to rejoin"),
+        &format!("{name} left the cluster; it rejoins if it is started again"),
     )?;
     if let Some(warning) = &warning {
         note(warning);

@@ -9,6 +9,9 @@ use std::time::Duration;
 use kvs_core::model::member::KnownMember;
 use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
 
+/// A member that is not expected back stays listed for this long, so that its last state is saved.
+const LAST_LISTING: Duration = Duration::from_secs(1);
+
 pub(super) struct Attendance {
     rows: BTreeMap<NodeId, KnownMember>,
     /// The monotonic time of the latest update.
@@ -35,14 +38,15 @@ impl Attendance {
             let mut row = KnownMember { member, state, since: wall, away: Duration::ZERO };
             let before = self.rows.get(&row.member.id);
             match before.filter(|before| before.member.started_at == row.member.started_at) {
-                Some(before) if !before.state.is_up() && !state.is_up() => {
+                Some(before)
+                    if !before.state.is_up()
+                        && [before.state, MemberState::Down].contains(&state) =>
+                {
                     row.since = before.since;
                     row.away = before.away.saturating_add(passed);
                     // The protocol forgets a clean shutdown after a day or a restart, so preserve
                     // it here.
-                    if state == MemberState::Down {
-                        row.state = before.state;
-                    }
+                    row.state = before.state;
                 }
                 Some(before) if before.state == state => row.since = before.since,
                 _ => {}
@@ -52,11 +56,23 @@ impl Attendance {
         self.rows = members.into_iter().map(row).collect();
     }
 
-    /// Removes and returns the members that have been away for longer than `most`.
-    pub(super) fn forget(&mut self, most: Duration) -> Vec<Member> {
-        let overdue = self.rows.values().filter(|row| row.away > most);
-        let overdue = overdue.map(|row| row.member.clone()).collect();
-        self.rows.retain(|_, row| row.away <= most);
+    /// Removes and returns the members that have been away for longer than `most`, have retired, or
+    /// have been replaced by a running member with their name.
+    pub(super) fn forget(
+        &mut self,
+        most: Duration,
+        is_retired: impl Fn(NodeId) -> bool,
+    ) -> Vec<Member> {
+        let is_replaced = |old: &Member| {
+            self.rows.values().any(|row| row.member.name == old.name && row.state.is_up())
+        };
+        let overdue = self.rows.values().filter(|KnownMember { member, away, .. }| {
+            *away > most || (*away > LAST_LISTING && (is_retired(member.id) || is_replaced(member)))
+        });
+        let overdue: Vec<_> = overdue.map(|row| row.member.clone()).collect();
+        for member in &overdue {
+            self.rows.remove(&member.id);
+        }
         overdue
     }
 
@@ -97,7 +113,7 @@ mod tests {
         let id = member.id;
         let now = Duration::from_secs(seconds);
         attendance.update(vec![(member, state)], now, Timestamp::saturating(wall));
-        let forgotten = attendance.forget(Duration::from_secs(100));
+        let forgotten = attendance.forget(Duration::from_secs(100), |_| false);
         assert_eq!(forgotten.len() + attendance.known().len(), 1);
         attendance.members().pop().map(|(_, state)| (state, attendance.since()[&id].micros()))
     }

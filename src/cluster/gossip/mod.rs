@@ -47,6 +47,8 @@ pub struct Gossip {
     pub settings: config::GossipConfig,
     /// The members that replication is connected to.
     pub connected: watch::Receiver<Connected>,
+    /// The members that an operator has retired, which may include this node.
+    pub retired: mpsc::Receiver<NodeId>,
     /// Receives the members to dial.
     pub found: mpsc::Sender<Found>,
     /// Starts with the members saved by the previous run, and publishes the list to save for the
@@ -130,6 +132,10 @@ impl Driver {
             let due = self.start + self.machine.next_wakeup().unwrap_or_default();
             let eager = syncing || !self.machine.is_connected();
             tokio::select! { biased;
+                // This comes first, because a node stops right after it has retired.
+                Some(id) = self.io.retired.recv() => {
+                    self.machine.retire(self.now(), id, self.io.clock.now().micros());
+                }
                 () = stop.cancelled() => break,
                 // Poll these before the socket so that a flood cannot stop a node from connecting.
                 seeds = self.seeds.next(eager, |id| self.machine.is_connected_to(id)) => {
@@ -256,9 +262,12 @@ impl Driver {
         show(&self.io.syncing_members, self.machine.syncing());
         let now = self.now();
         self.attendance.update(self.machine.members(), now, self.io.clock.now());
-        for Member { name, id, .. } in self.attendance.forget(self.io.settings.forget_after) {
+        let is_retired = |id| self.machine.is_retired(id);
+        for Member { name, id, .. } in
+            self.attendance.forget(self.io.settings.forget_after, is_retired)
+        {
             tracing::info!(
-                "removed member {name} ({id}): absent for longer than gossip.forget_after"
+                "removed member {name} ({id}): retired, replaced, or absent for longer than gossip.forget_after"
             );
             self.machine.forget(id);
         }

@@ -213,7 +213,8 @@ pub struct ModeBody {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeaveBody {
-    /// This node's name, as a safeguard against stopping the wrong node.
+    /// This node's name, as a safeguard against stopping the wrong node. With `force`, it may also
+    /// name a member that is not running, which is then taken off the list.
     pub name: String,
     /// Leave even if some writes are not replicated. They remain in the data directory.
     #[serde(default)]

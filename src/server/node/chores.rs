@@ -8,9 +8,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::NodeError;
-use crate::ops::LeaveRequest;
-use kvs_cluster::quorum::Quorum;
-use kvs_cluster::replication::{LeaveError, SyncRequest, leave};
+use crate::ops::{Handles, LeaveRequest};
+use kvs_cluster::replication::{LeaveError, leave};
 use kvs_core::proto::system::revocations::kept_for;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
@@ -115,31 +114,36 @@ pub(super) async fn yield_name(
 }
 
 /// Handles leave requests one at a time until `stop`. Stops the node when one succeeds.
-pub(super) async fn serve_leave(
-    store: Store,
-    quorum: Quorum,
-    sync: mpsc::Sender<SyncRequest>,
-    clock: Clock,
+pub(super) fn serve_leave(
+    node: &Handles,
     mut requests: mpsc::Receiver<LeaveRequest>,
     depart: mpsc::Sender<Result<(), NodeError>>,
     stop: CancellationToken,
-) {
-    while let Some(Some(request)) = stop.run_until_cancelled(requests.recv()).await {
-        let leaving = leave(&store, &quorum, &sync, &clock, request.force);
-        let Some(done) = stop.run_until_cancelled(leaving).await else {
-            return;
-        };
-        let has_left = done.is_ok();
-        // The client may have disconnected.
-        let _ = request.reply.send(match done {
-            Ok(()) => Ok(Ok(())),
-            Err(LeaveError::Write(error)) => Err(error),
-            Err(refusal) => Ok(Err(refusal.to_string())),
-        });
-        if has_left {
-            tracing::info!("this node has left the cluster");
-            let _ = depart.try_send(Ok(()));
+) -> impl Future<Output = ()> + use<> {
+    let store = node.store.clone();
+    let quorum = node.quorum.clone();
+    let sync = node.sync.clone();
+    let clock = node.clock.clone();
+    let retire = node.retire.clone();
+    async move {
+        while let Some(Some(request)) = stop.run_until_cancelled(requests.recv()).await {
+            let leaving = leave(&store, &quorum, &sync, &clock, request.force);
+            let Some(done) = stop.run_until_cancelled(leaving).await else {
+                return;
+            };
+            let has_left = done.is_ok();
+            // The client may have disconnected.
+            let _ = request.reply.send(match done {
+                Ok(()) => Ok(Ok(())),
+                Err(LeaveError::Write(error)) => Err(error),
+                Err(refusal) => Ok(Err(refusal.to_string())),
+            });
+            if has_left {
+                tracing::info!("this node has left the cluster");
+                let _ = retire.send(store.identity().node).await;
+                let _ = depart.try_send(Ok(()));
+            }
         }
+        stop.cancelled().await;
     }
-    stop.cancelled().await;
 }

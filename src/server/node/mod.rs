@@ -450,7 +450,9 @@ fn start_cluster(
     let connected = watch::Sender::default();
     let keys = KeyRotation::new(state, &sockets.secret, connected.subscribe());
     let (found_sender, found) = mpsc::channel(INCOMING_MAX);
+    let (retire, retired) = mpsc::channel(INCOMING_MAX);
     let gossip = Gossip {
+        retired,
         connected: connected.subscribe(),
         found: found_sender,
         socket: Box::new(sockets.gossip),
@@ -505,10 +507,9 @@ fn start_cluster(
     });
 
     let store = store.clone();
-    let sync = state.sync.clone();
-    let clock = clock.clone();
     let (leave, leave_requests) = mpsc::channel(1);
     state.leave = leave;
+    state.retire = retire;
     state.peers = replication.peers.subscribe();
     state.syncing = replication.syncing.subscribe();
     state.waits_for = replication.waits_for.subscribe();
@@ -521,9 +522,9 @@ fn start_cluster(
     let running = endpoint.clone();
     start(parts, "the peer endpoint", |stop| async move { running.run(stop).await });
     start(parts, "replication", |stop| replication.run(stop));
-    start(parts, "the member table", |stop| members::persist(store.clone(), known, stop));
+    start(parts, "the member table", |stop| members::persist(store, known, stop));
     start(parts, "the leave handler", |stop| {
-        chores::serve_leave(store, state.quorum.clone(), sync, clock, leave_requests, depart, stop)
+        chores::serve_leave(state, leave_requests, depart, stop)
     });
     start(parts, "the membership log", |stop| members::log_changes(state, stop));
     Ok(endpoint)

@@ -44,6 +44,8 @@ pub struct Handles {
     pub syncing: watch::Receiver<bool>,
     /// Asks the node to leave the cluster.
     pub leave: mpsc::Sender<LeaveRequest>,
+    /// Tells gossip that a member is not expected back.
+    pub retire: mpsc::Sender<NodeId>,
     /// Describes what the initial sync is waiting for. May be empty.
     pub waits_for: watch::Receiver<String>,
     /// When each member entered its current state.
@@ -102,6 +104,7 @@ impl Handles {
             sync: mpsc::channel(1).0,
             syncing: watch::channel(false).1,
             leave: mpsc::channel(1).0,
+            retire: mpsc::channel(1).0,
             waits_for: watch::channel(String::new()).1,
             since: watch::channel(BTreeMap::new()).1,
             seeds: watch::channel(Vec::new()).1,

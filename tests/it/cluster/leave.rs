@@ -3,8 +3,46 @@
 use futures_util::future::join_all;
 use serde_json::json;
 
-use crate::support::command::kvs;
-use crate::support::{Node, SOON, Site, client::text, cluster::converged};
+use crate::support::command::{kvs, on};
+use crate::support::{Node, SOON, Site, client::text, cluster::converged, ensure, eventually};
+
+/// Waits until no node lists the one that is `gone`, or has a metric that would raise an alert.
+async fn forget(nodes: &[Node], gone: &Node) {
+    for node in nodes {
+        eventually(SOON, "it is forgotten", async || {
+            let metrics = node.client.get("/metrics").await.text();
+            ensure(!metrics.contains(&gone.id), || format!("{} lists it", node.place.name))
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_dead_member_is_forgotten_once_it_is_replaced_or_removed() {
+    let mut cluster = Site::clustered().cluster(3).await;
+    let mut old = cluster.nodes.remove(2);
+    old.kill();
+    let mut place = cluster.site.place("n3-again", &[&cluster.nodes[0]]);
+    place.set("node.name", "n3");
+    place.set("peer.cert", cluster.site.file("n3.pem"));
+    place.set("peer.key", cluster.site.file("n3-key.pem"));
+    cluster.nodes.push(place.start().await);
+    forget(&cluster.nodes, &old).await;
+    cluster.nodes[0].client.gauge_reaches("kvs_converged", 1).await;
+
+    let mut new = cluster.nodes.remove(2);
+    new.kill();
+    let first = &cluster.nodes[0];
+    first.shows(&new.id, "down").await;
+    on(first, &["leave", "n3"]).failed(1, &["--force"]);
+    on(first, &["leave", "n3", "--force"]).expect(0);
+    forget(&cluster.nodes, &new).await;
+    first.client.gauge_reaches("kvs_converged", 1).await;
+    let site = on(first, &["-o", "json", "site", "add", "van", "--read", ""]).expect(0).json();
+    assert_eq!(site["hubs"].as_array().map(Vec::len), Some(2));
+    first.shows(&new.restart().await.id, "alive").await;
+}
 
 #[tokio::test]
 #[ignore = "slow"]
@@ -21,7 +59,7 @@ async fn a_node_replicates_before_it_leaves_and_rejoins_with_its_id() {
     assert!(said.contains("left the cluster"), "{said}");
     assert_eq!(last.ended(SOON).await, 0);
     let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
-    first.shows(&last.id, "stopped").await;
+    forget(&cluster.nodes, &last).await;
     first.client.sync().await;
     for number in 0..50 {
         first.client.get(&format!("/kv/{number}")).await.expect(200);
@@ -47,7 +85,7 @@ async fn leaving_with_unreplicated_writes_requires_force() {
     let refused = node.client.post_json("/cluster/leave", &json!({"name": "n2"})).await;
     let refused = refused.refused(409, "not_replicated");
     assert!(text(&refused.json()["detail"]).contains("--force"), "{}", refused.text());
-    for wrong in [json!({"name": "n2", "force": 1}), json!({"name": "n1", "force": true})] {
+    for wrong in [json!({"name": "n2", "force": 1}), json!({"name": "n1"})] {
         node.client.post_json("/cluster/leave", &wrong).await.refused(400, "bad_request");
     }
     // The node keeps serving.

@@ -87,6 +87,8 @@ pub struct Membership {
     /// The bump and foca incarnation in the latest datagram sent. Older suspicions are refuted.
     announced: (u64, u16),
     left: bool,
+    /// What [`Self::leave`] announces.
+    last_stage: Stage,
 }
 
 impl Membership {
@@ -134,6 +136,7 @@ impl Membership {
             overtaken: 0,
             announced: (0, 0),
             left: false,
+            last_stage: Stage::Leaving,
         })
     }
 
@@ -407,10 +410,35 @@ impl Membership {
         // These calls cannot fail, because foca allows both settings to change and the identity is
         // valid.
         let _ = self.foca.set_config(config);
-        self.enter(Stage::Leaving);
+        self.enter(self.last_stage);
         let _ = self.foca.leave_cluster(&mut self.effects);
         self.left = true;
         self.flush();
+    }
+
+    /// Tells all members that `id` is not expected back. For this node, [`Self::leave`] does that.
+    /// `incarnation` is what [`Self::new`] would be given now.
+    pub fn retire(&mut self, now: Duration, id: NodeId, incarnation: u64) {
+        if id == self.configured.id {
+            self.last_stage = Stage::Retired;
+        }
+        let Some(member) = self.others().get(&id).map(|(member, _)| (*member).clone()) else {
+            return;
+        };
+        let held = self.foca.iter_membership_state().find(|held| held.id().member.id == id);
+        let bump = held.map_or(0, |held| held.id().bump.saturating_add(1)).max(incarnation);
+        let update = Update::down(MemberIdentity { member, bump, stage: Stage::Retired });
+        self.effects.now = now;
+        // This cannot fail, because valid identities always fit in a datagram.
+        let _ = self.foca.apply_many(std::iter::once(update), true, &mut self.effects);
+        self.flush();
+    }
+
+    /// Whether this node has heard that `id` is not expected back.
+    #[must_use]
+    pub fn is_retired(&self, id: NodeId) -> bool {
+        let mut held = self.foca.iter_membership_state().map(foca::Member::id);
+        held.any(|it| it.member.id == id && it.stage == Stage::Retired)
     }
 
     /// Removes an absent member from [`Self::members`] until it returns.
@@ -500,7 +528,7 @@ impl Membership {
         let me = self.foca.identity().member.id;
         let held = self.foca.iter_membership_state();
         held.map(|held| {
-            let left = held.id().stage == Stage::Leaving;
+            let left = held.id().stage >= Stage::Leaving;
             let state = if left { MemberState::Stopped } else { from_foca(held.state()) };
             (&held.id().member, state)
         })

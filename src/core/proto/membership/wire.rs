@@ -34,6 +34,8 @@ pub(super) enum Stage {
     Syncing,
     /// The node is shutting down gracefully.
     Leaving,
+    /// The node is not expected back. An operator can say that for a dead one.
+    Retired,
 }
 
 /// One run of a node. For a given id, the identity with the higher `bump` is newer.

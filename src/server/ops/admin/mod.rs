@@ -78,19 +78,14 @@ impl Admin {
         Ok(self.ops.store().admission().set_mode(mode).await?)
     }
 
-    /// Takes this node out of its cluster. `name` must be its own, as a safeguard.
+    /// Takes this node out of its cluster or, with `force`, a member that is not running.
     pub(crate) async fn leave(&self, name: &str, force: bool) -> Result<Left, Error> {
         self.ops.check_not_site("; run `kvs sync` here, then `kvs site remove` on a member")?;
         if !self.ops.config().clustering_enabled {
             return Err(Error::feature_disabled("clustering_enabled = true"));
         }
-        let own_name = &self.ops.node.me.name;
-        if name != own_name {
-            return Err(Error::bad(format!(
-                "this node is {own_name}, not the one you named; send the request to the node \
-                 that should leave (`kvs members` shows its address). There is no need to remove \
-                 a member that is down"
-            )));
+        if name != self.ops.node.me.name {
+            return self.retire(name, force).await;
         }
         self.ops.check_serving()?;
         if let Err(why) = ask(&self.ops.node.leave, |reply| LeaveRequest { force, reply }).await?? {
@@ -99,6 +94,26 @@ impl Admin {
             return Err(Error::new(Code::NotReplicated, detail));
         }
         Ok(Left { superseded: self.ops.store().reports().count().await })
+    }
+
+    async fn retire(&self, name: &str, force: bool) -> Result<Left, Error> {
+        let mut named = self.ops.node.members.borrow().clone();
+        named.retain(|(member, _)| member.name == name);
+        let advice = if named.is_empty() {
+            "it lists no such member"
+        } else if named.iter().any(|(_, state)| state.is_up()) {
+            "send the request to the node that should leave (`kvs members` shows its address)"
+        } else if !force {
+            "that member is not running, and may have writes that no other has; if it is gone for \
+             good, remove it with `kvs leave NAME --force`"
+        } else {
+            for (member, _) in named {
+                self.ops.node.retire.send(member.id).await.map_err(|_| Error::SHUTTING_DOWN)?;
+            }
+            return Ok(Left { superseded: 0 });
+        };
+        let own_name = &self.ops.node.me.name;
+        Err(Error::bad(format!("this node is {own_name}, not the one you named; {advice}")))
     }
 
     /// Lists the most recent backups, newest first.
