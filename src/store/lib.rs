@@ -211,6 +211,7 @@ impl Store {
         bookkeeping.marker =
             bookkeeping.marker.vouch(settings.digest_key, tree.digest.root().all)?;
         let knowledge = Knowledge::load(engine.as_ref())?;
+        let clocks = ClockState::new(&clock, settings, knowledge.stored.clock);
         let shared = Arc::new(Shared {
             settings: settings.clone(),
             digest_key,
@@ -227,7 +228,7 @@ impl Store {
             audit: settings.audit.as_ref().map(AuditLog::open),
             disk: DiskState::new(settings.free_bytes_min, metrics.clone()).into(),
             admission: AdmissionState::new(clock.instant()),
-            clocks: ClockState::new(&clock, settings),
+            clocks,
             feed: FeedState::new(window, settings.feed_entries_max),
             sites: SitesState::load(engine.as_ref(), settings)?,
             sync: SyncState::load(engine.as_ref())?,

@@ -447,7 +447,7 @@ impl QuorumShared {
             is_standalone: self.is_standalone,
             ..founding.followed_by(founding.voters.clone())
         });
-        let time = VoterTime { earliest: now, latest: now, date: now };
+        let time = VoterTime::at(now);
         let restarts = stream::iter(registers)
             .map(|register| store.votes().restart_register(Arc::clone(&first), register, time))
             .buffer_unordered(REGISTERS_AT_ONCE);

@@ -316,6 +316,7 @@ impl From<StorageError> for Error {
                 Code::Overloaded,
                 "storage is reopening after a failure; nothing was read or written, so try again",
             ),
+            StorageError::Hidden => Self::new(Code::Syncing, error.to_string()),
             StorageError::NoDescriptor(_) => {
                 Self::new(Code::Overloaded, "this node has run out of file descriptors; try again")
             }

@@ -24,16 +24,19 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::families::context::Totals;
 use super::{Settings, Shared, Store, lock};
 use belief::Belief;
 use dating::Dating;
-use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
+use kvs_core::model::{Header, Member, MemberState, NodeId, Timestamp};
 use kvs_runtime::clock::Clock;
 pub use trust::{ClockReading, ClockVote};
 use trust::{ClockRules, ClockTally, advanced};
 
 /// A reading can be off by half its round trip, so slower ones are discarded.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
+/// A longer time between two processes is treated as a jump of the clock.
+const DOWNTIME_MAX: Duration = Duration::from_secs(30 * 86_400);
 const VOTE_POLL: Duration = Duration::from_millis(5);
 
 /// The present by the voters' clocks. Each bound errs on the side of a longer lifetime.
@@ -45,6 +48,34 @@ pub struct VoterTime {
     pub latest: Timestamp,
     /// The date of new versions. It is `latest`, unless no second clock confirms that.
     pub date: Timestamp,
+    /// A jump of the proposer's clock that has yet to last.
+    pub jump: Option<Jump>,
+}
+
+/// A step of the local clock into the future.
+#[derive(Clone, Copy, Debug)]
+pub struct Jump {
+    /// The last reading before it.
+    pub(crate) from: Timestamp,
+    /// What the clock would show without it.
+    pub(crate) expected: Timestamp,
+}
+
+impl VoterTime {
+    /// The time of a voter that has only its own clock.
+    #[must_use]
+    pub fn at(now: Timestamp) -> Self {
+        Self { earliest: now, latest: now, date: now, jump: None }
+    }
+
+    /// Whether a value is over. A jump ends no lifetime that began before it.
+    pub(crate) fn has_expired(self, header: &Header, rules: ClockRules) -> bool {
+        let written_at = header.version.timestamp;
+        // A write that is dated after its own end has only kept an earlier lifetime.
+        let began_before =
+            |jump: &Jump| !rules.is_far_ahead(written_at, jump.from) || !header.is_live(written_at);
+        !header.is_live(self.jump.filter(began_before).map_or(self.earliest, |jump| jump.expected))
+    }
 }
 
 struct PeerClock {
@@ -62,16 +93,22 @@ pub(super) struct ClockState {
     peers: Mutex<BTreeMap<NodeId, PeerClock>>,
     /// When the first session of this process asked for a vote.
     vote_began: OnceLock<Instant>,
+    /// The last reading of the local clock that followed from the one before.
+    steady: Mutex<ClockReading>,
 }
 
 impl ClockState {
-    pub fn new(clock: &Clock, settings: &Settings) -> Self {
+    pub fn new(clock: &Clock, settings: &Settings, saved: &Totals) -> Self {
+        let now = clock.now();
+        let has_jumped = saved.clock != Timestamp::ZERO && now.since(saved.clock) > DOWNTIME_MAX;
+        let steady = saved.before_jump.unwrap_or(if has_jumped { saved.clock } else { now });
         Self {
             rules: ClockRules { drift_max: settings.clock_drift_max, earliest: settings.clock_min },
             opened_at: clock.instant(),
             clock: clock.clone(),
             peers: Mutex::default(),
             vote_began: OnceLock::new(),
+            steady: Mutex::new((steady, clock.instant())),
         }
     }
 
@@ -101,6 +138,25 @@ impl ClockState {
             return !self.rules.is_plausible(clock);
         }
         !peers.into_iter().any(|peer| self.confirms(peer, clock))
+    }
+
+    /// Whether a lifetime has reached its `end` by `now`, but not by the clocks that outnumber this one.
+    pub fn hides(&self, end: Timestamp, now: Timestamp) -> bool {
+        end <= now
+            && self.error(self.clock.now()).is_some()
+            && self.readings().into_iter().any(|peer| advanced(peer, self.clock.instant()) < end)
+    }
+
+    /// Returns the jump that has brought the clock to `now`, until that time is `believed`.
+    pub fn jump(&self, now: Timestamp, believed: Timestamp) -> Option<Jump> {
+        let instant = self.clock.instant();
+        let mut steady = lock(&self.steady);
+        let expected = advanced(*steady, instant).max(believed);
+        if self.rules.is_far_ahead(now, expected) {
+            return Some(Jump { from: steady.0, expected });
+        }
+        *steady = (now, instant);
+        None
     }
 
     /// See [`Clocks::error`].
@@ -247,7 +303,9 @@ impl<'a> Clocks<'a> {
         let earliest = clocks.iter().copied().fold(now, Ord::min);
         let latest = clocks.iter().copied().fold(now, Ord::max);
         let date = if clocks.is_empty() { self.lone_date()? } else { latest };
-        Ok(VoterTime { earliest, latest, date })
+        // With an earlier date, a new lifetime could not be told from an old one.
+        let jump = self.state().jump(now, self.believed_time()).filter(|_| date >= latest);
+        Ok(VoterTime { earliest, latest, date, jump })
     }
 
     /// Judges the clock for a write that cannot be dated again, and that no other voter's clock vouches

@@ -110,6 +110,11 @@ pub enum StorageError {
     /// The record cannot be sent to a peer until the next session confirms the clock.
     #[error("no peer has confirmed the clock since the record was written")]
     Unconfirmed,
+    /// The value has only expired by this node's clock, which is outnumbered.
+    #[error(
+        "this node's clock is ahead, and hides the key's value; use another node, and check NTP"
+    )]
+    Hidden,
     /// The engine's files are damaged or incomplete.
     #[error("the data files are damaged: {0}")]
     Corrupt(String),

@@ -35,7 +35,7 @@ pub(super) async fn write_strong(store: &Store, write: Write, now: Timestamp) {
     let requests =
         vec![StrongRequest { task: Task::Write(write), origin: voter, is_admitted: true }];
     let batch = StrongBatch { voter, number: (1, 1), made_in: (roster.seed, 1), requests };
-    let time = VoterTime { earliest: now, latest: now, date: now };
+    let time = VoterTime::at(now);
     let (base, batches) = (Base::Own(None), vec![Arc::new(batch)]);
     let attempt = StrongAttempt { roster, register, ballot, base, batches, time };
     let decision = store.votes().decide(attempt).await.unwrap().unwrap();
@@ -97,7 +97,7 @@ async fn a_late_copy_of_a_batch_changes_nothing_even_if_the_first_was_refused() 
         roster,
         base: Base::Own(None),
         batches: [&refused, &first, &first, &second, &first, &refused].map(Arc::clone).into(),
-        time: VoterTime { earliest: now, latest: now, date: now },
+        time: VoterTime::at(now),
     };
     let decision = opened.store.votes().decide(attempt).await.unwrap().unwrap();
     assert_eq!(decision.proposal.head.count(), 2, "each put writes once, and the delete never");

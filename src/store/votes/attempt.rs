@@ -110,10 +110,12 @@ impl<'a> RegisterAttempt<'a> {
     pub(super) fn sweep(&mut self) -> Result<(), StorageError> {
         let now = self.time.earliest;
         if self.state.head.ends.is_some_and(|ends| ends <= now) {
-            let values = self.state.values("")?;
-            let ends = values.iter().filter_map(|(_, record)| record.header.expires_at);
-            self.state.head.ends = ends.filter(|ends| *ends > now).min();
-            for (key, old) in values.iter().filter(|(_, old)| !old.header.is_live(now)) {
+            let rules = self.shared.clocks.rules;
+            let values = self.state.values("")?.into_iter();
+            let (over, live): (Vec<_>, Vec<_>) =
+                values.partition(|(_, it)| self.time.has_expired(&it.header, rules));
+            self.state.head.ends = live.iter().filter_map(|(_, it)| it.header.expires_at).min();
+            for (key, old) in &over {
                 self.restate(key, Some(old), None);
             }
         }
@@ -476,7 +478,8 @@ impl<'a> RegisterAttempt<'a> {
         let Shared { identity, clocks, clock, .. } = self.shared;
         let count = self.state.head.count();
         Stamp {
-            now: self.time.earliest,
+            // Whatever the sweep has left is live.
+            now: self.time.before_jump.unwrap_or(self.time.earliest),
             write_time: self.time.latest,
             uptime: Duration::ZERO,
             high: self.state.head.latest,

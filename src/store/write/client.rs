@@ -204,6 +204,9 @@ impl Group<'_> {
         needs_value: impl FnOnce(&Stored) -> bool,
     ) -> Result<Option<Arc<Stored>>, StorageError> {
         let Some(mut stored) = self.current(key)? else { return Ok(None) };
+        if stored.header.expires_at.is_some_and(|end| self.shared.clocks.hides(end, self.now)) {
+            return Err(StorageError::Hidden);
+        }
         if stored.inline().is_none() && stored.is_live(self.now) && needs_value(&stored) {
             Arc::make_mut(&mut stored).body = Body::Inline(self.value(key, &stored)?);
         }

@@ -42,7 +42,7 @@ fn batch(store: &Store) -> StrongBatch {
 async fn propose(store: &Store, base: Base, batch: StrongBatch) -> Option<Proposal> {
     let (roster, now) = (Arc::new(roster(store)), Still::clock(1).now());
     let (register, ballot) = (roster.register(&key()), roster.first_ballot());
-    let (batches, time) = (vec![batch.into()], VoterTime { earliest: now, latest: now, date: now });
+    let (batches, time) = (vec![batch.into()], VoterTime::at(now));
     let attempt = StrongAttempt { roster, register, ballot, base, batches, time };
     let decision = store.votes().decide(attempt).await.ok()??;
     // The store may refuse it, for example if it is dated far ahead.

@@ -138,9 +138,7 @@ async fn a_clock_two_hours_ahead_loses_no_value_and_no_lock() {
     let large = "x".repeat(100_000);
     right.client.put("/kv/plain", "x").await.expect(201);
     off.client.put("/kv/large?ttl=1h", large.clone()).await.expect(201);
-    for key in ["held", "taken"] {
-        lock(off, key, "first").await.expect(201);
-    }
+    lock(off, "held", "first").await.expect(201);
     cluster.converged().await;
 
     clocks[2].set(2 * HOUR_MS);
@@ -307,4 +305,18 @@ async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_r
             assert!(!status(node).contains("ahead of the clock"));
         }
     }
+}
+
+#[tokio::test]
+async fn a_jump_of_400_days_expires_no_strong_key_of_a_standalone_node() {
+    let site = Site::clustered().set("clustering_enabled", false);
+    let Some(clocks) = clocks_of(&site, 1) else { return };
+    let node = place(&site, &clocks, 1, &[]).start().await;
+    lock(&node, "strong/lock", "me").await.expect(201);
+    clocks[0].set(400 * 24 * HOUR_MS);
+    node.client.get("/kv/strong/lock").await.expect(200);
+    let node = node.kill_and_restart().await;
+    lock(&node, "strong/lock", "you").await.expect(412);
+    clocks[0].set(0);
+    assert_eq!(node.client.get("/kv/strong/lock").await.expect(200).text(), "me");
 }

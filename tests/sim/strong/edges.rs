@@ -352,3 +352,36 @@ fn others_move_on_from_a_voter_whose_storage_fails() {
         others_move_on(|node| node.disk.fail_for_good(error("simulated".to_owned())));
     }
 }
+
+#[test]
+fn a_jump_of_all_clocks_ends_no_lifetime_that_began_before_it() {
+    for voters in [1, 3] {
+        with_quorum(voters, calm(), async |cluster| {
+            cluster.write(0, lock()).await.expect("it is free");
+            cluster.0.nodes.iter().for_each(|node| node.clock.step(400 * 24 * HOUR_US));
+            sleep(20 * SECOND).await;
+            assert!(cluster.node(0).quorum.read(&key(LOCK)).await.expect("they agree").is_some());
+            assert!(is_held(&cluster.write(0, lock()).await));
+            for _ in 0..2 {
+                sleep(61 * SECOND).await;
+                cluster.write(0, lock()).await.expect("it has had its time");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_value_that_an_outnumbered_clock_hides_cannot_be_replaced() {
+    with_quorum(1, calm(), async |cluster| {
+        let create = || Write { key: key("counter"), ..lock() };
+        let store = &cluster.node(3).store;
+        store.write(create()).await.expect("it is absent");
+        cluster.0.nodes[3].clock.step(HOUR_US);
+        assert!(matches!(
+            store.write(create()).await,
+            Err(WriteError::Failed(StorageError::Hidden))
+        ));
+        sleep(61 * SECOND).await;
+        store.write(create()).await.expect("it has expired by every clock");
+    });
+}
