@@ -9,7 +9,7 @@ use crate::error::{CliError, Result};
 use crate::output::{Counter, Output};
 use crate::words::count;
 use kvs_store::StorageError;
-use kvs_store::backup::check_manifest;
+use kvs_store::backup::{check_manifest, refuse_backup};
 use kvs_store::rocks::{Rocks, RocksSettings, database_dir};
 use kvs_store::verify::{ClusterKeys, Disagreement, REPAIR, Verified, verify as verify_all};
 
@@ -73,7 +73,9 @@ pub fn database(dir: &Path) -> Result<PathBuf, String> {
 /// Only damage is reported as [`CliError::Failed`].
 pub fn open(dir: &Path, verb: &str) -> Result<Rocks> {
     let fail = |problem: String| CliError::Usage(format!("cannot {verb}: {problem}"));
-    Rocks::open_unchanged(&database(dir).map_err(fail)?, SETTINGS).map_err(|error| match error {
+    let is_backup = refuse_backup(dir).is_err();
+    let open = if is_backup { Rocks::open_backup } else { Rocks::open_unchanged };
+    open(&database(dir).map_err(fail)?, SETTINGS).map_err(|error| match error {
         StorageError::Locked { path } => fail(format!(
             "{path} is in use by another process; stop it, or run `kvs backup` and use the backup"
         )),

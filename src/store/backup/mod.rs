@@ -305,7 +305,7 @@ impl Disk<'_> {
 
 /// Verifies a copy and returns the number of live records.
 fn verified(database: &Path) -> Result<u64, BackupError> {
-    let engine = Rocks::open_unchanged(database, COPY)?;
+    let engine = Rocks::open_backup(database, COPY)?;
     let mut first = None;
     let done = verify(&engine, None, &|_| {}, &mut |found| {
         let family = found.family.name();

@@ -56,7 +56,7 @@ pub fn restore(
         copied += sum.bytes;
         progress(copied);
     }
-    let engine = Rocks::open_with(&partial, COPY)?;
+    let engine = Rocks::open_restored(&partial, COPY)?;
     prepare(&engine, new_cluster, clock)?;
     drop(engine);
     fs::rename(&partial, &database).map_err(at(&database))?;

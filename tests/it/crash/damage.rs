@@ -173,6 +173,29 @@ async fn a_refused_start_leaves_the_files_that_a_repair_needs() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_voter_without_its_log_and_its_witness_is_damaged() {
+    let mut cluster = Site::clustered().cluster(3).await;
+    cluster.nodes[0].init_quorum().await;
+    cluster.nodes[0].sees_all_vote().await;
+    // This moves its id and its seat out of the log.
+    cluster.replace(0, Node::kill_and_restart).await;
+    let node = &mut cluster.nodes[0];
+    node.sees_all_vote().await;
+    node.client.put("/kv/strong/a", "new").await.expect(201);
+    node.kill();
+    for suffix in [".log", ".witness"] {
+        fs::remove_file(largest(node, suffix)).expect("it is deleted");
+    }
+    offline(node, "verify").failed(1, &[".witness file is missing", "kvs repair"]);
+    let id = node.id.clone();
+    expect_damage(node);
+    cluster.replace(0, Node::restart).await;
+    cluster.nodes[0].reads("/kv/strong/a", "new").await;
+    assert_ne!(cluster.nodes[0].id, id, "it has forgotten votes that it cast under that id");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_running_node_never_adopts_another_directory() {
     let mut cluster = Site::clustered().cluster(2).await;
     let data = cluster.nodes[1].place.data_dir();

@@ -82,7 +82,7 @@ impl OpenedDirectory {
     fn lock(dir: &Path) -> Result<Self, StorageError> {
         let pinned = std::fs::create_dir_all(dir).and_then(|()| Pinned::open(dir));
         let pinned = pinned.map_err(dir::failed(dir))?;
-        Ok(Self { _lock: dir::lock(&pinned)?, witness: Witness::read(&pinned), pinned })
+        Ok(Self { _lock: dir::lock(&pinned)?, witness: Witness::read(&pinned)?, pinned })
     }
 
     /// Tells the witness that `commit` is durable.
@@ -211,6 +211,23 @@ impl Rocks {
         let rocks = Self::existing(dir, settings)?;
         rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
         Ok(rocks)
+    }
+
+    /// Like [`Self::open_unchanged`], for the database in a backup.
+    ///
+    /// # Errors
+    /// Fails if the database is missing, in use or unreadable.
+    pub fn open_backup(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
+        let rocks = Self::existing(dir, settings)?;
+        lock(&rocks.directory).witness = Witness::OF_BACKUP;
+        rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
+        Ok(rocks)
+    }
+
+    /// Like [`Self::open_with`], for a verified copy of a backup's files.
+    pub(crate) fn open_restored(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
+        Witness::read(dir)?.begin(dir)?;
+        Self::open_with(dir, settings)
     }
 
     /// Like [`Self::open_unchanged`], but for a repair. Damage only shows when it is read. If the
@@ -495,7 +512,7 @@ impl Engine for Rocks {
         match self.database().as_deref() {
             // It was checked when it was opened, and has made all later commits itself.
             Ok(open @ Database::Writable(_)) => open.last_commit().ok(),
-            _ => Some(lock(&self.directory).witness.commit()),
+            _ => lock(&self.directory).witness.commit(),
         }
     }
 

@@ -110,6 +110,10 @@ impl Rocks {
     }
 
     pub(super) fn open_writable(&self, create: bool) -> Result<Database, StorageError> {
+        let dir = self.dir();
+        if create && !dir::has_database(&dir) {
+            lock(&self.directory).witness.begin(&dir)?;
+        }
         let database = self.tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
             let families = self.families(true);

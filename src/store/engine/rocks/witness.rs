@@ -2,12 +2,14 @@
 //!
 //! RocksDB cannot tell a truncated or missing log from the end of a crash, and it accepts an older
 //! manifest. It would then start without the latest commits and report nothing. The witness is only
-//! advanced to commits that are durable, so a database that is behind it has lost some.
+//! advanced to commits that are durable, so a database that is behind it has lost some. It is
+//! created before the database, so one without a witness may have lost some too.
 //!
 //! Each process uses a new file name, so that copying an old directory over this one does not
 //! overwrite it.
 
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -17,54 +19,84 @@ const SUFFIX: &str = ".witness";
 
 /// The latest commit that the database is known to have reached.
 pub(super) struct Witness {
-    commit: u64,
+    /// `None` if the file is missing or damaged.
+    commit: Option<u64>,
     /// Created on first use, so that a read-only database modifies nothing.
     file: Option<File>,
 }
 
 impl Witness {
-    /// Reads the witness in `dir`. One that is missing or damaged proves nothing and counts as zero.
-    pub fn read(dir: &Path) -> Self {
-        let read = |(_, path)| match fs::read(path).ok()?.as_chunks() {
-            ([number, check], []) if *number == check.map(|byte| !byte) => {
-                Some(u64::from_be_bytes(*number))
+    /// A backup has no file, so that it cannot pass for the node that it was taken from.
+    pub const OF_BACKUP: Self = Self { commit: Some(0), file: None };
+
+    pub fn read(dir: &Path) -> Result<Self, StorageError> {
+        let mut commit = None;
+        for (_, path) in dir::numbered(dir, SUFFIX) {
+            let bytes = match fs::read(&path) {
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    return Err(dir::failed(&path)(error));
+                }
+                read => read.unwrap_or_default(),
+            };
+            if let ([number, check], []) = bytes.as_chunks()
+                && *number == check.map(|byte| !byte)
+            {
+                commit = commit.max(Some(u64::from_be_bytes(*number)));
             }
-            _ => None,
-        };
-        let commit = dir::numbered(dir, SUFFIX).filter_map(read).max();
-        Self { commit: commit.unwrap_or_default(), file: None }
+        }
+        Ok(Self { commit, file: None })
     }
 
-    /// The number of that commit, or zero if there is no witness.
-    pub fn commit(&self) -> u64 {
+    /// Creates the witness of a new database, unless there is one.
+    pub fn begin(&mut self, dir: &Path) -> Result<(), StorageError> {
+        if self.commit.is_none() {
+            create(dir, 0).map_err(dir::failed(dir))?;
+            self.commit = Some(0);
+        }
+        Ok(())
+    }
+
+    pub fn commit(&self) -> Option<u64> {
         self.commit
     }
 
-    /// Fails if a database that ends at `commit` has lost commits.
+    /// Fails if a database that ends at `commit` may have lost commits.
     pub fn check(&self, commit: u64) -> Result<(), StorageError> {
-        if commit >= self.commit {
-            return Ok(());
-        }
-        let lost = self.commit - commit;
-        Err(StorageError::Corrupt(format!("the latest commits are missing ({lost} of them)")))
+        Err(StorageError::Corrupt(match self.commit {
+            Some(last) if commit >= last => return Ok(()),
+            Some(last) => format!("the latest commits are missing ({} of them)", last - commit),
+            None => format!("the {SUFFIX} file is missing or damaged, so commits may be lost"),
+        }))
     }
 
     /// Records that everything up to `commit` is durable. A witness that lags is still right, so
-    /// this needs no sync and ignores errors.
+    /// this syncs only a new file, and ignores errors.
     pub fn advance(&mut self, dir: &Path, commit: u64) {
-        if commit <= self.commit {
+        if Some(commit) <= self.commit {
             return;
         }
-        self.commit = commit;
-        let mut earlier = Vec::new();
-        if self.file.is_none() {
-            earlier.extend(dir::numbered(dir, SUFFIX).filter(|(number, _)| *number != commit));
-            self.file = File::create(dir.join(format!("{commit}{SUFFIX}"))).ok();
-        }
-        let Some(file) = &self.file else { return };
-        let _ = file.write_all_at([commit, !commit].map(u64::to_be_bytes).as_flattened(), 0);
-        for (_, path) in earlier {
-            let _ = fs::remove_file(path);
+        self.commit = Some(commit);
+        match &self.file {
+            Some(file) => drop(write(file, commit)),
+            None => self.file = create(dir, commit).ok(),
         }
     }
+}
+
+fn write(file: &File, commit: u64) -> io::Result<()> {
+    file.write_all_at([commit, !commit].map(u64::to_be_bytes).as_flattened(), 0)
+}
+
+/// Deletes the earlier files only once the new one is durable, or a power cut could leave none.
+fn create(dir: &Path, commit: u64) -> io::Result<File> {
+    let path = dir.join(format!("{commit}{SUFFIX}"));
+    let file = File::create(&path)?;
+    write(&file, commit)
+        .and_then(|()| file.sync_all())
+        .and_then(|()| File::open(dir)?.sync_all())
+        .inspect_err(|_| drop(fs::remove_file(&path)))?;
+    for (_, earlier) in dir::numbered(dir, SUFFIX).filter(|(number, _)| *number != commit) {
+        let _ = fs::remove_file(earlier);
+    }
+    Ok(file)
 }
