@@ -225,8 +225,8 @@ impl From<WriteError> for Error {
             ),
             WriteError::ContentTooLarge => Self::new(
                 Code::BodyTooLarge,
-                "the transaction reads or compares more than limits.body_bytes_max, or 4 MiB of \
-                 strong keys; split it",
+                "the transaction reads or compares more than limits.body_bytes_max, or it writes \
+                 strong keys and sends more than 4 MiB or returns more than 512 KiB; split it",
             ),
             WriteError::StrongKey => Self::new(
                 Code::StrongPrefix,

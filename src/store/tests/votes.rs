@@ -72,8 +72,12 @@ async fn votes_last_until_the_founder_of_the_next_generation_has_had_them() {
 }
 
 fn batch(roster: &Roster, voter: NodeId, number: u64, write: Write) -> Arc<StrongBatch> {
-    let requests =
-        vec![StrongRequest { task: Task::Write(write), origin: voter, is_admitted: true }];
+    batch_of(roster, voter, number, vec![Task::Write(write)])
+}
+
+fn batch_of(roster: &Roster, voter: NodeId, number: u64, tasks: Vec<Task>) -> Arc<StrongBatch> {
+    let request = |task| StrongRequest { task, origin: voter, is_admitted: true };
+    let requests = tasks.into_iter().map(request).collect();
     Arc::new(StrongBatch {
         voter,
         number: (1, number),
@@ -126,4 +130,46 @@ fn a_batch_stays_void_when_its_voter_returns_without_a_mark() {
     let third = second.followed_by(vec![b]);
     let fourth = third.followed_by(vec![a]);
     assert_eq!([second, third, fourth].map(|it| late.is_valid_under(&it)), [true, false, false]);
+}
+
+const GROUPED: &str = "strong/@g/k";
+
+/// Decides the first batches of some voters in one attempt, and returns the last one's answers.
+async fn last_answers(batches: Vec<(u128, Vec<Task>)>) -> Vec<Option<Answer>> {
+    let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
+    let roster = Arc::new(found(&opened.store).await);
+    let batch = |(voter, tasks)| batch_of(&roster, NodeId::from_u128(voter), 1, tasks);
+    let now = Timestamp::saturating(START);
+    let attempt = StrongAttempt {
+        register: roster.register(&key(GROUPED)),
+        ballot: roster.first_ballot(),
+        batches: batches.into_iter().map(batch).collect(),
+        roster,
+        base: Base::Own(None),
+        time: VoterTime { earliest: now, latest: now, date: now },
+    };
+    opened.store.votes().decide(attempt).await.unwrap().unwrap().answers.pop().unwrap()
+}
+
+#[tokio::test]
+async fn a_second_copy_of_a_batch_gets_the_values_that_the_first_has_read() {
+    let txn = Txn {
+        compare: Vec::new(),
+        success: vec![Operation::Get(key(GROUPED)), Operation::Write(key(GROUPED), Change::Delete)],
+        failure: Vec::new(),
+        uuid: None,
+        content_bytes_max: usize::MAX,
+    };
+    let fill = (1, vec![Task::Write(put(GROUPED, &[7; 2000]))]);
+    let take = (2, vec![Task::Txn { txn, must_hold: false }]);
+    let verdict = last_answers(vec![fill, take.clone(), take]).await.remove(0).unwrap().verdict;
+    assert!(matches!(&verdict, Verdict::Ran(done) if done.content_bytes() == 2000), "{verdict:?}");
+}
+
+#[tokio::test]
+async fn large_reads_leave_room_for_writes_in_an_attempt() {
+    let mut tasks = vec![Task::Write(put(GROUPED, &vec![7; 500_000]))];
+    tasks.extend(vec![Task::Read(Selection::Key(key(GROUPED))); 8]);
+    tasks.push(Task::Write(delete(GROUPED)));
+    assert!(matches!(last_answers(vec![(1, tasks)]).await[..], [.., None, Some(_)]));
 }

@@ -33,9 +33,10 @@ const SMALL_BYTES_MAX: usize = 1 << 10;
 const LARGEST_NAMED: usize = 5;
 /// How much JSON one request's patches may scan. Its register waits meanwhile.
 const PATCH_WORK_BYTES: usize = 64 << 20;
-/// The most that a transaction returns. Its answer has to fit in a frame together with others.
-const RETURNED_BYTES_MAX: usize = 4 << 20;
-/// An attempt leaves further requests to the next one once its answers have this size.
+/// A batch leaves further writes to the next one once its mark has this size. The last of them can
+/// add a whole value, and a state with the marks of ten voters has to fit in a frame.
+const MARK_BYTES_MAX: usize = 128 << 10;
+/// An attempt leaves further reads, or writes, to the next one once their answers have this size.
 const ATTEMPT_BYTES_MAX: usize = 2 << 20;
 
 /// The records that an attempt has made, including those that it has already replaced again.
@@ -54,7 +55,8 @@ pub(super) struct RegisterAttempt<'a> {
     time: VoterTime,
     pub(super) state: RegisterState<'a>,
     pub(super) made: Made,
-    bytes: usize,
+    read_bytes: usize,
+    written_bytes: usize,
 }
 
 /// A write that has been decided but not stored: the key, its old value and its new record.
@@ -86,7 +88,7 @@ fn slim(verdict: &Verdict) -> Verdict {
 /// Returns what a [`Mark`] keeps of an answer. A read or a refusal can simply be decided again.
 fn kept_in_mark(answer: &Answer) -> Option<(Verdict, Option<Version>)> {
     match answer.verdict {
-        Verdict::Written(_) | Verdict::Ran(_) => Some((slim(&answer.verdict), answer.version)),
+        Verdict::Written(_) | Verdict::Ran(_) => Some((answer.verdict.clone(), answer.version)),
         Verdict::Values(_) | Verdict::Done | Verdict::Refused(..) => None,
     }
 }
@@ -102,7 +104,8 @@ impl<'a> RegisterAttempt<'a> {
         state.head.latest = state.head.latest.max(roster.floor);
         state.head.forgotten = state.head.forgotten.max(roster.recovered_at.unwrap_or_default());
         state.check_head()?;
-        Ok(Self { shared, roster, register, time, state, made: Made::default(), bytes: 0 })
+        let made = Made::default();
+        Ok(Self { shared, roster, register, time, state, made, read_bytes: 0, written_bytes: 0 })
     }
 
     /// Removes what has had its time. Expiry is a delete, or a proposer with a slower clock would
@@ -154,21 +157,28 @@ impl<'a> RegisterAttempt<'a> {
         if let Some(mark) = mark.filter(|mark| mark.number >= batch.number) {
             // After a later batch, nobody is waiting for these answers.
             let results = if mark.number == batch.number { mark.results } else { Vec::new() };
-            for ((answer, request), result) in answers.iter_mut().zip(&batch.requests).zip(results)
-            {
-                let Some((verdict, version)) = result else { continue };
-                *answer = Some(Answer { version, ..self.refill(&request.task, verdict)?.into() });
+            for (answer, result) in answers.iter_mut().zip(results) {
+                *answer = result.map(|(verdict, version)| Answer { version, ..verdict.into() });
             }
             return Ok(answers);
         }
+        let mut results = Vec::new();
+        let mut mark_bytes = 0;
         for (answer, request) in answers.iter_mut().zip(&batch.requests) {
-            if self.bytes < ATTEMPT_BYTES_MAX {
+            let has_room = if request.task.is_write() {
+                self.written_bytes < ATTEMPT_BYTES_MAX && mark_bytes < MARK_BYTES_MAX
+            } else {
+                self.read_bytes < ATTEMPT_BYTES_MAX
+            };
+            if has_room {
                 *answer = Some(self.answer(request)?);
             }
+            let result = answer.as_ref().and_then(kept_in_mark);
+            mark_bytes += result.as_ref().map_or(0, |(verdict, _)| verdict.size());
+            results.push(result);
         }
         if has_writes {
             // Even a batch that was refused leaves its mark, or a slower copy could still succeed.
-            let results = answers.iter().map(|answer| kept_in_mark(answer.as_ref()?)).collect();
             let mark = Mark { number: batch.number, results };
             self.state.set_mark(batch.voter, &mark);
         }
@@ -183,7 +193,9 @@ impl<'a> RegisterAttempt<'a> {
                 error => StorageError::damaged("a strong request", error.to_string()),
             })?;
         let records = self.made.records.get(made_before..).unwrap_or_default().to_vec();
-        self.bytes += verdict.size() + records.iter().map(|(_, it)| it.body.len()).sum::<usize>();
+        let bytes =
+            if request.task.is_write() { &mut self.written_bytes } else { &mut self.read_bytes };
+        *bytes += verdict.size() + records.iter().map(|(_, it)| it.body.len()).sum::<usize>();
         Ok(Answer { verdict, version: records.first().map(|(_, it)| it.header.version), records })
     }
 
@@ -359,7 +371,7 @@ impl<'a> RegisterAttempt<'a> {
         let operations = txn.branch(&failed);
         let mut stamp = self.stamp(txn.uuid, request.origin);
         let mut work_bytes = PATCH_WORK_BYTES;
-        let mut bytes_left = txn.content_bytes_max.min(RETURNED_BYTES_MAX);
+        let mut bytes_left = txn.content_bytes_max.min(STRONG_VALUE_BYTES_MAX);
         let mut drafts = Vec::<StrongDraft>::new();
         let mut results = Vec::new();
         for (index, operation) in operations.iter().enumerate() {
