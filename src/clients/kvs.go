@@ -157,8 +157,8 @@ func (c *Client) write(ctx context.Context, key, query string, value any, old en
 		return err
 	}
 	if Code(err) == "precondition_failed" {
-		// The voters know the earlier tries, and the expected version cannot come back.
-		if strings.HasPrefix(key, "strong/") && h["If-Match"] != "" {
+		// The voters give every try the same answer.
+		if strings.HasPrefix(key, "strong/") {
 			return err
 		}
 		// The write that came first may have been our own, through another node.

@@ -128,8 +128,8 @@ export class Client {
     } catch (error) {
       if (!error.inDoubt) throw error;
       if (error.code === 'precondition_failed') {
-        // The voters know the earlier tries, and the expected version cannot come back.
-        if (key.startsWith('strong/') && condition['if-match']) throw error;
+        // The voters give every try the same answer.
+        if (key.startsWith('strong/')) throw error;
         // The write that came first may have been our own, through another node.
         const own = this.#nodes.request('GET', `/history/${quote(key)}?uuid=${version}`);
         if ((await own.catch(() => null)) !== null) return;

@@ -112,8 +112,8 @@ class Client:
             if not error.in_doubt:
                 raise
             if error.code == "precondition_failed":
-                # The voters know the earlier tries, and the expected version cannot come back.
-                if key.startswith("strong/") and "If-Match" in condition:
+                # The voters give every try the same answer.
+                if key.startswith("strong/"):
                     raise
                 # The write that came first may have been our own, through another node.
                 with suppress(Error):

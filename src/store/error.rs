@@ -2,8 +2,8 @@
 
 use super::ask::{CURRENT_BYTES_MAX, Entry};
 use super::engine::StorageError;
-use kvs_core::model::Key;
 use kvs_core::model::patch::PatchError;
+use kvs_core::model::{Header, Key};
 
 /// Why a write failed. Nothing was changed, except possibly for [`Self::OutcomeUnknown`].
 #[derive(Debug, thiserror::Error)]
@@ -15,6 +15,10 @@ pub enum WriteError {
         /// [`CURRENT_BYTES_MAX`].
         current: Option<Box<Entry>>,
     },
+    /// Internal: the conditions of a waiting strong request do not hold yet. It has the header of the
+    /// live value, if there is just one.
+    #[error("the condition does not hold yet")]
+    NotYet(Option<Box<Header>>),
     /// There is no live value to delete or to touch.
     #[error("no live value")]
     NotFound,
@@ -101,7 +105,9 @@ impl WriteError {
     /// The `outcome` label in the writes metric.
     pub(super) fn label(&self) -> &'static str {
         match self {
-            Self::PreconditionFailed { .. } | Self::TestFailed { .. } => "precondition_failed",
+            Self::PreconditionFailed { .. } | Self::TestFailed { .. } | Self::NotYet(_) => {
+                "precondition_failed"
+            }
             Self::InOperation { why, .. } => why.label(),
             Self::Crowded => "crowded",
             Self::NotFound => "not_found",

@@ -4,7 +4,7 @@
 //! It searches for an order of the requests that respects real time and explains every response.
 //! In that order each request writes at most once, however often it was sent, and timestamps rise.
 //! An expired value stays away, and does not expire early. A write in doubt takes effect before the
-//! next write that began after it ended, or never.
+//! next write that began after it ended, or never. A request that was refused never writes.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -90,6 +90,10 @@ pub fn is_linearizable(history: &[Call]) -> bool {
             return false;
         }
     }
+    if history.iter().any(|call| call.is_refused() && results.contains_key(&call.request)) {
+        return false;
+    }
+    let history = &with_final_refusals(history)[..];
     let answered = select(history, Call::is_answered);
     let relations: Vec<_> = history.iter().map(|call| call.relations(history)).collect();
     let mut stack = vec![Point::default()];
@@ -137,6 +141,19 @@ pub fn is_linearizable(history: &[Call]) -> bool {
     false
 }
 
+/// No try of a refused request writes, and each may repeat what the first one saw.
+fn with_final_refusals(history: &[Call]) -> Vec<Call> {
+    let settle = |call: &Call| {
+        let tries = history.iter().filter(|other| other.request == call.request);
+        if !tries.clone().any(Call::is_refused) {
+            return Some(*call);
+        }
+        let began = tries.map(|other| other.began).min()?;
+        call.is_answered().then_some(Call { began, ..*call })
+    };
+    history.iter().filter_map(settle).collect()
+}
+
 fn select(history: &[Call], holds: impl Fn(&Call) -> bool) -> Calls {
     history.iter().enumerate().filter(|(_, call)| holds(call)).map(|(at, _)| 1 << at).sum()
 }
@@ -144,6 +161,10 @@ fn select(history: &[Call], holds: impl Fn(&Call) -> bool) -> Calls {
 impl Call {
     fn is_answered(&self) -> bool {
         self.response != Response::InDoubt
+    }
+
+    fn is_refused(&self) -> bool {
+        self.operation != Operation::Get && matches!(self.response, Response::Saw(_))
     }
 
     fn relations(&self, history: &[Self]) -> Relations {

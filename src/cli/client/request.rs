@@ -29,7 +29,7 @@ enum Failover {
     Never,
     /// A local write. Another node could not tell that it is a retry.
     IfUnsent,
-    /// A strong write. If the next node refused it, the first try could still take effect.
+    /// A strong write. It could count twice if its uuid has no date and has been forgotten.
     IfUnwritten,
     /// A read, or a strong write that replaces one certain version.
     Always,

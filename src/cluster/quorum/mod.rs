@@ -260,28 +260,41 @@ impl Quorum {
         write: Write,
         author: Option<Arc<Author>>,
     ) -> Result<Receipt, QuorumError> {
-        match self.change(write.key.clone(), Task::Write(write), author).await? {
+        self.try_write(write, false, author).await
+    }
+
+    /// Like [`Self::write`]. If it `is_waiting`, a failed condition is [`WriteError::NotYet`], and
+    /// the write can be tried again with the same uuid.
+    ///
+    /// # Errors
+    /// See [`QuorumError`].
+    pub async fn try_write(
+        &self,
+        write: Write,
+        is_waiting: bool,
+        author: Option<Arc<Author>>,
+    ) -> Result<Receipt, QuorumError> {
+        match self.change(write.key.clone(), Task::Write(write), is_waiting, author).await? {
             Verdict::Written(receipt) => Ok(receipt),
             _ => Err(QuorumError::OutcomeUnknown),
         }
     }
 
-    /// Like [`Self::write`], for a transaction on the keys of one [group](Key::group). If it
-    /// `must_hold`, it is rejected unless all of its conditions do.
+    /// Like [`Self::try_write`], for a transaction on the keys of one [group](Key::group).
     ///
     /// # Errors
     /// See [`QuorumError`].
     pub async fn txn(
         &self,
         txn: Txn,
-        must_hold: bool,
+        is_waiting: bool,
         author: Option<Arc<Author>>,
     ) -> Result<TxnDone, QuorumError> {
         let first = txn.keys().next().cloned().ok_or(WriteError::StrongKey)?;
         if first.group().is_none() || txn.keys().any(|key| key.group() != first.group()) {
             return Err(WriteError::StrongKey.into());
         }
-        match self.change(first, Task::Txn { txn, must_hold }, author).await? {
+        match self.change(first, Task::Txn(txn), is_waiting, author).await? {
             Verdict::Ran(done) => Ok(done),
             _ => Err(QuorumError::OutcomeUnknown),
         }
@@ -291,6 +304,7 @@ impl Quorum {
         &self,
         key: Key,
         task: Task,
+        is_waiting: bool,
         author: Option<Arc<Author>>,
     ) -> Result<Verdict, QuorumError> {
         let QuorumShared { store, id, .. } = &*self.0;
@@ -300,7 +314,7 @@ impl Quorum {
         let origin = author.as_ref().and_then(|author| author.site_id).unwrap_or(*id);
         // A retry changes nothing, so it succeeds even while new writes are rejected.
         let admitted = store.votes().admit(&task);
-        let request = StrongRequest { task, origin, is_admitted: admitted.is_ok() };
+        let request = StrongRequest { task, origin, is_admitted: admitted.is_ok(), is_waiting };
         let change = async {
             if admitted.is_err() && !request.task.has_uuid() {
                 return Err(WriteError::ReadOnly.into());
@@ -467,7 +481,7 @@ impl QuorumShared {
         register: impl Fn(&Roster) -> Register,
         task: Task,
     ) -> Result<Verdict, QuorumError> {
-        let request = StrongRequest { task, origin: self.id, is_admitted: true };
+        let request = StrongRequest { task, origin: self.id, is_admitted: true, is_waiting: false };
         Ok(self.decide(register, &request).await?.verdict)
     }
 

@@ -275,6 +275,7 @@ impl From<WriteError> for Error {
             // Callers that can get these convert them first, since the messages need more context.
             WriteError::PreconditionFailed { .. }
             | WriteError::TestFailed { .. }
+            | WriteError::NotYet(_)
             | WriteError::PatchNeedsWork
             | WriteError::NotFound
             | WriteError::RangeTooLarge => {

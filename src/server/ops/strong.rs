@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use super::Ops;
 use super::access::Caller;
 use super::error::Error;
@@ -81,7 +79,7 @@ impl Ops {
 }
 
 /// Has the quorum decide a write. With `wait`, it is tried again whenever a read shows that its
-/// conditions hold, and once more when the time is up.
+/// conditions hold, and once more when the wait is over. Only that last refusal is final.
 pub(super) async fn write(
     ops: &Ops,
     write: Write,
@@ -90,13 +88,7 @@ pub(super) async fn write(
 ) -> Result<Receipt, QuorumError> {
     if let Some(wait) = wait {
         let conditions = write.conditions.iter().cloned().chain(write.change.tests()).collect();
-        let waiting = WaitingWrite {
-            ops,
-            write: &write,
-            author: author.as_ref(),
-            conditions,
-            until: wait.until,
-        };
+        let waiting = WaitingWrite { ops, write: &write, author: author.as_ref(), conditions };
         let mut has_failed = false;
         let look = || waiting.look(std::mem::replace(&mut has_failed, true));
         let scope = Scope::Key(write.key.clone());
@@ -113,7 +105,6 @@ struct WaitingWrite<'a> {
     author: Option<&'a Arc<Author>>,
     /// These include the tests of a patch.
     conditions: Arc<[Condition]>,
-    until: Instant,
 }
 
 impl WaitingWrite<'_> {
@@ -130,17 +121,15 @@ impl WaitingWrite<'_> {
                 return Ok(Look::NotYet(None, Wake::after(pause)));
             }
         }
-        let result = ops.node.quorum.write(self.write.clone(), self.author.cloned()).await;
-        if let Err(QuorumError::Rejected(
-            WriteError::PreconditionFailed { current } | WriteError::TestFailed { current, .. },
-        )) = &result
-            && ops.clock().instant() < self.until
-            && !is_past(&self.conditions, current.as_deref())
-        {
-            let pause = until_next_look(ops, current.as_ref().map(|entry| &entry.header));
-            return Ok(Look::NotYet(None, Wake::after(pause)));
+        match ops.node.quorum.try_write(self.write.clone(), true, self.author.cloned()).await {
+            Err(QuorumError::Rejected(WriteError::NotYet(current))) => {
+                if is_past(&self.conditions, current.as_deref()) {
+                    return Ok(Look::Done(None));
+                }
+                Ok(Look::NotYet(None, Wake::after(until_next_look(ops, current.as_deref()))))
+            }
+            result => Ok(Look::Done(Some(result?))),
         }
-        Ok(Look::Done(Some(result?)))
     }
 }
 
@@ -159,9 +148,7 @@ pub(super) async fn txn(
     {
         let look = || async {
             match quorum.txn(txn.clone(), true, author.clone()).await {
-                Err(QuorumError::Rejected(WriteError::PreconditionFailed { .. })) => {}
-                Err(QuorumError::Rejected(WriteError::InOperation { why, .. }))
-                    if matches!(*why, WriteError::TestFailed { .. }) => {}
+                Err(QuorumError::Rejected(WriteError::NotYet(_))) => {}
                 result => return Ok(Look::Done(Some(result?))),
             }
             Ok(Look::NotYet(None, Wake::after(TXN_AGAIN_EVERY)))
@@ -191,8 +178,8 @@ pub(super) fn until_next_look(ops: &Ops, current: Option<&Header>) -> Duration {
 }
 
 /// Whether one of the conditions can never hold again.
-fn is_past(conditions: &[Condition], found: Option<&Entry>) -> bool {
-    found.is_some_and(|entry| conditions.iter().any(|condition| condition.is_past(&entry.header)))
+fn is_past(conditions: &[Condition], found: Option<&Header>) -> bool {
+    found.is_some_and(|header| conditions.iter().any(|condition| condition.is_past(header)))
 }
 
 /// Whether waiting is over, because the conditions hold or never will.
@@ -202,7 +189,8 @@ fn is_decided(conditions: &[Condition], found: Option<&Entry>) -> bool {
         displaced_twin: false,
         body: body.as_deref(),
     });
-    conditions.iter().all(|condition| condition.holds(current)) || is_past(conditions, found)
+    conditions.iter().all(|condition| condition.holds(current))
+        || is_past(conditions, found.map(|entry| &entry.header))
 }
 
 /// Removes the keys that the caller may not read from an error.

@@ -32,8 +32,12 @@ pub(super) async fn write_strong(store: &Store, write: Write, now: Timestamp) {
     let roster = Arc::new(found(store).await);
     let (register, ballot) = (roster.register(&write.key), roster.first_ballot());
     let voter = store.identity().node;
-    let requests =
-        vec![StrongRequest { task: Task::Write(write), origin: voter, is_admitted: true }];
+    let requests = vec![StrongRequest {
+        task: Task::Write(write),
+        origin: voter,
+        is_admitted: true,
+        is_waiting: false,
+    }];
     let batch = StrongBatch { voter, number: (1, 1), made_in: (roster.seed, 1), requests };
     let time = VoterTime::at(now);
     let (base, batches) = (Base::Own(None), vec![Arc::new(batch)]);
@@ -76,7 +80,8 @@ fn batch(roster: &Roster, voter: NodeId, number: u64, write: Write) -> Arc<Stron
 }
 
 fn batch_of(roster: &Roster, voter: NodeId, number: u64, tasks: Vec<Task>) -> Arc<StrongBatch> {
-    let request = |task| StrongRequest { task, origin: voter, is_admitted: true };
+    let request =
+        |task| StrongRequest { task, origin: voter, is_admitted: true, is_waiting: false };
     let requests = tasks.into_iter().map(request).collect();
     Arc::new(StrongBatch {
         voter,
@@ -146,7 +151,7 @@ async fn last_answers(batches: Vec<(u128, Vec<Task>)>) -> Vec<Option<Answer>> {
         batches: batches.into_iter().map(batch).collect(),
         roster,
         base: Base::Own(None),
-        time: VoterTime { earliest: now, latest: now, date: now },
+        time: VoterTime::at(now),
     };
     opened.store.votes().decide(attempt).await.unwrap().unwrap().answers.pop().unwrap()
 }
@@ -161,7 +166,7 @@ async fn a_second_copy_of_a_batch_gets_the_values_that_the_first_has_read() {
         content_bytes_max: usize::MAX,
     };
     let fill = (1, vec![Task::Write(put(GROUPED, &[7; 2000]))]);
-    let take = (2, vec![Task::Txn { txn, must_hold: false }]);
+    let take = (2, vec![Task::Txn(txn)]);
     let verdict = last_answers(vec![fill, take.clone(), take]).await.remove(0).unwrap().verdict;
     assert!(matches!(&verdict, Verdict::Ran(done) if done.content_bytes() == 2000), "{verdict:?}");
 }

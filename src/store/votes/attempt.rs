@@ -16,8 +16,8 @@ use crate::families::stored::{Body, Marks, Stored};
 use crate::replay::{self, RequestId, Screened};
 use crate::write::decide::{self, Evaluation, InspectionLimit, Stamp};
 use crate::{
-    Change, Entry, Operation, OperationResult, Shared, StorageError, Txn, TxnDone, Write,
-    WriteError,
+    CURRENT_BYTES_MAX, Change, Entry, Operation, OperationResult, Shared, StorageError, Txn,
+    TxnDone, Write, WriteError,
 };
 use kvs_core::model::patch::Allowance;
 use kvs_core::model::{Content, Dot, Key, NodeId, Receipt, Record, Timestamp, Version};
@@ -29,6 +29,8 @@ const REGISTER_BYTES_MAX: u64 = 2 << 20;
 const RESERVE_BYTES: u64 = 512 << 10;
 /// The size of a small value, and of the values that a remembered response may contain.
 const SMALL_BYTES_MAX: usize = 1 << 10;
+/// The same for a remembered refusal. A busy key has many, which must not crowd out the writes.
+const REFUSED_BYTES_MAX: usize = 64;
 /// How many keys the error for a full register names.
 const LARGEST_NAMED: usize = 5;
 /// How much JSON one request's patches may scan. Its register waits meanwhile.
@@ -82,15 +84,20 @@ fn slim(verdict: &Verdict) -> Verdict {
         }
         _ => {}
     }
+    if let Some(Some(current)) = verdict.failed_on() {
+        current.body.take_if(|it| it.len() > REFUSED_BYTES_MAX);
+    }
     verdict
 }
 
-/// Returns what a [`Mark`] keeps of an answer. A read or a refusal can simply be decided again.
-fn kept_in_mark(answer: &Answer) -> Option<(Verdict, Option<Version>)> {
-    match answer.verdict {
-        Verdict::Written(_) | Verdict::Ran(_) => Some((answer.verdict.clone(), answer.version)),
-        Verdict::Values(_) | Verdict::Done | Verdict::Refused(..) => None,
-    }
+/// Returns what a [`Mark`] keeps of an answer. What has left no trace can simply be decided again.
+fn kept_in_mark(task: &Task, answer: &Answer) -> Option<(Verdict, Option<Version>)> {
+    let is_kept = match answer.verdict {
+        Verdict::Written(_) | Verdict::Ran(_) => true,
+        Verdict::Refused(..) => task.has_uuid() && answer.verdict.is_final(),
+        Verdict::Values(_) | Verdict::Done => false,
+    };
+    if is_kept { Some((answer.verdict.clone(), answer.version)) } else { None }
 }
 
 impl<'a> RegisterAttempt<'a> {
@@ -173,7 +180,7 @@ impl<'a> RegisterAttempt<'a> {
             if has_room {
                 *answer = Some(self.answer(request)?);
             }
-            let result = answer.as_ref().and_then(kept_in_mark);
+            let result = answer.as_ref().and_then(|it| kept_in_mark(&request.task, it));
             mark_bytes += result.as_ref().map_or(0, |(verdict, _)| verdict.size());
             results.push(result);
         }
@@ -206,9 +213,9 @@ impl<'a> RegisterAttempt<'a> {
                 let id = RequestId::of_write(write);
                 return self.once(request, id, Some(&write.key), |it| it.write(request, write));
             }
-            Task::Txn { txn, must_hold } => {
+            Task::Txn(txn) => {
                 let id = RequestId::of_txn(txn);
-                return self.once(request, id, None, |it| it.txn(request, txn, *must_hold));
+                return self.once(request, id, None, |it| it.txn(request, txn));
             }
             Task::Settle => {}
             Task::Correct(key, stray) => self.correct(key, *stray)?,
@@ -248,8 +255,15 @@ impl<'a> RegisterAttempt<'a> {
         if let Screened::Retry(verdict) = screened? {
             return Ok(self.refill(&request.task, verdict)?);
         }
-        let verdict = decide(self)?;
-        if let Some(RequestId { uuid, fingerprint, .. }) = id {
+        let mut verdict = decide(self).or_else(Verdict::of_error)?;
+        if request.is_waiting
+            && let Some(current) = verdict.failed_on()
+        {
+            return Err(WriteError::NotYet(current.take().map(|it| Box::new(it.header))));
+        }
+        if let Some(RequestId { uuid, fingerprint, .. }) = id
+            && verdict.is_final()
+        {
             let response = RememberedVerdict {
                 date: date.unwrap_or(self.time.latest),
                 is_version_7: date.is_some(),
@@ -288,7 +302,7 @@ impl<'a> RegisterAttempt<'a> {
             ) if receipt.patched.is_none() => {
                 receipt.patched = self.body_of(key, receipt.uuid)?;
             }
-            (Task::Txn { txn, .. }, Verdict::Ran(done)) => {
+            (Task::Txn(txn), Verdict::Ran(done)) => {
                 let operations = txn.branch(&done.failed);
                 for (operation, result) in operations.iter().zip(&mut done.results) {
                     if let Some(entry) = result.entry_mut().filter(|entry| entry.body.is_none()) {
@@ -296,9 +310,25 @@ impl<'a> RegisterAttempt<'a> {
                     }
                 }
             }
+            (Task::Write(Write { key, .. }), Verdict::Refused(..)) => {
+                self.refill_refusal(key, &mut verdict)?;
+            }
+            (_, Verdict::Refused(Some((_, key)), _)) => {
+                self.refill_refusal(&key.clone(), &mut verdict)?;
+            }
             _ => {}
         }
         Ok(verdict)
+    }
+
+    fn refill_refusal(&self, key: &Key, verdict: &mut Verdict) -> Result<(), StorageError> {
+        if let Some(Some(current)) = verdict.failed_on()
+            && current.body.is_none()
+            && current.header.content.size() <= CURRENT_BYTES_MAX
+        {
+            current.body = self.body_of(key, current.header.version.uuid)?;
+        }
+        Ok(())
     }
 
     fn body_of(&self, key: &Key, uuid: Uuid) -> Result<Option<Bytes>, StorageError> {
@@ -350,12 +380,7 @@ impl<'a> RegisterAttempt<'a> {
         Ok(Verdict::Written(receipt))
     }
 
-    fn txn(
-        &mut self,
-        request: &StrongRequest,
-        txn: &Txn,
-        must_hold: bool,
-    ) -> Result<Verdict, WriteError> {
+    fn txn(&mut self, request: &StrongRequest, txn: &Txn) -> Result<Verdict, WriteError> {
         let budget = &mut InspectionLimit::new(self.shared.settings.compared_bytes_max, None);
         let mut failed = Vec::new();
         for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
@@ -364,8 +389,8 @@ impl<'a> RegisterAttempt<'a> {
                 failed.push(index);
             }
         }
-        if must_hold && !failed.is_empty() {
-            return Err(WriteError::PreconditionFailed { current: None });
+        if request.is_waiting && !failed.is_empty() {
+            return Err(WriteError::NotYet(None));
         }
 
         let operations = txn.branch(&failed);

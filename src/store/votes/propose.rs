@@ -208,7 +208,7 @@ impl Votes<'_> {
         let mut lines = Vec::new();
         match (task, &answer.verdict) {
             (Task::Write(write), _) => lines.push((write.kind(), write.key.clone())),
-            (Task::Txn { txn, .. }, Verdict::Ran(done)) => lines.extend(txn.written(done)),
+            (Task::Txn(txn), Verdict::Ran(done)) => lines.extend(txn.written(done)),
             _ => return Ok(()),
         }
         let job = self.store.run(None, move |group| {

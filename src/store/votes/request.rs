@@ -4,8 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Change, Entry, Lifetime, Operation, Txn, TxnDone, Write, WriteError};
 use kvs_core::model::patch::PatchError;
-use kvs_core::model::{Key, NodeId, Receipt, Record, TextPrefix, Timestamp, Version};
+use kvs_core::model::{Header, Key, NodeId, Receipt, Record, TextPrefix, Timestamp, Version};
 use kvs_core::proto::quorum::{Roster, RosterId};
+
+/// A register stores why a patch has failed, and that text quotes a path of any length.
+const MISFIT_CHARS_MAX: usize = 256;
 
 /// Some of the keys of a register.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -24,12 +27,7 @@ pub enum Task {
     /// Changes one key.
     Write(Write),
     /// Runs a transaction on the keys of a group.
-    Txn {
-        /// The transaction.
-        txn: Txn,
-        /// Whether to reject it if a condition fails, instead of running its `failure` branch.
-        must_hold: bool,
-    },
+    Txn(Txn),
     /// Nothing. The attempt finishes what a dead proposer has left, and brings all voters up to date.
     Settle,
     /// Makes the copies show what the register has, although one has a stray with this timestamp.
@@ -47,6 +45,8 @@ pub struct StrongRequest {
     pub origin: NodeId,
     /// Whether it accepts the changes. If not, only a retry can succeed.
     pub is_admitted: bool,
+    /// Whether it will be made again if a condition fails. It then gets [`WriteError::NotYet`].
+    pub is_waiting: bool,
 }
 
 /// The requests that a voter has gathered for one register. It has one batch under way at a time.
@@ -106,6 +106,7 @@ pub enum StrongRefusal {
     Patch(PatchError),
     RegisterFull(Vec<Key>),
     NotAdmitted,
+    NotYet(Option<Box<Header>>),
 }
 
 impl Task {
@@ -113,7 +114,7 @@ impl Task {
     pub(super) fn changes(&self) -> Vec<(&Key, &Change)> {
         match self {
             Self::Write(write) => vec![(&write.key, &write.change)],
-            Self::Txn { txn, .. } => writes(&txn.success).chain(writes(&txn.failure)).collect(),
+            Self::Txn(txn) => writes(&txn.success).chain(writes(&txn.failure)).collect(),
             Self::Read(_) | Self::Settle | Self::Correct(..) | Self::Elect(..) => Vec::new(),
         }
     }
@@ -121,7 +122,7 @@ impl Task {
     /// Whether it must not be decided twice.
     #[must_use]
     pub fn is_write(&self) -> bool {
-        matches!(self, Self::Write(_) | Self::Txn { .. })
+        matches!(self, Self::Write(_) | Self::Txn(_))
     }
 
     /// Whether it has a client's uuid, and so may be a retry.
@@ -129,7 +130,7 @@ impl Task {
     pub fn has_uuid(&self) -> bool {
         match self {
             Self::Write(write) => write.uuid.is_some(),
-            Self::Txn { txn, .. } => txn.uuid.is_some(),
+            Self::Txn(txn) => txn.uuid.is_some(),
             Self::Read(_) | Self::Settle | Self::Correct(..) | Self::Elect(..) => false,
         }
     }
@@ -198,12 +199,17 @@ impl Verdict {
             WriteError::TestFailed { operation, current } => {
                 StrongRefusal::TestFailed(operation, current)
             }
+            WriteError::NotYet(current) => StrongRefusal::NotYet(current),
             WriteError::NotFound => StrongRefusal::NotFound,
             WriteError::OtherRequest => StrongRefusal::OtherRequest,
             WriteError::UuidForgotten => StrongRefusal::UuidForgotten,
             WriteError::UuidAhead => StrongRefusal::UuidAhead,
             WriteError::ContentTooLarge => StrongRefusal::ContentTooLarge,
             WriteError::ValueTooLarge(bytes) => StrongRefusal::ValueTooLarge(bytes),
+            WriteError::Patch(PatchError::Misfit(at, why)) => {
+                let why = why.chars().take(MISFIT_CHARS_MAX).collect();
+                StrongRefusal::Patch(PatchError::Misfit(at, why))
+            }
             WriteError::Patch(error) => StrongRefusal::Patch(error),
             WriteError::RegisterFull(keys) => StrongRefusal::RegisterFull(keys),
             WriteError::ReadOnly => StrongRefusal::NotAdmitted,
@@ -225,6 +231,7 @@ impl Verdict {
             StrongRefusal::TestFailed(operation, current) => {
                 WriteError::TestFailed { operation, current }
             }
+            StrongRefusal::NotYet(current) => WriteError::NotYet(current),
             StrongRefusal::NotFound => WriteError::NotFound,
             StrongRefusal::OtherRequest => WriteError::OtherRequest,
             StrongRefusal::UuidForgotten => WriteError::UuidForgotten,
@@ -241,6 +248,25 @@ impl Verdict {
             }
             None => why,
         })
+    }
+
+    /// Whether every other try of the request has to get it too. A limit or a wait can pass.
+    pub(super) fn is_final(&self) -> bool {
+        use StrongRefusal::{NotFound, Patch, PreconditionFailed, TestFailed, ValueTooLarge};
+        let Self::Refused(_, why) = self else { return true };
+        matches!(
+            why,
+            PreconditionFailed(_) | TestFailed(..) | NotFound | Patch(_) | ValueTooLarge(_)
+        )
+    }
+
+    /// If a condition or a patch's test has failed, returns the value that it failed on.
+    pub(super) fn failed_on(&mut self) -> Option<&mut Option<Box<Entry>>> {
+        use StrongRefusal::{PreconditionFailed, TestFailed};
+        let Self::Refused(_, PreconditionFailed(it) | TestFailed(_, it)) = self else {
+            return None;
+        };
+        Some(it)
     }
 
     /// The number of value bytes it contains, and an allowance for the rest.

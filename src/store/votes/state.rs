@@ -37,7 +37,7 @@ const RESPONSE_BYTES: usize = 256;
 /// The writes of a register can be this much later than the latest plausible time.
 const AHEAD_MAX: Duration = Duration::from_secs(365 * 86_400);
 
-/// A voter's last batch, and the results of those requests in it that were accepted.
+/// A voter's last batch, and the results of those requests in it that have left a trace.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Mark {
     pub(super) number: (u64, u64),

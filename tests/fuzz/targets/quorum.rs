@@ -34,7 +34,8 @@ fn batch(store: &Store) -> StrongBatch {
     let uuid = Some(Uuid::from_u128(7));
     let task = Task::Write(Write { key: key(), change, conditions: Vec::new(), uuid });
     let voter = store.identity().node;
-    let requests = vec![StrongRequest { task, origin: voter, is_admitted: true }];
+    let requests =
+        vec![StrongRequest { task, origin: voter, is_admitted: true, is_waiting: false }];
     StrongBatch { voter, number: (1, 1), made_in: (0, 1), requests }
 }
 

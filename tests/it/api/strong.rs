@@ -50,8 +50,9 @@ async fn a_retry_gets_its_first_response() {
 #[tokio::test]
 async fn a_waiting_swap_gets_a_lock_when_it_expires() {
     let node = start().await;
-    let take = json!({"expected": {"absent": true}, "data": 1, "ttl": "1s"});
+    let mut take = json!({"expected": {"absent": true}, "data": 1, "ttl": "1s"});
     let first = node.client.post_json("/cas/strong/lock", &take).await.expect(200);
+    take["uuid"] = json!(uuid::Uuid::from_u128(1));
     let second = node.client.post_json("/cas/strong/lock?wait=60s", &take).await.expect(200);
     assert!(second.timestamp() >= first.timestamp() + 1_000_000);
 }
@@ -120,4 +121,33 @@ async fn the_keys_of_a_group_change_together_and_share_their_room() {
         fill(n).await.expect(201);
     }
     assert!(fill(3).await.refused(503, "storage_full").text().contains("strong/@job/large0"));
+}
+
+#[tokio::test]
+async fn a_refusal_is_final() {
+    const KEY: &str = "/kv/strong/@g/k";
+    let node = start().await;
+    let (swap, held) = (json!({"expected": {"data": {"n": 1}}, "data": 2}), json!({"n": "held"}));
+    let test = json!([{"op": "test", "path": "/n", "value": 1}]);
+    let txn = json!({"success": [{"patch": {"key": "strong/@g/k", "patch": test}}]});
+    for (method, path, body, status) in [
+        (Method::POST, "/cas/strong/@g/k", swap.to_string(), 412),
+        (Method::POST, "/cas/strong/@g/k?wait=10ms", swap.to_string(), 412),
+        (Method::PATCH, KEY, test.to_string(), 412),
+        (Method::PATCH, KEY, json!([{"op": "increment", "path": "/n"}]).to_string(), 409),
+        (Method::DELETE, KEY, String::new(), 404),
+        (Method::POST, "/txn", txn.to_string(), 412),
+    ] {
+        node.client.put_json(KEY, held.to_string()).await;
+        if status == 404 {
+            node.client.delete(KEY).await.expect(200);
+        }
+        let uuid = uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string();
+        let headers = [("content-type", "application/json-patch+json"), ("idempotency-key", &uuid)];
+        let first = node.client.send(method.clone(), path, &headers, body.clone()).await;
+        node.client.put_json(KEY, r#"{"n":1}"#).await;
+        // There is nothing left to wait for.
+        let late = node.client.send(method, &path.replace("10ms", "5m"), &headers, body).await;
+        assert_eq!(late.json(), first.expect(status).json(), "{path}");
+    }
 }

@@ -176,9 +176,12 @@ impl World {
         }
         let answers: Answers =
             batch.tries.iter().map(|at| Some(self.answer(*at, attempt))).collect();
-        let written = |answer: &Option<_>| answer.filter(|it| matches!(it, Response::Wrote(..)));
-        let kept: Answers = answers.iter().map(written).collect();
-        let has_written = kept.iter().any(Option::is_some);
+        let keep = |(answer, at): (&Option<_>, &usize)| {
+            let has_uuid = self.history[*at].request.has_uuid;
+            answer.filter(|it| has_uuid || matches!(it, Response::Wrote(..)))
+        };
+        let kept: Answers = answers.iter().zip(&batch.tries).map(keep).collect();
+        let has_written = kept.iter().any(|it| matches!(it, Some(Response::Wrote(..))));
         if self.obeys(Rule::Marks) && (has_written || self.obeys(Rule::RefusedMarks)) {
             attempt.state.rows.insert(name, Row::Mark(batch.number, kept));
         }
@@ -195,7 +198,7 @@ impl World {
             return Response::InDoubt;
         }
         let response = attempt.decide(request);
-        if let Response::Wrote(..) = response {
+        if matches!(response, Response::Wrote(..)) || (has_uuid && self.obeys(Rule::Final)) {
             self.history[at].was_proposed = true;
             if has_uuid {
                 attempt.remember(request.date, response);

@@ -68,6 +68,8 @@ rules! {
     Void,
     /// The register remembers the uuids of clients.
     Uuids,
+    /// It remembers refusals under them too.
+    Final,
     /// A uuid that is no later than a forgotten one does not write.
     Forgotten,
 

@@ -8,7 +8,7 @@ use crate::world::World;
 
 type Script = fn(&mut World);
 
-pub const ALL: [(&str, Script); 10] = [
+pub const ALL: [(&str, Script); 11] = [
     ("new voters fetch a write that was never chosen", fetch_an_unchosen_write),
     ("an old ballot is higher than the new ones", outlive_an_epoch),
     ("a page arrives after a promise", receive_a_late_page),
@@ -18,6 +18,7 @@ pub const ALL: [(&str, Script); 10] = [
     ("only a vote is left of a write", recover_from_a_vote),
     ("only a copy is left of a write", recover_from_a_copy),
     ("a voter returns after a recovery", return_after_a_recovery),
+    ("a copy returns after a recovery", return_with_a_stray),
     ("the founder has dropped the latest tombstone", recover_after_a_collection),
 ];
 
@@ -182,6 +183,14 @@ fn return_after_a_recovery(world: &mut World) {
     world.set_voters(2, &[0, 2]);
     world.drain();
     world.act(2, Get, &[0, 2], &[0, 2]);
+}
+
+fn return_with_a_stray(world: &mut World) {
+    world.begin_quorum(&[0, 1, 2]);
+    world.act(1, Put(1000), &[0, 1], &[0, 1]);
+    world.publish_alone(1);
+    world.forget();
+    world.found(2, &[]);
 }
 
 fn recover_after_a_collection(world: &mut World) {

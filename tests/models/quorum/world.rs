@@ -47,8 +47,8 @@ pub struct Try {
     pub deadline: i64,
     /// When the client was answered, and with what. `None` says that nothing was written.
     pub outcome: Option<(i64, Option<Response>)>,
-    /// Whether any voter has proposed to write it. The judge leaves out those in doubt that cannot
-    /// have had an effect, which keeps its search short.
+    /// Whether any voter has proposed to write or remember it. The judge leaves out those in doubt
+    /// that cannot have had an effect, which keeps its search short.
     pub was_proposed: bool,
 }
 

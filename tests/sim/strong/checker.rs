@@ -62,3 +62,21 @@ fn a_value_expires_neither_early_nor_for_a_while() {
     assert!(!with_lifetime(4, &[written, (Get, Saw(None))]));
     assert!(!with_lifetime(2, &[written, (Get, Saw(None)), (Get, Saw(Some((5, 1))))]));
 }
+
+#[test]
+fn a_refused_request_never_writes() {
+    let with_retry = |response, read| {
+        let mut calls = in_turn(&[
+            (Put(1), Wrote(5, Some(1))),
+            (Swap(None, 2), Saw(Some((5, 1)))),
+            (Delete(None), Wrote(6, None)),
+            (Swap(None, 2), response),
+            (Get, Saw(read)),
+        ]);
+        calls[3].request = calls[1].request;
+        is_linearizable(&calls)
+    };
+    assert!(with_retry(Saw(Some((5, 1))), None));
+    assert!(!with_retry(Wrote(7, Some(2)), Some((7, 2))));
+    assert!(!with_retry(InDoubt, Some((7, 2))));
+}

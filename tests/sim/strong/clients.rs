@@ -324,9 +324,7 @@ impl Client {
         let (kind, response) = match written {
             Ok((kind, response)) => (kind, Some(response)),
             // It does not say what it saw.
-            Err(QuorumError::Rejected(WriteError::PreconditionFailed { .. })) if request.is_txn => {
-                ("rejections", None)
-            }
+            Err(QuorumError::Rejected(WriteError::NotYet(_))) => ("rejections", None),
             Err(QuorumError::Rejected(WriteError::PreconditionFailed { current })) => {
                 ("rejections", Some(saw(current.as_deref())))
             }
