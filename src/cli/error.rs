@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::words::count;
 use kvs_runtime::config::ConfigError;
+use kvs_server::api::Problem;
 use kvs_server::api::code::UUID_FORGOTTEN;
 use kvs_server::node::NodeError;
 
@@ -136,6 +137,11 @@ impl CliError {
     /// Whether the outcome is unknown, and a retry with the same uuid cannot settle it.
     pub fn is_uuid_forgotten(&self) -> bool {
         self.rejection().is_some_and(|rejection| rejection.message.contains(UUID_FORGOTTEN))
+    }
+
+    /// The uuid that the voters offer in place of one whose date they have refused.
+    pub fn fresh_uuid(&self) -> Option<Uuid> {
+        serde_json::from_slice::<Problem<'_>>(&self.rejection()?.body).ok()?.fresh_uuid
     }
 
     fn rejection(&self) -> Option<&ErrorResponse> {

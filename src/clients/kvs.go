@@ -38,6 +38,7 @@ type Error struct {
 	Detail string
 
 	current   *envelope // the key's value, if a condition failed
+	freshUUID string    // replaces a uuid that was dated by a wrong clock
 	temporary bool
 	inDoubt   bool // whether some try of the request may have taken effect
 	cause     error
@@ -444,6 +445,10 @@ func (c *Client) repeat(ctx context.Context, r request, into any) error {
 		if failed == nil {
 			return nil
 		}
+		if failed.freshUUID != "" && !inDoubt && time.Now().Before(deadline) {
+			r.headers["Idempotency-Key"] = failed.freshUUID
+			continue
+		}
 		inDoubt = inDoubt || failed.inDoubt
 		failed.inDoubt = inDoubt
 		if !failed.temporary {
@@ -525,6 +530,7 @@ func rejection(status int, body []byte) *Error {
 	var problem struct {
 		Code, Detail string
 		Current      *envelope
+		FreshUUID    string `json:"fresh_uuid"`
 	}
 	if json.Unmarshal(body, &problem) != nil || problem.Code == "" {
 		problem.Code = "unavailable"
@@ -534,6 +540,7 @@ func rejection(status int, body []byte) *Error {
 		Code:      problem.Code,
 		Detail:    problem.Detail,
 		current:   problem.Current,
+		freshUUID: problem.FreshUUID,
 		temporary: status == 408 || status == 429 || (502 <= status && status <= 504),
 		inDoubt:   status == 500 || status == 502 || status == 504,
 	}

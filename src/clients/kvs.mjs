@@ -18,10 +18,11 @@ const TEMPORARY = [408, 429, 502, 503, 504];
 
 /** `code` is the node's error code, `unavailable`, `outcome_unknown` or `lock_lost`. */
 export class KvsError extends Error {
-  constructor(code, detail, { current, isTemporary = false, inDoubt = false } = {}) {
+  constructor(code, detail, { current, freshUuid, isTemporary = false, inDoubt = false } = {}) {
     super(`${code}: ${detail}`);
     this.code = code;
     this.current = current; // the key's envelope, if a condition failed
+    this.freshUuid = freshUuid; // replaces a uuid that was dated by a wrong clock
     this.isTemporary = isTemporary;
     this.inDoubt = inDoubt; // whether some try of the request may have taken effect
   }
@@ -153,6 +154,10 @@ class Nodes {
       try {
         return await text(this.send(node, method, path, options));
       } catch (error) {
+        if (error.freshUuid && !inDoubt && performance.now() < deadline) {
+          options.headers['idempotency-key'] = error.freshUuid;
+          continue;
+        }
         error.inDoubt = inDoubt ||= error.inDoubt;
         if (!error.isTemporary) throw error;
         // Local keys are best written on one node, so wait for one that is only busy.
@@ -391,6 +396,7 @@ function rejection(status, body) {
   }
   return new KvsError(problem.code, problem.detail, {
     current: problem.current,
+    freshUuid: problem.fresh_uuid,
     isTemporary: TEMPORARY.includes(status),
     inDoubt: [500, 502, 504].includes(status),
   });

@@ -28,10 +28,11 @@ TEMPORARY = (408, 429, 502, 503, 504)
 class Error(Exception):
     """`code` is the node's error code, `unavailable`, `outcome_unknown` or `lock_lost`."""
 
-    def __init__(self, code, detail, current=None):
+    def __init__(self, code, detail, current=None, fresh_uuid=None):
         super().__init__(f"{code}: {detail}")
         self.code = code
         self.current = current  # the key's envelope, if a condition failed
+        self.fresh_uuid = fresh_uuid  # replaces a uuid that was dated by a wrong clock
         self.in_doubt = False  # whether some try of the request may have taken effect
 
 
@@ -135,6 +136,9 @@ class Client:
                     if response.status < 300:
                         return response.read()
                     error = _rejection(response)
+                    if error.fresh_uuid and not in_doubt and time.monotonic() < deadline:
+                        headers["Idempotency-Key"] = error.fresh_uuid
+                        continue
                     in_doubt |= response.status in (500, 502, 504)
                     if response.status not in TEMPORARY:
                         break
@@ -358,8 +362,9 @@ def _blocks(lines):
 def _rejection(response):
     try:
         problem = json.loads(response.read())
-        return Error(problem["code"], problem["detail"], problem.get("current"))
-    except (ValueError, KeyError, TypeError):
+        extras = problem.get("current"), problem.get("fresh_uuid")
+        return Error(problem["code"], problem["detail"], *extras)
+    except (ValueError, KeyError, AttributeError):
         return Error("unavailable", f"status {response.status} from a server that is not kvs")
 
 

@@ -1,5 +1,7 @@
 //! The store's error types.
 
+use uuid::Uuid;
+
 use super::ask::{CURRENT_BYTES_MAX, Entry};
 use super::engine::StorageError;
 use kvs_core::model::patch::PatchError;
@@ -64,12 +66,13 @@ pub enum WriteError {
     /// The write would make the strong keys in its register too large. These are the largest.
     #[error("the key's register is full")]
     RegisterFull(Vec<Key>),
-    /// A strong request has a uuid that is older than what its register remembers.
+    /// A strong request has a uuid that is older than what its register remembers. A client
+    /// that has not sent it before can use this one instead.
     #[error("the uuid may have been used already")]
-    UuidForgotten,
-    /// A strong request has a uuid that is dated in the future.
+    UuidForgotten(Option<Uuid>),
+    /// A strong request has a uuid that is dated in the future. This one would do.
     #[error("the uuid is dated in the future")]
-    UuidAhead,
+    UuidAhead(Uuid),
     /// The node is overloaded and the write was queued for too long.
     #[error("this node is overloaded with writes")]
     Crowded,
@@ -112,7 +115,7 @@ impl WriteError {
             Self::Crowded => "crowded",
             Self::NotFound => "not_found",
             Self::Patch(_) => "misfit",
-            Self::OtherRequest | Self::UuidForgotten | Self::UuidAhead => "other_request",
+            Self::OtherRequest | Self::UuidForgotten(_) | Self::UuidAhead(_) => "other_request",
             Self::StrongKey => "strong_prefix",
             Self::ContentTooLarge
             | Self::RegisterFull(_)

@@ -114,15 +114,24 @@ impl Client {
     }
 
     /// Like [`Self::send`], but with a custom timeout for each node.
-    pub async fn send_within(&self, request: NodeRequest, wait_max: Duration) -> Result<Response> {
-        self.send_to_each(&request, wait_max).await.map_err(|error| match request.strong_uuid() {
+    pub async fn send_within(
+        &self,
+        mut request: NodeRequest,
+        wait_max: Duration,
+    ) -> Result<Response> {
+        let sent = self.send_to_each(&mut request, wait_max).await;
+        sent.map_err(|error| match request.strong_uuid() {
             Some(uuid) => error.with_uuid_to_repeat(uuid),
             None => error,
         })
     }
 
     /// Tries the nodes in turn, for as long as the request allows that.
-    async fn send_to_each(&self, request: &NodeRequest, wait_max: Duration) -> Result<Response> {
+    async fn send_to_each(
+        &self,
+        request: &mut NodeRequest,
+        wait_max: Duration,
+    ) -> Result<Response> {
         let mut doubt = None;
         let mut nodes_left = self.urls.len();
         loop {
@@ -138,6 +147,10 @@ impl Client {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+            if doubt.is_none() && request.take_fresh_uuid(&error) {
+                nodes_left += 1;
+                continue;
+            }
             let moves_on = request.may_move_on(&error);
             // A strong write in doubt is not sent again, but the next request avoids the node.
             if moves_on || (request.strong_uuid().is_some() && error.is_in_doubt()) {

@@ -21,6 +21,8 @@ pub struct NodeRequest {
     body: Option<Bytes>,
     failover: Failover,
     uuid: Option<Uuid>,
+    /// Whether the uuid was made for this request, by this machine's clock.
+    has_own_uuid: bool,
 }
 
 /// When a request may be repeated on another node.
@@ -44,6 +46,7 @@ impl NodeRequest {
             body: None,
             failover,
             uuid: None,
+            has_own_uuid: false,
         }
     }
 
@@ -69,7 +72,8 @@ impl NodeRequest {
     /// A write of one key. A strong one always has a uuid, by which the voters recognize a retry.
     pub fn write_key(method: Method, path: &str, key: &Key) -> Self {
         if key.is_strong() {
-            Self::new(method, path, Failover::IfUnwritten).uuid(Some(Clock::system().uuid()))
+            let uuid = Some(Clock::system().uuid());
+            Self { uuid, has_own_uuid: true, ..Self::new(method, path, Failover::IfUnwritten) }
         } else {
             Self::write(method, path)
         }
@@ -91,7 +95,16 @@ impl NodeRequest {
             self.failover = Failover::Never;
         }
         self.uuid = uuid.or(self.uuid);
+        self.has_own_uuid &= uuid.is_none();
         self
+    }
+
+    /// Takes the uuid that `error` offers, once. A caller's uuid stays, since this may be a retry.
+    pub(super) fn take_fresh_uuid(&mut self, error: &CliError) -> bool {
+        let Some(fresh) = error.fresh_uuid().filter(|_| self.has_own_uuid) else { return false };
+        self.uuid = Some(fresh);
+        self.has_own_uuid = false;
+        true
     }
 
     /// Makes the request depend on a version, if one is given.

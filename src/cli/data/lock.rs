@@ -138,7 +138,7 @@ impl<'a> Lease<'a> {
     /// Waits for the lock and acquires it. Also returns its timestamp, for use as a fencing token.
     async fn take(client: &'a Client, args: &'a Lock) -> Result<(Self, u64)> {
         let clock = Clock::system();
-        let uuid = clock.uuid();
+        let uuid = undated_uuid(&clock);
         let asked = clock.instant();
         let mut lease = Self { client, args, clock: clock.clone(), uuid, next: uuid, began: asked };
         let left =
@@ -151,9 +151,9 @@ impl<'a> Lease<'a> {
             // A node limits waiting requests, so only ask to wait if the lock is known to be held.
             let wait = if held { Some(left().min(WAIT_MAX)) } else { None };
             held = false;
-            // The voters turn away an old UUID, so keep one only while it may stand for a lease.
+            // A refusal is final, so keep a UUID only while it may stand for a lease.
             if wait.is_some() || clock.instant() >= lease.began + args.ttl {
-                lease.uuid = clock.uuid();
+                lease.uuid = undated_uuid(&clock);
                 lease.began = clock.instant();
             }
             let (why, pause, error) = match lease.swap(WaitOption { wait }).await {
@@ -165,7 +165,7 @@ impl<'a> Lease<'a> {
                     lease.began = clock.instant();
                     let Err(why) = lease.renew().await else { return Ok((lease, timestamp)) };
                     // Reusing the UUID would only replay these requests.
-                    lease.uuid = clock.uuid();
+                    lease.uuid = undated_uuid(&clock);
                     (why, RETRY_WAIT, timed_out())
                 }
                 Err(error) if error.status() == Some(412) => {
@@ -174,7 +174,7 @@ impl<'a> Lease<'a> {
                     ("held by another client".to_owned(), pause, timed_out())
                 }
                 Err(error) if error.is_uuid_forgotten() => {
-                    lease.uuid = clock.uuid();
+                    lease.uuid = undated_uuid(&clock);
                     ("the voters have been recovered".to_owned(), RETRY_WAIT, error)
                 }
                 // The node may be busy or restarting.
@@ -210,7 +210,7 @@ impl<'a> Lease<'a> {
         let mut why = "it could not be renewed in time".to_owned();
         // A retry may only replay the first attempt, so the new lease counts from that one.
         let sent = self.clock.instant();
-        self.next = self.clock.uuid();
+        self.next = undated_uuid(&self.clock);
         let end = self.began + self.args.ttl * 2 / 3;
         while let Ok(touched) = timeout_at(end, self.touch()).await {
             match touched {
@@ -280,6 +280,12 @@ impl<'a> Lease<'a> {
         // It does no harm if the lease ran out while we were releasing it.
         if finished_in_time && self.clock.instant() >= expiry { Ok(()) } else { Err(why) }
     }
+}
+
+/// The voters accept it whatever this machine's clock shows. If they forget it, the lock's conditions
+/// still keep a retry from harming another holder.
+fn undated_uuid(clock: &Clock) -> Uuid {
+    uuid::Builder::from_random_bytes(clock.random()).into_uuid()
 }
 
 /// Explains why the node no longer has our version of the lock.

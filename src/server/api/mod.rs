@@ -201,6 +201,11 @@ pub struct Problem<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "usize")]
     pub failed: Option<usize>,
+    /// Set if this try wrote nothing because of the date in its uuid. Unless an earlier try may have
+    /// written, send the request again with this uuid.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Uuid")]
+    pub fresh_uuid: Option<Uuid>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -7,6 +7,8 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::time::Duration;
 
+use uuid::Uuid;
+
 use super::Consistency;
 use crate::api::code::{Code, UUID_FORGOTTEN};
 use kvs_cluster::quorum::QuorumError;
@@ -38,6 +40,8 @@ pub(crate) enum Extra {
     Condition(Box<FailedCondition>),
     /// The index of the patch operation that cannot be applied.
     PatchOperation(usize),
+    /// A uuid whose date the voters accept.
+    FreshUuid(Uuid),
     InvalidToken,
     OutOfMemory,
     MissingScope(String),
@@ -246,11 +250,13 @@ impl From<WriteError> for Error {
                 );
                 Self::new(Code::StorageFull, detail)
             }
-            WriteError::UuidForgotten => Self::new(Code::OutcomeUnknown, UUID_FORGOTTEN),
-            WriteError::UuidAhead => Self::bad(
-                "the uuid is dated more than sync.clock_drift_max ahead of the voters; check the \
-                 client's clock",
-            ),
+            WriteError::UuidForgotten(fresh) => Self::new(Code::OutcomeUnknown, UUID_FORGOTTEN)
+                .with(fresh.map_or(Extra::None, Extra::FreshUuid)),
+            WriteError::UuidAhead(fresh) => Self::bad(
+                "the uuid is dated more than sync.clock_drift_max ahead of the voters; correct the \
+                 client's clock, or use `fresh_uuid`",
+            )
+            .with(Extra::FreshUuid(fresh)),
             WriteError::Crowded => Self::TOO_MANY_WRITES,
             WriteError::ReadOnly => Self::new(
                 Code::ReadOnly,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use uuid::Uuid;
+use uuid::{Builder, Uuid};
 
 use super::request::{Answer, StrongBatch, StrongRequest, Task, Verdict};
 use super::state::{Mark, RegisterState, RememberedVerdict, size};
@@ -265,8 +265,8 @@ impl<'a> RegisterAttempt<'a> {
             && verdict.is_final()
         {
             let response = RememberedVerdict {
-                date: date.unwrap_or(self.time.latest),
-                is_version_7: date.is_some(),
+                date: date.unwrap_or_default().max(self.time.latest),
+                uuid_date: date,
                 request: fingerprint.first_chunk().copied().unwrap_or_default(),
                 verdict: slim(&verdict),
             };
@@ -283,12 +283,16 @@ impl<'a> RegisterAttempt<'a> {
             // The clocks were ahead. Every uuid would be turned away until they have caught up.
             *forgotten = self.time.earliest;
         }
+        let fresh = || {
+            let millis = self.time.latest.max(*forgotten).micros() / 1000 + 1;
+            Builder::from_unix_timestamp_millis(millis, &self.shared.clock.random()).into_uuid()
+        };
         if date.is_some_and(|date| date <= *forgotten) {
-            return Err(WriteError::UuidForgotten);
+            return Err(WriteError::UuidForgotten(Some(fresh())));
         }
         // Forgetting it would turn away every uuid up to its date.
         if date > Some(horizon) {
-            return Err(WriteError::UuidAhead);
+            return Err(WriteError::UuidAhead(fresh()));
         }
         Ok(())
     }
@@ -359,7 +363,7 @@ impl<'a> RegisterAttempt<'a> {
             && let Some(Record { header, .. }) = &value
             && (header.version.uuid == uuid || header.parent == Some(uuid))
         {
-            return Err(WriteError::UuidForgotten);
+            return Err(WriteError::UuidForgotten(None));
         }
         Ok(value)
     }
@@ -516,7 +520,7 @@ impl<'a> RegisterAttempt<'a> {
         let count = self.state.head.count();
         Stamp {
             // Whatever the sweep has left is live.
-            now: self.time.before_jump.unwrap_or(self.time.earliest),
+            now: self.time.jump.map_or(self.time.earliest, |jump| jump.expected),
             write_time: self.time.latest,
             uptime: Duration::ZERO,
             high: self.state.head.latest,

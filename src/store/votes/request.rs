@@ -1,6 +1,7 @@
 //! What can be asked of a register, and what it answers. Both travel between nodes.
 
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use crate::{Change, Entry, Lifetime, Operation, Txn, TxnDone, Write, WriteError};
 use kvs_core::model::patch::PatchError;
@@ -99,8 +100,8 @@ pub enum StrongRefusal {
     TestFailed(usize, Option<Box<Entry>>),
     NotFound,
     OtherRequest,
-    UuidForgotten,
-    UuidAhead,
+    UuidForgotten(Option<Uuid>),
+    UuidAhead(Uuid),
     ContentTooLarge,
     ValueTooLarge(usize),
     Patch(PatchError),
@@ -202,8 +203,8 @@ impl Verdict {
             WriteError::NotYet(current) => StrongRefusal::NotYet(current),
             WriteError::NotFound => StrongRefusal::NotFound,
             WriteError::OtherRequest => StrongRefusal::OtherRequest,
-            WriteError::UuidForgotten => StrongRefusal::UuidForgotten,
-            WriteError::UuidAhead => StrongRefusal::UuidAhead,
+            WriteError::UuidForgotten(fresh) => StrongRefusal::UuidForgotten(fresh),
+            WriteError::UuidAhead(fresh) => StrongRefusal::UuidAhead(fresh),
             WriteError::ContentTooLarge => StrongRefusal::ContentTooLarge,
             WriteError::ValueTooLarge(bytes) => StrongRefusal::ValueTooLarge(bytes),
             WriteError::Patch(PatchError::Misfit(at, why)) => {
@@ -234,8 +235,8 @@ impl Verdict {
             StrongRefusal::NotYet(current) => WriteError::NotYet(current),
             StrongRefusal::NotFound => WriteError::NotFound,
             StrongRefusal::OtherRequest => WriteError::OtherRequest,
-            StrongRefusal::UuidForgotten => WriteError::UuidForgotten,
-            StrongRefusal::UuidAhead => WriteError::UuidAhead,
+            StrongRefusal::UuidForgotten(fresh) => WriteError::UuidForgotten(fresh),
+            StrongRefusal::UuidAhead(fresh) => WriteError::UuidAhead(fresh),
             StrongRefusal::ContentTooLarge => WriteError::ContentTooLarge,
             StrongRefusal::ValueTooLarge(bytes) => WriteError::ValueTooLarge(bytes),
             StrongRefusal::Patch(error) => WriteError::Patch(error),

@@ -47,9 +47,9 @@ pub(super) struct Mark {
 /// The response to a request with a client's uuid.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RememberedVerdict {
-    /// The date in a version 7 uuid, or else that of the request.
+    /// When the request arrived, or the date in its uuid if that is later.
     pub(super) date: Timestamp,
-    pub(super) is_version_7: bool,
+    pub(super) uuid_date: Option<Timestamp>,
     /// A hash of the request.
     pub(super) request: [u8; 8],
     pub(super) verdict: Verdict,
@@ -263,22 +263,20 @@ impl<'a> RegisterState<'a> {
     pub(super) fn forget(&mut self, now: Timestamp) -> Result<(), StorageError> {
         let mut all = Vec::new();
         for (name, row) in self.starting(UUID)? {
-            let RememberedVerdict { date, is_version_7, .. } = decode(&name, &row)?;
-            all.push((date, is_version_7, weight(&row), name));
+            let RememberedVerdict { date, uuid_date, .. } = decode(&name, &row)?;
+            all.push((date, uuid_date, weight(&row), name));
         }
         all.sort_unstable();
         let head = &mut self.head;
         head.remembered = all.iter().map(|(_, _, weight, _)| weight).sum();
         head.remembered_since = None;
-        for (date, is_version_7, weight, name) in all {
+        for (date, uuid_date, weight, name) in all {
             if head.remembered <= REMEMBERED_MAX && now.since(date) <= REMEMBERED_FOR {
                 head.remembered_since = Some(date);
                 break;
             }
             head.remembered -= weight;
-            if is_version_7 {
-                head.forgotten = head.forgotten.max(date);
-            }
+            head.forgotten = head.forgotten.max(uuid_date.unwrap_or_default());
             self.changed.insert(name, None);
         }
         Ok(())

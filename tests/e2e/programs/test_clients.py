@@ -129,7 +129,7 @@ def test_values_keep_their_form_and_no_update_is_lost(commands, nodes):
 
 
 @contextmanager
-def losing_responses(node, meanwhile):
+def losing_responses(node, meanwhile, statuses=(200, 201)):
     """Yields the URL of a proxy that passes a write on, calls `meanwhile`, and hangs up."""
 
     class Proxy(BaseHTTPRequestHandler):
@@ -143,7 +143,7 @@ def losing_responses(node, meanwhile):
         def do_PUT(self):
             body = self.rfile.read(int(self.headers["content-length"]))
             headers = {name.lower(): value for name, value in self.headers.items()}
-            assert node.request(self.command, self.path, body, headers).status < 300
+            assert node.request(self.command, self.path, body, headers).status in statuses
             meanwhile()
 
         do_POST = do_PUT
@@ -173,6 +173,28 @@ def test_an_update_whose_response_is_lost_counts_once(commands, nodes):
     assert append("a", lambda key: second.reads(key, "-x")) == ("ok", b"-x")
     assert append("b", bury) == ("outcome_unknown", b"later")
     assert append("strong/c", bury) == ("ok", b"later")
+
+
+@pytest.mark.parametrize("seconds_fast", [90, -3600])
+def test_the_clock_of_a_client_does_not_matter(commands, seconds_fast):
+    with Cluster("n1", tokens=True) as cluster:
+        # Go does not read the time through libc, so it is the node's clock that moves.
+        library, offset = cluster.home / "skew.so", cluster.home / "offset"
+        source = ROOT / "tests/support/skew.c"
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+        offset.write_bytes((-1000 * seconds_fast).to_bytes(8, sys.byteorder, signed=True))
+        [node] = cluster.nodes
+        node.environment = {"LD_PRELOAD": str(library), "KVS_SKEW_FILE": str(offset)}
+        del node.settings["auth.keys_dir"]
+        cluster.start()
+        # The voters now turn away every uuid that is dated earlier.
+        node.put("/quorum", '{"voters": ["n1"], "recover": true, "force": true}')
+        append = [node], commands["driver"], "append", "strong/a"
+        assert Program(*append).finish() == ["ok"]
+        if seconds_fast > 0:
+            with losing_responses(node, lambda: None, [400]) as url:
+                assert Program(*append, KVS_URL=f"{url},{node.url}").finish() == ["outcome_unknown"]
+        assert node.get("/kv/strong/a").body == b"x"
 
 
 def test_a_holder_learns_that_it_has_lost_its_lock(commands, nodes):

@@ -4,6 +4,8 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::support::client::noise;
+use crate::support::command::{binary, clean, finish, on};
+use crate::support::skew::Skew;
 use crate::support::{Node, Site};
 
 async fn start() -> Node {
@@ -149,5 +151,38 @@ async fn a_refusal_is_final() {
         // There is nothing left to wait for.
         let late = node.client.send(method, &path.replace("10ms", "5m"), &headers, body).await;
         assert_eq!(late.json(), first.expect(status).json(), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn the_clock_of_the_command_line_does_not_matter() {
+    let node = start().await;
+    let Ok(skew) = Skew::build(&node.place.dir) else { return };
+    let clock = skew.clock(&node.place.dir.join("clock"));
+    node.client.put("/kv/strong/a", "1").await.expect(201);
+    // The voters now turn away every uuid that is dated earlier.
+    on(&node, &["quorum", "recover", "n1", "--force"]).expect(0);
+    for millis in [90_000, -3_600_000] {
+        clock.set(millis);
+        for arguments in ["put strong/a 2", "lock strong/lock -- true"] {
+            let mut command = clean(binary());
+            command.envs(clock.environment.clone()).env("KVS_URL", node.url());
+            command.args(arguments.split(' '));
+            finish(command, b"").expect(0);
+        }
+        node.client.get("/kv/strong/lock").await.expect(404);
+    }
+    let old = "01000000-0000-7000-8000-000000000000";
+    let retry = on(&node, &["put", "strong/a", "3", "--uuid", old]);
+    assert!(retry.err.contains("older than what the voters remember"), "{}", retry.err);
+    assert_eq!(node.client.get("/kv/strong/a").await.text(), "2");
+}
+
+#[tokio::test]
+async fn a_uuid_is_remembered_from_its_arrival() {
+    let node = start().await;
+    let old = [("idempotency-key", "01000000-0000-7000-8000-000000000000")];
+    for _ in 0..2 {
+        node.client.send(Method::PUT, "/kv/strong/a", &old, "1").await.expect(201);
     }
 }

@@ -60,6 +60,7 @@ impl ProblemResponse {
             current: None,
             operation: self.error.operation,
             failed: None,
+            fresh_uuid: None,
         };
         match &self.error.extra {
             Extra::Condition(failed) => {
@@ -73,6 +74,7 @@ impl ProblemResponse {
                 problem.failed = failed.test;
             }
             Extra::PatchOperation(index) => problem.failed = Some(*index),
+            Extra::FreshUuid(uuid) => problem.fresh_uuid = Some(*uuid),
             _ => {}
         }
         serde_json::to_vec(&problem).unwrap_or_default()
