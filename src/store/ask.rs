@@ -157,6 +157,18 @@ impl Txn {
         if failed.is_empty() { &self.success } else { &self.failure }
     }
 
+    /// Whether neither branch changes a key.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.changes().next().is_none()
+    }
+
+    /// Whether a condition inspects a value, which can take long.
+    #[must_use]
+    pub fn compares_values(&self) -> bool {
+        self.compare.iter().any(|(_, condition)| condition.needs_body())
+    }
+
     /// The changes in both branches.
     pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
         self.success.iter().chain(&self.failure).filter_map(|operation| match operation {

@@ -170,6 +170,7 @@ struct Shared {
     // These limit how many operations of each kind run at once.
     backups: Mutex<()>,
     comparisons: Semaphore,
+    read_only_comparisons: Semaphore,
     large_reads: LargeReads,
 }
 
@@ -211,7 +212,7 @@ impl Store {
         bookkeeping.marker =
             bookkeeping.marker.vouch(settings.digest_key, tree.digest.root().all)?;
         let knowledge = Knowledge::load(engine.as_ref())?;
-        let clocks = ClockState::new(&clock, settings, knowledge.stored.clock);
+        let clocks = ClockState::new(&clock, settings, &knowledge.stored);
         let shared = Arc::new(Shared {
             settings: settings.clone(),
             digest_key,
@@ -238,6 +239,7 @@ impl Store {
             due_earlier: Notify::new(),
             backups: Mutex::default(),
             comparisons: Semaphore::new(write::COMPARISONS_MAX),
+            read_only_comparisons: Semaphore::new(1),
             large_reads: LargeReads::default(),
             engine,
             clock,

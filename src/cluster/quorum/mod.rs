@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{StreamExt as _, stream};
-use tokio::sync::{OnceCell, mpsc, oneshot, watch};
+use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::peer::{Link, Stream};
@@ -49,6 +49,8 @@ pub use voters::{NamedVoter, QuorumStatus, VoterState};
 const REGISTERS_AT_ONCE: usize = 128;
 /// The capacity of the queue of requests. Senders wait while it is full.
 const REQUESTS_MAX: usize = 1024;
+/// How many read-only transactions may hold the values of a group until they have compared them.
+const SNAPSHOTS_MAX: usize = 32;
 /// The size of the largest request, which has to fit in a frame together with others.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// A request is only begun with this share of the timeout left. After an outage, the oldest request
@@ -106,6 +108,7 @@ struct QuorumShared {
     interval: Duration,
     syncing: watch::Receiver<bool>,
     work: mpsc::Sender<(Register, RoundInput)>,
+    snapshots: Semaphore,
     /// In the order of connecting.
     peers: Mutex<Vec<Arc<Peer>>>,
     started_at: Instant,
@@ -207,6 +210,7 @@ impl Quorum {
             interval: config.sync.interval,
             syncing,
             work,
+            snapshots: Semaphore::new(SNAPSHOTS_MAX),
             peers: Mutex::default(),
             started_at: clock.instant(),
             start: OnceCell::new(),
@@ -294,10 +298,41 @@ impl Quorum {
         if first.group().is_none() || txn.keys().any(|key| key.group() != first.group()) {
             return Err(WriteError::StrongKey.into());
         }
+        if txn.is_read_only() {
+            return self.0.counted("read", self.read_only_txn(&first, txn, is_waiting).await);
+        }
         match self.change(first, Task::Txn(txn), is_waiting, author).await? {
             Verdict::Ran(done) => Ok(done),
             _ => Err(QuorumError::OutcomeUnknown),
         }
+    }
+
+    /// Reads the keys and compares them on this node, so the register neither waits nor remembers.
+    async fn read_only_txn(
+        &self,
+        first: &Key,
+        mut txn: Txn,
+        is_waiting: bool,
+    ) -> Result<TxnDone, QuorumError> {
+        if is_waiting {
+            txn.failure.clear();
+        }
+        let keys: BTreeSet<_> = txn.keys().cloned().collect();
+        if keys.iter().map(|key| key.as_bytes().len()).sum::<usize>() > REQUEST_BYTES_MAX {
+            return Err(WriteError::ContentTooLarge.into());
+        }
+        let _place = if txn.compares_values() {
+            let place = tokio::time::timeout(self.0.timeout, self.0.snapshots.acquire());
+            Some(place.await.map_err(|_| WriteError::Crowded)?)
+        } else {
+            None
+        };
+        let values = self.0.read(|roster| roster.register(first), Selection::Keys(keys)).await?;
+        let done = self.0.store.txn_on(txn, values).await?;
+        if is_waiting && !done.failed.is_empty() {
+            return Err(WriteError::NotYet(None).into());
+        }
+        Ok(done)
     }
 
     async fn change(
@@ -321,7 +356,8 @@ impl Quorum {
             }
             let answer = self.0.decide(|roster| roster.register(&key), &request).await?;
             let store = author.map_or_else(|| store.clone(), |author| store.by(author));
-            if let Err(error) = store.votes().audit(&request.task, &answer).await {
+            let audit = store.votes().audit(&request.task, &answer);
+            if let Some(Err(error)) = self.0.unless_hanging(audit).await {
                 tracing::warn!(%error, "cannot add a strong write to the audit log");
             }
             Ok(answer.verdict.into_result()?)
@@ -520,11 +556,7 @@ impl QuorumShared {
     /// Waits until this node's copy shows what a request has written. If that fails, replication
     /// brings it.
     async fn update_copy(&self, answer: &Answer) {
-        if answer.version.is_some() && answer.records.is_empty() {
-            // The round may not have waited for a slow disk to publish it.
-            self.store.feed().settled_position().await;
-        }
-        let _ = self.store.votes().take_published(answer.records.clone()).await;
+        self.unless_hanging(self.store.votes().take_published(answer.records.clone())).await;
     }
 
     /// Decides a request as a voter. Returns `None` if it has had no effect, and has to be made again.

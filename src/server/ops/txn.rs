@@ -38,10 +38,14 @@ impl Ops {
     pub(crate) async fn txn(
         self: &Arc<Self>,
         caller: &Caller,
-        txn: Txn,
+        mut txn: Txn,
         mut options: WriteOptions,
     ) -> Result<Reserved<CommittedTxn>, Error> {
         self.check_txn(caller, &txn)?;
+        if txn.is_read_only() {
+            // Remembering it would let a reader push out the uuids of writes.
+            txn.uuid = None;
+        }
         let _room = self.reserve_for_txn(caller, &txn).await?;
         check_wait(options.wait)?;
         if !is_conditional(&txn) {
@@ -84,21 +88,26 @@ impl Ops {
         &self,
         caller: &Caller,
         txn: &Txn,
-    ) -> Result<Option<Permit>, Error> {
+    ) -> Result<Vec<Permit>, Error> {
         if caller.site().is_none() {
-            return Ok(None);
+            return Ok(Vec::new());
         }
         if txn.uuid.is_some() {
             let results = txn.success.len().max(txn.failure.len());
             Box::pin(self.pace_uuid(caller, results, returns_values(txn))).await?;
         }
-        let mut writes = Vec::new();
-        for operation in txn.success.iter().chain(&txn.failure) {
-            if let Operation::Write(key, change) = operation {
-                writes.push((key, change));
+        let mut permits = Vec::new();
+        // What one branch would free is no room for the other.
+        for branch in [&txn.success, &txn.failure] {
+            let mut writes = Vec::new();
+            for operation in branch {
+                if let Operation::Write(key, change) = operation {
+                    writes.push((key, change));
+                }
             }
+            permits.extend(Box::pin(self.reserve_strong(caller, writes)).await?);
         }
-        Box::pin(self.reserve_strong(caller, writes)).await
+        Ok(permits)
     }
 
     fn check_branch(&self, name: &str, operations: &[Operation]) -> Result<(), Error> {

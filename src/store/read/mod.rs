@@ -113,7 +113,7 @@ impl Store {
 
 impl Stored {
     /// Includes the bytes only if they are stored inline.
-    fn into_entry(self) -> Entry {
+    pub(crate) fn into_entry(self) -> Entry {
         let body = match self.body {
             Body::Inline(body) => Some(body),
             Body::Apart(_) => None,

@@ -245,3 +245,29 @@ async fn a_transaction_waits_for_a_test_although_the_value_changed_on_its_way() 
     drop(store);
     writer.await.unwrap();
 }
+
+#[tokio::test]
+async fn a_reader_compares_outside_the_queue_of_writes_and_sees_one_moment() {
+    let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
+    let store = &opened.store;
+    let _all_busy = store.shared.comparisons.acquire_many(2).await.unwrap();
+    store.write(put("k", &[1; 100])).await.unwrap();
+    let txn = Txn {
+        compare: vec![(key("k"), Condition::Expect(Expected::Bytes(vec![1; 100].into())))],
+        success: Vec::new(),
+        failure: vec![Operation::Get(key("k"))],
+        uuid: None,
+        content_bytes_max: 100,
+    };
+    // The writer stalls, so the put comes after the comparison but before the transaction.
+    let (resume, paused) = std::sync::mpsc::channel();
+    let (_, _, done, ()) = tokio::join!(
+        store.run(None, move |_| Ok(paused.recv())),
+        store.write(put("k", &[2; 100])),
+        tokio::time::timeout(Duration::from_secs(30), store.txn(txn)),
+        async { resume.send(()).unwrap() },
+    );
+    let TxnDone { failed, mut results } = done.expect("it has a queue of its own").unwrap();
+    assert_eq!(failed, [0]);
+    assert_eq!(results[0].entry_mut().unwrap().body.as_deref(), Some(&[2; 100][..]));
+}

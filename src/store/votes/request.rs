@@ -1,5 +1,7 @@
 //! What can be asked of a register, and what it answers. Both travel between nodes.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -18,6 +20,8 @@ pub enum Selection {
     Key(Key),
     /// Those that start with a text.
     Starting(TextPrefix),
+    /// Several keys.
+    Keys(BTreeSet<Key>),
 }
 
 /// Something for one register to decide.

@@ -190,8 +190,10 @@ impl<'a> RegisterState<'a> {
     }
 
     pub(super) fn select(&self, selection: &Selection) -> Result<Vec<(Key, Record)>, StorageError> {
+        let find = |key: &Key| Ok(self.value(key)?.map(|it| (key.clone(), it)));
         match selection {
-            Selection::Key(key) => Ok(Vec::from_iter(self.value(key)?.map(|it| (key.clone(), it)))),
+            Selection::Key(key) => find(key).map(Vec::from_iter),
+            Selection::Keys(keys) => keys.iter().map(find).filter_map(Result::transpose).collect(),
             Selection::Starting(prefix) => self.values(prefix.as_str()),
         }
     }

@@ -10,6 +10,7 @@
 //!
 //! Comparing or patching large JSON values would stall the writer, so this file does that work
 //! first on another thread. The writer uses the result only if the record has not changed since.
+//! A [`read_only`] transaction never makes a write wait for that work.
 
 mod client;
 pub mod crowding;
@@ -17,6 +18,7 @@ pub mod decide;
 pub mod job;
 pub mod merge;
 pub mod range;
+mod read_only;
 mod recovery;
 mod restamp;
 pub mod waiting;
@@ -24,7 +26,7 @@ pub mod writer;
 
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::ask::PATCH_WORK_BYTES;
@@ -117,6 +119,9 @@ impl Store {
             conditions.iter().filter(|(_, c)| c.needs_body()).cloned().collect();
         let mut waiter = wait.map(|wait| Waiter::new(self, wait, conditions));
         let mut txn = Arc::new(txn);
+        if txn.is_read_only() && txn.compares_values() && id.is_none() {
+            return Box::pin(self.read_only_txn(txn, &on_values, waiter)).await;
+        }
         let arrived_at = self.shared.clock.instant();
         loop {
             let action = |reply| Action::Txn(txn.clone(), reply);
@@ -143,39 +148,54 @@ impl Store {
         loop {
             let mut comparisons = None;
             if !on_values.is_empty() && rounds < COMPARE_ROUNDS_MAX {
-                comparisons = Some(self.compare(on_values.to_vec()).await?);
+                comparisons =
+                    Some(self.compare(&self.shared.comparisons, on_values.to_vec()).await?);
             }
             let waiter = waiter.as_mut().filter(|waiter| !waiter.is_over);
-            let ticket = waiter.as_ref().map(|waiter| waiter.ticket.clone());
-            let (reply, response) = oneshot::channel();
-            // A request that waits for its conditions is slow by choice, not a sign of overload.
-            let may_be_shed = self.may_be_shed && ticket.is_none();
-            let job = Job::Request(ClientRequest {
-                action: action(reply),
-                id,
-                comparisons,
-                author: self.author.clone(),
-                ticket,
-                arrived_at: if may_be_shed { Some(arrived_at) } else { None },
-            });
-            self.jobs.send(job).await.map_err(|_| WriteError::ShuttingDown)?;
             // A waiting request is compared as often as its key changes.
             rounds += u32::from(waiter.is_none());
-            let response = match waiter {
-                Some(waiter) => waiter.receive(response).await,
-                None => response.await,
-            };
-            if let Some(result) = response.map_err(writer_failed)?? {
+            let submitted = self.submit_once(&action, id, comparisons, waiter, arrived_at);
+            if let Some(result) = submitted.await? {
                 return Ok(result);
             }
         }
     }
 
+    /// Returns `None` if the `comparisons` are stale.
+    async fn submit_once<T>(
+        &self,
+        action: impl FnOnce(ResultSender<Option<T>>) -> Action,
+        id: Option<RequestId>,
+        comparisons: Option<Vec<Comparison>>,
+        waiter: Option<&mut Waiter>,
+        arrived_at: Instant,
+    ) -> Result<Option<T>, WriteError> {
+        let ticket = waiter.as_ref().map(|waiter| waiter.ticket.clone());
+        let (reply, response) = oneshot::channel();
+        // A request that waits for its conditions is slow by choice, not a sign of overload.
+        let may_be_shed = self.may_be_shed && ticket.is_none();
+        let job = Job::Request(ClientRequest {
+            action: action(reply),
+            id,
+            comparisons,
+            author: self.author.clone(),
+            ticket,
+            arrived_at: if may_be_shed { Some(arrived_at) } else { None },
+        });
+        self.jobs.send(job).await.map_err(|_| WriteError::ShuttingDown)?;
+        let response = match waiter {
+            Some(waiter) => waiter.receive(response).await,
+            None => response.await,
+        };
+        response.map_err(writer_failed)?
+    }
+
     async fn compare(
         &self,
+        queue: &Semaphore,
         conditions: Vec<(Key, Condition)>,
     ) -> Result<Vec<Comparison>, WriteError> {
-        let _permit = self.shared.comparisons.acquire().await;
+        let _permit = queue.acquire().await;
         self.blocking(move |store| {
             let mut budget = InspectionLimit::new(store.shared.settings.compared_bytes_max, None);
             budget.patch_bytes = PATCH_WORK_BYTES;

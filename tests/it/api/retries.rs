@@ -249,7 +249,7 @@ async fn transactions_that_read_a_lot_are_remembered_without_it() {
     let node = Site::alone().set("limits.idempotency_bytes_max", 1 << 20).node("n1", &[]).await;
     let client = &node.client;
     client.put("/kv/large", vec![b'x'; 1 << 20]).await.expect(201);
-    let read = json!({ "success": [{ "get": { "key": "large" } }] });
+    let read = json!({ "success": [{ "get": { "key": "large" } }, { "delete": { "key": "a" } }] });
     let txn = |number| Named::new(number, Method::POST, "/txn", &read);
     let first = txn(1).send(client).await.expect(200);
     for number in 2..18 {

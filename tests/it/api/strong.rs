@@ -186,3 +186,31 @@ async fn a_uuid_is_remembered_from_its_arrival() {
         node.client.send(Method::PUT, "/kv/strong/a", &old, "1").await.expect(201);
     }
 }
+
+#[tokio::test]
+async fn a_transaction_that_only_reads_leaves_no_trace() {
+    let node = start().await;
+    let client = &node.client;
+    for key in ["strong/@g/k", "local"] {
+        let path = format!("/kv/{key}");
+        let read = json!({
+            "compare": [{"key": key, "expected": {"data": 1}}],
+            "success": [{"get": {"key": key}}],
+            "failure": [{"get": {"key": key}}],
+            "uuid": uuid::Uuid::from_u128(1),
+        });
+        for value in [1, 2] {
+            client.put_json(&path, value.to_string()).await;
+            let told = client.post_json("/txn?wait=10ms", &read).await.expect(200).json();
+            assert_eq!(told["succeeded"], value == 1, "{key}");
+            assert_eq!(told["results"][0]["get"]["data"], value, "{key}");
+        }
+        let (waited, _) = tokio::join!(client.post_json("/txn?wait=1m", &read), async {
+            client.gauge_reaches("kvs_http_waiting", 1).await;
+            client.put_json(&path, "1").await
+        });
+        assert_eq!(waited.json()["succeeded"], true, "{key}");
+    }
+    let writes = [("kind", "write"), ("outcome", "done")];
+    assert_eq!(client.metric("kvs_quorum_requests_total", &writes).await, 3);
+}

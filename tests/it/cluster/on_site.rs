@@ -590,7 +590,9 @@ async fn a_flood_of_uuids_from_a_site_does_not_turn_away_those_of_others() {
     assert_eq!(thief.ask("POST /txn", &first).await["status"], 200);
     // These responses are far more than a register remembers. The flood ends once it has to wait.
     for _ in 0..1_000 {
-        let reads = txn(clock.uuid(), vec![json!({"get": {"key": own}}); 64]).to_string();
+        let mut operations = vec![json!({"get": {"key": own}}); 63];
+        operations.push(put(own));
+        let reads = txn(clock.uuid(), operations).to_string();
         let asked = thief.ask("POST /txn", &reads);
         let Ok(head) = tokio::time::timeout(Duration::from_secs(2), asked).await else { break };
         assert_eq!(head["status"], 200);
