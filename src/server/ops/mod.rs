@@ -56,6 +56,7 @@ pub(crate) use access::{Caller, ClientConnection, Rights};
 pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
 pub(crate) use admin::Admin;
 pub use consul::Consul;
+use consul::Rechecks;
 pub(crate) use error::{Error, Extra, FailedCondition};
 use forwarded::Visitors;
 pub(crate) use gate::Gate;
@@ -91,6 +92,7 @@ pub struct Ops {
     waits: WaitLimits,
     in_flight: WritesInFlight,
     turns: Turns,
+    rechecks: Rechecks,
     visitors: Visitors,
     /// Locked during an atomic prefix delete.
     atomic_delete: Arc<Mutex<()>>,
@@ -133,6 +135,7 @@ impl Ops {
             waits: WaitLimits::new(&config.limits),
             in_flight: WritesInFlight::default(),
             turns: Turns::new(clock.clone()),
+            rechecks: Rechecks::default(),
             visitors: Visitors::new(),
             atomic_delete: Arc::default(),
             site_reports: Arc::default(),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::select_all;
+use futures_util::future::{BoxFuture, OptionFuture, select_all};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
@@ -52,6 +52,7 @@ pub(super) enum Look<T> {
 #[derive(Default)]
 pub(super) struct Wake {
     pub(super) after: Option<Duration>,
+    pub(super) when: Option<BoxFuture<'static, ()>>,
     /// Other keys that the data depends on.
     pub(super) keys: BTreeSet<Key>,
 }
@@ -66,7 +67,7 @@ impl<T> Look<T> {
 
 impl Wake {
     pub(super) fn after(pause: Duration) -> Self {
-        Self { after: Some(pause), keys: BTreeSet::new() }
+        Self { after: Some(pause), ..Self::default() }
     }
 }
 
@@ -114,6 +115,7 @@ pub(super) async fn keep_looking<T, E, F: Future<Output = Result<Look<T>, E>>>(
             biased;
             why = &mut abort => return Err(why),
             _ = select_all(signals) => {}
+            Some(()) = OptionFuture::from(wake.when) => {}
             () = tokio::time::sleep_until(wake_at) => {
                 if wake_at == until {
                     return Ok(unchanged);

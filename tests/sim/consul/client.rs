@@ -45,6 +45,7 @@ pub struct Failed;
 struct Response {
     span: Span,
     status: u16,
+    index: Option<u64>,
     text: String,
 }
 
@@ -151,6 +152,12 @@ impl Client {
         self.read(lock, &format!("index={}&wait={wait}", pair.modify_index)).await
     }
 
+    /// Sends a query, and then waits for its result to change.
+    pub async fn hold(self, query: String) -> Result<(), Failed> {
+        let index = self.send(Lock::Release, "GET", &query, "").await?.index.expect("an index");
+        self.send(Lock::Release, "GET", &format!("{query}&index={index}"), "").await.map(drop)
+    }
+
     /// Uses a transaction, because a plain PUT does not say which version it has written.
     async fn write(
         &self,
@@ -181,6 +188,8 @@ impl Client {
         let handled = self.stalled(api.router.oneshot(request.expect("a valid request")));
         let Ok(response) = api.ended.run_until_cancelled(handled).await.ok_or(Failed)?;
         let status = response.status().as_u16();
+        let index = response.headers().get("x-consul-index");
+        let index = index.and_then(|it| it.to_str().ok()?.parse().ok());
         let bytes = response.into_body().collect().await.expect("it is whole").to_bytes();
         let text = String::from_utf8_lossy(&bytes).into_owned();
         let line =
@@ -191,7 +200,7 @@ impl Client {
             self.history().count("errors");
             return Err(Failed);
         }
-        Ok(Response { span: Span { sent, answered: self.start.elapsed() }, status, text })
+        Ok(Response { span: Span { sent, answered: self.start.elapsed() }, status, index, text })
     }
 
     async fn stalled<T>(&self, request: impl Future<Output = T>) -> T {

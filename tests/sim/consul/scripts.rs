@@ -60,6 +60,36 @@ fn a_cut_off_holder_is_told_long_before_its_lock_passes_on() {
 }
 
 #[test]
+fn equal_queries_share_their_rechecks_and_all_learn_of_a_cut() {
+    const WATCHERS: u64 = 20;
+    for query in ["kv/strong/absent?", "kv/strong/absent?recurse", "session/list?"] {
+        with_cluster(async |cluster| {
+            let metrics = cluster.world.up().nth(2).expect("all are up").metrics.clone();
+            let count = |kind| {
+                metrics.quorum_requests.get_or_create(&[("kind", kind), ("outcome", "done")]).get()
+            };
+            let mut watchers = Vec::new();
+            for _ in 0..WATCHERS {
+                watchers.push(tokio::spawn(cluster.client(2).hold(query.to_owned())));
+                sleep(SECOND / 10).await;
+            }
+            sleep(SECOND).await;
+            let before = count("read") + count("list");
+            sleep(15 * SECOND).await;
+            let reads = count("read") + count("list") - before;
+            assert!((3..WATCHERS).contains(&reads), "{query}: {reads} reads");
+
+            let began = Instant::now();
+            cluster.world.act(Action::Begin(Event::Isolated { at: 2, lasting: 10 * TTL })).await;
+            for watcher in watchers {
+                assert_eq!(watcher.await.unwrap(), Err(Failed));
+            }
+            assert!(began.elapsed() < 8 * SECOND, "{query}: told after {:?}", began.elapsed());
+        });
+    }
+}
+
+#[test]
 fn abandoned_locks_are_freed_after_all_nodes_restart() {
     with_cluster(async |cluster| {
         for lock in Lock::ALL {

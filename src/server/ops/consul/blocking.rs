@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use crate::ops::access::Caller;
 use crate::ops::error::Error;
+use crate::ops::gather::short_hash;
 use crate::ops::memory::Reserved;
 use crate::ops::waiting::{Look, Wake, keep_looking};
 use crate::ops::{Consistency, Ops};
 use kvs_core::model::Key;
 use kvs_store::feed::Scope;
 
-/// How often a held read asks the majority again. If that fails, a holder knows that it must stop.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
 /// Keeps a list's index far below 2^53, so that any JSON parser reads it exactly.
 const COUNT_MAX: u64 = (1 << 18) - 1;
 /// The timestamps from the years 2005 to 2112. Every index of a list is below them.
@@ -66,11 +65,12 @@ impl ReadOptions {
 }
 
 /// Repeats `read` while its index is the client's. It wakes when something in `scope` changes,
-/// or a key that an item depends on.
+/// or a key that an item depends on. Queries with the same `view` must read the same items.
 pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>(
     ops: &Ops,
     caller: &Caller,
     scope: Scope,
+    view: impl Fn() -> String,
     consistency: Consistency,
     options: ReadOptions,
     read: impl Fn() -> F,
@@ -83,7 +83,6 @@ pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>
     // answered at once.
     let has_timestamp = !matches!(scope, Scope::Key(_)) && TIMESTAMPS.contains(&options.index);
     let wait = if has_timestamp { options.wait.min(TIMESTAMP_WAIT_MAX) } else { options.wait };
-    let after = if consistency == Consistency::Quorum { Some(LOOK_AGAIN) } else { None };
     let known = OnceLock::new();
     let look = || async {
         let began = ops.clock().instant();
@@ -99,9 +98,15 @@ pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>
         let keys = items.iter().filter_map(Held::depends_on).take(FOLLOWED_MAX).collect();
         // A waiting request must not keep the memory of a response.
         drop(current);
+        let mut wake = Wake { keys, ..Wake::default() };
+        if consistency == Consistency::Quorum {
+            // The upper half of a list's index is the client's own counter.
+            let query = short_hash(&[view().as_bytes(), &(known << 32).to_le_bytes()]);
+            wake.when = Some(Box::pin(ops.rechecks.confirm(query, ops.clock().instant()).due()));
+        }
         // Changes that the client cannot see must not keep the node reading all the time.
         tokio::time::sleep(ops.clock().instant() - began).await;
-        Ok(Look::NotYet(None, Wake { after, keys }))
+        Ok(Look::NotYet(None, wake))
     };
     let until = ops.clock().instant() + wait;
     match keep_looking(ops, scope, until, ops.occupy_place(caller), look).await? {

@@ -4,7 +4,7 @@
 //! and each Consul session is a strong key under [`RESERVED`].
 //!
 //! - `item` maps keys and values to Consul's names and fields.
-//! - `read` has keys and lists, and `blocking` holds them until they change.
+//! - `read` has keys and lists, and `blocking` holds them until they change, with shared `rechecks`.
 //! - `verbs` decides every write, and `delete` removes whole trees.
 //! - `sessions` creates and ends Consul sessions, and `locks` frees the keys that they held.
 //!   `timers` does both without being asked.
@@ -15,6 +15,7 @@ mod delete;
 mod item;
 mod locks;
 mod read;
+mod rechecks;
 mod sessions;
 mod swap;
 mod timers;
@@ -27,6 +28,7 @@ pub(crate) use blocking::{Indexed, ReadOptions};
 pub(crate) use item::{Item, key_of, prefix_of};
 use locks::Locks;
 pub(crate) use read::ConsulQuery;
+pub(super) use rechecks::Rechecks;
 use sessions::ConsulSessions;
 pub(crate) use sessions::{ConsulSession, ConsulSessionInfo};
 pub(crate) use verbs::{Verb, VerbFailure};

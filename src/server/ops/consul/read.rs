@@ -55,7 +55,13 @@ impl Consul<'_> {
         };
         let consistency = options.consistency(is_strong);
         let read = || self.read_and_free(caller, query, consistency, options);
-        hold(self.ops, caller, scope, consistency, options, read).await
+        let view = || match query {
+            ConsulQuery::Key(key) => format!("key {key}"),
+            ConsulQuery::Tree(prefix) | ConsulQuery::Names(prefix, _) => {
+                format!("list {:?}", (prefix, caller.readable_parts(prefix)))
+            }
+        };
+        hold(self.ops, caller, scope, view, consistency, options, read).await
     }
 
     /// Whoever reads a key whose holder has ended frees it first.

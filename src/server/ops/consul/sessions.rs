@@ -285,7 +285,9 @@ impl<'a> ConsulSessions<'a> {
             let ids: Vec<_> = found.value.iter().map(|info| &info.id.as_bytes()[..]).collect();
             Ok(Indexed { index: options.list_index(short_hash(&ids)), found })
         };
-        hold(self.ops, caller, scope, reader.consistency, options, read).await
+        let only_of = if may_read_all { None } else { Some(owner(caller)) };
+        let view = || format!("sessions {:?}", (&reader.parts, node, site(caller), only_of));
+        hold(self.ops, caller, scope, view, reader.consistency, options, read).await
     }
 
     pub(super) async fn read(

@@ -1,0 +1,69 @@
+//! Equal blocking queries share their routine reads from the majority.
+//!
+//! One of them reads early, and if nothing has changed, the others sleep on. Otherwise each reads for
+//! itself when its time has come, so none depends on another to learn of a change or a cut.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
+use kvs_store::lock;
+
+/// How often a held read asks the majority again. If that fails, a holder knows that it must stop.
+const LOOK_AGAIN: Duration = Duration::from_secs(5);
+/// When one of several does. The difference is how long its read may take and still serve them all.
+const LOOK_EARLY: Duration = Duration::from_secs(3);
+
+/// By a hash of what the queries read, and of what they have found.
+#[derive(Default)]
+pub(in crate::ops) struct Rechecks(Mutex<HashMap<u64, Weak<Recheck>>>);
+
+pub(super) struct Recheck(Mutex<Confirmation>);
+
+struct Confirmation {
+    at: Instant,
+    /// Whether a query has begun to read early since.
+    is_claimed: bool,
+}
+
+impl Rechecks {
+    /// Notes that the majority has just confirmed the result of `query`.
+    pub(super) fn confirm(&self, query: u64, at: Instant) -> Arc<Recheck> {
+        let confirmation = Confirmation { at, is_claimed: false };
+        let mut all = lock(&self.0);
+        if let Some(shared) = all.get(&query).and_then(Weak::upgrade) {
+            *lock(&shared.0) = confirmation;
+            return shared;
+        }
+        if all.len() == all.capacity() {
+            all.retain(|_, it| it.strong_count() > 0);
+        }
+        let new = Arc::new(Recheck(confirmation.into()));
+        all.insert(query, Arc::downgrade(&new));
+        new
+    }
+}
+
+impl Recheck {
+    /// Waits until this query has to read.
+    pub(super) async fn due(self: Arc<Self>) {
+        loop {
+            let at = lock(&self.0).at;
+            sleep_until(at + LOOK_EARLY).await;
+            if Arc::strong_count(&self) > 1 && self.claim(at) {
+                return;
+            }
+            sleep_until(at + LOOK_AGAIN).await;
+            if lock(&self.0).at == at {
+                return;
+            }
+        }
+    }
+
+    fn claim(&self, at: Instant) -> bool {
+        let mut last = lock(&self.0);
+        last.at == at && !std::mem::replace(&mut last.is_claimed, true)
+    }
+}
