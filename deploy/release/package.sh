@@ -10,7 +10,7 @@
 #
 # The package installs a systemd service with a dedicated user, a single-node configuration, man
 # pages and shell completions. The archive also includes the deployment scripts and samples. The same
-# commit and binary always give the same files.
+# commit and binary always give the same files. Requires a git checkout.
 # Exit status: 0 success, 1 failure, 2 usage error or missing dependency.
 set -euo pipefail
 
@@ -55,6 +55,7 @@ PATH=$PATH:$HOME/.cache/kvs/tools/bin
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
+git ls-files -z --error-unmatch README.md CHANGELOG.md LICENSE-* certs deploy src/clients >"$work/tracked" || exit 2
 if [[ -z $program ]]; then
     program=$work/program
     deploy/release/dist.sh --arch "$arch" "${options[@]}" "$program"
@@ -80,10 +81,9 @@ version=$("$work/kvs" --version)
 version=${version#kvs } version=${version%%+*}
 name=kvs-$version-$arch-linux
 mkdir "$work/$name"
-cp -r "$built/kvs" "$built/kvs.1.gz" "$built/shell" README.md CHANGELOG.md LICENSE-* certs deploy \
-    "$work/$name"
-cp -r --parents src/clients "$work/$name"
-rm -f "$work/$name"/{certs,deploy/kubernetes/keys}/*.{pem,key,join}
+cp -r "$built/kvs" "$built/kvs.1.gz" "$built/shell" "$work/$name"
+# Copy only tracked files, because operators keep keys and backups in these directories.
+xargs -0 cp --parents -t "$work/$name" <"$work/tracked"
 find "$work/$name" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} +
 tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner -c "$name" | gzip -9n >"$out/$name.tar.gz"
 

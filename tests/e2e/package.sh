@@ -28,7 +28,7 @@ on() { $docker exec "$machine" sh -c "$1"; }
 at_exit() {
     $docker rm --force "$machine" >/dev/null 2>&1 || true
     stop_engine
-    rm -rf "$work"
+    rm -rf "$work" "${keys:-}"
 }
 trap at_exit EXIT
 
@@ -47,6 +47,9 @@ for _ in {1..60}; do ! on 'systemctl is-system-running' >/dev/null 2>&1 || break
 on 'systemctl is-system-running' >/dev/null || cannot "systemd does not start in a container"
 
 deploy/release/package.sh --out "$work/one" --bin "$bin" >/dev/null
+# An operator's keys must not get into the archive.
+keys=$(mktemp -d -p deploy/kubernetes)
+"$bin" cluster init --node a=127.0.0.1 --dir "$keys" >/dev/null
 deploy/release/package.sh --out "$work/two" --bin "$bin" >/dev/null
 cmp "$work/one/SHA256SUMS" "$work/two/SHA256SUMS" || fail "the build is not reproducible"
 # Fake the next release by repackaging the same binary with a higher version.
