@@ -13,6 +13,7 @@ const BACKLOG: i32 = 4096;
 /// # Errors
 /// Fails if the port is in use or requires privileges.
 pub fn bind_udp(key: &str, address: SocketAddr) -> io::Result<UdpSocket> {
+    let address = supported(address);
     let socket = new_socket(address, Type::DGRAM)?;
     bind(&socket, key, address)?;
     Ok(socket.into())
@@ -23,12 +24,21 @@ pub fn bind_udp(key: &str, address: SocketAddr) -> io::Result<UdpSocket> {
 /// # Errors
 /// See [`bind_udp`].
 pub fn bind_tcp(key: &str, address: SocketAddr) -> io::Result<TcpListener> {
+    let address = supported(address);
     let socket = new_socket(address, Type::STREAM)?;
     socket.set_reuse_address(true)?;
     bind(&socket, key, address)?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())
+}
+
+/// Replaces `[::]` with `0.0.0.0` on a system without IPv6, so that one setting works everywhere.
+fn supported(address: SocketAddr) -> SocketAddr {
+    if address.ip() == Ipv6Addr::UNSPECIFIED && new_socket(address, Type::DGRAM).is_err() {
+        return (Ipv4Addr::UNSPECIFIED, address.port()).into();
+    }
+    address
 }
 
 fn new_socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
@@ -80,8 +90,7 @@ pub fn can_reach(own: IpAddr, to: SocketAddr) -> bool {
 /// # Errors
 /// Fails if the process is out of descriptors.
 pub fn bind_outgoing() -> io::Result<UdpSocket> {
-    let on_all = |ip: IpAddr| bind_udp("outgoing socket", SocketAddr::new(ip, 0));
-    on_all(Ipv6Addr::UNSPECIFIED.into()).or_else(|_| on_all(Ipv4Addr::UNSPECIFIED.into()))
+    bind_udp("outgoing socket", (Ipv6Addr::UNSPECIFIED, 0).into())
 }
 
 /// Converts `to` to the form that a socket bound to `own` expects.
