@@ -132,6 +132,14 @@ groups:
           summary: "Timestamps on {{ $labels.instance }} are far ahead of its clock"
           description: "Conflicts are no longer decided by time. See 'Timestamps are in the future' in deploy/docs/RUNBOOKS.md."
 
+      - alert: KvsBackupOverdue
+        expr: kvs_backup_overdue == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is not making its scheduled backups"
+          description: "Run 'kvs status' on that node to see the cause."
+
       - alert: KvsDiskFills
         expr: kvs_storage_free_bytes < 2e9 or predict_linear(kvs_storage_free_bytes[6h], 86400) < 0
         for: 15m

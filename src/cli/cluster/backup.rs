@@ -22,9 +22,9 @@ use kvs_store::backup::restore as restore_all;
 
 const RESTORE_HELP: &str = "\
 Examples:
-  kvs restore /var/backups/kvs/monday --data-dir /var/lib/kvs
+  kvs restore /var/lib/kvs/backups/monday --data-dir /var/lib/kvs/data
       Recover a node that lost its disk. It rejoins its cluster under a new id and catches up.
-  kvs restore monday --data-dir /var/lib/kvs --new-cluster --key-file /etc/kvs/gossip.key
+  kvs restore monday --data-dir /var/lib/kvs/data --new-cluster --key-file /etc/kvs/gossip.key
       Recover from losing every node by starting a new cluster from the backup. Copy the secret
       file to the other nodes and start them with empty data directories. Strong keys then
       need `kvs quorum init`.

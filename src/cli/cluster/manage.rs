@@ -78,7 +78,7 @@ pub async fn status(client: &Client, out: &mut Output<'_>) -> Result {
                 line = line.replace(&format!("at {word}"), word).replace(word, &relative);
             }
         }
-        out.red_if(["down", "not ready", "no sync with"].contains(label), &line)
+        out.red_if(["down", "not ready", "no sync with", "backup"].contains(label), &line)
     })?;
     if cluster.site.is_some() {
         return Ok(());
@@ -239,6 +239,7 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
         };
         lines.push(("seeds", text));
     }
+    lines.extend(node.backup_overdue.as_ref().map(|why| ("backup", format!("overdue: {why}"))));
     lines.push(("gossip key", node.gossip_key.clone()));
     for CertificateLife { door, expires_at, authorities, error } in &node.certificates {
         // During a CA rotation, operators wait for the new CA to show up here on every node.

@@ -27,7 +27,7 @@ const AFTER_HELP: &str = "\
 Examples:
   kvs export app > app.ndjson
       Save the values under app/ from a running node.
-  kvs export --from /var/backups/kvs/monday app | kvs import - --if-absent
+  kvs export --from /var/lib/kvs/backups/monday app | kvs import - --if-absent
       Undo a delete by copying the missing values from a backup. Nothing has to be stopped.
 
 With --from, the directory is never modified and may be read-only. If some values are damaged, the

@@ -16,7 +16,7 @@ use kvs_store::rocks::Rocks;
 
 pub const AFTER_HELP: &str = "\
 Example:
-  kvs repair --data-dir /var/lib/kvs
+  kvs repair --data-dir /var/lib/kvs/data
 
 Stop the node first. Everything that can be read is copied into a new database, so the disk needs
 room for a second copy. The old files are kept beside it until you delete them or another

@@ -19,9 +19,9 @@ pub const SETTINGS: RocksSettings =
 
 pub const AFTER_HELP: &str = "\
 Examples:
-  kvs verify --data-dir /var/lib/kvs
-  kvs verify --data-dir /var/lib/kvs --key-file cluster.key   also print the fingerprint, to compare
-                                                              with `kvs status` on other nodes
+  kvs verify --data-dir /var/lib/kvs/data
+  kvs verify --data-dir /var/lib/kvs/data --key-file cluster.key
+      Also print the fingerprint, to compare with `kvs status` on other nodes
 
 Stop the node first, or run this on a copy of its directory. The data is not modified. Each
 problem is reported with its location and a suggested fix.

@@ -29,6 +29,8 @@ pub struct NodeFigures {
     pub feed: (u64, u64),
     /// Unix time of the latest backup, or 0 if there is none. `None` if `backup.dir` is unset.
     pub backup_at: Option<f64>,
+    /// Whether the scheduled backup has failed or hangs.
+    pub is_backup_overdue: bool,
     /// Storage engine statistics, if available.
     pub engine: Option<EngineFigures>,
     /// On a member, the totals over the cluster's sites.
@@ -137,6 +139,8 @@ impl NodeFigures {
         if let Some(at) = self.backup_at {
             let help = "Unix time of the latest backup, or 0 if there is none";
             gauge(registry, "backup_timestamp_seconds", help, at);
+            let help = "1 while the scheduled backup fails or hangs";
+            gauge(registry, "backup_overdue", help, f64::from(self.is_backup_overdue));
         }
         if let Some(SiteFigures { all, connected, failing, near_quota, lost_writes }) = self.sites {
             gauge(registry, "sites", "Sites in the cluster", number(all));

@@ -483,6 +483,10 @@ pub struct Node {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     pub high_ahead_ms: Option<u64>,
+    /// Why the scheduled backup is overdue, if it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub backup_overdue: Option<String>,
     /// The configured seeds, excluding this node.
     pub seeds: Vec<SeedAnswer>,
     /// The progress of a gossip key rotation, or a problem with the secret file.

@@ -216,17 +216,9 @@ async fn serve(
     } else {
         tokio::spawn(sync_without_peers(requests));
     }
+    start(&mut parts, "the backups", |stop| chores::back_up(&state, stop));
     let hub = state.hub.clone();
     let syncing = state.syncing.clone();
-    start(&mut parts, "the backups", |stop| {
-        chores::back_up(
-            config.clone(),
-            state.store.clone(),
-            state.clock.clone(),
-            syncing.clone(),
-            stop,
-        )
-    });
     let waits_for = state.waits_for.clone();
     let stop_waiting = CancellationToken::new();
     let ops = Ops::new(state, stop_waiting.clone());

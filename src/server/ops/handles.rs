@@ -56,6 +56,8 @@ pub struct Handles {
     pub gossip_key: watch::Receiver<String>,
     /// The HTTPS and peer certificates, if configured.
     pub certificates: Vec<watch::Receiver<CertificateLife>>,
+    /// The state of the backups.
+    pub backups: watch::Sender<BackupState>,
     /// The cluster's sites. Only members have this.
     pub hub: Option<Hub>,
     /// The connection to a hub. Only sites have this.
@@ -64,6 +66,15 @@ pub struct Handles {
     pub site_door: Option<Arc<SiteDoor>>,
     /// The keys that verify tokens, or `None` if authentication is disabled.
     pub keys: Option<watch::Receiver<Arc<PublicKeys>>>,
+}
+
+/// Kept in memory, so that status and metrics still respond while the backup disk hangs.
+#[derive(Clone, Debug, Default)]
+pub struct BackupState {
+    /// When the latest backup was taken.
+    pub made_at: Option<Timestamp>,
+    /// Why the scheduled backup is overdue, if it is.
+    pub overdue: Option<String>,
 }
 
 /// A request to leave the cluster. On success, the node exits after responding.
@@ -110,6 +121,7 @@ impl Handles {
             seeds: watch::channel(Vec::new()).1,
             gossip_key: watch::channel(String::new()).1,
             certificates: Vec::new(),
+            backups: watch::Sender::default(),
             hub: None,
             site: None,
             site_door: None,

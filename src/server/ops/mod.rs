@@ -60,7 +60,7 @@ use consul::Rechecks;
 pub(crate) use error::{Error, Extra, FailedCondition};
 use forwarded::Visitors;
 pub(crate) use gate::Gate;
-pub use handles::{Handles, LeaveRequest};
+pub use handles::{BackupState, Handles, LeaveRequest};
 pub(crate) use kvs_cluster::peer::{Tunnel, websocket_accept};
 pub(crate) use list::{ITEMS_MAX, Listing, Lists, RangeConditions, Scan, ScanStream};
 use memory::RequestMemory;

@@ -20,7 +20,7 @@ use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::{NodeFigures, PeerFigures, SiteFigures};
-use kvs_store::{Duty, NodeMode, Obstacle, StorageRoom, Store, Unfit, backup};
+use kvs_store::{Duty, NodeMode, Obstacle, StorageRoom, Unfit};
 
 #[derive(Clone, Copy)]
 pub(crate) enum MetricsFormat {
@@ -118,17 +118,11 @@ impl<'a> NodeStatus<'a> {
 
     /// Gathers the metrics that are computed on demand.
     async fn figures(self) -> NodeFigures {
-        let backup_dir = self.ops.config().backup.dir.clone();
-        let now = self.ops.clock().now();
-        let read_disk = move |store: &Store| {
-            let latest = backup_dir.map(|dir| {
-                // A date in the future would silence alerts about the backup's age.
-                let mut dates = backup::list(&dir).into_iter().map(|(_, backup)| backup.made_at);
-                dates.find(|at| *at <= now).map_or(0.0, seconds)
-            });
-            (store.disk().engine_figures(), latest)
-        };
-        let (engine, backup_at) = self.ops.store().blocking(read_disk).await;
+        let engine = self.ops.store().blocking(|store| store.disk().engine_figures()).await;
+        // A date in the future would silence alerts about the backup's age.
+        let made_at =
+            self.ops.node.backups.borrow().made_at.filter(|at| *at <= self.ops.clock().now());
+        let backup_at = self.ops.config().backup.dir.as_ref().map(|_| made_at.map_or(0.0, seconds));
         if self.ops.is_site() {
             self.ops.metrics().clock_skewed.set(clock_error(&self.ops.node).is_some().into());
         }
@@ -150,6 +144,7 @@ impl<'a> NodeStatus<'a> {
             has_hub: self.ops.node.site.as_ref().map(|site| site.status().is_connected),
             engine,
             backup_at,
+            is_backup_overdue: cluster.node.backup_overdue.is_some(),
         }
     }
 }
@@ -280,6 +275,7 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
         waits_for: if syncing { waits_for.borrow().clone() } else { String::new() },
         clock_error,
         high_ahead_ms: high_ahead.and_then(|ahead| u64::try_from(ahead.as_millis()).ok()),
+        backup_overdue: node.backups.borrow().overdue.clone(),
         seeds,
         gossip_key: gossip_key.borrow().clone(),
         certificates: certificates.iter().map(|life| life.borrow().clone()).collect(),

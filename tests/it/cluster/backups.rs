@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::command::kvs;
+use crate::support::command::{clean, kvs};
 use crate::support::node::Surroundings;
 use crate::support::skew::Skew;
 use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
@@ -113,10 +113,45 @@ async fn a_node_makes_backups_by_itself_and_keeps_the_last_ones() {
         ensure(backups.len() == 1 && backups[0]["scheduled"] == true, || listed.to_string())
     })
     .await;
-    let metrics = node.client.get("/metrics").await.expect(200).text();
-    let latest =
-        metrics.lines().find_map(|line| line.strip_prefix("kvs_backup_timestamp_seconds "));
-    assert!(latest.is_some_and(|at| at.parse::<f64>().is_ok_and(|at| at > 1e9)), "{latest:?}");
+    eventually(SOON, "the metric", async || {
+        let metrics = node.client.get("/metrics").await.expect(200).text();
+        let latest =
+            metrics.lines().find_map(|line| line.strip_prefix("kvs_backup_timestamp_seconds "));
+        ensure(latest.is_some_and(|at| at.parse::<f64>().unwrap() > 1e9), || format!("{latest:?}"))
+    })
+    .await;
+}
+
+async fn is_overdue(node: &Node, cause: &str) {
+    node.client.gauge_reaches("kvs_backup_overdue", 1).await;
+    let status = kvs(["--url", node.url(), "status"]).expect(0).text();
+    assert!(status.contains("overdue: ") && status.contains(cause), "{status}");
+}
+
+#[tokio::test]
+async fn a_failing_backup_is_overdue_until_one_succeeds() {
+    let site = Site::alone().set("backup.every", "1d");
+    let home = tempfile::tempdir().unwrap();
+    let dir = format!("{}/backups", home.path().display());
+    fs::write(&dir, "a file in its place").unwrap();
+    let node = site.set("backup.dir", dir.as_str()).node("n1", &[]).await;
+    is_overdue(&node, "Not a directory").await;
+    fs::remove_file(&dir).unwrap();
+    node.client.gauge_reaches("kvs_backup_overdue", 0).await;
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_hanging_backup_is_overdue_and_the_metrics_still_respond() {
+    let site = Site::alone().set("backup.every", "10s");
+    let dir = site.file("backups");
+    fs::create_dir_all(format!("{dir}/old")).unwrap();
+    // Opening a pipe that has no writer blocks, like a file on a dead NFS server.
+    assert!(clean("mkfifo").arg(format!("{dir}/old/backup.json")).status().unwrap().success());
+    let mut node = site.set("backup.dir", dir).node("n1", &[]).await;
+    is_overdue(&node, "still running after 10s").await;
+    node.kill();
 }
 
 #[tokio::test]

@@ -134,6 +134,9 @@ function* ofNode({ node, site }, unready) {
       command: command('journalctl -u kvs -n 50'),
     };
   }
+  if (node.backup_overdue) {
+    yield { tone: 'warn', title: 'A backup is overdue', text: `Cause: ${node.backup_overdue}.` };
+  }
   if (node.high_ahead_ms) {
     yield {
       tone: 'warn',

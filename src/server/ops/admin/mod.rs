@@ -150,6 +150,7 @@ impl Admin {
             }
             other => Error::internal(format!("backup failed: {other}")),
         })?;
+        self.ops.node.backups.send_modify(|state| state.made_at = Some(made.made_at));
         let took = self.ops.clock().instant() - began;
         tracing::info!(path, keys = made.keys, bytes = made.bytes(), ?took, "made a backup");
         let duration_ms = u64::try_from(took.as_millis()).ok();
