@@ -5,7 +5,7 @@
 #
 #   up                   install, update and start all nodes; new or replaced nodes copy their data
 #                        from the others. Reissues certificates that expire soon or no longer fit
-#   status               show one line per node
+#   status               show each node; fails unless all are ready and can sync with each other
 #   upgrade              install a new binary one node at a time; a node that then fails to sync
 #                        with its live peers is rolled back. A voter is only restarted while the
 #                        others have a majority without it
@@ -14,7 +14,8 @@
 #   rotate-certs         replace the CA, which locks out stolen keys; HTTPS clients need the new one.
 #                        If a site has not learned it yet, stops while both CAs are trusted
 #   rotate-gossip-key    replace the gossip key without downtime
-#   backup [DIR]         back up the first ready node to DIR (default: backups)
+#   backup [DIR]         download a verified backup to DIR (default: backups), from a node that has
+#                        just synced with all running nodes
 #   restore BACKUP       start a new cluster from a backup after all nodes have lost their data
 #   logs [NODE]          show recent log lines
 #   uninstall            delete the binary, configuration and data everywhere, after confirmation
@@ -23,6 +24,7 @@
 #   --dry-run            print the steps for each host without changing anything
 #   --yes                do not ask for confirmation
 #   --force              with remove: do not contact the node, because it is lost or stolen
+#                        with backup: use any ready node, even if it cannot sync with the others
 #                        with rotate-certs: cut off unreachable hosts until `up` reaches them, and
 #                        sites that are away until they get a new join string
 #
@@ -33,7 +35,6 @@ set -euo pipefail
 unset "${!KVS_@}"
 
 converge_s=${CLUSTER_CONVERGE_S:-120}
-http_port=8080 gossip_port=7946 peer_port=7947
 
 inventory=cluster.conf dry_run='' yes='' force=''
 keys=keys program='' login=root
@@ -41,7 +42,7 @@ names=() settings=()
 # `find_hosts` divides `names` into those that ssh can reach and those that it cannot.
 present=() absent=()
 # `programs` has a binary for each architecture, and `program` is the one that runs here.
-declare -A address=() host=() programs=()
+declare -A address=() host=() url=() programs=()
 
 say() { printf '%s\n' "$*"; }
 fail() {
@@ -59,16 +60,6 @@ step() {
 }
 
 # --- the inventory --------------------------------------------------------------------------------
-
-# read_node PLACE NAME ADDRESS HOST: adds a `node` line. PLACE is for error messages.
-read_node() {
-    local name=$2
-    [[ $name =~ ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$ && -n $3 && $4 != *[[:space:]]* ]] ||
-        usage "$1: expected: node NAME ADDRESS [HOST]"
-    [[ -z ${address[$name]:-} ]] || usage "$1: $name is listed twice"
-    address[$name]=$3 host[$name]=${4:-$3}
-    names+=("$name")
-}
 
 # read_program PLACE BASE FILE ARCHITECTURE: adds a `program` line.
 read_program() {
@@ -90,27 +81,26 @@ read_program() {
 }
 
 read_inventory() {
-    local word one two three number=0 base
+    local word rest name file architecture base checked
     [[ -r $inventory ]] || usage "cannot read the inventory $inventory; see deploy/cluster.conf for a sample"
     base=$(cd "$(dirname "$inventory")" && pwd)
-    while read -r word one two three; do
-        number=$((number + 1))
-        case $word in
-            '' | '#'*) ;;
-            keys) keys=$one ;;
-            program) read_program "$inventory:$number" "$base" "$one" "${two:-$(uname -m)}" ;;
-            login) login=$one ;;
-            set) settings+=("$one=$two${three:+ $three}") ;;
-            node) read_node "$inventory:$number" "$one" "$two" "$three" ;;
-            site) usage "$inventory:$number: the inventory lists only members; delete this line and run: kvs site add $one" ;;
-            *) usage "$inventory:$number: unknown directive: $word (keys, program, login, node, set)" ;;
-        esac
-    done <"$inventory"
-    ((${#names[@]} > 0)) || usage "$inventory lists no nodes"
-    [[ $keys == /* ]] || keys=$base/$keys
+    # kvs parses the inventory, except for the lines that say where kvs is.
+    while read -r file architecture _; do
+        read_program "$inventory" "$base" "$file" "${architecture:-$(uname -m)}"
+    done < <(awk '{ sub(/[ \t]#.*|\r/, "") } $1 == "program" { print $2, $3 }' "$inventory")
     program=${programs[$(uname -m)]:-$(command -v kvs || true)}
     [[ $program ]] || usage "$inventory: this machine needs kvs too; add a line: program FILE $(uname -m)"
     ((${#programs[@]} > 0)) || programs[$(uname -m)]=$program
+    checked=$("$program" cluster inventory "$inventory") || exit 2
+    while read -r word rest; do
+        name=${rest%% *}
+        case $word in
+            keys | login) printf -v "$word" %s "$rest" ;;
+            set) settings+=("$rest") ;;
+            node) names+=("$name") && read -r _ "address[$name]" "host[$name]" "url[$name]" <<<"$rest" ;;
+        esac
+    done <<<"$checked"
+    [[ $keys == /* ]] || keys=$base/$keys
 }
 
 known() { [[ -n ${address[${1:-}]:-} ]] || usage "no node ${1:-} in $inventory; it has ${names[*]}"; }
@@ -172,47 +162,33 @@ finish() {
 kvs_on() {
     local name=$1
     shift
-    "$program" token new --key "$keys/ops.key" --scope admin --expires 10m --sub cluster.sh |
+    "$program" token new --key "$keys/ops.key" --scope admin --sub cluster.sh \
+        --expires $((converge_s + 600)) |
         on "$name" "KVS_TOKEN=\$(cat) exec kvs --url \"\$1\" --ca /etc/kvs/ca.pem \"\${@:2}\"" \
-            "https://${address[$name]}:$http_port" "$@"
+            "${url[$name]}" "$@"
 }
 
-# line_of NODE LABEL: prints one field of the node's `kvs status`.
-line_of() { kvs_on "$1" status 2>/dev/null | sed -n "s/^$2  *//p"; }
+# await NODE ARGUMENT...: runs `kvs cluster wait`, which prints the cause if it fails.
+await() { kvs_on "$1" cluster wait --timeout "$converge_s" "${@:2}"; }
 
-# peers_of NODE: prints the number of live peers, or 0 if the node does not respond.
-peers_of() {
-    if [[ $(line_of "$1" members) =~ ([0-9]+)\ alive ]]; then say $((BASH_REMATCH[1] - 1)); else say 0; fi
+# must_sync NODE [PEER...]: waits until the node is ready and has synced with these peers.
+must_sync() {
+    await "$@" || fail "$1 was not ready and in sync within $converge_s s. Check that UDP ports 7946 \
+and 7947 are open between all hosts, and see: deploy/cluster.sh logs $1"
 }
 
-# ready NODE PEERS: succeeds if the node is ready, sees at least PEERS live peers and syncs with those
-# it is connected to. We cannot compare fingerprints, which rarely match while clients are writing.
-ready() {
-    (($(peers_of "$1") >= $2)) && kvs_on "$1" status --health ready && kvs_on "$1" sync
-} >/dev/null 2>&1
+is_live() { kvs_on "$1" status --health live >/dev/null 2>&1; }
+
+# prepare_restart NODE: waits until the voters can do without the node. Sets `peers` to the members
+# that it syncs with now, because it must sync with them again afterwards.
+prepare_restart() {
+    peers=()
+    is_live "$1" || return 0
+    await "$1" --restartable || fail "$1 was not restarted"
+    mapfile -t peers < <(kvs_on "$1" members | awk '$2 == "alive" && $3 == "direct" { print $1 }')
+}
 
 now() { date -u +%Y-%m-%dT%H:%M:%S; }
-
-# eventually COMMAND...: waits until the command succeeds, or times out.
-eventually() {
-    local end=$((SECONDS + converge_s))
-    until "$@"; do
-        ((SECONDS < end)) || return 1
-        sleep 1
-    done
-}
-
-# wait_ready NODE [PEERS]
-wait_ready() { eventually ready "$1" "${2:-0}"; }
-
-must_be_ready() {
-    wait_ready "$@" && return
-    kvs_on "$1" status >&2 || on "$1" 'journalctl -u kvs -n 20 --no-pager' >&2 || true
-    fail "$1 was not ready and in sync within $converge_s s; see its status above"
-}
-
-# voters_of NODE: prints each voter of the strong keys and its state, as the node sees them.
-voters_of() { kvs_on "$1" quorum 2>/dev/null | awk 'NF == 2 && $1 != "VOTER" { print $1, $2 }' || true; }
 
 # begin_quorum: names the voters of a new cluster. A node that has been emptied must not begin a second
 # quorum, so every node in the inventory has to confirm that it knows of none.
@@ -232,29 +208,29 @@ begin_quorum() {
         fail "cannot begin the quorum; see the error above"
 }
 
-# can_spare NODE: succeeds unless the strong keys work now and would stop without the node. With
-# fewer than three voters that cannot be avoided.
-can_spare() {
-    voters_of "$1" | awk -v node="$1" '
-        $2 == "voting" { voting++; if ($1 == node) votes = 1 }
-        END { exit NR >= 3 && votes && 2 * voting > NR && 2 * (voting - 1) <= NR }'
+# forget_removed NODE SECONDS: has the node drop the members that are no longer in the inventory, so
+# that they raise no alerts. One that has just been locked out takes some seconds to count as down.
+forget_removed() {
+    local name end=$((SECONDS + $2))
+    for name in $(kvs_on "$1" members | awk 'NR > 1 { print $1 }'); do
+        until [[ ${address[$name]:-} ]] || kvs_on "$1" leave "$name" --force >/dev/null 2>&1; do
+            ((SECONDS < end)) && sleep 1 && continue
+            say "$name is not in $inventory but is still a member; once it is down, run: deploy/cluster.sh up"
+            break
+        done
+    done
 }
 
-# keep_majority NODE: waits until the node can be restarted. Another voter may still be returning.
-keep_majority() {
-    eventually can_spare "$1" || fail "without $1, the strong keys would have no majority; start \
-the missing voter, or replace it with kvs quorum set. The voters: $(voters_of "$1" | paste -sd ,)"
-}
-
-# hand_over_vote NODE: if the node is a voter, replaces it with a running node that is not.
+# hand_over_vote NODE: if the node is a voter, replaces it with a running node that is not. Sets
+# `asked` to another running node.
 hand_over_vote() {
-    local name asked='' voters=() spare=()
+    local name voters=() spare=()
     for name in "${names[@]}"; do
-        if [[ $name != "$1" ]] && kvs_on "$name" status --health live >/dev/null 2>&1; then spare+=("$name"); fi
+        if [[ $name != "$1" ]] && is_live "$name"; then spare+=("$name"); fi
     done
     asked=${spare[0]:-}
     [[ $asked ]] || fail "no other node is running, so $1 cannot hand over its vote"
-    mapfile -t voters < <(voters_of "$asked" | cut -d ' ' -f 1)
+    mapfile -t voters < <(kvs_on "$asked" quorum 2>/dev/null | awk 'NR > 1 && NF == 2 { print $1 }')
     [[ " ${voters[*]} " == *" $1 "* ]] || return 0
     local count=${#voters[@]} next
     # The voters that remain come first. An even number survives no more failures than one less.
@@ -271,7 +247,7 @@ hand_over_vote() {
 # Runs on a host and prints one line per unmet requirement.
 # shellcheck disable=SC2016 # expands on the host
 host_problems='
-    here=$1 now=$2 has_keys=$6
+    here=$1 now=$2 has_keys=$3
     [[ $has_keys || ! -e /etc/kvs/gossip.key ]] ||
         echo "belongs to a cluster whose keys are not here; correct \`keys\` in the inventory"
     command -v systemctl >/dev/null || echo "systemd is not installed"
@@ -280,14 +256,15 @@ host_problems='
     free=$(df -Pk /var/lib | awk "NR == 2 { print int(\$4 / 1024) }")
     ((free > 1024)) || echo "/var/lib has only $free MiB free"
     [[ $(ulimit -Hn) == unlimited ]] || (($(ulimit -Hn) >= 4096)) || echo "the open file limit is below 4096"
-    ip -o address 2>/dev/null | grep -F " $here/" >/dev/null || echo "does not have the address $here"
-    systemctl is-active --quiet kvs || for port in "$3/t" "$4/u" "$5/u"; do
-        hex=$(printf ":%04X" "${port%/*}")
-        table=udp; [[ $port == */u ]] || table=tcp
-        # 0A is the TCP LISTEN state.
-        awk -v port="$hex" -v table="$table" "FNR > 1 && substr(\$2, length(\$2) - 4) == port \
-            && (table == \"udp\" || \$4 == \"0A\") { found = 1 } END { exit !found }" \
-            /proc/net/$table /proc/net/${table}6 2>/dev/null && echo "port ${port%/*} is in use" || true
+    # Like kvs, prefer IPv4.
+    ip=$({ getent ahostsv4 "$here" || getent ahostsv6 "$here" || true; } | awk "NR == 1 { print \$1 }")
+    if [[ $ip != "$here" && ($ip == 127.* || $ip == ::1) ]]; then
+        echo "resolves $here to $ip, which no other host can reach; correct /etc/hosts, or use an IP address"
+    elif [[ -z $ip || -z $(ip -o address show to "$ip") ]]; then
+        echo "does not have the address $here"
+    fi
+    systemctl is-active --quiet kvs || for port in t:8080 u:7946 u:7947; do
+        [[ -z $(ss -Hln"${port%:*}" "sport = :${port#*:}") ]] || echo "port ${port#*:} is in use"
     done'
 
 # check NODE...: reports all problems on these hosts and exits if there are any.
@@ -295,8 +272,7 @@ check() {
     local name found problems=0 has_keys=''
     [[ ! -f $keys/gossip.key ]] || has_keys=1
     for name in "$@"; do
-        found=$(on "$name" "$host_problems" "${address[$name]}" "$(date +%s)" "$http_port" \
-            "$gossip_port" "$peer_port" "$has_keys" 2>&1) ||
+        found=$(on "$name" "$host_problems" "${address[$name]}" "$(date +%s)" "$has_keys" 2>&1) ||
             found="cannot run commands as root through $login@${host[$name]}: $found"
         [[ -z $found ]] || while read -r line; do
             problems=$((problems + 1))
@@ -331,16 +307,6 @@ need_keys() {
 
 # --- node files -----------------------------------------------------------------------------------
 
-# Passes inventory settings as environment variables, so we need not know their TOML types.
-environment() {
-    local setting key
-    for setting in "${settings[@]}"; do
-        key=${setting%%=*}
-        key=${key//./__}
-        printf 'KVS_%s=%s\n' "${key^^}" "${setting#*=}"
-    done
-}
-
 # A host notes in /etc/kvs.restart what it has installed but is not running yet, so that a command
 # that is run again after a failure still restarts it.
 
@@ -365,7 +331,7 @@ take_files='
 
 # put_files NODE: updates /etc/kvs, except for the secret file.
 put_files() {
-    environment >"$keys/hosts/$1/environment"
+    printf '%s\n' "${settings[@]}" >"$keys/hosts/$1/environment"
     tar -c -C "$keys/hosts/$1" --exclude kvs.service --exclude gossip.key . | on "$1" "$take_files" ||
         fail "$1: cannot write its files; run this command again"
 }
@@ -377,23 +343,11 @@ put_secret() {
         fail "$1: cannot write its secret file; run this command again"
 }
 
-# uses_certificates NODE: succeeds if the node runs with the CAs and the certificate that are here.
-uses_certificates() {
-    local shown expiry authorities
-    shown=$(kvs_on "$1" status -o json 2>/dev/null) || return 1
-    expiry=$("$program" cert show "$keys/$1.pem" | sed -n 's/^not after *//p')
-    authorities=$("$program" cert show "$keys/ca.pem" | sed -n 's/^subject *\(.*\)/"\1"/p' | paste -sd ,)
-    [[ $shown == *"\"peer\",\"expires_at\":\"$expiry\",\"authorities\":[$authorities]}"* &&
-        $shown == *"\"http\",\"expires_at\":\"$expiry\"}"* ]]
-}
-
 # reload NODE: waits until a running node uses its new certificates, and has therefore closed the
 # connections that they do not trust. This asks nothing of its peers, which a thief could prevent.
 reload() {
     on "$1" 'systemctl reload kvs'
-    eventually uses_certificates "$1" && return
-    kvs_on "$1" status >&2 || true
-    fail "$1 is not using its new certificates; see its status above"
+    await "$1" --certificates /etc/kvs || fail "$1 is not using its new certificates"
 }
 
 # program_for NODE: prints the binary for the node's architecture.
@@ -481,38 +435,36 @@ up() {
     # A node that has missed a rotation cannot sync with the others until it has its new files.
     for name in "${running[@]}"; do
         # One whose address has changed does not answer before its restart.
-        kvs_on "$name" status --health live >/dev/null 2>&1 || ! is_stale "$name" || continue
+        is_live "$name" || ! is_stale "$name" || continue
         reload "$name"
         put_secret "$name"
     done
-    for name in "${fresh[@]}"; do must_be_ready "$name"; done
+    for name in "${fresh[@]}"; do must_sync "$name"; done
     for name in "${running[@]}"; do
         is_stale "$name" || continue
         step "$name" "restart to apply the changes"
-        keep_majority "$name"
-        peers=$(peers_of "$name")
+        prepare_restart "$name"
         restart "$name" || fail "$name failed to start"
         put_secret "$name"
-        must_be_ready "$name" "$peers"
+        must_sync "$name" "${peers[@]}"
     done
-    for name in "${present[@]}"; do must_be_ready "$name"; done
+    for name in "${present[@]}"; do must_sync "$name" "${present[@]}"; done
+    forget_removed "${present[0]}" 20
     begin_quorum
     finish "all ${#names[@]} nodes are ready and have converged"
 }
 
 status() {
-    local name found bad=0
+    local name found state bad=0
     printf '%-12s %-16s %-9s %-9s %-10s %s\n' node address service version keys state
     for name in "${names[@]}"; do
+        state=$(converge_s=1 await "$name" "${names[@]}" 2>&1) && state='ready and in sync' || bad=1
         found=$(kvs_on "$name" status 2>/dev/null) || found=''
         printf '%-12s %-16s %-9s %-9s %-10s %s\n' "$name" "${address[$name]}" \
             "$(on "$name" 'systemctl is-active kvs || true' 2>/dev/null || printf unreached)" \
             "$(on "$name" 'kvs --version 2>/dev/null | cut -d " " -f 2' 2>/dev/null || printf -- -)" \
-            "$(sed -n 's/^keys *//p' <<<"$found")" \
-            "$(sed -n 's/^\(syncing\|not ready\|no sync with\|seeds\|certificate\|down\) */\1: /p
-                /are available/!s/^quorum */quorum: /p
-                s/^converged *//p' <<<"$found" | paste -sd ';')"
-        [[ $found ]] || bad=1
+            "$(sed -n 's/^keys *//p' <<<"$found")" "${state#kvs: }"
+        sed -En '/are available/!s/^(backup|certificate|down|quorum) +/             \1: /p' <<<"$found"
     done
     return "$bad"
 }
@@ -523,21 +475,19 @@ upgrade() {
     check "${present[@]}"
     for name in "${present[@]}"; do
         step "$name" "install the binary, restart and sync with its live peers" || continue
-        keep_majority "$name"
-        # Count peers first: a freshly started node sees none and would pass without syncing.
-        peers=$(peers_of "$name")
+        prepare_restart "$name"
         put_program "$name"
         if ! holds "$name" 'grep -qs binary /etc/kvs.restart'; then
             is_active "$name" || fail "$name is not running; run: deploy/cluster.sh up"
             continue
         fi
         restart "$name" || true
-        wait_ready "$name" "$peers" && continue
+        await "$name" "${peers[@]}" && continue
         on "$name" 'journalctl -u kvs -n 20 --no-pager' >&2 || true
         step "$name" "did not recover; rolling back"
         on "$name" 'mv /usr/local/bin/kvs.before /usr/local/bin/kvs'
         restart "$name"
-        must_be_ready "$name"
+        must_sync "$name"
         fail "$name was rolled back; the remaining nodes were not upgraded"
     done
     [[ $dry_run ]] || finish "all nodes run $(on "${present[0]}" 'kvs --version')" upgrade
@@ -547,6 +497,7 @@ upgrade() {
 drop() {
     sed -E -i --follow-symlinks "s/^[[:space:]]*node[[:space:]]+${1//./\\.}[[:space:]]/#&/" "$inventory"
     rm -rf "$keys/hosts/$1" "$keys/$1.pem" "$keys/$1-key.pem"
+    unset "address[$1]"
 }
 
 remove() {
@@ -583,6 +534,7 @@ abandon() {
     say "removed $1 from $inventory, but its keys still work. To lock it out, give $keys/new/ca.pem \
 to your HTTPS clients and run: deploy/cluster.sh rotate-certs, and then rotate-gossip-key"
     hand_over_vote "$1"
+    forget_removed "$asked" 0
 }
 
 # push_files TEXT: updates the certificates on all nodes, and waits until they are in use.
@@ -649,12 +601,6 @@ connected, or add --force to cut them off"
     [[ -z $away ]] || say "these sites need a new join string from kvs site rekey: $away"
 }
 
-# has_rotated NODE: succeeds if the node answers, and has nothing to report about its gossip key.
-has_rotated() {
-    local shown
-    shown=$(kvs_on "$1" status 2>/dev/null) && ! grep -q '^gossip key' <<<"$shown"
-}
-
 rotate_gossip_key() {
     local name running=()
     [[ ! -e $keys/new ]] || fail "the nodes may still trust a stolen certificate, and would send \
@@ -663,8 +609,9 @@ its holder the new key; first run: deploy/cluster.sh rotate-certs"
     find_hosts
     for name in "${present[@]}"; do
         is_active "$name" || continue
-        uses_certificates "$name" ||
-            fail "$name is not using the certificates in $keys; first run: deploy/cluster.sh up"
+        cat "$keys/ca.pem" "$keys/$name.pem" | on "$name" 'cmp -s - <(cat /etc/kvs/{ca,node}.pem)' ||
+            fail "$name does not have the certificates in $keys; first run: deploy/cluster.sh up"
+        reload "$name"
         running+=("$name")
     done
     ((${#running[@]} > 0)) || fail "no node is running; first run: deploy/cluster.sh up"
@@ -674,31 +621,37 @@ its holder the new key; first run: deploy/cluster.sh rotate-certs"
     # A node polls the file every two seconds.
     sleep 3
     for name in "${running[@]}"; do
-        eventually has_rotated "$name" ||
-            fail "the rotation timed out on $name: $(line_of "$name" 'gossip key')"
+        await "$name" --gossip-key || fail "the rotation timed out on $name"
     done
     finish "all nodes have the new gossip key"
 }
 
 backup() {
-    local name made to=${1:-backups}
-    made=$(now | tr -d :)Z
-    for name in "${names[@]}"; do
-        # A node that is still syncing would make a backup of only a part of the data.
-        kvs_on "$name" status --health readable >/dev/null 2>&1 || continue
-        step "$name" "take a backup and copy it to $to/$made" || return 0
-        kvs_on "$name" backup "$made" || fail "$name: backup failed"
-        mkdir -p "$to" && chmod 700 "$to"
-        # shellcheck disable=SC2016 # expands on the host
-        on "$name" 'tar -c -C /var/lib/kvs/backups "$1"' "$made" | tar -x -C "$to"
-        return
+    local name made from='' running=() to=${1:-backups}
+    made=download-$(now | tr -d :)Z
+    step all "sync, take a backup on one node and move it to $to/$made" || return 0
+    find_hosts
+    for name in "${present[@]}"; do
+        if is_active "$name"; then running+=("$name"); fi
+        if [[ -z $from ]] && kvs_on "$name" status --health ready >/dev/null; then from=$name; fi
     done
-    fail "no node is ready"
+    [[ $from ]] || fail "no node is ready"
+    [[ $force ]] || await "$from" "${running[@]}" ||
+        fail "a backup of $from could lack the other nodes' writes; to accept that, add --force"
+    (umask 077 && mkdir -p "$to/$made.partial")
+    kvs_on "$from" backup "$made" || fail "$from: backup failed"
+    # shellcheck disable=SC2016 # expands on the host
+    on "$from" 'trap "rm -rf $1" EXIT; tar -c -C "$1" .' "/var/lib/kvs/backups/$made" |
+        tar -x --no-same-owner -C "$to/$made.partial" || fail "the download failed; run this command again"
+    "$program" verify --data-dir "$to/$made.partial" >/dev/null || fail "$to/$made.partial is damaged"
+    mv "$to/$made.partial" "$to/$made"
+    say "downloaded and verified $to/$made from $from"
 }
 
 restore() {
     local first=${names[0]} from=${1:-}
     [[ -f $from/backup.json ]] || usage "restore needs a backup directory, but got ${from:-nothing}"
+    "$program" verify --data-dir "$from" >/dev/null || fail "$from is damaged; nothing was changed"
     check "${names[@]}"
     for name in "${names[@]}"; do
         # Ignore leftovers from a failed restore; the next one cleans them up.
@@ -706,7 +659,7 @@ restore() {
             fail "$name still has data; run uninstall first, or move /var/lib/kvs away on all nodes"
     done
     step here "create a new secret file to keep old members out" || return 0
-    [[ ! -e $keys/gossip.key ]] || mv "$keys/gossip.key" "$keys/gossip.key.$(date +%s)"
+    [[ ! -e $keys/gossip.key ]] || mv "$keys/gossip.key" "$keys/gossip-$(date +%s).key"
     make_keys
     step "$first" "restore $from"
     install_on "$first"

@@ -34,7 +34,8 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 
 use self::client::{Client, ClientOptions};
-use self::cluster::{backup, init, manage, quorum, site, ui};
+use self::cluster::init::{self, ClusterCommand};
+use self::cluster::{backup, inventory, manage, quorum, site, ui};
 pub use self::data::lines;
 use self::data::listing::{self, ConsistencyOption, Under};
 use self::data::write::WaitOption;
@@ -214,9 +215,9 @@ enum Command {
     Import(import::Import),
     /// Export keys and values as one JSON object per line
     Export(export::Export),
-    /// Generate the files needed to deploy a cluster
+    /// Generate the files needed to deploy a cluster, and check a deployment
     #[command(subcommand)]
-    Cluster(init::ClusterCommand),
+    Cluster(ClusterCommand),
     /// Create and inspect node certificates
     #[command(subcommand)]
     Cert(identity::Cert),
@@ -281,10 +282,10 @@ enum Command {
 /// Returns the definition of the command line.
 fn command() -> clap::Command {
     Arguments::command().mut_subcommands(|command| match command.get_name() {
-        "serve" | "cluster" | "cert" | "gossip-key" | "restore" | "verify" | "config"
-        | "completions" | "man" | "help" => offline(command),
-        "token" => command.mut_subcommands(|inner| {
-            if inner.get_name() == "revoke" { inner } else { offline(inner) }
+        "serve" | "cert" | "gossip-key" | "restore" | "verify" | "config" | "completions"
+        | "man" | "help" => offline(command),
+        "token" | "cluster" => command.mut_subcommands(|inner| {
+            if ["revoke", "wait"].contains(&inner.get_name()) { inner } else { offline(inner) }
         }),
         _ => command,
     })
@@ -425,7 +426,11 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
             Some(dir) => export::export_dir(&dir, &under.prefix, Clock::system().now(), out),
             None => block_on(listing::export(&open()?, &under.prefix, out)),
         },
-        Command::Cluster(command) => init::cluster(&command, out),
+        Command::Cluster(command) => match command {
+            ClusterCommand::Init { nodes, hosts, dir } => init::init(&nodes, &hosts, &dir, out),
+            ClusterCommand::Inventory { file } => inventory::inventory(&file, out),
+            ClusterCommand::Wait(wait) => block_on(cluster::wait::wait(&open()?, &wait)),
+        },
         Command::Cert(command) => identity::cert(command, out),
         Command::Token(command) => token::token(&command, open, out),
         Command::GossipKey(command) => identity::gossip_key(&command, out),

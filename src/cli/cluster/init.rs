@@ -63,6 +63,13 @@ pub enum ClusterCommand {
         #[arg(long)]
         dir: PathBuf,
     },
+    /// Validate an inventory for deploy/cluster.sh, and print it in the form that the script reads
+    Inventory {
+        /// The inventory; see deploy/cluster.conf for a sample
+        file: PathBuf,
+    },
+    /// Wait until a node is ready and has synced with the named members, or report why it has not
+    Wait(super::wait::Wait),
 }
 
 #[derive(Clone, Debug)]
@@ -73,7 +80,7 @@ pub struct NodeAt {
 }
 
 impl NodeAt {
-    fn at(&self, port: u16) -> String {
+    pub(super) fn at(&self, port: u16) -> String {
         let ip = self.address.parse::<IpAddr>();
         ip.map_or_else(
             |_| format!("{}:{port}", self.address),
@@ -82,7 +89,7 @@ impl NodeAt {
     }
 }
 
-fn parse_node(text: &str) -> Result<NodeAt, String> {
+pub(super) fn parse_node(text: &str) -> Result<NodeAt, String> {
     let (name, address) =
         text.split_once('=').ok_or("expected NAME=ADDRESS, e.g. edge-1=10.0.0.1")?;
     identity::check_name(name).map_err(|error| error.to_string())?;
@@ -90,8 +97,7 @@ fn parse_node(text: &str) -> Result<NodeAt, String> {
     Ok(NodeAt { name: name.to_owned(), address: address.to_owned() })
 }
 
-pub fn cluster(command: &ClusterCommand, out: &mut Output<'_>) -> Result {
-    let ClusterCommand::Init { nodes, hosts, dir } = command;
+pub fn init(nodes: &[NodeAt], hosts: &[String], dir: &Path, out: &mut Output<'_>) -> Result {
     let mut names = BTreeSet::new();
     if let Some(twice) = nodes.iter().find(|node| !names.insert(&node.name)) {
         return Err(CliError::Usage(format!("node {} is listed twice", twice.name)));
@@ -241,10 +247,13 @@ mod tests {
     use kvs_runtime::config::Config;
 
     fn init(dir: &Path, nodes: &[&str]) -> Result {
-        let parse = |texts: &[&str]| texts.iter().map(|text| parse_node(text).unwrap()).collect();
-        let command =
-            ClusterCommand::Init { nodes: parse(nodes), hosts: Vec::new(), dir: dir.to_owned() };
-        cluster(&command, &mut Output::new(&mut Vec::new(), crate::output::Format::Text))
+        let nodes: Vec<_> = nodes.iter().map(|text| parse_node(text).unwrap()).collect();
+        super::init(
+            &nodes,
+            &[],
+            dir,
+            &mut Output::new(&mut Vec::new(), crate::output::Format::Text),
+        )
     }
 
     fn load(dir: &Path, host: &str) -> Config {

@@ -2,7 +2,9 @@
 
 pub mod backup;
 pub mod init;
+pub mod inventory;
 pub mod manage;
 pub mod quorum;
 pub mod site;
 pub mod ui;
+pub mod wait;

@@ -158,3 +158,21 @@ pub async fn warning_without(client: &Client, name: &str) -> Option<String> {
         counts(&status)
     ))
 }
+
+/// Returns a reason if the strong keys work now and would stop without the node `name`. With fewer
+/// than three voters, that cannot be avoided.
+pub async fn why_needed(client: &Client, name: &str) -> Result<Option<String>> {
+    let status = match fetch(client).await {
+        Err(error) if error.code() == "feature_disabled" => return Ok(None),
+        status => status?,
+    };
+    let votes = status.voters.iter().any(|it| it.name == name && it.state == VoterState::Voting);
+    let all = status.voters.len();
+    Ok((votes && all >= 3 && status.voting() == all / 2 + 1).then(|| {
+        format!(
+            "without {name}, the strong keys would have no majority ({}); start the missing \
+             voter, or replace it with `kvs quorum set`",
+            counts(&status)
+        )
+    }))
+}

@@ -2,6 +2,7 @@
 
 mod absence;
 pub mod commands;
+mod deploy;
 mod editing;
 mod export;
 mod follow;

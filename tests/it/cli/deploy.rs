@@ -1,0 +1,71 @@
+//! The parts of a deployment that need no host. `tests/e2e/deploy` has the rest.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use crate::support::command::{binary, clean, finish, kvs, on};
+use crate::support::{SOON, Site, ensure, eventually};
+
+#[test]
+fn the_script_refuses_a_bad_inventory_before_it_contacts_a_host() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("cluster.conf");
+    symlink(binary(), dir.path().join("kvs")).unwrap();
+    for (last_line, words) in [
+        ("set sync.interval 10x", "`10x` is not a duration"),
+        ("set sync.interval 1ms", "out of range"),
+        ("set sync.intervall 1s", "unknown key"),
+        ("set sync.interval", "cluster.conf:3: expected"),
+        ("set backup.dir /var/lib/kvs-backups", "must be /var/lib/kvs/backups"),
+        ("set node.data_dir /srv", "manages node.data_dir"),
+        ("set http.listen 0.0.0.0:80", "use 0.0.0.0:8080"),
+        ("node a 127.0.0.2", "the node a is listed twice"),
+        ("node b 0::1", "the address ::1 is listed twice"),
+        ("node b 127.0.0.2 ::1", "the host ::1 is listed twice"),
+        ("node b 127.0.0.2:22", "cluster.conf:3"),
+        ("node b 127.0.0.2 host more", "expected `node NAME"),
+        ("site b 127.0.0.2", "kvs site add b"),
+    ] {
+        fs::write(&file, format!("program kvs\r\nnode a ::1\n{last_line}")).unwrap();
+        let mut script = clean("deploy/cluster.sh");
+        script.arg("--inventory").arg(&file).args(["--dry-run", "up"]);
+        finish(script, b"").failed(2, &[words]);
+    }
+}
+
+#[test]
+fn an_inventory_may_have_comments_host_names_ipv6_and_any_line_ends() {
+    kvs(["cluster", "inventory", "deploy/cluster.conf"]).expect(0);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text =
+        "# ours\r\nset http.hosts [\"a\", \"b\"] # two\r\nnode a fd00:0::1 jump\n\nnode b b.test";
+    fs::write(&file, text).unwrap();
+    let printed = kvs(["cluster", "inventory", file.path().to_str().unwrap()]).expect(0).text();
+    let expected = [
+        r#"set KVS_HTTP__HOSTS="[\"a\", \"b\"]""#,
+        "node a fd00::1 jump https://[fd00::1]:8080",
+        "node b b.test b.test https://b.test:8080",
+    ];
+    assert_eq!(printed.lines().collect::<Vec<_>>(), expected);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn waiting_names_the_member_that_is_missing() {
+    let mut cluster = Site::clustered().steady().cluster(3).await;
+    let [n1, _, n3] = &mut cluster.nodes[..] else { panic!("three nodes") };
+    let wait = |words: &[&str]| on(n1, &[&["cluster", "wait"], words].concat());
+    wait(&["n1", "n2", "n3"]).expect(0);
+    wait(&["n2", "n4", "--timeout=1ms"]).failed(1, &["n1 cannot sync with n4", "UDP"]);
+    n1.init_quorum().await;
+    wait(&["--restartable"]).expect(0);
+    n3.stop().await;
+    n1.shows(&n3.id, "stopped").await;
+    wait(&["n2"]).expect(0);
+    wait(&["n3", "--timeout=1ms"]).failed(1, &["n1 cannot sync with n3"]);
+    eventually(SOON, "the majority depends on n1", async || {
+        let ended = wait(&["--restartable", "--timeout=1ms"]);
+        ensure(ended.code == 1 && ended.err.contains("no majority"), || ended.err)
+    })
+    .await;
+}
