@@ -33,13 +33,15 @@
 #   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_SEEDS (1) seeds.
 #   outside     Tests a release build with third-party clients, behind the sample proxies, in a
 #               container and with few file descriptors.
-#   containers  Tests a release build's image, Compose file and pods in Docker, and its Debian
+#   containers  Tests a release build's image and Compose file in Docker, and its Debian
 #               package under systemd. Requires root, docker.io and docker-compose.
 #   packages [DIR]
 #               Builds the packages for x86-64 and arm64, unless DIR has them. Runs both as sites of an
 #               x86-64 cluster, one of them under qemu, and measures the other's memory.
-#   hosts       Tests deploy/cluster.sh with a release build on three simulated hosts. Requires
-#               root.
+#   hosts       Tests deploy/cluster.sh with a release build on five hosts with real systemd. Requires
+#               Debian 12, root and cgroup v1.
+#   kubernetes  Runs deploy/kubernetes/README.md on a real Kubernetes, with IPv4 and then with IPv6.
+#               Requires the same, and micromamba.
 #   bench [NAME ...]
 #               Runs all or the named benchmarks and compares them with tests/bench/aims.tsv. Fails
 #               on a large regression. Takes about 30 minutes and needs an idle machine. Each file
@@ -331,7 +333,12 @@ run_packages() {
 
 run_hosts() {
     build_release || return 1
-    tests/e2e/hosts.sh --bin "$release"
+    tests/e2e/deploy/run.sh "$release" hosts
+}
+
+run_kubernetes() {
+    build_release || return 1
+    tests/e2e/deploy/run.sh "$release" kubernetes 4 && tests/e2e/deploy/run.sh "$release" kubernetes 6
 }
 
 run_model() {

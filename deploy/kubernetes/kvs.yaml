@@ -1,14 +1,16 @@
-# The StatefulSet, its Services and the job that begins the quorum. See kustomization.yaml for instructions.
+# The StatefulSet, its Services and the job that begins the quorum. See README.md for instructions.
 
 # Routes clients to ready nodes.
 apiVersion: v1
 kind: Service
 metadata:
   name: kvs
-  labels: &labels
+  labels:
     app.kubernetes.io/name: kvs
 spec:
-  selector: *labels
+  selector:
+    app.kubernetes.io/name: kvs
+    serving: "true"
   ports:
     - name: https
       port: 8080
@@ -63,8 +65,10 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: kvs
+        # Removing this label from a pod takes it out of the Services for clients and sites.
+        serving: "true"
     spec:
-      # Allow 5 s for in-flight requests, plus time to close the database.
+      # Allow for the preStop pause and 5 s for in-flight requests, plus time to close the database.
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
       securityContext:
@@ -93,29 +97,19 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            - name: POD_IP
-              valueFrom:
-                fieldRef:
-                  fieldPath: status.podIP
             - name: KVS_NODE__NAME
               value: $(POD_NAME)
-            - name: KVS_HTTP__LISTEN
-              value: $(POD_IP):8080
             - name: KVS_HTTP__TLS__CERT
               value: /etc/kvs/keys/$(POD_NAME).pem
             - name: KVS_HTTP__TLS__KEY
               value: /etc/kvs/keys/$(POD_NAME)-key.pem
-            - name: KVS_GOSSIP__LISTEN
-              value: $(POD_IP):7946
-            - name: KVS_PEER__LISTEN
-              value: $(POD_IP):7947
             - name: KVS_PEER__CERT
               value: /etc/kvs/keys/$(POD_NAME).pem
             - name: KVS_PEER__KEY
               value: /etc/kvs/keys/$(POD_NAME)-key.pem
             # For `kubectl exec kvs-0 -- kvs status`, which also needs KVS_TOKEN.
             - name: KVS_URL
-              value: https://$(POD_NAME).kvs-nodes:8080
+              value: https://localhost:8080
             - name: KVS_CA
               value: /etc/kvs/keys/ca.pem
           ports:
@@ -127,6 +121,11 @@ spec:
             - name: peer
               containerPort: 7947
               protocol: UDP
+          # Keep serving until the Services have stopped sending new connections here.
+          lifecycle:
+            preStop:
+              exec:
+                command: ["sleep", "5"]
           # Allow up to an hour to open a large database.
           startupProbe:
             httpGet:

@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# Tests the image, Compose file and Kubernetes pods from deploy/ in Docker.
+# Tests the image and the Compose file from deploy/ in Docker.
 #
 #   tests/e2e/containers.sh --bin PATH
 #
 #   --bin PATH  the binary to put in the image, built for Debian 12
 #
-# Requires root, docker.io and docker-compose, and starts Docker if necessary. The pods rendered by
-# `kubectl kustomize` run as plain containers, without a Kubernetes cluster.
+# Requires root, docker.io and docker-compose, and starts Docker if necessary.
 # Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -45,12 +44,9 @@ at_exit() {
     local status=$?
     if ((status == 1)); then
         compose logs --tail 20 2>/dev/null || true
-        for i in 0 1 2; do $docker logs --tail 20 "kvs-$i" 2>&1 || true; done
     fi
     compose down --volumes --timeout 5 >/dev/null 2>&1 || true
-    $docker rm --force --volumes kvs-0 kvs-1 kvs-2 kvs-quorum kvs-site >/dev/null 2>&1 || true
-    $docker volume rm kvs-0-data kvs-1-data kvs-2-data >/dev/null 2>&1 || true
-    $docker network rm kvs-pods >/dev/null 2>&1 || true
+    $docker rm --force --volumes kvs-site >/dev/null 2>&1 || true
     stop_engine
     rm -rf "$work"
     exit "$status"
@@ -138,46 +134,5 @@ printf 'stopped in %d s\n' "$((SECONDS - began))"
 compose start 2>/dev/null
 for i in 1 2 3; do eventually 90 holds "$i" before the-upgrade; done
 compose down --volumes 2>/dev/null
-
-say "testing the Kubernetes pods"
-if ! command -v kubectl >/dev/null || ! python3 -m venv "$work/python" ||
-    ! "$work/python/bin/pip" install --quiet kubernetes-validate==1.37.0 2>/dev/null; then
-    printf 'SKIPPED: requires kubectl, python3 with venv, and PyPI\n'
-    exit 0
-fi
-cp -r deploy/kubernetes "$work/kubernetes"
-"$bin" cluster init --dir "$work/kubernetes/keys" --host kvs --node kvs-0=kvs-0.kvs-nodes \
-    --node kvs-1=kvs-1.kvs-nodes --node kvs-2=kvs-2.kvs-nodes >/dev/null
-kubectl kustomize "$work/kubernetes" >"$work/manifest"
-for version in 1.28 1.37; do
-    "$work/python/bin/kubernetes-validate" --strict --quiet -k "$version" "$work/manifest" ||
-        fail "the manifests are invalid for Kubernetes $version"
-done
-$docker network create --subnet 10.213.0.0/24 kvs-pods >/dev/null
-"$work/python/bin/python" tests/e2e/pods.py "$work/manifest" "$work/pods" kvs-test >"$work/commands"
-pods() { docker=$docker bash -e "$work/commands" >/dev/null; }
-# Start them together, like podManagementPolicy: Parallel.
-pods
-token=$("$bin" token new --key "$work/kubernetes/keys/ops.key" --scope admin --expires 1h)
-pod() { $docker exec -e "KVS_TOKEN=$token" "kvs-$1" kvs "${@:2}"; }
-pod_alive() { [[ $(pod "$1" status) == *": 3 alive"* ]]; }
-pod_holds() { [[ $(pod "$1" get "$2") == "$3" ]]; }
-for i in 0 1 2; do eventually 60 pod_alive "$i"; done
-eventually 60 pod 0 put greeting hello
-eventually 20 pod_holds 2 greeting hello
-[[ $(timeout 60 "$docker" wait kvs-quorum) == 0 ]] || fail "the job failed: $($docker logs kvs-quorum)"
-pod 2 put strong/greeting hello >/dev/null
-printf 'three empty pods found each other through one DNS name\n'
-$docker kill kvs-0 kvs-1 kvs-2 >/dev/null
-$docker rm kvs-0 kvs-1 kvs-2 kvs-quorum >/dev/null
-# Restart with the same volumes but different addresses.
-sed -i 's/10\.213\.0\.1\([0-9]\)/10.213.0.2\1/g' "$work/commands"
-pods
-for i in 0 1 2; do
-    eventually 90 pod_alive "$i"
-    eventually 60 pod_holds "$i" greeting hello
-    eventually 60 pod_holds "$i" strong/greeting hello
-done
-printf 'they rejoined with their data at new addresses\n'
 
 say "passed in $SECONDS s"

@@ -10,6 +10,7 @@
 #   ```sh ci      Part of CI. Not run here, but the script must exist.
 #   ```sh long    A long run. Not run here, but the script must exist.
 #   ```sh programs  Needs programs written for Consul. `tests/long.sh consul` runs it.
+#   ```sh hosts, ```sh kubernetes  The long run of that name runs it.
 #   ```toml FILE  Written to FILE before any command runs.
 #
 # Commands run in a copy of deploy/ and src/ with an empty home directory. /etc/kvs and /var/lib/kvs

@@ -30,7 +30,6 @@ prepare_ci_tools() {
     install_optional nodejs node
     install_optional npm npm
     install_optional python3-venv python3
-    if [[ $(id -u) == 0 ]]; then install_optional openssh-server /usr/sbin/sshd; fi
     extract_optional shellcheck usr/bin/shellcheck --version
     extract_optional prometheus usr/bin/promtool --version
     extract_optional nginx usr/sbin/nginx -v

@@ -10,14 +10,16 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// When you add a README or a page in `deploy/docs`, list it here and add a test below. The commands in
-/// CONSUL.md need other programs, so `tests/long.sh consul` runs them.
-const READMES: [&str; 10] = [
+/// CONSUL.md need other programs, so `tests/long.sh consul` runs them, and those for Kubernetes are
+/// run by `tests/long.sh kubernetes`.
+const READMES: [&str; 11] = [
     "README.md",
     "deploy/README.md",
     "deploy/docs/OPERATE.md",
     "deploy/docs/RUNBOOKS.md",
     "deploy/docs/USE.md",
     "deploy/docs/CONSUL.md",
+    "deploy/kubernetes/README.md",
     "certs/README.md",
     "src/README.md",
     "tests/README.md",
@@ -26,13 +28,13 @@ const READMES: [&str; 10] = [
 
 /// Info strings of fenced blocks. `tests/e2e/readme.sh --help` says what it does with each.
 const RUN: &str = "sh";
-const NOT_RUN_HERE: [&str; 3] = ["sh ci", "sh long", "sh programs"];
+const NOT_RUN_HERE: [&str; 5] = ["sh ci", "sh long", "sh programs", "sh hosts", "sh kubernetes"];
 /// A file name may follow.
 const NO_COMMANDS: [&str; 8] = ["text", "json", "toml", "yaml", "hcl", "python", "js", "go"];
 
 /// Below the ephemeral port range.
 const FIRST_PORT: u16 = 20_000;
-const GROUPS: u16 = 75;
+const GROUPS: u16 = 68;
 /// Each README needs 4 TCP ports and, 1,000 higher, 8 UDP ports.
 const TCP_PORTS: u16 = 4;
 const UDP_PORTS: u16 = 8;
