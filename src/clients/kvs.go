@@ -58,15 +58,37 @@ func details(err error) *Error {
 
 // Client uses one node until it fails, and then the next. Goroutines can share it.
 type Client struct {
-	urls  []string
-	token string
-	http  *http.Client
-	node  atomic.Int64
+	urls      []string
+	token     atomic.Value // a string
+	tokenFile string
+	http      *http.Client
+	node      atomic.Int64
 }
 
-// FromEnv calls New with KVS_URL, KVS_TOKEN and KVS_CA.
+// FromEnv calls New with KVS_URL, KVS_TOKEN and KVS_CA. Without a token, it uses KVS_TOKEN_FILE.
 func FromEnv() (*Client, error) {
-	return New(os.Getenv("KVS_URL"), os.Getenv("KVS_TOKEN"), os.Getenv("KVS_CA"))
+	c, err := New(os.Getenv("KVS_URL"), os.Getenv("KVS_TOKEN"), os.Getenv("KVS_CA"))
+	if file := os.Getenv("KVS_TOKEN_FILE"); err == nil && file != "" && c.token.Load() == "" {
+		err = c.UseTokenFile(file)
+	}
+	return c, err
+}
+
+// UseTokenFile makes each request read the token from a file. Call it before the first request.
+func (c *Client) UseTokenFile(path string) error {
+	c.tokenFile = path
+	_, err := os.ReadFile(path)
+	return err
+}
+
+func (c *Client) currentToken() string {
+	if c.tokenFile != "" {
+		// The file may be empty or missing for a moment while it is replaced.
+		if text, _ := os.ReadFile(c.tokenFile); len(text) > 0 {
+			c.token.Store(string(text))
+		}
+	}
+	return strings.TrimSpace(c.token.Load().(string))
 }
 
 // New takes the nodes, separated by commas, a token and a PEM file. Each may be empty.
@@ -87,7 +109,8 @@ func New(urls, token, ca string) (*Client, error) {
 	}
 	// Following a redirect would turn a write into a read that succeeds.
 	stay := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	c := &Client{token: strings.TrimSpace(token)}
+	c := &Client{}
+	c.token.Store(token)
 	c.http = &http.Client{Transport: transport, CheckRedirect: stay}
 	for _, one := range strings.Split(urls, ",") {
 		one = strings.TrimRight(strings.TrimSpace(one), "/")
@@ -112,6 +135,57 @@ func (c *Client) Put(ctx context.Context, key string, value any, ttl time.Durati
 		query = "?ttl=" + duration(ttl)
 	}
 	return c.write(ctx, key, query, value, envelope{}, headers{})
+}
+
+// Delete deletes key if it exists.
+func (c *Client) Delete(ctx context.Context, key string) error {
+	r := request{method: "DELETE", path: "/kv/" + quote(key), headers: headers{"Idempotency-Key": uuid7()}}
+	err := c.repeat(ctx, r, nil)
+	if Code(err) == "key_not_found" {
+		return nil
+	} else if details(err).inDoubt {
+		detail := fmt.Sprintf("%s may have been deleted (%v)", key, err)
+		return &Error{Code: "outcome_unknown", Detail: detail, cause: err}
+	}
+	return err
+}
+
+// List returns the keys under prefix with the bytes of their values. It is not a snapshot.
+func (c *Client) List(ctx context.Context, prefix string) (map[string][]byte, error) {
+	all := map[string][]byte{}
+	for after := ""; ; {
+		var page struct {
+			Items []envelope
+			Next  string
+		}
+		path := "/scan/" + quote(prefix) + "?values=true&limit=1000&after=" + url.QueryEscape(after)
+		if err := c.repeat(ctx, request{method: "GET", path: path}, &page); err != nil {
+			return nil, err
+		}
+		for _, item := range page.Items {
+			all[item.Key] = item.bytes()
+		}
+		if after = page.Next; after == "" {
+			return all, nil
+		}
+	}
+}
+
+// Outcome says which list of a transaction has run, and has a result for each of its operations.
+type Outcome struct {
+	Succeeded bool
+	Failed    []int // the comparisons that failed
+	Results   []json.RawMessage
+}
+
+// Txn runs a transaction, which is any value whose JSON is as "kvs txn --help" describes it. It
+// never runs twice. After the error "outcome_unknown", it may have run.
+func (c *Client) Txn(ctx context.Context, txn any) (outcome Outcome, err error) {
+	r := request{method: "POST", path: "/txn", headers: headers{"Content-Type": "application/json"}}
+	if r.body, err = json.Marshal(txn); err == nil {
+		err = c.repeat(ctx, r, &outcome)
+	}
+	return outcome, err
 }
 
 // Update replaces the value with change(value), keeps its expiry, and returns the new value. A
@@ -173,26 +247,34 @@ func (c *Client) write(ctx context.Context, key, query string, value any, old en
 }
 
 // Mirror keeps its last values while no node answers. After a permanent error, such as an expired
-// token, reading it returns that error.
+// token, reading it returns that error. With a token file, it waits for a new token instead.
 type Mirror struct {
-	mutex  sync.RWMutex
-	values map[string]envelope
-	next   map[string]envelope // the copy that is being filled, if any
-	err    error
+	mutex   sync.RWMutex
+	values  map[string]envelope
+	changes map[string]*envelope // since the last "ready"; nil stands for a delete
+	isReset bool                 // whether they replace all values
+	err     error
 }
 
 // Mirror returns a complete copy of prefix and the keys under it, which stays current until ctx
-// ends. Unless onChange is nil, it is called once the copy is complete, and after each change.
+// ends. Unless onChange is nil, it is called once the copy is complete, and after each change. The
+// copy never shows a part of a transaction that its node has committed.
 func (c *Client) Mirror(ctx context.Context, prefix string, onChange func(*Mirror)) (*Mirror, error) {
-	m := &Mirror{}
+	m := &Mirror{changes: map[string]*envelope{}}
 	begun := make(chan error, 1)
 	var once sync.Once
 	go func() {
 		err := m.follow(ctx, c, prefix, func() {
+			defer func() {
+				// The next change may be the correction.
+				if problem := recover(); problem != nil {
+					log.Println("the callback of a kvs mirror has panicked:", problem)
+				}
+				once.Do(func() { begun <- nil })
+			}()
 			if onChange != nil {
 				onChange(m)
 			}
-			once.Do(func() { begun <- nil })
 		})
 		if m.values != nil && ctx.Err() == nil {
 			log.Println("a kvs mirror has stopped:", err)
@@ -260,7 +342,10 @@ func (m *Mirror) follow(ctx context.Context, c *Client, prefix string, changed f
 	}
 	for {
 		failed := c.send(ctx, node, r, readEvents)
-		if !failed.temporary || (m.values == nil && time.Now().After(deadline)) {
+		if failed.Code == "unauthenticated" && c.tokenFile != "" && m.values != nil {
+			log.Println("a kvs mirror is waiting for a new token:", failed)
+			sleep(ctx, 20*pause)
+		} else if !failed.temporary || (m.values == nil && time.Now().After(deadline)) {
 			return failed
 		}
 		node++
@@ -275,25 +360,30 @@ func (m *Mirror) follow(ctx context.Context, c *Client, prefix string, changed f
 
 // apply returns whether readers can see the event's effect.
 func (m *Mirror) apply(event string, data envelope) bool {
-	m.mutex.Lock()
-	defer m.mutex.Unlock()
-	values := m.values
-	if m.next != nil {
-		values = m.next
+	switch {
+	case event == "reset":
+		m.changes, m.isReset = map[string]*envelope{}, true
+	case event == "put":
+		m.changes[data.Key] = &data
+	case event == "delete" || event == "expire":
+		m.changes[data.Key] = nil
+	case event == "ready" && (m.isReset || len(m.changes) > 0):
+		m.mutex.Lock()
+		defer m.mutex.Unlock()
+		if m.isReset {
+			m.values = map[string]envelope{}
+		}
+		for key, found := range m.changes {
+			if found != nil {
+				m.values[key] = *found
+			} else {
+				delete(m.values, key)
+			}
+		}
+		m.changes, m.isReset = map[string]*envelope{}, false
+		return true
 	}
-	switch event {
-	case "reset":
-		m.next = map[string]envelope{}
-	case "put":
-		values[data.Key] = data
-	case "delete", "expire":
-		delete(values, data.Key)
-	case "ready":
-		m.values, m.next = values, nil
-	default:
-		return false
-	}
-	return m.next == nil
+	return false
 }
 
 // readBlock reads one Server-Sent Event, and fails if it is cut off.
@@ -458,6 +548,11 @@ func (c *Client) repeat(ctx context.Context, r request, into any) error {
 		if failed.Code != "rate_limited" && failed.Code != "overloaded" && ctx.Err() != context.Canceled {
 			c.node.CompareAndSwap(node, node+1)
 		}
+		// The next node could not tell that it is a retry.
+		if inDoubt && r.path == "/txn" {
+			detail := fmt.Sprintf("the transaction may have run (%v)", failed)
+			return &Error{Code: "outcome_unknown", Detail: detail, cause: failed}
+		}
 		if time.Now().After(deadline) || !sleep(ctx, pause) {
 			failed.cause = ctx.Err()
 			return failed
@@ -489,8 +584,8 @@ func (c *Client) send(ctx context.Context, node int64, r request, read func(io.R
 	if err != nil {
 		return &Error{Code: "bad_request", Detail: err.Error()}
 	}
-	if c.token != "" {
-		message.Header.Set("Authorization", "Bearer "+c.token)
+	if token := c.currentToken(); token != "" {
+		message.Header.Set("Authorization", "Bearer "+token)
 	}
 	for name, value := range r.headers {
 		message.Header.Set(name, value)

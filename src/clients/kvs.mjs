@@ -1,8 +1,9 @@
 // A client for kvs. Copy this file into your program; it needs only Node.js 18.
 //
-// It reads KVS_URL (nodes, separated by commas), KVS_TOKEN and KVS_CA (a PEM file). A string is
-// stored as text, a Uint8Array as it is, and anything else as JSON. As always in JavaScript,
-// integers above 2^53 are rounded when they are read.
+// It reads KVS_URL (nodes, separated by commas), KVS_CA (a PEM file), and KVS_TOKEN or
+// KVS_TOKEN_FILE, which is read again for each request. A string is stored as text, a Uint8Array as
+// it is, and anything else as JSON. As always in JavaScript, integers above 2^53 are rounded when
+// they are read.
 
 import { randomUUID } from 'node:crypto';
 import { readFileSync } from 'node:fs';
@@ -32,9 +33,10 @@ export class KvsError extends Error {
 export class Client {
   #nodes;
 
-  constructor({ url, token, ca } = {}) {
+  constructor({ url, token, ca, tokenFile } = {}) {
     url ||= process.env.KVS_URL || 'http://127.0.0.1:8080';
-    token ||= process.env.KVS_TOKEN;
+    if (!tokenFile) token ||= process.env.KVS_TOKEN;
+    tokenFile = token ? undefined : tokenFile || process.env.KVS_TOKEN_FILE;
     ca ||= process.env.KVS_CA;
     const urls = url.split(',').map((one) => one.trim());
     if (!urls.every((one) => /^https?:\/\//.test(one))) {
@@ -42,7 +44,8 @@ export class Client {
     }
     this.#nodes = new Nodes({
       urls: urls.map((one) => new URL(one)),
-      headers: token ? { authorization: `Bearer ${token.trim()}` } : {},
+      token: tokenFile ? readFileSync(tokenFile, 'utf8') : token,
+      tokenFile,
       ca: ca ? readFileSync(ca) : undefined,
     });
   }
@@ -56,6 +59,32 @@ export class Client {
   /** Stores a value, which expires after `ttl` seconds if that is given. */
   async put(key, value, { ttl } = {}) {
     await this.#write(key, ttl === undefined ? '' : `?ttl=${duration(ttl)}`, encode(value), {});
+  }
+
+  /** Deletes `key` if it exists. */
+  async delete(key) {
+    await this.#write(key, '', { type: 'text/plain' }, {}, 'DELETE');
+  }
+
+  /** Returns a Map of the keys under `prefix` and their values. It is not a snapshot. */
+  async list(prefix) {
+    const values = new Map();
+    for (let page = { next: '' }; 'next' in page; ) {
+      const path = `/scan/${quote(prefix)}?values=true&limit=1000&after=${quote(page.next)}`;
+      page = JSON.parse(await this.#nodes.request('GET', path));
+      for (const item of page.items) values.set(item.key, decode(item));
+    }
+    return values;
+  }
+
+  /**
+   * Runs `{ compare, success, failure }` as `kvs txn --help` describes it, and returns `{ succeeded,
+   * results }`. It never runs twice. After the error `outcome_unknown`, it may have run.
+   */
+  async txn(lists) {
+    const headers = { 'content-type': 'application/json' };
+    const body = JSON.stringify(lists);
+    return JSON.parse(await this.#nodes.request('POST', '/txn', { body, headers }));
   }
 
   /**
@@ -81,12 +110,18 @@ export class Client {
 
   /**
    * Returns a complete copy of `prefix` and the keys under it, which stays current until it is
-   * closed. Calls `onChange(mirror)` once the copy is complete, and after each change.
+   * closed. Calls `onChange(mirror)` once the copy is complete, and after each change. The copy
+   * never shows a part of a transaction that its node has committed.
    */
   mirror(prefix, onChange) {
     return new Promise((resolve, reject) => {
       const changed = async (mirror) => {
-        await onChange?.(mirror);
+        try {
+          await onChange?.(mirror);
+        } catch (error) {
+          // The next change may be the correction.
+          console.error('the callback of a kvs mirror has failed:', error);
+        }
         resolve(mirror);
       };
       new Mirror(this.#nodes, prefix, changed, reject);
@@ -121,12 +156,13 @@ export class Client {
     }
   }
 
-  async #write(key, query, { body, type }, condition) {
+  async #write(key, query, { body, type }, condition, method = 'PUT') {
     const version = uuid7();
     const headers = { 'content-type': type, 'idempotency-key': version, ...condition };
     try {
-      await this.#nodes.request('PUT', `/kv/${quote(key)}${query}`, { body, headers });
+      await this.#nodes.request(method, `/kv/${quote(key)}${query}`, { body, headers });
     } catch (error) {
+      if (error.code === 'key_not_found') return; // there is nothing to delete
       if (!error.inDoubt) throw error;
       if (error.code === 'precondition_failed') {
         // The voters give every try the same answer.
@@ -141,8 +177,17 @@ export class Client {
 }
 
 class Nodes {
-  constructor({ urls, headers, ca }) {
-    Object.assign(this, { urls, headers, ca, current: 0 });
+  constructor({ urls, token, tokenFile, ca }) {
+    Object.assign(this, { urls, token, tokenFile, ca, current: 0 });
+  }
+
+  authorization() {
+    try {
+      if (this.tokenFile) this.token = readFileSync(this.tokenFile, 'utf8').trim() || this.token;
+    } catch {
+      // The file may be empty or missing for a moment while it is replaced.
+    }
+    return this.token ? { authorization: `Bearer ${this.token.trim()}` } : {};
   }
 
   /** Repeats a request on one node after another, and returns the body of the response. */
@@ -162,6 +207,10 @@ class Nodes {
         if (!error.isTemporary) throw error;
         // Local keys are best written on one node, so wait for one that is only busy.
         if (!['rate_limited', 'overloaded'].includes(error.code)) this.leave(node);
+        // The next node could not tell that it is a retry.
+        if (inDoubt && path === '/txn') {
+          throw new KvsError('outcome_unknown', `the transaction may have run (${error.message})`);
+        }
         if (performance.now() > deadline) throw error;
       }
       await sleep(PAUSE_MS);
@@ -175,7 +224,7 @@ class Nodes {
     const request = (isTls ? https : http).request(url, {
       method,
       path: url.pathname.replace(/\/$/, '') + path,
-      headers: { ...this.headers, ...headers },
+      headers: { ...this.authorization(), ...headers },
       ca: this.ca,
       signal,
     });
@@ -212,7 +261,7 @@ class Nodes {
 
 /**
  * Keeps its last values while no node answers. After a permanent error, such as an expired token,
- * reading it throws that error.
+ * reading it throws that error. With a token file, it waits for a new token instead.
  */
 class Mirror {
   #values;
@@ -245,13 +294,22 @@ class Mirror {
 
   async #follow(events, onChange) {
     let values = new Map();
+    const changes = new Map();
     for await (const [name, data] of events) {
-      if (name === 'reset') values = new Map();
-      else if (name === 'put') values.set(data.key, decode(data));
-      else if (name === 'delete' || name === 'expire') values.delete(data.key);
-      else if (name === 'ready') this.#values = values;
-      else continue;
-      if (values === this.#values) await onChange(this);
+      if (name === 'reset') {
+        values = new Map();
+        changes.clear();
+      } else if (['put', 'delete', 'expire'].includes(name)) {
+        changes.set(data.key, name === 'put' && data);
+      } else if (name === 'ready' && (changes.size > 0 || values !== this.#values)) {
+        for (const [key, envelope] of changes) {
+          if (envelope) values.set(key, decode(envelope));
+          else values.delete(key);
+        }
+        changes.clear();
+        this.#values = values;
+        await onChange(this);
+      }
     }
   }
 
@@ -273,7 +331,12 @@ class Mirror {
         }
         throw new KvsError('unavailable', 'the stream ended', { isTemporary: true });
       } catch (error) {
-        if (!error.isTemporary || (!this.#values && performance.now() > deadline)) throw error;
+        if (error.code === 'unauthenticated' && nodes.tokenFile && this.#values) {
+          console.error('a kvs mirror is waiting for a new token:', error.message);
+          await sleep(20 * PAUSE_MS, null, { signal });
+        } else if (!error.isTemporary || (!this.#values && performance.now() > deadline)) {
+          throw error;
+        }
       }
       node = (node + 1) % nodes.urls.length;
       if (nodes.current !== followed) node = followed = nodes.current;

@@ -1,7 +1,8 @@
 """A client for kvs. Copy this file into your program; it needs only Python 3.8.
 
-It reads KVS_URL (nodes, separated by commas), KVS_TOKEN and KVS_CA (a PEM file). A `str` is stored
-as text, `bytes` as they are, and anything else as JSON. Threads can share a client.
+It reads KVS_URL (nodes, separated by commas), KVS_CA (a PEM file), and KVS_TOKEN or KVS_TOKEN_FILE,
+which is read again for each request. A `str` is stored as text, `bytes` as they are, and anything
+else as JSON. Threads can share a client.
 """
 
 import base64
@@ -23,6 +24,7 @@ PATIENCE = 20  # how long a request keeps trying
 PAUSE = 0.1
 NETWORK_ERRORS = (OSError, http.client.HTTPException)
 TEMPORARY = (408, 429, 502, 503, 504)
+LOG = logging.getLogger(__name__)
 
 
 class Error(Exception):
@@ -39,14 +41,15 @@ class Error(Exception):
 class Client:
     """Uses one node until it fails, and then the next."""
 
-    def __init__(self, url=None, token=None, ca=None):
+    def __init__(self, url=None, token=None, ca=None, token_file=None):
         urls = url or os.environ.get("KVS_URL") or "http://127.0.0.1:8080"
         self._nodes = [urlsplit(one.strip().rstrip("/")) for one in urls.split(",")]
         if any(node.scheme not in ("http", "https") for node in self._nodes):
             raise ValueError(f"each URL must start with http:// or https://: {urls}")
         self._node = 0
-        token = token or os.environ.get("KVS_TOKEN")
-        self._headers = {"Authorization": f"Bearer {token.strip()}"} if token else {}
+        self._token = token or (not token_file and os.environ.get("KVS_TOKEN"))
+        self._token_file = not self._token and (token_file or os.environ.get("KVS_TOKEN_FILE"))
+        self._authorization()  # fails early if the file is missing
         self._tls = ssl.create_default_context(cafile=ca or os.environ.get("KVS_CA") or None)
 
     def get(self, key, default=None):
@@ -58,6 +61,27 @@ class Client:
         """Stores a value, which expires after `ttl` seconds if that is given."""
         query = "" if ttl is None else f"?ttl={_duration(ttl)}"
         self._write(key, query, *_encode(value), {})
+
+    def delete(self, key):
+        """Deletes `key` if it exists."""
+        self._write(key, "", None, "text/plain", {}, "DELETE")
+
+    def list(self, prefix):
+        """Returns a dict of the keys under `prefix` and their values. It is not a snapshot."""
+        values, page = {}, {"next": ""}
+        while "next" in page:
+            path = f"/scan/{quote(prefix)}?values=true&limit=1000&after={quote(page['next'])}"
+            page = json.loads(self._request("GET", path))
+            values.update((item["key"], _decode(item)) for item in page["items"])
+        return values
+
+    def txn(self, compare=(), success=(), failure=()):
+        """Runs a transaction as `kvs txn --help` describes it, and returns a dict with `succeeded`
+        and `results`. It never runs twice. After the error `outcome_unknown`, it may have run.
+        """
+        lists = {"compare": compare, "success": success, "failure": failure}
+        body = json.dumps(lists, allow_nan=False).encode()
+        return json.loads(self._request("POST", "/txn", body, {"Content-Type": "application/json"}))
 
     def update(self, key, change, default=None):
         """Replaces the value with `change(value)`, keeps its expiry, and returns the new value.
@@ -81,6 +105,7 @@ class Client:
         """Returns a complete copy of `prefix` and the keys under it, which a thread keeps current.
 
         That thread calls `on_change(mirror)` once the copy is complete, and after each change.
+        The copy never shows a part of a transaction that its node has committed.
         """
         return Mirror(self, prefix, on_change)
 
@@ -104,12 +129,14 @@ class Client:
             if error.code != "key_not_found":
                 raise
 
-    def _write(self, key, query, body, content_type, condition):
+    def _write(self, key, query, body, content_type, condition, method="PUT"):
         version = _uuid7()
         headers = {"Content-Type": content_type, "Idempotency-Key": version, **condition}
         try:
-            self._request("PUT", f"/kv/{quote(key)}{query}", body, headers)
+            self._request(method, f"/kv/{quote(key)}{query}", body, headers)
         except Error as error:
+            if error.code == "key_not_found":  # there is nothing to delete
+                return
             if not error.in_doubt:
                 raise
             if error.code == "precondition_failed":
@@ -148,6 +175,9 @@ class Client:
             # Local keys are best written on one node, so wait for one that is only busy.
             if error.code not in ("rate_limited", "overloaded"):
                 self._leave(node)
+            if in_doubt and path == "/txn":  # the next node could not tell that it is a retry
+                error = Error("outcome_unknown", f"the transaction may have run ({error})")
+                break
             if time.monotonic() > deadline:
                 break
             time.sleep(PAUSE)
@@ -157,13 +187,14 @@ class Client:
     @contextmanager
     def _connect(self, node, silence):
         url = self._nodes[node]
+        authorization = self._authorization()
         if url.scheme == "https":
             connection = http.client.HTTPSConnection(url.netloc, timeout=silence, context=self._tls)
         else:
             connection = http.client.HTTPConnection(url.netloc, timeout=silence)
 
         def send(method, path, body, headers):
-            headers = {**self._headers, **(headers or {})}
+            headers = {**authorization, **(headers or {})}
             # A node that refuses a large body hangs up, but has said why.
             with suppress(ConnectionError, ssl.SSLEOFError):
                 connection.request(method, url.path + path, body, headers)
@@ -172,6 +203,13 @@ class Client:
         with closing(connection):
             connection.connect()
             yield send
+
+    def _authorization(self):
+        if self._token_file:
+            with open(self._token_file) as file:
+                # The file is empty for a moment while it is rewritten.
+                self._token = file.read().strip() or self._token
+        return {"Authorization": f"Bearer {self._token.strip()}"} if self._token else {}
 
     def _leave(self, node):
         if self._node == node:  # another thread may have moved on already
@@ -184,11 +222,12 @@ class Client:
 
 class Mirror:
     """Keeps its last values while no node answers. After a permanent error, such as an expired
-    token, reading it raises that error.
+    token, reading it raises that error. With a token file, it waits for a new token instead.
     """
 
     def __init__(self, client, prefix, on_change):
         self._values = None
+        self._switching = threading.Lock()
         self._error = None
         self._begun = threading.Event()
         events = self._events(client, f"/watch/{quote(prefix)}?mirror=true")
@@ -198,11 +237,13 @@ class Mirror:
 
     def get(self, key, default=None):
         """Returns the value of `key`, which includes the prefix."""
-        return self._checked().get(key, default)
+        with self._switching:
+            return self._checked().get(key, default)
 
     def all(self):
         """Returns a dict of all keys and values."""
-        return dict(self._checked())
+        with self._switching:
+            return dict(self._checked())
 
     def close(self):
         self._error = ValueError("the mirror is closed")
@@ -213,29 +254,37 @@ class Mirror:
         return self._values
 
     def _follow(self, events, on_change):
-        values = {}
+        values, changes = {}, {}
         try:
             for name, data in events:
                 if name == "reset":
-                    values = {}
-                elif name == "put":
-                    values[data["key"]] = _decode(data)
-                elif name in ("delete", "expire"):
-                    values.pop(data["key"], None)
-                elif name == "ready":
-                    self._values = values
-                else:
-                    continue
-                if values is self._values:
-                    if on_change:
-                        on_change(self)
+                    values, changes = {}, {}
+                elif name in ("put", "delete", "expire"):
+                    changes[data["key"]] = data if name == "put" else None
+                elif name == "ready" and (changes or values is not self._values):
+                    self._switch(values, changes)
+                    changes = {}
+                    try:
+                        if on_change:
+                            on_change(self)
+                    except Exception:  # the next change may be the correction
+                        LOG.exception("the callback of a kvs mirror has failed")
                     self._begun.set()
         except Exception as error:
             if self._begun.is_set() and not self._error:
-                logging.getLogger(__name__).exception("a kvs mirror has stopped")
+                LOG.exception("a kvs mirror has stopped")
             self._error = error
         events.close()
         self._begun.set()
+
+    def _switch(self, values, changes):
+        with self._switching:
+            for key, envelope in changes.items():
+                if envelope:
+                    values[key] = _decode(envelope)
+                else:
+                    values.pop(key, None)
+            self._values = values
 
     def _events(self, client, path):
         deadline = time.monotonic() + PATIENCE
@@ -248,7 +297,10 @@ class Mirror:
                     response = send("GET", path, None, {"Last-Event-ID": position})
                     if response.status != 200:
                         error = _rejection(response)
-                        if response.status not in TEMPORARY:
+                        if response.status == 401 and client._token_file and self._begun.is_set():
+                            LOG.warning("a kvs mirror is waiting for a new token: %s", error)
+                            time.sleep(20 * PAUSE)
+                        elif response.status not in TEMPORARY:
                             raise error
                     else:
                         for block in _blocks(response):

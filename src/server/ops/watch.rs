@@ -2,6 +2,9 @@
 //!
 //! A mirror first lists the current values. The list is not a snapshot, so it then replays the
 //! changes since the list began, and only then is ready. Otherwise values would go back in time.
+//!
+//! It is ready again after each later change, once it has reached what was then the end of the feed.
+//! The feed grows by whole commits, so `ready` never falls inside a transaction.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +39,7 @@ pub(crate) enum Event<'a> {
     Superseded(Box<Superseded>),
     /// The watcher must forget what it knows, and read the keys again unless it is a mirror.
     Reset,
-    /// A mirror has all current values.
+    /// A mirror has the values as they were at the end of some commit.
     Ready,
     /// Nothing has happened, but the position may have moved.
     Heartbeat,
@@ -52,7 +55,7 @@ pub(crate) struct WatchOptions {
     pub(crate) render: fn(FeedPosition, Event<'_>, &mut Vec<u8>),
 }
 
-/// What a watch sends next. A mirror goes through these in order.
+/// What a watch sends next. A mirror goes through these in order, and repeats the last two.
 enum WatchStage {
     Reset,
     /// The key that has the prefix's name.
@@ -144,8 +147,7 @@ impl Watch {
             WatchStage::OwnKey => return Box::pin(self.begin_list()).await,
             WatchStage::List(scan) => {
                 let Some(page) = Box::pin(scan.next()).await? else {
-                    let end = Box::pin(self.ops.store().feed().settled_position()).await;
-                    self.stage = WatchStage::Replay(end);
+                    self.replay_all_that_was_read().await;
                     return Ok(Bytes::new());
                 };
                 return Box::pin(self.render_puts(NOWHERE, page.map(|page| page.items))).await;
@@ -158,7 +160,16 @@ impl Watch {
             }
         };
         let event = match next {
-            Ok(Ok(Some(change))) => return self.render_change(&change).await,
+            Ok(Ok(Some(change))) => {
+                if self.options.is_mirror && matches!(self.stage, WatchStage::Changes) {
+                    let end = self.ops.store().feed().position();
+                    self.stage = WatchStage::Replay(end);
+                    if end.position < change.at.position {
+                        self.replay_all_that_was_read().await;
+                    }
+                }
+                return self.render_change(&change).await;
+            }
             Ok(Ok(None)) => {
                 self.stage = WatchStage::Changes;
                 Event::Ready
@@ -176,6 +187,11 @@ impl Watch {
         };
         let position = self.watcher.position();
         Ok(self.render(position, event))
+    }
+
+    /// Puts off `ready` until the end of every commit that a read may have seen.
+    async fn replay_all_that_was_read(&mut self) {
+        self.stage = WatchStage::Replay(Box::pin(self.ops.store().feed().settled_position()).await);
     }
 
     /// Starts a mirror's list, and returns the value of the key that has the prefix's name.
@@ -267,7 +283,9 @@ impl Watch {
             drop(permit);
             // This version is gone. Waiting for the next would leave the key out at `ready`, and on
             // a busy key the next may be gone too.
-            let Some(current) = self.ops.load(&self.caller, key, Load::Envelope).await? else {
+            let current = self.ops.load(&self.caller, key, Load::Envelope).await?;
+            self.replay_all_that_was_read().await;
+            let Some(current) = current else {
                 return Ok(self.render(at, Event::Heartbeat));
             };
             if current.value.header != *header && self.sent_early.len() < SENT_EARLY_MAX {

@@ -8,6 +8,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{OnceCell, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -280,9 +281,29 @@ impl Watcher {
         // Until there is a subscription, the position has not been checked, and may be another node's.
         while self.backlog.is_empty() && (self.live.is_none() || self.read.position < end.position)
         {
-            self.catch_up().await?;
+            if !self.take_queued(end) {
+                self.catch_up().await?;
+            }
         }
-        Ok(self.backlog.pop_front())
+        let is_due = self.backlog.front().is_some_and(|next| next.at.position <= end.position);
+        Ok(if is_due { self.backlog.pop_front() } else { None })
+    }
+
+    /// Moves towards `end` without reading the disk. Returns whether that was possible.
+    fn take_queued(&mut self, end: FeedPosition) -> bool {
+        let Some(live) = self.live.as_mut().filter(|live| live.after <= self.read.position) else {
+            return false;
+        };
+        match live.queue.try_recv() {
+            Ok(change) if change.at.position > self.read.position => {
+                self.read.position = change.at.position;
+                self.backlog.push_back(change);
+            }
+            Ok(_) => {}
+            Err(TryRecvError::Empty) => return self.position().position >= end.position,
+            Err(TryRecvError::Disconnected) => self.live = None,
+        }
+        true
     }
 
     /// The position to resume from. It advances with the feed even if nothing changes under the

@@ -3,6 +3,7 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"os"
 	"reflect"
@@ -28,6 +29,19 @@ func main() {
 		if kvs.Code(db.Get(ctx, key, new(string))) != "key_not_found" {
 			panic(key)
 		}
+		check(db.Delete(ctx, key+"/0"))
+		check(db.Delete(ctx, key+"/0"))
+		if all, _ := db.List(ctx, key); len(all) != 5 || string(all[key+"/2"]) != "hi" {
+			panic(all)
+		}
+	case "txn":
+		outcome, err := db.Txn(ctx, json.RawMessage(key))
+		check(err)
+		fmt.Println(outcome.Succeeded)
+	case "count":
+		all, err := db.List(ctx, key)
+		check(err)
+		fmt.Println(len(all))
 	case "append":
 		_, err = kvs.Update(ctx, db, key, func(text string) string { return text + "x" })
 	case "hold":
@@ -66,6 +80,9 @@ func printKeys(mirror *kvs.Mirror) {
 	}
 	sort.Strings(keys)
 	fmt.Println(strings.Join(keys, " "))
+	if _, isBad := all["app/bad"]; isBad {
+		panic("a bad value")
+	}
 }
 
 func check(err error) {

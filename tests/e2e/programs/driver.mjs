@@ -19,6 +19,13 @@ try {
     assert.deepEqual([...mirror.all().values()], values);
     mirror.close();
     assert.equal(await db.get(key), undefined);
+    await db.delete(`${key}/0`);
+    await db.delete(`${key}/0`);
+    assert.deepEqual([...(await db.list(key)).values()], values.slice(1));
+  } else if (action === 'txn') {
+    console.log((await db.txn(JSON.parse(key))).succeeded);
+  } else if (action === 'count') {
+    console.log((await db.list(key)).size);
   } else if (action === 'append') {
     await db.update(key, (text = '') => `${text}x`);
   } else if (action === 'hold') {
@@ -27,7 +34,10 @@ try {
       return once(signal, 'abort');
     });
   } else if (action === 'follow') {
-    const mirror = await db.mirror(key, (it) => console.log(...[...it.all().keys()].sort()));
+    const mirror = await db.mirror(key, (it) => {
+      console.log(...[...it.all().keys()].sort());
+      assert(!it.all().has('app/bad'));
+    });
     while (mirror.all()) await sleep(50);
   }
   console.log('ok');

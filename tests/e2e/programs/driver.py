@@ -1,9 +1,16 @@
 """Uses one part of src/clients/kvs.py for test_clients.py."""
 
+import json
 import sys
 import time
 
 import kvs
+
+
+def print_keys(mirror):
+    print(*sorted(mirror.all()), flush=True)
+    assert "app/bad" not in mirror.all()
+
 
 db = kvs.Client()
 action, key = sys.argv[1:]
@@ -15,6 +22,13 @@ try:
             assert db.get(f"{key}/{number}") == value
         assert list(db.mirror(key).all().values()) == values
         assert db.get(key) is None
+        db.delete(f"{key}/0")
+        db.delete(f"{key}/0")
+        assert list(db.list(key).values()) == values[1:]
+    elif action == "txn":
+        print(str(db.txn(**json.loads(key))["succeeded"]).lower())
+    elif action == "count":
+        print(len(db.list(key)))
     elif action == "append":
         db.update(key, lambda text: text + "x", "")
     elif action == "hold":
@@ -23,7 +37,7 @@ try:
             while lock.held:
                 time.sleep(0.05)
     elif action == "follow":
-        mirror = db.mirror(key, lambda mirror: print(*sorted(mirror.all()), flush=True))
+        mirror = db.mirror(key, print_keys)
         while True:
             mirror.all()
             time.sleep(0.05)

@@ -1,5 +1,6 @@
 """The clients in src/clients and the programs in deploy/docs/USE.md, with TLS and tokens."""
 
+import json
 import os
 import re
 import shutil
@@ -195,6 +196,35 @@ def test_the_clock_of_a_client_does_not_matter(commands, seconds_fast):
             with losing_responses(node, lambda: None, [400]) as url:
                 assert Program(*append, KVS_URL=f"{url},{node.url}").finish() == ["outcome_unknown"]
         assert node.get("/kv/strong/a").body == b"x"
+
+
+def test_a_mirror_shows_whole_transactions_and_outlasts_bad_values_and_tokens(commands):
+    with Cluster("n1", tokens=True) as cluster:
+        [node] = nodes = cluster.start()
+        run = lambda *words, **variables: Program(nodes, commands["driver"], *words, **variables)
+        puts = lambda keys: [{"put": {"key": key, "data": 1}} for key in keys]
+        file = cluster.home / "token"
+        file.write_text(cluster.token("read:app"))
+        follower = run("follow", "app", KVS_TOKEN="", KVS_TOKEN_FILE=str(file))
+        follower.prints("")
+        keys = [f"app/{n}" for n in range(10)]
+        absent = {"key": "app/0", "expected": {"absent": True}}
+        create = json.dumps({"compare": [absent], "success": puts(keys)})
+        assert run("txn", create).finish() == ["true", "ok"]
+        assert run("txn", create).finish() == ["false", "ok"]
+        follower.prints(" ".join(keys))
+        assert len(follower.lines()) == 2
+
+        node.put("/kv/app/bad")
+        follower.prints(".* app/bad")
+        cluster.kvs("--url", node.url, "--token", cluster.admin, "token", "revoke", file.read_text())
+        node.put("/kv/app/good")
+        many = json.dumps({"success": puts(f"a +ü/{n}" for n in range(1100))})
+        with losing_responses(node, lambda: None) as url:
+            assert run("txn", many, KVS_URL=f"{url},{node.url}").finish() == ["outcome_unknown"]
+        assert run("count", "a +ü").finish() == ["1100", "ok"]
+        file.write_text(cluster.token("read:app"))
+        follower.prints(".* app/good")
 
 
 def test_a_holder_learns_that_it_has_lost_its_lock(commands, nodes):

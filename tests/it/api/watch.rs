@@ -192,6 +192,28 @@ async fn a_mirror_gets_the_current_value_for_a_version_that_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_is_ready_only_between_commits() {
+    // Without a history, the versions that a slow mirror reads from the disk are gone.
+    let node = Site::alone().set("revision_history_enabled", false).node("n1", &[]).await;
+    let mut mirror = Mirror::begin(&node).await;
+    for (keys, rounds) in [(10, 0..30), (300, 30..36)] {
+        let (client, last) = (node.client.clone(), json!(rounds.end - 1));
+        tokio::spawn(async move {
+            for round in rounds {
+                let put = |n| json!({ "put": { "key": format!("app/{n}"), "data": round } });
+                let puts: Vec<_> = (0..keys).map(put).collect();
+                client.post_json("/txn", &json!({ "success": puts })).await.expect(200);
+            }
+        });
+        while mirror.copy.get("app/0") != Some(&last) {
+            assert!(mirror.follow("ready").await);
+            let copy = &mirror.copy;
+            assert!(copy.len() == keys && copy.values().all(|it| *it == copy["app/0"]), "{copy:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_mirror_that_is_ready_never_goes_back_in_time() {
     let node = Site::alone().node("n1", &[]).await;

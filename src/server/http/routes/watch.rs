@@ -38,7 +38,8 @@ pub(in crate::http) struct WatchQuery {
     /// `false` omits the values.
     values: Option<bool>,
     /// `true` starts with a `reset`, follows each `reset` with a `put` for every current value, and
-    /// sends `ready` once the client is up to date. No `put` omits its value.
+    /// sends `ready` once the client is up to date. From then on, `ready` marks the end of one or
+    /// more whole commits. No `put` omits its value.
     mirror: bool,
 }
 
