@@ -296,7 +296,7 @@ fn setting_lines(site: &SiteStatus) -> [(&'static str, String); 4] {
 }
 
 fn synced(site: &SiteStatus) -> String {
-    if site.state == "never" {
+    if site.state != "connected" {
         return "-".to_owned();
     }
     String::from(if site.up_to_date { "yes" } else { "no" })

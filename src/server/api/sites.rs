@@ -72,7 +72,8 @@ pub struct SiteStatus {
     pub hub: Option<String>,
     #[schemars(with = "Option<MomentSchema>")]
     pub last_contact_at: Option<String>,
-    /// Whether it was in sync with its hub at the last contact.
+    /// Whether it is connected, and known to have all that its hub has for it. Other members than
+    /// the hub learn of a change within about 2 s.
     pub up_to_date: bool,
     pub software: Option<String>,
     /// The number of its reports that nobody has resolved yet.

@@ -276,13 +276,13 @@ impl Hub {
         if entry.key.is_internal() {
             self.update_directory(&entry.key);
         }
-        if !self.0.node.settings.push {
-            return;
-        }
         for visit in self.guests().readers(&entry.key) {
             match entry.cause {
                 // A record of its own that comes through another hub may be from a copy of the site.
                 Cause::Client if visit.share.owns(entry.header.dot.actor) => {}
+                Cause::Client | Cause::Peer | Cause::LetGo if !self.0.node.settings.push => {
+                    visit.outbox.note_gap()
+                }
                 Cause::Client | Cause::Peer => visit.outbox.push(entry, self.clock().instant()),
                 Cause::LetGo => visit.outbox.request_session(),
                 _ => {}
@@ -310,6 +310,7 @@ impl Hub {
             let system = self.store().system_set().current();
             for visit in visits {
                 visit.outbox.show(is_cut_off, &system);
+                self.note_progress(&visit);
                 if let Err(unfit) = &fit {
                     visit.end(unfit.clone().into());
                 } else if let Err(why) = visit.check(self, &authorities) {

@@ -36,6 +36,7 @@ pub struct Outbox {
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the visit")]
 struct State {
     queued: Queued,
     is_session_due: bool,
@@ -43,6 +44,15 @@ struct State {
     is_cut_off: bool,
     system: Arc<SystemSet>,
     hubs: Option<Vec<HubAddress>>,
+    /// Whether the site has yet to acknowledge a push.
+    is_in_flight: bool,
+    /// Set at each tick, and cleared when the site has acknowledged all pushes.
+    was_pushing: bool,
+    /// Counts the changes that no push delivers, such as large values.
+    gaps: u64,
+    /// That count when the present session began, and when the last one did, if it was whole.
+    gaps_compared: Option<u64>,
+    gaps_closed: Option<u64>,
 }
 
 #[derive(Default)]
@@ -56,6 +66,19 @@ struct Queued {
 }
 
 impl State {
+    fn has_gap(&self) -> bool {
+        self.is_session_due || self.gaps_closed != Some(self.gaps)
+    }
+
+    fn take_session_due(&mut self) -> bool {
+        self.gaps += u64::from(self.is_session_due);
+        std::mem::take(&mut self.is_session_due)
+    }
+
+    fn is_pushing(&self) -> bool {
+        self.is_in_flight || !self.queued.keys.is_idle()
+    }
+
     /// Leaves a backlog to a session, which is not limited to one frame for each round trip.
     fn drop_backlog(&mut self, now: Instant) {
         let Self { queued, is_session_due, .. } = self;
@@ -85,6 +108,42 @@ impl Outbox {
     pub fn request_session(&self) {
         lock(&self.state).is_session_due = true;
         self.changed.notify_one();
+    }
+
+    /// The site lacks something until it has had a whole session that begins after this call.
+    pub fn note_gap(&self) {
+        lock(&self.state).gaps += 1;
+    }
+
+    pub fn note_comparison(&self) {
+        let state = &mut *lock(&self.state);
+        state.gaps_compared.get_or_insert(state.gaps);
+    }
+
+    pub fn note_session_end(&self, is_whole: bool) {
+        let mut state = lock(&self.state);
+        state.gaps_closed = state.gaps_compared.take().filter(|_| is_whole);
+    }
+
+    /// Whether the site is known to have all that this hub has for it.
+    pub fn is_delivered(&self) -> bool {
+        let state = lock(&self.state);
+        !state.has_gap() && !state.is_pushing()
+    }
+
+    /// Like [`Self::is_delivered`], but overlooks pushes that began since the previous call. Otherwise
+    /// every write would make the hub store and replicate the status of every site.
+    pub fn keeps_up(&self) -> bool {
+        let mut state = lock(&self.state);
+        let is_pushing = state.is_pushing();
+        let is_slow = std::mem::replace(&mut state.was_pushing, is_pushing) && is_pushing;
+        !is_slow && !state.has_gap()
+    }
+
+    fn note_in_flight(&self, is_in_flight: bool) {
+        let mut state = lock(&self.state);
+        state.is_in_flight = is_in_flight;
+        state.was_pushing &= state.is_pushing();
     }
 
     pub fn announce_stop(&self) {
@@ -155,7 +214,8 @@ impl Outbox {
                     lock(&self.state).drop_backlog(clock.instant());
                 }
             }
-            if std::mem::take(&mut lock(&self.state).is_session_due) {
+            self.note_in_flight(!in_flight.is_empty());
+            if lock(&self.state).take_session_due() {
                 send(stream, &News::SessionDue).await?;
             }
             tokio::select! {
@@ -171,8 +231,9 @@ impl Outbox {
 
     fn take_frame(&self, store: &Store) -> Result<Vec<Offer>, StorageError> {
         let take = || {
-            let queued = &mut lock(&self.state).queued;
+            let State { queued, is_in_flight, .. } = &mut *lock(&self.state);
             let key = queued.keys.take()?;
+            *is_in_flight = true;
             queued.keys.finish(&key);
             Some((queued.only_touched.remove(&key), key))
         };
@@ -184,6 +245,9 @@ impl Outbox {
             if let Some(offer) =
                 store.shared_ranges().offer(key, if is_touch { 0 } else { PART_BYTES })?
             {
+                if offer.body.is_none() && !is_touch {
+                    self.note_gap();
+                }
                 bytes += offer.size();
                 offers.push(offer);
             }

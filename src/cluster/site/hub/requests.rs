@@ -204,6 +204,7 @@ impl Responder<'_> {
         if !ranges.iter().all(|(range, _)| self.visit.share.holds_all(range)) {
             return Err(LinkError::malformed("a range is outside the scope"));
         }
+        self.visit.outbox.note_comparison();
         let is_caught_up = self.visit.has_caught_up(self.hub);
         while !ranges.is_empty() {
             let turn = self.in_turn(move |store, share| {
@@ -280,6 +281,7 @@ fn finish(hub: &Hub, visit: &Visit, now: Timestamp, ending: Ending) -> Result<Fl
         hub.note_error(site, why);
     }
     let is_whole = ending == Ending::Whole;
+    visit.outbox.note_session_end(is_whole);
     hub.change_status(site, |status| status.finish_session(is_whole, hub.clock().now()));
     let is_caught_up = visit.has_caught_up(hub);
     // One machine's floor would cover the other's unsent writes.

@@ -18,7 +18,7 @@ use kvs_core::model::{Key, SiteKey, SiteNumber, SiteRecord, Timestamp};
 use kvs_core::proto::site::{Farewell, Hello};
 use kvs_store::{StorageError, Usage, WriteError};
 
-/// Changes are gathered for this long, since a site that arrives is soon up to date as well.
+/// Changes are gathered for this long, since many sites often arrive together.
 const WRITE_AFTER: Duration = Duration::from_millis(250);
 /// A status is renewed this often, so that the last contact is roughly right if the hub crashes.
 const RENEW_AFTER: Duration = Duration::from_secs(6 * 3600);
@@ -50,7 +50,7 @@ pub struct SiteView {
     pub hub: Option<String>,
     /// When it was last heard. That is now, if it is connected.
     pub last_contact_at: Option<Timestamp>,
-    /// Whether the last session of that contact was whole.
+    /// Whether it is connected, and known to have all that its hub has for it.
     pub is_up_to_date: bool,
     /// The version of kvs that it runs.
     pub software: Option<String>,
@@ -101,7 +101,6 @@ impl Status {
     }
 
     pub fn finish_session(&mut self, is_whole: bool, now: Timestamp) {
-        self.is_up_to_date = is_whole;
         if is_whole {
             self.error = None;
         }
@@ -159,6 +158,11 @@ impl Hub {
         let error = undone
             .or_else(|| is_cloned.then(|| Farewell::Replaced.to_string()))
             .or_else(|| judge?.error.clone());
+        let visit = self.guests().of(&record).visit.clone();
+        let is_up_to_date = presence.is_some_and(|presence| match visit {
+            Some(visit) if visit.id == presence.visit => visit.outbox.is_delivered(),
+            _ => latest.is_some_and(|it| it.is_up_to_date),
+        });
         Ok(SiteView {
             record,
             state: match (presence, latest) {
@@ -168,7 +172,7 @@ impl Hub {
             },
             hub: latest.map(|it| it.hub.clone()),
             last_contact_at: presence.map(|_| now).or(latest.and_then(|it| it.heard_at)),
-            is_up_to_date: latest.is_some_and(|it| it.is_up_to_date),
+            is_up_to_date,
             software: latest.and_then(|it| it.software.clone()),
             lost_writes: self.store().hub().lost_writes(number).map_err(WriteError::from)?,
             usage: self.store().hub().usage(number).map_err(WriteError::from)?,
@@ -275,6 +279,12 @@ impl Hub {
                 status.cloned_key = Some(site.key);
             }
         });
+    }
+
+    /// Tells the other members whether the site keeps up. Call this once in each tick.
+    pub(super) fn note_progress(&self, visit: &Visit) {
+        let keeps_up = visit.outbox.keeps_up();
+        self.change_status(&visit.site, |status| status.is_up_to_date = keeps_up);
     }
 
     /// Shows an error in the list of sites and in the log.

@@ -65,6 +65,8 @@ pub struct Work {
     pub seen: Context,
     /// Each waits for a session that has yet to begin.
     pub orders: Vec<oneshot::Sender<SyncReport>>,
+    /// Whether a push has begun a download. The hub learns of its end only from a session.
+    pub owes_session: bool,
     pub pacer: Pacer,
     pub traffic: Traffic,
 }
@@ -253,6 +255,7 @@ impl Connection {
         self.count_records("received", count);
         self.change(|work| {
             work.traffic.records_received += count;
+            work.owes_session |= !compared && !followed.lacking.is_empty();
             work.downloads.lacking.extend(followed.lacking);
             if followed.is_full {
                 work.pacer.set_back(Setback::DiskFull);

@@ -105,6 +105,11 @@ async fn store_fetched(
         // The hub has the same record, which is as good as an acknowledgement.
         connection.site.store().site().mark_sent(Run(dot, dot).into()).await?;
     }
-    connection.change(|work| work.downloads.lacking.finish(key));
+    connection.change(|work| {
+        work.downloads.lacking.finish(key);
+        if work.downloads.lacking.is_idle() && std::mem::take(&mut work.owes_session) {
+            work.pacer.request_session();
+        }
+    });
     Ok(())
 }

@@ -39,7 +39,7 @@ export const describe = {
   Data: ({ state, up_to_date: isUpToDate }) =>
     ({
       connected: isUpToDate ? 'Up to date' : 'Catching up',
-      away: isUpToDate ? 'Was up to date' : 'Was behind',
+      away: 'Unknown',
       never: null,
     })[state],
   Version: ({ software }) => software && name(software),
