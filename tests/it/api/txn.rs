@@ -242,21 +242,21 @@ async fn each_list_takes_as_many_entries_as_the_limit_says() {
     let puts = |n: usize| -> Vec<_> { (0..n).map(|at| put(&format!("k/{at}"), at)).collect() };
     let gets = |n: usize| -> Vec<_> { (0..n).map(|at| get(&format!("k/{at}"))).collect() };
     for (body, list) in [
-        (json!({ "compare": compares(1025), "success": puts(1) }), "compare"),
-        (json!({ "success": puts(1025) }), "success"),
-        (json!({ "success": puts(1), "failure": gets(1025) }), "failure"),
+        (json!({ "compare": compares(2049), "success": puts(1) }), "compare"),
+        (json!({ "success": puts(2049) }), "success"),
+        (json!({ "success": puts(1), "failure": gets(2049) }), "failure"),
     ] {
         let problem = txn(client, &body).await.refused(413, "too_many_operations").json();
         assert!(text(&problem["detail"]).contains(list), "{problem}");
     }
     client.get("/kv/k/0").await.refused(404, "key_not_found");
-    let all = json!({ "compare": compares(1024), "success": puts(1024), "failure": gets(1024) });
+    let all = json!({ "compare": compares(2048), "success": puts(2048), "failure": gets(2048) });
     let told = txn(client, &all).await.expect(200).json();
-    assert_eq!(told["results"].as_array().map(Vec::len), Some(1024));
+    assert_eq!(told["results"].as_array().map(Vec::len), Some(2048));
     let told = txn(client, &all).await.expect(200).json();
-    assert_eq!(told["failed"].as_array().map(Vec::len), Some(1024));
-    assert_eq!(told["results"][1023]["get"]["data"], 1023);
-    assert_eq!(client.cluster().await["keys"], 1024);
+    assert_eq!(told["failed"].as_array().map(Vec::len), Some(2048));
+    assert_eq!(told["results"][2047]["get"]["data"], 2047);
+    assert_eq!(client.cluster().await["keys"], 2048);
 }
 
 #[tokio::test]
