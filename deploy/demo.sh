@@ -53,13 +53,13 @@ done
 if [[ -z $dir ]]; then default_dir=1; fi
 dir=$(realpath -m "${dir:-"${XDG_STATE_HOME:-${HOME:?must be set, or pass --dir}/.local/state}/kvs-local"}")
 
-started=0 site_pid='' site_url=''
+started=0 site_pid='' site_url='' follower_pid=''
 work=$(mktemp -d)
 stop_site() {
     [[ -n $site_pid ]] || return 0
-    kill "$site_pid" 2>/dev/null || true
-    wait "$site_pid" || true
-    site_pid=''
+    kill ${follower_pid:+"$follower_pid"} "$site_pid" 2>/dev/null || true
+    wait ${follower_pid:+"$follower_pid"} "$site_pid" || true
+    site_pid='' follower_pid=''
 }
 at_exit() {
     local status=$?
@@ -330,7 +330,7 @@ site_step() {
     local run=$1 begin
     # Node 3 is its only hub, so pausing that node cuts the site off.
     local add=(site add demo-shop --read demo/config --write demo/shop --hub "127.0.0.1:$((http_base + 1005))")
-    step "6. A site joins with one line, holds only its share, and is removed with one command"
+    step "6. A site joins with one line, and holds only its share"
     at 3 put demo/config/price 10 >/dev/null || fail "the value could not be written"
     # An interrupted run may have left these behind.
     at 3 site remove demo-shop &>/dev/null || true
@@ -361,7 +361,36 @@ site_step() {
     say "The sale has reached node 1, and the new price has reached the site."
     show "kvs site list"
     at 3 site list | sed 's/^/   /'
+}
 
+# roll_out LABEL VAT: applies a directory with that rate, and waits for the site's verdict.
+roll_out() {
+    printf 'currency = EUR\nvat = %s\n' "$2" >"$work/till/till.conf"
+    show "kvs apply till demo/config/till --label $1"
+    at 3 apply "$work/till" demo/config/till --label "$1" --author demo --private | sed 's/^/   /' ||
+        fail "the apply failed"
+    show "kvs rollout demo/config/till --wait ${deadline_s}s"
+    at 3 rollout demo/config/till --site demo-shop --wait "${deadline_s}s" 2>/dev/null |
+        tee "$work/rollout" | sed 's/^/   /'
+}
+
+rollout_step() {
+    step "7. A directory reaches the site whole and checked, and a bad change is refused"
+    at 3 del --prefix demo/config/till &>/dev/null || true
+    mkdir "$work/till"
+    echo 'grep -qx "vat = [0-9]*" till.conf || { echo "vat must be a number"; exit 1; }' >"$work/till/check.sh"
+    show "kvs follow demo/config/till live --check 'sh check.sh'        (on the site)"
+    KVS_URL=$site_url "$bin" follow demo/config/till "$work/live" --check 'sh check.sh' &>"$work/follow.log" &
+    follower_pid=$!
+    roll_out v1 19 || fail "the site does not run the files"
+    if roll_out v2 nineteen || ! grep -q '1 failed' "$work/rollout"; then fail "the site did not refuse it"; fi
+    grep -q 'vat = 19' "$work/live/current/till.conf" || fail "the last good files are gone"
+    say "The site still runs v1. deploy/docs/FLEET.md does this with git, nginx and a canary."
+}
+
+removal_step() {
+    local begin
+    step "8. One command removes the site"
     show "kvs site remove demo-shop        (on node 1)"
     begin=$(now_ms)
     at 1 site remove demo-shop >/dev/null || fail "the site could not be removed"
@@ -414,6 +443,8 @@ main() {
     strong_step
     kill_step "$run"
     site_step "$run"
+    rollout_step
+    removal_step
     farewell
 }
 

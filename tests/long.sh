@@ -12,6 +12,8 @@
 #   decade      Plays ten years of two vans and three members in virtual time.
 #   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
 #               killed, then 10,000 strong increments while each voter in turn is emptied.
+#   rollouts    Makes 200 applies under cuts, slow links and `kill -9`, and cuts a follower's power 80
+#               times. KVS_CHAOS_SEED (random) repeats the faults.
 #   machine     Compares both storage engines with a model for KVS_SIM_MINUTES (30). A failure
 #               prints its seed and a minimal history.
 #   crash [MODULE]
@@ -151,6 +153,11 @@ slow_tests() {
 }
 
 run_crash() { count_tests "crash::${1:-}" && slow_tests "crash::${1:-}"; }
+
+run_rollouts() {
+    count_tests fleet::faults &&
+        KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} KVS_TEST_SCALE=20 slow_tests fleet::faults
+}
 
 run_locks() {
     count_tests chaos::strong::the_lock && count_tests cluster::strong::no_increment &&
@@ -356,7 +363,7 @@ run_model() {
 
 run_bench() {
     local names=("$@") name started failed=()
-    (($# > 0)) || names=(peers large swap reconcile collect front overload)
+    (($# > 0)) || names=(peers large swap reconcile collect front overload rollout)
     # A benchmark that does not build fails again below, without stopping the others.
     cargo bench --locked --no-run "${names[@]/#/--bench=}" || true
     for name in "${names[@]}"; do

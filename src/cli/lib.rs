@@ -5,13 +5,14 @@
 //! usage or configuration error, and 3 for an unreachable node. Client commands only use the HTTP
 //! API.
 //!
-//! The commands are in `data` (keys), `cluster` (nodes) and `offline` (local files). They reach a
-//! node through `client` and print through `output`.
+//! The commands are in `data` (keys), `fleet` (rollouts), `cluster` (nodes) and `offline` (local
+//! files). They reach a node through `client` and print through `output`.
 
 mod client;
 mod cluster;
 mod data;
 mod error;
+mod fleet;
 mod hints;
 mod manual;
 mod offline;
@@ -43,6 +44,7 @@ use self::data::{
     cas, edit, export, history, import, job, lock, superseded, txn, values, wait, watch,
 };
 use self::error::{CliError, Result};
+use self::fleet::{apply, follow, rollout};
 use self::offline::{config, identity, repair, token, verify};
 use self::output::{Format, Output};
 use kvs_core::model::Key;
@@ -62,6 +64,7 @@ Examples:
   kvs lock strong/nightly -- ./nightly.sh    run a command on one host of the cluster at a time
   kvs history app/name                       list earlier values (undo with --restore UUID)
   kvs txn changes.json                       change several keys atomically
+  kvs apply nginx/ config/nginx              send a directory to the sites (see `follow`, `rollout`)
   kvs export > all.ndjson; kvs import all.ndjson
 
 Under strong/, a majority of the voters decides each request, so swaps and locks hold across the
@@ -171,6 +174,12 @@ enum Command {
     Wait(wait::WaitFor),
     /// Run a command while holding a lock
     Lock(lock::Lock),
+    /// Make a prefix equal to a directory, in one transaction
+    Apply(apply::Apply),
+    /// Keep a directory at the last whole and working version of an applied prefix
+    Follow(follow::Follow),
+    /// Show which sites run the last apply, or wait until all do
+    Rollout(rollout::RolloutArgs),
     /// Show the state of a node and its cluster
     Status {
         /// Exit with status 0 only if the node is in this state: live (running), readable (serving
@@ -309,7 +318,7 @@ pub fn main() -> ExitCode {
     match command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches)) {
         Ok(arguments) => {
             // Keep our files private, but do not pass this umask on to the program that we start.
-            if !matches!(arguments.command, Command::Lock(_) | Command::Ui) {
+            if !matches!(arguments.command, Command::Lock(_) | Command::Follow(_) | Command::Ui) {
                 umask(Mode::RWXG | Mode::RWXO);
             }
             run(arguments)
@@ -410,6 +419,9 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         }
         Command::Wait(command) => block_on(wait::wait(&open()?, &command)),
         Command::Lock(command) => block_on(lock::lock(&open()?, &command, arguments.output)),
+        Command::Apply(command) => block_on(apply::apply(&open()?, &command, out)),
+        Command::Follow(command) => block_on(follow::follow(&connection, &command, out)),
+        Command::Rollout(command) => block_on(rollout::rollout(&open()?, &command, out)),
         Command::Status { health: None } => block_on(manage::status(&open()?, out)),
         Command::Status { health: Some(state) } => block_on(manage::health(&open()?, &state, out)),
         Command::Members => block_on(manage::members(&open()?, out)),

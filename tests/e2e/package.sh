@@ -69,6 +69,11 @@ for _ in {1..60}; do ! on 'kvs status --health ready' >/dev/null 2>&1 || break; 
 [[ $(on 'kvs get greeting') == hello ]] || fail "the node did not restart after being killed"
 printf 'installed as a service and restarted after a kill\n'
 
+on 'mkdir -m 755 /srv/web && echo hi >/srv/web/motd && kvs apply /srv/web web --private' >/dev/null
+on 'printf "PREFIX=web\nRELOAD=kvs put loaded @motd\n" >/etc/kvs/follow-web; systemctl start kvs-follow@web'
+[[ $(on 'kvs get loaded --wait 1m') == hi ]] || fail "the follower's unit does not work"
+on 'systemctl stop kvs-follow@web && rm /etc/kvs/follow-web'
+
 on 'echo "# mine" >>/etc/kvs/kvs.toml; dpkg --install /srv/later.deb' >/dev/null 2>&1 ||
     fail "upgrade failed"
 on 'systemctl is-active kvs' >/dev/null || fail "the node is not running after the upgrade"

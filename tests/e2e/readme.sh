@@ -11,7 +11,7 @@
 #   ```sh long    A long run. Not run here, but the script must exist.
 #   ```sh programs  Needs programs written for Consul. `tests/long.sh consul` runs it.
 #   ```sh hosts, ```sh kubernetes  The long run of that name runs it.
-#   ```toml FILE  Written to FILE before any command runs.
+#   ```toml FILE  Written to FILE before any command runs, and so is ```nginx FILE.
 #
 # Commands run in a copy of deploy/ and src/ with an empty home directory. /etc/kvs and /var/lib/kvs
 # are mapped to temporary directories, TCP ports to http-base + 0..3, and UDP ports to http-base +
@@ -46,6 +46,9 @@ at_exit() {
     local status=$?
     local cluster=$work/user/.local/state/kvs-local
     if [[ -n $serving ]]; then { kill -KILL "$serving" && wait "$serving"; } 2>/dev/null || true; fi
+    # Stop whatever the commands have left running.
+    { jobs -pr | xargs -r kill -KILL && wait; } 2>/dev/null || true
+    cat "$work"/clone/*/nginx.pid 2>/dev/null | xargs -r kill 2>/dev/null || true
     if ((status != 0)); then tail -n 20 "$work"/serve.log "$cluster"/n*/log >&2 2>/dev/null || true; fi
     if [[ -f $cluster/cluster ]]; then deploy/local.sh wipe --dir "$cluster" >/dev/null || true; fi
     rm -rf "$work"
@@ -70,6 +73,7 @@ blocks() {
             -e "s/127\.0\.0\.1:8081/127.0.0.1:$http_base/g" \
             -e "s/127\.0\.0\.1:8082/127.0.0.1:$((http_base + 1))/g" \
             -e "s/127\.0\.0\.1:8083/127.0.0.1:$((http_base + 2))/g" \
+            -e "s/127\.0\.0\.1:808[$]n/127.0.0.1:\$(($http_base + n - 1))/g" \
             -e "s/10\.0\.0\.1:7946/127.0.0.1:$((http_base + 1006))/g" \
             -e "s/10\.0\.0\.1:7947/127.0.0.1:$((http_base + 1007))/g" \
             -e 's/, "10\.0\.0\.[23]:7946"//g' \
@@ -146,7 +150,7 @@ check_called() {
 main() {
     local line expected name file names=() lines=() checked=0
     check_called
-    mapfile -t names < <(sed -n 's/^```toml \(..*\)$/\1/p' "$readme")
+    mapfile -t names < <(sed -n -E 's/^```((toml|nginx) .+)$/\1/p' "$readme")
     mapfile -t lines < <(blocks sh)
     readme=$(realpath "$readme")
     # copy the binary, so that a concurrent build cannot change it
@@ -156,10 +160,10 @@ main() {
     cp -r deploy src "$work/clone"
     mkdir "$work/clone/certs"
     for name in "${names[@]}"; do
-        file=$work$name
-        [[ $name == /* ]] || file=$work/clone/$name
+        file=${name#* }
+        if [[ $file == /* ]]; then file=$work$file; else file=$work/clone/$file; fi
         mkdir -p "$(dirname "$file")"
-        blocks "toml $name" >"$file"
+        blocks "$name" >"$file"
     done
     # Without a display, `kvs ui` starts no browser.
     unset "${!KVS_@}" CARGO_TARGET_DIR XDG_STATE_HOME BROWSER DISPLAY WAYLAND_DISPLAY

@@ -1,7 +1,7 @@
 //! Runs the commands in every README against the current binary.
 //!
 //! `tests/e2e/readme.sh` does the work. This file assigns ports and checks that no README or command is
-//! missed. These tests need bash and curl, and are never skipped.
+//! missed. These tests need bash and curl, and only the one that needs nginx can be skipped.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -12,12 +12,13 @@ use std::process::{Command, Stdio};
 /// When you add a README or a page in `deploy/docs`, list it here and add a test below. The commands in
 /// CONSUL.md need other programs, so `tests/long.sh consul` runs them, and those for Kubernetes are
 /// run by `tests/long.sh kubernetes`.
-const READMES: [&str; 11] = [
+const READMES: [&str; 12] = [
     "README.md",
     "deploy/README.md",
     "deploy/docs/OPERATE.md",
     "deploy/docs/RUNBOOKS.md",
     "deploy/docs/USE.md",
+    "deploy/docs/FLEET.md",
     "deploy/docs/CONSUL.md",
     "deploy/kubernetes/README.md",
     "certs/README.md",
@@ -30,7 +31,8 @@ const READMES: [&str; 11] = [
 const RUN: &str = "sh";
 const NOT_RUN_HERE: [&str; 5] = ["sh ci", "sh long", "sh programs", "sh hosts", "sh kubernetes"];
 /// A file name may follow.
-const NO_COMMANDS: [&str; 8] = ["text", "json", "toml", "yaml", "hcl", "python", "js", "go"];
+const NO_COMMANDS: [&str; 9] =
+    ["text", "nginx", "json", "toml", "yaml", "hcl", "python", "js", "go"];
 
 /// Below the ephemeral port range.
 const FIRST_PORT: u16 = 20_000;
@@ -105,6 +107,17 @@ fn the_commands_in_the_runbooks_work() {
 #[ignore = "slow"]
 fn the_commands_in_the_longer_tour_work() {
     run("deploy/docs/USE.md");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_commands_for_a_fleet_work() {
+    // `-e` is new in nginx 1.19.5.
+    let probe = Command::new("sh").args(["-c", "nginx -e stderr -v && git --version"]).output();
+    if !probe.is_ok_and(|ended| ended.status.success()) {
+        return crate::support::skip("nginx or git is missing or too old");
+    }
+    run("deploy/docs/FLEET.md");
 }
 
 #[test]

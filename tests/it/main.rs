@@ -20,6 +20,7 @@ mod chaos;
 mod cli;
 mod cluster;
 mod crash;
+mod fleet;
 mod guides;
 mod hostile;
 mod load;

@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod command;
 pub mod events;
 pub mod faults;
+pub mod fleet;
 pub mod guarded;
 pub mod history;
 pub mod impostor;

@@ -41,12 +41,15 @@ struct WireState {
     /// When a throttled link's queue will be empty.
     free_at: Instant,
     rng: StdRng,
+    /// All that was sent, with the headers of IP and UDP.
+    sent_bytes: usize,
 }
 
 impl Wire {
     pub fn new(seed: u64) -> Self {
         let rng = StdRng::seed_from_u64(seed);
-        let state = WireState { link: Link::default(), free_at: Instant::now(), rng };
+        let state =
+            WireState { link: Link::default(), free_at: Instant::now(), rng, sent_bytes: 0 };
         Self(Arc::new(Mutex::new(state)))
     }
 
@@ -74,7 +77,8 @@ impl Wire {
 impl WireState {
     /// Returns the arrival time of each copy of a datagram.
     fn arrivals(&mut self, bytes: usize) -> Vec<Instant> {
-        let Self { link, free_at, rng } = self;
+        let Self { link, free_at, rng, sent_bytes } = self;
+        *sent_bytes += bytes + 28;
         if rng.random_bool(link.loss) {
             return Vec::new();
         }
@@ -153,6 +157,16 @@ impl Relay {
         let mut tasks = JoinSet::new();
         tasks.spawn(forward(face, target, move |_| Some(route.clone())));
         Self { address, wire, _tasks: tasks }
+    }
+
+    pub fn set(&self, link: Link) {
+        self.wire.set(link);
+    }
+
+    /// The traffic so far, in both directions.
+    #[allow(dead_code, reason = "for the benchmarks")]
+    pub fn bytes(&self) -> usize {
+        self.wire.0.lock().expect("not poisoned").sent_bytes
     }
 
     /// Starts or stops forwarding.

@@ -10,9 +10,7 @@ use reqwest::header::CONTENT_TYPE;
 use serde_json::value::to_raw_value;
 use uuid::Uuid;
 
-use super::write::{
-    Life, Retry, TtlOption, TypeOptions, WaitOption, parse_uuid, read_value, send_write,
-};
+use super::write::{Life, Retry, TtlOption, TypeOptions, WaitOption, parse_uuid, send_write};
 use crate::client::{Client, NodeRequest, key_path};
 use crate::error::{CliError, Result};
 use crate::note;
@@ -144,7 +142,7 @@ impl OwnedSwap {
         let (swap, warning) = if args.delete {
             (Self::of_delete(expected), None)
         } else {
-            let value = read_value(args.value, stdin)?;
+            let value = args.types.read_value(args.value, stdin)?;
             let (content_type, warning) = value
                 .choose_type(args.types, client, &args.key, expected.absent, &args.retry)
                 .await?;

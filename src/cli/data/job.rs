@@ -299,9 +299,21 @@ fn parse_pid(text: &str) -> Option<Pid> {
 
 /// Lists this process's descendants, including zombies, but not `skipped` or their descendants.
 fn descendants(skipped: &[Pid]) -> Vec<Process> {
+    descendants_of(Some(getpid()), skipped)
+}
+
+/// Kills the descendants of a process, whichever group they are in.
+pub fn kill_descendants(ancestor: Option<Pid>) {
+    for process in descendants_of(ancestor, &[]) {
+        // It may have exited already.
+        let _ = kill_process(process.id, Signal::KILL);
+    }
+}
+
+fn descendants_of(ancestor: Option<Pid>, skipped: &[Pid]) -> Vec<Process> {
     // The IDs are meaningless if `/proc` belongs to another PID namespace.
     let own = fs::read_link("/proc/self").ok().and_then(|id| parse_pid(id.to_str()?));
-    let mut parents = Vec::from_iter(own.filter(|own| *own == getpid()));
+    let mut parents = Vec::from_iter(ancestor.filter(|_| own == Some(getpid())));
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut all: Vec<_> = entries.filter_map(|entry| Process::read(&entry.path())).collect();
     let mut found = Vec::new();

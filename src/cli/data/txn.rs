@@ -23,7 +23,7 @@ use kvs_core::model::{ContentType, Key, Timestamp, json};
 use kvs_server::api::{TxnOutcome, TxnResult};
 
 /// The highest allowed setting of `limits.body_bytes_max`.
-const TXN_BYTES_MAX: usize = 64 << 20;
+pub const TXN_BYTES_MAX: usize = 64 << 20;
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;
 

@@ -143,7 +143,7 @@ async fn get(
 }
 
 pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
-    let value = read_value(args.value, &mut io::stdin().lock())?;
+    let value = args.types.read_value(args.value, &mut io::stdin().lock())?;
     let (content_type, warning) =
         value.choose_type(args.types, client, &args.key, args.if_absent, &args.retry).await?;
     let path = key_path("kv", &args.key) + &args.life.ttl.map(TtlOption::query).unwrap_or_default();

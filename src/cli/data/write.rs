@@ -72,6 +72,30 @@ pub struct TypeOptions {
     pub content_type: Option<ContentType>,
 }
 
+impl TypeOptions {
+    /// Like [`read_value`], but a file must be what its name says, unless a type was chosen.
+    pub fn read_value(&self, value: Option<OsString>, stdin: &mut dyn Read) -> Result<GivenValue> {
+        let path = value.as_ref().and_then(|it| it.as_bytes().strip_prefix(b"@")).map(Vec::from);
+        let given = read_value(value, stdin)?;
+        if self.content_type.is_none()
+            && let Some(path) = &path
+        {
+            check_file(OsStr::from_bytes(path).as_ref(), &given.bytes).map_err(|why| {
+                CliError::Usage(format!("{why}; to store it anyway, pass --content-type"))
+            })?;
+        }
+        Ok(given)
+    }
+}
+
+/// Fails, with the file and the line, if a file is named like JSON but is not JSON.
+pub fn check_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
+    if !type_of(path).is_some_and(|it| it.is_json()) {
+        return Ok(());
+    }
+    json::check(bytes).map_err(|why| format!("{} is not valid JSON: {why}", path.display()))
+}
+
 /// A value supplied by the user.
 #[derive(Debug, PartialEq, Eq)]
 pub struct GivenValue {

@@ -97,13 +97,14 @@ impl<'a> Output<'a> {
 
     /// Prints a line, in red if `alarming` is set and the output supports color.
     pub fn red_if(&mut self, alarming: bool, text: &str) -> Result {
+        if alarming { self.styled("31", text) } else { self.line(text) }
+    }
+
+    /// Prints a line, with an ANSI style such as `1` (bold) if the output supports color.
+    pub fn styled(&mut self, style: &str, text: &str) -> Result {
         let variable = |name| std::env::var_os(name).unwrap_or_default();
-        if alarming
-            && self.is_terminal()
-            && variable("NO_COLOR").is_empty()
-            && variable("TERM") != "dumb"
-        {
-            return self.line(&format!("\x1b[31m{text}\x1b[0m"));
+        if self.is_terminal() && variable("NO_COLOR").is_empty() && variable("TERM") != "dumb" {
+            return self.line(&format!("\x1b[{style}m{text}\x1b[0m"));
         }
         self.line(text)
     }

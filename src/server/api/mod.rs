@@ -12,7 +12,9 @@
 
 pub mod code;
 pub mod envelope;
+pub mod manifest;
 pub mod request;
+pub mod rollout;
 pub(crate) mod schema;
 pub mod sites;
 

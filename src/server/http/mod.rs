@@ -38,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 pub use forward::serve_sites;
 pub use openapi::reference;
 use routes::{
-    admin, cas, cluster, history, kv, quorum, range, sites, superseded, tunnel, txn, watch,
+    admin, cas, cluster, history, kv, quorum, range, rollout, sites, superseded, tunnel, txn, watch,
 };
 pub(crate) use server::SURPLUS_MAX;
 use server::Server;
@@ -58,6 +58,8 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .merge(under("/history", get(history::history)))
         .merge(under("/superseded", get(superseded::list).delete(superseded::dismiss)))
         .merge(under("/watch", get(watch::watch)))
+        .merge(under("/rollout", get(rollout::get)))
+        .route("/rollouts", get(rollout::list))
         .route("/cluster", get(cluster::cluster))
         .route("/cluster/sync", post(admin::sync))
         .route("/cluster/mode", get(admin::mode).put(admin::set_mode))

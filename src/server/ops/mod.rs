@@ -12,6 +12,7 @@
 //! Everything else has a handle of its own, which builds on an `Ops`:
 //! - `Gate` turns a token into a `Caller`.
 //! - `Lists` reads prefixes, and `LostWrites` the writes that were superseded.
+//! - `RolloutReader` compares a prefix with its manifest and the sites' reports.
 //! - `NodeStatus` describes the node, and `Admin` changes it.
 //! - [`Consul`] has the operations of Consul's API.
 //!
@@ -33,6 +34,7 @@ mod history;
 mod list;
 mod memory;
 mod read;
+mod rollout;
 mod seen;
 mod status;
 mod strong;
@@ -66,6 +68,7 @@ pub(crate) use list::{ITEMS_MAX, Listing, Lists, RangeConditions, Scan, ScanStre
 use memory::RequestMemory;
 pub(crate) use memory::{BodyPermit, Reserved, json_body_bytes};
 pub(crate) use read::{Load, Read, ReadConditions, ReadOutcome};
+pub(crate) use rollout::RolloutReader;
 pub(crate) use seen::Seen;
 pub(crate) use status::{MetricsFormat, NodeStatus};
 pub(crate) use strong::Consistency;
@@ -191,8 +194,11 @@ impl Ops {
         if self.stop.is_cancelled() { Err(Error::SHUTTING_DOWN) } else { self.check_serving() }
     }
 
-    /// Fails with `syncing` until the initial sync completes.
+    /// Fails with `syncing` unless this node has the cluster's data.
     fn check_serving(&self) -> Result<(), Error> {
+        if let Some(advice) = self.store().votes().foreign() {
+            return Err(Error::new(Code::Syncing, advice));
+        }
         if !*self.node.syncing.borrow() {
             return Ok(());
         }

@@ -51,7 +51,7 @@ fn opening(
     let same = |scopes: &'static [&'static str]| Some((scopes, scopes));
     match (method, route) {
         ("get", "/health/live" | "/health/ready" | "/health/readable" | "/openapi.json") => None,
-        ("get", "/kv/{key}" | "/history/{key}") => same(&READ),
+        ("get", "/kv/{key}" | "/history/{key}" | "/rollout/{prefix}") => same(&READ),
         ("get", "/ls/{prefix}" | "/scan/{prefix}" | "/watch/{prefix}" | "/superseded/{prefix}") => {
             same(&READ)
         }
@@ -63,6 +63,8 @@ fn opening(
         ("delete", "/scan/{prefix}" | "/superseded/{prefix}") => same(&WRITE),
         // A transaction's keys are in the body.
         ("post", "/txn") | ("get", "/cluster" | "/cluster/mode" | "/quorum") => same(&SCOPES),
+        // It lists only what the token may read.
+("get", "/rollouts") => same(&SCOPES),
         // A site proves who it is inside the tunnel.
         ("get", "/tunnel") => None,
         ("get", "/sites") | ("get" | "put" | "delete", "/sites/{name}") => same(&["admin"]),

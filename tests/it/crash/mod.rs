@@ -3,7 +3,7 @@
 pub mod damage;
 mod disk_faults;
 mod disk_room;
-mod ext4;
+pub mod ext4;
 mod kill_audited;
 pub mod kill_writes;
 mod power_loss;

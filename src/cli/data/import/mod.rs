@@ -5,7 +5,7 @@
 
 mod changed;
 mod source;
-mod tree;
+pub mod tree;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -47,6 +47,8 @@ const AFTER_HELP: &str = r#"Examples:
 When importing a directory, each regular file becomes a key, with a content type based on its
 extension. Symlinks to files inside the directory are followed. Other symlinks and names starting
 with `..` are skipped, as is anything that is not world-readable unless you pass --private.
+`.git` is left out, and so is whatever .gitignore, .ignore or .kvsignore names. If a .json file is
+invalid, nothing is imported. To also delete the keys of files that are gone, use `kvs apply`.
 
 In a file, each line needs `key` and one of `data`, `text` and `data_base64`. It can also have
 `content_type` and either `expires_at` or `ttl`. Version fields (`uuid`, `timestamp`, `origin`)
@@ -113,6 +115,14 @@ pub async fn import(client: &Client, args: &Import, clock: &Clock, out: &mut Out
             return Err(InputPosition { line: None, ..place }.stopped(0, cause));
         }
         Some((place, cause)) => return Err(place.stopped(stored, cause)),
+        None if stored + kept == 0 => {
+            let message =
+                "nothing to import: the input is empty, or all of it was skipped or ignored";
+            return Err(CliError::Failed {
+                code: "nothing_to_import",
+                message: message.to_owned(),
+            });
+        }
         None => {}
     }
     let (field, verb) =

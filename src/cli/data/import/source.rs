@@ -69,22 +69,28 @@ pub fn start(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
         None if first_line > 1 => {
             return Err(CliError::usage("--from cannot be used when importing a directory"));
         }
-        None => std::thread::spawn(move || read_tree(&from, private, &prefix, &to)),
+        None => {
+            let checked = walk(&from, private).flatten().try_for_each(|file| file.check(&from));
+            checked.map_err(|why| CliError::Usage(format!("nothing was imported: {why}")))?;
+            std::thread::spawn(move || read_tree(&from, private, &prefix, &to))
+        }
     };
     Ok(found)
 }
 
 fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<SourceEvent>) {
-    walk(root, private, |entry| {
-        let found = match entry.and_then(|record| with_prefix(prefix, record)) {
+    for entry in walk(root, private) {
+        let found = match entry.and_then(|file| with_prefix(prefix, file.record)) {
             Ok(record) => SourceEvent::Record(
                 InputPosition { name: format!("key {}", record.key), line: None },
                 record,
             ),
             Err(reason) => SourceEvent::Skipped(reason),
         };
-        to.blocking_send(found).is_ok()
-    });
+        if to.blocking_send(found).is_err() {
+            return;
+        }
+    }
 }
 
 fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<SourceEvent>) {

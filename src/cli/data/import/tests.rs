@@ -115,8 +115,8 @@ fn a_retry_sends_the_time_to_live_that_is_left() {
     assert_eq!(requests, ["PUT /kv/a?ttl=3s", "PUT /kv/a?ttl=2s"]);
     // A record with no time left counts as expired.
     let (text, ended) = import_at(&node, &line("2023-11-14T22:13:21Z"), "", &clock);
-    assert!(ended.is_ok(), "{ended:?}");
-    assert_eq!((text.as_str(), node.requests().len()), ("imported 0 records, 1 skipped\n", 2));
+    assert_eq!(ended.unwrap_err().code(), "nothing_to_import");
+    assert_eq!((text.as_str(), node.requests().len()), ("", 2));
 }
 
 #[test]

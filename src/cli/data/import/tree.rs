@@ -4,57 +4,82 @@
 //! skipped. Together, these rules handle Kubernetes `ConfigMap` volumes. Anything that is not
 //! world-readable is skipped by default, so that private data is not published by accident.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
 
-use walkdir::{DirEntry, WalkDir};
+use ignore::{DirEntry, WalkBuilder};
 
 use crate::data::lines::{ImportLine, ImportedLifetime};
-use crate::data::write::{VALUE_BYTES_MAX, type_of};
+use crate::data::write::{VALUE_BYTES_MAX, check_file, type_of};
 use crate::error::Result;
 use kvs_core::model::{ContentType, Key};
 
+const OWNER_MAY_RUN: u32 = 0o100;
 const OTHERS_MAY_READ: u32 = 0o004;
 const OTHERS_MAY_ENTER: u32 = 0o001;
 const USE_PRIVATE: &str = "use --private to include it";
 
-/// Visits the entries under `root` in name order, passing `each` either a record or the reason the
-/// entry was skipped. Stops when `each` returns false.
-pub fn walk(root: &Path, private: bool, mut each: impl FnMut(Result<ImportLine, String>) -> bool) {
-    let mut entries = WalkDir::new(root).follow_links(false).sort_by_file_name().into_iter();
-    while let Some(entry) = entries.next() {
-        let item = match entry {
-            Ok(entry) if entry.depth() > 0 && has_two_leading_dots(&entry) => {
-                if entry.file_type().is_dir() {
-                    entries.skip_current_dir();
-                }
-                Err(format!("{}: name begins with `..`", entry.path().display()))
-            }
-            Ok(entry) if entry.file_type().is_dir() => {
-                if private || entry.depth() == 0 || is_open(entry.path()) {
-                    continue;
-                }
-                entries.skip_current_dir();
-                let path = entry.path().display();
-                Err(format!("{path}: private directory ({USE_PRIVATE})"))
-            }
-            Ok(entry) => read(root, &entry, private)
-                .map_err(|reason| format!("{}: {reason}", entry.path().display())),
-            Err(error) => Err(match error.path() {
-                Some(path) => format!("{}: {}", path.display(), reason(&error)),
-                None => error.to_string(),
-            }),
-        };
-        if !each(item) {
-            return;
-        }
+/// Neither a repository nor its rules are content.
+const NEVER_SENT: [&str; 7] = [".git", ".hg", ".jj", ".svn", ".gitignore", ".ignore", ".kvsignore"];
+
+pub struct TreeFile {
+    pub record: ImportLine,
+    pub is_executable: bool,
+}
+
+impl TreeFile {
+    /// Fails if the file is not what its name says.
+    pub fn check(&self, root: &Path) -> Result<(), String> {
+        check_file(&root.join(self.record.key.as_str()), &self.record.value)
     }
 }
 
-fn reason(error: &walkdir::Error) -> String {
-    error.io_error().map_or_else(|| error.to_string(), ToString::to_string)
+/// Yields each file under `root` that is not ignored, in name order, or why it cannot be used.
+pub fn walk(root: &Path, private: bool) -> impl Iterator<Item = Result<TreeFile, String>> {
+    let is_in_git =
+        root.canonicalize().is_ok_and(|it| it.ancestors().any(|dir| dir.join(".git").exists()));
+    let (skip, skipped) = mpsc::channel();
+    // The walker would take `-` for standard input.
+    let root = if root == Path::new("-") { Path::new("./-") } else { root };
+    let mut builder = WalkBuilder::new(root);
+    builder.hidden(false).parents(is_in_git).require_git(is_in_git).git_global(is_in_git);
+    builder.add_custom_ignore_filename(".kvsignore").sort_by_file_name(Ord::cmp);
+    builder.filter_entry(move |entry| {
+        let why = if is_never_sent(entry.file_name()) {
+            return false;
+        } else if has_two_leading_dots(entry) {
+            "name begins with `..`".to_owned()
+        } else if is_dir(entry) && !private && !is_open(entry.path()) {
+            format!("private directory ({USE_PRIVATE})")
+        } else {
+            return true;
+        };
+        // The receiver lives as long as the walk.
+        let _ = skip.send(Err(format!("{}: {why}", entry.path().display())));
+        false
+    });
+    let visit = move |entry: Result<DirEntry, ignore::Error>| match entry {
+        // A directory has an error if its ignore file is malformed.
+        Ok(entry) if entry.depth() == 0 || is_dir(&entry) => Some(Err(entry.error()?.to_string())),
+        Ok(entry) => Some(
+            read(root, &entry, private).map_err(|why| format!("{}: {why}", entry.path().display())),
+        ),
+        Err(error) => Some(Err(error.to_string())),
+    };
+    let items = builder.build().map(visit).chain([None]);
+    items.flat_map(move |item| skipped.try_iter().chain(item).collect::<Vec<_>>())
+}
+
+fn is_never_sent(name: &OsStr) -> bool {
+    NEVER_SENT.iter().any(|it| name == *it)
+}
+
+fn is_dir(entry: &DirEntry) -> bool {
+    entry.file_type().is_some_and(|it| it.is_dir())
 }
 
 /// True for `..data` and `..2026_11_27_12_00_00.123`.
@@ -68,9 +93,9 @@ fn is_open(dir: &Path) -> bool {
     found.is_ok_and(|found| found.permissions().mode() & OTHERS_MAY_ENTER != 0)
 }
 
-fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<ImportLine, String> {
+fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<TreeFile, String> {
     let key = key(root, entry.path())?;
-    let path = if entry.file_type().is_symlink() {
+    let path = if entry.path_is_symlink() {
         followed(root, entry.path(), private)?
     } else {
         entry.path().to_owned()
@@ -94,7 +119,9 @@ fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<ImportLine, Stri
         return Err("larger than 16 MiB".to_owned());
     }
     let content_type = type_of(entry.path()).unwrap_or_else(ContentType::octet_stream);
-    Ok(ImportLine { key, content_type, value: value.into(), life: ImportedLifetime::Endless })
+    let record =
+        ImportLine { key, content_type, value: value.into(), life: ImportedLifetime::Endless };
+    Ok(TreeFile { record, is_executable: metadata.permissions().mode() & OWNER_MAY_RUN != 0 })
 }
 
 /// Resolves a symlink, failing unless its target is a file inside the tree.
@@ -104,6 +131,9 @@ fn followed(root: &Path, link: &Path, private: bool) -> Result<PathBuf, String> 
     let Ok(below) = target.strip_prefix(&root) else {
         return Err("link points outside the directory".to_owned());
     };
+    if below.iter().any(is_never_sent) {
+        return Err("link points to the repository's own files".to_owned());
+    }
     if target.is_dir() {
         return Err("link points to a directory".to_owned());
     }
@@ -125,7 +155,6 @@ fn key(root: &Path, path: &Path) -> Result<Key, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt;
 
     use super::*;
@@ -139,13 +168,12 @@ mod tests {
     fn names(root: &Path, private: bool) -> (Vec<String>, Vec<String>) {
         let mut taken = Vec::new();
         let mut left = Vec::new();
-        walk(root, private, |item| {
+        for item in walk(root, private) {
             match item {
-                Ok(line) => taken.push(line.key.to_string()),
+                Ok(line) => taken.push(line.record.key.to_string()),
                 Err(reason) => left.push(reason),
             }
-            true
-        });
+        }
         (taken, left)
     }
 
@@ -196,13 +224,10 @@ mod tests {
         assert_eq!(taken, ["app.yaml", "sub.json"]);
         assert_eq!(left.len(), 2, "{left:?}");
         assert!(left.iter().all(|line| line.contains("begins with `..`")), "{left:?}");
-        walk(root, false, |item| {
-            if let Ok(line) = item {
-                assert_eq!(line.value, line.key.as_str().as_bytes());
-                assert_ne!(line.content_type, ContentType::octet_stream());
-            }
-            true
-        });
+        for TreeFile { record: line, .. } in walk(root, false).flatten() {
+            assert_eq!(line.value, line.key.as_str().as_bytes());
+            assert_ne!(line.content_type, ContentType::octet_stream());
+        }
     }
 
     #[test]
@@ -217,19 +242,5 @@ mod tests {
         let (taken, left) = names(dir.path(), true);
         assert_eq!(taken, ["exact"]);
         assert!(left[0].contains("1254 bytes") && left[1].contains("16 MiB"), "{left:?}");
-    }
-
-    #[test]
-    fn a_walk_stops_when_the_caller_says_so() {
-        let dir = tempfile::tempdir().unwrap();
-        for name in ["a", "b", "c"] {
-            write(&dir.path().join(name), 0o644);
-        }
-        let mut seen = 0;
-        walk(dir.path(), false, |_| {
-            seen += 1;
-            seen < 2
-        });
-        assert_eq!(seen, 2);
     }
 }

@@ -281,7 +281,7 @@ impl Hub {
                 // A record of its own that comes through another hub may be from a copy of the site.
                 Cause::Client if visit.share.owns(entry.header.dot.actor) => {}
                 Cause::Client | Cause::Peer | Cause::LetGo if !self.0.node.settings.push => {
-                    visit.outbox.note_gap()
+                    visit.outbox.note_gap();
                 }
                 Cause::Client | Cause::Peer => visit.outbox.push(entry, self.clock().instant()),
                 Cause::LetGo => visit.outbox.request_session(),

@@ -120,8 +120,21 @@ impl Hub {
     /// # Errors
     /// Fails on a storage error.
     pub async fn sites(&self) -> Result<Vec<SiteView>, SiteError> {
+        self.views(self.records()).await
+    }
+
+    /// The settings of all sites, in the order of their names. This reads nothing from disk.
+    #[must_use]
+    pub fn records(&self) -> Vec<Arc<SiteRecord>> {
+        self.directory().records().cloned().collect()
+    }
+
+    /// Describes these sites.
+    ///
+    /// # Errors
+    /// Fails on a storage error.
+    pub async fn views(&self, all: Vec<Arc<SiteRecord>>) -> Result<Vec<SiteView>, SiteError> {
         let hub = self.clone();
-        let all = self.directory().records().cloned().collect::<Vec<_>>();
         self.store().blocking(move |_| all.into_iter().map(|site| hub.view(site)).collect()).await
     }
 

@@ -7,6 +7,7 @@ use crate::api::code::Code;
 use crate::api::request::{
     BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, TxnBody,
 };
+use crate::api::rollout::{Rollout, Rollouts};
 use crate::api::schema::{AnySchema, schema_of};
 use crate::api::sites::{SiteBody, SiteStatus, Sites};
 use crate::api::{
@@ -18,7 +19,7 @@ use crate::http::extract::{PatchTtl, TouchTtl, Ttl};
 use crate::http::respond::{
     EVENT_STREAM, JSON, JSON_PATCH, MERGE_PATCH, NDJSON, OPEN_METRICS, PROMETHEUS,
 };
-use crate::http::routes::{history, kv, range, superseded, txn, watch};
+use crate::http::routes::{history, kv, range, rollout, superseded, txn, watch};
 
 pub(in crate::http) static ROUTES: &[Route] = &[
     route("/kv/{key}", &[("GET", &READ), ("PUT", &PUT), ("PATCH", &PATCH), ("DELETE", &DELETE)]),
@@ -30,6 +31,8 @@ pub(in crate::http) static ROUTES: &[Route] = &[
     route("/history/{key}", &[("GET", &HISTORY)]),
     route("/superseded/{prefix}", &[("GET", &SUPERSEDED), ("DELETE", &DISMISS)]),
     route("/watch/{prefix}", &[("GET", &WATCH)]),
+    route("/rollout/{prefix}", &[("GET", &ROLLOUT)]),
+    route("/rollouts", &[("GET", &ROLLOUTS)]),
     route("/cluster", &[("GET", &CLUSTER)]),
     route("/cluster/sync", &[("POST", &SYNC)]),
     route("/cluster/mode", &[("GET", &MODE), ("PUT", &SET_MODE)]),
@@ -461,6 +464,25 @@ static WATCH: ApiEndpoint = ApiEndpoint {
     example_path: Some("/watch/app"),
     example: "\n\nretry: 1000\n\n",
     ..endpoint("watch", Right::Read)
+};
+
+static ROLLOUT: ApiEndpoint = ApiEndpoint {
+    summary: "Compares the keys under a prefix with the manifest that `kvs apply` wrote there, and \
+              shows which sites run it. The prefix can have at most 20,000 keys.",
+    query: Some(schema_of::<rollout::RolloutQuery>),
+    replies: &[Success::json::<Rollout>("The rollout, as this node knows it.")],
+    errors: &[KEY_ERRORS, READ_ERRORS, &[Code::TooManyOperations]],
+    example_path: Some("/rollout/app"),
+    example: r#"{"manifest":null,"drift":[],"sites":[],"keys":[]}"#,
+    ..endpoint("rollout", Right::Read)
+};
+
+static ROLLOUTS: ApiEndpoint = ApiEndpoint {
+    summary: "Lists up to 16 prefixes that sites follow, and that the token may read.",
+    replies: &[Success::json::<Rollouts>("The prefixes.")],
+    errors: &[READ_ERRORS],
+    example: r#"{"prefixes":[]}"#,
+    ..endpoint("rollouts", Right::Token)
 };
 
 static CLUSTER: ApiEndpoint = ApiEndpoint {

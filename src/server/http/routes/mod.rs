@@ -8,6 +8,7 @@ pub(super) mod history;
 pub(super) mod kv;
 pub(super) mod quorum;
 pub(super) mod range;
+pub(super) mod rollout;
 pub(super) mod sites;
 pub(super) mod superseded;
 pub(super) mod tunnel;

@@ -99,7 +99,8 @@ const ROUTES: &[Mistake] = &[
         "no_such_route",
         "no route matches `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
          `/txn`, `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
-         `/watch/{prefix}`, `/cluster`, `/cluster/sync`, `/cluster/mode`, `/cluster/leave`, \
+         `/watch/{prefix}`, `/rollout/{prefix}`, `/rollouts`, `/cluster`, `/cluster/sync`, \
+         `/cluster/mode`, `/cluster/leave`, \
          `/quorum`, `/sites`, `/sites/{name}`, `/admin/backup`, `/access/revocations`, `/tunnel`, \
          `/health/live`, `/health/ready`, `/health/readable`, `/metrics`, `/openapi.json`",
     ),

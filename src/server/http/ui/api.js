@@ -291,7 +291,7 @@ export async function listFolder(prefix, wanted, signal) {
 /**
  * Whether this node has a value for `key`, which may be any text.
  * @param {string} key
- * @param {AbortSignal} signal
+ * @param {AbortSignal} [signal]
  */
 export async function hasKey(key, signal) {
   const read = async () => request(path('kv', key, { consistency: 'local' }), { signal });

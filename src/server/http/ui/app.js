@@ -1,10 +1,11 @@
 // The page's entry point: its header, and the view for each URL.
 //
-//   #/cluster               members, problems and charts
+//   #/cluster               members, sites, problems and charts
 //   #/keys/app/             a folder; `?filter=` searches, `?new` creates a key
 //   #/keys/app/name         a key; `?as=hex` chooses how it is shown, `?edit` edits it
 //   #/sites                 all sites; `?new` adds one
 //   #/sites/shop-7          a site and its settings
+//   #/rollout/config        which sites run the last apply of a prefix
 //   #/lost                  writes that lost a merge
 
 import { pause } from './api.js';
@@ -13,6 +14,7 @@ import { badge, empty, focus, h, notice, part, show } from './dom.js';
 import { name, refreshTimes, sentence } from './format.js';
 import { keysView } from './keys.js';
 import { lostView } from './lost.js';
+import { rolloutView } from './rollout.js';
 import { account, may, openSession, roots } from './session.js';
 import { sitesView } from './sites.js';
 import { announce, followStatus, status } from './status.js';
@@ -23,6 +25,7 @@ const VIEWS = [
   { id: 'keys', label: 'Keys', open: keysView, isAllowed: mayReadKeys },
   { id: 'sites', label: 'Sites', open: sitesView, isAllowed: may.manageSites },
   { id: 'lost', label: 'Lost writes', open: lostView, isAllowed: mayReadKeys },
+  { id: 'rollout', label: 'Rollout', open: rolloutView, isAllowed: mayReadKeys, isHidden: true },
 ];
 
 /**
@@ -77,7 +80,7 @@ function showHeader() {
         status.hasLostWrites &&
         h('span', { class: 'dot', role: 'img', 'aria-label': '(unresolved)' }),
     );
-  show(part('nav'), VIEWS.filter((view) => view.isAllowed()).map(link));
+  show(part('nav'), VIEWS.filter((view) => view.isAllowed() && !view.isHidden).map(link));
   const node = status.cluster?.node;
   const tone = !status.isConnected ? 'bad' : status.unready ? 'warn' : 'good';
   show(

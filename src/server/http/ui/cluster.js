@@ -6,6 +6,7 @@ import { diagnose } from './diagnose.js';
 import { badge, card, facts, h, loading, show, table } from './dom.js';
 import { count, name, number, size, span, time } from './format.js';
 import { map, standing } from './map.js';
+import { fleetSummary } from './rollout.js';
 import { may } from './session.js';
 import { memberUrl, status } from './status.js';
 
@@ -21,6 +22,7 @@ export function clusterView(place, signal) {
     place,
     h('h1', { class: 'unseen' }, 'Cluster'),
     verdict,
+    fleetSummary(signal),
     overview,
     may.seeMetrics() && charts(signal),
     members,

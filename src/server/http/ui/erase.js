@@ -6,7 +6,7 @@ import { count, name, number } from './format.js';
 import { keyHref } from './links.js';
 import { may } from './session.js';
 import { isStrong } from './value.js';
-import { reportWrite, writeIf } from './write.js';
+import { confirmDrift, reportWrite, writeIf } from './write.js';
 
 const EXAMPLES = 5;
 
@@ -14,6 +14,7 @@ const EXAMPLES = 5;
 export async function deleteFolder(prefix) {
   const folder = `${prefix}/`;
   const { hash } = location;
+  if (!(await confirmDrift(folder))) return;
   // The node refuses a prefix delete of strong keys, and from a token that may only swap.
   const deleted = await (isStrong(folder) || !may.write(prefix)
     ? keyByKey(prefix)

@@ -8,6 +8,7 @@ import { badge, button, empty, h, loading, notice, show, whileBusy } from './dom
 import { deleteFolder } from './erase.js';
 import { name, size, time, visible } from './format.js';
 import { keyHref, trail } from './links.js';
+import { rolloutHref } from './rollout.js';
 import { covers, may, roots } from './session.js';
 import { isCutOff, learnNames, nodeName, status } from './status.js';
 import { isStrong, newValue, readValue, textOf, typeFor } from './value.js';
@@ -38,6 +39,12 @@ export function folderPane(place, folder, signal) {
   );
   const state = h('div', {}, loading());
   const caveat = notice('warn', 'This node is cut off, so its copies of these keys may be behind.');
+  const managed = notice(
+    'plain',
+    'This folder is managed by kvs apply. ',
+    h('a', { href: rolloutHref(prefix) }, 'See its rollout'),
+  );
+  managed.hidden = true;
   const remove = button('Delete folder', () => deleteFolder(prefix), {
     class: 'danger',
     hidden: true,
@@ -48,7 +55,7 @@ export function folderPane(place, folder, signal) {
     trail(folder, isStrong(folder) && badge('strong', 'Strong')),
     remove,
   );
-  show(place, h('div', { class: 'card stack' }, heading, caveat, table, state));
+  show(place, h('div', { class: 'card stack' }, heading, caveat, managed, table, state));
 
   /**
    * Adds and removes single rows, so that the focus and anything that was typed stay.
@@ -78,6 +85,7 @@ export function folderPane(place, folder, signal) {
       ? listFolder(prefix, wanted, signal)
       : listRoots(prefix, signal));
     arrange(children);
+    managed.hidden = !rows.has(`${folder}.kvs-manifest/`);
     table.hidden = rows.size === 0;
     remove.hidden = table.hidden || !prefix || !isReadable || !may.swap(folder);
     show(

@@ -49,6 +49,7 @@ const FILES: &[(&str, &str)] = files![
     "lost.js",
     "map.js",
     "merge.js",
+    "rollout.js",
     "search.js",
     "session.js",
     "site.js",

@@ -58,6 +58,8 @@ declare namespace Api {
             next?: string;
         };
         quorum: Quorum;
+        rollouts: { prefixes: string[] };
+        'rollout/': Rollout;
         scan: ScanPage;
         sites: { sites: Site[] };
         superseded: LostPage;
@@ -153,6 +155,14 @@ declare namespace Api {
         last_sync_at?: string;
         error?: string;
     }
+
+    interface Rollout {
+        manifest: { label: string; author: string; applied_at: string } | null;
+        drift: { name: string; kind: string }[];
+        sites: SiteProgress[];
+    }
+
+    type SiteProgress = { name: string; state: string; reason?: string; last_contact_at?: string };
 
     interface SiteSettings extends Scope {
         hubs: string[];

@@ -1,6 +1,6 @@
 // Every write of the page is a swap, so it can never replace a value that the user has not seen.
 
-import { path, request, unless } from './api.js';
+import { hasKey, path, request, unless } from './api.js';
 import { sideBySide, together } from './diff.js';
 import { ask, h, toast } from './dom.js';
 import { name, now, time } from './format.js';
@@ -34,6 +34,30 @@ export function reportWrite(key, done) {
 }
 
 /**
+ * Warns if `kvs apply` manages a key, or a folder that ends with `/`. Resolves to whether to go on.
+ * @param {string} key
+ */
+export async function confirmDrift(key) {
+  if (isStrong(key)) return true;
+  for (let end = key.lastIndexOf('/'); end > 0; end = key.lastIndexOf('/', end - 1)) {
+    const folder = key.slice(0, end + 1);
+    const head = `${folder}.kvs-manifest/head`;
+    if (!may.read(head) || !(await unless(['out_of_scope'], hasKey(head)))) continue;
+    const body = [
+      h('p', {}, 'Sites that follow ', name(folder), ' will not run a change that you make here.'),
+      h(
+        'p',
+        {},
+        'It can hold up the rollout, and the next apply undoes it. Change the files instead.',
+      ),
+    ];
+    const title = 'This folder is managed by kvs apply';
+    return Boolean(await ask({ title, body, yes: 'Change it anyway', danger: true }));
+  }
+  return true;
+}
+
+/**
  * Stores `value` under `key`, or deletes the key if it is `null`. `seen` is the value that the user
  * started from, or `null` for none. If the key has changed, it shows both and asks. Resolves to
  * whether it wrote.
@@ -43,6 +67,7 @@ export function reportWrite(key, done) {
  * @param {string | null} [ttl]
  */
 export async function swap(key, seen, value, ttl) {
+  if (!(await confirmDrift(key))) return false;
   let isWritten = await writeIf(key, seen?.uuid, value, ttl);
   while (!isWritten) {
     if (!may.read(key)) throw new Error('This key already exists, and your token cannot read it.');

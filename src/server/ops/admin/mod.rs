@@ -1,6 +1,6 @@
 //! Administration: sync, mode, leaving, backups and token revocation here, `sites` and `voters` below.
 
-mod sites;
+pub(super) mod sites;
 mod voters;
 
 use std::io::ErrorKind;

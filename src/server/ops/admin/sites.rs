@@ -88,7 +88,7 @@ fn check_name(name: &str) -> Result<(), Error> {
     Member::check_name(name).map_err(|why| Error::bad(why.to_string()))
 }
 
-fn explain(error: SiteError, name: &str) -> Error {
+pub(in crate::ops) fn explain(error: SiteError, name: &str) -> Error {
     match error {
         SiteError::NotFound => Error::new(
             Code::SiteNotFound,

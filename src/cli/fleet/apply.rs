@@ -1,0 +1,376 @@
+//! The `apply` command, which makes a prefix equal to a directory in one transaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, IsTerminal as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use reqwest::Method;
+use reqwest::header::CONTENT_TYPE;
+use serde_json::json;
+use similar::TextDiff;
+
+use super::{failure, hash_of, key_of, parse_prefix, read_file, read_keys};
+use crate::client::retry::with_retries;
+use crate::client::{Client, LONG_TIMEOUT, NodeRequest};
+use crate::data::import::tree::{TreeFile, walk};
+use crate::data::txn::TXN_BYTES_MAX;
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::envelope::start;
+use crate::output::{Output, printable, size};
+use crate::words::count;
+use kvs_core::model::{ContentType, Key, Prefix};
+use kvs_runtime::clock::Clock;
+use kvs_server::api::manifest::{
+    FILES_MAX, FileList, ListedFile, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
+    ManifestHead, is_manifest, list_hash, split_list,
+};
+use kvs_server::api::rollout::AppliedKey;
+use kvs_server::api::{Base64, TxnOutcome};
+
+/// All files are in memory at once.
+const TREE_BYTES_MAX: usize = 256 << 20;
+const NAME_CHARS_MAX: usize = 100;
+/// How much of one file's diff is shown without `--wide`.
+const DIFF_LINES_MAX: usize = 200;
+const DIFF_CHARS_MAX: usize = 500;
+/// After this long, the search for the shortest diff settles for a longer one.
+const DIFF_TIME_MAX: Duration = Duration::from_secs(1);
+/// A node may hang up on a body that it refuses if it is larger than this.
+const DRAINED_BYTES_MAX: usize = 24 << 20;
+
+const AFTER_HELP: &str = "\
+Examples:
+  kvs apply nginx/ config/nginx --dry-run    show what would change
+  kvs apply nginx/ config/nginx              change it
+  kvs rollout config/nginx --wait 10m        wait until every site runs it
+
+Each file becomes a key, and all other keys under the prefix are deleted. The same transaction
+writes a manifest, by which `kvs follow` knows when it has all the files. To roll back, apply the
+older commit. Send all applies of a prefix to the same member.
+
+`.git` is left out, and so is whatever .gitignore, .ignore or .kvsignore names. If any other file
+cannot be sent, or a .json file is invalid, nothing is written. The token needs the `read` and
+`write` scopes for the prefix.";
+
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub struct Apply {
+    /// The directory to send
+    dir: PathBuf,
+    /// The prefix that gets its files, e.g. `config/nginx`
+    #[arg(value_parser = parse_prefix)]
+    prefix: Prefix,
+    /// Show the differences without writing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask before deleting keys that no earlier apply has listed
+    #[arg(short, long)]
+    yes: bool,
+    /// A name for this version. Defaults to the git commit, or to a hash of the files
+    #[arg(long, value_name = "TEXT", value_parser = parse_name)]
+    label: Option<String>,
+    /// Who applies it. Defaults to git's user.name, or to your login name
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    author: Option<String>,
+    /// Include files and directories that are not world-readable
+    #[arg(long)]
+    private: bool,
+}
+
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    let fits = !text.is_empty() && start(text, NAME_CHARS_MAX) == text;
+    if fits { Ok(text.to_owned()) } else { Err("use 1 to 100 printable characters") }
+}
+
+/// A file, or a part of the manifest.
+struct Wanted {
+    bytes: Bytes,
+    content_type: ContentType,
+    listed: ListedFile,
+}
+
+impl Wanted {
+    fn new(bytes: Bytes, content_type: ContentType, is_executable: bool) -> Self {
+        Self { listed: ListedFile(hash_of(&bytes), is_executable), bytes, content_type }
+    }
+}
+
+/// One name as the node has it, and as it should be.
+struct Pair<'a> {
+    name: &'a Key,
+    old: Option<&'a AppliedKey>,
+    new: Option<&'a Wanted>,
+}
+
+impl Pair<'_> {
+    fn has_value(&self) -> bool {
+        self.old.zip(self.new).is_some_and(|(old, new)| old.hash == new.listed.0 && !old.expires)
+    }
+
+    /// What happens to it, if it is a file that differs.
+    fn change(&self) -> Option<&'static str> {
+        match (self.old, self.new) {
+            _ if is_manifest(self.name) => None,
+            (None, _) => Some("added"),
+            (_, None) => Some("deleted"),
+            (Some(old), Some(new)) if self.has_value() && old.executable == new.listed.1 => None,
+            _ => Some("changed"),
+        }
+    }
+}
+
+pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Result {
+    let prefix = &args.prefix;
+    let mut wanted = read_tree(args)?;
+    let head = add_manifest(args, &mut wanted)?;
+    let stored = with_retries(false, async || read_keys(client, prefix).await).await?;
+    let old: BTreeMap<_, _> = stored.keys.iter().map(|key| (&key.name, key)).collect();
+    let names: BTreeSet<_> = old.keys().copied().chain(wanted.keys()).collect();
+    let pair = |name| Pair { name, old: old.get(name).copied(), new: wanted.get(name) };
+    let pairs: Vec<_> = names.into_iter().map(pair).collect();
+    let is_sound = stored.drift.is_empty() && !stored.keys.iter().any(|key| key.expires);
+    let same = stored.manifest.as_ref().filter(|it| is_sound && it.hash == head.hash);
+
+    let label = same.map_or(&head.label, |it| &it.label);
+    let is_applied = same.is_none() && !args.dry_run;
+    let mut result = BTreeMap::from([("label", json!(label)), ("applied", json!(is_applied))]);
+    let counts = ["added", "changed", "deleted"].map(|change| {
+        let names: Vec<_> =
+            pairs.iter().filter(|it| it.change() == Some(change)).map(|it| it.name).collect();
+        result.insert(change, json!(names));
+        format!("{} {change}", names.len())
+    });
+    let result = json!(result).to_string();
+    if same.is_some() {
+        return out.json_or_text(result, &format!("nothing differs: {prefix}/ is at {label}"));
+    }
+    if !out.is_json() {
+        // A closed pipe usually counts as success, but nothing has been applied yet.
+        show(client, prefix, &pairs, out).await.map_err(|error| match error {
+            CliError::Output(_) if is_applied => {
+                CliError::Usage(format!("nothing was applied: {error}"))
+            }
+            error => error,
+        })?;
+    }
+    if is_applied {
+        confirm(args, &pairs)?;
+        commit(client, prefix, &pairs).await?;
+    }
+    let verb = if is_applied { "applied" } else { "would apply" };
+    out.json_or_text(result, &format!("{verb} {label} to {prefix}/: {}", counts.join(", ")))
+}
+
+/// Unlike an import, this skips nothing, because the sites would delete a file that was left out.
+fn read_tree(Apply { dir, prefix, private, .. }: &Apply) -> Result<BTreeMap<Key, Wanted>> {
+    dir.read_dir().map_err(CliError::file("read the directory", dir))?;
+    let refuse = |why: &str| CliError::Usage(format!("nothing was applied: {why}"));
+    let mut files = BTreeMap::new();
+    let mut bytes = 0;
+    for file in walk(dir, *private) {
+        let TreeFile { record, is_executable } = file
+            .and_then(|file| file.check(dir).map(|()| file))
+            .map_err(|why| refuse(&format!("{why}; fix that, or list it in .kvsignore")))?;
+        key_of(prefix, record.key.as_str())?;
+        if is_manifest(&record.key) {
+            return Err(refuse("the name .kvs-manifest is reserved; list it in .kvsignore"));
+        }
+        bytes += record.value.len();
+        files.insert(record.key, Wanted::new(record.value, record.content_type, is_executable));
+        if files.len() > FILES_MAX || bytes > TREE_BYTES_MAX {
+            return Err(refuse("a prefix can have at most 10,000 files and 256 MiB; use several"));
+        }
+    }
+    if files.is_empty() {
+        return Err(refuse(&format!(
+            "{} is empty, or all of its files are ignored",
+            dir.display()
+        )));
+    }
+    Ok(files)
+}
+
+fn add_manifest(args: &Apply, wanted: &mut BTreeMap<Key, Wanted>) -> Result<ManifestHead> {
+    let files: FileList =
+        wanted.iter().map(|(name, it)| (name.clone(), it.listed.clone())).collect();
+    let parts = split_list(&files);
+    let hash = list_hash(&files);
+    let label = args.label.clone().or_else(|| {
+        let commit = git(&args.dir, "rev-parse --short HEAD")?;
+        Some(commit + git(&args.dir, "status --porcelain .").map_or("", |_| "-dirty"))
+    });
+    let author = args.author.clone().or_else(|| git(&args.dir, "config user.name"));
+    let author = author.or_else(|| std::env::var("USER").ok());
+    let head = ManifestHead {
+        label: label.unwrap_or_else(|| format!("{hash:.7}")),
+        author: start(author.as_deref().unwrap_or("unknown"), NAME_CHARS_MAX),
+        hash,
+        parts: parts.len(),
+    };
+    let values =
+        parts.iter().enumerate().map(|(n, it)| (format!("{MANIFEST_FOLDER}/{n}"), json!(it)));
+    let mut bytes = 0;
+    for (name, value) in values.chain([(MANIFEST_HEAD.to_owned(), json!(head))]) {
+        let value = Wanted::new(value.to_string().into(), ContentType::json(), false);
+        bytes += value.bytes.len();
+        wanted.insert(Key::parse(&name).map_err(CliError::usage)?, value);
+    }
+    if bytes > MANIFEST_BYTES_MAX {
+        return Err(CliError::usage("the list of files exceeds 4 MiB; use several prefixes"));
+    }
+    Ok(head)
+}
+
+/// Returns what git prints, unless it fails or prints nothing.
+fn git(dir: &Path, words: &str) -> Option<String> {
+    let ended = Command::new("git")
+        .arg("--no-optional-locks")
+        .args(words.split(' '))
+        .current_dir(dir)
+        .output()
+        .ok()?;
+    let text = String::from_utf8_lossy(&ended.stdout).trim().to_owned();
+    Some(text).filter(|text| ended.status.success() && !text.is_empty())
+}
+
+async fn show(
+    client: &Client,
+    prefix: &Prefix,
+    pairs: &[Pair<'_>],
+    out: &mut Output<'_>,
+) -> Result {
+    for pair @ Pair { name, old, new } in pairs {
+        let Some(change) = pair.change() else { continue };
+        let remark = match (old, new) {
+            (None, Some(new)) => format!(" ({})", size(new.bytes.len() as u64)),
+            (Some(old), None) if old.unlisted => " (not in the manifest)".to_owned(),
+            (Some(old), Some(new)) if old.executable != new.listed.1 => {
+                format!(" ({} executable)", if old.executable { "no longer" } else { "now" })
+            }
+            _ => String::new(),
+        };
+        out.styled("1", &printable(&format!("{change:<8} {name}{remark}")))?;
+        if let Some((old, new)) = old.zip(*new).filter(|_| !pair.has_value()) {
+            let key = key_of(prefix, name.as_str())?;
+            let before = with_retries(true, async || read_file(client, &key, &old.hash).await);
+            show_diff(&before.await?.ok_or_else(|| raced(prefix))?, &new.bytes, out)?;
+        }
+    }
+    out.flush()
+}
+
+fn show_diff(old: &[u8], new: &[u8], out: &mut Output<'_>) -> Result {
+    let text = |bytes| str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    let Some((before, after)) = text(old).zip(text(new)) else {
+        return out.line(&format!(
+            "  not text: {}, was {}",
+            size(new.len() as u64),
+            size(old.len() as u64)
+        ));
+    };
+    let diff = TextDiff::configure().timeout(DIFF_TIME_MAX).diff_lines(before, after);
+    let (lines_max, chars_max) =
+        if out.is_wide() { (usize::MAX, usize::MAX) } else { (DIFF_LINES_MAX, DIFF_CHARS_MAX) };
+    for (number, line) in diff.unified_diff().to_string().split_terminator('\n').enumerate() {
+        if number == lines_max {
+            return out.line("  ... (--wide shows the rest)");
+        }
+        let style = match line.chars().next() {
+            Some('-') => "31",
+            Some('+') => "32",
+            Some('@') => "36",
+            _ => "0",
+        };
+        out.styled(style, &format!("  {}", start(&line.replace('\t', "    "), chars_max)))?;
+    }
+    Ok(())
+}
+
+/// Asks before deleting keys that someone else has written, since the prefix may be mistyped.
+fn confirm(Apply { prefix, yes, .. }: &Apply, pairs: &[Pair<'_>]) -> Result {
+    let deleted = pairs.iter().filter(|it| it.change() == Some("deleted"));
+    let foreign: Vec<_> = deleted.filter_map(|it| it.old).filter(|old| old.unlisted).collect();
+    let Some(first) = foreign.first().filter(|_| !yes) else { return Ok(()) };
+    let keys = count(foreign.len() as u64, "key");
+    let more = if foreign.len() > 1 { ", ..." } else { "" };
+    let what = format!("{keys} that no manifest lists ({prefix}/{}{more})", first.name);
+    let mut answer = String::new();
+    if io::stdin().is_terminal() {
+        note(&format!("delete {what}? [y/N]"));
+        // An answer that cannot be read is a no.
+        let _ = io::stdin().read_line(&mut answer);
+    }
+    if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        return Ok(());
+    }
+    Err(failure("not_confirmed", format!("nothing was applied; pass --yes to delete {what}")))
+}
+
+/// Writes what differs, provided that every key is still as it was read.
+async fn commit(client: &Client, prefix: &Prefix, pairs: &[Pair<'_>]) -> Result {
+    let mut compare = Vec::new();
+    let mut success = Vec::new();
+    for pair in pairs {
+        let key = key_of(prefix, pair.name.as_str())?;
+        let expected = pair.old.map_or(json!({ "absent": true }), |it| json!({ "uuid": it.uuid }));
+        compare.push(json!({ "key": key, "expected": expected }));
+        match pair.new {
+            None => success.push(json!({ "delete": { "key": key } })),
+            // The head is always written, because its version stands for this apply.
+            Some(_) if pair.has_value() && pair.name.as_str() != MANIFEST_HEAD => {}
+            Some(Wanted { bytes, content_type, .. }) => {
+                let data = Base64(bytes.as_ref().into());
+                let put = json!({ "key": key, "content_type": content_type, "data_base64": data });
+                success.push(json!({ "put": put }));
+            }
+        }
+    }
+    let body = Bytes::from(json!({ "compare": compare, "success": success }).to_string());
+    let raise = |setting: &str, needed: usize| {
+        format!("raise limits.{setting} on the node to at least {needed}")
+    };
+    if body.len() > TXN_BYTES_MAX {
+        return Err(CliError::Usage(format!(
+            "nothing was applied: the change takes {}, and limits.body_bytes_max can be at most 64 \
+             MiB; add the large files in several steps",
+            size(body.len() as u64)
+        )));
+    }
+    let uuid = Clock::system().uuid();
+    let send = async || {
+        let request = NodeRequest::for_this_node(Method::POST, "/txn").uuid(Some(uuid));
+        let request = request.header(CONTENT_TYPE, ContentType::json().as_str());
+        client.fetch(request.body(body.clone()), LONG_TIMEOUT).await
+    };
+    let explain = |error: &CliError| match error.code() {
+        "too_many_operations" => format!(
+            "nothing was applied: too many files; {}",
+            raise("txn_operations_max", pairs.len())
+        ),
+        "body_too_large" => format!(
+            "nothing was applied: the change is too large; {}",
+            raise("body_bytes_max", body.len())
+        ),
+        _ if error.is_in_doubt() && body.len() > DRAINED_BYTES_MAX => {
+            format!("{error}; you may have to {}", raise("body_bytes_max", body.len()))
+        }
+        _ if error.status().is_some_and(|status| status < 500) => {
+            format!("nothing was applied: {error}")
+        }
+        _ => format!("{error}; it was applied either wholly or not at all, so run it again"),
+    };
+    let response = with_retries(true, send).await.map_err(|error| error.context(explain))?;
+    if client.parse::<TxnOutcome<'_>>(&response)?.succeeded { Ok(()) } else { Err(raced(prefix)) }
+}
+
+fn raced(prefix: &Prefix) -> CliError {
+    let message = format!(
+        "nothing was applied: someone else has just changed {prefix}/; check with --dry-run, and try again"
+    );
+    failure("precondition_failed", message)
+}

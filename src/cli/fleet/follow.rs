@@ -1,0 +1,364 @@
+//! The `follow` command, which keeps a directory at the last whole and working version of a prefix.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use reqwest::Method;
+use reqwest::header::{CONTENT_TYPE, ETAG, IF_NONE_MATCH};
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use super::versions::Versions;
+use super::{failure, hook, key_of, not_applied, parse_prefix, read_file, read_keys};
+use crate::client::retry::with_retries;
+use crate::client::{
+    Client, ClientOptions, NodeRequest, RESPONSE_TIMEOUT, header_text, key_path, prefix_path,
+};
+use crate::error::{CliError, Result};
+use crate::note;
+use crate::output::Output;
+use crate::output::envelope::{EnvelopeExt as _, start};
+use crate::words::parse_duration;
+use kvs_core::model::{ContentType, Key, Prefix};
+use kvs_runtime::clock::Clock;
+use kvs_server::api::manifest::{
+    FileList, FollowerReport, ListedFile, NOTE_BYTES_MAX, list_hash, report_keys,
+};
+use kvs_server::api::rollout::Rollout;
+use kvs_server::api::{Cluster, Envelope};
+
+/// The pause after a request has failed.
+const ERROR_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after a change, since the other keys of an apply are usually just behind it.
+const LOOK_PAUSE: Duration = Duration::from_millis(50);
+/// How often the report is checked while nothing changes.
+const IDLE_WAIT: Duration = Duration::from_secs(30);
+/// The pause before a version that has failed is tried again. It doubles each time.
+const RETRY_MIN: Duration = Duration::from_secs(5);
+const RETRY_MAX: Duration = Duration::from_secs(600);
+const LABEL_CHARS_MAX: usize = 100;
+
+const AFTER_HELP: &str = r#"Example:
+  kvs follow config/nginx /srv/nginx --check 'nginx -t -c "$PWD/nginx.conf"' \
+    --reload 'systemctl reload-or-restart nginx'
+
+Point your program at DIR/current. Once all files of a `kvs apply` have arrived, they are written to
+a new directory and checked. Then that symlink is switched, and the program is reloaded. If the
+reload fails, the last good files are put back and reloaded. Both commands run in a shell, in the
+directory of the version that they are about.
+
+On a site, the outcome is reported to `kvs rollout` in the key WRITE/.kvs-rollout/SITE/PREFIX, where
+WRITE is a prefix that the site may write. Run only one follower for each prefix on a site.
+
+It keeps trying while its node is down or refuses the token, and reads --token-file again."#;
+
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub struct Follow {
+    /// A prefix that `kvs apply` writes
+    #[arg(value_parser = parse_prefix)]
+    prefix: Prefix,
+    /// The directory to keep. The files appear in DIR/current
+    dir: PathBuf,
+    /// A command that must accept the new files before they are used
+    #[arg(long, value_name = "COMMAND")]
+    check: Option<String>,
+    /// A command that makes your program use DIR/current
+    #[arg(long, value_name = "COMMAND")]
+    reload: Option<String>,
+    /// Kill a command after this long, and count it as failed
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    timeout: Duration,
+    /// Write the report to this key as well
+    #[arg(long, value_name = "KEY", value_parser = Key::parse)]
+    report: Option<Key>,
+    /// Update once and exit, with status 0 only if the node's version is running
+    #[arg(long)]
+    once: bool,
+}
+
+struct Follower<'a> {
+    args: &'a Follow,
+    client: Client,
+    versions: Versions,
+    /// The outcome for the latest whole manifest.
+    report: Option<FollowerReport>,
+    /// When to try that manifest again, and the pause before that.
+    retry: Option<(Instant, Duration)>,
+    /// The running files, until they have been copied to the draft.
+    to_copy: Option<FileList>,
+    /// What has been written, in case the token may not read it back.
+    sent: BTreeMap<Key, String>,
+    /// The prefix's `ETag` from before the last look.
+    tag: Option<String>,
+}
+
+pub async fn follow(connection: &ClientOptions, args: &Follow, out: &mut Output<'_>) -> Result {
+    if args.report.as_ref().is_some_and(|key| args.prefix.covers(key) || key.is_strong()) {
+        return Err(CliError::usage("choose a key for --report outside the prefix and strong/"));
+    }
+    let mut follower = Follower {
+        args,
+        client: Client::open(connection)?,
+        versions: Versions::open(&args.dir)?,
+        report: None,
+        retry: None,
+        to_copy: None,
+        sent: BTreeMap::new(),
+        tag: None,
+    };
+    if follower.versions.fallback().is_some() {
+        note("the last reload did not finish; going back to the last good files");
+        if let Err(why) = follower.fall_back().await {
+            why.lines().for_each(note);
+        }
+    }
+    if !args.once {
+        return follower.keep_following(connection, out).await;
+    }
+    follower.update(out).await?;
+    match follower.send_report().await {
+        Err(error) if error.code() == "cannot_report" => note(&error.to_string()),
+        sent => sent?,
+    }
+    if follower.report.is_some_and(|it| it.error.is_none()) {
+        Ok(())
+    } else {
+        Err(CliError::Exit(1))
+    }
+}
+
+impl Follower<'_> {
+    async fn keep_following(mut self, connection: &ClientOptions, out: &mut Output<'_>) -> Result {
+        // SIGTERM lets an update finish. Any other end is treated like a power cut.
+        let mut stop = signal(SignalKind::terminate()).map_err(CliError::usage)?;
+        let mut last_problem = None;
+        loop {
+            let tag = self.tag.clone();
+            let waited = tokio::select! {
+                biased;
+                _ = stop.recv() => return Ok(()),
+                waited = self.wait_for_change() => waited,
+            };
+            if self.versions.is_lost() {
+                self.versions = Versions::open(&self.args.dir)?;
+                self.report = None;
+            }
+            let is_settled =
+                self.report.is_some() && self.retry.is_none() && self.versions.current().is_some();
+            let problem = match waited {
+                Ok(()) if is_settled && tag.is_some() && tag == self.tag => {
+                    self.send_report().await.err()
+                }
+                Ok(()) => self.update(out).await.and(self.send_report().await).err(),
+                Err(error) => Some(error),
+            };
+            let code = problem.as_ref().map(|error| error.code().to_owned());
+            if let Some(error) = problem.as_ref().filter(|_| code != last_problem) {
+                note(&format!("waiting: {error}"));
+            }
+            last_problem = code;
+            if problem.is_some_and(|error| !matches!(error, CliError::Failed { .. })) {
+                sleep(ERROR_PAUSE).await;
+                self.tag = None;
+                // The token or the CA may have been replaced.
+                self.client = Client::open(connection).unwrap_or(self.client);
+            }
+        }
+    }
+
+    /// Returns when the prefix may have changed, or it is time to look anyway.
+    async fn wait_for_change(&mut self) -> Result {
+        let wait =
+            if self.retry.is_some() || self.to_copy.is_some() { RETRY_MIN } else { IDLE_WAIT };
+        let path = format!("{}?limit=1", prefix_path("ls", &self.args.prefix));
+        let request = match &self.tag {
+            Some(tag) => NodeRequest::get(&format!("{path}&wait={}s", wait.as_secs()))
+                .header(IF_NONE_MATCH, tag),
+            None => NodeRequest::get(&path),
+        };
+        match self.client.send(request).await {
+            Err(error) if error.status() == Some(304) => self.prepare(),
+            response => self.tag = header_text(&response?, ETAG),
+        }
+        // A node that cannot write has no tags.
+        sleep(if self.tag.is_some() { LOOK_PAUSE } else { ERROR_PAUSE }).await;
+        Ok(())
+    }
+
+    /// Copies the files while there is nothing else to do, so that a change has only its own to write.
+    fn prepare(&mut self) {
+        let Some(files) = self.to_copy.take().filter(|_| !self.versions.is_lost()) else { return };
+        self.versions.prune();
+        if self.versions.draft(&files).and_then(|_| self.versions.sync()).is_err() {
+            self.versions.discard_draft();
+        }
+    }
+
+    /// Tries the node's version if it is whole and new. The outcome goes into `self.report`.
+    async fn update(&mut self, out: &mut Output<'_>) -> Result {
+        let prefix = &self.args.prefix;
+        let Rollout { manifest, drift, keys, .. } = read_keys(&self.client, prefix).await?;
+        let manifest = manifest.ok_or_else(|| not_applied(prefix))?;
+        if let Some(drift) = drift.iter().find(|it| it.kind != "added") {
+            return Err(incomplete(&drift.name, &drift.kind));
+        }
+        let earlier = self.report.clone().filter(|it| it.manifest == manifest.uuid);
+        let is_due = match self.retry {
+            Some((at, _)) => at <= Clock::system().instant(),
+            None => self.versions.current().is_none(),
+        };
+        if earlier.is_some() && !is_due {
+            return Ok(());
+        }
+        let listed = keys.into_iter().filter(|key| !key.unlisted);
+        let files = listed.map(|key| (key.name, ListedFile(key.hash, key.executable))).collect();
+        if list_hash(&files) != manifest.hash {
+            return Err(self.client.bad_response("the files do not match the manifest"));
+        }
+        let error = match self.install(&manifest.hash, &files).await {
+            Ok(()) => None,
+            Err(error) if matches!(error.code(), "file" | "failed" | "rolled_back") => Some(error),
+            Err(error) => return Err(error),
+        };
+        if error.is_some() {
+            // The node may need the room to store the report.
+            self.versions.prune();
+            self.versions.discard_draft();
+        }
+        self.to_copy = error.is_none().then_some(files);
+        // A full disk or a stopped program may recover. But if only the new files fail to reload,
+        // each further try would disturb a program that works.
+        let pause =
+            earlier.as_ref().and(self.retry).map_or(RETRY_MIN, |(_, it)| RETRY_MAX.min(2 * it));
+        let may_recover = error.as_ref().is_some_and(|error| error.code() != "rolled_back");
+        self.retry = may_recover.then(|| (Clock::system().instant() + pause, pause));
+        let report = new_report(manifest.uuid, &manifest.label, error.as_ref());
+        // The output of a retry often differs only in its times, which are not worth sending.
+        let gist = |it: &FollowerReport| Some(it.error.as_ref()?.lines().next()?.to_owned());
+        if earlier.is_none_or(|earlier| gist(&earlier) != gist(&report)) {
+            // A log that is full or closed must not stop the updates.
+            let _ = print(prefix, &report, out);
+            self.report = Some(report);
+        }
+        Ok(())
+    }
+
+    async fn install(&mut self, hash: &str, files: &FileList) -> Result {
+        let Self { args, client, versions, .. } = self;
+        if versions.is_confirmed() && versions.has(hash, files) {
+            return Ok(());
+        }
+        versions.prune();
+        for (name, file) in versions.draft(files)? {
+            let key = key_of(&args.prefix, name.as_str())?;
+            let bytes =
+                with_retries(false, async || read_file(client, &key, &file.0).await).await?;
+            versions.add(
+                &name,
+                &file,
+                &bytes.ok_or_else(|| incomplete(name.as_str(), "changed"))?,
+            )?;
+        }
+        let new = versions.seal(hash)?;
+        let checked = hook::run(args.check.as_deref(), &new, args.timeout).await;
+        checked.map_err(|why| failure("failed", format!("the check {why}")))?;
+        versions.sync()?;
+        let Err(why) = self.activate(&new).await else { return Ok(()) };
+        Err(match self.fall_back().await {
+            Ok(true) => failure("rolled_back", why),
+            Ok(false) => failure("failed", why),
+            Err(again) => {
+                let again = again.lines().next().unwrap_or_default().trim_end_matches(':');
+                failure("failed", format!("{why}\nwith the last good files too, {again}"))
+            }
+        })
+    }
+
+    async fn activate(&self, version: &Path) -> Result<(), String> {
+        self.versions.switch(version).map_err(|error| error.to_string())?;
+        let reloaded = hook::run(self.args.reload.as_deref(), version, self.args.timeout).await;
+        reloaded.map_err(|why| format!("the reload {why}"))?;
+        self.versions.confirm().map_err(|error| error.to_string())
+    }
+
+    /// Returns `false` if there is nothing to go back to. The first version then stays in place,
+    /// since its program may not be able to start without it.
+    async fn fall_back(&self) -> Result<bool, String> {
+        let Some(good) = self.versions.fallback() else { return Ok(false) };
+        self.activate(&good).await.map(|()| true)
+    }
+
+    async fn send_report(&mut self) -> Result {
+        let Some(report) = &self.report else { return Ok(()) };
+        let text = json!(report).to_string();
+        let mut copied = Ok(());
+        if let Some(key) = &self.args.report {
+            copied = self.store(key, None, &text).await;
+        }
+        let cluster: Cluster = self.client.parse(&self.client.get("/cluster").await?)?;
+        let Some(site) = cluster.site else { return copied };
+        let mut why = "this site needs a prefix to write; use `kvs site set --write`".to_owned();
+        for key in report_keys(&site.name, site.write.iter().map(String::as_str), &self.args.prefix)
+        {
+            match self.store(&key, Some(cluster.node.member.id), &text).await {
+                Err(error) if error.status() == Some(403) => why = error.to_string(),
+                stored => return stored.and(copied),
+            }
+        }
+        copied.and(Err(failure("cannot_report", format!("cannot report to `kvs rollout`: {why}"))))
+    }
+
+    /// Writes a report unless it is there already. Someone else may have replaced or deleted it.
+    async fn store(&mut self, key: &Key, origin: Option<Uuid>, text: &str) -> Result {
+        let path = key_path("kv", key);
+        let is_stored = match self.client.get(&format!("{path}?format=envelope")).await {
+            Ok(body) => {
+                let found: Envelope<'_> = self.client.parse(&body)?;
+                found.bytes() == Some(text.as_bytes()) && origin.is_none_or(|it| it == found.origin)
+            }
+            Err(error) => {
+                error.code() == "forbidden" && self.sent.get(key).is_some_and(|it| it == text)
+            }
+        };
+        if !is_stored {
+            let request = NodeRequest::write(Method::PUT, &path)
+                .header(CONTENT_TYPE, ContentType::json().as_str());
+            self.client.fetch(request.body(text.to_owned()), RESPONSE_TIMEOUT).await?;
+            self.sent.insert(key.clone(), text.to_owned());
+        }
+        Ok(())
+    }
+}
+
+fn incomplete(name: &str, kind: &str) -> CliError {
+    let why = "they are still arriving, or were changed without `kvs apply`";
+    failure("incomplete", format!("the keys do not match the manifest ({kind}: {name}); {why}"))
+}
+
+fn new_report(manifest: Uuid, label: &str, error: Option<&CliError>) -> FollowerReport {
+    let label = start(label, LABEL_CHARS_MAX);
+    let mut report = FollowerReport { manifest, label, error: error.map(ToString::to_string) };
+    // A file's name can be long, and full of characters that need escapes.
+    while json!(report).to_string().len() as u64 > NOTE_BYTES_MAX {
+        report.error = report.error.map(|it| it.chars().take(it.chars().count() / 2).collect());
+    }
+    report
+}
+
+fn print(prefix: &Prefix, report: &FollowerReport, out: &mut Output<'_>) -> Result {
+    let label = &report.label;
+    match &report.error {
+        Some(why) if !out.is_json() => {
+            format!("cannot run {label} of {prefix}/: {why}").lines().for_each(note);
+        }
+        _ => {
+            out.json_or_text(json!(report).to_string(), &format!("running {label} of {prefix}/"))?;
+        }
+    }
+    out.flush()
+}

@@ -1,0 +1,53 @@
+//! The commands that take a directory to every site: `apply`, `follow` and `rollout`.
+//!
+//! A follower keeps its files in `versions`, and runs the user's commands through `hook`.
+
+pub mod apply;
+pub mod follow;
+mod hook;
+pub mod rollout;
+mod versions;
+
+use crate::client::{Client, key_path, prefix_path};
+use crate::error::{CliError, Result};
+use kvs_core::model::{Key, Prefix};
+use kvs_server::api::manifest::short_hash;
+use kvs_server::api::rollout::Rollout;
+
+fn parse_prefix(text: &str) -> Result<Prefix, String> {
+    match Prefix::parse(text).map_err(|error| error.to_string())? {
+        prefix if prefix.as_str().is_empty() || prefix.is_strong() => {
+            Err("choose a prefix that is neither empty nor under strong/, such as `config`".into())
+        }
+        prefix => Ok(prefix),
+    }
+}
+
+fn key_of(prefix: &Prefix, name: &str) -> Result<Key> {
+    Key::parse(&format!("{prefix}/{name}")).map_err(|why| CliError::Usage(format!("{name}: {why}")))
+}
+
+fn hash_of(bytes: &[u8]) -> String {
+    short_hash(blake3::hash(bytes))
+}
+
+/// Lists the keys under `prefix` at one moment, and how they differ from their manifest.
+async fn read_keys(client: &Client, prefix: &Prefix) -> Result<Rollout> {
+    client.parse(&client.get(&(prefix_path("rollout", prefix) + "?keys=true")).await?)
+}
+
+/// Returns `None` if the key no longer has the value with this hash.
+async fn read_file(client: &Client, key: &Key, hash: &str) -> Result<Option<Vec<u8>>> {
+    match client.get(&key_path("kv", key)).await {
+        Err(error) if error.code() == "key_not_found" => Ok(None),
+        read => Ok(Some(read?).filter(|bytes| hash_of(bytes) == hash)),
+    }
+}
+
+fn failure(code: &'static str, message: impl Into<String>) -> CliError {
+    CliError::Failed { code, message: message.into() }
+}
+
+fn not_applied(prefix: &Prefix) -> CliError {
+    failure("no_manifest", format!("{prefix}/ has no valid manifest; `kvs apply` writes one"))
+}

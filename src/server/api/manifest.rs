@@ -1,0 +1,112 @@
+//! The values that `kvs apply` and `kvs follow` store. They are ordinary keys.
+//!
+//! A manifest is a [`ManifestHead`] and a [`FileList`]. The list is split into small parts by the
+//! hash of each name, so that a change to one file sends only one part to the sites.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use kvs_core::model::site::covers;
+use kvs_core::model::{Key, Prefix};
+
+/// Has the head and the numbered parts. Like the files' names, it is relative to the prefix.
+pub const MANIFEST_FOLDER: &str = ".kvs-manifest";
+pub const MANIFEST_HEAD: &str = ".kvs-manifest/head";
+pub const FILES_MAX: usize = 10_000;
+/// The limit on a whole manifest.
+pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
+/// The limit on a head or a report.
+pub const NOTE_BYTES_MAX: u64 = 4 << 10;
+pub const PARTS_MAX: usize = 1024;
+/// The most that the parts have on average.
+const PART_BYTES: usize = 1400;
+/// What a file adds to its part, besides its name.
+const ENTRY_BYTES: usize = 42;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ManifestHead {
+    pub label: String,
+    pub author: String,
+    /// The [`list_hash`] of all parts together.
+    pub hash: String,
+    pub parts: usize,
+}
+
+/// A file's hash, and whether it is executable.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedFile(
+    pub String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")] pub bool,
+);
+
+/// A [`Key`] is never absolute and has no `..`, so no name can lead out of a directory.
+pub type FileList = BTreeMap<Key, ListedFile>;
+
+/// What a follower has made of a manifest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FollowerReport {
+    /// The version of the head. Unlike the hash or the label, it is new after a rollback.
+    pub manifest: Uuid,
+    pub label: String,
+    /// `None` if the files have been checked, switched to and reloaded.
+    pub error: Option<String>,
+}
+
+/// The first 128 bits of a BLAKE3 hash, in hex.
+#[must_use]
+pub fn short_hash(hash: blake3::Hash) -> String {
+    hash.to_hex().split_at(32).0.to_owned()
+}
+
+#[must_use]
+pub fn list_hash(files: &FileList) -> String {
+    let mut hasher = blake3::Hasher::new();
+    for (name, ListedFile(hash, is_executable)) in files {
+        hasher
+            .update(name.as_bytes())
+            .update(&[0, u8::from(*is_executable)])
+            .update(hash.as_bytes());
+    }
+    short_hash(hasher.finalize())
+}
+
+#[must_use]
+pub fn split_list(files: &FileList) -> Vec<FileList> {
+    let bytes: usize = files.keys().map(|name| name.as_bytes().len() + ENTRY_BYTES).sum();
+    let count = bytes.div_ceil(PART_BYTES).next_power_of_two().min(PARTS_MAX);
+    let mut parts = vec![FileList::new(); count];
+    for (name, file) in files {
+        let [low, high, ..] = *blake3::hash(name.as_bytes()).as_bytes();
+        if let Some(part) = parts.get_mut(usize::from(u16::from_le_bytes([low, high])) % count) {
+            part.insert(name.clone(), file.clone());
+        }
+    }
+    parts
+}
+
+#[must_use]
+pub fn is_manifest(name: &Key) -> bool {
+    covers(MANIFEST_FOLDER, name.as_str())
+}
+
+/// The folder for a site's reports, inside a prefix that it may write.
+#[must_use]
+pub fn report_folder(site: &str, writable: &str) -> String {
+    format!("{writable}/.kvs-rollout/{site}").trim_start_matches('/').to_owned()
+}
+
+/// The keys at which a site can report on `prefix`. A prefix that looks like its own comes first,
+/// because a shared one would send the report to other sites too.
+pub fn report_keys<'a>(
+    site: &str,
+    writable: impl Iterator<Item = &'a str>,
+    prefix: &Prefix,
+) -> Vec<Key> {
+    let mut writable: Vec<_> = writable.collect();
+    writable.sort_by_key(|it| std::cmp::Reverse((it.contains(site), it.matches('/').count())));
+    let keys =
+        writable.iter().flat_map(|it| Key::parse(&format!("{}/{prefix}", report_folder(site, it))));
+    keys.filter(|key| !key.is_strong() && !prefix.covers(key)).collect()
+}

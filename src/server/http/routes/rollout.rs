@@ -1,0 +1,37 @@
+//! `/rollout/{prefix}` and `/rollouts`: what `kvs apply` has written, and which sites run it.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::{Json, Response};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use crate::api::rollout::Rollouts;
+use crate::http::extract::{NoParams, Params, ReadPrefix};
+use crate::http::respond::{self, JSON};
+use crate::ops::{Caller, Error, Ops, RolloutReader};
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(in crate::http) struct RolloutQuery {
+    /// `true` lists the keys instead of the sites.
+    keys: bool,
+}
+
+pub(in crate::http) async fn get(
+    State(ops): State<Arc<Ops>>,
+    ReadPrefix(caller, prefix): ReadPrefix,
+    Params(query): Params<RolloutQuery>,
+) -> Result<Response, Error> {
+    let rollout = RolloutReader { ops: &ops, caller: &caller }.read(prefix, query.keys).await?;
+    Ok(respond::ok(JSON, ops.memory().render(rollout, respond::write_json).await?))
+}
+
+pub(in crate::http) async fn list(
+    State(ops): State<Arc<Ops>>,
+    caller: Caller,
+    _: Params<NoParams>,
+) -> Result<Json<Rollouts>, Error> {
+    Ok(Json(Rollouts { prefixes: RolloutReader { ops: &ops, caller: &caller }.followed().await? }))
+}

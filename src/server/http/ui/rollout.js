@@ -1,0 +1,192 @@
+// How far each `kvs apply` has come: a summary for the first screen, and a view for one prefix.
+
+import { asProblem, encodeKey, getJson, path, pause, poll, unless } from './api.js';
+import { badge, button, empty, h, loading, notice, renewer, show, svg, table } from './dom.js';
+import { count, name, now, number, sentence, time, visible } from './format.js';
+import { keyHref } from './links.js';
+import { may } from './session.js';
+import { status } from './status.js';
+
+const POLL_MS = 1000;
+const SUMMARY_POLL_MS = 4000;
+const PAGE_ROWS = 100;
+const DRIFT_ROWS = 20;
+/** @type {Record<string, [Tone, string]>} */
+const STATES = {
+  running: ['good', 'Running'],
+  failed: ['bad', 'Failed'],
+  pending: ['warn', 'Pending'],
+  away: ['plain', 'Away'],
+};
+const URGENCY = ['failed', 'pending', 'away', 'running'];
+
+/** @param {string} prefix */
+export const rolloutHref = (prefix) => `#/rollout/${encodeKey(prefix)}`;
+
+/** @param {{state: string}[]} sites @param {string} state */
+const inState = (sites, state) => sites.filter((site) => site.state === state).length;
+
+/** @param {Api.Rollout} rollout */
+function progress({ manifest, sites, drift }) {
+  let x = 0;
+  const shares = Object.entries(STATES).map(([state, [tone]]) => {
+    const width = inState(sites, state);
+    x += width;
+    return svg('rect', { class: tone, x: x - width, width, height: 1 });
+  });
+  const running = inState(sites, 'running');
+  const others = ['failed', 'pending', 'away'].map((state) => {
+    const n = inState(sites, state);
+    return n > 0 && badge(STATES[state][0], `${number(n)} ${state}`);
+  });
+  const box = { viewBox: `0 0 ${x} 1`, preserveAspectRatio: 'none', 'aria-hidden': 'true' };
+  const text = `${number(running)} of ${count(x, 'site')} ${running === 1 ? 'runs' : 'run'} `;
+  return [
+    svg('svg', { class: 'shares', ...box }, shares),
+    h(
+      'p',
+      { class: 'actions' },
+      h('span', {}, text, h('b', {}, name(manifest?.label ?? ''))),
+      others,
+      drift.length > 0 && badge('bad', 'Drift'),
+    ),
+  ];
+}
+
+/**
+ * The sites and their rollouts. It stays empty in a cluster without sites.
+ * @param {AbortSignal} signal
+ */
+export function fleetSummary(signal) {
+  const place = h('div', {});
+  poll(SUMMARY_POLL_MS, signal, async () => {
+    if (status.cluster?.site) return;
+    const began = performance.now();
+    const listed = may.manageSites()
+      ? await unless(['feature_disabled'], getJson('/sites', signal))
+      : null;
+    const sites = listed?.sites ?? [];
+    const rows = [];
+    for (const prefix of (await getJson('/rollouts', signal)).prefixes) {
+      const found = await unless(['too_many_operations'], getJson(path('rollout', prefix), signal));
+      const link = h('a', { href: rolloutHref(prefix) }, name(`${prefix}/`));
+      if (found?.manifest) rows.push(h('div', { class: 'progress' }, link, progress(found)));
+    }
+    /** @type {[Tone, number, string][]} */
+    const groups = [
+      ['good', inState(sites, 'connected'), 'connected'],
+      ['plain', inState(sites, 'away'), 'away'],
+      ['plain', inState(sites, 'never'), 'never connected'],
+      ['warn', sites.filter((site) => site.error).length, 'with an error'],
+    ];
+    const heading = h(
+      'div',
+      { class: 'actions' },
+      h('h2', {}, listed ? h('a', { href: '#/sites' }, count(sites.length, 'site')) : 'Rollouts'),
+      groups.map(([tone, n, text]) => n > 0 && badge(tone, `${number(n)} ${text}`)),
+    );
+    show(
+      place,
+      sites.length + rows.length > 0 && h('section', { class: 'card stack' }, heading, rows),
+    );
+    // With thousands of sites, these requests would keep the node busy.
+    await pause(Math.min(5 * (performance.now() - began), 30_000));
+  });
+  return place;
+}
+
+/** @type {Columns<Api.SiteProgress>} */
+const COLUMNS = {
+  Site: (site) => name(site.name),
+  State: ({ state }) => badge(...STATES[state]),
+  'Last contact': ({ last_contact_at: at }) =>
+    at && (Date.parse(at) > now() - 2000 ? 'Now' : time(at)),
+  Reason: ({ reason }) => {
+    if (!reason) return null;
+    const [first, ...output] = reason.split('\n');
+    return [
+      sentence(first.replace(/:$/, '')),
+      output.length > 0 && h('pre', { class: 'value' }, visible(output.join('\n'), '\n')),
+    ];
+  },
+};
+
+/** @param {string} prefix @param {Api.Rollout} rollout */
+function driftNotice(prefix, { drift }) {
+  /** @type {Content[]} */
+  const items = drift.slice(0, DRIFT_ROWS).map(({ name: file, kind }) => {
+    if (kind === 'inconsistent') return 'The manifest was edited, or mixes two applies.';
+    const link = h('a', { href: keyHref(`${prefix}/${file}`) }, name(file));
+    return [link, kind === 'missing' ? ' is missing.' : ` was ${kind}.`];
+  });
+  if (drift.length > DRIFT_ROWS) items.push(`And ${number(drift.length - DRIFT_ROWS)} more.`);
+  return notice(
+    'bad',
+    h('strong', {}, 'The keys have drifted from the manifest. '),
+    'Sites will not run these changes. To repair this, run kvs apply again.',
+    h(
+      'ul',
+      {},
+      items.map((item) => h('li', {}, item)),
+    ),
+  );
+}
+
+/** @param {Element} place @param {AbortSignal} signal @returns {Follow} */
+export function rolloutView(place, signal) {
+  const renew = renewer(signal);
+  return ({ path: prefix }) => {
+    const paneSignal = renew();
+    const body = h('div', { class: 'stack' }, loading());
+    const heading = h(
+      'div',
+      { class: 'heading' },
+      h('h1', {}, 'Rollout of ', name(`${prefix}/`)),
+      h('a', { class: 'button', href: keyHref(`${prefix}/`) }, 'Show the files'),
+    );
+    place.replaceChildren(h('section', { class: 'stack' }, heading, body));
+    let rows = PAGE_ROWS;
+    poll(POLL_MS, paneSignal, async () => {
+      try {
+        const rollout = await getJson(path('rollout', prefix), paneSignal);
+        const { manifest, sites, drift } = rollout;
+        if (!manifest) return show(body, empty('Nothing has been applied to this prefix'));
+        sites.sort(
+          (a, b) =>
+            URGENCY.indexOf(a.state) - URGENCY.indexOf(b.state) ||
+            a.name.localeCompare(b.name, 'en', { numeric: true }),
+        );
+        show(
+          body,
+          drift.length > 0 && driftNotice(prefix, rollout),
+          h(
+            'div',
+            { class: 'card stack' },
+            h(
+              'p',
+              { class: 'muted' },
+              name(manifest.author),
+              ' applied ',
+              name(manifest.label),
+              ' ',
+              time(manifest.applied_at),
+              '.',
+            ),
+            sites.length > 0
+              ? [progress(rollout), table(COLUMNS, sites.slice(0, rows))]
+              : empty(
+                  status.cluster?.site
+                    ? 'Only members know the sites'
+                    : 'No site may read this prefix',
+                ),
+            sites.length > rows && button('Show more', () => (rows *= 2)),
+          ),
+        );
+      } catch (error) {
+        const { isTemporary, message } = asProblem(error);
+        if (!isTemporary) show(body, notice('bad', message));
+        throw error;
+      }
+    });
+  };
+}

@@ -1,0 +1,250 @@
+//! Compares a prefix with its manifest, and with the sites' reports. It only reads ordinary keys,
+//! which anyone with the right scope may have filled with anything.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use serde::de::DeserializeOwned;
+use uuid::Uuid;
+
+use super::admin::sites::explain;
+use super::{Caller, Error, Ops, Reserved};
+use crate::api::code::Code;
+use crate::api::manifest::{
+    FILES_MAX, FileList, FollowerReport, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
+    ManifestHead, NOTE_BYTES_MAX, PARTS_MAX, is_manifest, list_hash, report_folder, report_keys,
+    short_hash,
+};
+use crate::api::rollout::{AppliedKey, AppliedManifest, Drift, Rollout, SiteProgress};
+use kvs_cluster::site::{Hub, SiteState, SiteView};
+use kvs_core::model::site::covers;
+use kvs_core::model::{Content, Header, Key, Prefix, Timestamp};
+use kvs_store::feed::Scope;
+use kvs_store::{StorageError, Store};
+
+/// Leaves room for the manifest, and for keys that it does not list.
+const KEYS_MAX: usize = 2 * FILES_MAX;
+/// Roughly the memory for one key or site, and the size of its text.
+const ITEM_BYTES: usize = 2 << 10;
+const ITEM_TEXT_BYTES: usize = 160;
+/// The most prefixes that are listed, and that are looked for in one folder of reports.
+const FOLLOWED_MAX: usize = 16;
+
+/// The rollouts that one caller may see.
+#[derive(Clone, Copy)]
+pub(crate) struct RolloutReader<'a> {
+    pub(crate) ops: &'a Ops,
+    pub(crate) caller: &'a Caller,
+}
+
+impl RolloutReader<'_> {
+    /// Describes a prefix with either its keys or its sites.
+    pub(crate) async fn read(
+        self,
+        prefix: Prefix,
+        with_keys: bool,
+    ) -> Result<Reserved<Rollout>, Error> {
+        let Self { ops, caller } = self;
+        caller.check_read_prefix(&prefix)?;
+        ops.check_serving()?;
+        let hub = ops.node.hub.as_ref().filter(|_| !with_keys);
+        let mut sites = hub.map(Hub::records).unwrap_or_default();
+        sites.retain(|it| it.scope.prefixes().any(|own| covers(own, prefix.as_str())));
+        let scope = Scope::Below(prefix.clone());
+        let items = ops.store().count(scope.clone()).await?.min(KEYS_MAX) + sites.len();
+        let bytes = items * ITEM_BYTES + MANIFEST_BYTES_MAX;
+        let permit = ops.memory.responses.permit(caller.address, bytes).await?;
+        let found = ops.store().fold(scope, Vec::new(), |found, key, entry| {
+            found.push((key, entry.header));
+            if found.len() > KEYS_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        let found = found.await?;
+        if found.len() > KEYS_MAX {
+            let detail = format!("`{prefix}` has more than {KEYS_MAX} keys; choose another prefix");
+            return Err(Error::new(Code::TooManyOperations, detail));
+        }
+        let sites = match hub {
+            Some(hub) => hub.views(sites).await.map_err(|error| explain(error, ""))?,
+            None => Vec::new(),
+        };
+        let caller = caller.clone();
+        let rollout = ops.store().blocking(move |store| {
+            let mut rollout = compare(store, &prefix, &found)?;
+            rollout.keys.retain(|_| with_keys);
+            if let Some(manifest) = &rollout.manifest {
+                for site in &sites {
+                    rollout.sites.push(progress(store, &caller, &prefix, manifest.uuid, site)?);
+                }
+            }
+            Ok::<_, StorageError>(rollout)
+        });
+        Ok(Reserved::new(rollout.await?, items * ITEM_TEXT_BYTES, permit))
+    }
+
+    /// Lists the prefixes that sites report on. That needs no search of all keys for manifests.
+    pub(crate) async fn followed(self) -> Result<Vec<String>, Error> {
+        self.caller.check_token()?;
+        self.ops.check_serving()?;
+        let store = self.ops.store();
+        let mut followers = BTreeMap::<String, usize>::new();
+        for record in self.ops.node.hub.as_ref().map(Hub::records).unwrap_or_default() {
+            for writable in record.scope.write() {
+                let Ok(folder) = Prefix::parse(&report_folder(&record.name, writable.as_str()))
+                else {
+                    continue;
+                };
+                for (key, _) in store.scan(&folder, None, FOLLOWED_MAX, None).await?.items {
+                    if let Ok(prefix) = Prefix::parse(relative(&folder, &key))
+                        && self.caller.check_read_prefix(&prefix).is_ok()
+                        && let Ok(head) = Key::parse(&format!("{prefix}/{MANIFEST_HEAD}"))
+                        && store.head(&head)?.is_some()
+                    {
+                        *followers.entry(prefix.to_string()).or_default() += 1;
+                    }
+                }
+            }
+        }
+        let mut prefixes = Vec::from_iter(followers);
+        prefixes.sort_by_key(|(_, sites)| Reverse(*sites));
+        Ok(prefixes.into_iter().take(FOLLOWED_MAX).map(|(prefix, _)| prefix).collect())
+    }
+}
+
+fn relative<'a>(prefix: &Prefix, key: &'a Key) -> &'a str {
+    key.as_str().split_at(prefix.as_str().len()).1.trim_start_matches('/')
+}
+
+/// Parses the value that `header` describes, unless it is too large, malformed or replaced by now.
+fn parse<T: DeserializeOwned>(
+    store: &Store,
+    key: &Key,
+    header: &Header,
+    bytes_max: u64,
+) -> Result<Option<T>, StorageError> {
+    if header.content.size() > bytes_max {
+        return Ok(None);
+    }
+    let record = store.record_now(key)?.filter(|it| it.header.content == header.content);
+    Ok(record.and_then(|it| serde_json::from_slice(&it.body).ok()))
+}
+
+/// Compares sorted records with the manifest among them. A header has its value's hash, so no file
+/// is read.
+fn compare(
+    store: &Store,
+    prefix: &Prefix,
+    found: &[(Key, Header)],
+) -> Result<Rollout, StorageError> {
+    let named = |name: &str| {
+        found.get(found.binary_search_by_key(&name, |(key, _)| relative(prefix, key)).ok()?)
+    };
+    let mut rollout = Rollout::default();
+    let mut files = FileList::new();
+    let mut is_consistent = false;
+    if let Some((key, header)) = named(MANIFEST_HEAD)
+        && let Some(ManifestHead { label, author, hash, parts }) =
+            parse(store, key, header, NOTE_BYTES_MAX)?
+    {
+        let mut room = MANIFEST_BYTES_MAX as u64;
+        for number in 0..parts.min(PARTS_MAX) {
+            let Some((key, header)) = named(&format!("{MANIFEST_FOLDER}/{number}")) else {
+                continue;
+            };
+            files.extend(parse::<FileList>(store, key, header, room)?.unwrap_or_default());
+            room = room.saturating_sub(header.content.size());
+        }
+        is_consistent = (1..=FILES_MAX).contains(&files.len()) && list_hash(&files) == hash;
+        let applied_at = header.version.timestamp.rfc3339();
+        rollout.manifest =
+            Some(AppliedManifest { uuid: header.version.uuid, label, author, applied_at, hash });
+    }
+    let drift = |name: &str, kind: &str| Drift { name: name.to_owned(), kind: kind.to_owned() };
+    for (key, header) in found {
+        let (Ok(name), Content::Value { hash, .. }) =
+            (Key::parse(relative(prefix, key)), &header.content)
+        else {
+            continue;
+        };
+        let hash = short_hash((*hash).into());
+        let listed = files.remove(&name);
+        match &listed {
+            Some(file) if file.0 != hash => rollout.drift.push(drift(name.as_str(), "changed")),
+            None if !is_manifest(&name) => rollout.drift.push(drift(name.as_str(), "added")),
+            _ => {}
+        }
+        rollout.keys.push(AppliedKey {
+            name,
+            uuid: header.version.uuid,
+            hash,
+            unlisted: listed.is_none(),
+            executable: listed.is_some_and(|file| file.1),
+            expires: header.expires_at.is_some(),
+        });
+    }
+    if is_consistent {
+        rollout.drift.extend(files.keys().map(|name| drift(name.as_str(), "missing")));
+    } else {
+        let has_manifest = rollout.keys.iter().any(|key| is_manifest(&key.name));
+        rollout.drift =
+            Vec::from_iter(has_manifest.then(|| drift(MANIFEST_FOLDER, "inconsistent")));
+    }
+    Ok(rollout)
+}
+
+fn progress(
+    store: &Store,
+    caller: &Caller,
+    prefix: &Prefix,
+    manifest: Uuid,
+    site: &SiteView,
+) -> Result<SiteProgress, StorageError> {
+    let record = &site.record;
+    let keys = report_keys(&record.name, record.scope.write().iter().map(Prefix::as_str), prefix);
+    let mut reports = BTreeMap::new();
+    for key in &keys {
+        // A hub takes only a site's own records, so nobody else can write with this origin.
+        if let Some(header) = store.head(key)?
+            && header.origin == record.id
+            && let Some(report) = parse::<FollowerReport>(store, key, &header, NOTE_BYTES_MAX)?
+        {
+            reports.insert(header.version.timestamp, (key, report));
+        }
+    }
+    let waiting = if site.state == SiteState::Connected { "pending" } else { "away" };
+    let (state, reason) = match reports.into_values().next_back() {
+        Some((key, report)) if report.manifest == manifest => match report.error {
+            None => ("running", None),
+            Some(error) if caller.may_read(key) => ("failed", Some(error)),
+            Some(_) => {
+                ("failed", Some(format!("the reason is in `{key}`, which this token may not read")))
+            }
+        },
+        earlier => {
+            let mut why = hindrance(site, !keys.is_empty(), earlier.is_some()).to_owned();
+            if let Some((key, FollowerReport { label, error: None, .. })) = earlier
+                && caller.may_read(key)
+            {
+                why = format!("{why}; it last reported running {label}");
+            }
+            (waiting, Some(why))
+        }
+    };
+    let last_contact_at = site.last_contact_at.map(Timestamp::rfc3339);
+    Ok(SiteProgress { name: record.name.clone(), state: state.to_owned(), reason, last_contact_at })
+}
+
+/// Says why a site has not reported on the current manifest.
+fn hindrance(site: &SiteView, can_report: bool, has_reported: bool) -> &'static str {
+    match site.state {
+        _ if !can_report => {
+            "it has nowhere to report; give it a prefix with `kvs site set --write`"
+        }
+        _ if site.error.is_some() => "it has an error, which `kvs site list` shows",
+        SiteState::Never => "it has never connected",
+        SiteState::Away => "it is not connected",
+        SiteState::Connected if !site.is_up_to_date => "it is still downloading",
+        SiteState::Connected if has_reported => "its follower has not reported yet",
+        SiteState::Connected => "it has no report; check that `kvs follow` is running there",
+    }
+}

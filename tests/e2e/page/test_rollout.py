@@ -1,0 +1,44 @@
+"""The sites and their rollouts on the page, and its warning before an edit that would cause drift."""
+
+from browser import check_accessible, click, save, shows, sign_in
+from rig import Cluster, Uplink, eventually
+
+
+def test_a_rollout_is_shown_and_an_edit_by_hand_needs_a_second_look(page):
+    with Cluster("n1", "n2", tokens=True) as cluster:
+        hub, _ = cluster.start()
+        kvs = lambda *words: cluster.kvs("--url", hub.url, "--token", cluster.admin, *words)
+        (cluster.home / "web").mkdir()
+        (cluster.home / "web/motd.txt").write_text("hello")
+        kvs("apply", "web", "config", "--private", "--label", "a1b2c3", "--author", "Ann")
+        cluster.add_unused_sites(1)
+        for name, check in [("good", "true"), ("bad", "echo '<b>no way</b>'; false")]:
+            scope = ["--read", "config", "--write", name, "--hub", Uplink(hub).address]
+            site = cluster.start_site(name, kvs("site", "add", name, *scope))
+            follow = ["follow", "config", f"{name}-files", "--check", check, "--url", site.url]
+            cluster.spawn([cluster.binary, *follow])
+
+        narrow = cluster.token("read:config")
+        seen = lambda: hub.get("/rollout/config", token=narrow).body
+        assert b"no way" not in eventually("it fails", lambda: b'"failed"' in seen() and seen())
+        assert hub.get("/rollouts", token=cluster.token("read:other")).json() == {"prefixes": []}
+
+        page.goto(f"{hub.url}/ui/")
+        sign_in(page, cluster.admin)
+        shows(page, "2 connected")
+        shows(page, "1 of 3 sites runs a1b2c3")
+        check_accessible(page)
+        click(page, "config/", "link")
+        shows(page, "<b>no way</b>")
+
+        page.goto(f"{hub.url}/ui/#/keys/config/motd.txt?edit")
+        save(page, "by hand")
+        shows(page, "This folder is managed by kvs apply")
+        assert hub.get("/kv/config/motd.txt").body == b"hello"
+        click(page, "Change it anyway")
+        shows(page, "Saved.")
+        page.goto(f"{hub.url}/ui/#/keys/config/")
+        click(page, "See its rollout", "link")
+        shows(page, "motd.txt was changed.")
+        page.set_viewport_size({"width": 360, "height": 700})
+        check_accessible(page)

@@ -1,0 +1,172 @@
+//! A follower among failing commands and hostile keys.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+use reqwest::Method;
+use serde_json::json;
+
+use crate::support::command::{Ended, mode, on};
+use crate::support::fleet::{Files, Follower, Source, read_files};
+use crate::support::guarded::Guarded;
+use crate::support::{Node, SOON, Site, ensure, eventually};
+
+fn once(node: &Node, shop: &Source, options: &[&str]) -> Ended {
+    on(node, &[&["follow", "app", &shop.path("out"), "--once"], options].concat())
+}
+
+fn current(shop: &Source) -> Files {
+    read_files(shop.path("out/current").as_ref()).unwrap()
+}
+
+/// Waits until the processes that a file lists have ended.
+async fn have_ended(file: &str) {
+    for pid in fs::read_to_string(file).unwrap_or_default().lines() {
+        eventually(SOON, "the command has ended", async || {
+            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+            ensure(stat.is_empty() || stat.contains(") Z "), || stat.clone())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn the_directory_has_exactly_the_files_and_does_not_grow() {
+    let node = Site::alone().node("n1", &[]).await;
+    let names = ["a", "A", "-rf", "ü %2e?#\n\\", ".hidden/x", "current", "run"];
+    let source = Source::new(&names.map(|name| (name, name)));
+    let shop = Source::new(&[("out/mine", "")]);
+    once(&node, &shop, &[]).failed(1, &["no valid manifest"]);
+    for round in 0..5 {
+        let bit = round % 2 * 0o100;
+        fs::set_permissions(source.path("run"), Permissions::from_mode(0o644 | bit)).unwrap();
+        source.apply(&node, &[]).expect(0);
+        once(&node, &shop, &[]).expect(0);
+        assert_eq!(current(&shop), source.files());
+        assert_eq!(mode(shop.path("out/current/run").as_ref()) & 0o100, bit);
+    }
+    assert_eq!(fs::read_dir(shop.path("out/.versions")).unwrap().count(), 4, "three and the lock");
+    once(&node, &shop, &["--reload", "false"]).expect(0);
+
+    fs::remove_file(shop.path("out/current/a")).unwrap();
+    symlink(shop.path("out/mine"), shop.path("out/current/a")).unwrap();
+    once(&node, &shop, &[]).expect(0);
+    assert_eq!(current(&shop), source.files());
+    assert_eq!(fs::read(shop.path("out/mine")).unwrap(), b"");
+    once(&node, &Source::new(&[("out/current/x", "")]), &[]).failed(2, &["in the way"]);
+}
+
+#[tokio::test]
+async fn a_command_that_fails_or_hangs_leaves_the_last_good_files() {
+    let mut node = Site::alone().node("n1", &[]).await;
+    let (source, shop) = (Source::new(&[("v", "good"), ("same", "")]), Source::new(&[]));
+    source.apply(&node, &[]).expect(0);
+    // The second try must not take the files in place for a success.
+    for _ in 0..2 {
+        once(&node, &shop, &["--reload", "false"]).failed(1, &["the reload failed"]);
+    }
+    once(&node, &shop, &[]).expect(0);
+    let good = source.files();
+    source.write("v", "bad");
+    source.apply(&node, &[]).expect(0);
+
+    let (pids, loaded) = (shop.path("pids"), shop.path("loaded"));
+    let hang = format!(
+        "trap '' TERM; sleep 99 & echo $! >{pids}; setsid sleep 99 & echo $! >>{pids}; wait"
+    );
+    for (options, words) in [
+        (&["--check", "echo x >same; seq 99999; echo no way >&2; exit 3"][..], "99999\nno way"),
+        (&["--check", "head -c 9999 /dev/zero; echo the end; false"], "the end"),
+        (&["--check", &hang, "--timeout", "500ms"], "the check timed out after 500ms"),
+        (&["--reload", &format!("cat v >>{loaded}; grep good v")], "the reload failed"),
+    ] {
+        once(&node, &shop, &[options, &["--report", "state"]].concat()).expect(1);
+        let report = node.client.get("/kv/state").await.json();
+        assert!(report["error"].as_str().unwrap().contains(words), "{report}");
+        assert_eq!(current(&shop), good);
+    }
+    assert_eq!(fs::read_to_string(&loaded).unwrap(), "badgood");
+    have_ended(&pids).await;
+
+    let hang = format!("sleep 99 & echo $! >{pids}; rm {loaded}; wait");
+    let follower =
+        Follower::start(&node, shop.path("out"), &["--reload", &hang, "--timeout", "1h"]);
+    eventually(SOON, "it reloads", async || ensure(fs::read(&loaded).is_err(), String::new)).await;
+    once(&node, &shop, &[]).failed(2, &["another `kvs follow`"]);
+    drop(follower);
+    have_ended(&pids).await;
+    node.kill();
+    once(&node, &shop, &["--reload", &format!("cp v {loaded}")]).expect(3);
+    assert_eq!((current(&shop), fs::read(loaded).unwrap()), (good, b"good".into()));
+}
+
+#[tokio::test]
+async fn no_manifest_leads_out_of_the_directory() {
+    let node = Site::alone().node("n1", &[]).await;
+    let (source, shop) = (Source::new(&[("a", "x")]), Source::new(&[]));
+    source.apply(&node, &[]).expect(0);
+    once(&node, &shop, &[]).expect(0);
+    let short = |text: &str| blake3::hash(text.as_bytes()).to_hex()[..32].to_owned();
+    let long = "n".repeat(300);
+    for name in ["a/b", &long] {
+        node.client.put(&format!("/kv/app/{name}"), "x").await.expect(201);
+    }
+    let other = json!({ "a/b": [short("x")] }).to_string();
+    node.client.put_json("/kv/app/.kvs-manifest/0", other).await.expect(200);
+    once(&node, &shop, &[]).failed(1, &["inconsistent"]);
+    for (names, words) in [
+        (&["../../../escape"][..], "inconsistent"),
+        (&[&shop.path("escape")], "inconsistent"),
+        (&[], "inconsistent"),
+        (&["a", "gone"], "missing: gone"),
+        (&["a", "a/b"], "cannot write a/b"),
+        (&[&long], "too long"),
+    ] {
+        let part: serde_json::Map<_, _> =
+            names.iter().map(|it| ((*it).into(), json!([short("x")]))).collect();
+        let listed: Vec<_> = names.iter().map(|it| format!("{it}\0\0{}", short("x"))).collect();
+        let head = json!({ "label": "../\x1b", "author": "", "hash": short(&listed.concat()), "parts": u64::MAX });
+        node.client.put_json("/kv/app/.kvs-manifest/0", json!(part).to_string()).await.expect(200);
+        node.client.put_json("/kv/app/.kvs-manifest/head", head.to_string()).await.expect(200);
+        assert!(!once(&node, &shop, &[]).failed(1, &[words]).err.contains('\x1b'));
+        assert_eq!(current(&shop), source.files());
+        assert_eq!(fs::read_dir(shop.path("")).unwrap().count(), 1);
+    }
+    source.apply(&node, &["--yes"]).expect(0);
+    once(&node, &shop, &[]).expect(0);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_follower_outlasts_its_token_its_directory_and_a_passing_failure() {
+    let guarded = Guarded::new().await;
+    let (node, admin) = (&guarded.node, guarded.token(&["admin"], "1h"));
+    let first = guarded.token(&["read:app"], "1h");
+    let (source, shop) = (Source::new(&[("v", "1"), ("w", "")]), Source::new(&[("token", &first)]));
+    let check = format!("test -e {}", shop.path("well"));
+    let options = ["--token-file", &shop.path("token"), "--check", &check];
+    let follower = Follower::start(node, shop.path("out"), &options);
+    source.apply(node, &["--token", &admin]).expect(0);
+    follower.logs("the check failed").await;
+    shop.write("well", "");
+    follower.logs("running").await;
+
+    // The copy that it prepares for the next version is not taken on trust.
+    let draft = shop.path("out/.versions/draft/w");
+    eventually(SOON, "it has a draft", async || ensure(fs::read(&draft).is_ok(), String::new))
+        .await;
+    fs::write(draft, "spoilt").unwrap();
+    source.write("v", "3");
+    source.apply(node, &["--token", &admin, "--label", "next"]).expect(0);
+    follower.logs("running next").await;
+    follower.has(&source.files()).await;
+
+    on(node, &["--token", &admin, "token", "revoke", &first]).expect(0);
+    guarded.ask(&first, Method::GET, "/rollout/app", &json!(null)).await.expect(401);
+    source.write("v", "2");
+    source.apply(node, &["--token", &admin]).expect(0);
+    follower.logs("unauthenticated").await;
+    fs::remove_dir_all(shop.path("out")).unwrap();
+    shop.write("token", guarded.token(&["read:app"], "1h"));
+    follower.has(&source.files()).await;
+}

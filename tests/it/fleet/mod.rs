@@ -1,0 +1,6 @@
+//! `kvs apply`, `kvs follow` and `kvs rollout`.
+
+mod apply;
+mod faults;
+mod follow;
+mod rollout;
