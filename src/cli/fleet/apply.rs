@@ -15,7 +15,7 @@ use similar::TextDiff;
 
 use super::{failure, hash_of, key_of, parse_prefix, read_file, read_keys};
 use crate::client::retry::with_retries;
-use crate::client::{Client, LONG_TIMEOUT, NodeRequest};
+use crate::client::{Client, LONG_TIMEOUT, NodeRequest, key_path};
 use crate::data::import::tree::{TreeFile, walk};
 use crate::data::txn::TXN_BYTES_MAX;
 use crate::error::{CliError, Result};
@@ -27,14 +27,13 @@ use kvs_core::model::{ContentType, Key, Prefix};
 use kvs_runtime::clock::Clock;
 use kvs_server::api::manifest::{
     FILES_MAX, FileList, ListedFile, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
-    ManifestHead, is_manifest, list_hash, split_list,
+    ManifestHead, NAME_CHARS_MAX, REPORT_FOLDER, is_manifest, list_hash, split_list,
 };
 use kvs_server::api::rollout::AppliedKey;
 use kvs_server::api::{Base64, TxnOutcome};
 
 /// All files are in memory at once.
 const TREE_BYTES_MAX: usize = 256 << 20;
-const NAME_CHARS_MAX: usize = 100;
 /// How much of one file's diff is shown without `--wide`.
 const DIFF_LINES_MAX: usize = 200;
 const DIFF_CHARS_MAX: usize = 500;
@@ -129,6 +128,7 @@ pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Resul
     let mut wanted = read_tree(args)?;
     let head = add_manifest(args, &mut wanted)?;
     let stored = with_retries(false, async || read_keys(client, prefix).await).await?;
+    check_overlap(client, prefix, &stored.keys).await?;
     let old: BTreeMap<_, _> = stored.keys.iter().map(|key| (&key.name, key)).collect();
     let names: BTreeSet<_> = old.keys().copied().chain(wanted.keys()).collect();
     let pair = |name| Pair { name, old: old.get(name).copied(), new: wanted.get(name) };
@@ -166,6 +166,44 @@ pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Resul
     out.json_or_text(result, &format!("{verb} {label} to {prefix}/: {}", counts.join(", ")))
 }
 
+/// Fails if another apply or the sites' reports have keys in common with this one.
+async fn check_overlap(client: &Client, prefix: &Prefix, keys: &[AppliedKey]) -> Result {
+    let refuse = |what: String| {
+        Err(CliError::Usage(format!(
+            "nothing was applied: {what}; choose another prefix, or delete that first"
+        )))
+    };
+    for AppliedKey { name, .. } in keys.iter().filter(|key| key.unlisted && !is_manifest(&key.name))
+    {
+        if name.as_str().split('/').any(|part| [MANIFEST_FOLDER, REPORT_FOLDER].contains(&part)) {
+            return refuse(format!("{prefix}/{name} belongs to another rollout"));
+        }
+    }
+    // An apply that already has its manifest has passed this check.
+    let mut outer =
+        if keys.iter().any(|key| is_manifest(&key.name)) { "" } else { prefix.as_str() };
+    while let Some((parent, _)) = outer.rsplit_once('/') {
+        outer = parent;
+        let head = Key::parse(&format!("{outer}/{MANIFEST_HEAD}")).map_err(CliError::usage)?;
+        // The token may be unable to read it.
+        if client.get(&key_path("kv", &head)).await.is_ok() {
+            return refuse(format!(
+                "{head} shows that all of {outer}/ is applied from another directory"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the tracked files that git ignores only on this machine.
+fn ignored_personally(dir: &Path) -> Vec<String> {
+    let list = |rules: &str| git(dir, &format!("ls-files -z --cached --ignored {rules}"));
+    let Some(all) = list("--exclude-standard") else { return Vec::new() };
+    let shared = list("--exclude-per-directory=.gitignore").unwrap_or_default();
+    let shared: BTreeSet<_> = shared.split('\0').collect();
+    all.split('\0').filter(|name| !shared.contains(name)).map(str::to_owned).collect()
+}
+
 /// Unlike an import, this skips nothing, because the sites would delete a file that was left out.
 fn read_tree(Apply { dir, prefix, private, .. }: &Apply) -> Result<BTreeMap<Key, Wanted>> {
     dir.read_dir().map_err(CliError::file("read the directory", dir))?;
@@ -184,6 +222,15 @@ fn read_tree(Apply { dir, prefix, private, .. }: &Apply) -> Result<BTreeMap<Key,
         files.insert(record.key, Wanted::new(record.value, record.content_type, is_executable));
         if files.len() > FILES_MAX || bytes > TREE_BYTES_MAX {
             return Err(refuse("a prefix can have at most 10,000 files and 256 MiB; use several"));
+        }
+    }
+    for name in ignored_personally(dir) {
+        if Key::parse(&name).is_ok_and(|key| !files.contains_key(&key)) && dir.join(&name).exists()
+        {
+            return Err(refuse(&format!(
+                "git tracks {name}, but your personal ignore rules leave it out; add `!{name}` to \
+                 .kvsignore to send it, or list it in .gitignore"
+            )));
         }
     }
     if files.is_empty() {

@@ -12,8 +12,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::versions::Versions;
-use super::{failure, hook, key_of, not_applied, parse_prefix, read_file, read_keys};
+use super::versions::{Versions, first_altered};
+use super::{failure, hash_of, hook, key_of, not_applied, parse_prefix, read_file, read_keys};
 use crate::client::retry::with_retries;
 use crate::client::{
     Client, ClientOptions, NodeRequest, RESPONSE_TIMEOUT, header_text, key_path, prefix_path,
@@ -26,7 +26,7 @@ use crate::words::parse_duration;
 use kvs_core::model::{ContentType, Key, Prefix};
 use kvs_runtime::clock::Clock;
 use kvs_server::api::manifest::{
-    FileList, FollowerReport, ListedFile, NOTE_BYTES_MAX, list_hash, report_keys,
+    FileList, FollowerReport, ListedFile, NAME_CHARS_MAX, NOTE_BYTES_MAX, list_hash, report_keys,
 };
 use kvs_server::api::rollout::Rollout;
 use kvs_server::api::{Cluster, Envelope};
@@ -40,7 +40,6 @@ const IDLE_WAIT: Duration = Duration::from_secs(30);
 /// The pause before a version that has failed is tried again. It doubles each time.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(600);
-const LABEL_CHARS_MAX: usize = 100;
 
 const AFTER_HELP: &str = r#"Example:
   kvs follow config/nginx /srv/nginx --check 'nginx -t -c "$PWD/nginx.conf"' \
@@ -148,8 +147,10 @@ impl Follower<'_> {
                 self.versions = Versions::open(&self.args.dir)?;
                 self.report = None;
             }
-            let is_settled =
-                self.report.is_some() && self.retry.is_none() && self.versions.current().is_some();
+            let is_settled = last_problem.is_none()
+                && self.report.is_some()
+                && self.retry.is_none()
+                && self.versions.current().is_some();
             let problem = match waited {
                 Ok(()) if is_settled && tag.is_some() && tag == self.tag => {
                     self.send_report().await.err()
@@ -220,7 +221,18 @@ impl Follower<'_> {
         if list_hash(&files) != manifest.hash {
             return Err(self.client.bad_response("the files do not match the manifest"));
         }
-        let error = match self.install(&manifest.hash, &files).await {
+        if self.versions.current().is_some() && self.versions.is_past(&manifest.applied_at) {
+            let Cluster { site, converged, .. } = self.cluster().await?;
+            if site.is_some() && converged != Some(true) {
+                let why = "the site has an older version than the one in use, and has yet to sync";
+                return Err(failure("outdated", why));
+            }
+        }
+        // Other commands have yet to pass.
+        let hash = hash_of(
+            json!([manifest.hash, self.args.check, self.args.reload]).to_string().as_bytes(),
+        );
+        let error = match self.install(&hash, &files).await {
             Ok(()) => None,
             Err(error) if matches!(error.code(), "file" | "failed" | "rolled_back") => Some(error),
             Err(error) => return Err(error),
@@ -229,6 +241,8 @@ impl Follower<'_> {
             // The node may need the room to store the report.
             self.versions.prune();
             self.versions.discard_draft();
+        } else {
+            self.versions.note_in_use(&manifest.applied_at);
         }
         self.to_copy = error.is_none().then_some(files);
         // A full disk or a stopped program may recover. But if only the new files fail to reload,
@@ -237,7 +251,7 @@ impl Follower<'_> {
             earlier.as_ref().and(self.retry).map_or(RETRY_MIN, |(_, it)| RETRY_MAX.min(2 * it));
         let may_recover = error.as_ref().is_some_and(|error| error.code() != "rolled_back");
         self.retry = may_recover.then(|| (Clock::system().instant() + pause, pause));
-        let report = new_report(manifest.uuid, &manifest.label, error.as_ref());
+        let report = new_report(manifest.uuid, &manifest.label, self.versions.id(), error.as_ref());
         // The output of a retry often differs only in its times, which are not worth sending.
         let gist = |it: &FollowerReport| Some(it.error.as_ref()?.lines().next()?.to_owned());
         if earlier.is_none_or(|earlier| gist(&earlier) != gist(&report)) {
@@ -267,6 +281,12 @@ impl Follower<'_> {
         let new = versions.seal(hash)?;
         let checked = hook::run(args.check.as_deref(), &new, args.timeout).await;
         checked.map_err(|why| failure("failed", format!("the check {why}")))?;
+        if let Some(name) = args.check.as_ref().and_then(|_| first_altered(&new, files)) {
+            return Err(failure(
+                "failed",
+                format!("the check changed {name}; it may only read the files"),
+            ));
+        }
         versions.sync()?;
         let Err(why) = self.activate(&new).await else { return Ok(()) };
         Err(match self.fall_back().await {
@@ -293,6 +313,10 @@ impl Follower<'_> {
         self.activate(&good).await.map(|()| true)
     }
 
+    async fn cluster(&self) -> Result<Cluster> {
+        self.client.parse(&self.client.get("/cluster").await?)
+    }
+
     async fn send_report(&mut self) -> Result {
         let Some(report) = &self.report else { return Ok(()) };
         let text = json!(report).to_string();
@@ -300,7 +324,7 @@ impl Follower<'_> {
         if let Some(key) = &self.args.report {
             copied = self.store(key, None, &text).await;
         }
-        let cluster: Cluster = self.client.parse(&self.client.get("/cluster").await?)?;
+        let cluster = self.cluster().await?;
         let Some(site) = cluster.site else { return copied };
         let mut why = "this site needs a prefix to write; use `kvs site set --write`".to_owned();
         for key in report_keys(&site.name, site.write.iter().map(String::as_str), &self.args.prefix)
@@ -313,13 +337,25 @@ impl Follower<'_> {
         copied.and(Err(failure("cannot_report", format!("cannot report to `kvs rollout`: {why}"))))
     }
 
+    /// Someone who fetches the rejected files into another directory must not hide the failure.
+    fn is_another_failure(&self, stored: &[u8]) -> bool {
+        let stored = serde_json::from_slice::<FollowerReport>(stored).ok();
+        stored.zip(self.report.as_ref()).is_some_and(|(stored, own)| {
+            stored.error.is_some()
+                && stored.manifest == own.manifest
+                && stored.follower != own.follower
+        })
+    }
+
     /// Writes a report unless it is there already. Someone else may have replaced or deleted it.
     async fn store(&mut self, key: &Key, origin: Option<Uuid>, text: &str) -> Result {
         let path = key_path("kv", key);
         let is_stored = match self.client.get(&format!("{path}?format=envelope")).await {
             Ok(body) => {
                 let found: Envelope<'_> = self.client.parse(&body)?;
-                found.bytes() == Some(text.as_bytes()) && origin.is_none_or(|it| it == found.origin)
+                let bytes = found.bytes().unwrap_or_default();
+                (bytes == text.as_bytes() || self.is_another_failure(bytes))
+                    && origin.is_none_or(|it| it == found.origin)
             }
             Err(error) => {
                 error.code() == "forbidden" && self.sent.get(key).is_some_and(|it| it == text)
@@ -340,9 +376,15 @@ fn incomplete(name: &str, kind: &str) -> CliError {
     failure("incomplete", format!("the keys do not match the manifest ({kind}: {name}); {why}"))
 }
 
-fn new_report(manifest: Uuid, label: &str, error: Option<&CliError>) -> FollowerReport {
-    let label = start(label, LABEL_CHARS_MAX);
-    let mut report = FollowerReport { manifest, label, error: error.map(ToString::to_string) };
+fn new_report(
+    manifest: Uuid,
+    label: &str,
+    follower: String,
+    error: Option<&CliError>,
+) -> FollowerReport {
+    let label = start(label, NAME_CHARS_MAX);
+    let mut report =
+        FollowerReport { manifest, label, follower, error: error.map(ToString::to_string) };
     // A file's name can be long, and full of characters that need escapes.
     while json!(report).to_string().len() as u64 > NOTE_BYTES_MAX {
         report.error = report.error.map(|it| it.chars().take(it.chars().count() / 2).collect());

@@ -36,6 +36,7 @@ async fn supervise(command: &str, dir: &Path, limit: Duration) -> io::Result<Res
     guard.args(["-c", GUARD]).process_group(0).stdin(Stdio::piped());
     let mut guard = guard.spawn()?;
     let (reader, writer) = io::pipe()?;
+    let rest = reader.try_clone()?;
     let mut shell = Command::new("/bin/sh");
     shell
         .args(["-c", command])
@@ -55,6 +56,14 @@ async fn supervise(command: &str, dir: &Path, limit: Duration) -> io::Result<Res
 
     let problem = match timeout(limit, child.wait()).await.ok().transpose()? {
         Some(status) if status.success() => {
+            // A daemon that writes after the follower has exited must not get SIGPIPE.
+            let mut drain = tokio::process::Command::new("cat");
+            let _ = drain
+                .process_group(0)
+                .stdin(rest)
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn();
             // This fails only if the command has killed the guard.
             let _ = guard.stdin.take().map(|mut pipe| pipe.write_all(b"\n"));
             return guard.wait().map(|_| Ok(()));
@@ -79,7 +88,7 @@ async fn supervise(command: &str, dir: &Path, limit: Duration) -> io::Result<Res
     Ok(Err(if last.is_empty() { problem } else { format!("{problem}:\n{last}") }))
 }
 
-/// Reads until every writer has gone. A daemon would get SIGPIPE if this stopped earlier.
+/// Reads until every writer has gone.
 fn keep_tail(mut reader: PipeReader, tail: &Mutex<Vec<u8>>) {
     let mut buffer = [0; 8192];
     while let Ok(length @ 1..) = reader.read(&mut buffer) {

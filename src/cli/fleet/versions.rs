@@ -5,6 +5,7 @@
 //! .fallback -> .versions/7-HASH   the last good version; exists only until a reload succeeds
 //! .versions/N-HASH                a whole version, which never changes
 //! .versions/draft                 where the next version is put together
+//! .versions/lock                  contains the time of the last apply that was in use
 //! ```
 //!
 //! Each step is on disk before the next begins, so after a power cut the links tell what to do.
@@ -87,9 +88,22 @@ impl Versions {
     /// Whether the current version was made for this hash, and still has these files.
     pub fn has(&self, hash: &str, files: &FileList) -> bool {
         let current = self.current().filter(|it| it.to_string_lossy().ends_with(hash));
-        current.is_some_and(|current| {
-            files.iter().all(|(name, file)| read(&current, name, file).is_some())
-        })
+        current.is_some_and(|current| first_altered(&current, files).is_none())
+    }
+
+    /// Tells this directory from others.
+    pub fn id(&self) -> String {
+        format!("{:.8}", hash_of(self.root.as_os_str().as_encoded_bytes()))
+    }
+
+    /// Whether a later apply has been in use. RFC 3339 times sort as text.
+    pub fn is_past(&self, applied_at: &str) -> bool {
+        fs::read_to_string(self.root.join(LOCK)).is_ok_and(|last| last.as_str() > applied_at)
+    }
+
+    pub fn note_in_use(&mut self, applied_at: &str) {
+        // Without the note, a restored node's version is merely taken for the latest.
+        let _ = self.lock.set_len(0).and_then(|()| self.lock.write_all(applied_at.as_bytes()));
     }
 
     /// Fills the draft from the current version, and returns the files that it still lacks.
@@ -210,6 +224,11 @@ impl Versions {
         all.sort();
         all
     }
+}
+
+/// Returns a file of `version` that is not as the manifest lists it.
+pub fn first_altered<'a>(version: &Path, files: &'a FileList) -> Option<&'a Key> {
+    files.iter().find(|(name, file)| read(version, name, file).is_none()).map(|(name, _)| name)
 }
 
 /// Returns a file's bytes if it is as the manifest lists it.

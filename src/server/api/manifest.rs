@@ -14,6 +14,9 @@ use kvs_core::model::{Key, Prefix};
 /// Has the head and the numbered parts. Like the files' names, it is relative to the prefix.
 pub const MANIFEST_FOLDER: &str = ".kvs-manifest";
 pub const MANIFEST_HEAD: &str = ".kvs-manifest/head";
+pub const REPORT_FOLDER: &str = ".kvs-rollout";
+/// The limit on a label or an author.
+pub const NAME_CHARS_MAX: usize = 100;
 pub const FILES_MAX: usize = 10_000;
 /// The limit on a whole manifest.
 pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
@@ -50,6 +53,9 @@ pub struct FollowerReport {
     /// The version of the head. Unlike the hash or the label, it is new after a rollback.
     pub manifest: Uuid,
     pub label: String,
+    /// A hash of the follower's directory, which tells two followers on one site apart.
+    #[serde(default)]
+    pub follower: String,
     /// `None` if the files have been checked, switched to and reloaded.
     pub error: Option<String>,
 }
@@ -94,7 +100,7 @@ pub fn is_manifest(name: &Key) -> bool {
 /// The folder for a site's reports, inside a prefix that it may write.
 #[must_use]
 pub fn report_folder(site: &str, writable: &str) -> String {
-    format!("{writable}/.kvs-rollout/{site}").trim_start_matches('/').to_owned()
+    format!("{writable}/{REPORT_FOLDER}/{site}").trim_start_matches('/').to_owned()
 }
 
 /// The keys at which a site can report on `prefix`. A prefix that looks like its own comes first,

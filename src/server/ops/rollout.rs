@@ -225,7 +225,7 @@ fn progress(
             if let Some((key, FollowerReport { label, error: None, .. })) = earlier
                 && caller.may_read(key)
             {
-                why = format!("{why}; it last reported running {label}");
+                why = format!("{why}; it last ran an earlier apply, {label}");
             }
             (waiting, Some(why))
         }
@@ -238,7 +238,7 @@ fn progress(
 fn hindrance(site: &SiteView, can_report: bool, has_reported: bool) -> &'static str {
     match site.state {
         _ if !can_report => {
-            "it has nowhere to report; give it a prefix with `kvs site set --write`"
+            "it has nowhere to report; give it a prefix outside this one with `kvs site set --write`"
         }
         _ if site.error.is_some() => "it has an error, which `kvs site list` shows",
         SiteState::Never => "it has never connected",

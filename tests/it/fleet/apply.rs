@@ -102,3 +102,23 @@ async fn a_json_file_with_a_mistake_is_refused_with_its_line() {
     assert_eq!(node.client.cluster().await["keys"], 0);
     on(&node, &["put", "k", &file, "--content-type", "text/plain"]).expect(0);
 }
+
+#[tokio::test]
+async fn an_apply_deletes_nothing_of_another_one_or_for_a_personal_reason() {
+    let node = Site::alone().node("n1", &[]).await;
+    let source = Source::new(&[("a", ""), ("site.local", "")]);
+    let apply = |prefix| on(&node, &["apply", &source.path(""), prefix, "--private", "--yes"]);
+    apply("app/one").expect(0);
+    apply("app").failed(2, &["app/one/", "another rollout"]);
+    apply("app/one/deep/er").failed(2, &["all of app/one/"]);
+    for words in [["init", "-q"], ["add", "."]] {
+        let mut git = crate::support::command::clean("git");
+        if git.args(words).current_dir(source.path("")).status().is_err() {
+            return crate::support::skip("git is not installed");
+        }
+    }
+    source.write(".git/info/exclude", "*.local");
+    apply("app/one").failed(2, &["git tracks site.local"]);
+    source.write(".kvsignore", "!site.local");
+    apply("app/one").expect(0);
+}

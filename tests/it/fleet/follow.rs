@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::support::command::{Ended, mode, on};
 use crate::support::fleet::{Files, Follower, Source, read_files};
 use crate::support::guarded::Guarded;
-use crate::support::{Node, SOON, Site, ensure, eventually};
+use crate::support::{Node, SOON, Site, ensure, eventually, site};
 
 fn once(node: &Node, shop: &Source, options: &[&str]) -> Ended {
     on(node, &[&["follow", "app", &shop.path("out"), "--once"], options].concat())
@@ -46,7 +46,12 @@ async fn the_directory_has_exactly_the_files_and_does_not_grow() {
         assert_eq!(mode(shop.path("out/current/run").as_ref()) & 0o100, bit);
     }
     assert_eq!(fs::read_dir(shop.path("out/.versions")).unwrap().count(), 4, "three and the lock");
-    once(&node, &shop, &["--reload", "false"]).expect(0);
+    for _ in 0..2 {
+        // A new command runs once.
+        once(&node, &shop, &["--reload", &format!("mkdir {}", shop.path("reloaded"))]).expect(0);
+    }
+    fs::remove_dir(shop.path("reloaded")).unwrap();
+    once(&node, &shop, &[]).expect(0);
 
     fs::remove_file(shop.path("out/current/a")).unwrap();
     symlink(shop.path("out/mine"), shop.path("out/current/a")).unwrap();
@@ -76,6 +81,7 @@ async fn a_command_that_fails_or_hangs_leaves_the_last_good_files() {
     );
     for (options, words) in [
         (&["--check", "echo x >same; seq 99999; echo no way >&2; exit 3"][..], "99999\nno way"),
+        (&["--check", "echo x >same"], "the check changed same"),
         (&["--check", "head -c 9999 /dev/zero; echo the end; false"], "the end"),
         (&["--check", &hang, "--timeout", "500ms"], "the check timed out after 500ms"),
         (&["--reload", &format!("cat v >>{loaded}; grep good v")], "the reload failed"),
@@ -169,4 +175,37 @@ async fn a_follower_outlasts_its_token_its_directory_and_a_passing_failure() {
     fs::remove_dir_all(shop.path("out")).unwrap();
     shop.write("token", guarded.token(&["read:app"], "1h"));
     follower.has(&source.files()).await;
+}
+
+#[tokio::test]
+async fn a_daemon_can_write_after_the_follower_has_exited() {
+    let node = Site::alone().node("n1", &[]).await;
+    let shop = Source::new(&[("wait", "")]);
+    Source::new(&[("v", "")]).apply(&node, &[]).expect(0);
+    let daemon = format!(
+        "(cd {}; while test -e wait; do sleep 0.1; done; echo log && touch alive) &",
+        shop.path("")
+    );
+    once(&node, &shop, &["--reload", &daemon]).expect(0);
+    fs::remove_file(shop.path("wait")).unwrap();
+    eventually(SOON, "it lives", async || {
+        ensure(fs::read(shop.path("alive")).is_ok(), String::new)
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_site_that_is_behind_does_not_take_the_files_back() {
+    let mut hub = Site::clustered().node("n1", &[]).await;
+    let (source, shop) = (Source::new(&[("v", "old")]), Source::new(&[]));
+    source.apply(&hub, &[]).expect(0);
+    let mut behind = site::start(&hub, "shop", &["--read", "app"]).await;
+    behind.stop().await;
+    source.write("v", "new");
+    source.apply(&hub, &[]).expect(0);
+    once(&hub, &shop, &[]).expect(0);
+    hub.stop().await;
+    once(&behind.restart().await, &shop, &[]).failed(1, &["older version"]);
+    assert_eq!(current(&shop), source.files());
 }

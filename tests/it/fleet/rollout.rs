@@ -48,6 +48,8 @@ async fn only_a_sites_own_report_on_this_very_apply_counts() {
     source.apply(&hub, &[]).expect(0);
     follow(&one, "true").await;
     follow(&two, "echo no way; false").await;
+    on(&two, &["follow", "app", &shops.path("peek"), "--once"]).expect(0);
+    two.client.sync().await;
     let text = rollout(&["--wait", "10m"]).failed(1, &["failed on 1 site"]).text();
     assert!(text.contains("| no way") && text.contains("never connected"), "{text}");
 
