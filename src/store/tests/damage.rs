@@ -220,6 +220,7 @@ async fn a_repair_keeps_what_it_can_prove() {
         for (seed, at) in [(1, "a"), (2, "b")] {
             let opened = Opened::with(rocks(&dir), &Fixed::new(START, seed), &settings);
             opened.store.write(put(at, &[7; 100])).await.unwrap();
+            opened.store.sessions().set_filled().await.unwrap();
             before = Some((opened.store.identity(), opened.store.sessions().context()));
             opened.close();
         }

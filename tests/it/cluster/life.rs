@@ -209,11 +209,11 @@ async fn a_node_with_an_empty_directory_is_a_new_one_and_gets_everything() {
     for n in 0..500 {
         cluster.nodes[1].client.get(&format!("/kv/{n}")).await.expect(200);
     }
-    // The new node never hears of the old one if that was marked down before it started.
-    for node in [&cluster.nodes[0], &cluster.nodes[2]] {
-        node.shows(&old, "down").await;
-        let members = node.client.cluster().await["members"].as_array().map(Vec::len);
-        assert_eq!(members, Some(4), "the old one stays listed");
+    for node in &cluster.nodes {
+        eventually(SOON, "the old one is forgotten", async || {
+            ensure(node.member(&old).await.is_none(), String::new)
+        })
+        .await;
     }
     // The node keeps its name but writes under a new id.
     let written = cluster.nodes[1].client.put("/kv/new", "x").await.expect(201).json();

@@ -247,7 +247,9 @@ async fn a_node_grows_into_a_cluster_and_an_early_read_destroys_nothing() {
     let site = Site::clustered();
     let first = grown(&site, "n1", &[]).await;
     first.pause();
-    let early = site.node("n2", &[&first]).await;
+    let mut early = site.place("n2", &[&first]);
+    early.set("sync.serve_alone", true);
+    let early = early.start().await;
     early.serves().await;
     early.client.get("/kv/strong/a").await.refused(501, "feature_disabled");
     first.resume();
@@ -264,11 +266,18 @@ async fn a_node_with_its_own_strong_keys_exchanges_nothing_with_another_quorum()
     let cluster = founded(Site::clustered(), 3).await;
     let member = &cluster.nodes[0];
     member.client.put("/kv/strong/a", "cluster").await.expect(201);
-    let newcomer = grown(&cluster.site, "n4", &[member]).await;
+    let mut newcomer = grown(&cluster.site, "n4", &[member]).await;
     newcomer.logs(&["two different quorums"]).await;
-    for (node, value) in [(member, "cluster"), (&newcomer, "alone")] {
-        assert_eq!(node.client.get("/kv/strong/a?consistency=local").await.text(), value);
-    }
+    let local = "/kv/strong/a?consistency=local";
+    assert_eq!(member.client.get(local).await.text(), "cluster");
+    eventually(SOON, "the newcomer stops serving", async || {
+        let read = newcomer.client.get(local).await;
+        ensure(read.status == 503, || read.text())
+    })
+    .await;
+    newcomer.stop().await;
+    newcomer.place.set("clustering_enabled", false);
+    newcomer.restart().await.reads(local, "alone").await;
 }
 
 #[tokio::test]
@@ -278,6 +287,7 @@ async fn a_quorum_begins_only_once_and_only_on_request() {
     on(&cluster.nodes[1], &["quorum", "init", "n1,n2,n3"]).expect(0);
     on(&cluster.nodes[1], &["quorum", "init", "n2", "--force"]).failed(1, &["already has"]);
     cluster.nodes[1..].iter().for_each(Node::pause);
+    cluster.nodes[0].place.set("sync.serve_alone", true);
     empty(&mut cluster, 0).await;
     let emptied = &cluster.nodes[0];
     emptied.serves().await;
@@ -342,7 +352,9 @@ async fn restored_strong_keys_wait_for_their_own_quorum() {
     let restored = restored.start().await;
 
     restored.pause();
-    let mut hasty = place("m2", &[&restored]).start().await;
+    let mut hasty = place("m2", &[&restored]);
+    hasty.set("sync.serve_alone", true);
+    let mut hasty = hasty.start().await;
     hasty.serves().await;
     hasty.client.get("/kv/strong/a").await.refused(501, "feature_disabled");
     on(&hasty, &["quorum", "init", "m2", "--force"]).expect(0);

@@ -107,6 +107,7 @@ async fn a_node_reports_why_each_seed_is_unreachable() {
     let mut place = site.place("n1", &[]);
     let dead = free_port().to_string();
     place.set("gossip.seeds", vec!["no.such.host.invalid:7946".to_owned(), dead.clone()]);
+    place.set("sync.serve_alone", true);
     let node = place.start().await;
     let words = ["WARN", "alone; none of 2 seeds responded", "no.such.host.invalid:7946 (its name"];
     node.logs(&words).await;
