@@ -95,6 +95,8 @@ for _ in {1..10}; do
     send n1 PUT "/kv/app/$all" "$value" application/octet-stream
     send n1 GET "/kv/app/$all"
 done
+send n1 PUT "/kv/documents/$all" "$(head -c 750 /dev/urandom | base64 -w 0)" text/plain
+send n1 GET "/kv/documents/$all"
 send n1 PUT "/kv/files/$few" @large text/plain
 send n1 GET "/kv/files/$few"
 send n1 PUT "/kv/leases/$some?ttl=1s" "$value"

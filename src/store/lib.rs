@@ -55,7 +55,9 @@ pub mod layout {
     pub use super::families::log::entry_number as report_number;
     pub use super::families::meta::{GRANT, Grant, decode as decode_meta, encode as encode_meta};
     pub use super::families::records::blob_key;
-    pub use super::families::stored::{Body, Marks, Revisions, Stored, Touched, decode_summary};
+    pub use super::families::stored::{
+        Body, Marks, Revisions, Stored, Touched, ValueName, decode_summary, value_name,
+    };
 }
 
 use std::sync::atomic::AtomicU64;

@@ -5,13 +5,14 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::audit::AuditSettings;
-use kvs_core::model::{NodeId, Timestamp};
+use kvs_core::model::{Header, NodeId, Timestamp};
 use kvs_core::proto::context::SITE_RUNS_MAX;
 
 /// Store settings. Disk limits apply to uncompressed sizes.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Values of at least this size are stored separately from their headers.
+    /// Values of at least this size are stored separately from their headers, so that neither
+    /// compactions nor the digest have to go through them.
     pub blob_threshold_bytes: usize,
     /// Nodes whose clocks differ by more than this do not exchange data.
     pub clock_drift_max: Duration,
@@ -56,11 +57,19 @@ pub struct Settings {
     pub compared_bytes_max: usize,
 }
 
+impl Settings {
+    /// Whether a value is small enough to read along with its header, wherever it is stored. By
+    /// default, that is below 4 KiB.
+    pub(crate) fn is_small(&self, header: &Header) -> bool {
+        header.content.size() < 8 * self.blob_threshold_bytes as u64
+    }
+}
+
 impl Default for Settings {
     /// The configuration defaults for a standalone node.
     fn default() -> Self {
         Self {
-            blob_threshold_bytes: 4096,
+            blob_threshold_bytes: 512,
             clock_drift_max: Duration::from_secs(60),
             clock_min: Timestamp::ZERO,
             tombstones_kept: Duration::from_secs(86_400),

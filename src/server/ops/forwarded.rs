@@ -199,7 +199,7 @@ impl Ops {
                 }
                 if *stored > room { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
-            stored = self.store().fold(part, stored, count).await?;
+            stored = self.store().fold(part, false, stored, count).await?;
         }
         if stored > room { Err(STRONG_FULL) } else { Ok(Some(permit)) }
     }

@@ -164,7 +164,8 @@ impl RangeReader<'_> {
         let mut found = T::default();
         for part in &self.parts {
             if self.consistency == Consistency::Local {
-                found = self.ops.store().fold(part.clone(), found, visit.clone()).await?;
+                found =
+                    self.ops.store().fold(part.clone(), with_values, found, visit.clone()).await?;
                 continue;
             }
             let mut pages = self.ask(strong_pages(self.ops, part)).await?;

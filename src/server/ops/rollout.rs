@@ -55,7 +55,7 @@ impl RolloutReader<'_> {
         let items = ops.store().count(scope.clone()).await?.min(KEYS_MAX) + sites.len();
         let bytes = items * ITEM_BYTES + MANIFEST_BYTES_MAX;
         let permit = ops.memory.responses.permit(caller.address, bytes).await?;
-        let found = ops.store().fold(scope, Vec::new(), |found, key, entry| {
+        let found = ops.store().fold(scope, false, Vec::new(), |found, key, entry| {
             found.push((key, entry.header));
             if found.len() > KEYS_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });

@@ -203,6 +203,11 @@ impl FromIterator<EngineEntry> for Changes {
     }
 }
 
+/// Reads an entry of [`Family::Values`].
+pub type ValueLookup<'a> = dyn Fn(&[u8]) -> Result<Option<Bytes>, StorageError> + 'a;
+/// See [`Engine::scan_with_values`].
+pub type RecordVisitor<'a> = dyn FnMut(&[u8], &[u8], &ValueLookup<'_>) -> ControlFlow<()> + 'a;
+
 /// A transactional, ordered key-value engine.
 pub trait Engine: Send + Sync + 'static {
     /// Reads one entry.
@@ -222,6 +227,21 @@ pub trait Engine: Send + Sync + 'static {
         to: Option<&[u8]>,
         visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError>;
+
+    /// Like [`Self::scan`] of the records, for a visitor that also looks up entries of
+    /// [`Family::Values`]. By default, one that has been dropped since the scan began is not found.
+    ///
+    /// # Errors
+    /// Fails on a storage error.
+    fn scan_with_values(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: &mut RecordVisitor<'_>,
+    ) -> Result<(), StorageError> {
+        let values = |at: &[u8]| self.get(Family::Values, at);
+        self.scan(Family::Records, from, to, &mut |key, record| visit(key, record, &values))
+    }
 
     /// Returns keys that split a family into roughly equal parts for a parallel scan. The list is
     /// empty if the family is small or the engine cannot estimate sizes.

@@ -17,7 +17,7 @@ use super::check::{Check, HARMLESS, REPAIR};
 use super::commits::Marker;
 use super::context::{self, Totals};
 use super::feed::Cause;
-use super::stored::{Body, Marks, Stored, Touched, ValueName, matches_content};
+use super::stored::{Body, Marks, Stored, Touched, ValueName, matches_content, value_name};
 use super::{Group, expiry, history, scan_while};
 use crate::engine::{Engine, Family};
 use crate::{StorageError, checked_key, missing_value};
@@ -129,6 +129,18 @@ impl Group<'_> {
         // skip.
         let replaced = if matches!(value, NewValue::Restamped) { None } else { old.as_ref() };
         let is_touch = matches!(value, NewValue::Touched);
+        let at_hand = match &value {
+            NewValue::Bytes(value) => Some(&**value),
+            _ => old.as_deref().and_then(Stored::inline),
+        };
+        // Copy, or the feed would keep the entire request buffer alive.
+        let pushed = at_hand
+            .filter(|_| {
+                cause == Cause::Client
+                    && !marks.unconfirmed
+                    && self.shared.settings.is_small(&header)
+            })
+            .map(Bytes::copy_from_slice);
         let frees_space =
             header.content == Content::Tombstone && self.shared.require_space().is_err();
         let (revisions, touched, body) = match (value, old.as_deref()) {
@@ -158,10 +170,7 @@ impl Group<'_> {
         // against *high*.
         if !marks.unconfirmed {
             change.is_touch = is_touch;
-            if let (Body::Inline(value), Cause::Client) = (&body, cause) {
-                // Copy, or the feed would keep the entire request buffer alive.
-                change.body = Some(Bytes::copy_from_slice(value));
-            }
+            change.body = pushed;
         }
         self.pending.feed.push(change);
         self.set_record(key, Some(Stored { header, marks, revisions, touched, body }));
@@ -212,10 +221,12 @@ impl Group<'_> {
         if value.len() < self.shared.settings.blob_threshold_bytes {
             return Body::Inline(value);
         }
-        let mut name = header.hash();
+        let mut name = value_name(header);
         // A machine resumed from a snapshot can receive a record twice, and the first copy may
         // still be in the history.
-        if self.batch.get_or_fail(Family::Values, &blob_key(key, &name)).is_some() {
+        if self.slot(key).now.is_some()
+            && self.batch.get_or_fail(Family::Values, &blob_key(key, &name)).is_some()
+        {
             name = self.shared.clock.random();
         }
         self.batch.set(Family::Values, blob_key(key, &name), Some(value));
@@ -348,7 +359,9 @@ fn verify_values(
     mut expected: ExpectedValues,
 ) -> Result<(), StorageError> {
     let report = |check: &mut Check<'_>, entry: &[u8], problem, advice| {
-        let key = entry.split_last_chunk::<32>().and_then(|(rest, _)| rest.strip_suffix(&[0]));
+        let key = entry
+            .split_last_chunk::<{ size_of::<ValueName>() }>()
+            .and_then(|(rest, _)| rest.strip_suffix(&[0]));
         check.found(Family::Values, key.unwrap_or(entry), problem, advice);
     };
     check.each(Family::Values, from, to, |check, entry, value| {
@@ -384,7 +397,7 @@ mod tests {
         plant(engine, records, b"no//key", Some(&other.encode()), &[("records", "no//key")]);
         let other = Stored { body: Body::Inline("smalL".into()), ..stored(engine, "a") };
         plant(engine, records, b"a", Some(&other.encode()), &[("records", "a")]);
-        let name = stored(engine, "large").header.hash();
+        let name = value_name(&stored(engine, "large").header);
         let at = blob_key(&key("large"), &name);
         plant(engine, Family::Values, &at, None, &[("values", "large")]);
         plant(engine, Family::Values, &at, Some(&[4; 9000]), &[("values", "large")]);

@@ -9,13 +9,17 @@ use bytes::Bytes;
 use super::codec::{FORMAT, Reader, put_number, put_timestamp};
 use super::header;
 use crate::StorageError;
-use kvs_core::model::record::RecordHash;
 use kvs_core::model::{Content, Header, SiteNumber, Timestamp};
 use kvs_core::proto::wire::record_bytes;
 
-/// Identifies a large value within its key. This is the hash of the record that first stored it,
-/// unless that name was already taken. A touch keeps the name.
-pub type ValueName = RecordHash;
+/// Identifies a large value within its key. A touch keeps the name.
+pub type ValueName = [u8; 8];
+
+/// The name that a record gives its value, unless that is already taken.
+#[must_use]
+pub fn value_name(header: &Header) -> ValueName {
+    header.hash().first_chunk().copied().unwrap_or_default()
+}
 
 /// A summary of the touches applied to a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,9 +11,11 @@ mod replica;
 mod scan;
 pub(super) mod site_reports;
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 
-use super::engine::Family;
+use super::engine::{Family, ValueLookup};
 use super::families::records::blob_key;
 use super::families::stored::{Body, Stored};
 use super::{Entry, Shared, StorageError, Store, missing_value};
@@ -25,9 +27,9 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub async fn get(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
-        while let Some(stored) = self.living(key)? {
-            if let Body::Inline(body) = stored.body {
-                return Ok(Some(Entry { header: stored.header, body: Some(body) }));
+        while let Some(entry) = self.peek(key)? {
+            if entry.body.is_some() {
+                return Ok(Some(entry));
             }
             let again = key.clone();
             let found = self.blocking(move |store| store.get_now(&again)).await?;
@@ -49,12 +51,15 @@ impl Store {
         Ok(live.map(|(stored, body)| Entry { header: stored.header, body: Some(body) }))
     }
 
-    /// Like [`Self::get`], but includes the bytes only if they are stored inline.
+    /// Like [`Self::get`], but leaves out the bytes of a large value, or one that was just replaced.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn peek(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
-        Ok(self.living(key)?.map(Stored::into_entry))
+        let Some(mut stored) = self.living(key)? else { return Ok(None) };
+        self.shared
+            .inline_small(key, &mut stored, &|at| self.shared.engine.get(Family::Values, at))?;
+        Ok(Some(stored.into_entry()))
     }
 
     /// Returns when a key that was found absent lost its value, if this node has a record of it. If
@@ -85,7 +90,7 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn head(&self, key: &Key) -> Result<Option<Header>, StorageError> {
-        Ok(self.peek(key)?.map(|entry| entry.header))
+        Ok(self.living(key)?.map(|stored| stored.header))
     }
 
     /// Returns the record of `key`, live or dead.
@@ -93,7 +98,9 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub async fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
-        let Some(stored) = self.shared.stored(key)? else { return Ok(None) };
+        let Some(mut stored) = self.shared.stored(key)? else { return Ok(None) };
+        self.shared
+            .inline_small(key, &mut stored, &|at| self.shared.engine.get(Family::Values, at))?;
         if let Body::Inline(body) = stored.body {
             return Ok(Some(Record { header: stored.header, body }));
         }
@@ -128,6 +135,37 @@ impl Shared {
             .or_read(key, || self.engine.get(Family::Records, key.as_bytes()))?
             .map(|bytes| Stored::decode_for(key.as_bytes(), &bytes))
             .transpose()
+    }
+
+    /// Moves a small value into its record, if it is among the `values`.
+    fn inline_small(
+        &self,
+        key: &Key,
+        stored: &mut Stored,
+        values: &ValueLookup<'_>,
+    ) -> Result<(), StorageError> {
+        if let Body::Apart(name) = &stored.body
+            && self.settings.is_small(&stored.header)
+            && let Some(value) = values(&blob_key(key, name))?
+        {
+            stored.body = Body::Inline(value);
+        }
+        Ok(())
+    }
+
+    /// Scans the encoded records in `[from, to)` until `visit` breaks or fails.
+    fn scan_with_values(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], &[u8], &ValueLookup<'_>) -> Result<ControlFlow<()>, StorageError>,
+    ) -> Result<(), StorageError> {
+        let mut last = Ok(ControlFlow::Continue(()));
+        self.engine.scan_with_values(from, to, &mut |key, bytes, values| {
+            last = visit(key, bytes, values);
+            *last.as_ref().unwrap_or(&ControlFlow::Break(()))
+        })?;
+        last.map(drop)
     }
 
     /// Returns the record of `key` together with its value.

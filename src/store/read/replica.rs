@@ -77,14 +77,16 @@ impl Replica for SyncSessions<'_> {
     ) -> Result<Option<Vec<u8>>, StorageError> {
         let high = self.store.shared.knowledge().stored.high;
         let mut rest = None;
-        digest::try_scan(self.store.shared.engine.as_ref(), from, to, |key, bytes| {
-            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
+        self.store.shared.scan_with_values(from, to, |at, bytes, values| {
+            let mut stored = Stored::decode_for(at, &Bytes::copy_from_slice(bytes))?;
+            let key = checked_key(at)?;
+            self.store.shared.inline_small(&key, &mut stored, values)?;
             if let Body::Inline(body) = stored.body.clone()
-                && take(checked_key(key)?, Record { header: sendable(stored, high)?, body })
+                && take(key, Record { header: sendable(stored, high)?, body })
             {
                 return Ok(ControlFlow::Continue(()));
             }
-            rest = Some(key.to_vec());
+            rest = Some(at.to_vec());
             Ok(ControlFlow::Break(()))
         })?;
         Ok(rest)

@@ -31,17 +31,17 @@ impl Shared {
         now: Timestamp,
         visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        self.visit_live_skipping(end, from, now, true, visit).map(drop)
+        self.visit_live_skipping((from, end), now, true, false, visit).map(drop)
     }
 
     /// Like [`Self::visit_live`], but stays in one snapshot unless `may_skip`. Returns whether
-    /// it has left the first one.
+    /// it has left the first one. `with_values` makes all small values inline.
     fn visit_live_skipping(
         &self,
-        end: Option<&[u8]>,
-        from: &[u8],
+        (from, end): digest::KeyBounds<'_>,
         now: Timestamp,
         may_skip: bool,
+        with_values: bool,
         mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<bool, StorageError> {
         // The digest counts a value as dead until the sweep notices that the clock has gone back.
@@ -52,7 +52,7 @@ impl Shared {
         while let Some(from) = next.take() {
             let mut dead_run = 0;
             let mut stopped_at = None;
-            digest::try_scan(self.engine.as_ref(), &from, end, |key, bytes| {
+            self.scan_with_values(&from, end, |key, bytes, values| {
                 if may_skip && dead_run == DEAD_RUN_MAX {
                     stopped_at = Some(key.to_vec());
                     return Ok(ControlFlow::Break(()));
@@ -61,7 +61,7 @@ impl Shared {
                     dead_run += 1;
                     return Ok(ControlFlow::Continue(()));
                 }
-                let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
+                let mut stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
                 let key = checked_key(key)?;
                 if !stored.is_live(now) {
                     dead_run += 1;
@@ -70,6 +70,9 @@ impl Shared {
                 dead_run = 0;
                 if scope.as_ref().is_some_and(|scope| !scope.reads(&key)) {
                     return Ok(ControlFlow::Continue(()));
+                }
+                if with_values {
+                    self.inline_small(&key, &mut stored, values)?;
                 }
                 Ok(visit(key, stored))
             })?;
@@ -114,14 +117,15 @@ impl Store {
         .await
     }
 
-    /// Passes the live entries in `scope` to `visit`, in key order and from one snapshot. They
-    /// include only the values that are stored inline.
+    /// Passes the live entries in `scope` to `visit`, in key order and from one snapshot. Even
+    /// `with_values`, they lack the large ones.
     ///
     /// # Errors
     /// Fails on a storage error or a corrupt record.
     pub async fn fold<T: Send + 'static>(
         &self,
         scope: Scope,
+        with_values: bool,
         mut state: T,
         visit: impl Fn(&mut T, Key, Entry) -> ControlFlow<()> + Send + 'static,
     ) -> Result<T, StorageError> {
@@ -129,10 +133,10 @@ impl Store {
         self.blocking(move |store| {
             let shared = &store.shared;
             shared.visit_live_skipping(
-                end.as_deref(),
-                &from,
+                (&from, end.as_deref()),
                 shared.now(),
                 false,
+                with_values,
                 |key, stored: Stored| visit(&mut state, key, stored.into_entry()),
             )?;
             Ok(state)
@@ -241,10 +245,10 @@ impl Store {
             };
             let now = self.shared.now();
             let has_skipped = self.shared.visit_live_skipping(
-                prefix.end().as_deref(),
-                &from,
+                (&from, prefix.end().as_deref()),
                 now,
                 is_unchanged(),
+                content_bytes_max.is_some(),
                 visit,
             )?;
             if !has_skipped || is_unchanged() {

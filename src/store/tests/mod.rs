@@ -273,14 +273,14 @@ async fn a_page_has_a_cursor_even_if_its_values_vanish_during_the_read() {
     let forgetful = Settings { recent_bytes_max: 0, ..settings() };
     let opened = Opened::with(engine.clone(), &Fixed::new(START, 1), &forgetful);
     for n in 0..4 {
-        opened.store.write(put(&format!("p/{n}"), &[0; 100])).await.unwrap();
+        opened.store.write(put(&format!("p/{n}"), &[0; 1000])).await.unwrap();
     }
     let prefix = kvs_core::model::Prefix::parse("p").unwrap();
     engine.remove_after_scan(&["p/0", "p/1"]);
-    let page = opened.store.scan(&prefix, None, 2, Some(1000)).await.unwrap();
+    let page = opened.store.scan(&prefix, None, 2, Some(10_000)).await.unwrap();
     assert_eq!((page.items.len(), page.next.as_ref()), (0, Some(&key("p/1"))));
     engine.remove_after_scan(&["p/2", "p/3"]);
-    let page = opened.store.scan(&prefix, page.next.as_ref(), 2, Some(1000)).await.unwrap();
+    let page = opened.store.scan(&prefix, page.next.as_ref(), 2, Some(10_000)).await.unwrap();
     assert!(page.items.is_empty() && page.next.is_none(), "that was the last of it");
     opened.close();
 }
@@ -317,7 +317,7 @@ fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
     };
     let touched = Touched { times: 7, written_at: Timestamp::saturating(START - 5) };
     let touched = Stored { touched: Some(touched), ..plain.clone() };
-    let renamed = Stored { body: layout::Body::Apart([6; 32]), ..plain.clone() };
+    let renamed = Stored { body: layout::Body::Apart([6; 8]), ..plain.clone() };
     let pinned = blake3::hash(&[plain.encode(), touched.encode(), renamed.encode()].concat());
     assert_eq!(pinned.to_hex().as_str(), PINNED, "give `DATABASE_DIR` the next number");
     let lifetime_set_at = Some(Timestamp::saturating(START - 9));
@@ -334,4 +334,4 @@ fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
     }
 }
 
-const PINNED: &str = "7a698c317b59fdb1b2e02c48ab22add7e6244115098b6027af38e482e07eb47e";
+const PINNED: &str = "d333baf472b8638bc18f81c81c15afc117594614a8700d0604da502c4c4eec97";

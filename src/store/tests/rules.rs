@@ -633,7 +633,7 @@ async fn a_record_that_cannot_be_read_ends_the_session() {
     world.play(Event::Put(0, 0, None)).await;
     let node = &world.nodes[0];
     node.store.write(put("large", &[7; 5000])).await.unwrap();
-    let at = layout::blob_key(&key("large"), &node.header("large").unwrap().hash());
+    let at = layout::blob_key(&key("large"), &layout::value_name(&node.header("large").unwrap()));
     let delete = node.store.run(None, move |group| {
         group.batch.delete(Family::Values, &at);
         Ok(())

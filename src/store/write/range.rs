@@ -63,7 +63,7 @@ impl Store {
         let start = self.shared.now();
         let (mut from, end) = scope.bounds();
         // Existing values with future timestamps would otherwise be mistaken for new writes.
-        let ahead = self.fold(scope, HashSet::new(), move |ahead, _, entry| {
+        let ahead = self.fold(scope, false, HashSet::new(), move |ahead, _, entry| {
             if entry.header.version.timestamp > start {
                 ahead.insert(entry.header.version.uuid);
             }

@@ -87,7 +87,7 @@ pub fn laws(key: &Key, record: &Record) {
     let hash = record.header.hash();
     assert!(!record.header.beats(Some(&record.header)));
     assert!(record.header.beats(None));
-    let bodies = [Body::Inline(record.body.clone()), Body::Apart(hash), Body::Apart([7; 32])];
+    let bodies = [Body::Inline(record.body.clone()), Body::Apart([0; 8]), Body::Apart([7; 8])];
     let marks = [(true, false), (false, true), (true, true)];
     for ((displaced_twin, named), body) in marks.into_iter().zip(bodies) {
         let marks = Marks {
@@ -210,9 +210,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let made = |bytes: &[u8]| Pen::default().byte(3).raw(bytes).done();
     vec![
         on_disk(&header, Body::Inline(body)),
-        on_disk(&header, Body::Apart([7; 32])),
+        on_disk(&header, Body::Apart([7; 8])),
         on_disk(&dead, Body::Inline(Bytes::new())),
-        on_disk(&expiring, Body::Apart(expiring.hash())),
+        on_disk(&expiring, Body::Apart([9; 8])),
         [&[WIRE], &*wire::encode(&sample(b"{}"))].concat(),
         [&[META], &*layout::encode_meta(&Vec::<KnownMember>::new())].concat(),
         [&[META], &*layout::encode_meta(&vec![member])].concat(),

@@ -74,7 +74,8 @@ async fn an_export_continues_past_a_damaged_block_and_fails() {
     const KEYS: usize = 300;
     let (node, backup) = node_with_backups(Site::alone()).await;
     for n in 0..KEYS {
-        node.client.put(&format!("/kv/k/{n:03}"), noise(1000, n as u64)).await.expect(201);
+        // Small enough to be stored in its record.
+        node.client.put(&format!("/kv/k/{n:03}"), noise(500, n as u64)).await.expect(201);
     }
     // A restart moves the records from the log to a table.
     let node = node.kill_and_restart().await;

@@ -137,7 +137,8 @@ async fn sweep(ops: &Arc<Ops>) -> Result<(), Error> {
         }
         ControlFlow::Continue(())
     };
-    let held = ops.store().fold(Scope::Below(Prefix::strong()), Vec::new(), keep_held).await?;
+    let held =
+        ops.store().fold(Scope::Below(Prefix::strong()), false, Vec::new(), keep_held).await?;
     let mut orphans = Locks::new(ops).orphans(&held, Consistency::Local).await?;
     drop(held);
     let rest_until = began + (ops.clock().instant() - began) * SWEEP_REST_FACTOR;

@@ -17,6 +17,12 @@ use crate::{StorageError, lock};
 const STEP_BYTES: u64 = 256 << 20;
 /// Garbage in blob files is left alone if it would add less than 1/16 to the free space.
 const GARBAGE_PART: u64 = 16;
+/// On a disk with room, it is collected once it is a quarter of the files.
+const WASTE_PART: u64 = 4;
+/// Each blob file counts as this much garbage, so that small ones cannot pile up.
+const FILE_WASTE_BYTES: u64 = 128 << 10;
+const BLOB_GARBAGE: &str = "rocksdb.live-blob-file-garbage-size";
+const BLOB_BYTES: &str = "rocksdb.live-blob-file-size";
 
 impl Rocks {
     pub(super) fn compact_all(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
@@ -32,8 +38,7 @@ impl Rocks {
         // first, a few in each pass.
         for family in BLOB_FAMILIES {
             for _ in 0..dir::blob_files(&self.dir()) {
-                let garbage =
-                    self.database()?.property(family, "rocksdb.live-blob-file-garbage-size");
+                let garbage = self.database()?.property(family, BLOB_GARBAGE);
                 let free = dir::free_bytes(&self.dir()).unwrap_or(u64::MAX);
                 if garbage <= free / GARBAGE_PART || is_cancelled() {
                     break;
@@ -96,10 +101,20 @@ impl Rocks {
         Ok(())
     }
 
-    /// Keeps compactions from moving more large values than the disk has room for.
+    /// Whether moving values to new blob files would gain anything. RocksDB itself does not ask.
+    fn has_blob_garbage(&self, database: &Database) -> bool {
+        let sum = |name| BLOB_FAMILIES.iter().map(|it| database.property(*it, name)).sum::<u64>();
+        let garbage = sum(BLOB_GARBAGE);
+        let waste = garbage + FILE_WASTE_BYTES * sum("rocksdb.num-blob-files");
+        waste > sum(BLOB_BYTES) / WASTE_PART
+            || dir::free_bytes(&self.dir()).is_some_and(|free| garbage > free / GARBAGE_PART)
+    }
+
+    /// Keeps compactions from moving values needlessly, or more of them than the disk has room for.
     pub(super) fn update_blob_cutoff(&self) -> Result<(), StorageError> {
         let database = self.database()?;
-        let cutoff = self.affordable_blob_cutoff();
+        let cutoff =
+            if self.has_blob_garbage(&database) { self.affordable_blob_cutoff() } else { 0.0 };
         let mut current = self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner);
         if let Database::Writable(db) = &*database
             && current.total_cmp(&cutoff).is_ne()

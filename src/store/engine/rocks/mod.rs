@@ -24,7 +24,9 @@ use rocksdb::{
     SingleThreaded, WriteBatchWithTransaction, WriteBufferManager, WriteOptions,
 };
 
-use crate::engine::{Changes, Engine, Family, Fill, LAST_COMMIT, ScanVisitor, StorageError};
+use crate::engine::{
+    Changes, Engine, Family, Fill, LAST_COMMIT, RecordVisitor, ScanVisitor, StorageError,
+};
 use crate::identity::OpenError;
 use crate::lock;
 use crate::pinned::{Pinned, unpin};
@@ -332,7 +334,7 @@ impl Database {
     /// See [`LAST_COMMIT`].
     fn last_commit(&self) -> Result<u64, StorageError> {
         let (family, key) = LAST_COMMIT;
-        Ok(commit_number(self.get(family, key)?.as_ref()))
+        Ok(commit_number(self.get(family, key, &ReadOptions::default())?.as_ref()))
     }
 
     /// The number of the last change.
@@ -379,11 +381,16 @@ impl Database {
         sizes.iter().sum()
     }
 
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn get(
+        &self,
+        family: Family,
+        key: &[u8],
+        options: &ReadOptions,
+    ) -> Result<Option<Bytes>, StorageError> {
         let family = self.family(family);
         let value = match self {
-            Self::Writable(db) => db.get_cf(family, key),
-            Self::ReadOnly(db) => db.get_cf(family, key),
+            Self::Writable(db) => db.get_cf_opt(family, key, options),
+            Self::ReadOnly(db) => db.get_cf_opt(family, key, options),
         };
         Ok(value?.map(Bytes::from))
     }
@@ -393,9 +400,9 @@ impl Database {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
+        mut options: ReadOptions,
         visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
-        let mut options = ReadOptions::default();
         if let Some(to) = to {
             options.set_iterate_upper_bound(to);
         }
@@ -438,7 +445,7 @@ impl Database {
 
 impl Engine for Rocks {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.noting(self.database()?.get(family, key))
+        self.noting(self.database()?.get(family, key, &ReadOptions::default()))
     }
 
     fn scan(
@@ -448,7 +455,28 @@ impl Engine for Rocks {
         to: Option<&[u8]>,
         visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
-        self.noting(self.database()?.scan(family, from, to, visit))
+        self.noting(self.database()?.scan(family, from, to, ReadOptions::default(), visit))
+    }
+
+    fn scan_with_values(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: &mut RecordVisitor<'_>,
+    ) -> Result<(), StorageError> {
+        let database = self.database()?;
+        // A read-only database does not change.
+        let snapshot = database.writable().ok().map(OptimisticTransactionDB::snapshot);
+        let [of_records, of_values] = [(); 2].map(|()| {
+            let mut options = ReadOptions::default();
+            if let Some(snapshot) = &snapshot {
+                options.set_snapshot(snapshot);
+            }
+            options
+        });
+        let values = |at: &[u8]| self.noting(database.get(Family::Values, at, &of_values));
+        let visit = &mut |key: &[u8], record: &[u8]| visit(key, record, &values);
+        self.noting(database.scan(Family::Records, from, to, of_records, visit))
     }
 
     fn cuts(&self, family: Family, parts: usize) -> Vec<Vec<u8>> {

@@ -1,7 +1,7 @@
 //! RocksDB options, including the limits on memory and open files.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::{StatsLevel, Ticker};
@@ -32,8 +32,8 @@ const WRITTEN_BUFFER_BYTES: i64 = 1;
 pub(super) const LOG_BYTES_MAX: u64 = 64 << 20;
 /// Every flush adds to the manifest, which RocksDB would only rewrite at a gigabyte.
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
-/// Compactions relocate live values from the oldest half of the blob files, and one is forced when
-/// those files are half garbage. This reclaims space without often moving cold values.
+/// While there is garbage to collect, compactions relocate live values from the oldest half of the
+/// blob files, and one is forced when those files are half garbage.
 const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
 const BLOB_GC_GARBAGE_MAX: f64 = 0.5;
 /// A compaction frees its input only after writing all its output, so it has to fit in the default
@@ -94,7 +94,6 @@ impl Rocks {
         // Timers would add two clock reads to every lookup.
         statistics.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
         let database = Err(StorageError::Reopening).into();
-        let blob_cutoff = BLOB_GC_AGE_CUTOFF.into();
         Ok(Self {
             database,
             place,
@@ -105,7 +104,7 @@ impl Rocks {
             directory,
             tail: Mutex::default(),
             damage: Mutex::default(),
-            blob_cutoff,
+            blob_cutoff: Mutex::default(),
         })
     }
 
@@ -225,10 +224,9 @@ impl Rocks {
     }
 
     pub(super) fn families(&self, compacts: bool) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-        let cutoff = self.affordable_blob_cutoff();
-        *self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner) = cutoff;
+        *lock(&self.blob_cutoff) = 0.0;
         Family::ALL.into_iter().map(move |family| {
-            let mut options = family_options(family, &self.cache, cutoff);
+            let mut options = family_options(family, &self.cache);
             options.set_write_buffer_size(self.settings.buffer_bytes / BUSY_FAMILIES);
             options.set_disable_auto_compactions(!compacts);
             ColumnFamilyDescriptor::new(family.name(), options)
@@ -236,7 +234,7 @@ impl Rocks {
     }
 }
 
-fn family_options(family: Family, cache: &Cache, blob_cutoff: f64) -> Options {
+fn family_options(family: Family, cache: &Cache) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_bloom_filter(10.0, false);
@@ -265,10 +263,11 @@ fn family_options(family: Family, cache: &Cache, blob_cutoff: f64) -> Options {
     if BLOB_FAMILIES.contains(&family) {
         options.set_blob_file_size(FILE_BYTES);
         options.set_enable_blob_files(true);
+        options.set_blob_cache(cache);
         options.set_min_blob_size(if family == Family::Values { 0 } else { REPORT_BLOB_BYTES_MIN });
         options.set_blob_compression_type(DBCompressionType::Zstd);
         options.set_enable_blob_gc(true);
-        options.set_blob_gc_age_cutoff(blob_cutoff);
+        options.set_blob_gc_age_cutoff(0.0);
         options.set_blob_gc_force_threshold(BLOB_GC_GARBAGE_MAX);
     }
     options

@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use rocksdb::{DB, DBRecoveryMode, Options};
+use rocksdb::{DB, DBRecoveryMode, Options, ReadOptions};
 
 use super::{Database, Rocks, dir};
 use crate::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
@@ -35,8 +35,8 @@ const BLOB_BYTES_MAX: usize = 32 << 20;
 /// A read-only view of the remains.
 pub(super) struct Remains {
     database: Database,
-    /// By key. The two families that have blobs never use the same key.
-    blobs: BTreeMap<Vec<u8>, Blob>,
+    /// By the [`fingerprint`] of the key. The two families that have blobs never use the same key.
+    blobs: BTreeMap<[u8; 12], Blob>,
     blob_files: Vec<PathBuf>,
     _scratch: Scratch,
     /// The paths above lead through these.
@@ -116,7 +116,7 @@ impl Remains {
 
     /// The result is unverified. Callers compare it with the hash in its record.
     fn blob(&self, key: &[u8]) -> Option<Bytes> {
-        let blob = self.blobs.get(key)?;
+        let blob = self.blobs.get(&fingerprint(key))?;
         let mut packed = vec![0; blob.bytes];
         let file = File::open(self.blob_files.get(blob.file)?).ok()?;
         file.read_exact_at(&mut packed, blob.offset).ok()?;
@@ -155,7 +155,12 @@ fn link(from: &Path, to: &Path) -> Result<(), StorageError> {
     fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop)).map_err(dir::failed(from))
 }
 
-fn index_blobs(path: &Path, file: usize, blobs: &mut BTreeMap<Vec<u8>, Blob>) -> io::Result<()> {
+/// There can be millions of blobs, whose keys would not fit in memory.
+fn fingerprint(key: &[u8]) -> [u8; 12] {
+    blake3::hash(key).as_bytes().first_chunk().copied().unwrap_or_default()
+}
+
+fn index_blobs(path: &Path, file: usize, blobs: &mut BTreeMap<[u8; 12], Blob>) -> io::Result<()> {
     let opened = File::open(path)?;
     let mut offset = FILE_HEADER_BYTES;
     loop {
@@ -169,14 +174,14 @@ fn index_blobs(path: &Path, file: usize, blobs: &mut BTreeMap<Vec<u8>, Blob>) ->
         opened.read_exact_at(&mut key, offset + BLOB_HEADER_BYTES)?;
         offset += BLOB_HEADER_BYTES + key_bytes;
         let bytes = usize::try_from(value_bytes).map_err(io::Error::other)?;
-        blobs.insert(key, Blob { file, offset, bytes });
+        blobs.insert(fingerprint(&key), Blob { file, offset, bytes });
         offset += value_bytes;
     }
 }
 
 impl Engine for Remains {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        match self.database.get(family, key) {
+        match self.database.get(family, key, &ReadOptions::default()) {
             Ok(None) | Err(_) if family == Family::Values => Ok(self.blob(key)),
             Err(_) if family == Family::Superseded => Ok(self.blob(key)),
             found => found,
@@ -190,7 +195,7 @@ impl Engine for Remains {
         to: Option<&[u8]>,
         visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
-        self.database.scan(family, from, to, visit)
+        self.database.scan(family, from, to, ReadOptions::default(), visit)
     }
 
     fn commit(&self, _: &Changes) -> Result<(), StorageError> {

@@ -242,3 +242,37 @@ fn an_idle_database_drops_the_deletion_markers_of_removed_records() {
     }
     panic!("a scan still steps over {} markers", markers_skipped());
 }
+
+#[test]
+fn a_scan_finds_the_values_of_its_own_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
+    let set = |value| rocks.commit(&Changes::from_iter([(Family::Values, b"a".into(), value)]));
+    put(&rocks, b"a");
+    set(Some("old".into())).unwrap();
+    let mut found = None;
+    let scanned = rocks.scan_with_values(b"", None, &mut |key, _, values| {
+        set(None).unwrap();
+        found = values(key).unwrap();
+        ControlFlow::Continue(())
+    });
+    scanned.unwrap();
+    assert_eq!(found, Some("old".into()));
+}
+
+#[test]
+fn values_are_only_moved_once_there_is_garbage_among_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
+    let change = |keys: [u8; 2], value: Option<bytes::Bytes>| {
+        let entries = keys.map(|key| (Family::Values, vec![key], value.clone()));
+        rocks.commit(&Changes::from_iter(entries)).unwrap();
+        rocks.compact(&|| false).unwrap();
+        super::dir::numbered(dir.path(), ".blob").min().unwrap()
+    };
+    let oldest = change([0, 9], Some(noise().into()));
+    assert_eq!(change([1, 8], Some(noise().into())), oldest);
+    assert_eq!(change([2, 7], Some(noise().into())), oldest);
+    change([0, 1], None);
+    assert_ne!(change([2, 3], None), oldest);
+}

@@ -65,7 +65,7 @@ pub(super) struct Held {
     /// The feed has announced that it expired.
     pub marked: bool,
     /// The value's name, if it is stored separately.
-    pub apart: Option<RecordHash>,
+    pub apart: Option<crate::layout::ValueName>,
     /// The number of times the value was touched.
     touched: u64,
     /// Written by a local transaction.
@@ -583,7 +583,7 @@ impl Model {
         self.feed.push((key.clone(), header.clone(), cause));
         let by = header.version;
         let is_large = held.record.body.len() >= self.rules.blob_threshold_bytes;
-        held.apart = is_large.then(|| header.hash());
+        held.apart = is_large.then(|| crate::layout::value_name(&header));
         let touched = held.touched;
         let Some(old) = self.records.insert(key.clone(), held) else { return };
         let history = self.history.entry(key.clone()).or_default();
