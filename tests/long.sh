@@ -363,7 +363,7 @@ run_model() {
 
 run_bench() {
     local names=("$@") name started failed=()
-    (($# > 0)) || names=(peers large swap reconcile collect front overload rollout)
+    (($# > 0)) || names=(peers growth large swap reconcile collect front overload rollout)
     # A benchmark that does not build fails again below, without stopping the others.
     cargo bench --locked --no-run "${names[@]/#/--bench=}" || true
     for name in "${names[@]}"; do

@@ -13,3 +13,9 @@ pub fn figure(name: &str, runs: impl IntoIterator<Item = f64>) {
     let (median, least, most) = spread(&runs);
     println!("figure\t{name}\t{median:.4}\t{least:.4}\t{most:.4}\t{}", runs.len());
 }
+
+/// Prints one point of a line, for `tests/bench/plot.py`.
+#[allow(dead_code, reason = "most benchmarks have no plot")]
+pub fn point(plot: &str, line: &str, x: f64, y: f64) {
+    println!("point\t{plot}\t{line}\t{x:.0}\t{y:.2}");
+}

@@ -8,6 +8,7 @@
 //! - `KVS_BENCH_WARM_UP` (60): minimum seconds of load before puts are measured
 //! - `KVS_BENCH_SECONDS` (4): duration of each measurement
 //! - `KVS_BENCH_ROUNDS` (5): repetitions of the short measurements
+//! - `KVS_BENCH_PAUSES` (0): 1 only measures the latency of puts at half load
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -46,10 +47,12 @@ async fn main() {
     let reads = load::rate(&node, span(), get).await;
     row(&format!("reads a second among {records} keys"), format!("{reads:.0}"));
     figure("Memory with 1M records, MB", [node.memory_now() as f64 / 1e6]);
+    if number("KVS_BENCH_PAUSES", 0) == 1 {
+        return busy(&node).await;
+    }
     let node = restarts(node).await;
     let mut second = fill(&site, &node, records).await;
     second.stop().await;
-    load::warm_up(&mut writers(&node).await, load::warm_up_span(), keys() * load::VERSIONS).await;
     busy(&node).await;
     let node = restarts_under_load(node).await;
     let second = beside(&node, "a peer catches up", second.restart()).await;
@@ -95,8 +98,9 @@ async fn half_of_the_peak(node: &Node) -> u32 {
     (peak / 2.0) as u32
 }
 
-/// Runs puts at half load through several compactions, and compares their latency with a commit's.
+/// Runs puts at half load through several compactions.
 async fn busy(node: &Node) {
+    load::warm_up(&mut writers(node).await, load::warm_up_span(), keys() * load::VERSIONS).await;
     let unmerged = async || {
         let text = node.client.get("/metrics").await.expect(200).text();
         let line = text.lines().find_map(|line| line.strip_prefix("kvs_engine_level0_files "));
@@ -115,12 +119,12 @@ async fn busy(node: &Node) {
         let puts = puts(node, span(), Some(half)).await;
         let [p50, p99, p999] = [50.0, 99.0, 99.9].map(|part| puts.percentile(part));
         row("put p50, p99, p99.9; commit p99", format!("{p50:?}, {p99:?}, {p999:?}; {commit:.0?}"));
-        ratios.push(p99.div_duration_f64(commit));
+        ratios.push(p99.div_duration_f64(p50));
         // Puts add few files per round, so the count falls if a compaction ran.
         let rounds = if unmerged().await < before { &mut with } else { &mut without };
         rounds.push(p999.as_secs_f64());
     }
-    figure("Put p99 at half of peak load / commit p99", ratios);
+    figure("Put p99 at half of peak load / median put", ratios);
     if !with.is_empty() && !without.is_empty() {
         let quiet = figure::spread(&without).0;
         figure("Put p99.9 during compaction / baseline", with.iter().map(|took| took / quiet));

@@ -89,6 +89,12 @@ impl Line {
         &self.response[self.body..]
     }
 
+    /// Returns the entity tag of the last response, without its quotes.
+    pub fn etag(&self) -> Option<String> {
+        let (_, rest) = str::from_utf8(&self.response[..self.body]).ok()?.split_once("etag: \"")?;
+        Some(rest.split_once('"')?.0.to_owned())
+    }
+
     /// Returns the first string field called `name` in the last response. This ignores escapes,
     /// which never occur in the fields we need, and is much cheaper than parsing the JSON.
     pub fn field(&self, name: &str) -> Option<String> {

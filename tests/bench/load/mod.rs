@@ -18,6 +18,7 @@ use super::settings::number;
 use super::support::{Node, Site};
 
 pub const VALUE: &[u8] = &[b'v'; 100];
+pub const DOCUMENT_BYTES: usize = 1000;
 /// The number of writes after which a key's history is full, at the default depth.
 pub const VERSIONS: u64 = 9;
 
@@ -112,14 +113,31 @@ pub async fn warm_up(callers: &mut Vec<impl Caller>, span: Duration, count: u64)
     }
 }
 
-/// Writes `keys` in large transactions.
+/// Returns random text, which compresses to three quarters at best.
+pub fn document() -> Vec<u8> {
+    let mut random = [0_u8; DOCUMENT_BYTES / 4 * 3];
+    rand::fill(&mut random);
+    BASE64_STANDARD.encode(random).into_bytes()
+}
+
+/// Writes [`VALUE`] to `keys`, in large transactions.
 pub async fn preload(target: &Target, keys: impl Iterator<Item = String>) {
+    preload_with(target, keys, || VALUE.to_vec()).await;
+}
+
+/// Like [`preload`], with a new `value` for each key.
+pub async fn preload_with(
+    target: &Target,
+    keys: impl Iterator<Item = String>,
+    value: fn() -> Vec<u8>,
+) {
     let mut line = target.connect().await;
-    let value = BASE64_STANDARD.encode(VALUE);
-    let mut puts =
-        keys.map(|key| format!(r#"{{"put":{{"key":"{key}","data_base64":"{value}"}}}}"#));
+    let mut puts = keys.map(|key| {
+        let value = BASE64_STANDARD.encode(value());
+        format!(r#"{{"put":{{"key":"{key}","data_base64":"{value}"}}}}"#)
+    });
     loop {
-        let batch: Vec<_> = puts.by_ref().take(1000).collect();
+        let batch: Vec<_> = puts.by_ref().take(500).collect();
         if batch.is_empty() {
             return;
         }
@@ -156,4 +174,11 @@ pub async fn settle(processes: &[u32]) {
             return;
         }
     }
+}
+
+/// Returns the bytes that a process has sent to the disk.
+pub fn written(process: u32) -> f64 {
+    let counts = std::fs::read_to_string(format!("/proc/{process}/io")).expect("the process runs");
+    let bytes = counts.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+    bytes.expect("a count").parse().expect("a number")
 }

@@ -8,7 +8,7 @@ use h2::client::SendRequest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::load::{Line, VALUE};
+use super::load::{Line, VALUE, document};
 use super::servers::{Protocol, Server};
 
 /// A NATS bucket that keeps as many versions per key as kvs does.
@@ -40,8 +40,8 @@ pub struct Text {
     writes: u32,
 }
 
-fn value() -> &'static str {
-    std::str::from_utf8(VALUE).expect("a text")
+fn as_text(value: &[u8]) -> &str {
+    std::str::from_utf8(value).expect("a text")
 }
 
 /// Creates the NATS bucket.
@@ -85,55 +85,85 @@ impl Speaker {
     pub async fn get(&mut self, key: &str) -> bool {
         match self {
             Self::Http(line) => assert_eq!(ask(line, "GET", key, "", b"").await, 200),
-            Self::Redis(text) => assert_eq!(text.ask_redis(&["GET", key]).await, value()),
+            Self::Redis(text) => assert_eq!(text.ask_redis(&["GET", key]).await, as_text(VALUE)),
             Self::Nats(text) => {
                 let subject = format!("$JS.API.DIRECT.GET.KV_b.$KV.b.{}", subject(key));
-                assert!(text.ask_nats(&subject, "", "").await.ends_with(value()));
+                assert!(text.ask_nats(&subject, "", "").await.ends_with(as_text(VALUE)));
             }
             Self::Etcd(send) => {
-                // RangeRequest: key = 1, serializable = 7
-                let message =
-                    [field(1, key.as_bytes()), number(7, (!key.starts_with("strong/")).into())];
-                let answer = ask_etcd(send, "KV/Range", &message.concat()).await.expect("a range");
-                assert!(answer.len() > VALUE.len(), "the key has a value");
+                etcd_get(send, key).await;
             }
         }
         true
     }
 
-    pub async fn put(&mut self, key: &str) -> bool {
+    /// Reads a value from kvs or etcd, and returns its version.
+    pub async fn get_version(&mut self, key: &str) -> Seen {
         match self {
             Self::Http(line) => {
-                let status = ask(line, "PUT", key, "", VALUE).await;
+                assert_eq!(ask(line, "GET", key, "", b"").await, 200);
+                line.etag().expect("a version")
+            }
+            Self::Etcd(send) => etcd_get(send, key).await.to_string(),
+            Self::Redis(_) | Self::Nats(_) => unreachable!("they take no part in YCSB"),
+        }
+    }
+
+    pub async fn put_documents_in_etcd(&mut self, keys: &[String]) {
+        let Self::Etcd(send) = self else { unreachable!("the server speaks another protocol") };
+        let puts = keys.iter().flat_map(|key| field(2, &field(2, &etcd_put(key, &document()))));
+        ask_etcd(send, "KV/Txn", &Vec::from_iter(puts)).await.expect("a response");
+    }
+
+    pub async fn put(&mut self, key: &str) -> bool {
+        self.put_value(key, VALUE).await
+    }
+
+    pub async fn put_value(&mut self, key: &str, value: &[u8]) -> bool {
+        match self {
+            Self::Http(line) => {
+                let status = ask(line, "PUT", key, "", value).await;
                 assert!(status < 300 || status == 503, "{status}");
                 return status < 300;
             }
-            Self::Redis(text) => assert_eq!(text.ask_redis(&["SET", key, value()]).await, "OK"),
+            Self::Redis(text) => {
+                assert_eq!(text.ask_redis(&["SET", key, as_text(value)]).await, "OK")
+            }
             Self::Nats(text) => {
-                let answer = text.ask_nats(&format!("$KV.b.{}", subject(key)), "", value()).await;
+                let answer =
+                    text.ask_nats(&format!("$KV.b.{}", subject(key)), "", as_text(value)).await;
                 assert!(answer.contains("\"seq\""), "{answer}");
             }
-            Self::Etcd(send) => return ask_etcd(send, "KV/Put", &etcd_put(key)).await.is_some(),
+            Self::Etcd(send) => {
+                return ask_etcd(send, "KV/Put", &etcd_put(key, value)).await.is_some();
+            }
         }
         true
     }
 
     /// Swaps the value if its version is `seen`, then updates `seen`. Returns whether it succeeded.
     pub async fn swap(&mut self, key: &str, seen: &mut Seen) -> bool {
+        self.swap_value(key, seen, VALUE).await
+    }
+
+    pub async fn swap_value(&mut self, key: &str, seen: &mut Seen, value: &[u8]) -> bool {
         match self {
             Self::Http(line) => {
                 let condition = match seen.as_str() {
                     "" => String::new(),
                     seen => format!("if-match: \"{seen}\"\r\n"),
                 };
-                let status = ask(line, "PUT", key, &condition, VALUE).await;
+                let status = ask(line, "PUT", key, &condition, value).await;
+                if status == 503 {
+                    return false;
+                }
                 assert!(status < 300 || status == 412, "{status}");
                 *seen = line.field("uuid").expect("a version");
                 status < 300
             }
             Self::Redis(text) => {
                 text.writes += 1;
-                let new = format!("{:01$}", text.writes * 1000 + text.client, VALUE.len());
+                let new = format!("{:01$}", text.writes * 1000 + text.client, value.len());
                 let now = text.ask_redis(&["EVAL", REDIS_SWAP, "1", key, seen, &new]).await;
                 let done = now == new;
                 *seen = now;
@@ -146,7 +176,7 @@ impl Speaker {
                     seen => format!("NATS/1.0\r\n{header}: {seen}\r\n\r\n"),
                 };
                 let subject = format!("$KV.b.{}", subject(key));
-                let answer = text.ask_nats(&subject, &headers, value()).await;
+                let answer = text.ask_nats(&subject, &headers, as_text(value)).await;
                 let number = |after: &str| {
                     let (_, rest) = answer.split_once(after)?;
                     rest.split(|letter: char| !letter.is_ascii_digit()).next().map(str::to_owned)
@@ -158,7 +188,7 @@ impl Speaker {
             }
             Self::Etcd(send) => {
                 // TxnRequest: compare = 1, success = 2, failure = 3. RequestOp: range = 1, put = 2
-                let mut txn = field(2, &field(2, &etcd_put(key)));
+                let mut txn = field(2, &field(2, &etcd_put(key, value)));
                 if let Ok(revision) = seen.parse() {
                     // Compare: target = 2 (the revision), key = 3, revision = 6
                     let same = [number(2, 2), field(3, key.as_bytes()), number(6, revision)];
@@ -315,9 +345,17 @@ fn find_number(mut message: &[u8], path: &[u64]) -> Option<u64> {
     }
 }
 
-fn etcd_put(key: &str) -> Vec<u8> {
+/// Reads a value, and returns its revision.
+async fn etcd_get(send: &mut SendRequest<Bytes>, key: &str) -> u64 {
+    // RangeRequest: key = 1, serializable = 7. RangeResponse: values = 2 (revision = 3)
+    let message = [field(1, key.as_bytes()), number(7, (!key.starts_with("strong/")).into())];
+    let answer = ask_etcd(send, "KV/Range", &message.concat()).await.expect("a range");
+    find_number(&answer, &[2, 3]).expect("the key has a value")
+}
+
+fn etcd_put(key: &str, value: &[u8]) -> Vec<u8> {
     // PutRequest: key = 1, value = 2
-    [field(1, key.as_bytes()), field(2, VALUE)].concat()
+    [field(1, key.as_bytes()), field(2, value)].concat()
 }
 
 /// Calls one of etcd's gRPC methods and returns the response, or `None` if it refuses.

@@ -8,10 +8,10 @@
 //! - `KVS_BENCH_ROUNDS` (5): rounds from which the median and range are taken
 //! - `KVS_BENCH_CLIENTS` (64): number of connections
 //! - `KVS_BENCH_KEYS` (100000): number of keys
-//! - `KVS_BENCH_MANY` (1000000): number of keys for a second read test
+//! - `KVS_BENCH_MANY` (1000000): number of keys for a second read test, and for YCSB
 //! - `KVS_BENCH_REVERSE` (0): 1 reverses the order in which the servers take their turns
 //! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
-//!   and `strong`
+//!   and `strong,ycsb`
 //! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,redis,nats,etcd,history`
 //! - `KVS_TEST_BIN` (this build): the kvs binary to measure
 //!
@@ -38,6 +38,7 @@ mod strong;
 #[path = "../../support/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
 mod support;
+mod ycsb;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -93,6 +94,9 @@ fn main() {
         }
         if wanted("strong") {
             strong::run().await;
+        }
+        if wanted("ycsb") {
+            ycsb::run().await;
         }
     });
 }
@@ -177,14 +181,17 @@ async fn compare(name: &str, servers: &[Server], work: Work, keys: u64) {
         let (median, least, most) = spread(|round| round.rate);
         println!(
             "  {:<20} {median:>7.0}/s ({least:.0} to {most:.0}); CPU per success: server {:.1} µs, \
-             client {:.1} µs",
+             client {:.1} µs; p99 {:.1} ms",
             server.name,
             spread(|round| round.server_micros).0,
-            spread(|round| round.client_micros).0
+            spread(|round| round.client_micros).0,
+            spread(|round| round.p99_millis).0
         );
         if server.name != KVS {
             let ratios = ours.iter().zip(rounds).map(|(ours, theirs)| ours.rate / theirs.rate);
             figure(&format!("{name} / {}", server.name), ratios);
+            let tails = ours.iter().zip(rounds).map(|(a, b)| a.p99_millis / b.p99_millis);
+            figure(&format!("{name}, p99 / {}", server.name), tails);
         }
     }
     if work == Work::Hot {
@@ -196,6 +203,7 @@ async fn compare(name: &str, servers: &[Server], work: Work, keys: u64) {
 struct Round {
     /// Successful operations per second.
     rate: f64,
+    p99_millis: f64,
     /// CPU time per success, including what a cluster needs to catch up afterwards.
     server_micros: f64,
     client_micros: f64,
@@ -226,6 +234,7 @@ async fn measure(server: &Server, work: Work, keys: u64) -> Round {
     let (median, least, _) = figure::spread(&successes);
     Round {
         rate: measured.rate(),
+        p99_millis: measured.percentile(99.0).as_secs_f64() * 1e3,
         server_micros: micros(0),
         client_micros: micros(1),
         unfairness: median / least,

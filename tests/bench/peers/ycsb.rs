@@ -1,0 +1,168 @@
+//! [YCSB](https://github.com/brianfrankcooper/YCSB/wiki/Core-Workloads)'s workloads A, B, C and F on
+//! three nodes, with more and more clients. A record is one document of 1 kB.
+//!
+//! Beside local keys, etcd's reads are serializable, and beside strong keys, linearizable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::figure::{figure, point};
+use super::lines::Speaker;
+use super::load::{self, Caller};
+use super::servers::{self, Protocol, Server};
+use super::settings::number;
+
+/// The guide says to plan for 100 MB of strong keys.
+const STRONG_RECORDS_MAX: u64 = 100_000;
+const CLIENTS: [u32; 4] = [3, 12, 48, 192];
+/// YCSB's default.
+const ZIPFIAN_EXPONENT: f64 = 0.99;
+/// etcd's limit on the operations in a transaction.
+const ETCD_BATCH: usize = 128;
+
+#[derive(Clone, Copy)]
+struct Workload {
+    name: &'static str,
+    /// The share of operations that only read.
+    reads: f64,
+    /// Whether a write reads the record and swaps it, again and again until it succeeds.
+    swaps: bool,
+}
+
+const WORKLOADS: [Workload; 4] = [
+    Workload { name: "A", reads: 0.5, swaps: false },
+    Workload { name: "B", reads: 0.95, swaps: false },
+    Workload { name: "C", reads: 1.0, swaps: false },
+    Workload { name: "F", reads: 0.5, swaps: true },
+];
+
+pub async fn run() {
+    let many = number("KVS_BENCH_MANY", 1_000_000);
+    for (kind, prefix, records) in
+        [("local", "", many), ("strong", "strong/", many.min(STRONG_RECORDS_MAX))]
+    {
+        let keys = Arc::new(Keys::new(prefix, records));
+        let servers = servers::clusters(Duration::ZERO).await;
+        for server in &servers {
+            server.turn(fill(server, &keys)).await;
+        }
+        for workload in WORKLOADS {
+            let name = format!("YCSB {}, {kind} keys", workload.name);
+            let mut peaks = vec![0.0; servers.len()];
+            for clients in CLIENTS {
+                for (server, peak) in servers.iter().zip(&mut peaks) {
+                    let done = server.turn(measure(server, &keys, workload, clients)).await;
+                    point(
+                        &name,
+                        server.name,
+                        done.rate(),
+                        done.percentile(99.0).as_secs_f64() * 1e3,
+                    );
+                    if done.rejected() > 0.0 {
+                        println!("{} rejected {:.0} a second", server.name, done.rejected());
+                    }
+                    *peak = done.rate().max(*peak);
+                }
+            }
+            if let [ours, theirs] = peaks[..] {
+                figure(&format!("{name} / etcd"), [ours / theirs]);
+            }
+        }
+    }
+}
+
+async fn fill(server: &Server, keys: &Keys) {
+    let all: Vec<_> = (0..keys.cumulative.len()).map(|rank| keys.name(rank)).collect();
+    if server.protocol == Protocol::Etcd {
+        let mut speaker = Speaker::open(server, 0).await;
+        for batch in all.chunks(ETCD_BATCH) {
+            speaker.put_documents_in_etcd(batch).await;
+        }
+    } else if keys.prefix.is_empty() {
+        load::preload_with(&server.target(0), all.into_iter(), load::document).await;
+    } else {
+        let parts = (0..).zip(all.chunks(all.len().div_ceil(load::clients() as usize)));
+        join_all(parts.map(async |(client, part)| {
+            let mut speaker = Speaker::open(server, client).await;
+            for key in part {
+                while !speaker.put_value(key, &load::document()).await {}
+            }
+        }))
+        .await;
+    }
+    if let Some(cluster) = server.cluster() {
+        let nodes: Vec<_> = cluster.nodes.iter().collect();
+        super::support::cluster::converged(&nodes, Duration::from_secs(600)).await;
+    }
+}
+
+async fn measure(
+    server: &Server,
+    keys: &Arc<Keys>,
+    workload: Workload,
+    clients: u32,
+) -> load::Measured {
+    let open = async |client| Client {
+        speaker: Speaker::open(server, client).await,
+        keys: keys.clone(),
+        workload,
+    };
+    let mut clients = join_all((0..clients).map(open)).await;
+    load::run(&mut clients, load::span(2.0) / 4, None).await;
+    load::run(&mut clients, 3 * load::span(2.0) / 2, None).await
+}
+
+/// Keys with Zipfian popularity. The popular ones are scattered among the others.
+struct Keys {
+    prefix: &'static str,
+    /// The sum of the weights up to each rank.
+    cumulative: Vec<f64>,
+}
+
+impl Keys {
+    fn new(prefix: &'static str, count: u64) -> Self {
+        let sums = (1..=count).scan(0.0, |sum, rank| {
+            *sum += (rank as f64).powf(-ZIPFIAN_EXPONENT);
+            Some(*sum)
+        });
+        Self { prefix, cumulative: sums.collect() }
+    }
+
+    fn name(&self, rank: usize) -> String {
+        format!(
+            "{}user/{}",
+            self.prefix,
+            load::scattered(rank as u64, self.cumulative.len() as u64)
+        )
+    }
+
+    fn draw(&self) -> String {
+        let at = rand::random_range(0.0..*self.cumulative.last().expect("a key"));
+        self.name(self.cumulative.partition_point(|sum| *sum <= at))
+    }
+}
+
+struct Client {
+    speaker: Speaker,
+    keys: Arc<Keys>,
+    workload: Workload,
+}
+
+impl Caller for Client {
+    async fn call(&mut self) -> bool {
+        let key = self.keys.draw();
+        if rand::random_bool(self.workload.reads) {
+            return self.speaker.get(&key).await;
+        }
+        let document = load::document();
+        if !self.workload.swaps {
+            return self.speaker.put_value(&key, &document).await;
+        }
+        // A failed swap returns the current record, so one read is enough.
+        let mut seen = self.speaker.get_version(&key).await;
+        while !self.speaker.swap_value(&key, &mut seen, &document).await {}
+        true
+    }
+}
