@@ -139,10 +139,12 @@ fn open_site(
                 Ok(false)
             })?;
             // A repair that could not read a site's identity has made one up. A standalone node has no
-            // cluster either, but it has never had a peer.
+            // cluster either, but it has never had a peer, and has a name or a former id.
             let Totals { belief, .. } = meta::get(engine, meta::TOTALS)?.unwrap_or_default();
-            let was_site = meta::get::<meta::Grant>(engine, meta::GRANT)?.is_some()
-                || (stored.cluster.is_none() && belief.has_had_peer);
+            let has = |name: &str| engine.get(Family::Meta, name.as_bytes()).map(|it| it.is_some());
+            let is_made_up = has(meta::MUST_SYNC)? && !has(NAME)? && !has(FORMER_IDS)?;
+            let was_site = has(meta::GRANT)?
+                || (stored.cluster.is_none() && (belief.has_had_peer || is_made_up));
             if !was_site && (has_records || stored.cluster.is_some()) {
                 return Err(OpenError::IsMember);
             }

@@ -296,3 +296,25 @@ async fn a_full_context_forgets_no_write() {
     exchange.await.unwrap().finish().await.unwrap();
     assert!(sessions.context() == theirs);
 }
+
+#[tokio::test]
+async fn a_site_that_has_lost_its_identity_keeps_its_directory() {
+    let site = Settings { site: Some(kvs_core::model::SiteNumber::new_id([1; 16])), ..settings() };
+    let standalone = Settings { name: "n1".to_owned(), ..settings() };
+    for (owner, opens) in [(&site, true), (&standalone, false)] {
+        let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
+        Opened::with(engine.clone(), &clock, owner).close();
+        let Record { header, body } = foreign(START, 1, Some(b"v"));
+        let mut changes = Changes::default();
+        changes.put(
+            Family::Records,
+            b"a",
+            &Stored::new(header, layout::Body::Inline(body)).encode(),
+        );
+        changes.delete(Family::Meta, crate::families::meta::IDENTITY.as_bytes());
+        engine.commit(&changes).unwrap();
+        let clock = Clock::from_source(clock);
+        repair(engine.as_ref(), &clock).unwrap();
+        assert_eq!(crate::identity::open(engine.as_ref(), &clock, &site).is_ok(), opens);
+    }
+}
