@@ -36,12 +36,16 @@ const MANIFEST_BYTES_MAX: usize = 16 << 20;
 /// blob files, and one is forced when those files are half garbage.
 const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
 const BLOB_GC_GARBAGE_MAX: f64 = 0.5;
-/// A compaction frees its input only after writing all its output, so it has to fit in the default
-/// `storage.free_bytes_min`. These limit the size of a file, of the level that new files are merged
-/// into, and of any other compaction.
 const FILE_BYTES: u64 = 16 << 20;
-const FIRST_LEVEL_BYTES: u64 = 32 << 20;
-const COMPACTION_BYTES_MAX: u64 = 48 << 20;
+/// A compaction frees its input only after writing all its output, so it has to fit in the default
+/// `storage.free_bytes_min`.
+const TABLES: TableSizes =
+    TableSizes { file: FILE_BYTES, first_level: 32 << 20, compaction: 48 << 20 };
+/// A few megabytes of these point to a hundred in blob files, which a compaction may have to move.
+const POINTER_TABLES: TableSizes =
+    TableSizes { file: 2 << 20, first_level: 8 << 20, compaction: 16 << 20 };
+/// New files go to the disk in steps of this size. A commit would have to wait behind a whole one.
+const WRITEBACK_BYTES: u64 = 256 << 10;
 pub(super) const BLOB_FAMILIES: [Family; 2] = [Family::Values, Family::Superseded];
 /// A scan steps over the deletion marker of every removed record until a compaction drops it, and
 /// an idle database never compacts. This many markers in the memtable of `records` cause a flush.
@@ -57,6 +61,15 @@ const INFO_LOG_BYTES_MAX: usize = 4 << 20;
 const ANY_BLOCK_BYTES: usize = 0;
 /// The open-file limit is divided among the table cache's shards, so keep their number small.
 const OPEN_FILES_SHARD_BITS: i32 = 3;
+
+/// Limits on the tables of a family, in bytes.
+struct TableSizes {
+    file: u64,
+    /// The level that new files are merged into.
+    first_level: u64,
+    /// Any other compaction.
+    compaction: u64,
+}
 
 /// Settings for opening a database.
 #[derive(Clone, Copy, Debug)]
@@ -184,6 +197,7 @@ impl Rocks {
         options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
         options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
         options.set_max_background_jobs(2);
+        options.set_bytes_per_sync(WRITEBACK_BYTES);
         // Don't recycle logs, although that makes syncs faster. After a crash, RocksDB reads on into
         // the file's old contents, where a client's value could pose as a log record.
         options.set_wal_recovery_mode(mode);
@@ -250,16 +264,16 @@ fn family_options(family: Family, cache: &Cache) -> Options {
     options.set_memtable_whole_key_filtering(true);
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
     options.set_max_write_buffer_size_to_maintain(WRITTEN_BUFFER_BYTES);
+    // With zstd, a read that misses the cache would mostly be decompressing its block.
     options.set_compression_type(DBCompressionType::Lz4);
     if family == Family::Records {
-        // The other families are rewritten or dropped too soon to repay the cost of zstd.
-        options.set_bottommost_compression_type(DBCompressionType::Zstd);
         // The other families are read by key, or from a position past their markers.
         options.add_compact_on_deletion_collector_factory(MARKERS_WINDOW, MARKERS_WINDOW / 2, 0.0);
     }
-    options.set_target_file_size_base(FILE_BYTES);
-    options.set_max_bytes_for_level_base(FIRST_LEVEL_BYTES);
-    options.set_max_compaction_bytes(COMPACTION_BYTES_MAX);
+    let sizes = if family == Family::Values { POINTER_TABLES } else { TABLES };
+    options.set_target_file_size_base(sizes.file);
+    options.set_max_bytes_for_level_base(sizes.first_level);
+    options.set_max_compaction_bytes(sizes.compaction);
     if BLOB_FAMILIES.contains(&family) {
         options.set_blob_file_size(FILE_BYTES);
         options.set_enable_blob_files(true);
