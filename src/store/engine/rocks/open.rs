@@ -198,6 +198,9 @@ impl Rocks {
         options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
         options.set_max_background_jobs(2);
         options.set_bytes_per_sync(WRITEBACK_BYTES);
+        // Each blob file is sorted by key, so reading in key order walks through all of them side by
+        // side. RocksDB does not notice that, but the kernel does, and reads ahead.
+        options.set_advise_random_on_open(false);
         // Don't recycle logs, although that makes syncs faster. After a crash, RocksDB reads on into
         // the file's old contents, where a client's value could pose as a log record.
         options.set_wal_recovery_mode(mode);
