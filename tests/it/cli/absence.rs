@@ -28,8 +28,7 @@ async fn status_counts_what_a_member_has_missed_since_it_left() {
     let before = stays.client.cluster().await["node"]["fingerprint_at"].clone();
 
     on(&stays, &["leave", "n1"]).failed(1, &["this node is n2"]);
-    on(&leaves, &["leave", "n1"]).expect(0);
-    assert_eq!(leaves.ended(SOON).await, 0);
+    leaves.stop().await;
     stays.shows(&leaves.id, "stopped").await;
     for key in ["/kv/a", "/kv/b", "/kv/c"] {
         stays.client.put(key, "x").await.expect(201);

@@ -49,6 +49,8 @@ async fn a_second_process_with_a_running_name_exits_and_loses_its_id() {
     cluster.nodes[1].client.put("/kv/strong/a", "y").await.expect(200);
 
     cluster.nodes[1].stop().await;
+    // If its first request for the vote is lost with a connection, it asks again after this long.
+    place.set("quorum.timeout", "5s");
     let successor = place.start().await;
     assert_ne!(successor.id, cluster.nodes[1].id);
     successor.sees_all_vote().await;
