@@ -102,10 +102,30 @@ struct Arguments {
     command: Command,
 }
 
+/// The sections of `kvs --help`. Each begins at the named command and runs up to the next section,
+/// so a command's place in [`Command`] decides where it is listed.
+const SECTIONS: [(&str, &str); 9] = [
+    ("serve", "Set up and run nodes"),
+    ("get", "Read and write keys"),
+    ("cas", "Coordinate clients"),
+    ("history", "Undo changes and resolve conflicts"),
+    ("site", "Configure a fleet"),
+    ("status", "Operate a cluster"),
+    ("cert", "Manage credentials"),
+    ("backup", "Back up and recover"),
+    ("help", "Get help"),
+];
+
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a node until SIGTERM or SIGINT
     Serve(serve::Serve),
+    /// Validate a configuration, or print the default or effective one
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
+    /// Generate the files needed to deploy a cluster, and check a deployment
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
     /// Print the value of a key, byte for byte
     ///
     /// With `-o json`, also print its version, expiry and content type.
@@ -135,21 +155,6 @@ enum Command {
         #[arg(value_parser = Key::parse)]
         key: Key,
     },
-    /// Compare and swap: write a key only if it is in the expected state
-    Cas(cas::Cas),
-    /// List, print or restore earlier values of a key
-    History(history::HistoryArgs),
-    /// List and resolve writes that lost a merge conflict
-    Superseded(superseded::SupersededArgs),
-    /// Check, write and read several keys in one atomic transaction
-    #[command(after_help = txn::AFTER_HELP)]
-    Txn {
-        /// JSON file containing the transaction, or `-` for standard input
-        #[arg(value_name = "FILE|-")]
-        from: PathBuf,
-        #[command(flatten)]
-        wait: WaitOption,
-    },
     /// List the direct children of a prefix, like a directory
     Ls {
         #[command(flatten)]
@@ -160,6 +165,19 @@ enum Command {
     /// List all keys under a prefix in sorted order
     #[command(visible_alias = "list")]
     Scan(listing::ScanArgs),
+    /// Compare and swap: write a key only if it is in the expected state
+    Cas(cas::Cas),
+    /// Check, write and read several keys in one atomic transaction
+    #[command(after_help = txn::AFTER_HELP)]
+    Txn {
+        /// JSON file containing the transaction, or `-` for standard input
+        #[arg(value_name = "FILE|-")]
+        from: PathBuf,
+        #[command(flatten)]
+        wait: WaitOption,
+    },
+    /// Run a command while holding a lock
+    Lock(lock::Lock),
     /// Stream changes to a key and to the keys under it
     #[command(after_help = watch::AFTER_HELP)]
     Watch {
@@ -172,8 +190,13 @@ enum Command {
     },
     /// Wait until a key exists, changes or is removed
     Wait(wait::WaitFor),
-    /// Run a command while holding a lock
-    Lock(lock::Lock),
+    /// List, print or restore earlier values of a key
+    History(history::HistoryArgs),
+    /// List and resolve writes that lost a merge conflict
+    Superseded(superseded::SupersededArgs),
+    /// Manage sites: untrusted nodes that hold only their share of the keys
+    #[command(subcommand, alias = "sites", after_help = site::AFTER_HELP)]
+    Site(site::SiteCommand),
     /// Make a prefix equal to a directory, in one transaction
     Apply(apply::Apply),
     /// Keep a directory at the last whole and working version of an applied prefix
@@ -189,9 +212,6 @@ enum Command {
     },
     /// List the cluster members known to a node
     Members,
-    /// Add, list, change and remove sites: untrusted nodes that hold only their share of the keys
-    #[command(subcommand, alias = "sites", after_help = site::AFTER_HELP)]
-    Site(site::SiteCommand),
     /// Open a node's page in the browser, and print its address
     ///
     /// The page shows the cluster, the keys and the lost writes, and asks for a token if the node
@@ -220,13 +240,6 @@ enum Command {
         #[arg(long)]
         force: bool,
     },
-    /// Import a directory tree or the output of `kvs export`
-    Import(import::Import),
-    /// Export keys and values as one JSON object per line
-    Export(export::Export),
-    /// Generate the files needed to deploy a cluster, and check a deployment
-    #[command(subcommand)]
-    Cluster(ClusterCommand),
     /// Create and inspect node certificates
     #[command(subcommand)]
     Cert(identity::Cert),
@@ -246,6 +259,10 @@ enum Command {
     },
     /// Restore a node or a whole cluster from a backup
     Restore(backup::Restore),
+    /// Export keys and values as one JSON object per line
+    Export(export::Export),
+    /// Import a directory tree or the output of `kvs export`
+    Import(import::Import),
     /// Check a stopped node's records, indexes and digest for corruption
     #[command(after_help = verify::AFTER_HELP)]
     Verify {
@@ -263,15 +280,11 @@ enum Command {
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
     },
-    /// Validate a configuration, or print the default or effective one
-    #[command(subcommand)]
-    Config(config::ConfigCommand),
-    /// Generate a shell completion script
-    #[command(after_help = manual::COMPLETIONS_HELP)]
-    Completions {
-        /// Shell to generate completions for
-        #[arg(value_enum)]
-        shell: Shell,
+    /// Show help for a command, or for the HTTP API with `kvs help api`
+    Help {
+        /// A command name, or `api` for the HTTP API reference
+        #[arg(value_name = "COMMAND")]
+        topic: Vec<String>,
     },
     /// Print a manual page
     #[command(after_help = "Example:\n  kvs man put | man -l -")]
@@ -280,11 +293,12 @@ enum Command {
         #[arg(value_name = "COMMAND")]
         topic: Vec<String>,
     },
-    /// Show help for a command, or for the HTTP API with `kvs help api`
-    Help {
-        /// A command name, or `api` for the HTTP API reference
-        #[arg(value_name = "COMMAND")]
-        topic: Vec<String>,
+    /// Generate a shell completion script
+    #[command(after_help = manual::COMPLETIONS_HELP)]
+    Completions {
+        /// Shell to generate completions for
+        #[arg(value_enum)]
+        shell: Shell,
     },
 }
 
@@ -298,6 +312,20 @@ fn command() -> clap::Command {
         }),
         _ => command,
     })
+}
+
+/// Like [`command`], but with headings in the list of commands, which clap cannot add by itself.
+fn command_with_sections() -> clap::Command {
+    let mut plain = command();
+    let (header, literal) = (*plain.get_styles().get_header(), *plain.get_styles().get_literal());
+    let heading = |title: &str| format!("\n{header}{title}:{header:#}\n");
+    let mut help = plain.render_help().ansi().to_string().replacen(&heading("Commands"), "", 1);
+    for (first, title) in SECTIONS {
+        if let Some(at) = help.find(&format!("  {literal}{first}{literal:#}")) {
+            help.insert_str(at, &heading(title));
+        }
+    }
+    command().override_help(help)
 }
 
 /// Hides and rejects the client options. clap cannot exempt a command from global options, so this
@@ -315,7 +343,9 @@ pub fn main() -> ExitCode {
     if let Some((done, format)) = job::run_internal_step(&words) {
         return exit_status(done, format);
     }
-    match command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches)) {
+    // clap returns the help as an error, so a valid command never pays for rendering it.
+    let parsed = command().try_get_matches().or_else(|_| command_with_sections().try_get_matches());
+    match parsed.and_then(|matches| Arguments::from_arg_matches(&matches)) {
         Ok(arguments) => {
             // Keep our files private, but do not pass this umask on to the program that we start.
             if !matches!(arguments.command, Command::Lock(_) | Command::Follow(_) | Command::Ui) {

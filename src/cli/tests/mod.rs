@@ -169,6 +169,15 @@ fn every_command_and_every_flag_has_help() {
 }
 
 #[test]
+fn the_help_groups_the_commands_by_task() {
+    let help = command_with_sections().render_help().to_string();
+    for (first, title) in SECTIONS {
+        assert!(help.contains(&format!("\n\n{title}:\n  {first}")), "{title}: {help}");
+    }
+    assert!(!help.contains("Commands:"), "{help}");
+}
+
+#[test]
 fn the_help_says_that_one_node_decides() {
     let mut command = Arguments::command();
     command.build();
