@@ -279,15 +279,15 @@ fuzz_line() {
 # fuzz_target NAME BINARY: runs one target and appends its line to $work/table.
 fuzz_target() {
     local name=$1 binary=$2 seconds=${KVS_FUZZ_SECONDS:-600} dir=$fuzz_dir/$1 found=0 input
-    mkdir -p "$dir/corpus" "$dir/seeds" "$dir/found" "tests/fuzz/kept/$name"
+    mkdir -p "$dir/corpus" "$dir/seeds" "$dir/found" "tests/fuzz/regressions/$name"
     KVS_FUZZ_SEEDS="$dir/seeds" "$binary" >/dev/null 2>&1 || return 1
     printf '%s: %d seconds, log %s\n' "$name" "$seconds" "$dir/log"
     # This marker separates new findings from those of earlier runs.
     touch "$work/$name.begun"
     "$binary" -max_total_time="$seconds" -timeout=20 -rss_limit_mb=2048 -max_len=4096 \
         -print_final_stats=1 -artifact_prefix="$dir/found/" \
-        "$dir/corpus" "$dir/seeds" "tests/fuzz/kept/$name" >"$dir/log" 2>&1 || found=1
-    rmdir --ignore-fail-on-non-empty "tests/fuzz/kept/$name"
+        "$dir/corpus" "$dir/seeds" "tests/fuzz/regressions/$name" >"$dir/log" 2>&1 || found=1
+    rmdir --ignore-fail-on-non-empty "tests/fuzz/regressions/$name"
     while IFS= read -r input; do
         printf '%s: FOUND %s\n  KVS_FUZZ_TARGET=%s KVS_FUZZ_INPUT=%s \\\n' \
             "$name" "$input" "$name" "$input"

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use load::{Request, Target, rate};
 use settings::number;
-use support::Site;
+use support::Testbed;
 
 /// Few enough keys for their histories to be full almost at once.
 const KEYS: u64 = 64;
@@ -77,9 +77,9 @@ async fn ranges(most: u64, span: Duration) {
 /// Compares HTTPS with plain HTTP.
 async fn secure(span: Duration) {
     let plain = load::alone().node("n1", &[]).await;
-    let site = load::alone().secure();
-    let node = site.node("n1", &[]).await;
-    let ca = std::fs::read_to_string(site.file("ca.pem")).expect("a CA");
+    let testbed = load::alone().secure();
+    let node = testbed.node("n1", &[]).await;
+    let ca = std::fs::read_to_string(testbed.file("ca.pem")).expect("a CA");
     let tls = Target::of(&node).secure(&ca);
     for (what, make) in [("puts", put as fn(u64) -> Request), ("reads", get)] {
         let clear = rate(&plain, span, make).await;
@@ -100,7 +100,7 @@ async fn secure(span: Duration) {
 
 /// Compares throughput with and without tokens.
 async fn guarded(span: Duration) {
-    let plain = Site::alone().node("n1", &[]).await;
+    let plain = Testbed::alone().node("n1", &[]).await;
     let node = load::alone().node("n1", &[]).await;
     for (what, make) in [("puts", put as fn(u64) -> Request), ("reads", get)] {
         let open = rate(&plain, span, make).await;
@@ -120,8 +120,8 @@ async fn audited(span: Duration) {
 
 /// Measures put throughput and fan-out latency for a key with many watchers.
 async fn watchers(count: u32, span: Duration) {
-    let site = load::alone().set("limits.connections_per_address_max", 16_384);
-    let node = site.node("n1", &[]).await;
+    let testbed = load::alone().set("limits.connections_per_address_max", 16_384);
+    let node = testbed.node("n1", &[]).await;
     let alone = rate(&node, span, put).await;
     let mut lines = join_all((0..count).map(async |_| {
         let mut line = Target::of(&node).connect().await;

@@ -21,15 +21,15 @@ use std::time::{Duration, Instant};
 use figure::{figure, point};
 use load::{DOCUMENT_BYTES, Target};
 use settings::number;
-use support::{Node, Site, ensure, eventually};
+use support::{Node, Testbed, ensure, eventually};
 
 const FILLED_WITHIN: Duration = Duration::from_secs(1800);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let sizes = number("KVS_BENCH_SIZES", "100000,1000000,3000000".to_owned());
-    let site = load::clustered();
-    let mut node = site.node("n1", &[]).await;
+    let testbed = load::clustered();
+    let mut node = testbed.node("n1", &[]).await;
     let mut keys = 0;
     let mut columns = Vec::new();
     for size in sizes.split(',').map(|size| size.parse().expect("a number")) {
@@ -41,7 +41,7 @@ async fn main() {
         }
         columns.push(column);
         if size == number("KVS_BENCH_FILL", 3_000_000) {
-            fill(&site, &node).await;
+            fill(&testbed, &node).await;
         }
     }
     let [first, .., last] = columns[..] else { return };
@@ -112,10 +112,10 @@ async fn grow(mut node: Node, keys: Range<u64>) -> (Node, [f64; 7]) {
     (node, column)
 }
 
-async fn fill(site: &Site, full: &Node) {
+async fn fill(testbed: &Testbed, full: &Node) {
     let fingerprint = full.client.fingerprint().await;
     let (began, before) = (Instant::now(), load::cpu(&[full.pid()]));
-    let mut empty = site.place("n2", &[full]).start().await;
+    let mut empty = testbed.place("n2", &[full]).start().await;
     eventually(FILLED_WITHIN, "the new node serves all records", async || {
         let ready = empty.client.get("/health/ready").await;
         let done = ready.status == 200 && empty.client.fingerprint().await == fingerprint;

@@ -26,7 +26,7 @@ use figure::figure;
 use load::{Measured, Repeater, Target, VALUE, settle};
 use settings::number;
 use support::cluster::converged;
-use support::{Node, Site, ensure, eventually};
+use support::{Node, Testbed, ensure, eventually};
 
 /// How many records raw RocksDB commits at once.
 const GROUP: u32 = 1000;
@@ -40,8 +40,8 @@ const FILLED_WITHIN: Duration = Duration::from_secs(600);
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let records = number("KVS_BENCH_RECORDS", 1_000_000_u32);
-    let site = load::clustered();
-    let node = site.node("n1", &[]).await;
+    let testbed = load::clustered();
+    let node = testbed.node("n1", &[]).await;
     load::preload(&Target::of(&node), (0..records as usize).map(key)).await;
     let get = move |_| load::get(format!("/kv/{}", key(rand::random_range(0..records as usize))));
     let reads = load::rate(&node, span(), get).await;
@@ -51,12 +51,12 @@ async fn main() {
         return busy(&node).await;
     }
     let node = restarts(node).await;
-    let mut second = fill(&site, &node, records).await;
+    let mut second = fill(&testbed, &node, records).await;
     second.stop().await;
     busy(&node).await;
     let node = restarts_under_load(node).await;
     let second = beside(&node, "a peer catches up", second.restart()).await;
-    let third = beside(&node, "a new node syncs", site.node("n3", &[&node])).await;
+    let third = beside(&node, "a new node syncs", testbed.node("n3", &[&node])).await;
     idle(&[&node, &second, &third]).await;
     lag(&node, &second).await;
 }
@@ -194,7 +194,7 @@ async fn restarts_under_load(mut node: Node) -> Node {
 }
 
 /// Adds an empty node and waits for its initial sync.
-async fn fill(site: &Site, full: &Node, records: u32) -> Node {
+async fn fill(testbed: &Testbed, full: &Node, records: u32) -> Node {
     settle(&[full.pid()]).await;
     let (_dir, engine) = raw::open();
     let began = Instant::now();
@@ -205,7 +205,7 @@ async fn fill(site: &Site, full: &Node, records: u32) -> Node {
     }
     let raw = f64::from(records) / began.elapsed().as_secs_f64();
     drop(engine);
-    let place = site.place("n2", &[full]);
+    let place = testbed.place("n2", &[full]);
     let fingerprint = full.client.fingerprint().await;
     let began = Instant::now();
     let empty = place.start().await;

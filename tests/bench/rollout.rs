@@ -24,7 +24,7 @@ use support::client::noise;
 use support::command::on;
 use support::fleet::{Follower, Source};
 use support::relay::Relay;
-use support::{Site, site};
+use support::{Testbed, site};
 
 /// Lets the shops finish what an apply has left to do.
 const REST: Duration = Duration::from_secs(20);
@@ -33,7 +33,7 @@ const REST: Duration = Duration::from_secs(20);
 async fn main() {
     let sites: u32 = number("KVS_BENCH_SITES", 50);
     let size: u32 = number("KVS_BENCH_BYTES", 500);
-    let hub = Site::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     let link = Relay::to(hub.peer.expect("a peer port")).await;
     let source = Source::new(&[]);
     let write = |n: u64, seed| {

@@ -266,10 +266,10 @@ async fn sized(
     (times, depth): (usize, u32),
     empty: u64,
 ) -> u64 {
-    let site = load::alone()
+    let testbed = load::alone()
         .set("revision_history_enabled", depth > 0)
         .set("limits.idempotency_bytes_max", 4_i64 << 30);
-    let place = site.place("n1", &[]);
+    let place = testbed.place("n1", &[]);
     let dir = place.data_dir().join(DATABASE_DIR);
     fs::create_dir_all(&dir).expect("a directory");
     let opened = Opened::new(&dir, false, depth);

@@ -23,7 +23,7 @@ const TELLING: [u8; 16] =
 /// Loads a target's saved inputs with their file names.
 fn kept(target: &Target) -> Vec<(String, Vec<u8>)> {
     let root = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs this");
-    let dir = PathBuf::from(root).join("tests/fuzz/kept").join(target.name);
+    let dir = PathBuf::from(root).join("tests/fuzz/regressions").join(target.name);
     let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
     let mut files: Vec<_> = entries.map(|entry| entry.expect("readable").path()).collect();
     files.sort();

@@ -48,7 +48,7 @@ use uuid::Uuid;
 
 use crate::clock::{SimClock, is_plausible};
 use crate::disk::Journal;
-use crate::story::Story;
+use crate::timeline::Timeline;
 use asked::{Answer, Asked, Attempt, Held, Request};
 pub use disks::Replay;
 pub use retries::Ticket;
@@ -130,7 +130,7 @@ struct Known {
 
 /// The auditor's state. Nodes are identified by `slot`, their index in the plan.
 pub struct Audit {
-    pub story: Story,
+    pub timeline: Timeline,
     pub tally: Tally,
     rules: Rules,
     /// The clocks of the nodes, by slot.
@@ -164,9 +164,14 @@ pub struct Audit {
 }
 
 impl Audit {
-    pub fn new(story: Story, clocks: Vec<Arc<SimClock>>, journal: Journal, rules: Rules) -> Self {
+    pub fn new(
+        timeline: Timeline,
+        clocks: Vec<Arc<SimClock>>,
+        journal: Journal,
+        rules: Rules,
+    ) -> Self {
         Self {
-            story,
+            timeline,
             tally: Tally::default(),
             rules,
             replays: vec![Replay::default(); clocks.len()],
@@ -191,7 +196,7 @@ impl Audit {
 
     /// Reports a violation and fails the simulation.
     pub fn violated(&self, key: Option<&Key>, what: &str) -> ! {
-        panic!("VIOLATION: {what}\n{}", self.story.about(key))
+        panic!("VIOLATION: {what}\n{}", self.timeline.about(key))
     }
 
     fn disk(&self, slot: usize) -> u32 {
@@ -257,7 +262,7 @@ impl Audit {
         self.retries.is_unheard(*number);
         let text = format!("the outcome of a request on node {} is unknown", attempt.asked.slot);
         let key = attempt.request.keys().pop_first();
-        self.story.add(key.as_ref(), text);
+        self.timeline.add(key.as_ref(), text);
     }
 
     /// Checks a key's stored `record` and the `live` value that the node serves for it.

@@ -25,7 +25,7 @@ use crate::faults::Action;
 use crate::node::Api;
 use crate::plan::{DAY, Event, Noise, Plan, pick};
 use crate::world::{World, in_virtual_time};
-use crate::{kept, many, number};
+use crate::{many, number, regressions};
 use checker::{History, Lock};
 use client::Client;
 use workload::Actor;
@@ -144,7 +144,7 @@ impl Cluster {
 
 /// A plan without faults or other clients.
 fn calm(nodes: usize) -> Plan {
-    let mut plan = Plan { tombstones_kept: DAY, ..kept::plan(nodes, []) };
+    let mut plan = Plan { tombstones_kept: DAY, ..regressions::plan(nodes, []) };
     plan.load.clients = 0;
     plan
 }

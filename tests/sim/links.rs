@@ -39,7 +39,8 @@ fn with_cluster(nodes: usize, topology: Topology, test: impl AsyncFnOnce(&mut Cl
 impl Cluster {
     /// Starts all nodes, with the default `[sync]` settings.
     fn start(nodes: usize, topology: Topology) -> Self {
-        let mut plan = Plan { topology, tombstones_kept: DAY, ..crate::kept::plan(nodes, []) };
+        let mut plan =
+            Plan { topology, tombstones_kept: DAY, ..crate::regressions::plan(nodes, []) };
         plan.load.clients = 0;
         // The time that a push spends in a queue looks like a difference between the clocks.
         plan.clock_drift_max = 60 * SECOND;

@@ -26,7 +26,7 @@ use self::dial::SimDialer;
 pub use self::dial::SimSiteDialer;
 use self::socket::Socket;
 use crate::plan::Noise;
-use crate::topology::{Door, GOSSIP_PORT, PEER_PORT, Rate, Topology, public_ip};
+use crate::topology::{GOSSIP_PORT, Ingress, PEER_PORT, Rate, Topology, public_ip};
 
 /// Polling interval for a paused node.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
@@ -310,7 +310,7 @@ impl Network {
 impl State {
     /// Returns the address that a node's packets appear to come from.
     fn source(&self, slot: usize, port: Port) -> SocketAddr {
-        let Door::Nat { .. } = self.topology.site(slot).door else {
+        let Ingress::Nat { .. } = self.topology.location(slot).ingress else {
             return SocketAddr::new(public_ip(slot), port.number());
         };
         let [high, low] = u16::try_from(slot).expect("few nodes").to_be_bytes();
@@ -354,14 +354,14 @@ impl State {
         self.trace.update(format!("{from}>{to:?} {bytes} {delay:?} {is_lost};").as_bytes());
 
         let host = &mut self.hosts[from];
-        let leaves_at = host.uplink.push(self.topology.site(from).rate, bytes)?;
+        let leaves_at = host.uplink.push(self.topology.location(from).rate, bytes)?;
         host.sent.count(port, bytes);
         let to = to.ok_or(Dropped::Lost)?;
         host.flows.insert((to, port), leaves_at);
         if is_lost || self.is_severed((from, to), port) {
             return Err(Dropped::Lost);
         }
-        let distance = self.topology.site(from).distance + self.topology.site(to).distance;
+        let distance = self.topology.location(from).distance + self.topology.location(to).distance;
         Ok((to, leaves_at + distance + delay))
     }
 
@@ -376,13 +376,13 @@ impl State {
         if from == to {
             return Ok(now);
         }
-        let (site, host) = (self.topology.site(to), &mut self.hosts[to]);
-        if site.door != Door::Open {
+        let (location, host) = (self.topology.location(to), &mut self.hosts[to]);
+        if location.ingress != Ingress::Open {
             let flow = host.flows.get_mut(&(from, port)).filter(|seen| now < **seen + FLOW_KEPT);
             let seen = flow.ok_or(Dropped::Lost)?;
             *seen = now.max(*seen);
         }
-        host.downlink.push(site.rate, bytes)
+        host.downlink.push(location.rate, bytes)
     }
 
     fn arrive(&mut self, (from, to): Way, port: Port, bytes: usize) -> Result<(), Dropped> {

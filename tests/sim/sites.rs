@@ -21,9 +21,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::plan::{DAY, Load, Noise, Plan, pick};
-use crate::topology::{Door, Rate, Site};
+use crate::topology::{Ingress, Location, Rate};
 use crate::world::in_virtual_time;
-use crate::{kept, many, number};
+use crate::{many, number, regressions};
 use fleet::Fleet;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ type Counts = BTreeMap<&'static str, u64>;
 fn draw_plan(seed: u64, rng: &mut StdRng) -> Plan {
     let founders = *pick(rng, &[1, 2, 2, 3, 3, 3]);
     let nodes = founders + *pick(rng, &[1, 2, 2, 3]) + 2;
-    let plain = kept::plan(nodes, []);
+    let plain = regressions::plan(nodes, []);
     let lasting = *pick(rng, &[20, 40, 40, 80]) * SECOND;
     let mut plan = Plan {
         seed,
@@ -60,14 +60,14 @@ fn draw_plan(seed: u64, rng: &mut StdRng) -> Plan {
         skews: (0..nodes).map(|_| rng.random_range(-500_000..500_000)).collect(),
         ..plain
     };
-    let draw_link = |_| Site {
-        door: *pick(rng, &[Door::Firewall, Door::Nat { host: 2 }]),
+    let draw_link = |_| Location {
+        ingress: *pick(rng, &[Ingress::Firewall, Ingress::Nat { host: 2 }]),
         rate: rng.random_bool(0.2).then_some(Rate::kbit(*pick(rng, &[256, 2_000]), SECOND)),
         distance: Duration::from_millis(*pick(rng, &[0, 0, 20, 300])),
-        ..Site::default()
+        ..Location::default()
     };
-    plan.topology.sites = vec![Site::default(); founders];
-    plan.topology.sites.extend((founders..nodes).map(draw_link));
+    plan.topology.locations = vec![Location::default(); founders];
+    plan.topology.locations.extend((founders..nodes).map(draw_link));
     plan
 }
 

@@ -30,7 +30,7 @@ use crate::client::lock;
 use crate::faults::Action;
 use crate::node::Up;
 use crate::plan::{Event, Plan, pick};
-use crate::topology::Site;
+use crate::topology::Location;
 use crate::world::{World, in_virtual_time};
 use crate::{many, number};
 use clients::{Book, Client};
@@ -79,11 +79,11 @@ fn draw_plan(seed: u64, rng: &mut StdRng, is_timely: bool) -> (Plan, usize) {
         }
     }
     let far = *pick(rng, &[0.0, 0.0, 0.3]);
-    let site = |_| {
+    let location = |_| {
         let millis = if rng.random_bool(far) { *pick(rng, &[20, 50, 150]) } else { 0 };
-        Site { distance: Duration::from_millis(millis), ..Site::default() }
+        Location { distance: Duration::from_millis(millis), ..Location::default() }
     };
-    plan.topology.sites = (0..plan.nodes).map(site).collect();
+    plan.topology.locations = (0..plan.nodes).map(location).collect();
     (plan, keeper)
 }
 
@@ -123,7 +123,8 @@ impl Run {
         };
         // A relayed write has to fit in the timeout, or nothing would ever happen.
         let Plan { noise, topology, .. } = &run.world.plan;
-        let distance = topology.sites.iter().map(|site| site.distance).max().unwrap_or_default();
+        let distance =
+            topology.locations.iter().map(|location| location.distance).max().unwrap_or_default();
         let one_way = Duration::from_millis(noise.delay_ms_max) + 2 * distance;
         let timeout = Duration::from_millis(*pick(&mut run.rng, &[300, 1000, 5000]));
         run.world.common.config.quorum.timeout = timeout.max(10 * one_way);

@@ -15,13 +15,13 @@ pub const PEER_PORT: u16 = 7947;
 #[derive(Clone, Debug, Default)]
 pub struct Topology {
     /// By slot. Nodes beyond the end have the default.
-    pub sites: Vec<Site>,
+    pub locations: Vec<Location>,
 }
 
 /// How one node is attached to the network.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Site {
-    pub door: Door,
+pub struct Location {
+    pub ingress: Ingress,
     /// Whether it listens on all interfaces and advertises no IP address.
     pub is_unadvertised: bool,
     pub rate: Option<Rate>,
@@ -31,7 +31,7 @@ pub struct Site {
 
 /// What gets in from outside.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Door {
+pub enum Ingress {
     #[default]
     Open,
     /// Only replies get in, so the node has to dial.
@@ -67,20 +67,20 @@ pub fn public_ip(slot: usize) -> IpAddr {
 }
 
 impl Topology {
-    pub fn site(&self, slot: usize) -> Site {
-        self.sites.get(slot).copied().unwrap_or_default()
+    pub fn location(&self, slot: usize) -> Location {
+        self.locations.get(slot).copied().unwrap_or_default()
     }
 
     /// Returns the address of a node's own interface.
     pub fn local_ip(&self, slot: usize) -> IpAddr {
-        match self.site(slot).door {
-            Door::Nat { host } => IpAddr::from([192, 168, 0, host]),
-            Door::Open | Door::Firewall => public_ip(slot),
+        match self.location(slot).ingress {
+            Ingress::Nat { host } => IpAddr::from([192, 168, 0, host]),
+            Ingress::Open | Ingress::Firewall => public_ip(slot),
         }
     }
 
     pub fn advertised_ip(&self, slot: usize) -> IpAddr {
-        if self.site(slot).is_unadvertised {
+        if self.location(slot).is_unadvertised {
             return Ipv4Addr::UNSPECIFIED.into();
         }
         self.local_ip(slot)
@@ -92,16 +92,19 @@ impl Topology {
     }
 
     pub fn slowest(&self) -> Option<Rate> {
-        self.sites.iter().filter_map(|site| site.rate).min_by_key(|rate| rate.bytes_per_second)
+        self.locations
+            .iter()
+            .filter_map(|location| location.rate)
+            .min_by_key(|rate| rate.bytes_per_second)
     }
 
     /// Names what sets this topology apart, for the coverage tally.
     pub fn features(&self) -> Vec<&'static str> {
-        let any = |is: fn(&Site) -> bool| self.sites.iter().any(is);
+        let any = |is: fn(&Location) -> bool| self.locations.iter().any(is);
         let features = [
-            ("unadvertised", any(|site| site.is_unadvertised)),
+            ("unadvertised", any(|location| location.is_unadvertised)),
             ("rate", self.slowest().is_some()),
-            ("distance", any(|site| !site.distance.is_zero())),
+            ("distance", any(|location| !location.distance.is_zero())),
         ];
         features.into_iter().filter(|(_, is_present)| *is_present).map(|(name, _)| name).collect()
     }
@@ -110,16 +113,16 @@ impl Topology {
     pub fn draw(rng: &mut StdRng, nodes: usize) -> Self {
         let unadvertised = *pick(rng, &[0.0, 0.0, 0.5]);
         let slow = *pick(rng, &[0.0, 0.3, 0.6]);
-        let draw_site = |_| {
+        let draw_location = |_| {
             let queue = Duration::from_millis(*pick(rng, &[100, 1_000, 8_000]));
             let rate = Rate::kbit(*pick(rng, &[128, 256, 2_000]), queue);
-            Site {
+            Location {
                 distance: Duration::ZERO,
-                door: Door::Open,
+                ingress: Ingress::Open,
                 is_unadvertised: rng.random_bool(unadvertised),
                 rate: rng.random_bool(slow).then_some(rate),
             }
         };
-        Self { sites: (0..nodes).map(draw_site).collect() }
+        Self { locations: (0..nodes).map(draw_location).collect() }
     }
 }

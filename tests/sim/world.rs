@@ -27,7 +27,7 @@ use crate::network::{Network, Tally};
 use crate::node::{BOOTSTRAP_WAIT, Common, Node, Source, Up};
 use crate::panics;
 use crate::plan::{DAY, Plan};
-use crate::story::Story;
+use crate::timeline::Timeline;
 
 /// How often the auditor checks all nodes.
 const STEP: Duration = Duration::from_millis(500);
@@ -177,9 +177,9 @@ impl World {
             secret: Arc::new(Secret::from_entropy(entropy)),
             topology: plan.topology.clone(),
         };
-        let mut story = Story::new(start);
-        story.add(None, format!("{plan:?}"));
-        let audit = Arc::new(Mutex::new(Audit::new(story, clocks, journal, rules)));
+        let mut timeline = Timeline::new(start);
+        timeline.add(None, format!("{plan:?}"));
+        let audit = Arc::new(Mutex::new(Audit::new(timeline, clocks, journal, rules)));
         let faults = plan.topology.features().into_iter().map(|feature| (feature, 1)).collect();
         let (agenda, copies) = (BTreeMap::new(), BTreeMap::new());
         let waits_ended = RefCell::default();
@@ -207,7 +207,7 @@ impl World {
     /// Adds a node or network event to the trace and the timeline.
     pub fn report(&self, text: String) {
         self.network().note(&text);
-        lock(&self.audit).story.add(None, text);
+        lock(&self.audit).timeline.add(None, text);
     }
 
     async fn run(mut self) -> Outcome {

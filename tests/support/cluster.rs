@@ -12,7 +12,7 @@ use super::node::{Node, Place, set};
 use super::wait::{SOON, ensure, eventually};
 
 /// A temporary directory and the settings of its nodes.
-pub struct Site {
+pub struct Testbed {
     home: Arc<TempDir>,
     settings: toml::Table,
     clustered: bool,
@@ -21,7 +21,7 @@ pub struct Site {
     token: Option<String>,
 }
 
-impl Site {
+impl Testbed {
     /// Creates a site for standalone nodes.
     pub fn alone() -> Self {
         let mut settings = toml::Table::new();
@@ -33,12 +33,13 @@ impl Site {
 
     /// Creates a site with a new CA and secret.
     pub fn clustered() -> Self {
-        let mut site = Self::alone();
-        site.clustered = true;
-        site.found();
-        kvs(["gossip-key", "new", "--file", &site.file("secret")]).expect(0);
-        let secret = site.file("secret");
-        site.set("clustering_enabled", true)
+        let mut testbed = Self::alone();
+        testbed.clustered = true;
+        testbed.found();
+        kvs(["gossip-key", "new", "--file", &testbed.file("secret")]).expect(0);
+        let secret = testbed.file("secret");
+        testbed
+            .set("clustering_enabled", true)
             .set("gossip.listen", "127.0.0.1:0")
             .set("gossip.key_file", secret)
             .set("gossip.probe_period", "200ms")
@@ -162,7 +163,7 @@ impl Site {
         let others = futures_util::future::join_all(others).await;
         let mut nodes = vec![first];
         nodes.extend(others);
-        let cluster = Cluster { nodes, site: self };
+        let cluster = Cluster { nodes, testbed: self };
         cluster.converged().await;
         cluster
     }
@@ -171,7 +172,7 @@ impl Site {
 /// A group of running nodes from one site.
 pub struct Cluster {
     pub nodes: Vec<Node>,
-    pub site: Site,
+    pub testbed: Testbed,
 }
 
 impl Cluster {

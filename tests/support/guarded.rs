@@ -6,25 +6,25 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::command::kvs;
-use super::{Answer, Node, Site};
+use super::{Answer, Node, Testbed};
 
 /// A node that accepts tokens from one signing key.
 pub struct Guarded {
     pub node: Node,
     pub dir: TempDir,
-    _site: Site,
+    _testbed: Testbed,
 }
 
 impl Guarded {
     pub async fn new() -> Self {
-        Self::at(Site::alone()).await
+        Self::at(Testbed::alone()).await
     }
 
-    pub async fn at(site: Site) -> Self {
+    pub async fn at(testbed: Testbed) -> Self {
         let dir = tempfile::tempdir().unwrap();
         make_key(&dir, "ops");
-        let site = site.set("auth.keys_dir", dir.path().display().to_string());
-        Self { node: site.node("n1", &[]).await, dir, _site: site }
+        let testbed = testbed.set("auth.keys_dir", dir.path().display().to_string());
+        Self { node: testbed.node("n1", &[]).await, dir, _testbed: testbed }
     }
 
     pub fn token(&self, scopes: &[&str], life: &str) -> String {

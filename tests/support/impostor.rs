@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::cluster::Site;
+use super::cluster::Testbed;
 use super::node::Node;
 use super::peer::secret;
 
@@ -30,16 +30,16 @@ impl Impostor {
     /// Joins the cluster through `seed`. `answer` returns the response frame for each request, or
     /// `None` to stay silent.
     pub async fn join(
-        site: &Site,
+        testbed: &Testbed,
         name: &str,
         seed: &Node,
         answer: impl Fn(Request) -> Option<Vec<u8>> + Send + Sync + 'static,
     ) -> Self {
-        let place = site.place(name, &[seed]);
+        let place = testbed.place(name, &[seed]);
         place.write_config();
         let config = Config::load(Some(&place.config_file()), &BTreeMap::new(), &[]);
         let config = config.expect("a configuration");
-        let (clock, metrics, secret) = (Clock::system(), Metrics::new(), secret(site));
+        let (clock, metrics, secret) = (Clock::system(), Metrics::new(), secret(testbed));
         let socket = GossipSocket::bind(([127, 0, 0, 1], 0).into()).expect("a socket");
         let bound = Bound::new(&config.peer, name, &clock).expect("a certificate");
         let me = Member {

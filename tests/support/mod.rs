@@ -24,7 +24,7 @@ mod skip;
 pub mod wait;
 
 pub use client::{Answer, Client};
-pub use cluster::{Cluster, Site};
+pub use cluster::{Cluster, Testbed};
 pub use events::Events;
 pub use node::Node;
 pub use skip::skip;

@@ -24,7 +24,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
-use super::cluster::Site;
+use super::cluster::Testbed;
 use super::node::Node;
 
 const WAIT: Duration = Duration::from_secs(30);
@@ -41,25 +41,29 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Connects to `to` as the node `name` of `site`.
-    pub async fn connect(site: &Site, name: &str, to: &Node) -> Self {
-        let peer = Self::dial(site, name, to).await.expect("the certificate is good");
-        let answer = peer.says_hello(&secret(site), name).await;
+    /// Connects to `to` as the node `name` of `testbed`.
+    pub async fn connect(testbed: &Testbed, name: &str, to: &Node) -> Self {
+        let peer = Self::dial(testbed, name, to).await.expect("the certificate is good");
+        let answer = peer.says_hello(&secret(testbed), name).await;
         assert!(answer.is_some_and(|bytes| !bytes.is_empty()), "a hello comes back");
         peer
     }
 
     /// Connects without sending a hello.
-    pub async fn dial(site: &Site, name: &str, to: &Node) -> Result<Self, String> {
-        site.certify(name);
-        Self::dial_certified_by(site, name, to).await
+    pub async fn dial(testbed: &Testbed, name: &str, to: &Node) -> Result<Self, String> {
+        testbed.certify(name);
+        Self::dial_certified_by(testbed, name, to).await
     }
 
     /// Connects without sending a hello, with the existing certificate of `name`.
-    pub async fn dial_certified_by(site: &Site, name: &str, to: &Node) -> Result<Self, String> {
+    pub async fn dial_certified_by(
+        testbed: &Testbed,
+        name: &str,
+        to: &Node,
+    ) -> Result<Self, String> {
         let mut endpoint =
             Endpoint::client(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a UDP socket");
-        endpoint.set_default_client_config(client_config(site, name));
+        endpoint.set_default_client_config(client_config(testbed, name));
         let address = to.peer.expect("it is clustered");
         let connecting = endpoint.connect(address, &to.place.name).expect("a name");
         let connection = timeout(WAIT, connecting).await.expect("an answer");
@@ -223,8 +227,8 @@ fn stranger(name: &str) -> Member {
 }
 
 /// Reads the site's cluster secret.
-pub fn secret(site: &Site) -> Secret {
-    let text = fs::read_to_string(site.file("secret")).expect("the secret is there");
+pub fn secret(testbed: &Testbed) -> Secret {
+    let text = fs::read_to_string(testbed.file("secret")).expect("the secret is there");
     Secret::parse(&text).expect("a secret")
 }
 
@@ -259,8 +263,8 @@ async fn read_frame(from: &mut RecvStream) -> Option<Vec<u8>> {
     timeout(WAIT, reading).await.expect("an answer or an end")
 }
 
-fn client_config(site: &Site, name: &str) -> quinn::ClientConfig {
-    let read = |file: &str| fs::read(site.file(file)).expect("the file is there");
+fn client_config(testbed: &Testbed, name: &str) -> quinn::ClientConfig {
+    let read = |file: &str| fs::read(testbed.file(file)).expect("the file is there");
     let certificate = |file: &str| CertificateDer::from_pem_slice(&read(file)).expect("PEM");
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate("ca.pem")).expect("an authority");

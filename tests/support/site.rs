@@ -11,7 +11,7 @@ pub fn add(member: &Node, name: &str, options: &[&str]) -> String {
 
 /// Configures a site with an empty directory. Starting it does not wait for its first session.
 pub fn place(name: &str, join: &str) -> Place {
-    let mut place = super::Site::alone().place(name, &[]);
+    let mut place = super::Testbed::alone().place(name, &[]);
     place.join = Some(join.to_owned());
     place
 }

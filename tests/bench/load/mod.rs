@@ -15,7 +15,7 @@ pub use drive::{Caller, Measured, run};
 pub use line::{Line, Target};
 
 use super::settings::number;
-use super::support::{Node, Site};
+use super::support::{Node, Testbed};
 
 pub const VALUE: &[u8] = &[b'v'; 100];
 pub const DOCUMENT_BYTES: usize = 1000;
@@ -37,13 +37,13 @@ pub fn warm_up_span() -> Duration {
 }
 
 /// Returns a site for standalone nodes.
-pub fn alone() -> Site {
-    Site::alone().guarded()
+pub fn alone() -> Testbed {
+    Testbed::alone().guarded()
 }
 
 /// Returns a cluster's site with the default intervals, which the test helpers shorten.
-pub fn clustered() -> Site {
-    Site::clustered().guarded().set("gossip.probe_period", "1s").set("sync.interval", "10s")
+pub fn clustered() -> Testbed {
+    Testbed::clustered().guarded().set("gossip.probe_period", "1s").set("sync.interval", "10s")
 }
 
 /// Maps each run of `keys` consecutive numbers onto all keys, in scattered order.

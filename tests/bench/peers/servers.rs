@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use super::load::{self, Target, VALUE};
 use super::support::proxy::{Addresses, Link, Proxy};
 use super::support::relay::free_port;
-use super::support::{Cluster, Node, SOON, Site, eventually};
+use super::support::{Cluster, Node, SOON, Testbed, eventually};
 use super::{Work, chosen, delay};
 
 /// The server that all others are compared with.
@@ -140,9 +140,12 @@ pub async fn single() -> Vec<Server> {
 
 /// Starts the three-node clusters, with a one-way `delay` between their nodes.
 pub async fn clusters(delay: Duration) -> Vec<Server> {
-    let site = load::clustered();
-    let (cluster, proxy) =
-        if delay.is_zero() { (site.cluster(3).await, None) } else { distant(site, delay).await };
+    let testbed = load::clustered();
+    let (cluster, proxy) = if delay.is_zero() {
+        (testbed.cluster(3).await, None)
+    } else {
+        distant(testbed, delay).await
+    };
     cluster.nodes[0].init_quorum().await;
     for node in &cluster.nodes {
         node.sees_all_vote().await;
@@ -166,14 +169,14 @@ pub async fn clusters(delay: Duration) -> Vec<Server> {
 }
 
 /// Starts three nodes that reach each other through a proxy.
-async fn distant(site: Site, delay: Duration) -> (Cluster, Option<Proxy>) {
+async fn distant(testbed: Testbed, delay: Duration) -> (Cluster, Option<Proxy>) {
     let ports = [("gossip", 7946), ("peer", 7947)];
     let addresses = Addresses::new([127, 251, 0], 3);
     let proxy = Proxy::new(&addresses, &ports.map(|(_, port)| port), 0).await.expect("free ports");
     let mut starting = Vec::new();
     for (at, (home, face)) in addresses.homes.iter().zip(&addresses.faces).enumerate() {
         (0..3).for_each(|to| proxy.set(at, to, Link { delay_min: delay, ..Link::default() }));
-        let mut place = site.place(&format!("n{}", at + 1), &[]);
+        let mut place = testbed.place(&format!("n{}", at + 1), &[]);
         for (part, port) in ports {
             place.set(&format!("{part}.listen"), format!("{home}:{port}"));
             place.set(&format!("{part}.advertise"), format!("{face}:{port}"));
@@ -181,11 +184,11 @@ async fn distant(site: Site, delay: Duration) -> (Cluster, Option<Proxy>) {
         place.set("gossip.seeds", vec![format!("{}:7946", addresses.faces[0])]);
         starting.push(place.start());
     }
-    (Cluster { nodes: futures_util::future::join_all(starting).await, site }, Some(proxy))
+    (Cluster { nodes: futures_util::future::join_all(starting).await, testbed }, Some(proxy))
 }
 
-async fn node(name: &'static str, site: Site) -> Server {
-    let node = site.node("n1", &[]).await;
+async fn node(name: &'static str, testbed: Testbed) -> Server {
+    let node = testbed.node("n1", &[]).await;
     Server {
         name,
         protocol: Protocol::Kvs,

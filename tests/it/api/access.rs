@@ -5,25 +5,25 @@ use serde_json::json;
 
 use crate::support::command::kvs;
 use crate::support::guarded::{Guarded, make_key, token};
-use crate::support::{SOON, Site, ensure, eventually};
+use crate::support::{SOON, Testbed, ensure, eventually};
 
 #[tokio::test]
 async fn a_developer_with_a_cas_token_swaps_locks_and_reads_nothing() {
-    let door = Guarded::new().await;
-    let (admin, developer) = (door.token(&["admin"], "1h"), door.token(&["cas:locks"], "1h"));
+    let guarded = Guarded::new().await;
+    let (admin, developer) = (guarded.token(&["admin"], "1h"), guarded.token(&["cas:locks"], "1h"));
     let (put, post) = (Method::PUT, Method::POST);
-    door.ask(&admin, put.clone(), "/kv/locks/secret", &json!({ "secret": 7 })).await.expect(201);
+    guarded.ask(&admin, put.clone(), "/kv/locks/secret", &json!({ "secret": 7 })).await.expect(201);
     let free = json!({ "expected": { "absent": true }, "data": "mine" });
-    let taken = door.ask(&developer, post.clone(), "/cas/locks/a", &free).await.expect(200);
+    let taken = guarded.ask(&developer, post.clone(), "/cas/locks/a", &free).await.expect(200);
     let tag = format!("\"{}\"", taken.uuid());
 
     // The error reveals the current version but not its value.
-    let held = door.ask(&developer, post.clone(), "/cas/locks/secret", &free).await;
+    let held = guarded.ask(&developer, post.clone(), "/cas/locks/secret", &free).await;
     let held = held.refused(412, "precondition_failed").json();
     assert_eq!(held["current"]["omitted"], true);
     assert!(held["current"]["uuid"].is_string() && held["current"].get("data").is_none(), "{held}");
     let named = [("if-match", tag.as_str()), ("content-type", "application/merge-patch+json")];
-    let patch = door.ask_with(&developer, Method::PATCH, "/kv/locks/a", &named, r#"{"a":1}"#);
+    let patch = guarded.ask_with(&developer, Method::PATCH, "/kv/locks/a", &named, r#"{"a":1}"#);
     patch.await.refused(403, "forbidden");
 
     let uuid = taken.uuid();
@@ -41,42 +41,43 @@ async fn a_developer_with_a_cas_token_swaps_locks_and_reads_nothing() {
         (json!({ "compare": [{ "key": "locks/a", "expected": { "data": 1 } }] }), 403),
         (json!({ "compare": [{ "key": "other", "expected": { "absent": true } }] }), 403),
     ] {
-        let answer = door.ask(&developer, post.clone(), "/txn", &txn).await;
+        let answer = guarded.ask(&developer, post.clone(), "/txn", &txn).await;
         assert_eq!(answer.status, status, "{txn}: {}", answer.text());
     }
     for (body, status) in [
         (json!({ "expected": { "exists": true }, "data": 1 }), 403),
         (json!({ "expected": { "data": 2 }, "data": 1 }), 403),
     ] {
-        let answer = door.ask(&developer, post.clone(), "/cas/locks/a", &body).await;
+        let answer = guarded.ask(&developer, post.clone(), "/cas/locks/a", &body).await;
         assert_eq!(answer.status, status, "{body}");
     }
 
-    let read = door.ask(&developer, Method::GET, "/kv/locks/a", &json!(null)).await;
+    let read = guarded.ask(&developer, Method::GET, "/kv/locks/a", &json!(null)).await;
     let read = read.refused(403, "forbidden");
     assert!(read.text().contains("`read:locks/a`"), "{}", read.text());
-    let none = door.node.client.get("/kv/locks/a").await.refused(401, "unauthenticated");
+    let none = guarded.node.client.get("/kv/locks/a").await.refused(401, "unauthenticated");
     assert_eq!(none.header("www-authenticate"), Some("Bearer realm=\"kvs\""));
     for open in ["/health/ready", "/health/live", "/openapi.json"] {
-        door.node.client.get(open).await.expect(200);
+        guarded.node.client.get(open).await.expect(200);
     }
-    assert!(!door.node.log().contains(&developer), "no log holds a token");
+    assert!(!guarded.node.log().contains(&developer), "no log holds a token");
 }
 
 #[tokio::test]
 async fn a_revoked_token_is_rejected() {
-    let door = Guarded::new().await;
-    let (admin, worker) = (door.token(&["admin"], "1h"), door.token(&["read:"], "1h"));
+    let guarded = Guarded::new().await;
+    let (admin, worker) = (guarded.token(&["admin"], "1h"), guarded.token(&["read:"], "1h"));
     let revoke = |token: &str, what: &str| {
-        kvs(["--url", door.node.url(), "--token", token, "token", "revoke", what])
+        kvs(["--url", guarded.node.url(), "--token", token, "token", "revoke", what])
     };
     revoke(&worker, &admin).failed(1, &["forbidden", "`admin`"]);
     let (waits, watches, said) = tokio::join!(
-        door.ask_with(&worker, Method::GET, "/kv/none?wait=1m", &[], ""),
-        door.ask_with(&worker, Method::GET, "/watch/", &[], ""),
+        guarded.ask_with(&worker, Method::GET, "/kv/none?wait=1m", &[], ""),
+        guarded.ask_with(&worker, Method::GET, "/watch/", &[], ""),
         async {
             eventually(SOON, "both wait", async || {
-                let metrics = door.ask_with(&admin, Method::GET, "/metrics", &[], "").await.text();
+                let metrics =
+                    guarded.ask_with(&admin, Method::GET, "/metrics", &[], "").await.text();
                 let shows = |line: &str| metrics.lines().any(|found| found == line);
                 let both = shows("kvs_http_waiting 1") && shows("kvs_watchers 1");
                 ensure(both, || "not yet".to_owned())
@@ -89,48 +90,48 @@ async fn a_revoked_token_is_rejected() {
     let waits = waits.refused(401, "unauthenticated").text();
     assert!(waits.contains("revoked while the request was waiting"), "{waits}");
     assert!(watches.expect(200).text().starts_with("id: "), "the stream has an end");
-    let refused = door.ask_with(&worker, Method::GET, "/scan/", &[], "").await;
+    let refused = guarded.ask_with(&worker, Method::GET, "/scan/", &[], "").await;
     let refused = refused.refused(401, "unauthenticated").text();
     assert!(refused.contains("the token was revoked"), "{refused}");
-    door.ask_with(&admin, Method::GET, "/scan/", &[], "").await.expect(200);
+    guarded.ask_with(&admin, Method::GET, "/scan/", &[], "").await.expect(200);
     revoke(&admin, &worker[..worker.len() / 2]).failed(2, &["pass the full token"]);
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn token_keys_are_reloaded_while_a_node_runs() {
-    let door = Guarded::new().await;
-    let old = door.token(&["read:"], "1h");
-    make_key(&door.dir, "new");
-    let new = token(&door.dir, "new", &["read:"], "1h");
+    let guarded = Guarded::new().await;
+    let old = guarded.token(&["read:"], "1h");
+    make_key(&guarded.dir, "new");
+    let new = token(&guarded.dir, "new", &["read:"], "1h");
     let takes = async |token: &str, status: u16| {
         eventually(SOON, "the node reads its keys again", async || {
-            let found = door.ask_with(token, Method::GET, "/scan/", &[], "").await.status;
+            let found = guarded.ask_with(token, Method::GET, "/scan/", &[], "").await.status;
             ensure(found == status, || format!("{found}, not {status}"))
         })
         .await;
     };
     takes(&new, 200).await;
-    std::fs::remove_file(door.dir.path().join("ops.pub.pem")).unwrap();
+    std::fs::remove_file(guarded.dir.path().join("ops.pub.pem")).unwrap();
     takes(&old, 401).await;
     takes(&new, 200).await;
-    let last = door.dir.path().join("new.pub.pem");
+    let last = guarded.dir.path().join("new.pub.pem");
     std::fs::write(&last, "half a copy").unwrap();
-    door.node.logs(&["new.pub.pem contains no Ed25519", "keeping any keys"]).await;
+    guarded.node.logs(&["new.pub.pem contains no Ed25519", "keeping any keys"]).await;
     takes(&new, 200).await;
     std::fs::remove_file(last).unwrap();
-    door.node.logs(&["all tokens will be rejected"]).await;
+    guarded.node.logs(&["all tokens will be rejected"]).await;
     takes(&new, 401).await;
 }
 
 #[tokio::test]
 async fn the_command_line_shows_its_token() {
-    let door = Guarded::new().await;
-    let url = door.node.url();
-    let all = door.token(&["write:app", "read:app"], "1h");
+    let guarded = Guarded::new().await;
+    let url = guarded.node.url();
+    let all = guarded.token(&["write:app", "read:app"], "1h");
     kvs(["--url", url, "put", "app/a", "x"]).failed(1, &["unauthenticated", "KVS_TOKEN"]);
     kvs(["--url", url, "--token", &all, "put", "app/a", "x"]).expect(0);
-    let file = door.dir.path().join("token");
+    let file = guarded.dir.path().join("token");
     std::fs::write(&file, format!("{all}\n")).unwrap();
     let file = file.to_str().unwrap();
     assert_eq!(kvs(["--url", url, "--token-file", file, "get", "app/a"]).expect(0).text(), "x");
@@ -138,7 +139,7 @@ async fn the_command_line_shows_its_token() {
     let shown = kvs(["token", "show", &all]).expect(0).text();
     assert!(shown.contains("write:app read:app") && shown.contains("expires at"), "{shown}");
     kvs(["token", "show", "x"]).failed(2, &["not a JSON Web Token"]);
-    let key = door.dir.path().join("ops.key").display().to_string();
+    let key = guarded.dir.path().join("ops.key").display().to_string();
     let bad = ["token", "new", "--key", &key, "--expires", "1h", "--scope", "all"];
     let said = kvs(bad).expect(2);
     assert!(said.err.contains("`all` is not a scope"), "{}", said.err);
@@ -147,11 +148,12 @@ async fn the_command_line_shows_its_token() {
 
 #[tokio::test]
 async fn disk_sizes_are_coarse_and_need_the_admin_or_metrics_scope() {
-    let mut door = Guarded::at(Site::alone().set("storage.free_bytes_min", 1_i64 << 49)).await;
-    door.node.place.bear("the disk is almost full");
+    let mut guarded =
+        Guarded::at(Testbed::alone().set("storage.free_bytes_min", 1_i64 << 49)).await;
+    guarded.node.place.bear("the disk is almost full");
     for (scope, is_shown) in [("admin", true), ("metrics", true), ("write:", false)] {
-        let token = door.token(&[scope], "1h");
-        let cluster = door.ask_with(&token, Method::GET, "/cluster", &[], "").await.expect(200);
+        let token = guarded.token(&[scope], "1h");
+        let cluster = guarded.ask_with(&token, Method::GET, "/cluster", &[], "").await.expect(200);
         for field in ["free_bytes", "used_bytes"] {
             let beyond_mib =
                 cluster.json()["node"]["storage"][field].as_u64().map(|n| n % (1 << 20));
@@ -159,7 +161,7 @@ async fn disk_sizes_are_coarse_and_need_the_admin_or_metrics_scope() {
         }
     }
     for path in ["/health/ready", "/health/readable"] {
-        let text = door.node.client.get(path).await.text();
+        let text = guarded.node.client.get(path).await.text();
         let numbers = text.split(|c: char| !c.is_ascii_digit()).filter(|digits| digits.len() > 6);
         assert_eq!(numbers.collect::<Vec<_>>(), [(1_i64 << 49).to_string()], "{text}");
     }

@@ -5,7 +5,7 @@ use std::fs;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::Site;
+use crate::support::Testbed;
 use crate::support::client::text;
 use crate::support::command::{kvs, mode};
 use crate::support::guarded::Guarded;
@@ -14,13 +14,13 @@ use crate::support::node::audited;
 #[tokio::test]
 async fn the_audit_log_records_writes_and_rejected_requests() {
     let proxies = toml::Value::Array(vec!["127.0.0.1".into()]);
-    let site = Site::alone().set("audit.enabled", true).set("http.trusted_proxies", proxies);
-    let mut door = Guarded::at(site).await;
-    let writer = door.token(&["write:app"], "1h");
+    let testbed = Testbed::alone().set("audit.enabled", true).set("http.trusted_proxies", proxies);
+    let mut guarded = Guarded::at(testbed).await;
+    let writer = guarded.token(&["write:app"], "1h");
     let shown = kvs(["token", "show", &writer, "-o", "json"]).expect(0).json();
     let from = [("x-forwarded-for", "203.0.113.7")];
     let ask = async |token: &str, method: Method, path: &str, body: &Value| {
-        door.ask_with(token, method, path, &from, body.to_string()).await
+        guarded.ask_with(token, method, path, &from, body.to_string()).await
     };
     ask(&writer, Method::PUT, "/kv/app/a", &json!("my secret")).await.expect(201);
     let swap = json!({ "expected": { "exists": true }, "data": "my secret" });
@@ -32,10 +32,10 @@ async fn the_audit_log_records_writes_and_rejected_requests() {
     // Neither request changes anything.
     ask(&writer, Method::DELETE, "/kv/app/a", &json!(null)).await.expect(404);
     ask(&writer, Method::GET, "/kv/app/a", &json!(null)).await.expect(403);
-    door.node.client.get("/kv/app/a").await.expect(401);
-    door.node.stop().await;
+    guarded.node.client.get("/kv/app/a").await.expect(401);
+    guarded.node.stop().await;
 
-    let dir = door.node.place.data_dir();
+    let dir = guarded.node.place.data_dir();
     let lines = audited(&dir, "writes");
     let said: Vec<_> = lines
         .iter()

@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::support::{Answer, Client, Site, client::text, raw};
+use crate::support::{Answer, Client, Testbed, client::text, raw};
 
 fn quoted(uuid: &str) -> String {
     format!("\"{uuid}\"")
@@ -17,7 +17,7 @@ async fn with(client: &Client, method: Method, header: &str, value: &str) -> Ans
 
 #[tokio::test]
 async fn reads_are_conditional() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let tag = quoted(&client.put("/kv/k", "hello").await.expect(201).uuid());
     let other = quoted(&Uuid::nil().to_string());
@@ -58,7 +58,7 @@ async fn reads_are_conditional() {
 
 #[tokio::test]
 async fn writes_are_conditional() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = async |header: &str, value: &str| with(client, Method::PUT, header, value).await;
     let delete =
@@ -101,7 +101,7 @@ async fn writes_are_conditional() {
 
 #[tokio::test]
 async fn every_kind_of_expectation_is_enforced() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let never = Uuid::nil().to_string();
     let cas = async |expected: &Value, data: &str| {
@@ -181,7 +181,7 @@ async fn every_kind_of_expectation_is_enforced() {
 
 #[tokio::test]
 async fn expected_numbers_are_compared_exactly() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     for (held, expected, holds) in [
         ("1", "1.0", true),
@@ -202,7 +202,7 @@ async fn expected_numbers_are_compared_exactly() {
 
 #[tokio::test]
 async fn a_large_current_value_is_left_out_of_a_rejection() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     for (size, shown) in [(64 << 10, true), ((64 << 10) + 1, false)] {
         client.put("/kv/large", vec![b'x'; size]).await;
@@ -217,7 +217,7 @@ async fn a_large_current_value_is_left_out_of_a_rejection() {
 
 #[tokio::test]
 async fn without_cas_plain_reads_and_writes_still_work() {
-    let node = Site::alone().set("cas_enabled", false).node("n1", &[]).await;
+    let node = Testbed::alone().set("cas_enabled", false).node("n1", &[]).await;
     let client = &node.client;
     let tag = quoted(&client.put("/kv/k", "v").await.expect(201).uuid());
     let swap = json!({ "expected": { "absent": true }, "data": 1 });

@@ -5,7 +5,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::support::{Answer, Node, Site, raw};
+use crate::support::{Answer, Node, Testbed, raw};
 
 async fn connect(node: &Node) -> TcpStream {
     TcpStream::connect(node.http).await.expect("a connection")
@@ -17,7 +17,7 @@ fn says_close(answer: &Answer) -> bool {
 
 #[tokio::test]
 async fn responses_say_whether_and_how_long_a_connection_stays_open() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let mut stream = connect(&node).await;
     for path in ["/kv/none", "/cluster", "/nothing"] {
         let answer = raw::ask_on(&mut stream, &raw::kept("GET", path, &[], "")).await;
@@ -45,9 +45,9 @@ async fn responses_say_whether_and_how_long_a_connection_stays_open() {
 
 #[tokio::test]
 async fn an_idle_connection_stays_open_for_the_advertised_time() {
-    let site =
-        Site::alone().set("limits.request_timeout", "200ms").set("limits.idle_timeout", "1s");
-    let node = site.node("n1", &[]).await;
+    let testbed =
+        Testbed::alone().set("limits.request_timeout", "200ms").set("limits.idle_timeout", "1s");
+    let node = testbed.node("n1", &[]).await;
     let mut stream = connect(&node).await;
     let began = Instant::now();
     let answer = raw::ask_on(&mut stream, &raw::kept("GET", "/kv/none", &[], "")).await;
@@ -58,7 +58,7 @@ async fn an_idle_connection_stays_open_for_the_advertised_time() {
 
 #[tokio::test]
 async fn an_early_rejection_of_a_large_body_is_read_and_ends_the_connection() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let large = "x".repeat(300_000);
     for (method, path, status) in
         [("PUT", "/kv/a?ttl=x", 400), ("POST", "/nothing", 404), ("POST", "/kv/a", 405)]
@@ -86,7 +86,7 @@ async fn an_early_rejection_of_a_large_body_is_read_and_ends_the_connection() {
 
 #[tokio::test]
 async fn malformed_http_gets_a_problem_document_even_after_a_valid_request() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     for bad in ["garbage\r\n\r\n", "GET / HTTP/1.1\r\nContent-Length: x\r\n\r\n"] {
         let mut stream = connect(&node).await;
         raw::ask_on(&mut stream, &raw::kept("GET", "/health/live", &[], "")).await.expect(200);
@@ -102,7 +102,7 @@ async fn malformed_http_gets_a_problem_document_even_after_a_valid_request() {
 
 #[tokio::test]
 async fn clients_that_ask_for_http_2_are_rejected_or_answered_in_http_1_1() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     // The HTTP/2 preface and an empty SETTINGS frame.
     let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     let answer = raw::exchange(node.http, preface.as_bytes()).await.refused(400, "bad_request");
@@ -118,7 +118,7 @@ async fn clients_that_ask_for_http_2_are_rejected_or_answered_in_http_1_1() {
 
 #[tokio::test]
 async fn a_body_with_a_content_encoding_is_rejected() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     for coding in ["gzip, chunked", "chunked, chunked", "deflate, chunked", "identity, chunked"] {
         let head = raw::head("PUT", "/kv/a", &[&format!("Transfer-Encoding: {coding}")]);
         let answer =

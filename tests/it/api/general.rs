@@ -4,11 +4,11 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::support::{SOON, Site, client::text, ensure, eventually, raw};
+use crate::support::{SOON, Testbed, client::text, ensure, eventually, raw};
 
 #[tokio::test]
 async fn json_bodies_are_parsed_strictly() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let nested = |n: usize| format!("{}{}", "[".repeat(n), "]".repeat(n));
     let deep = format!(r#"{{"expected":{{"absent":true}},"data":{}}}"#, nested(128));
@@ -81,7 +81,7 @@ async fn json_bodies_are_parsed_strictly() {
 
 #[tokio::test]
 async fn unknown_paths_and_methods_are_told_apart() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     for path in [
         "/",
         "/nope",
@@ -132,7 +132,7 @@ async fn unknown_paths_and_methods_are_told_apart() {
 
 #[tokio::test]
 async fn every_route_rejects_unknown_parameters() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     for (method, path) in [
         (Method::GET, "/kv/a?x=1"),
@@ -164,7 +164,7 @@ async fn every_route_rejects_unknown_parameters() {
 /// Load balancers and scrapers add parameters of their own.
 #[tokio::test]
 async fn health_and_metrics_ignore_parameters() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     for path in ["/health/live?x=1&x=2", "/health/ready?x=%", "/metrics?x=1", "/metrics?"] {
         node.client.get(path).await.expect(200);
     }
@@ -173,7 +173,7 @@ async fn health_and_metrics_ignore_parameters() {
 /// Treating these as plain writes would silently ignore part of the request.
 #[tokio::test]
 async fn features_of_other_versions_are_rejected_and_change_nothing() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let swap = json!({ "expected": { "absent": true }, "data": 1 }).to_string();
     let txn = json!({ "success": [{ "put": { "key": "a", "data": 1 } }] }).to_string();
@@ -214,7 +214,7 @@ async fn features_of_other_versions_are_rejected_and_change_nothing() {
 
 #[tokio::test]
 async fn every_response_names_the_node_and_the_request() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     client.put("/kv/a", "x").await.expect(201);
     let answers = [
@@ -265,7 +265,7 @@ async fn every_response_names_the_node_and_the_request() {
 
 #[tokio::test]
 async fn pipelined_requests_are_answered_in_order() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let mut all = String::new();
     for n in 0..50 {
         all +=
@@ -284,7 +284,7 @@ async fn pipelined_requests_are_answered_in_order() {
 
 #[tokio::test]
 async fn health_and_metrics_are_served() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     assert_eq!(client.get("/health/live").await.expect(200).json(), json!({ "status": "live" }));
     assert_eq!(client.get("/health/ready").await.expect(200).json(), json!({ "status": "ready" }));
@@ -317,7 +317,7 @@ async fn health_and_metrics_are_served() {
 
 #[tokio::test]
 async fn a_single_node_is_a_cluster_of_one() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let cluster = node.client.cluster().await;
     assert_eq!(cluster["cluster_id"], Value::Null);
     assert_eq!((&cluster["converged"], &cluster["node"]["syncing"]), (&json!(true), &json!(false)));
@@ -339,7 +339,7 @@ async fn a_single_node_is_a_cluster_of_one() {
 
 #[tokio::test]
 async fn an_empty_parameter_counts_as_absent() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     client.put("/kv/k?ttl=&wait=", "x").await.expect(201);
     for (path, query) in [
@@ -359,7 +359,7 @@ async fn an_empty_parameter_counts_as_absent() {
 
 #[tokio::test]
 async fn every_write_of_one_key_returns_its_etag() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let merge = [("content-type", "application/merge-patch+json")];
     for (method, path, body) in [
         (Method::PUT, "/kv/k", "{}"),
@@ -377,7 +377,7 @@ async fn every_write_of_one_key_returns_its_etag() {
 /// `tests/long.sh clients` runs real generators. This test guards what they rely on.
 #[tokio::test]
 async fn the_description_suits_client_generators() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let document = node.client.get("/openapi.json").await.json();
     let key = &document["paths"]["/kv/{key}"];
     for body in [&key["put"]["requestBody"], &key["get"]["responses"]["200"]] {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::support::client::noise;
-use crate::support::{Client, SOON, Site, client::text, ensure, eventually};
+use crate::support::{Client, SOON, Testbed, client::text, ensure, eventually};
 
 async fn revisions(client: &Client, path: &str) -> Vec<Value> {
     let answer = client.get(path).await.expect(200);
@@ -19,7 +19,7 @@ fn field<'a>(revisions: &'a [Value], name: &str) -> Vec<&'a Value> {
 
 #[tokio::test]
 async fn each_revision_says_what_it_was_and_how_it_ended() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let first = client.put_json("/kv/a/b", r#"{"n": 1.0}"#).await.expect(201);
     let second = client.put("/kv/a/b?ttl=1h", "two").await.expect(200);
@@ -54,7 +54,7 @@ async fn each_revision_says_what_it_was_and_how_it_ended() {
 
 #[tokio::test]
 async fn a_limit_returns_the_newest_revisions() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     for n in 0..12 {
         client.put_json("/kv/k", n.to_string()).await;
@@ -79,7 +79,7 @@ async fn a_limit_returns_the_newest_revisions() {
 
 #[tokio::test]
 async fn the_bytes_of_a_revision_come_with_the_headers_of_a_value() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let (small, large) = (noise(65_536, 1), noise(16 << 20, 2));
     let mut uuids = Vec::new();
@@ -129,7 +129,7 @@ async fn the_bytes_of_a_revision_come_with_the_headers_of_a_value() {
 
 #[tokio::test]
 async fn an_expired_revision_is_shown_as_expired_and_keeps_its_bytes() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = client.put("/kv/k?ttl=50ms", "mortal").await.expect(201);
     let path = format!("/history/k?uuid={}", put.uuid());
@@ -156,8 +156,8 @@ async fn an_expired_revision_is_shown_as_expired_and_keeps_its_bytes() {
 
 #[tokio::test]
 async fn a_node_without_history_says_so_and_stores_none() {
-    let site = Site::alone().set("revision_history_enabled", false);
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("revision_history_enabled", false);
+    let node = testbed.node("n1", &[]).await;
     let client = &node.client;
     let first = client.put("/kv/k", "one").await.expect(201).uuid();
     client.put("/kv/k", "two").await.expect(200);
@@ -171,8 +171,8 @@ async fn a_node_without_history_says_so_and_stores_none() {
 /// History is local to each node and is not compared during sync.
 #[tokio::test]
 async fn the_fingerprint_does_not_depend_on_history() {
-    let site = Site::clustered().set("sync.push", true);
-    let cluster = site.cluster(2).await;
+    let testbed = Testbed::clustered().set("sync.push", true);
+    let cluster = testbed.cluster(2).await;
     let [n1, n2] = &cluster.nodes[..] else { panic!("two nodes") };
     n1.client.put("/kv/k", "one").await.expect(201);
     cluster.converged().await;

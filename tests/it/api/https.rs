@@ -14,18 +14,18 @@ use tokio_rustls::client::TlsStream;
 use crate::support::client::noise;
 use crate::support::client::trusting;
 use crate::support::command::kvs;
-use crate::support::{Node, SOON, Site, ensure, eventually, raw};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, raw};
 
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS12, &TLS13];
 
 /// Connects, offering the given ALPN protocols.
 async fn connect(
-    site: &Site,
+    testbed: &Testbed,
     node: &Node,
     version: &'static SupportedProtocolVersion,
     protocols: &[&str],
 ) -> TlsStream<TcpStream> {
-    let ca = fs::read_to_string(site.file("ca.pem")).unwrap();
+    let ca = fs::read_to_string(testbed.file("ca.pem")).unwrap();
     let mut tls = trusting(&ca, &[version]);
     tls.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
     let stream = TcpStream::connect(node.http).await.unwrap();
@@ -35,12 +35,12 @@ async fn connect(
 
 #[tokio::test]
 async fn clients_speak_both_versions_of_tls_and_get_http_1_1() {
-    let site = Site::alone().secure();
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().secure();
+    let node = testbed.node("n1", &[]).await;
     let value = noise(3 << 20, 1);
     node.client.put("/kv/large", value.clone()).await.expect(201);
     for version in VERSIONS {
-        let mut stream = connect(&site, &node, version, &["h2", "http/1.1"]).await;
+        let mut stream = connect(&testbed, &node, version, &["h2", "http/1.1"]).await;
         assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"http/1.1"[..]));
         let request = raw::head("GET", "/kv/large", &[]);
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -52,8 +52,8 @@ async fn clients_speak_both_versions_of_tls_and_get_http_1_1() {
 
 #[tokio::test]
 async fn a_disconnect_cancels_a_waiting_request() {
-    let site = Site::alone().secure();
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().secure();
+    let node = testbed.node("n1", &[]).await;
     let waiting = async |count: u64| {
         eventually(SOON, "requests wait", async || {
             let found = node.client.metric("kvs_http_waiting", &[]).await;
@@ -62,7 +62,7 @@ async fn a_disconnect_cancels_a_waiting_request() {
         .await;
     };
     for version in VERSIONS {
-        let mut stream = connect(&site, &node, version, &[]).await;
+        let mut stream = connect(&testbed, &node, version, &[]).await;
         let request = raw::kept("GET", "/kv/none?wait=5m", &[], "");
         stream.write_all(request.as_bytes()).await.unwrap();
         waiting(1).await;
@@ -74,8 +74,8 @@ async fn a_disconnect_cancels_a_waiting_request() {
 
 #[tokio::test]
 async fn a_stalled_handshake_times_out() {
-    let site = Site::alone().secure().set("limits.request_timeout", "200ms");
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().secure().set("limits.request_timeout", "200ms");
+    let node = testbed.node("n1", &[]).await;
     for begun in [&b""[..], b"\x16", b"\x16\x03\x01\x02\x00\x01"] {
         let mut stream = TcpStream::connect(node.http).await.unwrap();
         stream.write_all(begun).await.unwrap();
@@ -85,10 +85,10 @@ async fn a_stalled_handshake_times_out() {
 
 #[tokio::test]
 async fn using_the_wrong_scheme_gives_a_clear_error() {
-    let (site, other) = (Site::alone().secure(), Site::alone().secure());
-    let node = site.node("n1", &[]).await;
+    let (testbed, other) = (Testbed::alone().secure(), Testbed::alone().secure());
+    let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/a", "x").await.expect(201);
-    let (ca, other_ca) = (site.file("ca.pem"), other.file("ca.pem"));
+    let (ca, other_ca) = (testbed.file("ca.pem"), other.file("ca.pem"));
     let get = |url: &str, ca: &[&str]| kvs([&["--url", url], ca, &["get", "a"]].concat());
     assert_eq!(get(node.url(), &["--ca", &ca]).expect(0).out, b"x");
     let port = node.http.port();
@@ -103,16 +103,16 @@ async fn using_the_wrong_scheme_gives_a_clear_error() {
     let named = format!("https://localhost:{port}");
     let words = ["is for n1, 127.0.0.1, not localhost", "--host localhost"];
     get(&named, &["--ca", &ca]).failed(3, &words);
-    let plain = Site::alone().node("n1", &[]).await;
+    let plain = Testbed::alone().node("n1", &[]).await;
     let url = format!("https://{}", plain.http);
     get(&url, &["--ca", &ca]).failed(3, &["not using TLS", "http://"]);
 }
 
 #[tokio::test]
 async fn commands_that_keep_connections_do_so_over_https() {
-    let site = Site::alone().secure();
-    let node = site.node("n1", &[]).await;
-    let ca = site.file("ca.pem");
+    let testbed = Testbed::alone().secure();
+    let node = testbed.node("n1", &[]).await;
+    let ca = testbed.file("ca.pem");
     let on = |command: &[&str]| kvs([&["--url", node.url(), "--ca", &ca], command].concat());
     on(&["lock", "job", "--", "true"]).expect(0);
     on(&["put", "a", "1"]).expect(0);

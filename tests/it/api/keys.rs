@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::{Client, Node, Site, client::escaped, raw};
+use crate::support::{Client, Node, Testbed, client::escaped, raw};
 
 /// Raw paths and the keys they decode to.
 const PATHS: [(&str, &str); 13] = [
@@ -34,7 +34,7 @@ async fn keys(client: &Client) -> Vec<String> {
 
 #[tokio::test]
 async fn keys_read_back_as_written() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     for (path, key) in PATHS {
         let answer = put_raw(&node, path).await.expect(201);
         assert_eq!(answer.json()["key"], key, "{path}");
@@ -59,7 +59,7 @@ async fn keys_read_back_as_written() {
 
 #[tokio::test]
 async fn every_route_rejects_an_invalid_key() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     for bad in [
         "", "/", "//a", "/a/", "/a//b", "/.", "/..", "/a/./b", "/a/../b", "/%2e%2E", "/a%2F",
         "/%2Fa", "/a%00b", "/%", "/%2", "/%zz", "/%ff", "/%C3", "/%c0%80",
@@ -88,7 +88,7 @@ async fn every_route_rejects_an_invalid_key() {
 
 #[tokio::test]
 async fn a_key_has_at_most_1024_bytes() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let longest = ["a".repeat(1024), "ü".repeat(512), format!("{}/b", "a".repeat(1022))];
     for key in &longest {
         // The limit applies to the decoded key.

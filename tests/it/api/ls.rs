@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::support::client::escaped;
-use crate::support::{Client, Site};
+use crate::support::{Client, Testbed};
 
 /// Returns the listed names, with a trailing `/` on directories.
 fn names(page: &Value) -> Vec<String> {
@@ -25,7 +25,7 @@ async fn fill(client: &Client, keys: &[&str]) {
 
 #[tokio::test]
 async fn a_listing_shows_keys_and_directories_in_the_order_of_their_names() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     fill(client, &["a", "a/b", "a/c/d", "a/c/e", "a.b", "a!/x", "b", "ü/x"]).await;
     fill(client, &["gone/x"]).await;
@@ -45,7 +45,7 @@ async fn a_listing_shows_keys_and_directories_in_the_order_of_their_names() {
 
 #[tokio::test]
 async fn pages_of_a_listing_skip_and_repeat_nothing() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     fill(client, &["a", "a/b/c", "a/b/d", "a.b", "b/x", "b", "c"]).await;
     let all = names(&client.get("/ls").await.json());

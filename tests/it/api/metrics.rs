@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::support::command::finish;
-use crate::support::{Site, skip};
+use crate::support::{Testbed, skip};
 
 /// Finds `promtool`, which CI installs in its tools directory.
 fn promtool() -> Option<PathBuf> {
@@ -44,7 +44,7 @@ fn named(text: &str) -> BTreeSet<String> {
 #[tokio::test]
 #[ignore = "needs promtool"]
 async fn prometheus_and_the_dashboard_find_the_metrics_that_they_expect() {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let client = &cluster.nodes[0].client;
     client.put("/kv/k", "x").await.expect(201);
     cluster.synced().await;

@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::support::command::kvs;
-use crate::support::{Node, SOON, Site, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, ensure, eventually};
 
 const MODE: &str = "/cluster/mode";
 
@@ -34,7 +34,7 @@ async fn shows(node: &Node, mode: &str) {
 
 #[tokio::test]
 async fn read_only_mode_rejects_only_client_writes_and_survives_a_restart() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let id = [("idempotency-key", "018c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10")];
     let retry = async |node: &Node| node.client.send(Method::PUT, "/kv/once", &id, "x").await;
     let first = retry(&node).await.expect(201).json();
@@ -62,7 +62,7 @@ async fn read_only_mode_rejects_only_client_writes_and_survives_a_restart() {
 
 #[tokio::test]
 async fn the_command_shows_and_changes_the_mode() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     set(&node, "read_only").await;
     shows(&node, "read_only").await;
     let url = node.url().to_owned();
@@ -80,7 +80,7 @@ async fn the_command_shows_and_changes_the_mode() {
 
 #[tokio::test]
 async fn a_mode_that_does_not_exist_is_rejected() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     for body in [r#"{"mode":"off"}"#, "{}", r#"{"mode":null}"#, "[]"] {
         node.client.put(MODE, body).await.refused(400, "bad_request");
     }
@@ -91,7 +91,7 @@ async fn a_mode_that_does_not_exist_is_rejected() {
 
 #[tokio::test]
 async fn merges_and_sweeps_go_on_in_a_read_only_node() {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
     second.client.put("/kv/short?ttl=1s", "x").await.expect(201);
     set(second, "read_only").await;

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Client, Site};
+use crate::support::{Answer, Client, Testbed};
 
 const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 const LIST: (&str, &str) = ("content-type", "application/json-patch+json");
@@ -15,7 +15,7 @@ async fn patch(client: &Client, path: &str, form: (&str, &str), body: &str) -> A
 
 #[tokio::test]
 async fn a_patch_edits_a_value_and_shows_the_new_one() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let made = patch(client, "/kv/k", MERGE, r#"{"a":{"b":1}}"#).await.expect(201).json();
     assert_eq!(made["data"], json!({ "a": { "b": 1 } }));
@@ -54,7 +54,7 @@ async fn a_patch_edits_a_value_and_shows_the_new_one() {
 
 #[tokio::test]
 async fn clients_that_increment_one_counter_lose_nothing_and_never_retry() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let clients = (0..64).map(|_| {
         let client = node.client.clone();
         async move {
@@ -70,7 +70,7 @@ async fn clients_that_increment_one_counter_lose_nothing_and_never_retry() {
 
 #[tokio::test]
 async fn large_values_are_patched_by_many_at_once_and_a_retry_changes_nothing() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let large = json!({ "text": "x".repeat(300 << 10), "n": 0 });
     client.put_json("/kv/large", large.to_string()).await.expect(201);
@@ -92,7 +92,7 @@ async fn large_values_are_patched_by_many_at_once_and_a_retry_changes_nothing() 
 
 #[tokio::test]
 async fn a_patch_that_would_grow_for_ever_is_rejected_and_holds_nobody_up() {
-    let node = Site::alone().set("limits.value_bytes_max", 1 << 20).node("n1", &[]).await;
+    let node = Testbed::alone().set("limits.value_bytes_max", 1 << 20).node("n1", &[]).await;
     let client = &node.client;
     client.put_json("/kv/k", r#"{"a":[0]}"#).await;
     let copies = [r#"{"op":"copy","from":"/a","path":"/a/-"}"#; 60].join(",");
@@ -111,7 +111,7 @@ async fn a_patch_that_would_grow_for_ever_is_rejected_and_holds_nobody_up() {
 
 #[tokio::test]
 async fn without_swaps_a_patch_has_no_test() {
-    let node = Site::alone().set("cas_enabled", false).node("n1", &[]).await;
+    let node = Testbed::alone().set("cas_enabled", false).node("n1", &[]).await;
     patch(&node.client, "/kv/k", MERGE, r#"{"a":1}"#).await.expect(201);
     let test = r#"[{"op":"test","path":"/a","value":1}]"#;
     patch(&node.client, "/kv/k", LIST, test).await.refused(501, "feature_disabled");
@@ -119,7 +119,7 @@ async fn without_swaps_a_patch_has_no_test() {
 
 #[tokio::test]
 async fn a_transaction_patches_with_its_other_operations_or_does_nothing() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let txn =
         async |operations: Value| client.post_json("/txn", &json!({ "success": operations })).await;
@@ -163,7 +163,7 @@ async fn a_transaction_patches_with_its_other_operations_or_does_nothing() {
 
 #[tokio::test]
 async fn a_retried_patch_returns_its_original_result() {
-    let node = Site::alone().set("revision_history_enabled", false).node("n1", &[]).await;
+    let node = Testbed::alone().set("revision_history_enabled", false).node("n1", &[]).await;
     let client = &node.client;
     let key = ("idempotency-key", "7c7f3f1e-62a4-4f0f-9f5e-0a4d5f3f6b12");
     let send = async || client.send(Method::PATCH, "/kv/n", &[MERGE, key], r#"{"a":1}"#).await;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::{Answer, Node, Site, raw};
+use crate::support::{Answer, Node, Testbed, raw};
 
 fn get(key: &str, headers: &[&str]) -> String {
     raw::kept("GET", &format!("/kv/{key}"), headers, "")
@@ -38,7 +38,7 @@ fn split(mut text: &str) -> Vec<Answer> {
 
 #[tokio::test]
 async fn pipelined_requests_keep_their_order() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let pair = |n: usize| put("a", &[], &format!("{n:999}")) + &get("a", &[]);
     let answers = split(&exchange(&node, &(0..45).map(pair).collect::<String>()).await);
     let read = answers.chunks(2).map(|pair| pair[1].text().trim().parse().ok());
@@ -71,8 +71,8 @@ async fn write_until_closed(address: SocketAddr, client: usize) -> Vec<Answer> {
 #[tokio::test]
 async fn a_graceful_stop_answers_every_pipelined_write_that_it_stores() {
     const CLIENTS: usize = 8;
-    let site = Site::alone();
-    let mut node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone();
+    let mut node = testbed.node("n1", &[]).await;
     let address = node.http;
     let clients: Vec<_> =
         (0..CLIENTS).map(|number| tokio::spawn(write_until_closed(address, number))).collect();
@@ -91,7 +91,7 @@ async fn a_graceful_stop_answers_every_pipelined_write_that_it_stores() {
 
 #[tokio::test]
 async fn a_body_is_never_taken_for_a_request() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let hidden = put("smuggled", &[], "x");
     let chunked = format!(
         "PUT /kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n\

@@ -3,14 +3,14 @@
 use reqwest::Method;
 
 use crate::support::guarded::Guarded;
-use crate::support::{Answer, Node, SOON, Site, ensure, eventually};
+use crate::support::{Answer, Node, SOON, Testbed, ensure, eventually};
 
 /// More sequential requests than any machine can serve in a second.
 const MANY: usize = 10_000;
 
 /// Creates a site whose nodes trust this machine as a proxy.
-fn site() -> Site {
-    Site::alone().set("http.trusted_proxies", vec!["127.0.0.1"])
+fn testbed() -> Testbed {
+    Testbed::alone().set("http.trusted_proxies", vec!["127.0.0.1"])
 }
 
 /// Sends a GET as if the proxy had forwarded it from `address`.
@@ -21,7 +21,7 @@ async fn from(node: &Node, address: &str, path: &str, headers: &[(&str, &str)]) 
 
 #[tokio::test]
 async fn each_address_has_a_limit_and_health_has_none() {
-    let node = site().set("limits.requests_per_second", 1).node("n1", &[]).await;
+    let node = testbed().set("limits.requests_per_second", 1).node("n1", &[]).await;
     let mut refused = None;
     for _ in 0..MANY {
         let answer = from(&node, "192.0.2.1", "/cluster", &[]).await;
@@ -48,11 +48,11 @@ async fn each_address_has_a_limit_and_health_has_none() {
 
 #[tokio::test]
 async fn a_flood_of_invalid_tokens_is_throttled_without_affecting_others() {
-    let door = Guarded::at(site()).await;
-    let (known, new) = (door.token(&["read:"], "1h"), door.token(&["read:"], "1h"));
+    let guarded = Guarded::at(testbed()).await;
+    let (known, new) = (guarded.token(&["read:"], "1h"), guarded.token(&["read:"], "1h"));
     let ask = async |token: &str| {
         let shown = format!("Bearer {token}");
-        from(&door.node, "192.0.2.1", "/cluster", &[("authorization", &shown)]).await
+        from(&guarded.node, "192.0.2.1", "/cluster", &[("authorization", &shown)]).await
     };
     ask(&known).await.expect(200);
     let wrong = format!("{}x", known.trim_end_matches(char::is_alphanumeric));

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::support::cluster::converged;
-use crate::support::{Answer, Client, SOON, Site, client::text, ensure, eventually};
+use crate::support::{Answer, Client, SOON, Testbed, client::text, ensure, eventually};
 
 /// A request with its own uuid, which can be sent any number of times.
 struct Named {
@@ -77,7 +77,7 @@ fn all_kinds() -> Vec<(Named, u16)> {
 
 #[tokio::test]
 async fn a_retry_gets_the_first_response_and_changes_nothing() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let requests = all_kinds();
     let mut firsts = Vec::new();
@@ -114,7 +114,7 @@ async fn a_retry_gets_the_first_response_and_changes_nothing() {
 
 #[tokio::test]
 async fn a_retry_after_the_value_expired_gets_the_first_response() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = Named::new(1, Method::PUT, "/kv/k?ttl=50ms", "x");
     let swap = json!({ "expected": { "absent": true }, "data": 1, "ttl": "50ms" });
@@ -140,7 +140,7 @@ async fn a_retry_after_the_value_expired_gets_the_first_response() {
 
 #[tokio::test]
 async fn the_request_id_becomes_the_uuid_of_the_version() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let uuid = name(1);
     let put = Named::new(1, Method::PUT, "/kv/k", "x").send(client).await.expect(201);
@@ -166,7 +166,7 @@ async fn the_request_id_becomes_the_uuid_of_the_version() {
 
 #[tokio::test]
 async fn an_invalid_request_id_is_rejected() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let swap = json!({ "expected": { "absent": true }, "data": 1, "uuid": name(1) }).to_string();
     let txn = json!({ "success": [{ "put": { "key": "k", "data": 1 } }], "uuid": name(1) });
@@ -203,7 +203,7 @@ async fn an_invalid_request_id_is_rejected() {
 
 #[tokio::test]
 async fn reusing_an_id_for_a_different_request_is_rejected() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = |path: &str, body: &str| Named::new(1, Method::PUT, path, body);
     let first = put("/kv/k", "one").send(client).await.expect(201);
@@ -246,7 +246,7 @@ async fn reusing_an_id_for_a_different_request_is_rejected() {
 /// Regression test: seventeen 15 MiB responses used to exhaust the idempotency budget.
 #[tokio::test]
 async fn transactions_that_read_a_lot_are_remembered_without_it() {
-    let node = Site::alone().set("limits.idempotency_bytes_max", 1 << 20).node("n1", &[]).await;
+    let node = Testbed::alone().set("limits.idempotency_bytes_max", 1 << 20).node("n1", &[]).await;
     let client = &node.client;
     client.put("/kv/large", vec![b'x'; 1 << 20]).await.expect(201);
     let read = json!({ "success": [{ "get": { "key": "large" } }, { "delete": { "key": "a" } }] });
@@ -273,8 +273,8 @@ async fn transactions_that_read_a_lot_are_remembered_without_it() {
 
 #[tokio::test]
 async fn new_requests_are_always_taken_and_replace_the_oldest_in_memory() {
-    let site = Site::alone().set("limits.idempotency_bytes_max", 1 << 20);
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.idempotency_bytes_max", 1 << 20);
+    let node = testbed.node("n1", &[]).await;
     let client = &node.client;
     let put = |body| Named::new(1, Method::PUT, "/kv/first", body);
     let first = put("x").send(client).await.expect(201);
@@ -297,7 +297,7 @@ async fn new_requests_are_always_taken_and_replace_the_oldest_in_memory() {
 
 #[tokio::test]
 async fn a_retry_on_another_node_creates_a_new_version() {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let [n1, n2] = &cluster.nodes[..] else { panic!("two nodes") };
     let put = Named::new(1, Method::PUT, "/kv/k", "x");
     let first = put.send(&n1.client).await.expect(201);

@@ -64,7 +64,7 @@ fn opening(
         // A transaction's keys are in the body.
         ("post", "/txn") | ("get", "/cluster" | "/cluster/mode" | "/quorum") => same(&SCOPES),
         // It lists only what the token may read.
-("get", "/rollouts") => same(&SCOPES),
+        ("get", "/rollouts") => same(&SCOPES),
         // A site proves who it is inside the tunnel.
         ("get", "/tunnel") => None,
         ("get", "/sites") | ("get" | "put" | "delete", "/sites/{name}") => same(&["admin"]),
@@ -80,8 +80,8 @@ fn opening(
 }
 
 /// Returns forged admin tokens.
-fn forged(door: &Guarded) -> Vec<(&'static str, String)> {
-    let read = |name: &str| SigningKey::read(&door.dir.path().join(name)).expect("a key");
+fn forged(guarded: &Guarded) -> Vec<(&'static str, String)> {
+    let read = |name: &str| SigningKey::read(&guarded.dir.path().join(name)).expect("a key");
     let seconds = std::time::SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
     let claims = |iat, exp| Claims {
         sub: "s".to_owned(),
@@ -94,8 +94,8 @@ fn forged(door: &Guarded) -> Vec<(&'static str, String)> {
     let own = read("ops.key");
     let good = sign(&claims(seconds, seconds + 3600), &own);
     // The node does not have the matching public key.
-    make_key(&door.dir, "other");
-    std::fs::remove_file(door.dir.path().join("other.pub.pem")).expect("it was made");
+    make_key(&guarded.dir, "other");
+    std::fs::remove_file(guarded.dir.path().join("other.pub.pem")).expect("it was made");
     let other = sign(&claims(seconds, seconds + 3600), &read("other.key"));
     let parts = |token: &str| token.split('.').map(str::to_owned).collect::<Vec<_>>();
     let (good, other_parts) = (parts(&good), parts(&other));
@@ -103,7 +103,8 @@ fn forged(door: &Guarded) -> Vec<(&'static str, String)> {
         let header = json!({ "typ": "JWT", "alg": alg, "kid": own.thumbprint() });
         BASE64_URL_SAFE_NO_PAD.encode(header.to_string())
     };
-    let pem = std::fs::read_to_string(door.dir.path().join("ops.pub.pem")).expect("a public key");
+    let pem =
+        std::fs::read_to_string(guarded.dir.path().join("ops.pub.pem")).expect("a public key");
     let secret = |secret: &[u8]| {
         let signed = format!("{}.{}", header("HS256"), good[1]);
         let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
@@ -130,14 +131,14 @@ fn forged(door: &Guarded) -> Vec<(&'static str, String)> {
 
 #[tokio::test]
 async fn each_operation_requires_its_scopes_and_rejects_forged_tokens() {
-    let door = Guarded::new().await;
+    let guarded = Guarded::new().await;
     let tokens = SCOPES.map(|scope| {
         // An unknown scope, perhaps from a later release, does not invalidate the token.
         let known = if scope.starts_with("unknown") { "read:elsewhere" } else { scope };
-        (scope, door.token(&[known], "1h"))
+        (scope, guarded.token(&[known], "1h"))
     });
-    let forged = forged(&door);
-    let described = door.node.client.get("/openapi.json").await.expect(200).json();
+    let forged = forged(&guarded);
+    let described = guarded.node.client.get("/openapi.json").await.expect(200).json();
     let routes = described["paths"].as_object().expect("paths");
     let mut count = 0;
     for (route, operations) in routes {
@@ -149,7 +150,7 @@ async fn each_operation_requires_its_scopes_and_rejects_forged_tokens() {
             count += 1;
             let method: Method = verb.to_uppercase().parse().expect("a method");
             let status = async |token: &str, headers: &[(&str, &str)]| {
-                let answer = door.ask_with(token, method.clone(), &path, headers, "").await;
+                let answer = guarded.ask_with(token, method.clone(), &path, headers, "").await;
                 assert!(
                     matches!(answer.status, 200 | 400 | 401 | 403),
                     "{verb} {path}: {}",
@@ -173,12 +174,12 @@ async fn each_operation_requires_its_scopes_and_rejects_forged_tokens() {
         }
     }
     assert!(count > 20, "{count} operations");
-    assert!(!forged.iter().any(|(_, token)| token.len() > 9 && door.node.log().contains(token)));
+    assert!(!forged.iter().any(|(_, token)| token.len() > 9 && guarded.node.log().contains(token)));
 }
 
 /// Sends a request and asserts that the response leaks no value.
 async fn blind(
-    door: &Guarded,
+    guarded: &Guarded,
     token: &str,
     method: &str,
     path: &str,
@@ -187,19 +188,19 @@ async fn blind(
 ) -> (u16, Value) {
     let method: Method = method.parse().expect("a method");
     let body = if body.is_null() { String::new() } else { body.to_string() };
-    let answer = door.ask_with(token, method, path, headers, body).await;
+    let answer = guarded.ask_with(token, method, path, headers, body).await;
     assert!(!answer.text().contains("secret"), "{path} {headers:?}: {}", answer.text());
     (answer.status, answer.json())
 }
 
 #[tokio::test]
 async fn whoever_may_write_and_not_read_sees_no_value_in_any_answer() {
-    let door = Guarded::new().await;
-    let (admin, writer) = (door.token(&["admin"], "1h"), door.token(&["write:app"], "1h"));
+    let guarded = Guarded::new().await;
+    let (admin, writer) = (guarded.token(&["admin"], "1h"), guarded.token(&["write:app"], "1h"));
     let merge = ("content-type", "application/merge-patch+json");
     let secret = json!({ "word": "secret" });
     let json = [("content-type", "application/json")];
-    door.ask_with(&admin, Method::PUT, "/kv/app/a", &json, secret.to_string()).await.expect(201);
+    guarded.ask_with(&admin, Method::PUT, "/kv/app/a", &json, secret.to_string()).await.expect(201);
 
     // The error reveals the current version but not its value.
     let absent = ("if-none-match", "*");
@@ -210,7 +211,7 @@ async fn whoever_may_write_and_not_read_sees_no_value_in_any_answer() {
         ("POST", "/touch/app/a?ttl=1h", &[absent], &Value::Null),
         ("POST", "/cas/app/a", &[], &swap),
     ] {
-        let (status, told) = blind(&door, &writer, method, path, headers, body).await;
+        let (status, told) = blind(&guarded, &writer, method, path, headers, body).await;
         assert_eq!((status, &told["current"]["omitted"]), (412, &json!(true)), "{path}: {told}");
         assert_eq!(told["current"].get("size"), None, "the size tells `true` from `false`");
     }
@@ -219,32 +220,33 @@ async fn whoever_may_write_and_not_read_sees_no_value_in_any_answer() {
     let uuid = "67e55044-10b1-426f-9247-bb680e5fe0c8";
     let again = [("idempotency-key", uuid), merge];
     let change = json!({ "n": 1 });
-    let first = door.ask_with(&admin, Method::PATCH, "/kv/app/a", &again, change.to_string()).await;
+    let first =
+        guarded.ask_with(&admin, Method::PATCH, "/kv/app/a", &again, change.to_string()).await;
     assert_eq!(first.expect(200).json()["data"], json!({ "word": "secret", "n": 1 }));
-    let (status, told) = blind(&door, &writer, "PATCH", "/kv/app/a", &again, &change).await;
+    let (status, told) = blind(&guarded, &writer, "PATCH", "/kv/app/a", &again, &change).await;
     assert_eq!(status, 403, "{told}");
 
     let uuid = "67e55044-10b1-426f-9247-bb680e5fe0c9";
     let patch = json!({ "patch": { "key": "app/a", "merge": { "n": 2 } } });
     let txn = json!({ "uuid": uuid, "success": [patch] });
-    let first = door.ask(&admin, Method::POST, "/txn", &txn).await.expect(200);
+    let first = guarded.ask(&admin, Method::POST, "/txn", &txn).await.expect(200);
     assert!(first.text().contains("secret"), "{}", first.text());
-    let (status, told) = blind(&door, &writer, "POST", "/txn", &[], &txn).await;
+    let (status, told) = blind(&guarded, &writer, "POST", "/txn", &[], &txn).await;
     assert_eq!(status, 403, "{told}");
 
     let uuid = "67e55044-10b1-426f-9247-bb680e5fe0ca";
     let txn = json!({ "uuid": uuid, "success": [{ "get": { "key": "app/a" } }] });
     assert!(
-        door.ask(&admin, Method::POST, "/txn", &txn).await.expect(200).text().contains("secret")
+        guarded.ask(&admin, Method::POST, "/txn", &txn).await.expect(200).text().contains("secret")
     );
-    assert_eq!(blind(&door, &writer, "POST", "/txn", &[], &txn).await.0, 403);
+    assert_eq!(blind(&guarded, &writer, "POST", "/txn", &[], &txn).await.0, 403);
 }
 
 #[tokio::test]
 async fn a_transaction_needs_a_right_for_each_of_its_keys() {
-    let door = Guarded::new().await;
+    let guarded = Guarded::new().await;
     let (admin, token) =
-        (door.token(&["admin"], "1h"), door.token(&["write:app", "read:app"], "1h"));
+        (guarded.token(&["admin"], "1h"), guarded.token(&["write:app", "read:app"], "1h"));
     let put = |key: &str| json!({ "put": { "key": key, "data": 1 } });
     let get = |key: &str| json!({ "get": { "key": key } });
     let compare = |key: &str| json!({ "key": key, "expected": { "absent": true } });
@@ -256,19 +258,20 @@ async fn a_transaction_needs_a_right_for_each_of_its_keys() {
         json!({ "success": [put("app/a")], "failure": [get("app/b"), get("apple/a")] }),
         json!({ "compare": [compare("app/a"), compare("apple/a")], "success": [put("app/a")] }),
     ] {
-        let refused = door.ask(&token, Method::POST, "/txn", &txn).await.refused(403, "forbidden");
+        let refused =
+            guarded.ask(&token, Method::POST, "/txn", &txn).await.refused(403, "forbidden");
         assert!(refused.text().contains(":apple/a`"), "{txn}: {}", refused.text());
     }
-    let found = door.ask(&admin, Method::GET, "/scan/", &json!(null)).await.expect(200).json();
+    let found = guarded.ask(&admin, Method::GET, "/scan/", &json!(null)).await.expect(200).json();
     assert_eq!(found["items"], json!([]), "nothing was written");
     let txn = json!({ "compare": [compare("app/a")], "success": [put("app/a"), get("app/a")] });
-    door.ask(&token, Method::POST, "/txn", &txn).await.expect(200);
+    guarded.ask(&token, Method::POST, "/txn", &txn).await.expect(200);
 }
 
 #[tokio::test]
 async fn tokens_from_other_libraries_work_and_a_rejection_names_the_claim() {
-    let door = Guarded::new().await;
-    let file = door.dir.path().join("ops.key");
+    let guarded = Guarded::new().await;
+    let file = guarded.dir.path().join("ops.key");
     let kid = SigningKey::read(&file).unwrap().thumbprint();
     let pem = std::fs::read_to_string(file).unwrap();
     let der = base64::prelude::BASE64_STANDARD.decode(pem.lines().nth(1).unwrap()).unwrap();
@@ -301,7 +304,8 @@ async fn tokens_from_other_libraries_work_and_a_rejection_names_the_claim() {
         let signed = parts.join(".");
         let signature = BASE64_URL_SAFE_NO_PAD.encode(key.sign(signed.as_bytes()));
         let token = format!("{signed}.{signature}");
-        let text = door.ask_with(&token, Method::GET, "/ls", &[], "").await.expect(status).text();
+        let text =
+            guarded.ask_with(&token, Method::GET, "/ls", &[], "").await.expect(status).text();
         assert_eq!(text.contains(name), status == 401, "{name}: {text}");
         assert_eq!(text.contains("jti"), name == "jti", "only the wrong claim is named: {text}");
     }
@@ -309,10 +313,11 @@ async fn tokens_from_other_libraries_work_and_a_rejection_names_the_claim() {
 
 #[tokio::test]
 async fn every_patch_needs_the_right_to_read() {
-    let door = Guarded::new().await;
-    let (writer, reader) = (door.token(&["write:"], "1h"), door.token(&["write:", "read:k"], "1h"));
+    let guarded = Guarded::new().await;
+    let (writer, reader) =
+        (guarded.token(&["write:"], "1h"), guarded.token(&["write:", "read:k"], "1h"));
     let list = [("content-type", "application/json-patch+json")];
-    door.ask(&writer, Method::PUT, "/kv/k", &json!({ "n": 7, "o": {} })).await.expect(201);
+    guarded.ask(&writer, Method::PUT, "/kv/k", &json!({ "n": 7, "o": {} })).await.expect(201);
     for patch in [
         json!([{ "op": "test", "path": "/n", "value": 7 }]),
         json!([{ "op": "add", "path": "/o/a", "value": 1 }]),
@@ -320,11 +325,12 @@ async fn every_patch_needs_the_right_to_read() {
         json!([{ "op": "copy", "from": "/n", "path": "/a" }]),
         json!([{ "op": "move", "from": "/a", "path": "/b" }]),
     ] {
-        let send = |token| door.ask_with(token, Method::PATCH, "/kv/k", &list, patch.to_string());
+        let send =
+            |token| guarded.ask_with(token, Method::PATCH, "/kv/k", &list, patch.to_string());
         assert!(send(&writer).await.refused(403, "forbidden").text().contains("`read:k`"));
         for branch in ["success", "failure"] {
             let txn = json!({ branch: [{ "patch": { "key": "k", "patch": patch } }] });
-            door.ask(&writer, Method::POST, "/txn", &txn).await.refused(403, "forbidden");
+            guarded.ask(&writer, Method::POST, "/txn", &txn).await.refused(403, "forbidden");
         }
         send(&reader).await.expect(200);
     }

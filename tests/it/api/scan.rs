@@ -7,7 +7,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::support::client::noise;
-use crate::support::{Answer, Client, SOON, Site, ensure, eventually};
+use crate::support::{Answer, Client, SOON, Testbed, ensure, eventually};
 
 fn keys(page: &Value) -> Vec<String> {
     let items = page["items"].as_array().expect("items");
@@ -36,7 +36,7 @@ async fn lines(client: &Client, path: &str) -> Vec<Value> {
 
 #[tokio::test]
 async fn pages_cover_a_prefix_once_and_in_order() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let mut below: Vec<String> = (0..25).map(|n| format!("app/{n}")).collect();
     below.extend(["app/ü".to_owned(), "app/a b".to_owned(), "app/app/x".to_owned()]);
@@ -66,7 +66,7 @@ async fn pages_cover_a_prefix_once_and_in_order() {
 
 #[tokio::test]
 async fn a_page_has_1000_items_by_default_and_at_most() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let puts = (0..1001).map(|n| {
         let client = client.clone();
@@ -87,7 +87,7 @@ async fn a_page_has_1000_items_by_default_and_at_most() {
 
 #[tokio::test]
 async fn a_cursor_works_only_with_the_prefix_that_it_came_from() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     for key in ["a/1", "a/2", "b/1", "b/2"] {
         client.put(&format!("/kv/{key}"), "x").await.expect(201);
@@ -106,8 +106,8 @@ async fn a_cursor_works_only_with_the_prefix_that_it_came_from() {
 
 #[tokio::test]
 async fn values_are_included_on_request_and_limit_the_page() {
-    let site = Site::alone().set("limits.body_bytes_max", 2 << 20);
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.body_bytes_max", 2 << 20);
+    let node = testbed.node("n1", &[]).await;
     let client = &node.client;
     for n in 0..10 {
         client.put(&format!("/kv/{n}"), noise(500_000, n)).await.expect(201);
@@ -136,7 +136,7 @@ async fn values_are_included_on_request_and_limit_the_page() {
 
 #[tokio::test]
 async fn ndjson_ends_with_the_item_count_on_request() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     assert_eq!(lines(client, "/scan?end=true").await, [json!({ "end": true, "items": 0 })]);
     for n in 0..5 {
@@ -157,7 +157,7 @@ async fn ndjson_ends_with_the_item_count_on_request() {
 
 #[tokio::test]
 async fn lines_hold_one_envelope_each_and_exact_ones_lose_no_byte() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let values = ["[1, 2]", "[1,\n2]", "\r[1]", "{\"a\":\"\\n\"}", "1\n", "null"];
     for (n, value) in values.iter().enumerate() {
@@ -184,7 +184,7 @@ async fn lines_hold_one_envelope_each_and_exact_ones_lose_no_byte() {
 
 #[tokio::test]
 async fn a_range_etag_changes_only_with_its_values() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     for key in ["app/a", "app/b", "app", "apple/c"] {
         client.put(&format!("/kv/{key}"), "x").await.expect(201);
@@ -241,7 +241,7 @@ async fn a_range_etag_changes_only_with_its_values() {
 
 #[tokio::test]
 async fn a_prefix_is_deleted_unconditionally_or_if_its_etag_matches() {
-    let node = Site::alone().set("limits.range_operations_max", 1000).node("n1", &[]).await;
+    let node = Testbed::alone().set("limits.range_operations_max", 1000).node("n1", &[]).await;
     let client = &node.client;
     let fill = async |count: usize| {
         let puts =
@@ -281,7 +281,7 @@ async fn a_prefix_is_deleted_unconditionally_or_if_its_etag_matches() {
 
 #[tokio::test]
 async fn a_scan_can_list_just_the_values_that_are_json() {
-    let node = Site::alone().set("quorum.timeout", "60s").node("n1", &[]).await;
+    let node = Testbed::alone().set("quorum.timeout", "60s").node("n1", &[]).await;
     let client = &node.client;
     for (key, value) in [("b", r#"{"targets": ["b:1"]}"#), ("a", "{\"n\":\n1.10}"), ("c", "text")] {
         client.put(&format!("/v1/kv/sd/{key}"), value).await.expect(200);

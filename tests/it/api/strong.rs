@@ -6,10 +6,10 @@ use serde_json::json;
 use crate::support::client::noise;
 use crate::support::command::{binary, clean, finish, on};
 use crate::support::skew::Skew;
-use crate::support::{Node, Site};
+use crate::support::{Node, Testbed};
 
 async fn start() -> Node {
-    Site::alone().set("quorum.timeout", "60s").node("n1", &[]).await
+    Testbed::alone().set("quorum.timeout", "60s").node("n1", &[]).await
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::support::{Client, Site, client::text};
+use crate::support::{Client, Testbed, client::text};
 
 const SWAPPERS: usize = 64;
 const COUNTERS: usize = 8;
@@ -51,7 +51,7 @@ async fn one_winner(client: &Client, key: &str, answers: Vec<(usize, crate::supp
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exactly_one_of_64_swaps_of_the_same_version_wins() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let first = client.put("/kv/race/uuid", "start").await.expect(201);
     let (uuid, timestamp) = (first.uuid(), first.timestamp());
@@ -79,7 +79,7 @@ async fn exactly_one_of_64_swaps_of_the_same_version_wins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exactly_one_of_64_conditional_puts_wins() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let tag = format!("\"{}\"", node.client.put("/kv/k", "start").await.expect(201).uuid());
     for (path, header, value) in
         [("/kv/k", "if-match", tag.as_str()), ("/kv/new", "if-none-match", "*")]
@@ -137,7 +137,7 @@ fn count(client: &Client, times: usize) -> JoinSet<usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn eight_clients_that_increment_one_counter_lose_no_increment() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     node.client.put_json("/kv/counter", "0").await.expect(201);
     let counting = count(&node.client, INCREMENTS);
     let refused: usize = counting.join_all().await.into_iter().sum();
@@ -149,7 +149,7 @@ async fn eight_clients_that_increment_one_counter_lose_no_increment() {
 // On one thread, so that a stall cannot hold up the reader alone.
 #[tokio::test]
 async fn a_reader_never_sees_a_counter_go_back() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     node.client.put_json("/kv/counter", "0").await.expect(201);
     let mut counting = count(&node.client, INCREMENTS / 2);
     let (mut last, mut reads) = (0, 0);
@@ -172,7 +172,7 @@ const WAIT_MAX: f64 = 50.0;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn none_of_64_clients_that_swap_one_key_starves() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     node.client.put_json("/kv/counter", "0").await.expect(201);
     let turns = Arc::new(AtomicUsize::new(0));
     let began = Instant::now();

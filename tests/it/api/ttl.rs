@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::support::node::Surroundings;
 use crate::support::skew::Skew;
-use crate::support::{Answer, Client, Events, SOON, Site, client::text, ensure, eventually};
+use crate::support::{Answer, Client, Events, SOON, Testbed, client::text, ensure, eventually};
 
 fn micros(rfc3339: &str) -> u64 {
     Timestamp::from_rfc3339(rfc3339).expect("a time").micros()
@@ -29,7 +29,7 @@ async fn gone(client: &Client, key: &str) {
 
 #[tokio::test]
 async fn every_response_shows_when_a_value_expires() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = client.put("/kv/a?ttl=90m", "x").await.expect(201);
     let expires = text(&put.json()["expires_at"]);
@@ -58,7 +58,7 @@ async fn every_response_shows_when_a_value_expires() {
 
 #[tokio::test]
 async fn durations_are_parsed_strictly() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     for (ttl, millis) in [
         ("3600000ms", 3_600_000_u64),
@@ -88,7 +88,7 @@ async fn durations_are_parsed_strictly() {
 
 #[tokio::test]
 async fn an_expired_value_counts_as_absent() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = put_and_expire(client, "k").await.expect(201);
     let uuid = put.uuid();
@@ -135,8 +135,8 @@ async fn an_expired_value_counts_as_absent() {
 #[tokio::test]
 async fn a_clock_that_is_ahead_hides_values_and_loses_none() {
     const HOUR_MS: i64 = 3_600_000;
-    let site = Site::alone();
-    let mut place = site.place("n1", &[]);
+    let testbed = Testbed::alone();
+    let mut place = testbed.place("n1", &[]);
     let Ok(skew) = Skew::build(&place.dir) else {
         return;
     };

@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::support::{Answer, Client, Site, client::text, raw};
+use crate::support::{Answer, Client, Testbed, client::text, raw};
 
 async fn txn(client: &Client, body: &Value) -> Answer {
     client.post_json("/txn", body).await
@@ -27,7 +27,7 @@ fn get(key: &str) -> Value {
 
 #[tokio::test]
 async fn the_response_has_the_shape_of_the_contract() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let old = client.put_json("/kv/b", r#"{"x": 1.0}"#).await.expect(201);
     let body = json!({ "success": [put("a", 1), get("b"), delete("b"), delete("c"), get("c")] });
@@ -71,7 +71,7 @@ async fn the_response_has_the_shape_of_the_contract() {
 
 #[tokio::test]
 async fn every_form_of_compare_works_as_in_a_swap_and_the_response_lists_those_that_fail() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let held = client.put_json("/kv/k", r#"{"n": 1.0}"#).await.expect(201);
     let (uuid, timestamp) = (held.uuid(), held.timestamp());
@@ -112,7 +112,7 @@ async fn every_form_of_compare_works_as_in_a_swap_and_the_response_lists_those_t
 
 #[tokio::test]
 async fn operations_see_earlier_operations_and_compares_see_none() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     client.put_json("/kv/a", "0").await.expect(201);
     let body = json!({
@@ -145,7 +145,7 @@ async fn operations_see_earlier_operations_and_compares_see_none() {
 
 #[tokio::test]
 async fn the_branch_not_taken_does_nothing() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let body = json!({
         "compare": [
@@ -163,7 +163,7 @@ async fn the_branch_not_taken_does_nothing() {
 
 #[tokio::test]
 async fn values_come_in_every_form_with_type_and_lifetime() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let body = concat!(
         r#"{"success":[{"put":{"key":"json","data": {"b":1.0,  "a":[ ]} }},"#,
@@ -204,7 +204,7 @@ async fn values_come_in_every_form_with_type_and_lifetime() {
 
 #[tokio::test]
 async fn an_invalid_transaction_is_rejected_with_the_place_and_changes_nothing() {
-    let node = Site::alone().set("limits.value_bytes_max", 100).node("n1", &[]).await;
+    let node = Testbed::alone().set("limits.value_bytes_max", 100).node("n1", &[]).await;
     let client = &node.client;
     let large = format!(r#"{{"put":{{"key":"a","data":"{}"}}}}"#, "x".repeat(100));
     let long = format!(r#"{{"put":{{"key":"{}","data":1}}}}"#, "x".repeat(1025));
@@ -233,7 +233,7 @@ async fn an_invalid_transaction_is_rejected_with_the_place_and_changes_nothing()
 
 #[tokio::test]
 async fn each_list_takes_as_many_entries_as_the_limit_says() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let compares = |n: usize| -> Vec<_> {
         let one = |at| json!({ "key": format!("k/{at}"), "expected": { "absent": true } });
@@ -261,8 +261,8 @@ async fn each_list_takes_as_many_entries_as_the_limit_says() {
 
 #[tokio::test]
 async fn a_transaction_that_reads_too_much_does_nothing() {
-    let site = Site::alone().set("limits.body_bytes_max", 1 << 20);
-    let node = site.set("limits.value_bytes_max", 1 << 20).node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.body_bytes_max", 1 << 20);
+    let node = testbed.set("limits.value_bytes_max", 1 << 20).node("n1", &[]).await;
     let client = &node.client;
     client.put("/kv/large", vec![b'x'; 600_000]).await.expect(201);
     let body = json!({ "success": [put("a", 1), get("large"), get("large")] });
@@ -316,7 +316,7 @@ async fn transfer(client: &Client, number: usize) {
 // On one thread, so that a stall cannot hold up the reader alone.
 #[tokio::test]
 async fn concurrent_transfers_neither_create_nor_lose_money() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let open: Vec<_> = (0..ACCOUNTS).map(|number| put(&account(number), START)).collect();
     txn(client, &json!({ "success": open })).await.expect(200);
@@ -349,7 +349,7 @@ async fn concurrent_transfers_neither_create_nor_lose_money() {
 /// Clients disconnect during or right after the request, without waiting for the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_stays_atomic_if_its_client_disconnects() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let mut met = 0;
     for number in 0..60_usize {

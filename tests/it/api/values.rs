@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::support::client::noise;
-use crate::support::{Events, Node, SOON, Site, client::text, ensure, eventually, raw};
+use crate::support::{Events, Node, SOON, Testbed, client::text, ensure, eventually, raw};
 
 const VALUE_BYTES_MAX: usize = 16 << 20;
 const ASK: &str = "Expect: 100-continue";
@@ -35,7 +35,7 @@ async fn put_chunked(node: &Node, path: &str, bytes: usize) -> crate::support::A
 
 #[tokio::test]
 async fn values_from_empty_to_16_mib_come_back_byte_for_byte() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     // Include sizes on both sides of the blob threshold.
     for (number, size) in [0, 1, 4095, 4096, 4097, 65_536, VALUE_BYTES_MAX].into_iter().enumerate()
     {
@@ -61,7 +61,7 @@ async fn values_from_empty_to_16_mib_come_back_byte_for_byte() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_too_large_value_is_rejected_however_the_client_sends_it() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let too_large = vec![b'x'; VALUE_BYTES_MAX + 1];
     // A client that sends everything before reading still gets the response.
     let answer = node.client.put("/kv/k", too_large).await.refused(413, "value_too_large");
@@ -92,8 +92,8 @@ async fn a_too_large_value_is_rejected_however_the_client_sends_it() {
 
 #[tokio::test]
 async fn rejected_bodies_do_not_grow_the_memory() {
-    let site = Site::alone();
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone();
+    let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/k", noise(1 << 20, 1)).await.expect(201);
     let before = node.memory_peak();
     for _ in 0..5 {
@@ -102,7 +102,7 @@ async fn rejected_bodies_do_not_grow_the_memory() {
     }
     let grown = node.memory_peak_above(before);
     assert!(grown < 4 << 20, "{grown} bytes more for values of 24 MiB");
-    let node = site.set("limits.value_bytes_max", 1 << 20).node("n2", &[]).await;
+    let node = testbed.set("limits.value_bytes_max", 1 << 20).node("n2", &[]).await;
     node.client.put("/kv/k", noise(1 << 20, 1)).await.expect(201);
     let before = node.memory_peak();
     for _ in 0..5 {
@@ -117,8 +117,8 @@ async fn rejected_bodies_do_not_grow_the_memory() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn many_large_bodies_at_once_stay_within_their_budget() {
-    let site = Site::alone().set("limits.body_memory_bytes_max", 48 << 20);
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.body_memory_bytes_max", 48 << 20);
+    let node = testbed.node("n1", &[]).await;
     let before = node.memory_peak();
     let value = noise(VALUE_BYTES_MAX, 3);
     let puts = (0..40).map(|number| {
@@ -143,10 +143,10 @@ async fn many_large_bodies_at_once_stay_within_their_budget() {
 #[ignore = "slow"]
 async fn many_large_unread_answers_stay_within_their_budget() {
     const BUDGET: u32 = 72 << 20;
-    let site = Site::alone()
+    let testbed = Testbed::alone()
         .set("limits.body_memory_bytes_max", 48 << 20)
         .set("limits.answer_memory_bytes_max", BUDGET);
-    let node = site.node("n1", &[]).await;
+    let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/large", noise(VALUE_BYTES_MAX, 4)).await.expect(201);
     node.client.get("/kv/large").await.expect(200);
     let before = node.memory_peak();
@@ -179,7 +179,7 @@ async fn many_large_unread_answers_stay_within_their_budget() {
 
 #[tokio::test]
 async fn a_value_has_the_headers_of_the_contract() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = [("content-type", "text/plain; charset=utf-8")];
     let written = client.send(Method::PUT, "/kv/a", &put, "hello").await.expect(201);
@@ -223,7 +223,7 @@ async fn a_value_has_the_headers_of_the_contract() {
 
 #[tokio::test]
 async fn encodings_and_content_types_are_checked() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let put = async |header: &str, value: &str| {
         node.client.send(Method::PUT, "/kv/k", &[(header, value)], "x").await
     };
@@ -246,7 +246,7 @@ async fn encodings_and_content_types_are_checked() {
 
 #[tokio::test]
 async fn an_envelope_shows_every_field_and_loses_no_byte() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let first = client.put_json("/kv/e", r#"{"b": 1.0, "a":[ ]}"#).await.expect(201);
     let second = client.put_json("/kv/e", r#"{"b": 1.50,"a":[ ]}"#).await.expect(200);
@@ -327,7 +327,7 @@ async fn an_envelope_shows_every_field_and_loses_no_byte() {
 /// Checks RFC 9110, section 14, against a ten-byte value.
 #[tokio::test]
 async fn ranges_are_served_as_the_standard_says() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = client.put_json("/kv/k", "0123456789").await.expect(201);
     let tag = format!("\"{}\"", put.uuid());
@@ -394,7 +394,7 @@ async fn ranges_are_served_as_the_standard_says() {
 
 #[tokio::test]
 async fn ranges_and_conditions_go_together() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let old = client.put("/kv/k", "9876543210").await.expect(201);
     let old = format!("\"{}\"", old.uuid());
@@ -427,7 +427,7 @@ async fn ranges_and_conditions_go_together() {
 /// several ways.
 #[tokio::test]
 async fn a_put_without_a_body_needs_a_content_type_however_the_client_sends_it() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     node.client.put_json("/kv/k", "1").await.expect(201);
     let chunked = "Transfer-Encoding: chunked";
     for (headers, body) in [
@@ -458,7 +458,7 @@ async fn a_put_without_a_body_needs_a_content_type_however_the_client_sends_it()
 
 #[tokio::test]
 async fn a_large_value_can_be_read_in_ranges() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let value = noise(VALUE_BYTES_MAX, 7);
     let put = client.put("/kv/large", value.clone()).await.expect(201);
@@ -478,7 +478,7 @@ async fn a_large_value_can_be_read_in_ranges() {
 #[tokio::test]
 async fn text_is_shown_as_text_everywhere() {
     const TEXT: &str = " \"grün\"\r\n";
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let mut events = Events::open(node.http, "/watch", None).await;
     client
@@ -502,7 +502,7 @@ async fn text_is_shown_as_text_everywhere() {
 
 #[tokio::test]
 async fn swaps_and_transactions_accept_text() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = json!({"put": {"key": "t", "text": "é\n", "content_type": "text/csv"}});
     client.post_json("/txn", &json!({"success": [put]})).await.expect(200);

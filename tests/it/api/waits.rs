@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
 use crate::support::guarded::Guarded;
-use crate::support::{Answer, Client, Site, raw};
+use crate::support::{Answer, Client, Testbed, raw};
 
 /// Sends a request and returns once the node reports it as waiting.
 async fn waiting(
@@ -37,7 +37,7 @@ async fn parked(client: &Client, count: u64) {
 
 #[tokio::test]
 async fn a_read_waits_for_a_value_to_appear_or_change() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let missing = waiting(client, Method::GET, "/kv/k?wait=1m", &[], "").await;
     let put = client.put("/kv/k", "one").await.expect(201);
@@ -72,7 +72,7 @@ async fn a_read_waits_for_a_value_to_appear_or_change() {
 
 #[tokio::test]
 async fn a_listing_waits_until_its_range_changes() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     client.put("/kv/app/a", "x").await.expect(201);
     for path in ["/scan/app", "/ls/app"] {
@@ -94,7 +94,7 @@ async fn a_listing_waits_until_its_range_changes() {
 
 #[tokio::test]
 async fn waiters_get_a_released_or_expired_lock_in_order() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let lease = r#"{"expected":{"absent":true},"data":"held","ttl":"1h"}"#;
     let held = client.post("/cas/lock", lease).await.expect(200);
@@ -126,7 +126,7 @@ async fn waiters_get_a_released_or_expired_lock_in_order() {
 
 #[tokio::test]
 async fn a_disconnect_cancels_the_request() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     client.put("/kv/lock", "held").await.expect(201);
     let request = raw::kept("PUT", "/kv/lock?wait=1m", &["If-None-Match: *"], "left");
@@ -147,8 +147,9 @@ async fn a_disconnect_cancels_the_request() {
 
 #[tokio::test]
 async fn waiting_requests_are_limited_and_end_on_shutdown() {
-    let site = Site::alone().set("limits.waiting_max", 2).set("limits.waiting_bytes_max", 1 << 20);
-    let mut node = site.node("n1", &[]).await;
+    let testbed =
+        Testbed::alone().set("limits.waiting_max", 2).set("limits.waiting_bytes_max", 1 << 20);
+    let mut node = testbed.node("n1", &[]).await;
     let client = node.client.clone();
     client.put("/kv/k", "held").await.expect(201);
     let absent = &[("if-none-match", "*")];
@@ -167,7 +168,7 @@ async fn waiting_requests_are_limited_and_end_on_shutdown() {
 
 #[tokio::test]
 async fn a_patch_waits_for_its_test() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     client.put_json("/kv/job", r#"{"state":"new"}"#).await.expect(201);
     let take = r#"[{"op":"test","path":"/state","value":"ready"},
@@ -186,9 +187,9 @@ async fn a_patch_waits_for_its_test() {
 async fn no_address_or_token_can_use_all_waiting_slots() {
     const FIRST: &[(&str, &str)] = &[("x-forwarded-for", "192.0.2.1")];
     const SECOND: &[(&str, &str)] = &[("x-forwarded-for", "192.0.2.2")];
-    let site = Site::alone().set("limits.waiting_max", 4);
-    let door = Guarded::at(site.set("http.trusted_proxies", vec!["127.0.0.0/8"])).await;
-    let client = || door.node.client.clone().with_token(&door.token(&["admin"], "1h"));
+    let testbed = Testbed::alone().set("limits.waiting_max", 4);
+    let guarded = Guarded::at(testbed.set("http.trusted_proxies", vec!["127.0.0.0/8"])).await;
+    let client = || guarded.node.client.clone().with_token(&guarded.token(&["admin"], "1h"));
     let (greedy, other) = (client(), client());
     let (long, short) = ("/kv/k?wait=5m", "/kv/k?wait=20s");
     let first = waiting(&greedy, Method::GET, long, FIRST, "").await;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::support::{Client, Events, Node, SOON, Site, ensure, eventually};
+use crate::support::{Client, Events, Node, SOON, Testbed, ensure, eventually};
 
 const INVENTED: &str = "00000000000000ff-3";
 const MIRROR: &str = "/watch/app?mirror=true";
@@ -21,7 +21,7 @@ async fn write_many(client: &Client, prefix: &str, count: usize) {
 
 #[tokio::test]
 async fn a_watch_reports_each_change_under_its_prefix_in_order() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let mut events = Events::open(node.http, "/watch/app", None).await;
     let mut bare = Events::open(node.http, "/watch/app?values=false", None).await;
@@ -56,7 +56,7 @@ async fn a_watch_reports_each_change_under_its_prefix_in_order() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_reconnecting_watcher_gets_missed_events_even_after_a_kill() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     let mut events = Events::open(node.http, "/watch/app", None).await;
     node.client.put("/kv/app/first", "x").await.expect(201);
     assert_eq!(events.told().await, "put app/first");
@@ -85,8 +85,8 @@ async fn a_reconnecting_watcher_gets_missed_events_even_after_a_kill() {
 
 #[tokio::test]
 async fn an_expired_or_foreign_position_causes_a_reset() {
-    let site = Site::alone().set("storage.feed_bytes_max", 1 << 20);
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("storage.feed_bytes_max", 1 << 20);
+    let node = testbed.node("n1", &[]).await;
     let first = node.client.get("/kv/none").await.header("kvs-position").unwrap().to_owned();
     write_many(&node.client, "app", 20_000).await;
     for position in [first.as_str(), INVENTED, "nonsense"] {
@@ -146,8 +146,8 @@ impl Mirror {
 
 #[tokio::test]
 async fn a_mirror_gets_all_values_and_starts_over_on_another_node() {
-    let site = Site::alone().set("revision_history_enabled", false);
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("revision_history_enabled", false);
+    let node = testbed.node("n1", &[]).await;
     let large = |letter: &str| json!(letter.repeat(100 << 10));
     write_many(&node.client, "app", 2500).await;
     node.client.put_json("/kv/app", large("a").to_string()).await.expect(201);
@@ -163,7 +163,7 @@ async fn a_mirror_gets_all_values_and_starts_over_on_another_node() {
     assert!(mirror.follow("ready").await);
     assert_eq!((mirror.resets, &mirror.copy["app"]), (1, &large("c")));
 
-    let other = site.node("n2", &[]).await;
+    let other = testbed.node("n2", &[]).await;
     mirror.move_to(&other).await;
     assert!(mirror.follow("ready").await);
     assert!(mirror.copy.is_empty());
@@ -178,7 +178,7 @@ async fn a_mirror_gets_all_values_and_starts_over_on_another_node() {
 
 #[tokio::test]
 async fn a_mirror_gets_the_current_value_for_a_version_that_is_gone() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let mut mirror = Mirror::begin(&node).await;
     // The history keeps only the later ones.
     for n in 0..=20 {
@@ -194,7 +194,7 @@ async fn a_mirror_gets_the_current_value_for_a_version_that_is_gone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mirror_is_ready_only_between_commits() {
     // Without a history, the versions that a slow mirror reads from the disk are gone.
-    let node = Site::alone().set("revision_history_enabled", false).node("n1", &[]).await;
+    let node = Testbed::alone().set("revision_history_enabled", false).node("n1", &[]).await;
     let mut mirror = Mirror::begin(&node).await;
     for (keys, rounds) in [(10, 0..30), (300, 30..36)] {
         let (client, last) = (node.client.clone(), json!(rounds.end - 1));
@@ -216,7 +216,7 @@ async fn a_mirror_is_ready_only_between_commits() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_mirror_that_is_ready_never_goes_back_in_time() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     write_many(&node.client, "app", 5000).await;
     // This key is listed last, so it changes between the start of the list and its turn.
     node.client.put_json("/kv/app/z", "0").await.expect(201);
@@ -261,7 +261,7 @@ async fn write_randomly(client: Client, seed: u64) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_mirror_ends_equal_whatever_happens_to_its_node() {
-    let mut cluster = Site::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().cluster(2).await;
     let mut mirror = Mirror::begin(&cluster.nodes[0]).await;
     for round in 0..3 {
         let clients = (0..4).map(|n| {

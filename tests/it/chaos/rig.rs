@@ -24,7 +24,7 @@ use crate::support::netns::{self, Networks};
 use crate::support::node::{Surroundings, copy_directory};
 use crate::support::proxy::{Addresses, Link, Proxy};
 use crate::support::skew::{Skew, SkewedClock};
-use crate::support::{Client, Node, SOON, Site, cluster::converged, ensure, eventually, peer};
+use crate::support::{Client, Node, SOON, Testbed, cluster::converged, ensure, eventually, peer};
 
 pub const NODES: usize = 4;
 /// The first nodes decide the strong keys.
@@ -48,21 +48,21 @@ pub struct Rig {
     small_disk: Option<PathBuf>,
     /// Whether clients need HTTPS and a token.
     is_guarded: bool,
-    pub site: Site,
+    pub testbed: Testbed,
 }
 
 impl Rig {
     /// If `is_guarded` is set, clients need HTTPS and a token.
     pub async fn new(seed: u64, is_guarded: bool) -> Self {
         let (proxy, networks, addresses) = network(seed).await;
-        let site = Site::clustered();
-        let (site, token) = match is_guarded {
-            true => rotation::guarded(site),
-            false => (site.set("http.insecure", true), String::new()),
+        let testbed = Testbed::clustered();
+        let (testbed, token) = match is_guarded {
+            true => rotation::guarded(testbed),
+            false => (testbed.set("http.insecure", true), String::new()),
         };
-        let clocks = clocks(&site);
+        let clocks = clocks(&testbed);
         let small_disk = netns::is_inside().then(|| {
-            let dir = PathBuf::from(site.file("disk"));
+            let dir = PathBuf::from(testbed.file("disk"));
             let shown = dir.display();
             netns::must(&format!(
                 "mkdir -p {shown}; mount -t tmpfs -o size={SMALL_DISK_MIB}m none {shown}"
@@ -74,8 +74,8 @@ impl Rig {
         for number in 0..NODES {
             let (home, face) = (addresses.homes[number], addresses.faces[number]);
             let name = format!("n{}", number + 1);
-            site.certify_at(&name, "", &home.to_string());
-            let mut place = site.place(&name, &[]);
+            testbed.certify_at(&name, "", &home.to_string());
+            let mut place = testbed.place(&name, &[]);
             if is_guarded {
                 place.guard(&token);
             }
@@ -111,7 +111,7 @@ impl Rig {
             links,
             small_disk,
             is_guarded,
-            site,
+            testbed,
         };
         rig.converged().await;
         rig.nodes[0].init_quorum().await;
@@ -246,7 +246,8 @@ impl Rig {
 
     /// Snapshots the node's disk and rolls it back after `meanwhile` requests.
     pub async fn set_back(&mut self, at: usize, crowd: &Crowd, meanwhile: usize) {
-        let (data, copy) = (self.nodes[at].place.data_dir(), PathBuf::from(self.site.file("copy")));
+        let (data, copy) =
+            (self.nodes[at].place.data_dir(), PathBuf::from(self.testbed.file("copy")));
         self.nodes[at].kill();
         copy_directory(&data, &copy);
         self.restart(at).await;
@@ -314,7 +315,7 @@ impl Rig {
             let first = export.iter().zip(&exports[0]).find(|(theirs, ours)| theirs != ours);
             assert!(*export == exports[0], "{} exports other bytes: {first:?}", node.place.name);
         }
-        let digest_key = peer::secret(&self.site).digest_key();
+        let digest_key = peer::secret(&self.testbed).digest_key();
         for node in &mut self.nodes {
             node.stop().await;
         }
@@ -359,10 +360,10 @@ async fn network(seed: u64) -> (Proxy, Option<Networks>, Addresses) {
 }
 
 /// Returns one clock per node, or none if the C library cannot be built.
-fn clocks(site: &Site) -> Vec<SkewedClock> {
-    match Skew::build(site.file("").as_ref()) {
+fn clocks(testbed: &Testbed) -> Vec<SkewedClock> {
+    match Skew::build(testbed.file("").as_ref()) {
         Ok(skew) => {
-            (0..NODES).map(|at| skew.clock(site.file(&format!("clock{at}")).as_ref())).collect()
+            (0..NODES).map(|at| skew.clock(testbed.file(&format!("clock{at}")).as_ref())).collect()
         }
         Err(_) => Vec::new(),
     }

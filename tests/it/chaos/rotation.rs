@@ -6,7 +6,7 @@ use super::clients::Crowd;
 use super::rig::Rig;
 use crate::support::cluster::have_read;
 use crate::support::command::kvs;
-use crate::support::{SOON, Site, ensure, eventually};
+use crate::support::{SOON, Testbed, ensure, eventually};
 
 #[derive(Clone, Copy, Debug)]
 pub enum Rotation {
@@ -20,16 +20,16 @@ pub enum Rotation {
 pub const ALL: [Rotation; 3] = [Rotation::Authority, Rotation::GossipKey, Rotation::SigningKey];
 
 /// Enables HTTPS and authentication on a site, and returns a token for it.
-pub fn guarded(site: Site) -> (Site, String) {
-    let keys = site.file("keys");
-    let site = site.secure().set("auth.keys_dir", keys);
-    let token = sign(&site, "first");
-    (site, token)
+pub fn guarded(testbed: Testbed) -> (Testbed, String) {
+    let keys = testbed.file("keys");
+    let testbed = testbed.secure().set("auth.keys_dir", keys);
+    let token = sign(&testbed, "first");
+    (testbed, token)
 }
 
 /// Creates a key pair and returns a token signed with it.
-fn sign(site: &Site, key: &str) -> String {
-    let file = site.file(&format!("keys/{key}"));
+fn sign(testbed: &Testbed, key: &str) -> String {
+    let file = testbed.file(&format!("keys/{key}"));
     kvs(["token", "key", "--file", &file]).expect(0);
     let made = kvs(["token", "new", "--key", &file, "--scope", "admin", "--expires", "1h"]);
     made.expect(0).text().trim().to_owned()
@@ -40,7 +40,7 @@ impl Rotation {
         match self {
             Self::Authority => replace_authority(rig, crowd).await,
             Self::GossipKey => {
-                kvs(["gossip-key", "rotate", "--file", &rig.site.file("secret")]).expect(0);
+                kvs(["gossip-key", "rotate", "--file", &rig.testbed.file("secret")]).expect(0);
                 for node in &rig.nodes {
                     node.logs(&["INFO", "all members use the same gossip key"]).await;
                 }
@@ -56,7 +56,7 @@ impl Rotation {
 }
 
 async fn replace_authority(rig: &mut Rig, crowd: &Crowd) {
-    let file = |name: &str| rig.site.file(name);
+    let file = |name: &str| rig.testbed.file(name);
     let read = |name: &str| fs::read_to_string(file(name)).expect("it is there");
     kvs(["cert", "ca", "--dir", &file("new")]).expect(0);
     let new = read("new/ca.pem");
@@ -64,7 +64,7 @@ async fn replace_authority(rig: &mut Rig, crowd: &Crowd) {
     have_read(&rig.nodes, 1).await;
     for (at, node) in rig.nodes.iter().enumerate() {
         let name = &node.place.name;
-        rig.site.certify_at(name, "new", &rig.home(at).to_string());
+        rig.testbed.certify_at(name, "new", &rig.home(at).to_string());
         for made in [format!("{name}-key.pem"), format!("{name}.pem")] {
             fs::write(file(&made), read(&format!("new/{made}"))).expect("written");
         }
@@ -72,7 +72,7 @@ async fn replace_authority(rig: &mut Rig, crowd: &Crowd) {
     rig.renew_clients(None);
     // Both the HTTP and peer listeners reload.
     have_read(&rig.nodes, 3).await;
-    fs::write(rig.site.file("ca.pem"), new).expect("written");
+    fs::write(rig.testbed.file("ca.pem"), new).expect("written");
     have_read(&rig.nodes, 4).await;
     rig.renew_clients(None);
     crowd.goes_on(100).await;
@@ -80,7 +80,7 @@ async fn replace_authority(rig: &mut Rig, crowd: &Crowd) {
 
 async fn replace_signing_key(rig: &mut Rig, crowd: &Crowd) {
     let before = rig.nodes[0].client.clone();
-    let token = sign(&rig.site, "second");
+    let token = sign(&rig.testbed, "second");
     for node in &rig.nodes {
         let client = node.client.clone().with_token(&token);
         eventually(SOON, "the new token opens each node", async || {
@@ -92,7 +92,7 @@ async fn replace_signing_key(rig: &mut Rig, crowd: &Crowd) {
     rig.renew_clients(Some(&token));
     // Let requests that use the old token finish.
     crowd.goes_on(100).await;
-    fs::remove_file(rig.site.file("keys/first.pub.pem")).expect("it is there");
+    fs::remove_file(rig.testbed.file("keys/first.pub.pem")).expect("it is there");
     eventually(SOON, "the token of before opens nothing", async || {
         let answer = before.get("/kv/none").await;
         ensure(answer.status == 401, || answer.text())

@@ -197,8 +197,15 @@ fn start_job(rig: &Rig, at: usize, ttl: &str, script: &str) -> Child {
         "--wait",
         "60s",
     ]);
-    command.args(["--", "flock", "-n", "-E", &TWO_HOLDERS.to_string(), &rig.site.file("referee")]);
-    let script = format!("echo $KVS_LOCK_TIMESTAMP >> {}; {script}", rig.site.file("tokens"));
+    command.args([
+        "--",
+        "flock",
+        "-n",
+        "-E",
+        &TWO_HOLDERS.to_string(),
+        &rig.testbed.file("referee"),
+    ]);
+    let script = format!("echo $KVS_LOCK_TIMESTAMP >> {}; {script}", rig.testbed.file("tokens"));
     command.args(["sh", "-c", &script]).stderr(Stdio::piped()).kill_on_drop(true);
     command.spawn().expect("kvs starts")
 }
@@ -209,7 +216,7 @@ async fn ends_with(job: Child, code: i32) {
 }
 
 fn tokens(rig: &Rig) -> Vec<u64> {
-    let text = std::fs::read_to_string(rig.site.file("tokens")).unwrap_or_default();
+    let text = std::fs::read_to_string(rig.testbed.file("tokens")).unwrap_or_default();
     text.lines().map(|line| line.parse().expect("a timestamp")).collect()
 }
 

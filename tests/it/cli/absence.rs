@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::commands::on;
 use crate::support::cluster::converged;
-use crate::support::{Events, Node, SOON, Site, ensure, eventually};
+use crate::support::{Events, Node, SOON, Testbed, ensure, eventually};
 
 /// Waits until `node` reports that its only peer is missing `count` writes. `node` must sort last
 /// by name.
@@ -19,9 +19,9 @@ async fn is_ahead_by(node: &Node, count: u64) {
 
 #[tokio::test]
 async fn status_counts_what_a_member_has_missed_since_it_left() {
-    let site = Site::clustered().steady();
-    let stays = site.node("n2", &[]).await;
-    let mut leaves = site.node("n1", &[&stays]).await;
+    let testbed = Testbed::clustered().steady();
+    let stays = testbed.node("n2", &[]).await;
+    let mut leaves = testbed.node("n1", &[&stays]).await;
     leaves.serves().await;
     stays.client.put("/kv/shared", "x").await.expect(201);
     is_ahead_by(&stays, 0).await;
@@ -50,9 +50,9 @@ async fn status_counts_what_a_member_has_missed_since_it_left() {
 
 #[tokio::test]
 async fn a_value_that_is_let_go_is_a_delete_for_watchers_and_can_be_restored() {
-    let site = Site::clustered().set("storage.tombstones_kept", "1s");
-    let stays = site.node("n1", &[]).await;
-    let mut away = site.node("n2", &[&stays]).await;
+    let testbed = Testbed::clustered().set("storage.tombstones_kept", "1s");
+    let stays = testbed.node("n1", &[]).await;
+    let mut away = testbed.node("n2", &[&stays]).await;
     away.serves().await;
     let uuid = stays.client.put("/kv/app/k", "old").await.expect(201).uuid();
     converged(&[&stays, &away], SOON).await;

@@ -12,7 +12,7 @@ use crate::support::client::noise;
 use crate::support::command::{binary, clean, finish, kvs, mode};
 pub(super) use crate::support::command::{on, on_with};
 use crate::support::relay::free_port;
-use crate::support::{Site, client::text};
+use crate::support::{Testbed, client::text};
 
 /// Writes a file and creates its parent directories.
 pub fn write(path: &Path, content: &[u8], mode: u32) {
@@ -23,7 +23,7 @@ pub fn write(path: &Path, content: &[u8], mode: u32) {
 
 #[tokio::test]
 async fn put_get_and_delete_handle_one_key() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let put = ["-o", "json", "put", "a/b c", "hello", "--content-type=application/octet-stream"];
     let put = on(&node, &put).expect(0).json();
     assert_eq!((&put["key"], &put["scope"]), (&json!("a/b c"), &json!("local")));
@@ -66,7 +66,7 @@ async fn put_get_and_delete_handle_one_key() {
 
 #[tokio::test]
 async fn swaps() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let swap = |arguments: &[&str]| {
         let all = [&["-o", "json", "cas", "k"][..], arguments].concat();
         on(&node, &all)
@@ -104,7 +104,7 @@ async fn swaps() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_directory_becomes_keys_and_an_export_is_the_same_from_every_node() {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let root = tempfile::tempdir().expect("a directory");
     let large = noise(3 << 20, 5);
@@ -173,8 +173,8 @@ fn awkward() -> Vec<(&'static str, Vec<u8>)> {
 
 #[tokio::test]
 async fn an_export_that_is_imported_again_has_the_same_bytes_and_types() {
-    let site = Site::alone();
-    let (from, to) = (site.node("n1", &[]).await, site.node("n2", &[]).await);
+    let testbed = Testbed::alone();
+    let (from, to) = (testbed.node("n1", &[]).await, testbed.node("n2", &[]).await);
     let values = awkward();
     for (n, (content_type, value)) in values.iter().enumerate() {
         let headers = [("content-type", *content_type)];
@@ -183,7 +183,7 @@ async fn an_export_that_is_imported_again_has_the_same_bytes_and_types() {
         put.expect(201);
     }
     let exported = on(&from, &["export"]).expect(0).out;
-    let file = site.file("export.ndjson");
+    let file = testbed.file("export.ndjson");
     write(Path::new(&file), &exported, 0o600);
     for (arguments, input) in [(["import", "-"], &exported[..]), (["import", &file], b"")] {
         on_with(&to, &arguments, input).expect(0);
@@ -208,7 +208,7 @@ async fn an_export_that_is_imported_again_has_the_same_bytes_and_types() {
 
 #[tokio::test]
 async fn listings_and_the_state_of_a_cluster() {
-    let cluster = Site::clustered().steady().cluster(2).await;
+    let cluster = Testbed::clustered().steady().cluster(2).await;
     let node = &cluster.nodes[0];
     let lines: String =
         (0..1200).map(|n| format!("{{\"key\":\"many/{n:04}\",\"data\":{n}}}\n")).collect();
@@ -242,7 +242,8 @@ async fn listings_and_the_state_of_a_cluster() {
 
 #[tokio::test]
 async fn exit_codes_distinguish_rejected_from_unreachable() {
-    let mut node = Site::alone().set("http.listen", free_port().to_string()).node("n1", &[]).await;
+    let mut node =
+        Testbed::alone().set("http.listen", free_port().to_string()).node("n1", &[]).await;
     on(&node, &["put", "a", "x"]).expect(0);
     on(&node, &["get", "b"]).failed(1, &["kvs: no such key: "]);
     kvs(["--url", "nonsense", "get", "a"]).expect(2);

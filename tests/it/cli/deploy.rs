@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use crate::support::command::{binary, clean, finish, kvs, on};
-use crate::support::{SOON, Site, ensure, eventually};
+use crate::support::{SOON, Testbed, ensure, eventually};
 
 #[test]
 fn the_script_refuses_a_bad_inventory_before_it_contacts_a_host() {
@@ -52,7 +52,7 @@ fn an_inventory_may_have_comments_host_names_ipv6_and_any_line_ends() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn waiting_names_the_member_that_is_missing() {
-    let mut cluster = Site::clustered().steady().cluster(3).await;
+    let mut cluster = Testbed::clustered().steady().cluster(3).await;
     let [n1, _, n3] = &mut cluster.nodes[..] else { panic!("three nodes") };
     let wait = |words: &[&str]| on(n1, &[&["cluster", "wait"], words].concat());
     wait(&["n1", "n2", "n3"]).expect(0);

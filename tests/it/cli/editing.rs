@@ -7,11 +7,11 @@ use serde_json::json;
 
 use super::commands::on;
 use crate::support::command::{Ended, binary, finish, in_terminal, kvs};
-use crate::support::{Node, Site};
+use crate::support::{Node, Testbed};
 
 #[tokio::test]
 async fn touch_gives_a_value_a_new_lifetime() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     on(&node, &["touch", "k", "--ttl", "1h"]).failed(1, &["kvs: no such key: "]);
     on(&node, &["put", "k", "value"]).expect(0);
     let touched =
@@ -36,7 +36,7 @@ fn edit((node, dir): (&Node, &Path), key: &str, script: &str) -> Ended {
 
 #[tokio::test]
 async fn an_edit_is_written_unless_the_value_has_changed_and_is_never_lost() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     on(&node, &["put", "app/limits", r#"{"n": 1}"#, "--json", "--ttl", "1h"]).expect(0);
     let dir = tempfile::tempdir().unwrap();
     let at = (&node, dir.path());
@@ -83,7 +83,7 @@ fn kvs_explains_itself() {
 
 #[tokio::test]
 async fn a_key_keeps_its_type_if_the_value_fits() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let write = async |line: &str, expected: &str| {
         let warning = on(&node, &line.split(' ').collect::<Vec<_>>()).expect(0).err;
         assert_eq!(node.client.get("/kv/k").await.header("content-type"), Some(expected), "{line}");

@@ -8,12 +8,12 @@ use reqwest::Method;
 
 use crate::support::client::noise;
 use crate::support::command::{kvs, kvs_with};
-use crate::support::{Node, Site};
+use crate::support::{Node, Testbed};
 
 /// Starts a node, and returns the path that its backup `monday` will have.
-async fn node_with_backups(site: Site) -> (Node, String) {
-    let dir = site.file("backups");
-    (site.set("backup.dir", dir.as_str()).node("n1", &[]).await, format!("{dir}/monday"))
+async fn node_with_backups(testbed: Testbed) -> (Node, String) {
+    let dir = testbed.file("backups");
+    (testbed.set("backup.dir", dir.as_str()).node("n1", &[]).await, format!("{dir}/monday"))
 }
 
 /// Reads all database files in a backup or data directory.
@@ -37,7 +37,7 @@ fn damage(dir: impl AsRef<Path>, extension: &str) {
 
 #[tokio::test]
 async fn an_export_from_a_backup_undoes_a_delete() {
-    let (mut node, backup) = node_with_backups(Site::alone()).await;
+    let (mut node, backup) = node_with_backups(Testbed::alone()).await;
     let url = node.url().to_owned();
     let json = [("content-type", "application/json")];
     node.client.send(Method::PUT, "/kv/app/json", &json, "{\n}").await.expect(201);
@@ -72,7 +72,7 @@ async fn an_export_from_a_backup_undoes_a_delete() {
 #[tokio::test]
 async fn an_export_continues_past_a_damaged_block_and_fails() {
     const KEYS: usize = 300;
-    let (node, backup) = node_with_backups(Site::alone()).await;
+    let (node, backup) = node_with_backups(Testbed::alone()).await;
     for n in 0..KEYS {
         // Small enough to be stored in its record.
         node.client.put(&format!("/kv/k/{n:03}"), noise(500, n as u64)).await.expect(201);
@@ -91,7 +91,7 @@ async fn an_export_continues_past_a_damaged_block_and_fails() {
 
 #[tokio::test]
 async fn an_export_from_a_backup_with_a_missing_file_fails() {
-    let (node, backup) = node_with_backups(Site::alone()).await;
+    let (node, backup) = node_with_backups(Testbed::alone()).await;
     node.client.put("/kv/a", "x").await.expect(201);
     kvs(["--url", node.url(), "backup", "monday"]).expect(0);
     // RocksDB opens a database without its logs and options, and does not notice the loss.
@@ -107,7 +107,7 @@ async fn an_export_from_a_backup_with_a_missing_file_fails() {
 
 #[tokio::test]
 async fn an_export_salvages_a_database_that_cannot_be_opened() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     for n in 0..300 {
         node.client.put(&format!("/kv/k/{n:03}"), noise(1000, n)).await.expect(201);
     }
@@ -118,7 +118,7 @@ async fn an_export_salvages_a_database_that_cannot_be_opened() {
     let exported = kvs(["export", "--from", &data]).expect(1);
     assert!(files(&data) == before, "the directory was modified");
     assert!(exported.err.contains("values may be missing"), "{}", exported.err);
-    let empty = Site::alone().node("n2", &[]).await;
+    let empty = Testbed::alone().node("n2", &[]).await;
     kvs_with(["--url", empty.url(), "import", "-"], &exported.out).expect(0);
     for key in ["/kv/k/000", "/kv/k/299"] {
         empty.client.get(key).await.expect(200);

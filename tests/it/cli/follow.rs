@@ -9,7 +9,7 @@ use tokio::process::ChildStdout;
 use super::commands::on;
 use crate::support::command::{binary, clean};
 use crate::support::relay::free_port;
-use crate::support::{Node, SOON, Site, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, ensure, eventually};
 
 /// Spawns a command against `node` with piped output.
 fn start(node: &Node, arguments: &[&str]) -> Child {
@@ -21,7 +21,7 @@ fn start(node: &Node, arguments: &[&str]) -> Child {
 
 #[tokio::test]
 async fn ls_shows_names_and_del_takes_a_prefix() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     for key in ["app", "app/a", "app/b/c", "app/b/d", "apple"] {
         on(&node, &["put", key, "x"]).expect(0);
     }
@@ -38,8 +38,8 @@ async fn ls_shows_names_and_del_takes_a_prefix() {
 
 #[tokio::test]
 async fn watch_resumes_after_the_node_restarts() {
-    let site = Site::alone().set("http.listen", free_port().to_string());
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("http.listen", free_port().to_string());
+    let node = testbed.node("n1", &[]).await;
     let mut watch = start(&node, &["-o", "json", "watch", "app"]);
     let output = ChildStdout::from_std(watch.stdout.take().unwrap()).unwrap();
     let mut lines = BufReader::new(output).lines();
@@ -67,9 +67,9 @@ async fn watch_resumes_after_the_node_restarts() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn watch_leaves_a_frozen_node() {
-    let site = Site::alone();
-    let first = site.node("n1", &[]).await;
-    let second = site.node("n2", &[]).await;
+    let testbed = Testbed::alone();
+    let first = testbed.node("n1", &[]).await;
+    let second = testbed.node("n2", &[]).await;
     let mut command = clean(binary());
     command.args(["--url", &format!("{},{}", first.url(), second.url()), "watch", "app"]);
     let mut watch = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
@@ -84,7 +84,7 @@ async fn watch_leaves_a_frozen_node() {
 
 #[tokio::test]
 async fn wait_ends_when_its_condition_holds() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let ends = async |mut waits: Child| {
         eventually(SOON, "it ends", async || waits.try_wait().unwrap().ok_or("it waits".to_owned()))
             .await
@@ -108,7 +108,7 @@ async fn wait_ends_when_its_condition_holds() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let shown = on(&node, &["lock", "l", "--", "sh", "-c", "echo $KVS_LOCK_KEY; exit 7"]);
     assert_eq!(shown.expect(7).out, b"l\n");
     node.client.get("/kv/l").await.refused(404, "key_not_found");
@@ -147,7 +147,7 @@ async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn lock_is_acquired_after_waiting_longer_than_its_lease() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     on(&node, &["put", "l", "taken", "--ttl", "5s"]).expect(0);
     on(&node, &["lock", "l", "--ttl", "4s", "--wait", "60s", "--", "true"]).expect(0);
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::commands::{on, on_with, write};
 use crate::support::client::noise;
 use crate::support::guarded::Guarded;
-use crate::support::{Node, Site};
+use crate::support::{Node, Testbed};
 
 fn import(node: &Node, from: &str, input: &str) -> Value {
     let arguments = ["-o", "json", "import", "--changed", "--prefix", "p", from];
@@ -26,7 +26,7 @@ async fn revisions(node: &Node, key: &str) -> usize {
 
 #[tokio::test]
 async fn only_files_with_other_bytes_or_another_type_are_written() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let home = tempfile::tempdir().expect("a directory");
     let dir = home.path().to_str().expect("text");
     let file = |name: &str, content: &[u8]| write(&home.path().join(name), content, 0o644);
@@ -66,7 +66,7 @@ async fn only_files_with_other_bytes_or_another_type_are_written() {
 
 #[tokio::test]
 async fn a_new_lifetime_is_applied_without_a_new_revision() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let load = |life: &str| import(&node, "-", &format!(r#"{{"key":"a","data":1{life}}}"#));
     let expiry = async || {
         let response = node.client.get("/kv/p/a").await.expect(200);

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::commands::on;
 use crate::support::command::{binary, clean, finish, in_terminal};
-use crate::support::{Node, SOON, Site};
+use crate::support::{Node, SOON, Testbed};
 
 /// A shell with a child that runs for longer than any test waits.
 const NESTED: &str = "ulimit -c 0; sh -c 'echo started; exec sleep 100'; true";
@@ -21,7 +21,7 @@ const STRAY: &str = r#"setsid sh -c 'trap "" TERM; echo started; exec sleep 100'
 
 /// Starts a node whose strong requests outlast a stall.
 async fn lone_node() -> Node {
-    Site::alone().set("quorum.timeout", "60s").node("n1", &[]).await
+    Testbed::alone().set("quorum.timeout", "60s").node("n1", &[]).await
 }
 
 /// Runs `script` under the lock `key` and waits for its first line of output.
@@ -83,7 +83,7 @@ async fn the_lock_is_held_until_the_group_is_empty() {
 
 #[tokio::test]
 async fn a_holder_on_another_node_is_reported_even_before_the_first_renewal() {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let mut child = hold(&cluster.nodes[0], "l", "5m", "echo started; cat").await;
     cluster.nodes[1].client.put("/kv/l", "theirs").await;
     cluster.nodes[0].reads("/kv/l", "theirs").await;

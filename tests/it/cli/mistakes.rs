@@ -10,7 +10,7 @@ use kvs_core::model::Timestamp;
 use kvs_runtime::certificate;
 use kvs_runtime::clock::{Clock, Source};
 
-use crate::support::Site;
+use crate::support::Testbed;
 use crate::support::command::{binary, clean, finish, kvs, kvs_with};
 
 /// The arguments, stdin and expected fragments of the error message.
@@ -219,15 +219,15 @@ fn certificates_made_at(at: u64, dir: &Path) {
 #[tokio::test]
 async fn config_check_opens_the_files_and_lists_every_problem() {
     use std::os::unix::fs::PermissionsExt;
-    let site = Site::clustered();
-    site.certify("n2");
-    let shared = site.file("");
+    let testbed = Testbed::clustered();
+    testbed.certify("n2");
+    let shared = testbed.file("");
     // Issued in 2020 and expired in 2022.
     certificates_made_at(1_577_836_800_000_000, Path::new(&shared));
     let encrypted =
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
-    fs::write(site.file("locked.pem"), encrypted).expect("written");
-    let place = site.place("n1", &[]);
+    fs::write(testbed.file("locked.pem"), encrypted).expect("written");
+    let place = testbed.place("n1", &[]);
     place.write_config();
     let file = place.config_file();
     let file = file.to_str().expect("text");
@@ -238,29 +238,29 @@ async fn config_check_opens_the_files_and_lists_every_problem() {
         kvs(line.into_iter().chain(sets))
     };
     assert!(check(&[]).expect(0).err.is_empty(), "nothing is wrong");
-    let none = || site.file("none");
+    let none = || testbed.file("none");
     for (sets, words) in [
         (vec![("peer.cert", none())], &["none: No such file", "kvs cert node n1"][..]),
         (vec![("peer.ca", none())], &["none: No such file", "copy the cluster's"]),
         (vec![("gossip.key_file", none())], &["gossip.key_file", "file from another node"]),
-        (vec![("peer.key", site.file("n2-key.pem"))], &["n2-key.pem", "does not match"]),
+        (vec![("peer.key", testbed.file("n2-key.pem"))], &["n2-key.pem", "does not match"]),
         (
-            vec![("peer.key", site.file("locked.pem"))],
+            vec![("peer.key", testbed.file("locked.pem"))],
             &["encrypted with a passphrase", "openssl pkey"],
         ),
-        (vec![("peer.key", site.file("n1.pem"))], &["it is a certificate"]),
-        (vec![("peer.cert", site.file("n1-key.pem"))], &["it is a private key"]),
-        (vec![("peer.cert", site.file("secret"))], &["it is a cluster's secret file"]),
+        (vec![("peer.key", testbed.file("n1.pem"))], &["it is a certificate"]),
+        (vec![("peer.cert", testbed.file("n1-key.pem"))], &["it is a private key"]),
+        (vec![("peer.cert", testbed.file("secret"))], &["it is a cluster's secret file"]),
         (vec![("node.name", "n2".to_owned())], &["does not list node.name `n2`"]),
         (
             vec![
-                ("peer.ca", site.file("old-ca.pem")),
-                ("peer.cert", site.file("old-n1.pem")),
-                ("peer.key", site.file("old-n1-key.pem")),
+                ("peer.ca", testbed.file("old-ca.pem")),
+                ("peer.cert", testbed.file("old-n1.pem")),
+                ("peer.key", testbed.file("old-n1-key.pem")),
             ],
             &["old-n1.pem: expired at 20"],
         ),
-        (vec![("gossip.key_file", site.file("n1.pem"))], &["not a cluster secret file"]),
+        (vec![("gossip.key_file", testbed.file("n1.pem"))], &["not a cluster secret file"]),
     ] {
         let said = check(&sets).expect(2);
         println!("{}", said.err);
@@ -273,7 +273,7 @@ async fn config_check_opens_the_files_and_lists_every_problem() {
     // Invalid values and invalid files are reported together.
     let many = [
         ("peer.cert", none()),
-        ("peer.key", site.file("n1.pem")),
+        ("peer.key", testbed.file("n1.pem")),
         ("gossip.key_file", none()),
         ("gossip.seeds", "udp://a:1,b".to_owned()),
         ("sync.interval", "soon".to_owned()),
@@ -283,7 +283,7 @@ async fn config_check_opens_the_files_and_lists_every_problem() {
     let faults = said.err.lines().filter(|line| !line.starts_with("kvs: warning: "));
     assert_eq!(faults.count(), 6, "{}", said.err);
     // A world-readable secret triggers a warning.
-    let secret = site.file("secret");
+    let secret = testbed.file("secret");
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o644)).expect("set");
     let said = check(&[]).expect(0);
     assert!(said.err.contains("warning: ") && said.err.contains("chmod 600"), "{}", said.err);

@@ -13,11 +13,11 @@ use serde_json::json;
 
 use crate::support::command::{Ended, kvs};
 use crate::support::node::{Place, Surroundings};
-use crate::support::{Node, SOON, Site};
+use crate::support::{Node, SOON, Testbed};
 
 /// Returns a stopped node with one value.
-async fn filled(site: &Site) -> Node {
-    let mut node = site.node("n1", &[]).await;
+async fn filled(testbed: &Testbed) -> Node {
+    let mut node = testbed.node("n1", &[]).await;
     node.client.put("/kv/kept", "value").await.expect(201);
     node.stop().await;
     node
@@ -35,7 +35,7 @@ fn check(place: &Place) -> Ended {
 
 #[tokio::test]
 async fn an_invalid_configuration() {
-    let site = Site::clustered();
+    let testbed = Testbed::clustered();
     for (key, value, words) in [
         ("http.lsiten", "127.0.0.1:1".into(), ["unknown key", "http.lsiten", "`http.listen`"]),
         ("cas_enablet", true.into(), ["unknown key", "cas_enablet", "`cas_enabled`"]),
@@ -52,13 +52,13 @@ async fn an_invalid_configuration() {
         ("sync.push", "perhaps".into(), ["sync.push", "bool", "perhaps"]),
     ] {
         let value: toml::Value = value;
-        let mut place = site.place("n1", &[]);
+        let mut place = testbed.place("n1", &[]);
         place.set(key, value);
         place.start_in_vain().failed(2, &words);
         assert!(!place.data_dir().exists(), "{key}: nothing was made");
         check(&place).failed(2, &words);
     }
-    let place = site.place("n1", &[]);
+    let place = testbed.place("n1", &[]);
     fs::write(place.config_file(), "[node\n").expect("written");
     check(&place).failed(2, &["kvs.toml"]);
     let missing = ["serve", "--config", "/nonexistent/kvs.toml"];
@@ -67,7 +67,7 @@ async fn an_invalid_configuration() {
 
 #[tokio::test]
 async fn a_port_that_is_in_use() {
-    let site = Site::clustered();
+    let testbed = Testbed::clustered();
     let tcp = TcpListener::bind("127.0.0.1:0").expect("a port");
     let udp = UdpSocket::bind("127.0.0.1:0").expect("a port");
     for (key, taken) in [
@@ -76,7 +76,7 @@ async fn a_port_that_is_in_use() {
         ("peer.listen", udp.local_addr()),
     ] {
         let taken = taken.expect("an address").to_string();
-        let mut place = site.place("n1", &[]);
+        let mut place = testbed.place("n1", &[]);
         place.set(key, taken.as_str());
         place.start_in_vain().failed(2, &[key, &taken, "cannot listen", "in use"]);
         assert!(!place.data_dir().exists(), "{key}: nothing was made");
@@ -85,46 +85,54 @@ async fn a_port_that_is_in_use() {
 
 #[tokio::test]
 async fn unusable_cluster_files() {
-    let site = Site::clustered();
-    let others = Site::clustered();
-    site.certify("n1");
-    site.certify("n2");
+    let testbed = Testbed::clustered();
+    let others = Testbed::clustered();
+    testbed.certify("n1");
+    testbed.certify("n2");
     others.certify("n1");
-    fs::write(site.file("empty"), "").expect("written");
-    fs::write(site.file("later"), "format = 2\nother = 1\n").expect("written");
-    let none = site.file("none");
+    fs::write(testbed.file("empty"), "").expect("written");
+    fs::write(testbed.file("later"), "format = 2\nother = 1\n").expect("written");
+    let none = testbed.file("none");
     for (key, file, words) in [
         ("gossip.key_file", none.clone(), ["gossip.key_file", "none", "kvs gossip-key new"]),
-        ("gossip.key_file", site.file("empty"), ["gossip.key_file", "empty", "gossip-key new"]),
-        ("gossip.key_file", site.file("later"), ["gossip.key_file", "format 2", "newer version"]),
+        ("gossip.key_file", testbed.file("empty"), ["gossip.key_file", "empty", "gossip-key new"]),
+        (
+            "gossip.key_file",
+            testbed.file("later"),
+            ["gossip.key_file", "format 2", "newer version"],
+        ),
         ("peer.ca", none.clone(), ["cannot read", "none", "kvs cert ca"]),
         ("peer.cert", none.clone(), ["cannot read", "none", "kvs cert node n1"]),
         ("peer.key", none.clone(), ["cannot read", "none", "kvs cert node n1"]),
-        ("peer.ca", site.file("empty"), ["empty", "no PEM certificate", "kvs cert ca"]),
-        ("peer.ca", site.file("n2.pem"), ["n2.pem", "not a CA certificate", "ca.pem"]),
+        ("peer.ca", testbed.file("empty"), ["empty", "no PEM certificate", "kvs cert ca"]),
+        ("peer.ca", testbed.file("n2.pem"), ["n2.pem", "not a CA certificate", "ca.pem"]),
         ("peer.ca", others.file("ca.pem"), ["n1.pem", "not signed by", "kvs cert node n1"]),
         ("peer.cert", others.file("n1.pem"), ["n1-key.pem", "does not match", "kvs cert node n1"]),
-        ("peer.key", site.file("n2-key.pem"), ["n2-key.pem", "does not match", "kvs cert node n1"]),
-        ("peer.key", site.file("n1.pem"), ["n1.pem", "private key", "kvs cert node n1"]),
+        (
+            "peer.key",
+            testbed.file("n2-key.pem"),
+            ["n2-key.pem", "does not match", "kvs cert node n1"],
+        ),
+        ("peer.key", testbed.file("n1.pem"), ["n1.pem", "private key", "kvs cert node n1"]),
     ] {
-        let mut place = site.place("n1", &[]);
+        let mut place = testbed.place("n1", &[]);
         place.set(key, file);
         place.start_in_vain().failed(2, &words);
         assert!(!place.data_dir().exists(), "{key}: nothing was made");
     }
     // The certificate is for a different name.
-    let mut place = site.place("n1", &[]);
-    place.set("peer.cert", site.file("n2.pem"));
-    place.set("peer.key", site.file("n2-key.pem"));
+    let mut place = testbed.place("n1", &[]);
+    place.set("peer.cert", testbed.file("n2.pem"));
+    place.set("peer.key", testbed.file("n2-key.pem"));
     place.start_in_vain().failed(2, &["n2.pem", "does not list node.name `n1`"]);
 }
 
 #[tokio::test]
 async fn a_directory_in_use_by_another_process() {
-    let site = Site::alone();
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone();
+    let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/kept", "value").await.expect(201);
-    let mut second = site.place("n2", &[]);
+    let mut second = testbed.place("n2", &[]);
     let held = node.place.data_dir();
     second.set("node.data_dir", held.to_str().expect("text"));
     second.start_in_vain().failed(2, &["node.data_dir", "in use by another process"]);
@@ -144,7 +152,7 @@ fn listed(dir: &Path) -> BTreeMap<OsString, (SystemTime, u64)> {
 
 #[tokio::test]
 async fn a_directory_or_a_backup_of_another_format() {
-    let node = filled(&Site::alone()).await;
+    let node = filled(&Testbed::alone()).await;
     let data = node.place.data_dir();
     let older = ["an older version of kvs", "kvs export > data.ndjson"];
     let newer = ["a newer version of kvs", "run that version"];
@@ -169,8 +177,8 @@ async fn a_directory_or_a_backup_of_another_format() {
 #[tokio::test]
 async fn a_backup_in_place_of_the_data_directory() {
     let backups = tempfile::tempdir().expect("a directory");
-    let site = Site::alone().set("backup.dir", backups.path().to_str().expect("UTF-8"));
-    let mut node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("backup.dir", backups.path().to_str().expect("UTF-8"));
+    let mut node = testbed.node("n1", &[]).await;
     kvs(["--url", node.url(), "backup", "monday"]).expect(0);
     node.stop().await;
     let data = node.place.data_dir();
@@ -193,27 +201,27 @@ async fn a_backup_in_place_of_the_data_directory() {
 
 #[tokio::test]
 async fn a_directory_of_another_cluster() {
-    let site = Site::clustered();
-    let mut node = filled(&site).await;
-    let others = Site::clustered();
+    let testbed = Testbed::clustered();
+    let mut node = filled(&testbed).await;
+    let others = Testbed::clustered();
     node.place.set("gossip.key_file", others.file("secret"));
     let said = node.place.start_in_vain();
     said.failed(2, &["node.data_dir", "belongs to cluster", "gossip.key_file"]);
-    node.place.set("gossip.key_file", site.file("secret"));
+    node.place.set("gossip.key_file", testbed.file("secret"));
     still_holds_its_value(node).await;
 }
 
 #[tokio::test]
 async fn a_path_that_is_no_directory_or_a_damaged_directory() {
-    let site = Site::alone();
-    let mut place = site.place("n1", &[]);
+    let testbed = Testbed::alone();
+    let mut place = testbed.place("n1", &[]);
     let file = place.config_file().with_file_name("file");
     fs::write(&file, "x").expect("written");
     for dir in [file.clone(), file.join("below")] {
         place.set("node.data_dir", dir.to_str().expect("text"));
         place.start_in_vain().failed(2, &["node.data_dir", "file"]);
     }
-    let node = filled(&site).await;
+    let node = filled(&testbed).await;
     let db = node.place.data_dir().join(DATABASE_DIR);
     let current = fs::read(db.join("CURRENT")).expect("it names the manifest");
     let manifest = String::from_utf8(current).expect("text");
@@ -235,7 +243,7 @@ async fn a_path_that_is_no_directory_or_a_damaged_directory() {
 
 #[tokio::test]
 async fn files_that_the_node_may_not_use() {
-    let mut node = filled(&Site::alone()).await;
+    let mut node = filled(&Testbed::alone()).await;
     if rustix::process::geteuid().is_root() {
         // Without its capabilities, root is bound by permissions like any other user.
         node.place.surround(Surroundings::shell("exec setpriv --bounding-set=-all \"$@\""));
@@ -253,11 +261,11 @@ async fn files_that_the_node_may_not_use() {
 
 #[tokio::test]
 async fn a_node_that_was_alone_brings_its_data_into_a_cluster() {
-    let alone = filled(&Site::alone()).await;
-    let site = Site::clustered();
-    let first = site.node("n2", &[]).await;
+    let alone = filled(&Testbed::alone()).await;
+    let testbed = Testbed::clustered();
+    let first = testbed.node("n2", &[]).await;
     first.client.put("/kv/other", "x").await.expect(201);
-    let mut place = site.place("n1", &[&first]);
+    let mut place = testbed.place("n1", &[&first]);
     let dir = alone.place.data_dir();
     place.set("node.data_dir", dir.to_str().expect("text"));
     let node = place.start().await;

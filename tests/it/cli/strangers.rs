@@ -7,7 +7,7 @@ use std::os::unix::fs::symlink;
 
 use super::commands::{on, on_with, write};
 use crate::support::command::{Ended, binary, clean, finish, kvs, kvs_with};
-use crate::support::{Node, Site};
+use crate::support::{Node, Testbed};
 
 /// Starts a proxy that speaks HTTP/1.0 to the node, forwards at most `bytes_max` bytes of the
 /// response and then closes the connection cleanly.
@@ -38,17 +38,17 @@ fn pass_on(mut client: TcpStream, node: SocketAddr, bytes_max: u64) -> std::io::
     Ok(())
 }
 
-async fn filled() -> (Site, Node) {
-    let site = Site::alone();
-    let node = site.node("n1", &[]).await;
+async fn filled() -> (Testbed, Node) {
+    let testbed = Testbed::alone();
+    let node = testbed.node("n1", &[]).await;
     let lines: String = (0..60).map(|n| format!("{{\"key\":\"k/{n}\",\"data\":{n}}}\n")).collect();
     on_with(&node, &["import", "-"], lines.as_bytes()).expect(0);
-    (site, node)
+    (testbed, node)
 }
 
 #[tokio::test]
 async fn an_export_through_a_proxy_that_hides_a_cut_is_an_error() {
-    let (_site, node) = filled().await;
+    let (_testbed, node) = filled().await;
     let export = |bytes_max| kvs(["--url", &old_proxy(node.http, bytes_max), "export"]);
     let whole = export(u64::MAX).expect(0);
     assert_eq!(whole.text().lines().last(), Some("{\"end\":true,\"items\":60}"));
@@ -114,7 +114,7 @@ fn no_command_mistakes_a_login_page_for_a_response() {
 
 #[tokio::test]
 async fn a_rejection_is_json_for_programs_and_shows_the_value_to_people() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     on(&node, &["put", "k", "green"]).expect(0);
     let swap = ["cas", "k", "blue", "--expect-value", "red"];
     on(&node, &swap).failed(1, &[r#"kvs: not swapped: the value is "green""#, "uuid="]);
@@ -129,7 +129,7 @@ async fn a_rejection_is_json_for_programs_and_shows_the_value_to_people() {
 
 #[tokio::test]
 async fn files_keep_their_types_and_a_volume_of_kubernetes_is_imported() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let root = tempfile::tempdir().expect("a directory");
     let hidden = root.path().join("..2026_11_27_09_00_00.123");
     write(&hidden.join("app.yaml"), b"a: 1\n", 0o644);
@@ -169,11 +169,11 @@ async fn files_keep_their_types_and_a_volume_of_kubernetes_is_imported() {
 
 #[tokio::test]
 async fn the_ready_line_shows_where_it_listens_and_an_open_node_warns() {
-    let site = Site::alone().set("http.listen", "0.0.0.0:0").set("http.insecure", true);
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("http.listen", "0.0.0.0:0").set("http.insecure", true);
+    let node = testbed.node("n1", &[]).await;
     assert!(node.http.ip().is_unspecified(), "{}", node.http);
     node.logs(&["WARN", "http.insecure", "anyone"]).await;
-    let named = Site::alone().set("http.listen", "localhost:0").node("n1", &[]).await;
+    let named = Testbed::alone().set("http.listen", "localhost:0").node("n1", &[]).await;
     assert!(named.http.ip().is_loopback());
     assert!(!named.log().contains("http.insecure"));
 }

@@ -2,7 +2,7 @@
 
 use super::commands::on;
 use crate::support::command::{finish, in_terminal, kvs};
-use crate::support::{Node, Site};
+use crate::support::{Node, Testbed};
 
 fn screen(node: &Node, script: &str) -> String {
     finish(in_terminal(node.url(), script), b"").expect(0).text()
@@ -10,7 +10,7 @@ fn screen(node: &Node, script: &str) -> String {
 
 #[tokio::test]
 async fn invisible_characters_never_reach_a_terminal() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let (key, value) = ("a\u{202e}\u{9b}b", "\"c\u{202e}d\"");
     on(&node, &["put", key, value, "--json"]).expect(0);
     let (get, refused) = (format!("get {key}"), format!("-o json get {key}x || true"));
@@ -65,7 +65,7 @@ fn the_api_reference_lists_the_fields_of_bodies() {
 
 #[tokio::test]
 async fn get_and_rm_take_several_keys() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     on(&node, &["put", "a", "1"]).expect(0);
     on(&node, &["put", "b", "2"]).expect(0);
     assert_eq!(on(&node, &["get", "a", "b"]).expect(0).text(), "1\n2\n");
@@ -75,7 +75,7 @@ async fn get_and_rm_take_several_keys() {
 
 #[tokio::test]
 async fn patch_prints_the_new_number() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     on(&node, &["put", "k", r#"{"a/b": [18446744073709551616]}"#, "--json"]).expect(0);
     for (key, path, shown) in [("n", "", " value=1 "), ("k", "/a~1b/0", "=18446744073709551617 ")] {
         let patch = format!(r#"[{{"op": "increment", "path": "{path}"}}]"#);
@@ -86,7 +86,7 @@ async fn patch_prints_the_new_number() {
 
 #[tokio::test]
 async fn history_fits_a_terminal_and_its_short_ids_can_be_used() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let value = "postgres://db.example:5432/app";
     on(&node, &["put", "k", value, "--ttl", "1h30m"]).expect(0);
     on(&node, &["put", "k", "new"]).expect(0);
@@ -103,7 +103,7 @@ async fn history_fits_a_terminal_and_its_short_ids_can_be_used() {
 
 #[tokio::test]
 async fn a_member_that_is_down_is_shown_in_red() {
-    let mut cluster = Site::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().cluster(2).await;
     cluster.nodes[1].kill();
     let node = &cluster.nodes[0];
     node.shows(&cluster.nodes[1].id, "down").await;
@@ -118,7 +118,7 @@ async fn a_member_that_is_down_is_shown_in_red() {
 
 #[tokio::test]
 async fn a_swap_that_expects_the_value_in_another_form_is_told_so() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     for (stored, expected, why) in [
         ("red", r#"{"data":"red"}"#, "expect it as `text`"),
         ("10", r#"{"data":"10"}"#, "expect it as `text`"),

@@ -8,7 +8,7 @@ use kvs_store::rocks::{DATABASE_DIR, Rocks};
 
 use crate::support::client::noise;
 use crate::support::command::kvs;
-use crate::support::{Node, Site};
+use crate::support::{Node, Testbed};
 
 /// Copies a directory tree.
 fn copy(from: &Path, to: &Path) {
@@ -47,7 +47,7 @@ async fn fill(node: &Node) {
 
 #[tokio::test]
 async fn a_stopped_node_is_verified_and_each_planted_fault_is_named() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     fill(&node).await;
     let print = node.client.cluster().await["fingerprint"].clone();
     let dir = node.place.data_dir();
@@ -95,7 +95,7 @@ async fn a_stopped_node_is_verified_and_each_planted_fault_is_named() {
 
 #[tokio::test]
 async fn the_data_of_a_cluster_are_verified_with_its_secret() {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let mut nodes = cluster.nodes.into_iter();
     let (mut node, other) = (nodes.next().expect("one"), nodes.next().expect("another"));
     node.client.put("/kv/a", "x").await.expect(201);

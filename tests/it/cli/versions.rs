@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::commands::{on, on_with, write};
-use crate::support::{Node, SOON, Site, client::text, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, client::text, ensure, eventually};
 
 const UUID: &str = "67e55044-10b1-426f-9247-bb680e5fe0c8";
 const OTHER_UUID: &str = "67e55044-10b1-426f-9247-bb680e5fe0c9";
@@ -22,7 +22,7 @@ fn envelope(node: &Node, key: &str) -> Value {
 
 #[tokio::test]
 async fn lifetimes() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let said = on(&node, &["put", "k", "one", "--ttl", "1h"]).expect(0).text();
     let expires_at = text(&envelope(&node, "k")["expires_at"]);
     assert!(said.contains(&format!("  expires={expires_at}\n")), "{said}");
@@ -60,7 +60,7 @@ async fn lifetimes() {
 
 #[tokio::test]
 async fn the_same_command_with_the_same_uuid_is_done_once() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let put = ["put", "k", "one", "--ttl", "1h", "--uuid", UUID];
     let first = told(&node, &put);
     assert_eq!(first["uuid"], json!(UUID));
@@ -85,7 +85,7 @@ fn rows(table: &str) -> BTreeMap<String, String> {
 
 #[tokio::test]
 async fn histories_and_restores() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let json_text = "{ \"n\" : 1.0e0 }";
     let one = told(&node, &["cas", "a b", json_text, "--json", "--expect-absent"]);
     let two = told(&node, &["put", "a b", "t\u{1b}wo", "--ttl", "1h"]);
@@ -132,7 +132,7 @@ async fn histories_and_restores() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_large_and_a_binary_revision_come_back_whole() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let large = crate::support::client::noise(16 << 20, 3);
     let first = on_with(&node, &["-o", "json", "put", "k", "-"], &large).expect(0).json();
     on(&node, &["put", "k", "small", "--ttl", "20ms"]).expect(0);
@@ -151,7 +151,7 @@ async fn a_large_and_a_binary_revision_come_back_whole() {
 
 #[tokio::test]
 async fn without_histories_the_rejection_names_the_setting() {
-    let node = Site::alone().set("revision_history_enabled", false).node("n1", &[]).await;
+    let node = Testbed::alone().set("revision_history_enabled", false).node("n1", &[]).await;
     on(&node, &["put", "k", "v"]).expect(0);
     for more in [&[][..], &["--get", UUID], &["--restore", UUID]] {
         let arguments = [&["history", "k"], more].concat();
@@ -161,9 +161,9 @@ async fn without_histories_the_rejection_names_the_setting() {
 
 #[tokio::test]
 async fn transactions() {
-    let site = Site::alone();
-    let node = site.node("n1", &[]).await;
-    let file = site.file("txn.json");
+    let testbed = Testbed::alone();
+    let node = testbed.node("n1", &[]).await;
+    let file = testbed.file("txn.json");
     let txn = json!({
         "compare": [{"key": "lock", "expected": {"absent": true}},
             {"key": "count", "expected": {"absent": true}}],
@@ -207,8 +207,8 @@ async fn transactions() {
 
 #[tokio::test]
 async fn an_import_keeps_the_rest_of_a_lifetime() {
-    let site = Site::alone();
-    let (from, to) = (site.node("n1", &[]).await, site.node("n2", &[]).await);
+    let testbed = Testbed::alone();
+    let (from, to) = (testbed.node("n1", &[]).await, testbed.node("n2", &[]).await);
     on(&from, &["put", "day", "x", "--ttl", "1d"]).expect(0);
     on(&from, &["put", "ever", "x"]).expect(0);
     let mut exported = on(&from, &["export"]).expect(0).text();

@@ -8,13 +8,13 @@ use serde_json::json;
 use crate::support::command::{clean, kvs};
 use crate::support::node::Surroundings;
 use crate::support::skew::Skew;
-use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually};
 
 /// A site whose nodes keep their backups in one directory.
-fn site() -> (Site, String) {
-    let site = Site::clustered();
-    let dir = site.file("backups");
-    (site.set("backup.dir", dir.as_str()), dir)
+fn testbed() -> (Testbed, String) {
+    let testbed = Testbed::clustered();
+    let dir = testbed.file("backups");
+    (testbed.set("backup.dir", dir.as_str()), dir)
 }
 
 async fn read(node: &Node, key: &str) -> u16 {
@@ -24,8 +24,8 @@ async fn read(node: &Node, key: &str) -> u16 {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_restored_from_a_backup_resurrects_no_deleted_value() {
-    let (site, dir) = site();
-    let mut cluster = site.set("storage.tombstones_kept", "1s").cluster(3).await;
+    let (testbed, dir) = testbed();
+    let mut cluster = testbed.set("storage.tombstones_kept", "1s").cluster(3).await;
     for key in ["a", "b"] {
         cluster.nodes[2].client.put(&format!("/kv/{key}"), key).await.expect(201);
     }
@@ -69,19 +69,19 @@ async fn a_node_restored_from_a_backup_resurrects_no_deleted_value() {
 
 #[tokio::test]
 async fn a_lost_cluster_is_restored_from_one_backup() {
-    let (site, dir) = site();
-    let old = site.node("n1", &[]).await;
+    let (testbed, dir) = testbed();
+    let old = testbed.node("n1", &[]).await;
     old.client.put("/kv/a", "x").await.expect(201);
     kvs(["--url", old.url(), "backup", "last"]).expect(0);
-    let (backup, secret) = (format!("{dir}/last"), site.file("new.secret"));
+    let (backup, secret) = (format!("{dir}/last"), testbed.file("new.secret"));
     let place = |name: &str, seeds: &[&Node]| {
-        let mut place = site.place(name, seeds);
+        let mut place = testbed.place(name, seeds);
         place.set("gossip.key_file", secret.as_str());
         place
     };
     let first = place("m1", &[]);
     let data = first.data_dir().to_str().expect("text").to_owned();
-    let same = site.file("secret");
+    let same = testbed.file("secret");
     let into = ["restore", &backup, "--data-dir", &data, "--new-cluster", "--key-file"];
     kvs([&into[..], &[same.as_str()]].concat()).failed(2, &["create a new one"]);
     let restored = kvs([&into[..], &[secret.as_str()]].concat()).expect(0).text();
@@ -104,9 +104,9 @@ async fn a_lost_cluster_is_restored_from_one_backup() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_makes_backups_by_itself_and_keeps_the_last_ones() {
-    let site = Site::alone().set("backup.every", "10s").set("backup.keep", 1);
-    let dir = site.file("backups");
-    let node = site.set("backup.dir", dir).node("n1", &[]).await;
+    let testbed = Testbed::alone().set("backup.every", "10s").set("backup.keep", 1);
+    let dir = testbed.file("backups");
+    let node = testbed.set("backup.dir", dir).node("n1", &[]).await;
     eventually(Duration::from_secs(60), "the first backup", async || {
         let listed = node.client.get("/admin/backup").await.expect(200).json();
         let backups = listed["backups"].as_array().expect("a list").clone();
@@ -130,11 +130,11 @@ async fn is_overdue(node: &Node, cause: &str) {
 
 #[tokio::test]
 async fn a_failing_backup_is_overdue_until_one_succeeds() {
-    let site = Site::alone().set("backup.every", "1d");
+    let testbed = Testbed::alone().set("backup.every", "1d");
     let home = tempfile::tempdir().unwrap();
     let dir = format!("{}/backups", home.path().display());
     fs::write(&dir, "a file in its place").unwrap();
-    let node = site.set("backup.dir", dir.as_str()).node("n1", &[]).await;
+    let node = testbed.set("backup.dir", dir.as_str()).node("n1", &[]).await;
     is_overdue(&node, "Not a directory").await;
     fs::remove_file(&dir).unwrap();
     node.client.gauge_reaches("kvs_backup_overdue", 0).await;
@@ -144,12 +144,12 @@ async fn a_failing_backup_is_overdue_until_one_succeeds() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_hanging_backup_is_overdue_and_the_metrics_still_respond() {
-    let site = Site::alone().set("backup.every", "10s");
-    let dir = site.file("backups");
+    let testbed = Testbed::alone().set("backup.every", "10s");
+    let dir = testbed.file("backups");
     fs::create_dir_all(format!("{dir}/old")).unwrap();
     // Opening a pipe that has no writer blocks, like a file on a dead NFS server.
     assert!(clean("mkfifo").arg(format!("{dir}/old/backup.json")).status().unwrap().success());
-    let mut node = site.set("backup.dir", dir).node("n1", &[]).await;
+    let mut node = testbed.set("backup.dir", dir).node("n1", &[]).await;
     is_overdue(&node, "still running after 10s").await;
     node.kill();
 }
@@ -157,9 +157,9 @@ async fn a_hanging_backup_is_overdue_and_the_metrics_still_respond() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_backup_dated_in_the_future_does_not_displace_later_ones() {
-    let site = Site::alone().set("backup.every", "1d").set("backup.keep", 1);
-    let dir = site.file("backups");
-    let mut place = site.set("backup.dir", dir).place("n1", &[]);
+    let testbed = Testbed::alone().set("backup.every", "1d").set("backup.keep", 1);
+    let dir = testbed.file("backups");
+    let mut place = testbed.set("backup.dir", dir).place("n1", &[]);
     let Ok(skew) = Skew::build(&place.dir) else { return };
     let clock = skew.clock(&place.dir.join("clock"));
     place.surround(Surroundings {

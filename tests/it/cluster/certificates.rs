@@ -13,7 +13,7 @@ use reqwest::Method;
 use crate::support::client::text;
 use crate::support::cluster::have_read;
 use crate::support::command::kvs;
-use crate::support::{Client, Node, SOON, Site, cluster::converged};
+use crate::support::{Client, Node, SOON, Testbed, cluster::converged};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -32,11 +32,11 @@ impl Source for Ago {
 }
 
 /// Reissues the CA and the two-year certificate of `n1`, backdated by `ago`.
-fn made_ago(site: &Site, ago: Duration) {
+fn made_ago(testbed: &Testbed, ago: Duration) {
     let clock = Clock::from_source(Arc::new(Ago(ago)));
     let (ca, ca_key) = certificate::make_ca(&clock).expect("an authority");
     let made = certificate::make_node(&clock, &ca, &ca_key, "n1", &[]).expect("a certificate");
-    let write = |name: &str, text: &str| fs::write(site.file(name), text).expect("written");
+    let write = |name: &str, text: &str| fs::write(testbed.file(name), text).expect("written");
     write("ca.pem", &ca);
     write("ca-key.pem", &ca_key);
     write("n1.pem", &made.0);
@@ -50,11 +50,11 @@ fn status(node: &Node) -> String {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_whose_certificate_expired_serves_its_data_and_takes_a_new_certificate() {
-    let site = Site::clustered();
-    made_ago(&site, DAY);
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::clustered();
+    made_ago(&testbed, DAY);
+    let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/a", "x").await.expect(201);
-    made_ago(&site, DAY * 800);
+    made_ago(&testbed, DAY * 800);
     let node = node.kill_and_restart().await;
     assert_eq!(node.client.get("/kv/a").await.expect(200).text(), "x");
     node.client.put("/kv/a", "y").await.expect(200);
@@ -68,8 +68,8 @@ async fn a_node_whose_certificate_expired_serves_its_data_and_takes_a_new_certif
     let line = "kvs_certificate_expires_seconds{door=\"peer\"} -";
     assert!(metrics.contains(line), "{metrics}");
     // Renewal needs no restart.
-    fs::remove_file(site.file("n1.pem")).expect("it goes");
-    let dir = site.file("");
+    fs::remove_file(testbed.file("n1.pem")).expect("it goes");
+    let dir = testbed.file("");
     kvs(["cert", "node", "n1", "--dir", &dir, "--force"]).expect(0);
     node.signal("HUP");
     node.logs(&["INFO", "reloaded certificates"]).await;
@@ -78,28 +78,28 @@ async fn a_node_whose_certificate_expired_serves_its_data_and_takes_a_new_certif
         expired
     );
     assert!(!status(&node).contains("certificate"), "{}", status(&node));
-    let second = site.node("n2", &[&node]).await;
+    let second = testbed.node("n2", &[&node]).await;
     converged(&[&node, &second], SOON).await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
-    let cluster = Site::clustered().steady().cluster(2).await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
+    let cluster = Testbed::clustered().steady().cluster(2).await;
+    let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
     // Either node may dial.
     let dialed = || cluster.metric("kvs_peer_dials_total", &[("outcome", "connected")]);
     cluster.synced().await;
     let before = dialed().await;
-    let good = fs::read(site.file("n1.pem")).expect("it is there");
-    fs::write(site.file("n1.pem"), "no certificate").expect("written");
+    let good = fs::read(testbed.file("n1.pem")).expect("it is there");
+    fs::write(testbed.file("n1.pem"), "no certificate").expect("written");
     node.signal("HUP");
     node.logs(&["WARN", "certificate reload failed", "n1.pem"]).await;
     let told = node.client.cluster().await["node"]["certificates"][0].clone();
     assert!(text(&told["error"]).contains("n1.pem"), "{told}");
     assert!(status(node).contains("peer: the new files are not in use"), "{}", status(node));
-    fs::write(site.file("n1.pem"), good).expect("written");
-    let dir = site.file("");
+    fs::write(testbed.file("n1.pem"), good).expect("written");
+    let dir = testbed.file("");
     kvs(["cert", "node", "n1", "--dir", &dir, "--force"]).expect(0);
     node.signal("HUP");
     node.logs(&["INFO", "reloaded certificates"]).await;
@@ -116,10 +116,10 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_new_authority_takes_over_while_a_client_writes() {
-    let cluster = Site::clustered().secure().cluster(3).await;
-    let (site, nodes) = (&cluster.site, &cluster.nodes);
-    let read = |name: &str| fs::read_to_string(site.file(name)).expect("it is there");
-    kvs(["cert", "ca", "--dir", &site.file("new")]).expect(0);
+    let cluster = Testbed::clustered().secure().cluster(3).await;
+    let (testbed, nodes) = (&cluster.testbed, &cluster.nodes);
+    let read = |name: &str| fs::read_to_string(testbed.file(name)).expect("it is there");
+    kvs(["cert", "ca", "--dir", &testbed.file("new")]).expect(0);
     let (old, new) = (read("ca.pem"), read("new/ca.pem"));
     let both = format!("{old}{new}");
     let (done, written) = (AtomicBool::new(false), AtomicU32::new(0));
@@ -135,17 +135,17 @@ async fn a_new_authority_takes_over_while_a_client_writes() {
         }
     };
     let rotating = async {
-        fs::write(site.file("ca.pem"), &both).expect("written");
+        fs::write(testbed.file("ca.pem"), &both).expect("written");
         have_read(nodes, 1).await;
         for name in ["n1", "n2", "n3"] {
-            site.recertify(name, "new");
+            testbed.recertify(name, "new");
             for file in [format!("{name}-key.pem"), format!("{name}.pem")] {
-                fs::write(site.file(&file), read(&format!("new/{file}"))).expect("written");
+                fs::write(testbed.file(&file), read(&format!("new/{file}"))).expect("written");
             }
         }
         // Both the HTTP and peer listeners reload.
         have_read(nodes, 3).await;
-        fs::write(site.file("ca.pem"), &new).expect("written");
+        fs::write(testbed.file("ca.pem"), &new).expect("written");
         have_read(nodes, 4).await;
         done.store(true, SeqCst);
     };

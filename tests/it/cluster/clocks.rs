@@ -15,21 +15,21 @@ use crate::support::command::{kvs, kvs_with};
 use crate::support::node::{Place, Surroundings};
 use crate::support::peer::{Peer, opening, push, record};
 use crate::support::skew::{Skew, SkewedClock};
-use crate::support::{Answer, Cluster, Node, SOON, Site, ensure, eventually};
+use crate::support::{Answer, Cluster, Node, SOON, Testbed, ensure, eventually};
 
 const HOUR_MS: i64 = 3_600_000;
 /// How long a clock stays wrong: enough for several sweeps and sessions.
 const WRONG_FOR: Duration = Duration::from_secs(5);
 
 /// Creates `count` clocks. Returns `None` if the C library cannot be built.
-fn clocks_of(site: &Site, count: usize) -> Option<Vec<SkewedClock>> {
-    let skew = Skew::build(site.file("").as_ref()).ok()?;
-    Some((1..=count).map(|n| skew.clock(site.file(&format!("clock{n}")).as_ref())).collect())
+fn clocks_of(testbed: &Testbed, count: usize) -> Option<Vec<SkewedClock>> {
+    let skew = Skew::build(testbed.file("").as_ref()).ok()?;
+    Some((1..=count).map(|n| skew.clock(testbed.file(&format!("clock{n}")).as_ref())).collect())
 }
 
 /// Configures node `n` to use its own clock.
-fn place(site: &Site, clocks: &[SkewedClock], n: usize, seeds: &[&Node]) -> Place {
-    let mut place = site.place(&format!("n{n}"), seeds);
+fn place(testbed: &Testbed, clocks: &[SkewedClock], n: usize, seeds: &[&Node]) -> Place {
+    let mut place = testbed.place(&format!("n{n}"), seeds);
     let environment = clocks[n - 1].environment.clone();
     place.surround(Surroundings { environment, ..Surroundings::default() });
     place
@@ -37,17 +37,17 @@ fn place(site: &Site, clocks: &[SkewedClock], n: usize, seeds: &[&Node]) -> Plac
 
 /// Starts a cluster with one clock per node. Returns `None` if the C library cannot be built.
 async fn cluster(count: usize) -> Option<(Cluster, Vec<SkewedClock>)> {
-    cluster_at(Site::clustered().set("storage.tombstones_kept", "1s"), count).await
+    cluster_at(Testbed::clustered().set("storage.tombstones_kept", "1s"), count).await
 }
 
-async fn cluster_at(site: Site, count: usize) -> Option<(Cluster, Vec<SkewedClock>)> {
-    let clocks = clocks_of(&site, count)?;
-    let place = |n: usize, seeds: &[&Node]| place(&site, &clocks, n, seeds);
+async fn cluster_at(testbed: Testbed, count: usize) -> Option<(Cluster, Vec<SkewedClock>)> {
+    let clocks = clocks_of(&testbed, count)?;
+    let place = |n: usize, seeds: &[&Node]| place(&testbed, &clocks, n, seeds);
     let first = place(1, &[]).start().await;
     let others: Vec<_> = (2..=count).map(|n| place(n, &[&first])).collect();
     let others = join_all(others.into_iter().map(|place| place.start())).await;
     let nodes = [first].into_iter().chain(others).collect();
-    let cluster = Cluster { nodes, site };
+    let cluster = Cluster { nodes, testbed };
     cluster.converged().await;
     Some((cluster, clocks))
 }
@@ -72,7 +72,9 @@ fn status(node: &Node) -> String {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_whose_clock_disagrees_with_most_is_not_ready_and_says_why() {
-    let Some((cluster, clocks)) = cluster_at(Site::clustered().steady(), 3).await else { return };
+    let Some((cluster, clocks)) = cluster_at(Testbed::clustered().steady(), 3).await else {
+        return;
+    };
     let off = &cluster.nodes[2];
     off.serves().await;
     for (skew_ms, way) in [(HOUR_MS, "ahead of"), (-HOUR_MS, "behind")] {
@@ -182,14 +184,14 @@ async fn restore(cluster: &mut Cluster) {
     cluster.nodes[0].stop().await;
     let data = cluster.nodes[0].place.data_dir();
     std::fs::remove_dir_all(&data).expect("the disk is lost");
-    let backup = cluster.site.file("backups/copy");
+    let backup = cluster.testbed.file("backups/copy");
     kvs(["restore", &backup, "--data-dir", data.to_str().expect("text")]).expect(0);
 }
 
 async fn pair_with_backups() -> Option<(Cluster, Vec<SkewedClock>)> {
-    let site = Site::clustered();
-    let dir = site.file("backups");
-    cluster_at(site.set("backup.dir", dir), 2).await
+    let testbed = Testbed::clustered();
+    let dir = testbed.file("backups");
+    cluster_at(testbed.set("backup.dir", dir), 2).await
 }
 
 #[tokio::test]
@@ -245,10 +247,10 @@ async fn a_write_made_in_1970_after_a_restore_is_reported_when_it_loses() {
 async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_reset() {
     let late = Timestamp::YEAR_2201.minus(Duration::from_micros(1));
     for in_record in [false, true] {
-        let mut cluster = Site::clustered().cluster(2).await;
+        let mut cluster = Testbed::clustered().cluster(2).await;
         let first = &cluster.nodes[0];
         lock(first, "held", "x").await.expect(201);
-        let peer = Peer::connect(&cluster.site, "n9", first).await;
+        let peer = Peer::connect(&cluster.testbed, "n9", first).await;
         if in_record {
             let mut record = record("late", b"x");
             record.header.version.timestamp = late;
@@ -291,7 +293,7 @@ async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_r
             node.stop().await;
             std::fs::remove_dir_all(node.place.data_dir()).expect("it is removed");
         }
-        kvs(["gossip-key", "new", "--force", "--file", &cluster.site.file("secret")]).expect(0);
+        kvs(["gossip-key", "new", "--force", "--file", &cluster.testbed.file("secret")]).expect(0);
         for at in 0..2 {
             cluster.replace(at, Node::restart).await;
         }
@@ -309,9 +311,9 @@ async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_r
 
 #[tokio::test]
 async fn a_jump_of_400_days_expires_no_strong_key_of_a_standalone_node() {
-    let site = Site::clustered().set("clustering_enabled", false);
-    let Some(clocks) = clocks_of(&site, 1) else { return };
-    let node = place(&site, &clocks, 1, &[]).start().await;
+    let testbed = Testbed::clustered().set("clustering_enabled", false);
+    let Some(clocks) = clocks_of(&testbed, 1) else { return };
+    let node = place(&testbed, &clocks, 1, &[]).start().await;
     lock(&node, "strong/lock", "me").await.expect(201);
     clocks[0].set(400 * 24 * HOUR_MS);
     node.client.get("/kv/strong/lock").await.expect(200);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::client::text;
 use crate::support::peer::{Peer, pushed, record};
-use crate::support::{Cluster, Node, SOON, Site, ensure, eventually};
+use crate::support::{Cluster, Node, SOON, Testbed, ensure, eventually};
 
 const DELETED: usize = 1_000;
 
@@ -41,7 +41,7 @@ async fn drop_the_dead(nodes: &[Node], keys: usize) {
 
 /// Starts three nodes with the key `kept` and many keys under `gone`, half of them written by n3.
 async fn three() -> Cluster {
-    let cluster = Site::clustered().set("storage.tombstones_kept", "1s").cluster(3).await;
+    let cluster = Testbed::clustered().set("storage.tombstones_kept", "1s").cluster(3).await;
     cluster.nodes[0].client.put("/kv/kept", "x").await.expect(201);
     fill(&cluster.nodes[0], "gone/n1", DELETED / 2).await;
     fill(&cluster.nodes[2], "gone/n3", DELETED / 2).await;
@@ -106,11 +106,11 @@ async fn a_node_that_was_away_brings_its_new_writes_and_no_deleted_value() {
 #[ignore = "slow"]
 async fn with_50_000_actors_an_opening_between_two_busy_nodes_stays_below_20_kb() {
     // Disable pushes so that every session starts with different contexts.
-    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
-    let mut cluster = site.cluster(2).await;
+    let testbed = Testbed::clustered().set("sync.push", false).without_routine_sessions();
+    let mut cluster = testbed.cluster(2).await;
     let mut rng = Clock::system().rng();
     let dots: Vec<_> = (0..50_000).map(|_| Dot::new(rng.random(), 1)).collect();
-    let peer = Peer::connect(&cluster.site, "n9", &cluster.nodes[0]).await;
+    let peer = Peer::connect(&cluster.testbed, "n9", &cluster.nodes[0]).await;
     for (n, replaced) in dots.chunks(1_000).enumerate() {
         // Each copy of the record names another write that it replaced.
         let record = pushed(record(&format!("old/{n}"), b"x"));
@@ -130,7 +130,7 @@ async fn with_50_000_actors_an_opening_between_two_busy_nodes_stays_below_20_kb(
         late.header.dot = *dot;
         late
     });
-    let peer = Peer::connect(&cluster.site, "n9", second).await;
+    let peer = Peer::connect(&cluster.testbed, "n9", second).await;
     peer.push(late.chain([record("late/unseen", b"x")]).collect()).await;
     second.reads("/kv/late/unseen", "x").await;
     assert_eq!(items(second, "/scan/late").await.len(), 1);

@@ -2,19 +2,19 @@
 
 use crate::support::cluster::converged;
 use crate::support::node::copy_directory;
-use crate::support::{Node, SOON, Site};
+use crate::support::{Node, SOON, Testbed};
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_copy_under_another_name_takes_a_new_id_once_and_reports_what_its_former_id_lost() {
-    let mut cluster = Site::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().cluster(2).await;
     cluster.nodes[0].stop().await;
     let lost = cluster.nodes[1].client.put("/kv/a", "earlier").await.expect(201).uuid();
     cluster.nodes[1].stop().await;
     cluster.replace(0, Node::restart).await;
     cluster.nodes[0].client.put("/kv/a", "later").await.expect(201);
     let (first, original) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let place = cluster.site.place("n3", &[first]);
+    let place = cluster.testbed.place("n3", &[first]);
     copy_directory(&original.place.data_dir(), &place.data_dir());
     let copy = place.start().await;
     let id = copy.id.clone();
@@ -30,13 +30,13 @@ async fn a_copy_under_another_name_takes_a_new_id_once_and_reports_what_its_form
 #[ignore = "slow"]
 async fn a_second_process_with_a_running_name_exits_and_loses_its_id() {
     // The original keeps its name only while it is heard, so a stall must not count as silence.
-    let mut cluster = Site::clustered().steady().set("quorum.timeout", "60s").cluster(3).await;
+    let mut cluster = Testbed::clustered().steady().set("quorum.timeout", "60s").cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[1].stop().await;
-    let mut place = cluster.site.place("n2-again", &[&cluster.nodes[0]]);
+    let mut place = cluster.testbed.place("n2-again", &[&cluster.nodes[0]]);
     place.set("node.name", "n2");
-    place.set("peer.cert", cluster.site.file("n2.pem"));
-    place.set("peer.key", cluster.site.file("n2-key.pem"));
+    place.set("peer.cert", cluster.testbed.file("n2.pem"));
+    place.set("peer.key", cluster.testbed.file("n2-key.pem"));
     copy_directory(&cluster.nodes[1].place.data_dir(), &place.data_dir());
     cluster.replace(1, Node::restart).await;
     cluster.nodes[1].sees_all_vote().await;
@@ -60,12 +60,12 @@ async fn a_second_process_with_a_running_name_exits_and_loses_its_id() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_copy_that_connected_while_the_original_was_frozen_exits_when_it_wakes() {
-    let mut cluster = Site::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().cluster(2).await;
     cluster.nodes[1].stop().await;
-    let mut place = cluster.site.place("n2-again", &[&cluster.nodes[0]]);
+    let mut place = cluster.testbed.place("n2-again", &[&cluster.nodes[0]]);
     place.set("node.name", "n2");
-    place.set("peer.cert", cluster.site.file("n2.pem"));
-    place.set("peer.key", cluster.site.file("n2-key.pem"));
+    place.set("peer.cert", cluster.testbed.file("n2.pem"));
+    place.set("peer.key", cluster.testbed.file("n2-key.pem"));
     copy_directory(&cluster.nodes[1].place.data_dir(), &place.data_dir());
     cluster.replace(1, Node::restart).await;
     let (first, original) = (&cluster.nodes[0], &cluster.nodes[1]);

@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::support::command::kvs;
-use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually};
 
 /// Waits until `node` has `expected` active gossip keys.
 async fn counts_keys(node: &Node, expected: u64) {
@@ -17,14 +17,14 @@ async fn counts_keys(node: &Node, expected: u64) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
-    let site = Site::clustered().set("sync.bootstrap_wait", "9s");
-    let (old, new) = (site.file("secret"), site.file("n1.secret"));
+    let testbed = Testbed::clustered().set("sync.bootstrap_wait", "9s");
+    let (old, new) = (testbed.file("secret"), testbed.file("n1.secret"));
     fs::copy(&old, &new).expect("copied");
-    let mut place = site.place("n1", &[]);
+    let mut place = testbed.place("n1", &[]);
     place.set("gossip.key_file", new.as_str());
     let first = place.start().await;
-    let second = site.node("n2", &[&first]).await;
-    let mut third = site.node("n3", &[&first]).await;
+    let second = testbed.node("n2", &[&first]).await;
+    let mut third = testbed.node("n3", &[&first]).await;
     converged(&[&first, &second, &third], SOON).await;
 
     // A corrupt file and another cluster's file are both ignored.
@@ -51,7 +51,7 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     // The key in the old file is retired, but the member has stored the new one.
     let second = second.kill_and_restart().await;
     converged(&[&first, &second, &third], SOON).await;
-    let mut late = site.node("n4", &[&first]).await;
+    let mut late = testbed.node("n4", &[&first]).await;
     // Without this warning, a new node would assume that it is the first in the cluster.
     late.logs(&["WARN", "uses another gossip key", "copy gossip.key_file"]).await;
     late.client.get("/kv/a").await.refused(503, "syncing");

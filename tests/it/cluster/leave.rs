@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use crate::support::command::{kvs, on};
-use crate::support::{Node, SOON, Site, client::text, cluster::converged, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, client::text, cluster::converged, ensure, eventually};
 
 /// Waits until no node lists the one that is `gone`, or has a metric that would raise an alert.
 async fn forget(nodes: &[Node], gone: &Node) {
@@ -20,13 +20,13 @@ async fn forget(nodes: &[Node], gone: &Node) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_dead_member_is_forgotten_once_it_is_replaced_or_removed() {
-    let mut cluster = Site::clustered().cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     let mut old = cluster.nodes.remove(2);
     old.kill();
-    let mut place = cluster.site.place("n3-again", &[&cluster.nodes[0]]);
+    let mut place = cluster.testbed.place("n3-again", &[&cluster.nodes[0]]);
     place.set("node.name", "n3");
-    place.set("peer.cert", cluster.site.file("n3.pem"));
-    place.set("peer.key", cluster.site.file("n3-key.pem"));
+    place.set("peer.cert", cluster.testbed.file("n3.pem"));
+    place.set("peer.key", cluster.testbed.file("n3-key.pem"));
     cluster.nodes.push(place.start().await);
     forget(&cluster.nodes, &old).await;
     cluster.nodes[0].client.gauge_reaches("kvs_converged", 1).await;
@@ -47,8 +47,8 @@ async fn a_dead_member_is_forgotten_once_it_is_replaced_or_removed() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_replicates_before_it_leaves_and_rejoins_with_its_id() {
-    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
-    let mut cluster = site.cluster(3).await;
+    let testbed = Testbed::clustered().set("sync.push", false).without_routine_sessions();
+    let mut cluster = testbed.cluster(3).await;
     cluster.synced().await;
     let mut last = cluster.nodes.remove(2);
     for number in 0..50 {
@@ -78,7 +78,7 @@ async fn a_node_replicates_before_it_leaves_and_rejoins_with_its_id() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn leaving_with_unreplicated_writes_requires_force() {
-    let mut cluster = Site::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().cluster(2).await;
     cluster.nodes[0].kill();
     let node = &cluster.nodes[1];
     node.client.put("/kv/a", "x").await.expect(201);
@@ -110,7 +110,7 @@ async fn one_stays(nodes: &[Node], path: &str) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn two_voters_of_three_cannot_leave_at_once() {
-    let cluster = Site::clustered().steady().cluster(3).await;
+    let cluster = Testbed::clustered().steady().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     for node in &cluster.nodes {
         node.sees_all_vote().await;
@@ -126,7 +126,7 @@ async fn two_voters_of_three_cannot_leave_at_once() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn two_nodes_cannot_leave_their_writes_to_each_other() {
-    let cluster = Site::clustered().cluster(3).await;
+    let cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);
     cluster.nodes[1].reads("/kv/a", "x").await;
     // Both wait for the third until it is marked down, so their handovers overlap.

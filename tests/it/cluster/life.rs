@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::support::node::Surroundings;
 use crate::support::skew::Skew;
-use crate::support::{Answer, Cluster, Node, SOON, Site, client::text, ensure, eventually};
+use crate::support::{Answer, Cluster, Node, SOON, Testbed, client::text, ensure, eventually};
 
 /// Returns a sort key for an accepted write. `joined` is the join time of the node that made it.
 fn version(answer: &Answer, joined: &str) -> (u64, std::cmp::Reverse<String>, Uuid) {
@@ -19,12 +19,12 @@ fn version(answer: &Answer, joined: &str) -> (u64, std::cmp::Reverse<String>, Uu
 #[tokio::test]
 #[ignore = "slow"]
 async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
-    let site = Site::clustered().steady().set("storage.tombstones_kept", "1s");
-    let first = site.node("n1", &[]).await;
-    let second = site.node("n2", &[&first]).await;
+    let testbed = Testbed::clustered().steady().set("storage.tombstones_kept", "1s");
+    let first = testbed.node("n1", &[]).await;
+    let second = testbed.node("n2", &[&first]).await;
     // Join through a node other than the original seed.
-    let third = site.node("n3", &[&second]).await;
-    let cluster = Cluster { nodes: vec![first, second, third], site };
+    let third = testbed.node("n3", &[&second]).await;
+    let cluster = Cluster { nodes: vec![first, second, third], testbed };
     cluster.converged().await;
     cluster.nodes[2].client.put("/kv/a", "x").await.expect(201);
     cluster.nodes[1].client.put("/kv/b", "x").await.expect(201);
@@ -98,7 +98,7 @@ impl OrLater for Answer {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_that_is_killed_is_shown_down_and_comes_back_with_its_identity() {
-    let mut cluster = Site::clustered().cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     let id = cluster.nodes[2].id.clone();
     cluster.nodes[0].client.put("/kv/before", "x").await.expect(201);
     cluster.converged().await;
@@ -133,7 +133,7 @@ async fn a_node_that_is_killed_is_shown_down_and_comes_back_with_its_identity() 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_paused_node_catches_up_when_it_resumes() {
-    let cluster = Site::clustered().cluster(3).await;
+    let cluster = Testbed::clustered().cluster(3).await;
     for n in 0..20 {
         cluster.nodes[0].client.put(&format!("/kv/old/{n}"), "old").await.expect(201);
     }
@@ -168,7 +168,7 @@ async fn a_paused_node_catches_up_when_it_resumes() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_still_serves_while_all_others_are_paused() {
-    let cluster = Site::clustered().cluster(3).await;
+    let cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].client.put("/kv/a", "before").await.expect(201);
     cluster.converged().await;
     let (alone, others) = (&cluster.nodes[2], &cluster.nodes[..2]);
@@ -195,7 +195,7 @@ async fn a_node_still_serves_while_all_others_are_paused() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_with_an_empty_directory_is_a_new_one_and_gets_everything() {
-    let mut cluster = Site::clustered().cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     for n in 0..500 {
         cluster.nodes[n % 3].client.put(&format!("/kv/{n}"), "x").await.expect(201);
     }
@@ -225,8 +225,8 @@ async fn a_node_with_an_empty_directory_is_a_new_one_and_gets_everything() {
 #[ignore = "slow"]
 async fn a_graceful_stop_is_visible_immediately() {
     // Probe so rarely that the others cannot detect the stop that way.
-    let site = Site::clustered().set("gossip.probe_period", "10s");
-    let mut cluster = site.cluster(3).await;
+    let testbed = Testbed::clustered().set("gossip.probe_period", "10s");
+    let mut cluster = testbed.cluster(3).await;
     let id = cluster.nodes[2].id.clone();
     for node in &cluster.nodes[..2] {
         node.logs(&["INFO", "member n3", "is up"]).await;
@@ -247,7 +247,7 @@ async fn a_graceful_stop_is_visible_immediately() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn members_that_stay_away_leave_the_list_and_are_members_again_when_they_return() {
-    let mut cluster = Site::clustered().set("gossip.forget_after", "1s").cluster(3).await;
+    let mut cluster = Testbed::clustered().set("gossip.forget_after", "1s").cluster(3).await;
     cluster.nodes[1].stop().await;
     cluster.nodes[2].kill();
     let listed = async |node: &Node| node.client.cluster().await["members"].clone();
@@ -269,15 +269,15 @@ async fn members_that_stay_away_leave_the_list_and_are_members_again_when_they_r
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_absent_member_keeps_its_date_through_a_clock_jump_and_a_restart() {
-    let site = Site::clustered();
-    let Ok(skew) = Skew::build(site.file("").as_ref()) else {
+    let testbed = Testbed::clustered();
+    let Ok(skew) = Skew::build(testbed.file("").as_ref()) else {
         return;
     };
-    let (clock, mut place) = (skew.clock(site.file("clock").as_ref()), site.place("n1", &[]));
+    let (clock, mut place) = (skew.clock(testbed.file("clock").as_ref()), testbed.place("n1", &[]));
     let environment = clock.environment.clone();
     place.surround(Surroundings { environment, ..Surroundings::default() });
     let mut first = place.start().await;
-    let mut second = site.node("n2", &[&first]).await;
+    let mut second = testbed.node("n2", &[&first]).await;
     let id = second.id.clone();
     let since = async |node: &Node, state| {
         node.shows(&id, state).await;
@@ -297,7 +297,7 @@ async fn an_absent_member_keeps_its_date_through_a_clock_jump_and_a_restart() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn concurrent_writes_to_one_key_end_equal_everywhere_and_the_greatest_wins() {
-    let cluster = Site::clustered().cluster(3).await;
+    let cluster = Testbed::clustered().cluster(3).await;
     let joined: Vec<_> = join_all(
         cluster
             .nodes
@@ -336,7 +336,7 @@ async fn concurrent_writes_to_one_key_end_equal_everywhere_and_the_greatest_wins
 #[tokio::test]
 #[ignore = "slow"]
 async fn after_kills_and_pauses_all_nodes_show_the_same_records() {
-    let mut cluster = Site::clustered().set("sync.push", false).cluster(3).await;
+    let mut cluster = Testbed::clustered().set("sync.push", false).cluster(3).await;
     for n in 0..60 {
         let node = &cluster.nodes[n % 3];
         node.client.put(&format!("/kv/{}", n % 20), format!("{n}")).await;

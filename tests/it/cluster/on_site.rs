@@ -21,15 +21,15 @@ use crate::support::command::{kvs, on};
 use crate::support::node::{Surroundings, audited};
 use crate::support::relay::Relay;
 use crate::support::skew::Skew;
-use crate::support::{Client, Events, Node, SOON, Site, ensure, eventually, site, skip};
+use crate::support::{Client, Events, Node, SOON, Testbed, ensure, eventually, site, skip};
 
 const SHOP: [&str; 4] = ["--read", "config", "--write", "shops/7"];
 const LOCKS: [&str; 6] = ["--read", "strong/flags", "--write", "strong/shop", "--write", "shops/7"];
 
 /// Starts a cluster of one member, which is also its voter.
 async fn hub() -> Node {
-    let site = Site::clustered().set("audit.enabled", true).set("quorum.timeout", "60s");
-    let hub = site.node("n1", &[]).await;
+    let testbed = Testbed::clustered().set("audit.enabled", true).set("quorum.timeout", "60s");
+    let hub = testbed.node("n1", &[]).await;
     on(&hub, &["quorum", "init", "n1", "--force"]).expect(0);
     hub
 }
@@ -299,7 +299,7 @@ async fn the_hub_runs_requests_for_strong_keys_within_the_scope_and_audits_them(
 #[ignore = "slow"]
 async fn strong_keys_count_against_the_quota_even_after_they_are_gone() {
     const QUOTA: u64 = 16 << 10;
-    let hub = Site::clustered().set("quorum.timeout", "60s").node("n1", &[]).await;
+    let hub = Testbed::clustered().set("quorum.timeout", "60s").node("n1", &[]).await;
     on(&hub, &["quorum", "init", "n1", "--force"]).expect(0);
     let shop = site::start(&hub, "shop", &["--write", "strong/shop", "--quota", "16KiB"]).await;
     let mut written = 0;
@@ -324,7 +324,7 @@ async fn strong_keys_count_against_the_quota_even_after_they_are_gone() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_site_moves_to_the_next_hub_and_tells_what_became_of_each_strong_request() {
-    let mut cluster = Site::clustered().cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     let shop = site::start(&cluster.nodes[0], "shop", &["--write", "strong/@g"]).await;
     cluster.converged().await;
@@ -410,7 +410,7 @@ async fn sessions_and_waiters_belong_to_one_site_and_have_its_limits() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_token_narrows_the_scope_at_the_hub_too_and_its_revocation_reaches_the_site() {
-    let shared = Site::clustered();
+    let shared = Testbed::clustered();
     let hub = shared.node("n1", &[]).await;
     on(&hub, &["quorum", "init", "n1", "--force"]).expect(0);
     put_all(&hub, &["strong/flags/a", "strong/shop/till/a", "strong/shop/safe"]).await;
@@ -447,7 +447,7 @@ async fn a_token_narrows_the_scope_at_the_hub_too_and_its_revocation_reaches_the
 #[tokio::test]
 #[ignore = "slow"]
 async fn tills_work_through_a_year_offline_with_credentials_that_open_nothing_else() {
-    let members = Site::clustered().guarded();
+    let members = Testbed::clustered().guarded();
     let mut hub = members.node("n1", &[]).await;
     let admin = hub.client.authorization().expect("a token").trim_start_matches("Bearer ");
     let options = [&SHOP[..], &["--token", admin]].concat();
@@ -642,7 +642,7 @@ async fn a_site_keeps_its_id_and_the_hub_its_data_through_damage_and_a_reinstall
 async fn members_and_sites_refuse_each_others_directories() {
     let mut hub = hub().await;
     // The package starts a standalone node before anyone can give it a join string.
-    let mut shop = Site::alone().node("n1", &[]).await;
+    let mut shop = Testbed::alone().node("n1", &[]).await;
     shop.stop().await;
     shop.place.join = Some(site::add(&hub, "shop", &SHOP));
     shop = shop.restart().await;
@@ -650,7 +650,7 @@ async fn members_and_sites_refuse_each_others_directories() {
     assert_eq!(shop.client.cluster().await["node"]["name"], "shop");
     shop.stop().await;
     hub.stop().await;
-    let alone = Site::alone().place("shop", &[]);
+    let alone = Testbed::alone().place("shop", &[]);
     for (mut place, owner) in
         [(shop.place.clone(), &hub), (hub.place.clone(), &shop), (alone, &shop)]
     {

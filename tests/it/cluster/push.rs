@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::support::client::noise;
-use crate::support::{Cluster, SOON, Site, ensure, eventually};
+use crate::support::{Cluster, SOON, Testbed, ensure, eventually};
 
 /// Much shorter than the one-hour sync interval, so only a push can deliver the write.
 const AT_ONCE: Duration = Duration::from_secs(30);
@@ -30,7 +30,7 @@ async fn everywhere(cluster: &Cluster, from: usize, path: &str, value: Option<&B
 #[tokio::test]
 #[ignore = "slow"]
 async fn writes_reach_the_other_nodes_immediately() {
-    let cluster = Site::clustered().without_routine_sessions().cluster(3).await;
+    let cluster = Testbed::clustered().without_routine_sessions().cluster(3).await;
     let sessions = || cluster.metric("kvs_sync_sessions_total", &[("side", "pull")]);
     cluster.synced().await;
     let before = sessions().await;
@@ -60,7 +60,7 @@ async fn writes_reach_the_other_nodes_immediately() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_value_of_16_mib_shows_on_the_other_nodes_at_once() {
-    let cluster = Site::clustered().without_routine_sessions().cluster(3).await;
+    let cluster = Testbed::clustered().without_routine_sessions().cluster(3).await;
     for (at, node) in cluster.nodes.iter().enumerate() {
         let value = noise(16 << 20, at as u64);
         node.client.put("/kv/large", value.clone()).await;
@@ -72,7 +72,7 @@ async fn a_value_of_16_mib_shows_on_the_other_nodes_at_once() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn on_one_clock_a_swap_on_another_node_sees_the_pushed_version() {
-    let cluster = Site::clustered().without_routine_sessions().cluster(2).await;
+    let cluster = Testbed::clustered().without_routine_sessions().cluster(2).await;
     let (a, b) = (&cluster.nodes[0].client, &cluster.nodes[1].client);
     let mut uuid = a.put("/kv/turn", "0").await.expect(201).uuid();
     for (turn, client) in [b, a, b, a, b].into_iter().enumerate() {
@@ -89,7 +89,7 @@ async fn on_one_clock_a_swap_on_another_node_sees_the_pushed_version() {
 
 #[tokio::test]
 async fn the_lag_of_a_member_is_the_age_of_what_it_has_not_confirmed() {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
     let lag = async || {
         let metrics = first.client.get("/metrics").await.expect(200).text();

@@ -13,15 +13,15 @@ use serde_json::json;
 
 use crate::support::command::{kvs, on};
 use crate::support::node::{Place, copy_directory};
-use crate::support::{Node, SOON, Site, cluster::converged, site};
+use crate::support::{Node, SOON, Testbed, cluster::converged, site};
 
 const SEVENS: [u8; 32] = [7; 32];
 const UUID: &str = "7c7f3f1e-62a4-4f0f-9f5e-0a4d5f3f6b11";
 /// Nodes dial the addresses that they remember, so those must not be any other test's.
 const ADDRESS: &str = "127.0.58.1:0";
 
-fn members() -> Site {
-    let members = Site::clustered().set("sync.serve_alone", true).set("quorum.timeout", "60s");
+fn members() -> Testbed {
+    let members = Testbed::clustered().set("sync.serve_alone", true).set("quorum.timeout", "60s");
     let key = BASE64_STANDARD.encode(SEVENS);
     let secret = format!("format = 1\ngossip_key = \"{key}\"\nsecret = \"{key}\"\n");
     fs::write(members.file("secret"), secret).unwrap();

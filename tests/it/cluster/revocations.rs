@@ -3,7 +3,7 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Node, SOON, Site, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, ensure, eventually};
 
 const PATH: &str = "/access/revocations";
 
@@ -27,7 +27,7 @@ async fn lists(node: &Node, expected: &[&str]) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_revocation_reaches_every_member_without_a_session_and_lasts() {
-    let mut cluster = Site::clustered().without_routine_sessions().cluster(3).await;
+    let mut cluster = Testbed::clustered().without_routine_sessions().cluster(3).await;
     cluster.nodes[2].kill();
     revoke(&cluster.nodes[0], "first").await;
     revoke(&cluster.nodes[1], "second").await;

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Node, SOON, Site, command::kvs_with, ensure, eventually};
+use crate::support::{Cluster, Node, SOON, Testbed, command::kvs_with, ensure, eventually};
 
 const RECORDS: usize = 60_000;
 const BYTES_MAX: u64 = 20_000;
@@ -21,8 +21,8 @@ async fn session_bytes(node: &Node) -> u64 {
 
 /// Starts two nodes with the same 60,000 records and pushes disabled.
 async fn filled() -> Cluster {
-    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
-    let cluster = site.set("storage.durability", "os").cluster(2).await;
+    let testbed = Testbed::clustered().set("sync.push", false).without_routine_sessions();
+    let cluster = testbed.set("storage.durability", "os").cluster(2).await;
     cluster.synced().await;
     let mut lines = String::new();
     for n in 0..RECORDS {
@@ -95,8 +95,8 @@ async fn one_difference_among_60_000_records_costs_less_than_20_000_bytes() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn one_session_exchanges_records_both_ways() {
-    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
-    let cluster = site.cluster(2).await;
+    let testbed = Testbed::clustered().set("sync.push", false).without_routine_sessions();
+    let cluster = testbed.cluster(2).await;
     cluster.synced().await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     for n in 1..=300 {
@@ -122,8 +122,8 @@ async fn one_session_exchanges_records_both_ways() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_touch_of_a_large_value_that_a_node_missed_costs_headers() {
-    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
-    let cluster = site.cluster(2).await;
+    let testbed = Testbed::clustered().set("sync.push", false).without_routine_sessions();
+    let cluster = testbed.cluster(2).await;
     cluster.synced().await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let large = crate::support::client::noise(16 << 20, 1);
@@ -144,8 +144,8 @@ async fn a_touch_of_a_large_value_that_a_node_missed_costs_headers() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn large_values_go_over_sessions_too() {
-    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
-    let cluster = site.cluster(2).await;
+    let testbed = Testbed::clustered().set("sync.push", false).without_routine_sessions();
+    let cluster = testbed.cluster(2).await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let large = crate::support::client::noise(16 << 20, 1);
     for key in ["1", "2", "3"] {
@@ -164,8 +164,8 @@ async fn large_values_go_over_sessions_too() {
 /// A peer's last report can be stale, so matching fingerprints do not prove that it is in sync.
 #[tokio::test]
 async fn a_session_brings_what_was_written_since_the_last_report() {
-    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
-    let cluster = site.cluster(2).await;
+    let testbed = Testbed::clustered().set("sync.push", false).without_routine_sessions();
+    let cluster = testbed.cluster(2).await;
     cluster.synced().await;
     let (a, b) = (&cluster.nodes[0].client, &cluster.nodes[1].client);
     for n in 0..10 {

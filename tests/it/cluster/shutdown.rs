@@ -4,12 +4,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::load::Load;
-use crate::support::{SOON, Site, ensure, eventually, raw};
+use crate::support::{SOON, Testbed, ensure, eventually, raw};
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn requests_under_way_are_answered_and_new_ones_rejected() {
-    let mut node = Site::alone().set("limits.shutdown_wait", "1h").node("n1", &[]).await;
+    let mut node = Testbed::alone().set("limits.shutdown_wait", "1h").node("n1", &[]).await;
     // Set up a request with a pending body, and an idle connection.
     let mut slow = TcpStream::connect(node.http).await.expect("a connection");
     let head = raw::head("PUT", "/kv/slow", &["Content-Length: 10", "Expect: 100-continue"]);
@@ -41,7 +41,7 @@ async fn requests_under_way_are_answered_and_new_ones_rejected() {
 async fn a_stop_under_load_answers_every_accepted_request() {
     for signal in ["TERM", "INT"] {
         let mut load = Load::default();
-        let mut node = Site::alone().set("limits.shutdown_wait", "30s").node("n1", &[]).await;
+        let mut node = Testbed::alone().set("limits.shutdown_wait", "30s").node("n1", &[]).await;
         let running = load.start(&node.client);
         running.reaches(200).await;
         node.signal(signal);
@@ -55,8 +55,8 @@ async fn a_stop_under_load_answers_every_accepted_request() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_signal() {
-    let site = Site::alone().set("limits.shutdown_wait", "1h");
-    let mut node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.shutdown_wait", "1h");
+    let mut node = testbed.node("n1", &[]).await;
     let mut endless = TcpStream::connect(node.http).await.expect("a connection");
     let head = raw::head("PUT", "/kv/endless", &["Content-Length: 10", "Expect: 100-continue"]);
     endless.write_all(head.as_bytes()).await.expect("it takes it");
@@ -67,8 +67,8 @@ async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_si
     node.signal("TERM");
     assert_eq!(node.ended(SOON).await, 0);
     drop(endless);
-    let site = Site::alone().set("limits.shutdown_wait", "300ms");
-    let mut node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.shutdown_wait", "300ms");
+    let mut node = testbed.node("n1", &[]).await;
     let mut endless = TcpStream::connect(node.http).await.expect("a connection");
     endless.write_all(head.as_bytes()).await.expect("it takes it");
     endless.readable().await.expect("it answers");
@@ -81,8 +81,8 @@ async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_si
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_others_learn_of_a_stop_before_the_last_request_has_ended() {
-    let site = Site::clustered().set("limits.shutdown_wait", "1h");
-    let cluster = site.cluster(2).await;
+    let testbed = Testbed::clustered().set("limits.shutdown_wait", "1h");
+    let cluster = testbed.cluster(2).await;
     let [mut first, second] = <[_; 2]>::try_from(cluster.nodes).ok().expect("two nodes");
     let mut slow = TcpStream::connect(first.http).await.expect("a connection");
     let head = raw::head("PUT", "/kv/slow", &["Content-Length: 10", "Expect: 100-continue"]);
@@ -103,7 +103,7 @@ async fn the_others_learn_of_a_stop_before_the_last_request_has_ended() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn every_request_that_was_sent_before_the_stop_is_answered() {
-    let mut node = Site::alone().set("limits.shutdown_wait", "30s").node("n1", &[]).await;
+    let mut node = Testbed::alone().set("limits.shutdown_wait", "30s").node("n1", &[]).await;
     let mut sent = Vec::new();
     for _ in 0..150 {
         let mut stream = TcpStream::connect(node.http).await.expect("a connection");
@@ -138,8 +138,8 @@ async fn every_request_that_was_sent_before_the_stop_is_answered() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_scan_interrupted_by_shutdown_resets_the_connection() {
-    let site = Site::alone().set("limits.shutdown_wait", "300ms");
-    let mut node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.shutdown_wait", "300ms");
+    let mut node = testbed.node("n1", &[]).await;
     for n in 0..60 {
         node.client.put(&format!("/kv/{n:02}"), vec![7; 300_000]).await.expect(201);
     }
@@ -161,7 +161,7 @@ async fn a_scan_interrupted_by_shutdown_resets_the_connection() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_hangup_signal_does_not_stop_the_node() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     node.signal("HUP");
     node.logs(&["SIGHUP"]).await;
     node.client.put("/kv/a", "x").await.expect(201);
@@ -170,9 +170,9 @@ async fn a_hangup_signal_does_not_stop_the_node() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_slow_client_gets_an_error_and_loses_its_connection() {
-    let site =
-        Site::alone().set("limits.request_timeout", "300ms").set("limits.idle_timeout", "1s");
-    let node = site.node("n1", &[]).await;
+    let testbed =
+        Testbed::alone().set("limits.request_timeout", "300ms").set("limits.idle_timeout", "1s");
+    let node = testbed.node("n1", &[]).await;
     let half = raw::head("PUT", "/kv/a", &["Content-Length: 5"]) + "ab";
     for begun in ["GET /kv/a HTTP/1.1\r\nHo", half.as_str()] {
         let mut slow = TcpStream::connect(node.http).await.expect("a connection");
@@ -189,11 +189,11 @@ async fn a_slow_client_gets_an_error_and_loses_its_connection() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_development_node_leaves_nothing_behind() {
-    let mut site = Site::alone().place("dev", &[]);
-    let temporary = site.dir.join("tmp");
+    let mut testbed = Testbed::alone().place("dev", &[]);
+    let temporary = testbed.dir.join("tmp");
     std::fs::create_dir(&temporary).expect("a directory");
-    site.develop(&temporary);
-    let mut node = site.start().await;
+    testbed.develop(&temporary);
+    let mut node = testbed.start().await;
     node.client.put("/kv/a", "x").await.expect(201);
     let made: Vec<_> = std::fs::read_dir(&temporary).expect("it is there").collect();
     assert_eq!(made.len(), 1);

@@ -11,7 +11,7 @@ use crate::support::command::{kvs, on, on_with};
 use crate::support::events::Events;
 use crate::support::node::{audited, copy_directory};
 use crate::support::relay::Relay;
-use crate::support::{Node, SOON, Site, ensure, eventually, site};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 
 /// Waits until the JSON at `path` satisfies `holds`.
 async fn until(node: &Node, path: &str, holds: impl Fn(&Value) -> bool) -> Value {
@@ -47,7 +47,7 @@ async fn rejoin(mut site: Node, join: &str) -> Node {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_site_is_added_rekeyed_removed_and_replaced() {
-    let mut cluster = Site::clustered().set("audit.enabled", true).steady().cluster(2).await;
+    let mut cluster = Testbed::clustered().set("audit.enabled", true).steady().cluster(2).await;
     let [hub, other] = &mut cluster.nodes[..] else { unreachable!() };
     for key in ["config/a", "secret"] {
         other.client.put(&format!("/kv/{key}"), "1").await.expect(201);
@@ -101,7 +101,7 @@ async fn a_site_is_added_rekeyed_removed_and_replaced() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn writes_outside_a_new_scope_wait_until_they_are_allowed_again() {
-    let hub = Site::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     for key in ["config/a", "prices/a"] {
         hub.client.put(&format!("/kv/{key}"), "1").await.expect(201);
     }
@@ -140,7 +140,7 @@ async fn writes_outside_a_new_scope_wait_until_they_are_allowed_again() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_change_that_another_member_undoes_is_reported() {
-    let mut cluster = Site::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().cluster(2).await;
     site::add(&cluster.nodes[0], "van", &["--write", "van", "--write", "safe"]);
     until(&cluster.nodes[1], "/sites/van", |it| it["name"] == "van").await;
     cluster.nodes[1].stop().await;
@@ -162,7 +162,7 @@ async fn a_change_that_another_member_undoes_is_reported() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_report_outside_the_scope_can_be_dismissed_but_not_restored() {
-    let hub = Site::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     let (van, link) = van_of(&hub, &["--write", "van"]).await;
     link.set_open(false);
     let lost = van.client.put("/kv/van/a", "lost").await.expect(201).uuid();
@@ -181,7 +181,7 @@ async fn a_report_outside_the_scope_can_be_dismissed_but_not_restored() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn lost_writes_are_resolved_on_another_member_while_the_site_is_away() {
-    let cluster = Site::clustered().steady().cluster(2).await;
+    let cluster = Testbed::clustered().steady().cluster(2).await;
     let [hub, other] = &cluster.nodes[..] else { unreachable!() };
     let (mut van, link) = van_of(hub, &["--write", "van"]).await;
     link.set_open(false);
@@ -222,7 +222,7 @@ async fn lost_writes_are_resolved_on_another_member_while_the_site_is_away() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn large_values_travel_both_ways_and_wait_for_the_quota() {
-    let hub = Site::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     let van =
         site::start(&hub, "van", &["--read", "maps", "--write", "van", "--quota", "4MiB"]).await;
     let [map, first, second] = [1, 2, 3].map(|seed| noise(3 << 20, seed));
@@ -251,7 +251,7 @@ async fn large_values_travel_both_ways_and_wait_for_the_quota() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn two_copies_of_a_site_both_sync_and_the_operator_is_told() {
-    let hub = Site::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     let mut van = site::start(&hub, "van", &["--write", "van"]).await;
     van.stop().await;
     let copy = site::place("copy", van.place.join.as_ref().expect("a join string"));
@@ -271,7 +271,7 @@ async fn two_copies_of_a_site_both_sync_and_the_operator_is_told() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_only_member_is_replaced_without_touching_its_site() {
-    let members = Site::clustered().steady();
+    let members = Testbed::clustered().steady();
     let mut old = members.node("n1", &[]).await;
     let van = site::start(&old, "van", &["--write", "van"]).await;
     let new = members.node("n2", &[&old]).await;
@@ -321,7 +321,7 @@ async fn refuses_internal_keys(node: &Node) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn clients_cannot_reach_the_internal_keys_on_a_member_or_a_site() {
-    let mut hub = Site::clustered().node("n1", &[]).await;
+    let mut hub = Testbed::clustered().node("n1", &[]).await;
     let empty = hub.client.get("/ls").await;
     let live = Events::open(hub.http, "/watch", None).await;
     let (mut van, link) = van_of(&hub, &["--write", ""]).await;

@@ -8,11 +8,11 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::support::command::{kvs, on};
-use crate::support::{Client, Cluster, Node, SOON, Site, ensure, eventually, scale};
+use crate::support::{Client, Cluster, Node, SOON, Testbed, ensure, eventually, scale};
 
 /// Starts `count` nodes, the first three of which vote.
-async fn founded(site: Site, count: usize) -> Cluster {
-    let cluster = site.cluster(count).await;
+async fn founded(testbed: Testbed, count: usize) -> Cluster {
+    let cluster = testbed.cluster(count).await;
     cluster.nodes[0].init_quorum().await;
     for node in &cluster.nodes {
         node.sees_all_vote().await;
@@ -35,7 +35,7 @@ async fn empty(cluster: &mut Cluster, at: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn no_increment_is_lost_or_counted_twice_while_each_voter_is_emptied() {
-    let mut cluster = founded(Site::clustered(), 3).await;
+    let mut cluster = founded(Testbed::clustered(), 3).await;
     let total = 2000 * scale();
     let targets = cluster.nodes.iter().map(|node| watch::Sender::new(node.client.clone()));
     let targets: Vec<_> = targets.collect();
@@ -84,7 +84,7 @@ async fn no_increment_is_lost_or_counted_twice_while_each_voter_is_emptied() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_voters_can_be_replaced_and_recovered() {
-    let mut cluster = founded(Site::clustered(), 4).await;
+    let mut cluster = founded(Testbed::clustered(), 4).await;
     cluster.nodes[3].client.put("/kv/strong/a", "1").await.expect(201);
     on(&cluster.nodes[0], &["quorum", "set", "n1,n9"]).failed(1, &["n9 does not answer"]);
     on(&cluster.nodes[0], &["quorum", "recover", "n1"]).expect(1);
@@ -122,7 +122,7 @@ async fn the_voters_can_be_replaced_and_recovered() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn retiring_the_spare_voter_is_not_silent() {
-    let cluster = founded(Site::clustered().steady(), 3).await;
+    let cluster = founded(Testbed::clustered().steady(), 3).await;
     let left = on(&cluster.nodes[2], &["leave", "n3"]).expect(0);
     assert!(left.err.contains("with 2 of 3 voting, strong keys stop if one more fails"));
 }
@@ -131,8 +131,8 @@ async fn retiring_the_spare_voter_is_not_silent() {
 #[ignore = "slow"]
 async fn a_recovery_waits_until_the_lost_voters_are_down() {
     // Gossip takes longer to notice the loss than the quorum does.
-    let site = Site::clustered().set("quorum.timeout", "1s").set("gossip.probe_period", "1s");
-    let mut cluster = founded(site, 3).await;
+    let testbed = Testbed::clustered().set("quorum.timeout", "1s").set("gossip.probe_period", "1s");
+    let mut cluster = founded(testbed, 3).await;
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     on(&cluster.nodes[0], &["quorum", "recover", "n1", "--force"]).expect(0);
@@ -142,7 +142,7 @@ async fn a_recovery_waits_until_the_lost_voters_are_down() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_that_was_away_brings_no_old_values_into_an_interrupted_recovery() {
-    let mut cluster = founded(Site::clustered(), 4).await;
+    let mut cluster = founded(Testbed::clustered(), 4).await;
     let paths: Vec<_> = (0..40).map(|n| format!("/kv/strong/k{n}")).collect();
     for path in &paths {
         cluster.nodes[3].client.put(path, "old").await.expect(201);
@@ -182,8 +182,8 @@ async fn a_node_that_was_away_brings_no_old_values_into_an_interrupted_recovery(
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_quorum_list_shows_what_the_copy_has_not_received() {
-    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
-    let cluster = founded(site, 4).await;
+    let testbed = Testbed::clustered().set("sync.push", false).without_routine_sessions();
+    let cluster = founded(testbed, 4).await;
     cluster.synced().await;
     let (writer, reader) = (&cluster.nodes[0].client, &cluster.nodes[3].client);
     writer.put("/kv/strong/jobs/old", "x").await.expect(201);
@@ -199,8 +199,8 @@ async fn a_quorum_list_shows_what_the_copy_has_not_received() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_client_reads_its_own_writes_on_any_node() {
-    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
-    let cluster = site.cluster(2).await;
+    let testbed = Testbed::clustered().set("sync.push", false).without_routine_sessions();
+    let cluster = testbed.cluster(2).await;
     cluster.synced().await;
     let (writer, reader) = (&cluster.nodes[0].client, &cluster.nodes[1].client);
     let written = writer.put("/kv/a", "1").await.expect(201);
@@ -217,7 +217,7 @@ async fn a_client_reads_its_own_writes_on_any_node() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_command_line_moves_on_to_the_next_node() {
-    let mut cluster = founded(Site::clustered(), 3).await;
+    let mut cluster = founded(Testbed::clustered(), 3).await;
     let urls = cluster.nodes.iter().map(Node::url).collect::<Vec<_>>().join(",");
     cluster.nodes[0].pause();
     kvs(["--url", &urls, "lock", "strong/job", "--", "true"]).expect(0);
@@ -231,8 +231,8 @@ async fn the_command_line_moves_on_to_the_next_node() {
 }
 
 /// Starts a node that has written a strong key without clustering, and is now told to use `seeds`.
-async fn grown(site: &Site, name: &str, seeds: &[&Node]) -> Node {
-    let mut place = site.place(name, seeds);
+async fn grown(testbed: &Testbed, name: &str, seeds: &[&Node]) -> Node {
+    let mut place = testbed.place(name, seeds);
     place.set("clustering_enabled", false);
     let mut node = place.start().await;
     node.client.put("/kv/strong/a", "alone").await.expect(201);
@@ -244,16 +244,16 @@ async fn grown(site: &Site, name: &str, seeds: &[&Node]) -> Node {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_grows_into_a_cluster_and_an_early_read_destroys_nothing() {
-    let site = Site::clustered();
-    let first = grown(&site, "n1", &[]).await;
+    let testbed = Testbed::clustered();
+    let first = grown(&testbed, "n1", &[]).await;
     first.pause();
-    let mut early = site.place("n2", &[&first]);
+    let mut early = testbed.place("n2", &[&first]);
     early.set("sync.serve_alone", true);
     let early = early.start().await;
     early.serves().await;
     early.client.get("/kv/strong/a").await.refused(501, "feature_disabled");
     first.resume();
-    let last = site.node("n3", &[&first]).await;
+    let last = testbed.node("n3", &[&first]).await;
     crate::support::cluster::converged(&[&first, &early, &last], SOON).await;
     early.init_quorum().await;
     last.sees_all_vote().await;
@@ -263,10 +263,10 @@ async fn a_node_grows_into_a_cluster_and_an_early_read_destroys_nothing() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_with_its_own_strong_keys_exchanges_nothing_with_another_quorum() {
-    let cluster = founded(Site::clustered(), 3).await;
+    let cluster = founded(Testbed::clustered(), 3).await;
     let member = &cluster.nodes[0];
     member.client.put("/kv/strong/a", "cluster").await.expect(201);
-    let mut newcomer = grown(&cluster.site, "n4", &[member]).await;
+    let mut newcomer = grown(&cluster.testbed, "n4", &[member]).await;
     newcomer.logs(&["two different quorums"]).await;
     let local = "/kv/strong/a?consistency=local";
     assert_eq!(member.client.get(local).await.text(), "cluster");
@@ -283,7 +283,7 @@ async fn a_node_with_its_own_strong_keys_exchanges_nothing_with_another_quorum()
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_quorum_begins_only_once_and_only_on_request() {
-    let mut cluster = founded(Site::clustered(), 3).await;
+    let mut cluster = founded(Testbed::clustered(), 3).await;
     on(&cluster.nodes[1], &["quorum", "init", "n1,n2,n3"]).expect(0);
     on(&cluster.nodes[1], &["quorum", "init", "n2", "--force"]).failed(1, &["already has"]);
     cluster.nodes[1..].iter().for_each(Node::pause);
@@ -298,7 +298,7 @@ async fn a_quorum_begins_only_once_and_only_on_request() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_voter_that_was_set_back_is_noticed_and_a_recovery_keeps_the_write() {
-    let mut cluster = founded(Site::clustered(), 4).await;
+    let mut cluster = founded(Testbed::clustered(), 4).await;
     for node in &mut cluster.nodes {
         node.place.bear("have lost strong writes");
     }
@@ -334,14 +334,14 @@ async fn a_voter_that_was_set_back_is_noticed_and_a_recovery_keeps_the_write() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn restored_strong_keys_wait_for_their_own_quorum() {
-    let site = Site::clustered();
-    let backups = site.file("backups");
-    let old = founded(site.set("backup.dir", backups.as_str()), 3).await;
+    let testbed = Testbed::clustered();
+    let backups = testbed.file("backups");
+    let old = founded(testbed.set("backup.dir", backups.as_str()), 3).await;
     old.nodes[0].client.put("/kv/strong/a", "kept").await.expect(201);
     on(&old.nodes[0], &["backup", "last"]).expect(0);
-    let (backup, secret) = (format!("{backups}/last"), old.site.file("new.secret"));
+    let (backup, secret) = (format!("{backups}/last"), old.testbed.file("new.secret"));
     let place = |name: &str, seeds: &[&Node]| {
-        let mut place = old.site.place(name, seeds);
+        let mut place = old.testbed.place(name, seeds);
         place.set("gossip.key_file", secret.as_str());
         place
     };
@@ -372,7 +372,7 @@ async fn restored_strong_keys_wait_for_their_own_quorum() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn half_of_the_members_recover_only_by_force() {
-    let cluster = founded(Site::clustered(), 4).await;
+    let cluster = founded(Testbed::clustered(), 4).await;
     cluster.nodes[..2].iter().for_each(Node::pause);
     on(&cluster.nodes[3], &["quorum", "recover", "n3,n4"])
         .failed(1, &["no majority of the members"]);
@@ -382,7 +382,7 @@ async fn half_of_the_members_recover_only_by_force() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_former_member_that_has_recovered_alone_deposes_nobody() {
-    let mut cluster = founded(Site::clustered(), 4).await;
+    let mut cluster = founded(Testbed::clustered(), 4).await;
     cluster.nodes[3].client.put("/kv/strong/a", "old").await.expect(201);
     let mut former = cluster.nodes.pop().expect("four nodes");
     former.kill();

@@ -9,13 +9,13 @@ use crate::support::client::noise;
 use crate::support::cluster::{converged, synced};
 use crate::support::command::{on, on_with};
 use crate::support::relay::Relay;
-use crate::support::{Node, SOON, Site, client::text, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, client::text, ensure, eventually};
 
 /// Starts two nodes whose peer ports can be blocked.
 async fn two() -> (Node, Node, [Relay; 2]) {
-    let site = Site::clustered();
-    let (a, to_a) = behind_a_relay(&site, "n1", &[], true).await;
-    let (b, to_b) = behind_a_relay(&site, "n2", &[&a], true).await;
+    let testbed = Testbed::clustered();
+    let (a, to_a) = behind_a_relay(&testbed, "n1", &[], true).await;
+    let (b, to_b) = behind_a_relay(&testbed, "n2", &[&a], true).await;
     converged(&[&a, &b], SOON).await;
     (a, b, [to_a, to_b])
 }

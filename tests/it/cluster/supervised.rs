@@ -3,14 +3,14 @@
 use std::os::unix::net::UnixDatagram;
 
 use crate::support::node::Surroundings;
-use crate::support::{SOON, Site, ensure, eventually};
+use crate::support::{SOON, Testbed, ensure, eventually};
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_service_manager_learns_what_the_node_does() {
-    let site = Site::alone();
-    let (path, mut place) = (site.file("notify"), site.place("n1", &[]));
-    std::fs::create_dir_all(site.file("")).expect("a directory");
+    let testbed = Testbed::alone();
+    let (path, mut place) = (testbed.file("notify"), testbed.place("n1", &[]));
+    std::fs::create_dir_all(testbed.file("")).expect("a directory");
     let socket = UnixDatagram::bind(&path).expect("a socket");
     socket.set_nonblocking(true).expect("an option");
     let environment = [("NOTIFY_SOCKET", path.as_str()), ("WATCHDOG_USEC", "200000")];

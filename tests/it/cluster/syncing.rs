@@ -10,17 +10,17 @@ use serde_json::json;
 
 use crate::support::node::Place;
 use crate::support::relay::{free_port, free_port_on};
-use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually};
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_with_dead_seeds_serves_and_backs_up_only_when_told_to() {
-    let site = Site::clustered().set("sync.bootstrap_wait", "1ms");
+    let testbed = Testbed::clustered().set("sync.bootstrap_wait", "1ms");
     let dead = UdpSocket::bind("127.0.0.1:0").expect("a port");
-    let mut place = site.place("n1", &[]);
+    let mut place = testbed.place("n1", &[]);
     let seed = dead.local_addr().expect("an address").to_string();
     place.set("gossip.seeds", vec![seed]);
-    place.set("backup.dir", site.file("backups"));
+    place.set("backup.dir", testbed.file("backups"));
     place.set("backup.every", "1h");
     let mut node = place.start().await;
     node.logs(&["this node is alone"]).await;
@@ -62,12 +62,12 @@ async fn a_node_with_dead_seeds_serves_and_backs_up_only_when_told_to() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_that_joins_shows_nothing_before_it_has_the_data() {
-    let site = Site::clustered().set("sync.bootstrap_wait", "10m");
-    let first = site.node("n1", &[]).await;
+    let testbed = Testbed::clustered().set("sync.bootstrap_wait", "10m");
+    let first = testbed.node("n1", &[]).await;
     for n in 0..200 {
         first.client.put(&format!("/kv/{n}"), vec![b'x'; 20_000]).await.expect(201);
     }
-    let second = site.node("n2", &[&first]).await;
+    let second = testbed.node("n2", &[&first]).await;
     eventually(SOON, "it has the data", async || {
         let answer = second.client.get("/kv/199").await;
         assert!([200, 503].contains(&answer.status), "never an empty answer: {}", answer.text());
@@ -85,15 +85,15 @@ async fn a_node_that_joins_shows_nothing_before_it_has_the_data() {
 #[ignore = "slow"]
 async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
     const VALUES: u64 = 400;
-    let site = Site::clustered();
-    let first = site.node("n1", &[]).await;
+    let testbed = Testbed::clustered();
+    let first = testbed.node("n1", &[]).await;
     let mut value = vec![0; 256 << 10];
     for n in 0..VALUES {
         // Incompressible values.
         Clock::system().rng().fill_bytes(&mut value);
         first.client.put(&format!("/kv/{n}"), value.clone()).await.expect(201);
     }
-    let second = site.node("n2", &[&first]).await;
+    let second = testbed.node("n2", &[&first]).await;
     eventually(SOON, "it has a part", async || {
         let keys = second.client.cluster().await["keys"].clone();
         ensure(keys != 0, || "it has nothing".to_owned())
@@ -129,8 +129,8 @@ async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_without_seeds_serves_at_once() {
-    let site = Site::clustered().set("sync.bootstrap_wait", "10m");
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::clustered().set("sync.bootstrap_wait", "10m");
+    let node = testbed.node("n1", &[]).await;
     node.client.get("/health/ready").await.expect(200);
     node.client.put("/kv/a", "x").await.expect(201);
 }
@@ -138,10 +138,10 @@ async fn a_node_without_seeds_serves_at_once() {
 /// Configures three nodes that list each other as seeds via `host`, with timeouts too long to fire
 /// during a test.
 fn three_seeds(host: &str) -> [Place; 3] {
-    let site = Site::clustered().set("sync.bootstrap_wait", "10m").without_routine_sessions();
+    let testbed = Testbed::clustered().set("sync.bootstrap_wait", "10m").without_routine_sessions();
     let homes = [(); 3].map(|()| free_port_on(std::net::Ipv4Addr::LOCALHOST));
     [0, 1, 2].map(|at| {
-        let mut place = site.place(&format!("n{}", at + 1), &[]);
+        let mut place = testbed.place(&format!("n{}", at + 1), &[]);
         place.set("gossip.listen", homes[at].to_string());
         place.set("gossip.seeds", homes.map(|home| format!("{host}:{}", home.port())).to_vec());
         place
@@ -180,9 +180,9 @@ async fn empty_nodes_say_listening_at_once_and_ready_when_their_last_seed_has_an
 #[tokio::test]
 #[ignore = "slow"]
 async fn only_a_node_that_has_served_a_cluster_does_not_wait_for_new_seeds() {
-    let site = Site::clustered().set("sync.bootstrap_wait", "10m");
+    let testbed = Testbed::clustered().set("sync.bootstrap_wait", "10m");
     for (name, is_clustered) in [("n1", true), ("n2", false)] {
-        let mut place = site.place(name, &[]);
+        let mut place = testbed.place(name, &[]);
         place.set("clustering_enabled", is_clustered);
         let mut node = place.start().await;
         node.client.put("/kv/a", "x").await.expect(201);
@@ -196,7 +196,7 @@ async fn only_a_node_that_has_served_a_cluster_does_not_wait_for_new_seeds() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_voter_that_returns_with_a_quorum_of_its_own_grants_nothing() {
-    let mut cluster = Site::clustered().set("quorum.timeout", "60s").cluster(3).await;
+    let mut cluster = Testbed::clustered().set("quorum.timeout", "60s").cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].client.put("/kv/strong/lock", "held").await.expect(201);
     // The first node has no seeds, so it only finds out when the others dial it.
@@ -204,7 +204,7 @@ async fn a_voter_that_returns_with_a_quorum_of_its_own_grants_nothing() {
         let mut node = cluster.nodes.remove(at);
         node.stop().await;
         std::fs::remove_dir_all(node.place.data_dir()).expect("it is removed");
-        let mut alone = Site::alone().place(&node.place.name, &[]);
+        let mut alone = Testbed::alone().place(&node.place.name, &[]);
         alone.set("node.data_dir", node.place.data_dir().to_str().expect("text"));
         let mut alone = alone.start().await;
         alone.client.put("/kv/strong/test", "x").await.expect(201);

@@ -5,22 +5,22 @@ use std::fs;
 use crate::support::cluster::{converged, have_read};
 use crate::support::command::kvs;
 use crate::support::node::Place;
-use crate::support::{Node, SOON, Site, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, ensure, eventually};
 
 const KEY_REPLACED: &[&str] = &["contains a key that was replaced"];
 
 /// Gives a node its own copy of a shared file, which the operator's changes do not reach.
-fn keep_copy(site: &Site, place: &mut Place, setting: &str, file: &str) -> String {
-    let copy = site.file(&format!("{}-{setting}", place.name));
-    fs::copy(site.file(file), &copy).expect("copied");
+fn keep_copy(testbed: &Testbed, place: &mut Place, setting: &str, file: &str) -> String {
+    let copy = testbed.file(&format!("{}-{setting}", place.name));
+    fs::copy(testbed.file(file), &copy).expect("copied");
     place.set(setting, copy.as_str());
     copy
 }
 
 /// Starts n1 with its own secret file, and returns the path of that.
-async fn first_node(site: &Site) -> (Node, String) {
-    let mut place = site.place("n1", &[]);
-    let secret = keep_copy(site, &mut place, "gossip.key_file", "secret");
+async fn first_node(testbed: &Testbed) -> (Node, String) {
+    let mut place = testbed.place("n1", &[]);
+    let secret = keep_copy(testbed, &mut place, "gossip.key_file", "secret");
     (place.start().await, secret)
 }
 
@@ -45,27 +45,27 @@ async fn is_locked_out(thief: &Node, nodes: &[Node]) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_runbook_locks_out_a_thief_who_is_connected() {
-    let site = Site::clustered();
-    let read = |name: &str| fs::read_to_string(site.file(name)).expect("it is there");
-    let write = |name: &str, text: &str| fs::write(site.file(name), text).expect("written");
-    let (first, secret) = first_node(&site).await;
-    let second = site.node("n2", &[&first]).await;
-    let mut place = site.place("n3", &[&first]);
-    let stolen_ca = keep_copy(&site, &mut place, "peer.ca", "ca.pem");
+    let testbed = Testbed::clustered();
+    let read = |name: &str| fs::read_to_string(testbed.file(name)).expect("it is there");
+    let write = |name: &str, text: &str| fs::write(testbed.file(name), text).expect("written");
+    let (first, secret) = first_node(&testbed).await;
+    let second = testbed.node("n2", &[&first]).await;
+    let mut place = testbed.place("n3", &[&first]);
+    let stolen_ca = keep_copy(&testbed, &mut place, "peer.ca", "ca.pem");
     let thief = place.start().await;
     converged(&[&first, &second, &thief], SOON).await;
     thief.client.put("/kv/before", "x").await.expect(201);
     first.reads("/kv/before", "x").await;
     let nodes = [first, second];
 
-    kvs(["cert", "ca", "--dir", &site.file("new")]).expect(0);
+    kvs(["cert", "ca", "--dir", &testbed.file("new")]).expect(0);
     let both = read("ca.pem") + &read("new/ca.pem");
     write("ca.pem", &both);
     // A CA's certificate is public, so the thief trusts the new one too.
     fs::write(stolen_ca, both).expect("written");
     have_read(&nodes, 1).await;
     for name in ["n1", "n2"] {
-        site.recertify(name, "new");
+        testbed.recertify(name, "new");
     }
     for file in ["n1-key.pem", "n1.pem", "n2-key.pem", "n2.pem"] {
         write(file, &read(&format!("new/{file}")));
@@ -91,16 +91,16 @@ async fn the_runbook_locks_out_a_thief_who_is_connected() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn gossip_alone_neither_displaces_a_member_nor_delays_a_rotation() {
-    let (site, own) = (Site::clustered(), Site::clustered());
-    let (first, secret) = first_node(&site).await;
+    let (testbed, own) = (Testbed::clustered(), Testbed::clustered());
+    let (first, secret) = first_node(&testbed).await;
     // The thief has the secret file, a CA of his own, and an older data directory than the real n2.
     let mut place = own.place("n2", &[&first]);
-    place.set("gossip.key_file", site.file("secret"));
+    place.set("gossip.key_file", testbed.file("secret"));
     let thief = place.start().await;
     first.shows(&thief.id, "alive").await;
 
     first.client.put("/kv/a", "x").await.expect(201);
-    let second = site.node("n2", &[&first]).await;
+    let second = testbed.node("n2", &[&first]).await;
     second.reads("/kv/a", "x").await;
     second.client.put("/kv/b", "x").await.expect(201);
     first.reads("/kv/b", "x").await;

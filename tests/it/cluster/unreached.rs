@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::support::client::text;
 use crate::support::command::kvs;
 use crate::support::relay::{Relay, free_port};
-use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually};
 
 /// Waits until the node refuses reads with a `detail` that contains all of `words`.
 async fn waits_for(node: &Node, words: &[&str]) {
@@ -28,11 +28,11 @@ async fn error_about(node: &Node, other: &str) -> Value {
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_empty_node_with_a_foreign_certificate_waits_unless_told_to_serve_alone() {
-    let (site, others) = (Site::clustered().steady(), Site::clustered());
-    let cluster = site.cluster(2).await;
+    let (testbed, others) = (Testbed::clustered().steady(), Testbed::clustered());
+    let cluster = testbed.cluster(2).await;
     cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);
     others.certify("n3");
-    let mut place = cluster.site.place("n3", &[&cluster.nodes[0]]);
+    let mut place = cluster.testbed.place("n3", &[&cluster.nodes[0]]);
     place.set("peer.ca", others.file("ca.pem"));
     place.set("peer.cert", others.file("n3.pem"));
     place.set("peer.key", others.file("n3-key.pem"));
@@ -71,12 +71,12 @@ async fn an_empty_node_with_a_foreign_certificate_waits_unless_told_to_serve_alo
 
 /// Starts a node whose peer port is reachable only through the relay.
 pub(super) async fn behind_a_relay(
-    site: &Site,
+    testbed: &Testbed,
     name: &str,
     seeds: &[&Node],
     open: bool,
 ) -> (Node, Relay) {
-    let mut place = site.place(name, seeds);
+    let mut place = testbed.place(name, seeds);
     let home = free_port();
     let relay = Relay::to(home).await;
     relay.set_open(open);
@@ -88,10 +88,10 @@ pub(super) async fn behind_a_relay(
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_empty_node_waits_for_a_member_whose_peer_port_is_blocked_and_then_takes_its_data() {
-    let site = Site::clustered().set("sync.bootstrap_wait", "10m");
-    let (full, to_full) = behind_a_relay(&site, "n1", &[], false).await;
+    let testbed = Testbed::clustered().set("sync.bootstrap_wait", "10m");
+    let (full, to_full) = behind_a_relay(&testbed, "n1", &[], false).await;
     full.client.put("/kv/a", "x").await.expect(201);
-    let (node, to_node) = behind_a_relay(&site, "n2", &[&full], false).await;
+    let (node, to_node) = behind_a_relay(&testbed, "n2", &[&full], false).await;
     waits_for(&node, &["n1 at", &to_full.address.to_string(), "no answer"]).await;
     to_full.set_open(true);
     to_node.set_open(true);
@@ -103,8 +103,8 @@ async fn an_empty_node_waits_for_a_member_whose_peer_port_is_blocked_and_then_ta
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_reports_why_each_seed_is_unreachable() {
-    let site = Site::clustered();
-    let mut place = site.place("n1", &[]);
+    let testbed = Testbed::clustered();
+    let mut place = testbed.place("n1", &[]);
     let dead = free_port().to_string();
     place.set("gossip.seeds", vec!["no.such.host.invalid:7946".to_owned(), dead.clone()]);
     place.set("sync.serve_alone", true);
@@ -115,7 +115,7 @@ async fn a_node_reports_why_each_seed_is_unreachable() {
     node.serves().await;
     let shown = status(&node);
     assert!(shown.contains("alone; no seed is responding"), "{shown}");
-    let other = site.node("n2", &[&node]).await;
+    let other = testbed.node("n2", &[&node]).await;
     other.logs(&["INFO", "member n1", "is up"]).await;
     node.logs(&["INFO", "no longer alone"]).await;
     assert!(!status(&node).contains("alone"));
@@ -125,9 +125,9 @@ async fn a_node_reports_why_each_seed_is_unreachable() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn stale_state_is_not_shown_as_current() {
-    let site = Site::clustered();
-    let (a, to_a) = behind_a_relay(&site, "n1", &[], true).await;
-    let (b, to_b) = behind_a_relay(&site, "n2", &[&a], true).await;
+    let testbed = Testbed::clustered();
+    let (a, to_a) = behind_a_relay(&testbed, "n1", &[], true).await;
+    let (b, to_b) = behind_a_relay(&testbed, "n2", &[&a], true).await;
     let (a, b, relays) = (&a, &b, [to_a, to_b]);
     a.client.put("/kv/a", "x").await.expect(201);
     converged(&[a, b], SOON).await;
@@ -170,9 +170,9 @@ async fn stale_state_is_not_shown_as_current() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_that_is_cut_off_does_not_look_healthy() {
-    let site = Site::clustered();
-    let mut seed = site.node("n1", &[]).await;
-    let node = site.node("n2", &[&seed]).await;
+    let testbed = Testbed::clustered();
+    let mut seed = testbed.node("n1", &[]).await;
+    let node = testbed.node("n2", &[&seed]).await;
     converged(&[&seed, &node], SOON).await;
     seed.kill();
     node.shows(&seed.id, "down").await;

@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::support::command::{binary, kvs};
-use crate::support::{Client, Node, SOON, Site, ensure, eventually, site, skip};
+use crate::support::{Client, Node, SOON, Testbed, ensure, eventually, site, skip};
 
 const SCOPE: [&str; 4] = ["--write", "app", "--write", "strong/count"];
 
@@ -67,7 +67,7 @@ async fn no_request_fails_and_nothing_is_lost() {
         return skip("an upgrade needs a second build; run: tests/long.sh upgrade");
     };
     let old = binary();
-    let mut cluster = Site::clustered().steady().cluster(3).await;
+    let mut cluster = Testbed::clustered().steady().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
     let behind = site::start(&cluster.nodes[0], "behind", &SCOPE).await;
@@ -113,7 +113,7 @@ async fn no_request_fails_and_nothing_is_lost() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_stopping_hub_hands_its_sites_over() {
-    let mut cluster = Site::clustered().steady().cluster(3).await;
+    let mut cluster = Testbed::clustered().steady().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
     let shop = site::start(&cluster.nodes[0], "shop", &SCOPE).await;

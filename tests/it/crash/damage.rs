@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::support::client::noise;
 use crate::support::command::{Ended, kvs};
 use crate::support::node::{Surroundings, copy_directory};
-use crate::support::{Cluster, Node, SOON, Site, ensure, eventually, scale};
+use crate::support::{Cluster, Node, SOON, Testbed, ensure, eventually, scale};
 
 /// Large enough to be stored apart from its header.
 const LARGE: usize = 20_000;
@@ -120,8 +120,8 @@ async fn all_have(cluster: &Cluster, values: &str) {
 async fn an_old_copy_laid_over_the_directory_deletes_nothing() {
     // A clean stop empties the log, so only a crash leaves newer commits to replay.
     for crashes in [false, true] {
-        let mut cluster = Site::clustered().cluster(3).await;
-        let (data, copy) = (cluster.nodes[0].place.data_dir(), cluster.site.file("copy"));
+        let mut cluster = Testbed::clustered().cluster(3).await;
+        let (data, copy) = (cluster.nodes[0].place.data_dir(), cluster.testbed.file("copy"));
         cluster.nodes[0].stop().await;
         copy_directory(&data, Path::new(&copy));
         cluster.replace(0, Node::restart).await;
@@ -152,7 +152,7 @@ async fn an_old_copy_laid_over_the_directory_deletes_nothing() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_refused_start_leaves_the_files_that_a_repair_needs() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     let (data, copy) = (node.place.data_dir(), node.place.dir.join("copy"));
     node.stop().await;
     copy_directory(&data, &copy);
@@ -174,7 +174,7 @@ async fn a_refused_start_leaves_the_files_that_a_repair_needs() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_voter_without_its_log_and_its_witness_is_damaged() {
-    let mut cluster = Site::clustered().cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].sees_all_vote().await;
     // This moves its id and its seat out of the log.
@@ -197,7 +197,7 @@ async fn a_voter_without_its_log_and_its_witness_is_damaged() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_running_node_never_adopts_another_directory() {
-    let mut cluster = Site::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().cluster(2).await;
     let data = cluster.nodes[1].place.data_dir();
     let [copy, own] = ["copy", "own"].map(|name| data.with_file_name(name));
     cluster.nodes[1].stop().await;
@@ -231,7 +231,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_never_changes_a_directory_that_it_did_not_open() {
-    let mut place = Site::alone().set("audit.enabled", true).place("n1", &[]);
+    let mut place = Testbed::alone().set("audit.enabled", true).place("n1", &[]);
     let data = place.data_dir();
     place.set("backup.dir", data.join("backups").to_str().expect("text"));
     let [good, hidden] = ["good", "hidden"].map(|name| data.with_file_name(name));
@@ -255,7 +255,7 @@ async fn a_node_never_changes_a_directory_that_it_did_not_open() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_clean_stop_leaves_nothing_in_the_log() {
-    let mut node = Site::alone().set("storage.durability", "os").node("n1", &[]).await;
+    let mut node = Testbed::alone().set("storage.durability", "os").node("n1", &[]).await;
     fill(&node, "v", 500, 100).await;
     node.stop().await;
     assert_eq!(size(&largest(&node, ".log")), 0);
@@ -264,7 +264,7 @@ async fn a_clean_stop_leaves_nothing_in_the_log() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_log_that_is_rotated_under_an_idle_node_is_replaced() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     expect_damage(&mut node);
     fill(&node, "v", 100, 10).await;
     let log = largest(&node, ".log");
@@ -288,7 +288,7 @@ async fn a_standalone_node_that_lost_data_does_not_start_until_it_is_repaired() 
         ("no table", |node| fs::remove_file(&tables(node, "records")[0]).unwrap(), 500),
     ];
     for (what, damage, kept) in cases {
-        let mut node = Site::alone().node("n1", &[]).await;
+        let mut node = Testbed::alone().node("n1", &[]).await;
         fill(&node, "in/a/table", 500, 100).await;
         fill(&node, "in/a/blob", 5, LARGE).await;
         node.stop().await;
@@ -342,7 +342,7 @@ async fn is_ready(node: &Node) -> Result<(), String> {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_running_member_heals_by_itself() {
-    let mut cluster = Site::clustered().set("storage.cache_bytes", 1 << 20).cluster(2).await;
+    let mut cluster = Testbed::clustered().set("storage.cache_bytes", 1 << 20).cluster(2).await;
     fill(&cluster.nodes[0], "small", 2_000, 2_000).await;
     fill(&cluster.nodes[0], "large", 100, LARGE).await;
     cluster.converged().await;
@@ -370,7 +370,7 @@ async fn a_running_member_heals_by_itself() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_running_standalone_node_leaves_a_loss_to_its_operator() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     fill(&node, "large", 5, LARGE).await;
     node.stop().await;
     flip_middle(&largest(&node, ".blob"));
@@ -391,7 +391,7 @@ async fn a_node_that_can_prove_that_it_lost_nothing_keeps_its_id() {
         |node| flip_middle(&manifest(node)),
         |node| truncate(&manifest(node)),
     ];
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     expect_damage(&mut node);
     for (case, damage) in cases.into_iter().enumerate() {
         fill_all_families(&node, &case.to_string()).await;
@@ -409,7 +409,7 @@ async fn a_node_that_can_prove_that_it_lost_nothing_keeps_its_id() {
 #[ignore = "slow"]
 async fn a_node_rebuilds_everything_but_its_records_by_itself() {
     for family in ["feed", "history", "requests", "expiry", "tombstones"] {
-        let mut node = Site::alone().node("n1", &[]).await;
+        let mut node = Testbed::alone().node("n1", &[]).await;
         fill_all_families(&node, "first").await;
         let (values, id) = (export(&node), node.id.clone());
         node.stop().await;
@@ -490,7 +490,7 @@ async fn recovers(cluster: &mut Cluster, values: &str) -> &'static str {
 async fn any_file_of_a_member_can_be_damaged() {
     // CI only has time for a sample of the cases.
     let every = if scale() == 1 { 19 } else { 1 };
-    let mut cluster = Site::clustered().cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     expect_damage(&mut cluster.nodes[2]);
     let dir = database(&cluster.nodes[2]);
     let saved = ["older", "killed", "stopped"].map(|name| dir.with_file_name(name));

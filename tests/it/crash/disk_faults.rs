@@ -20,7 +20,7 @@ use super::kill_writes::{hold_the_same, reopened};
 use crate::support::faults::{Errno, Failure, Faults};
 use crate::support::node::Surroundings;
 use crate::support::{
-    Answer, Client, Node, SOON, Site, cluster, ensure, eventually, peer, scale, skip,
+    Answer, Client, Node, SOON, Testbed, cluster, ensure, eventually, peer, scale, skip,
 };
 
 /// How long CI samples calls for. `long.sh crash` tries them all.
@@ -293,8 +293,8 @@ impl Script {
 }
 
 /// Starts a node with fault injection. Returns `None` without a C compiler.
-async fn faulty(site: &Site, name: &str, seeds: &[&Node]) -> Option<(Node, Faults)> {
-    let mut place = site.place(name, seeds);
+async fn faulty(testbed: &Testbed, name: &str, seeds: &[&Node]) -> Option<(Node, Faults)> {
+    let mut place = testbed.place(name, seeds);
     let faults = Faults::new(&place.dir, &place.data_dir()).ok()?;
     let environment = faults.environment.clone();
     place.surround(Surroundings { environment, ..Surroundings::default() });
@@ -329,7 +329,7 @@ struct Rounds {
 impl Rounds {
     /// Starts a node and runs the script once without faults. Returns `None` without a C compiler.
     async fn begin() -> Option<Self> {
-        let (node, faults) = faulty(&Site::alone(), "n1", &[]).await?;
+        let (node, faults) = faulty(&Testbed::alone(), "n1", &[]).await?;
         let mut script = Script::new(node.client.clone());
         script.play(LARGE[0]).await;
         script.named.clear();
@@ -461,9 +461,9 @@ async fn a_commit_whose_log_was_not_synced_is_there_whole_or_not_at_all() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_member_whose_disk_fails_catches_up_by_itself() {
-    let site = Site::clustered();
-    let first = site.node("n1", &[]).await;
-    let Some((second, faults)) = faulty(&site, "n2", &[&first]).await else { return };
+    let testbed = Testbed::clustered();
+    let first = testbed.node("n1", &[]).await;
+    let Some((second, faults)) = faulty(&testbed, "n2", &[&first]).await else { return };
     cluster::converged(&[&first, &second], SOON).await;
     let mut script = Script::new(second.client.clone());
     for (name, error, count) in KINDS {
@@ -487,7 +487,7 @@ async fn a_member_whose_disk_fails_catches_up_by_itself() {
     for node in &mut nodes {
         node.stop().await;
     }
-    hold_the_same(&nodes, peer::secret(&site).digest_key()).await;
+    hold_the_same(&nodes, peer::secret(&testbed).digest_key()).await;
 }
 
 /// A small file system, unmounted on drop.
@@ -520,8 +520,8 @@ impl Drop for SmallDisk {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_node_waits_for_room_on_a_full_disk() {
-    let site = Site::alone();
-    let mut place = site.place("n1", &[]);
+    let testbed = Testbed::alone();
+    let mut place = testbed.place("n1", &[]);
     let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 256) else { return };
     let filler = disk.0.join("filler");
     std::fs::write(&filler, vec![1; 160 << 20]).expect("there is room");

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::disk_faults::SmallDisk;
 use crate::support::client::noise;
-use crate::support::{Node, SOON, Site, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, ensure, eventually};
 
 /// Returns the status and body of both health checks.
 async fn health(node: &Node) -> [(u16, Value); 2] {
@@ -52,7 +52,7 @@ async fn is_full_and_readable(node: &Node, words: &str) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn below_the_reserve_deletes_are_the_only_writes() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     for key in ["a", "b", "c"] {
         node.client.put(&format!("/kv/{key}"), key).await.expect(201);
     }
@@ -94,7 +94,7 @@ async fn below_the_reserve_deletes_are_the_only_writes() {
 /// Stores 48 MiB and deletes three values in four, either before or after space runs low. The node
 /// must then recover by itself.
 async fn deleting_makes_room(value_bytes: usize, deletes_first: bool) {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 320) else { return };
     let data = disk.0.join("data").to_str().expect("text").to_owned();
     place.set("node.data_dir", data.as_str());
@@ -150,7 +150,7 @@ async fn deleting_makes_room(value_bytes: usize, deletes_first: bool) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn expired_values_make_room_for_new_ones() {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 300) else { return };
     place.set("node.data_dir", disk.0.join("data").to_str().expect("text"));
     place.bear("the disk is almost full");
@@ -191,11 +191,11 @@ async fn an_earlier_delete_makes_room_when_it_is_needed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_member_below_its_reserve_pauses_merges_and_catches_up() {
-    let site = Site::clustered();
-    let first = site.node("n1", &[]).await;
+    let testbed = Testbed::clustered();
+    let first = testbed.node("n1", &[]).await;
     first.client.put("/kv/before", "x").await.expect(201);
     first.client.put("/kv/doomed", "x").await.expect(201);
-    let mut place = site.place("n2", &[&first]);
+    let mut place = testbed.place("n2", &[&first]);
     let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 256) else { return };
     place.set("node.data_dir", disk.0.join("data").to_str().expect("text"));
     place.set("storage.free_bytes_min", 128_i64 << 20);
@@ -243,7 +243,7 @@ async fn a_member_below_its_reserve_pauses_merges_and_catches_up() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_directory_that_is_deleted_under_a_node_takes_no_writes() {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     for words in ["storage failed", "request failed"] {
         place.bear(words);
     }
@@ -279,8 +279,8 @@ fn fill(file: &Path) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_start_on_a_full_disk_serves_reads() {
-    let site = Site::alone();
-    let mut place = site.place("n1", &[]);
+    let testbed = Testbed::alone();
+    let mut place = testbed.place("n1", &[]);
     let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 128) else { return };
     place.set("node.data_dir", disk.0.join("data").to_str().expect("text"));
     place.set("storage.free_bytes_min", 0);
@@ -303,7 +303,7 @@ async fn a_start_on_a_full_disk_serves_reads() {
     }
     is_full_and_readable(&node, "disk").await;
     node.client.put("/kv/0", "x").await.refused(503, "storage_full");
-    let mut second = site.place("n2", &[]);
+    let mut second = testbed.place("n2", &[]);
     second.set("node.data_dir", node.place.data_dir().to_str().expect("text"));
     second.start_in_vain().failed(2, &["node.data_dir", "in use by another process"]);
     fs::remove_file(&filler).expect("it is ours");
@@ -321,7 +321,7 @@ async fn a_start_on_a_full_disk_serves_reads() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_first_start_on_a_full_disk_is_refused() {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 8) else { return };
     let data = disk.0.join("data");
     fs::create_dir(&data).expect("there is room");
@@ -334,12 +334,12 @@ async fn a_first_start_on_a_full_disk_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_member_below_its_reserve_accepts_deletes_from_peers() {
-    let site = Site::clustered();
-    let first = site.node("n1", &[]).await;
+    let testbed = Testbed::clustered();
+    let first = testbed.node("n1", &[]).await;
     for key in ["pushed", "z"] {
         first.client.put(&format!("/kv/{key}"), "x").await.expect(201);
     }
-    let mut second = site.node("n2", &[&first]).await;
+    let mut second = testbed.node("n2", &[&first]).await;
     crate::support::cluster::converged(&[&first, &second], SOON).await;
     second.stop().await;
     first.client.put("/kv/missed", "x").await.expect(201);

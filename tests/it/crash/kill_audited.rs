@@ -10,7 +10,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::support::client::text;
 use crate::support::node::audited;
-use crate::support::{Client, Site, scale};
+use crate::support::{Client, Testbed, scale};
 
 const CLIENTS: usize = 8;
 const ROUNDS: usize = 4;
@@ -49,7 +49,7 @@ async fn write(client: Client, number: usize, acked: UnboundedSender<Named>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn after_a_kill_each_acknowledged_write_has_one_line_in_the_audit_log() {
-    let mut node = Site::alone().set("audit.enabled", true).node("n1", &[]).await;
+    let mut node = Testbed::alone().set("audit.enabled", true).node("n1", &[]).await;
     let (mut rng, mut all) = (Clock::system().rng(), Vec::new());
     for round in 0..ROUNDS * scale() {
         let (acked, mut told) = unbounded_channel();

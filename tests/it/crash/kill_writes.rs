@@ -11,7 +11,7 @@ use kvs_store::{Settings, Store};
 use rand::RngExt;
 
 use crate::load::Load;
-use crate::support::{Node, SOON, Site, cluster::converged, peer, scale};
+use crate::support::{Node, SOON, Testbed, cluster::converged, peer, scale};
 
 const ROUNDS: usize = 5;
 const CLUSTER_ROUNDS: usize = 6;
@@ -63,21 +63,21 @@ pub(super) async fn reopened(node: Node, fingerprint: &str, context: &str) -> No
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_kill_loses_no_write_tears_no_transaction_and_changes_no_answer() {
-    kill_again_and_again(&Site::alone(), 2 * ROUNDS * scale()).await;
+    kill_again_and_again(&Testbed::alone(), 2 * ROUNDS * scale()).await;
 }
 
 /// Unsynced writes are in the page cache, which outlives the process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn without_syncs_a_kill_loses_no_acknowledged_write() {
-    let site = Site::alone().set("storage.durability", "os");
-    kill_again_and_again(&site, ROUNDS * scale()).await;
+    let testbed = Testbed::alone().set("storage.durability", "os");
+    kill_again_and_again(&testbed, ROUNDS * scale()).await;
 }
 
-async fn kill_again_and_again(site: &Site, rounds: usize) {
+async fn kill_again_and_again(testbed: &Testbed, rounds: usize) {
     let mut rng = Clock::system().rng();
     let mut load = Load::default();
-    let mut node = site.node("n1", &[]).await;
+    let mut node = testbed.node("n1", &[]).await;
     for round in 0..rounds {
         let running = load.start(&node.client);
         running.reaches(rng.random_range(1..ACKS_MAX)).await;
@@ -111,11 +111,11 @@ async fn kill_again_and_again(site: &Site, rounds: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_member_killed_under_load_comes_back_with_every_acknowledged_write() {
-    let site = Site::clustered();
-    let key = peer::secret(&site).digest_key();
+    let testbed = Testbed::clustered();
+    let key = peer::secret(&testbed).digest_key();
     let mut load = Load::default();
     let mut rng = Clock::system().rng();
-    let mut cluster = site.cluster(2).await;
+    let mut cluster = testbed.cluster(2).await;
     for round in 0..CLUSTER_ROUNDS * scale() {
         // Alternate between killing the writing node and its peer.
         let killed = round % 2;
@@ -137,9 +137,9 @@ async fn a_member_killed_under_load_comes_back_with_every_acknowledged_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_whose_nodes_are_all_killed_comes_back_whole() {
-    let site = Site::clustered();
+    let testbed = Testbed::clustered();
     let mut load = Load::default();
-    let mut cluster = site.cluster(3).await;
+    let mut cluster = testbed.cluster(3).await;
     let running = load.start(&cluster.nodes[1].client);
     running.reaches(ACKS_MAX).await;
     cluster.nodes.iter_mut().for_each(Node::kill);

@@ -12,15 +12,15 @@ use crate::load::Load;
 use crate::support::command::kvs;
 use crate::support::node::Surroundings;
 use crate::support::power::Power;
-use crate::support::{Node, SOON, Site, ensure, eventually, scale, skip};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, scale, skip};
 
 const ROUNDS: usize = 6;
 /// Maximum number of acknowledgements before the power fails.
 const ACKS_MAX: usize = 300;
 
 /// Starts a node whose syncs are recorded. Returns `None` without a C compiler.
-async fn noted(site: &Site) -> Option<(Node, Power)> {
-    let mut place = site.place("n1", &[]);
+async fn noted(testbed: &Testbed) -> Option<(Node, Power)> {
+    let mut place = testbed.place("n1", &[]);
     let power = Power::new(&place.dir).ok()?;
     let environment = power.environment.clone();
     place.surround(Surroundings { environment, ..Surroundings::default() });
@@ -40,7 +40,7 @@ async fn lose_power(node: &mut Node, power: &Power, load: &mut Load) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_loss_of_power_loses_no_acknowledged_write() {
-    let Some((mut node, power)) = noted(&Site::alone()).await else { return };
+    let Some((mut node, power)) = noted(&Testbed::alone()).await else { return };
     let mut load = Load::default();
     for _ in 0..ROUNDS * scale() {
         lose_power(&mut node, &power, &mut load).await;
@@ -54,8 +54,8 @@ async fn a_loss_of_power_loses_no_acknowledged_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn without_syncs_a_loss_of_power_loses_only_the_latest_writes() {
-    let site = Site::alone().set("storage.durability", "os");
-    let Some((mut node, power)) = noted(&site).await else { return };
+    let testbed = Testbed::alone().set("storage.durability", "os");
+    let Some((mut node, power)) = noted(&testbed).await else { return };
     let lost = lose_power(&mut node, &power, &mut Load::default()).await;
     assert!(lost > 0, "everything had been synced");
     node = node.restart().await;
@@ -72,7 +72,7 @@ fn write_ahead_logs(node: &Node) -> impl Iterator<Item = PathBuf> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_real_file_system_that_loses_power_keeps_every_acknowledged_write() {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     let disk = match Ext4::new(&place.dir) {
         Ok(disk) => disk,
         Err(reason) => return skip(&format!("cannot mount an ext4: {reason}")),

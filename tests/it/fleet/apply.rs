@@ -7,13 +7,13 @@ use std::process::Stdio;
 
 use serde_json::json;
 
-use crate::support::Site;
+use crate::support::Testbed;
 use crate::support::command::{in_terminal, on};
 use crate::support::fleet::Source;
 
 #[tokio::test]
 async fn a_prefix_becomes_equal_to_the_directory() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let source = Source::new(&[("a", "1\n2\n"), ("b", ""), (".gitignore", "*.log"), ("x.log", "")]);
     assert_eq!(source.apply(&node, &["-o", "json"]).expect(0).json()["added"], json!(["a", "b"]));
     let before = node.client.fingerprint().await;
@@ -37,7 +37,7 @@ async fn a_prefix_becomes_equal_to_the_directory() {
 
 #[tokio::test]
 async fn of_two_racing_applies_one_fails() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     node.client.put("/kv/app/theirs", "x").await.expect(201);
     // The question holds this one between its read and its write.
     let slow = Source::new(&[("slow", "")]);
@@ -55,8 +55,9 @@ async fn of_two_racing_applies_one_fails() {
 
 #[tokio::test]
 async fn a_tree_that_cannot_be_sent_whole_is_refused() {
-    let site = Site::alone().set("limits.txn_operations_max", 4).set("limits.body_bytes_max", 4096);
-    let node = site.set("limits.value_bytes_max", 1000).node("n1", &[]).await;
+    let testbed =
+        Testbed::alone().set("limits.txn_operations_max", 4).set("limits.body_bytes_max", 4096);
+    let node = testbed.set("limits.value_bytes_max", 1000).node("n1", &[]).await;
     for (files, status, words) in [
         (&[(".git/config", "")][..], 2, "is empty"),
         (&[("a", ""), ("v.json", "{\n\"vat\": 19,}")], 2, "v.json is not valid JSON"),
@@ -77,7 +78,7 @@ async fn a_tree_that_cannot_be_sent_whole_is_refused() {
 
 #[tokio::test]
 async fn an_import_leaves_out_the_repository_and_fails_without_input() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let source = Source::new(&[(".git/config", ""), (".gitignore", "*.log"), ("sub/x.log", "")]);
     for from in [&source.path(""), &source.path("sub"), "-"] {
         on(&node, &["import", from, "--private"]).failed(1, &["nothing to import"]);
@@ -89,7 +90,7 @@ async fn an_import_leaves_out_the_repository_and_fails_without_input() {
 
 #[tokio::test]
 async fn a_json_file_with_a_mistake_is_refused_with_its_line() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let source = Source::new(&[("a", ""), ("v.json", "{\n\"vat\": 19,}")]);
     let file = format!("@{}", source.path("v.json"));
     for command in [
@@ -105,7 +106,7 @@ async fn a_json_file_with_a_mistake_is_refused_with_its_line() {
 
 #[tokio::test]
 async fn an_apply_deletes_nothing_of_another_one_or_for_a_personal_reason() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let source = Source::new(&[("a", ""), ("site.local", "")]);
     let apply = |prefix| on(&node, &["apply", &source.path(""), prefix, "--private", "--yes"]);
     apply("app/one").expect(0);

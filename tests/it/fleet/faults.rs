@@ -14,7 +14,7 @@ use crate::support::client::{noise, text};
 use crate::support::command::on;
 use crate::support::fleet::{Files, Follower, Source, read_files};
 use crate::support::relay::{Link, Relay};
-use crate::support::{Node, Site, scale, site, skip};
+use crate::support::{Node, Testbed, scale, site, skip};
 
 /// Changes, adds and removes files. The last one is too large for a push.
 fn change(source: &Source, round: usize, rng: &mut StdRng) {
@@ -46,7 +46,7 @@ fn follow(site: &Node) -> Follower {
 async fn no_shop_has_a_mixture_or_is_counted_too_early() {
     let seed = std::env::var("KVS_CHAOS_SEED").map_or(1, |it| it.parse().unwrap());
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut cluster = Site::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().cluster(2).await;
     let (mut shops, mut links) = (Vec::new(), Vec::new());
     for number in 0..3 {
         let hub = &cluster.nodes[number % 2];
@@ -132,7 +132,7 @@ async fn no_shop_has_a_mixture_or_is_counted_too_early() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_power_cut_leaves_a_whole_version() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let disk = match Ext4::new(&node.place.dir) {
         Ok(disk) => disk,
         Err(reason) => return skip(&format!("cannot mount an ext4: {reason}")),

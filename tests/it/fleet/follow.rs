@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::support::command::{Ended, mode, on};
 use crate::support::fleet::{Files, Follower, Source, read_files};
 use crate::support::guarded::Guarded;
-use crate::support::{Node, SOON, Site, ensure, eventually, site};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 
 fn once(node: &Node, shop: &Source, options: &[&str]) -> Ended {
     on(node, &[&["follow", "app", &shop.path("out"), "--once"], options].concat())
@@ -32,7 +32,7 @@ async fn have_ended(file: &str) {
 
 #[tokio::test]
 async fn the_directory_has_exactly_the_files_and_does_not_grow() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let names = ["a", "A", "-rf", "ü %2e?#\n\\", ".hidden/x", "current", "run"];
     let source = Source::new(&names.map(|name| (name, name)));
     let shop = Source::new(&[("out/mine", "")]);
@@ -63,7 +63,7 @@ async fn the_directory_has_exactly_the_files_and_does_not_grow() {
 
 #[tokio::test]
 async fn a_command_that_fails_or_hangs_leaves_the_last_good_files() {
-    let mut node = Site::alone().node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     let (source, shop) = (Source::new(&[("v", "good"), ("same", "")]), Source::new(&[]));
     source.apply(&node, &[]).expect(0);
     // The second try must not take the files in place for a success.
@@ -108,7 +108,7 @@ async fn a_command_that_fails_or_hangs_leaves_the_last_good_files() {
 
 #[tokio::test]
 async fn no_manifest_leads_out_of_the_directory() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let (source, shop) = (Source::new(&[("a", "x")]), Source::new(&[]));
     source.apply(&node, &[]).expect(0);
     once(&node, &shop, &[]).expect(0);
@@ -179,7 +179,7 @@ async fn a_follower_outlasts_its_token_its_directory_and_a_passing_failure() {
 
 #[tokio::test]
 async fn a_daemon_can_write_after_the_follower_has_exited() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let shop = Source::new(&[("wait", "")]);
     Source::new(&[("v", "")]).apply(&node, &[]).expect(0);
     let daemon = format!(
@@ -197,7 +197,7 @@ async fn a_daemon_can_write_after_the_follower_has_exited() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_site_that_is_behind_does_not_take_the_files_back() {
-    let mut hub = Site::clustered().node("n1", &[]).await;
+    let mut hub = Testbed::clustered().node("n1", &[]).await;
     let (source, shop) = (Source::new(&[("v", "old")]), Source::new(&[]));
     source.apply(&hub, &[]).expect(0);
     let mut behind = site::start(&hub, "shop", &["--read", "app"]).await;

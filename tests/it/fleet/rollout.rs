@@ -6,12 +6,12 @@ use crate::support::client::noise;
 use crate::support::command::on;
 use crate::support::fleet::Source;
 use crate::support::relay::{Link, Relay};
-use crate::support::{Node, SOON, Site, ensure, eventually, site};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn only_a_sites_own_report_on_this_very_apply_counts() {
-    let hub = Site::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     let (source, shops) = (Source::new(&[("v", "A")]), Source::new(&[]));
     let rollout = |options: &[&str]| on(&hub, &[&["rollout", "app"], options].concat());
     rollout(&[]).failed(1, &["no valid manifest"]);
@@ -60,7 +60,7 @@ async fn only_a_sites_own_report_on_this_very_apply_counts() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_site_that_lacks_something_is_not_up_to_date() {
-    let cluster = Site::clustered().steady().cluster(2).await;
+    let cluster = Testbed::clustered().steady().cluster(2).await;
     let hub = &cluster.nodes[0];
     let link = Relay::to(hub.peer.unwrap()).await;
     let join = site::add(hub, "van", &["--read", "app", "--hub", &link.address.to_string()]);

@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::support::{Answer, Client, Node, Site, raw};
+use crate::support::{Answer, Client, Node, Testbed, raw};
 
 /// A transaction that a page could submit as a text/plain form, without a preflight.
 fn txn() -> String {
     json!({ "success": [{ "delete": { "key": "a" } }] }).to_string()
 }
 
-async fn node(site: Site) -> Node {
-    let node = site.node("n1", &[]).await;
+async fn node(testbed: Testbed) -> Node {
+    let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/a", "kept").await.expect(201);
     node
 }
@@ -25,7 +25,7 @@ async fn with_host(to: SocketAddr, host: &str, path: &str) -> Answer {
 
 #[tokio::test]
 async fn a_page_of_another_origin_changes_and_reads_nothing() {
-    let node = node(Site::alone()).await;
+    let node = node(Testbed::alone()).await;
     let client = &node.client;
     let plain = ("content-type", "text/plain");
     for from in [
@@ -58,8 +58,8 @@ async fn a_page_of_another_origin_changes_and_reads_nothing() {
 
 #[tokio::test]
 async fn a_name_that_was_turned_towards_loopback_reaches_nothing() {
-    let site = Site::alone().set("http.hosts", vec!["kvs.example"]);
-    let node = node(site).await;
+    let testbed = Testbed::alone().set("http.hosts", vec!["kvs.example"]);
+    let node = node(testbed).await;
     for host in ["rebound.evil.example", "rebound.evil.example:80", "0.0.0.0", "10.1.2.3:80"] {
         let refused = with_host(node.http, host, "/scan/?values=true").await;
         let refused = refused.refused(421, "misdirected");
@@ -85,8 +85,8 @@ async fn a_name_that_was_turned_towards_loopback_reaches_nothing() {
 
 #[tokio::test]
 async fn a_node_without_tokens_accepts_only_addresses_and_its_own_names() {
-    let site = Site::alone().set("http.listen", "0.0.0.0:0").set("http.insecure", true);
-    let node = node(site.set("http.hosts", vec!["kvs.example"])).await;
+    let testbed = Testbed::alone().set("http.listen", "0.0.0.0:0").set("http.insecure", true);
+    let node = node(testbed.set("http.hosts", vec!["kvs.example"])).await;
     let here = SocketAddr::from(([127, 0, 0, 1], node.http.port()));
     let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     for host in ["kvs.example", "n1:80", machine.trim(), "localhost", "10.1.2.3:80", "[fd00::1]"] {
@@ -103,8 +103,8 @@ async fn a_node_without_tokens_accepts_only_addresses_and_its_own_names() {
 
 #[tokio::test]
 async fn pages_of_a_named_origin_are_served() {
-    let site = Site::alone().set("http.origins", vec!["https://app.example"]);
-    let node = node(site).await;
+    let testbed = Testbed::alone().set("http.origins", vec!["https://app.example"]);
+    let node = node(testbed).await;
     let client = &node.client;
     let from = ("origin", "https://app.example");
     let asks = [

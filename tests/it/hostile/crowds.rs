@@ -9,7 +9,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep};
 
 use crate::support::client::noise;
-use crate::support::{Node, SOON, Site, ensure, eventually, raw};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, raw};
 
 async fn connect(node: &Node) -> TcpStream {
     TcpStream::connect(node.http).await.expect("a connection")
@@ -26,8 +26,8 @@ async fn open_connections(node: &Node, wanted: impl Fn(u64) -> bool) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn idle_clients_shut_nobody_out_and_the_longest_idle_makes_room() {
-    let site = Site::alone().set("limits.connections_max", 8);
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.connections_max", 8);
+    let node = testbed.node("n1", &[]).await;
     let mut idle = Vec::new();
     for _ in 0..8 {
         let mut stream = connect(&node).await;
@@ -51,8 +51,9 @@ async fn idle_clients_shut_nobody_out_and_the_longest_idle_makes_room() {
 #[ignore = "slow"]
 async fn a_node_whose_connections_are_all_busy_says_so_and_answers_for_its_health() {
     // Use a long timeout so that the blocking requests survive on a busy machine.
-    let site = Site::alone().set("limits.connections_max", 2).set("limits.request_timeout", "5m");
-    let node = site.node("n1", &[]).await;
+    let testbed =
+        Testbed::alone().set("limits.connections_max", 2).set("limits.request_timeout", "5m");
+    let node = testbed.node("n1", &[]).await;
     let mut busy = Vec::new();
     for _ in 0..2 {
         let mut stream = connect(&node).await;
@@ -80,8 +81,8 @@ async fn a_node_whose_connections_are_all_busy_says_so_and_answers_for_its_healt
 #[tokio::test]
 #[ignore = "slow"]
 async fn halves_of_heads_shut_nobody_out() {
-    let site = Site::alone().set("limits.connections_max", 4);
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.connections_max", 4);
+    let node = testbed.node("n1", &[]).await;
     let mut halves = Vec::new();
     for _ in 0..80 {
         let mut stream = connect(&node).await;
@@ -95,10 +96,10 @@ async fn halves_of_heads_shut_nobody_out() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn announced_bodies_take_no_room_from_small_ones() {
-    let site = Site::alone()
+    let testbed = Testbed::alone()
         .set("limits.body_memory_bytes_max", 32 << 20)
         .set("limits.request_timeout", "1h");
-    let node = site.node("n1", &[]).await;
+    let node = testbed.node("n1", &[]).await;
     let mut stalled = Vec::new();
     for n in 0..48 {
         let mut stream = connect(&node).await;
@@ -123,8 +124,8 @@ async fn announced_bodies_take_no_room_from_small_ones() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_body_may_not_dribble() {
-    let site = Site::alone().set("limits.request_timeout", "2s");
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.request_timeout", "2s");
+    let node = testbed.node("n1", &[]).await;
     let mut dribble = connect(&node).await;
     dribble.set_nodelay(true).expect("an option");
     let head = raw::head("PUT", "/kv/dribble", &["Content-Length: 6000"]);
@@ -152,8 +153,8 @@ async fn small_reader(node: &Node) -> TcpStream {
 #[ignore = "slow"]
 async fn an_answer_may_be_read_slowly_and_must_be_read() {
     const SIZE: usize = 8 << 20;
-    let site = Site::alone().set("limits.request_timeout", "2s");
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.request_timeout", "2s");
+    let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/large", noise(SIZE, 1)).await.expect(201);
     let request = raw::head("GET", "/kv/large", &[]);
     let mut slow = small_reader(&node).await;
@@ -178,12 +179,12 @@ async fn an_answer_may_be_read_slowly_and_must_be_read() {
 /// Starts a node behind a local proxy, with a budget of 12 large responses.
 async fn node_with_a_large_value() -> Node {
     const SIZE: u32 = 4 << 20;
-    let site = Site::alone()
+    let testbed = Testbed::alone()
         .set("http.trusted_proxies", vec!["127.0.0.1"])
         .set("limits.value_bytes_max", SIZE)
         .set("limits.body_bytes_max", SIZE)
         .set("limits.answer_memory_bytes_max", 12 * SIZE);
-    let node = site.node("n1", &[]).await;
+    let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/large", noise(SIZE as usize, 1)).await.expect(201);
     node
 }
@@ -224,8 +225,8 @@ async fn a_connection_that_asks_for_much_at_once_holds_one_answer() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn slow_readers_on_loopback_leave_room_for_small_answers() {
-    let site = Site::alone().set("limits.request_timeout", "5m");
-    let node = site.node("n1", &[]).await;
+    let testbed = Testbed::alone().set("limits.request_timeout", "5m");
+    let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/large", noise(16 << 20, 1)).await.expect(201);
     node.client.put("/kv/app/small", noise(70_000, 2)).await.expect(201);
     let mut slow = Vec::new();

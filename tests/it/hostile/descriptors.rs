@@ -9,11 +9,11 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
 use crate::support::node::Surroundings;
-use crate::support::{Client, Node, SOON, Site, ensure, eventually, scale};
+use crate::support::{Client, Node, SOON, Testbed, ensure, eventually, scale};
 
 /// A node whose process may open `limit` files.
 async fn node(limit: usize) -> Node {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     place.surround(Surroundings::shell(&format!("ulimit -n {limit}; exec \"$@\"")));
     place.start().await
 }
@@ -105,7 +105,7 @@ async fn a_node_with_few_descriptors_serves_many_data_files() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_limit_that_is_too_low_for_any_node_is_refused_with_the_cure() {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     place.surround(Surroundings::shell("ulimit -n 80; exec \"$@\""));
     place.start_in_vain().failed(2, &["open 80 files", "needs 144", "ulimit -n"]);
     assert!(!place.data_dir().exists(), "nothing was made");
@@ -114,7 +114,7 @@ async fn a_limit_that_is_too_low_for_any_node_is_refused_with_the_cure() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_soft_limit_is_raised_to_the_hard_one() {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     place.surround(Surroundings::shell("ulimit -Sn 64; exec \"$@\""));
     let node = place.start().await;
     node.client.put("/kv/a", "x").await.expect(201);

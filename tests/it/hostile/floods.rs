@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::support::client::Client;
 use crate::support::guarded::Guarded;
-use crate::support::{Node, SOON, Site, ensure, eventually, raw};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, raw};
 
 /// Several times as long as the burst that a node tolerates.
 const FLOOD: Duration = Duration::from_secs(3);
@@ -53,7 +53,7 @@ async fn during_flood(node: &Node, connections: usize, requests: &str, probe: im
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_stranger_who_pipelines_costs_nobody_else_a_response() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     node.client.put("/kv/job", "x").await.expect(201);
     let requests = raw::kept("GET", "/health/live", &[], "").repeat(100);
     for connections in [4, 200] {
@@ -99,7 +99,7 @@ async fn parked(client: &Client, count: u64) {
 #[ignore = "slow"]
 async fn waiting_transactions_do_not_all_run_in_the_commit_that_wakes_them() {
     const WAITING: u64 = 8;
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let compares = vec![json!({"key": "go", "expected": {"exists": true}}); 1000];
     let waiting = (0..WAITING).map(async |n| {
@@ -121,7 +121,7 @@ async fn waiting_transactions_do_not_all_run_in_the_commit_that_wakes_them() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_waiting_patch_that_is_much_work_is_not_tried_in_the_writer() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     client.put("/kv/doc", r#"{"go": false}"#).await.expect(201);
     // It grows the value to 8 MB before its last test fails, so it stays parked.

@@ -20,7 +20,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use crate::support::client::noise;
 use crate::support::impostor::Impostor;
 use crate::support::peer::{Peer, framed, opening, push, pushed, record, secret};
-use crate::support::{Cluster, Node, SOON, Site, client::text, ensure, eventually, raw};
+use crate::support::{Cluster, Node, SOON, Testbed, client::text, ensure, eventually, raw};
 
 /// Checks that the cluster still serves and converges, and that its data has not changed.
 async fn unharmed(cluster: &Cluster) {
@@ -36,7 +36,7 @@ async fn unharmed(cluster: &Cluster) {
 }
 
 async fn pair() -> Cluster {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     cluster.nodes[0].client.put("/kv/before", "kept").await.expect(201);
     cluster.converged().await;
     cluster
@@ -144,7 +144,7 @@ async fn random_bytes_on_the_http_port_are_answered_or_dropped() {
 async fn nodes_drop_gossip_under_another_key_and_its_sender_does_not_join() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
-    let others = Site::clustered();
+    let others = Testbed::clustered();
     let stranger = others.node("n2", &[node]).await;
     grows(node, "kvs_gossip_dropped_total", &[("reason", "unsealed")], 0).await;
     node.logs(&["WARN", "sealed with another gossip key", "gossip.key_file"]).await;
@@ -162,8 +162,8 @@ async fn nodes_drop_gossip_under_another_key_and_its_sender_does_not_join() {
 async fn a_node_with_a_certificate_of_another_authority_gets_and_gives_nothing() {
     let cluster = pair().await;
     // The empty node must not wait for members that reject it.
-    let others = Site::clustered().set("sync.serve_alone", true);
-    std::fs::copy(cluster.site.file("secret"), others.file("secret")).expect("a copied secret");
+    let others = Testbed::clustered().set("sync.serve_alone", true);
+    std::fs::copy(cluster.testbed.file("secret"), others.file("secret")).expect("a copied secret");
     let node = &cluster.nodes[0];
     let mut stranger = others.node("n3", &[node]).await;
     // It has the cluster's gossip key, so the nodes can see each other.
@@ -196,20 +196,20 @@ async fn a_node_with_a_certificate_of_another_authority_gets_and_gives_nothing()
 #[ignore = "slow"]
 async fn a_peer_without_a_good_certificate_or_hello_is_refused_by_name() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
+    let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
     // A certificate from another CA fails the handshake.
-    let others = Site::clustered();
+    let others = Testbed::clustered();
     let before = refused(node, "tls").await;
     // With TLS 1.3 the dialer may finish before the other side has verified its certificate.
     match Peer::dial(&others, "n9", node).await {
         Err(reason) => assert!(!reason.is_empty()),
         Ok(_) => panic!("the certificate of n1 is not one of that authority"),
     }
-    let trusting = Site::clustered();
+    let trusting = Testbed::clustered();
     trusting.certify("n9");
-    std::fs::copy(site.file("ca.pem"), trusting.file("ca.pem")).expect("its authority");
+    std::fs::copy(testbed.file("ca.pem"), trusting.file("ca.pem")).expect("its authority");
     if let Ok(peer) = Peer::dial_certified_by(&trusting, "n9", node).await {
-        assert!(peer.first_stream(&secret(site), &framed(b"x")).await.is_none());
+        assert!(peer.first_stream(&secret(testbed), &framed(b"x")).await.is_none());
         peer.closed().await;
     }
     grows(node, "kvs_peer_refused_total", &[("reason", "tls")], before).await;
@@ -224,15 +224,15 @@ async fn a_peer_without_a_good_certificate_or_hello_is_refused_by_name() {
         (framed(&[1; 5000]), "oversized"),
     ] {
         let before = refused(node, reason).await;
-        let peer = Peer::dial(site, "n9", node).await.expect("the certificate is good");
-        assert!(peer.first_stream(&secret(site), &bytes).await.is_none(), "{bytes:?}");
+        let peer = Peer::dial(testbed, "n9", node).await.expect("the certificate is good");
+        assert!(peer.first_stream(&secret(testbed), &bytes).await.is_none(), "{bytes:?}");
         assert!(peer.closed().await.contains("hello"), "the reason is told");
         grows(node, "kvs_peer_refused_total", &[("reason", reason)], before).await;
     }
     // The peer claims a name that is not in its certificate.
     let before = refused(node, "name").await;
-    let peer = Peer::dial(site, "n9", node).await.expect("the certificate is good");
-    assert!(peer.says_hello(&secret(site), "n2").await.is_none());
+    let peer = Peer::dial(testbed, "n9", node).await.expect("the certificate is good");
+    assert!(peer.says_hello(&secret(testbed), "n2").await.is_none());
     assert!(peer.closed().await.contains("n2"));
     grows(node, "kvs_peer_refused_total", &[("reason", "name")], before).await;
     unharmed(&cluster).await;
@@ -243,12 +243,12 @@ async fn a_peer_without_a_good_certificate_or_hello_is_refused_by_name() {
 #[ignore = "slow"]
 async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
+    let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
     let fingerprint = node.client.fingerprint().await;
     let refusals = async || refused(node, "secret").await;
-    let wrong = Site::clustered();
+    let wrong = Testbed::clustered();
     let push = push(vec![record("stolen", b"x")]);
-    let hello = Peer::dial(site, "n9", node).await.expect("the certificate is good");
+    let hello = Peer::dial(testbed, "n9", node).await.expect("the certificate is good");
     let hello = hello.proof(&secret(&wrong));
     let attempts = [
         Vec::new(),
@@ -259,7 +259,7 @@ async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
     ];
     for round in 0..1000_usize {
         let peer =
-            Peer::dial_certified_by(site, "n9", node).await.expect("the certificate is good");
+            Peer::dial_certified_by(testbed, "n9", node).await.expect("the certificate is good");
         let attempt = match round % 6 {
             5 => [&peer.proof(&secret(&wrong)), &*framed(&wire::encode(&push))].concat(),
             other => attempts[other].clone(),
@@ -286,7 +286,7 @@ fn has_failed(answers: &[Response]) -> bool {
 async fn a_context_that_never_ends_takes_a_bounded_share_of_memory() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
-    let peer = Peer::connect(&cluster.site, "n9", node).await;
+    let peer = Peer::connect(&cluster.testbed, "n9", node).await;
     let before = node.memory_peak();
     let piece = |n: u64| (n << 32..).map(|actor| Run::up_to(Dot::new(actor, 1))).take(RUNS_MAX);
     let pieces = (0..1_000).map(|n| Request::Runs(piece(n).collect()));
@@ -303,7 +303,7 @@ async fn a_context_that_never_ends_takes_a_bounded_share_of_memory() {
 #[ignore = "slow"]
 async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
     let mut cluster = pair().await;
-    let peer = Peer::connect(&cluster.site, "n9", &cluster.nodes[0]).await;
+    let peer = Peer::connect(&cluster.testbed, "n9", &cluster.nodes[0]).await;
     let session = |high| {
         let (first, last) = (Dot::new(0, 1), Dot::new(u64::MAX, u64::MAX));
         opening(high).into_iter().chain([
@@ -333,8 +333,8 @@ async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
 #[ignore = "slow"]
 async fn frames_that_are_cut_or_too_long_end_their_stream_and_nothing_else() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
-    let peer = Peer::connect(site, "n9", node).await;
+    let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
+    let peer = Peer::connect(testbed, "n9", node).await;
     let whole = framed(&wire::encode(&push(vec![record("cut", b"x")])));
     for kind in ["push", "session"] {
         let open = async || match kind {
@@ -389,8 +389,8 @@ async fn frames_that_are_cut_or_too_long_end_their_stream_and_nothing_else() {
 #[ignore = "slow"]
 async fn the_node_refuses_a_small_frame_that_unpacks_to_too_much() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
-    let peer = Peer::connect(site, "n9", node).await;
+    let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
+    let peer = Peer::connect(testbed, "n9", node).await;
     let bomb = zstd::bulk::compress(&vec![0; 512 << 20], 3).expect("zstd");
     let head = [bomb.len(), 17 << 20].map(|n| u32::try_from(n).expect("short").to_le_bytes());
     let frame = [head.as_flattened(), &bomb].concat();
@@ -409,8 +409,9 @@ async fn the_node_refuses_a_small_frame_that_unpacks_to_too_much() {
 #[ignore = "slow"]
 async fn frames_that_never_end_take_a_bounded_share_of_memory() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
-    let peers = [Peer::connect(site, "n9", node).await, Peer::connect(site, "n9", node).await];
+    let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
+    let peers =
+        [Peer::connect(testbed, "n9", node).await, Peer::connect(testbed, "n9", node).await];
     let longest = u32::try_from(17 << 20).expect("short").to_le_bytes();
     let half = [&longest[..], &longest, &noise(16 << 20, 1)].concat();
     let before = node.memory_peak();
@@ -442,8 +443,8 @@ async fn frames_that_never_end_take_a_bounded_share_of_memory() {
 #[ignore = "slow"]
 async fn the_node_refuses_a_record_whose_bytes_do_not_match_its_header() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
-    let peer = Peer::connect(site, "n9", node).await;
+    let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
+    let peer = Peer::connect(testbed, "n9", node).await;
     let forged = || {
         let good = record("forged/value", b"good");
         let body = |body: &'static [u8]| WireRecord { body: body.into(), ..good.clone() };
@@ -477,7 +478,7 @@ async fn the_node_refuses_a_record_whose_bytes_do_not_match_its_header() {
 async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestamp() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
-    let peer = Peer::connect(&cluster.site, "n9", node).await;
+    let peer = Peer::connect(&cluster.testbed, "n9", node).await;
     let push_at = async |key, now| {
         let mut record = pushed(record(key, b"x"));
         record.header.version.timestamp = now;
@@ -504,11 +505,11 @@ fn report() -> Report {
 #[ignore = "slow"]
 async fn a_session_with_senseless_requests_is_answered_or_ended() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
+    let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
     for n in 0..300 {
         node.client.put(&format!("/kv/many/{n}"), "x").await.expect(201);
     }
-    let peer = Peer::connect(site, "n9", node).await;
+    let peer = Peer::connect(testbed, "n9", node).await;
     let range = |from: &'static [u8], to: Option<&'static [u8]>| Range {
         from: from.into(),
         to: to.map(Into::into),
@@ -552,7 +553,7 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
 #[ignore = "slow"]
 async fn a_session_ends_when_a_member_lies() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
+    let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
     let turn = AtomicUsize::new(0);
     let lies = move |request: Request| {
         let mut root = Sum::default();
@@ -581,7 +582,7 @@ async fn a_session_ends_when_a_member_lies() {
         Some(wire::encode(&lie))
     };
     let before = refused(node, "malformed").await;
-    let liar = Impostor::join(site, "n9", node, lies).await;
+    let liar = Impostor::join(testbed, "n9", node, lies).await;
     node.shows(&liar.id, "alive").await;
     grows(node, "kvs_peer_refused_total", &[("reason", "malformed")], before + 6).await;
     assert_eq!(node.client.cluster().await["converged"], false, "its fingerprint differs");
@@ -603,10 +604,10 @@ async fn a_session_ends_when_a_member_lies() {
 #[ignore = "slow"]
 async fn a_session_with_a_silent_member_times_out() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
+    let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
     let failed = [("side", "pull"), ("outcome", "failed")];
     let before = node.client.metric("kvs_sync_sessions_total", &failed).await;
-    let silent = Impostor::join(site, "n9", node, |_| None).await;
+    let silent = Impostor::join(testbed, "n9", node, |_| None).await;
     node.shows(&silent.id, "alive").await;
     grows(node, "kvs_sync_sessions_total", &failed, before).await;
     drop(silent);
@@ -620,7 +621,7 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let node = &cluster.nodes[0];
     // This socket poses as the seed of a new node and receives its knock.
     let middle = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
-    let mut place = cluster.site.place("n3", &[]);
+    let mut place = cluster.testbed.place("n3", &[]);
     let here = middle.local_addr().expect("an address").to_string();
     place.set("gossip.seeds", toml::Value::Array(vec![here.into()]));
     let mut third = place.start().await;

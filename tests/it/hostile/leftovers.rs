@@ -12,7 +12,7 @@ use crate::support::command::kvs;
 use crate::support::node::Surroundings;
 use crate::support::peer::{Peer, framed};
 use crate::support::skew::Skew;
-use crate::support::{Node, SOON, Site, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, ensure, eventually};
 
 const PATH: &str = "/access/revocations";
 
@@ -48,16 +48,16 @@ async fn revoke(node: &Node, jti: &str) -> String {
 #[tokio::test]
 #[ignore = "slow"]
 async fn revocations_work_after_a_flood() {
-    let cluster = Site::clustered().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
     revoke(first, "before").await;
     dates_with(second, "before").await;
-    let rogue = Peer::connect(&cluster.site, "rogue", first).await;
+    let rogue = Peer::connect(&cluster.testbed, "rogue", first).await;
     rogue.send_system(&flood(16_384, 0, Timestamp::MAX)).await;
     dates_with(second, &format!("z0-{}", Timestamp::MAX)).await;
     revoke(first, "after").await;
     rogue.send_system(&flood(16_384, 0, Clock::system().now())).await;
-    let new = cluster.site.node("n3", &[first]).await;
+    let new = cluster.testbed.node("n3", &[first]).await;
     for node in [first, second, &new] {
         dates_with(node, "before").await;
         let dates = dates_with(node, "after").await;
@@ -71,11 +71,11 @@ async fn a_revocation_keeps_its_date_on_a_node_whose_clock_was_slow() {
     let now_ms = i64::try_from(Clock::system().now().micros() / 1000).expect("small");
     // The first clock shows 1970, and the second a plausible date.
     for behind_ms in [now_ms - 86_400_000, 40 * 86_400_000] {
-        let site = Site::clustered();
-        let Ok(skew) = Skew::build(site.file("").as_ref()) else { return };
-        let first = site.node("n1", &[]).await;
-        let clock = skew.clock(site.file("clock").as_ref());
-        let mut place = site.place("n2", &[&first]);
+        let testbed = Testbed::clustered();
+        let Ok(skew) = Skew::build(testbed.file("").as_ref()) else { return };
+        let first = testbed.node("n1", &[]).await;
+        let clock = skew.clock(testbed.file("clock").as_ref());
+        let mut place = testbed.place("n2", &[&first]);
         let environment = clock.environment.clone();
         place.surround(Surroundings { environment, ..Surroundings::default() });
         let second = place.start().await;
@@ -96,14 +96,14 @@ async fn a_revocation_keeps_its_date_on_a_node_whose_clock_was_slow() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_gossip_key_rotates_after_a_flood_of_retired_keys() {
-    let site = Site::clustered();
-    let file = site.file("n1.secret");
-    fs::copy(site.file("secret"), &file).expect("copied");
-    let mut place = site.place("n1", &[]);
+    let testbed = Testbed::clustered();
+    let file = testbed.file("n1.secret");
+    fs::copy(testbed.file("secret"), &file).expect("copied");
+    let mut place = testbed.place("n1", &[]);
     place.set("gossip.key_file", file.as_str());
     let first = place.start().await;
-    let second = site.node("n2", &[&first]).await;
-    let rogue = Peer::connect(&site, "rogue", &first).await;
+    let second = testbed.node("n2", &[&first]).await;
+    let rogue = Peer::connect(&testbed, "rogue", &first).await;
     rogue.send_system(&flood(0, 200, Timestamp::MAX)).await;
     kvs(["gossip-key", "rotate", "--file", &file]).expect(0);
     second.logs(&["WARN", "contains a key that was replaced"]).await;
@@ -113,9 +113,9 @@ async fn the_gossip_key_rotates_after_a_flood_of_retired_keys() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_peer_cannot_flood_the_log() {
-    let site = Site::clustered();
-    let mut node = site.node("n1", &[]).await;
-    let rogue = Peer::connect(&site, "rogue", &node).await;
+    let testbed = Testbed::clustered();
+    let mut node = testbed.node("n1", &[]).await;
+    let rogue = Peer::connect(&testbed, "rogue", &node).await;
     for _ in 0..300 {
         let (mut to, mut from) = rogue.open_push().await;
         to.write_all(&framed(&[0xff; 9])).await.expect("it takes it");

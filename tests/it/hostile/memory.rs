@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use crate::support::client::noise;
 use crate::support::guarded::Guarded;
 use crate::support::peer::Peer;
-use crate::support::{Node, Site, raw, scale};
+use crate::support::{Node, Testbed, raw, scale};
 
 /// Reads the 512 MiB sample configuration from `deploy/docs/OPERATE.md`.
 fn sample() -> toml::Table {
@@ -51,7 +51,7 @@ async fn crowd(node: &Node, rounds: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_node_configured_for_512_mib_stays_within_them() {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     for (key, value) in leaves(&sample()) {
         place.set(&key, value);
     }
@@ -84,7 +84,7 @@ async fn guess(node: &Node, number: usize) {
 }
 
 /// Connects with a certificate from another CA.
-async fn knock(node: &Node, strangers: &Site) {
+async fn knock(node: &Node, strangers: &Testbed) {
     // With TLS 1.3 the dialer may finish before the other side has verified its certificate.
     if let Ok(peer) = Peer::dial_certified_by(strangers, "n9", node).await {
         peer.closed().await;
@@ -94,11 +94,11 @@ async fn knock(node: &Node, strangers: &Site) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn floods_of_wrong_tokens_and_of_strangers_leave_nothing_in_memory() {
-    let (site, strangers) = (Site::clustered(), Site::clustered());
+    let (testbed, strangers) = (Testbed::clustered(), Testbed::clustered());
     strangers.certify("n9");
-    fs::copy(site.file("ca.pem"), strangers.file("ca.pem")).expect("the authority of the node");
-    let door = Guarded::at(site.set("http.trusted_proxies", vec!["127.0.0.1"])).await;
-    let (node, before) = (&door.node, door.node.memory_now());
+    fs::copy(testbed.file("ca.pem"), strangers.file("ca.pem")).expect("the authority of the node");
+    let guarded = Guarded::at(testbed.set("http.trusted_proxies", vec!["127.0.0.1"])).await;
+    let (node, before) = (&guarded.node, guarded.node.memory_now());
     let tokens = futures_util::stream::iter(0..10_000 * scale()).map(|number| guess(node, number));
     tokens.buffer_unordered(32).for_each(async |()| ()).await;
     let between = node.memory_now();
@@ -113,6 +113,6 @@ async fn floods_of_wrong_tokens_and_of_strangers_leave_nothing_in_memory() {
         node.memory_peak() >> 20
     );
     assert!(node.memory_peak() < before + (48 << 20), "80 MB of tokens came");
-    let token = door.token(&["read:"], "1h");
-    door.ask(&token, Method::GET, "/kv/a", &serde_json::Value::Null).await.expect(404);
+    let token = guarded.token(&["read:"], "1h");
+    guarded.ask(&token, Method::GET, "/kv/a", &serde_json::Value::Null).await.expect(404);
 }

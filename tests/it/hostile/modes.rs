@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::support::Site;
+use crate::support::Testbed;
 use crate::support::command::{binary, clean, finish, in_terminal, kvs};
 use crate::support::node::Surroundings;
 
@@ -40,7 +40,7 @@ fn openly(arguments: &[&str]) -> String {
 async fn commands_keep_what_they_write_from_other_users_but_not_what_a_locked_command_writes() {
     let backups = tempfile::tempdir().expect("a directory");
     let dir = backups.path().to_str().expect("text");
-    let mut node = Site::alone().set("backup.dir", dir).node("n1", &[]).await;
+    let mut node = Testbed::alone().set("backup.dir", dir).node("n1", &[]).await;
     node.client.put("/kv/a", "secret").await.expect(201);
     kvs(["--url", node.url(), "backup", "one"]).expect(0);
     let (backup, restored) = (format!("{dir}/one"), backups.path().join("restored"));
@@ -57,7 +57,7 @@ async fn commands_keep_what_they_write_from_other_users_but_not_what_a_locked_co
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_keeps_what_it_writes_from_other_users() {
-    let site = Site::clustered();
+    let site = Testbed::clustered();
     let mut place = site.place("n1", &[]);
     place.surround(Surroundings::shell("umask 000; exec \"$@\""));
     let node = place.start().await;

@@ -10,7 +10,7 @@ use std::process::Command;
 use futures_util::StreamExt;
 
 use crate::support::node::{Place, Surroundings};
-use crate::support::{SOON, Site, ensure, eventually};
+use crate::support::{SOON, Testbed, ensure, eventually};
 
 const O_NONBLOCK: i32 = 0o4000;
 
@@ -30,7 +30,7 @@ fn read_end(path: &Path) -> File {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_outlives_the_reader_of_its_log() {
-    let mut place = Site::clustered().place("n1", &[]);
+    let mut place = Testbed::clustered().place("n1", &[]);
     let (path, reader) = pipe(&place);
     place.surround(Surroundings::shell(&format!("exec \"$@\" 2>{}", path.display())));
     let mut node = place.start().await;
@@ -64,7 +64,7 @@ async fn a_node_outlives_the_reader_of_its_log() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn requests_and_signals_pass_a_log_that_nobody_reads() {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     let (path, _reader) = pipe(&place);
     let mut surroundings = Surroundings::shell(&format!("exec \"$@\" 2>{}", path.display()));
     surroundings.environment.push(("KVS_LOG".to_owned(), "debug".to_owned()));
@@ -86,7 +86,7 @@ async fn requests_and_signals_pass_a_log_that_nobody_reads() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_serves_though_nobody_reads_its_ready_line() {
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     let (path, _reader) = pipe(&place);
     let full = OpenOptions::new().write(true).custom_flags(O_NONBLOCK).open(&path);
     let mut full = full.expect("it opens");
@@ -103,7 +103,7 @@ async fn a_node_serves_though_nobody_reads_its_ready_line() {
 #[ignore = "slow"]
 async fn the_log_takes_the_usual_names_of_levels_and_refuses_others() {
     for (level, shown) in [("warning", false), ("Information", true), ("", true)] {
-        let mut place = Site::alone().place("n1", &[]);
+        let mut place = Testbed::alone().place("n1", &[]);
         let environment = vec![("KVS_LOG".to_owned(), level.to_owned())];
         place.surround(Surroundings { environment, ..Surroundings::default() });
         place.bear("not a level");
@@ -124,7 +124,7 @@ async fn the_log_takes_the_usual_names_of_levels_and_refuses_others() {
             assert!(!node.log().contains("ready http="), "{level}: {}", node.log());
         }
     }
-    let mut place = Site::alone().place("n1", &[]);
+    let mut place = Testbed::alone().place("n1", &[]);
     let environment = vec![("KVS_LOG".to_owned(), "loud".to_owned())];
     place.surround(Surroundings { environment, ..Surroundings::default() });
     place.start_in_vain().failed(2, &["KVS_LOG", "`loud`", "warn"]);

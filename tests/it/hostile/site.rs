@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use crate::support::client::{noise, text};
 use crate::support::command::on;
-use crate::support::{Node, SOON, Site, site};
+use crate::support::{Node, SOON, Testbed, site};
 
 const SECRET: &str = "\"not for shop 1\"";
 /// Keys that lie right beside the thief's scope.
@@ -136,7 +136,7 @@ fn fetch(at: &str) -> SiteRequest {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_thief_learns_nothing_outside_the_scope_and_is_locked_out_by_one_command() {
-    let hub = Site::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     let join = steal(&hub, "1000000");
     let mut thief = Thief::connect(&join).await;
     for at in HIDDEN {
@@ -187,7 +187,7 @@ async fn a_thief_learns_nothing_outside_the_scope_and_is_locked_out_by_one_comma
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_thief_changes_nothing_outside_the_scope() {
-    let mut cluster = Site::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().cluster(2).await;
     let [hub, other] = &cluster.nodes[..] else { unreachable!() };
     let join = steal(hub, "1000000");
     let honest = site::start(hub, "honest", &["--write", "config", "--read", "shops"]).await;
@@ -252,7 +252,7 @@ async fn a_thief_changes_nothing_outside_the_scope() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_small_frame_cannot_make_the_hub_copy_a_large_value_again_and_again() {
-    let hub = Site::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     let value = Bytes::from(format!("\"{}\"", "a".repeat(1_000_000)));
     hub.client.put_json("/kv/shops/1/large", value.clone()).await.expect(201);
     let mut thief = Thief::connect(&steal(&hub, "100000000")).await;
@@ -266,7 +266,7 @@ async fn a_small_frame_cannot_make_the_hub_copy_a_large_value_again_and_again() 
 #[ignore = "slow"]
 async fn a_thief_who_takes_all_he_can_keeps_no_other_site_from_syncing() {
     const QUOTA: u64 = 100_000;
-    let hub = Site::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     let large = noise(1_000_000, 1);
     hub.client.put("/kv/config/large", large.clone()).await.expect(201);
     let mut thief = Thief::connect(&steal(&hub, &QUOTA.to_string())).await;
@@ -315,7 +315,7 @@ async fn a_thief_who_takes_all_he_can_keeps_no_other_site_from_syncing() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn both_ends_name_a_protocol_of_another_release() {
-    let hub = Site::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     let join = steal(&hub, "1000000");
     let dialer =
         SiteDialer::new(join.secret, false, Clock::system(), Metrics::new()).expect("a key");

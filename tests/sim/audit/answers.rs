@@ -48,7 +48,7 @@ impl Audit {
         let key = &write.key;
         let slot = attempt.asked.slot;
         let header = &self.acknowledged(slot, key, written);
-        self.story.add(Some(key), format!("node {slot} acknowledged {}", described(header)));
+        self.timeline.add(Some(key), format!("node {slot} acknowledged {}", described(header)));
         if self.records.get(&id(header)).is_some_and(|known| known.acked) {
             self.violated(Some(key), "one record was acknowledged as two writes");
         }
@@ -175,7 +175,7 @@ impl Audit {
             _ => self.violated(key.as_ref(), &format!("the request was refused with {refusal:?}")),
         }
         let text = format!("node {} refused a request: {refusal}", attempt.asked.slot);
-        self.story.add(key.as_ref(), text);
+        self.timeline.add(key.as_ref(), text);
         self.leave(number, !says_nothing(refusal));
     }
 

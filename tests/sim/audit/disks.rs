@@ -85,7 +85,7 @@ impl Audit {
             return;
         }
         let text = format!("node {slot} stores {}", new.map_or("nothing".to_owned(), described));
-        self.story.add_at(commit.at, Some(key), text);
+        self.timeline.add_at(commit.at, Some(key), text);
         let falls = old.as_ref().map(|old| old.version) > new.map(|new| new.version);
         // A copy of a disk may restamp a write exactly as the original did.
         let is_lowered = falls && old.as_ref().map(|old| old.dot) == new.map(|new| new.dot);
@@ -275,7 +275,7 @@ impl Audit {
         if disk != self.disk(peer) {
             return;
         }
-        self.story.add(None, format!("node {slot} had a whole session with node {peer}"));
+        self.timeline.add(None, format!("node {slot} had a whole session with node {peer}"));
         for key in self.replays[slot].steps.keys() {
             if let Some(held) = self.current(slot, key).filter(|it| gone.dots.contains(&it.dot)) {
                 // A third node may deliver it after the session has compared its key. Then it takes
@@ -318,7 +318,7 @@ impl Audit {
     pub fn disk_damaged(&mut self, slot: usize, salvage: Salvage) {
         let Salvage { lost, records, former_ids: ids } = salvage;
         self.follow_commits();
-        self.story.add(None, format!("node {slot} has lost the commits {lost:?}"));
+        self.timeline.add(None, format!("node {slot} has lost the commits {lost:?}"));
         let old = self.replays[slot].clone();
         let step =
             |header| Step { commit: 0, at: Instant::now(), holds: Some(id(header)), falls: false };

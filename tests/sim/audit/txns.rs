@@ -59,7 +59,7 @@ impl Audit {
         let said = Answer::Txn(done.clone()).brief();
         for key in attempt.request.keys() {
             let text = format!("node {} did {}: {said}", attempt.asked.slot, brief(operations));
-            self.story.add(Some(&key), text);
+            self.timeline.add(Some(&key), text);
         }
         let ascends = done.failed.is_sorted_by(|a, b| a < b);
         let in_range = done.failed.last().is_none_or(|last| (*last as usize) < txn.compare.len());

@@ -195,7 +195,7 @@ impl Client {
         let line =
             format!("node {} at {sent:?}: {method} {path} {body}: {status} {text}", self.slot);
         assert!(matches!(status, 200 | 404 | 409 | 500 | 507), "{line}");
-        crate::client::lock(&self.audit).story.add(Some(&lock.key()), line);
+        crate::client::lock(&self.audit).timeline.add(Some(&lock.key()), line);
         if status >= 500 {
             self.history().count("errors");
             return Err(Failed);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{Cluster, SECOND, with_cluster};
-use crate::topology::{Rate, Site, Topology};
+use crate::topology::{Location, Rate, Topology};
 
 const CONTACT: Duration = Duration::from_secs(20);
 /// Long enough for both ends to give up the connection.
@@ -13,9 +13,9 @@ const APART: Duration = Duration::from_secs(41);
 
 /// A mesh whose last node is on a slow link.
 fn with_slow_member(nodes: usize, rate: Rate) -> Topology {
-    let mut sites = vec![Site::default(); nodes];
-    sites[nodes - 1] = Site { rate: Some(rate), ..Site::default() };
-    Topology { sites }
+    let mut locations = vec![Location::default(); nodes];
+    locations[nodes - 1] = Location { rate: Some(rate), ..Location::default() };
+    Topology { locations }
 }
 
 /// Writes values on one of two nodes while they are apart. Returns how many contacts deliver them.

@@ -90,7 +90,7 @@ pub(super) fn connect<A, B>(
     round_trip: Duration,
     order: Order,
 ) -> (SimLink<A>, SimLink<B>) {
-    let has_rate = |(slot, _): &Party<'_>| network.state().topology.site(*slot).rate.is_some();
+    let has_rate = |(slot, _): &Party<'_>| network.state().topology.location(*slot).rate.is_some();
     let chunk_bytes = if parties.iter().any(has_rate) { PAYLOAD_BYTES } else { BURST_BYTES };
     let ends = parties.map(|party| End::new(party, round_trip));
     let connection = Arc::new(Connection { network: network.clone(), chunk_bytes, order, ends });

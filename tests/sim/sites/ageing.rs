@@ -11,8 +11,8 @@ use super::fleet::{AMPLE_BYTES, AT_CAP, Fleet, Install, scope};
 use super::scripts::{MEMBERS, SITE, SPARE, Script};
 use super::{SECOND, faults};
 use crate::clock::EPOCH_US;
-use crate::kept;
 use crate::plan::{Plan, YEAR_US};
+use crate::regressions;
 use crate::world::in_virtual_time;
 
 fn order(number: usize) -> Key {
@@ -31,7 +31,7 @@ fn orders_on(fleet: &Fleet, slot: usize) -> usize {
 impl Script {
     /// An even seed has a cap of four runs.
     async fn with_tiny_cap() -> Self {
-        let plan = Plan { seed: 2, tombstones_kept: 60 * SECOND, ..kept::plan(5, []) };
+        let plan = Plan { seed: 2, tombstones_kept: 60 * SECOND, ..regressions::plan(5, []) };
         Self::begin_with(plan, false).await
     }
 
@@ -134,7 +134,7 @@ fn writes_wait_at_the_cap_until_the_hub_has_caught_up() {
 #[test]
 fn the_last_member_takes_floors_once_it_has_forgotten_those_that_left() {
     in_virtual_time(1, async {
-        let plan = Plan { seed: 2, forget_after: 20 * SECOND, ..kept::plan(5, []) };
+        let plan = Plan { seed: 2, forget_after: 20 * SECOND, ..regressions::plan(5, []) };
         let mut script = Script::begin_with(plan, false).await;
         for slot in [1, 2] {
             script.fleet.nodes[slot].up.take().expect("it is up").stop().await;

@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::{Counts, SECOND};
 use crate::clock::SimClock;
 use crate::disk::{Commit, Journal};
-use crate::story::Story;
+use crate::timeline::Timeline;
 use crate::world::World;
 
 /// A write, which keeps its uuid when it is restamped.
@@ -78,7 +78,7 @@ pub struct Seat {
 }
 
 pub struct Audit {
-    pub story: Story,
+    pub timeline: Timeline,
     pub counts: Counts,
     pub seats: BTreeMap<usize, Seat>,
     /// Every scope that each site has been given.
@@ -113,10 +113,10 @@ pub fn described(header: Option<&Header>) -> String {
 
 impl Audit {
     pub fn new(World { plan, nodes, start, .. }: &World) -> Self {
-        let mut story = Story::new(*start);
-        story.add(None, format!("{plan:?}"));
+        let mut timeline = Timeline::new(*start);
+        timeline.add(None, format!("{plan:?}"));
         Self {
-            story,
+            timeline,
             counts: Counts::new(),
             seats: BTreeMap::new(),
             granted: BTreeMap::new(),
@@ -135,7 +135,7 @@ impl Audit {
     }
 
     pub fn violated(&self, key: Option<&Key>, what: &str) -> ! {
-        panic!("VIOLATION: {what}\n{}", self.story.about(key))
+        panic!("VIOLATION: {what}\n{}", self.timeline.about(key))
     }
 
     fn members(&self) -> usize {
@@ -160,7 +160,7 @@ impl Audit {
                 let old = std::mem::replace(&mut fate.places[slot].held, new.cloned());
                 if old.as_ref() != new {
                     let text = format!("node {slot} stores {}", described(new));
-                    self.story.add_at(commit.at, Some(key), text);
+                    self.timeline.add_at(commit.at, Some(key), text);
                     if let Err(what) = self.follow(&commit, key, &mut fate, old.as_ref(), new) {
                         self.violated(Some(key), &format!("{what}: {key} on node {slot}"));
                     }

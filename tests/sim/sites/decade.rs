@@ -16,7 +16,7 @@ use super::scripts::MEMBERS;
 use super::{SECOND, faults};
 use crate::plan::{DAY, Plan};
 use crate::world::in_virtual_time;
-use crate::{kept, number};
+use crate::{number, regressions};
 
 const VANS: [usize; 2] = [3, 4];
 /// The office uses this member.
@@ -125,7 +125,7 @@ fn ten_years_lose_nothing_revive_nothing_and_leave_little_behind() {
             clock_drift_max: 60 * SECOND,
             tombstones_kept: DAY,
             history_depth: 8,
-            ..kept::plan(5, [])
+            ..regressions::plan(5, [])
         };
         let mut fleet = Fleet::found(plan).await;
         for van in VANS {

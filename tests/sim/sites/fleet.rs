@@ -124,7 +124,7 @@ impl Fleet {
     /// Adds an event to the trace and the timeline.
     pub fn report(&mut self, text: String) {
         self.network().note(&text);
-        self.audit.story.add(None, text);
+        self.audit.timeline.add(None, text);
     }
 
     /// The members and the machines that are set up as sites.
@@ -288,14 +288,14 @@ impl Fleet {
             if *before != scope {
                 let is_first = **before == SiteScope::default();
                 self.audit.count(if is_first { "first contacts" } else { "changes of scope" });
-                self.audit.story.add(None, format!("node {slot} has {scope:?}"));
+                self.audit.timeline.add(None, format!("node {slot} has {scope:?}"));
             }
             let status = up.site.status();
             if status.error.is_some_and(|error| error.contains(AT_CAP)) {
                 self.audit.count("moments at the cap");
             }
             if let Some(hub) = status.hub.filter(|hub| Some(hub) != up.last_hub.as_ref()) {
-                self.audit.story.add(None, format!("node {slot} has the hub {hub}"));
+                self.audit.timeline.add(None, format!("node {slot} has the hub {hub}"));
                 if up.last_hub.replace(hub).is_some() {
                     self.audit.count("changes of hub");
                 }

@@ -7,9 +7,9 @@ use kvs_store::{Change, Lifetime, Write};
 
 use super::fleet::{Fleet, scope};
 use super::{SECOND, faults, thief};
-use crate::kept;
 use crate::plan::{Plan, YEAR_US};
-use crate::topology::Site;
+use crate::regressions;
+use crate::topology::Location;
 use crate::world::in_virtual_time;
 
 pub const MEMBERS: [usize; 3] = [0, 1, 2];
@@ -26,7 +26,7 @@ pub struct Script {
 
 impl Script {
     pub async fn begin() -> Self {
-        Self::begin_with(kept::plan(5, []), false).await
+        Self::begin_with(regressions::plan(5, []), false).await
     }
 
     pub async fn begin_with(plan: Plan, is_metered: bool) -> Self {
@@ -90,9 +90,9 @@ impl Script {
 
 /// Messages take long enough for a script to act between two of them.
 fn far_site() -> Plan {
-    let mut plan = kept::plan(5, []);
-    plan.topology.sites = vec![Site::default(); 5];
-    plan.topology.sites[SITE].distance = 4 * SECOND / 5;
+    let mut plan = regressions::plan(5, []);
+    plan.topology.locations = vec![Location::default(); 5];
+    plan.topology.locations[SITE].distance = 4 * SECOND / 5;
     plan
 }
 
@@ -186,7 +186,7 @@ fn a_write_that_loses_during_a_session_is_reported_when_it_leaves_the_scope() {
 #[test]
 fn copies_of_a_metered_site_get_each_others_writes_at_once() {
     in_virtual_time(1, async {
-        let mut script = Script::begin_with(kept::plan(5, []), true).await;
+        let mut script = Script::begin_with(regressions::plan(5, []), true).await;
         script.fleet.cut(&[SPARE], &[0]);
         script.fleet.install(SPARE, script.fleet.installs[&SITE].clone());
         script.fleet.start(SPARE);

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::clock::EPOCH_US;
 use crate::node::{Node, Up};
 use crate::plan::{DAY, HOUR_US, Plan};
-use crate::topology::{Site, Topology};
+use crate::topology::{Location, Topology};
 use crate::world::{World, in_virtual_time};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ struct Cluster(World);
 
 /// Four nodes on fast links, without clients or faults.
 fn calm() -> Plan {
-    let mut plan = Plan { tombstones_kept: DAY, ..crate::kept::plan(4, []) };
+    let mut plan = Plan { tombstones_kept: DAY, ..crate::regressions::plan(4, []) };
     plan.load.clients = 0;
     plan.noise.delay_ms_max = 1;
     plan
@@ -95,9 +95,9 @@ fn a_far_client_keeps_its_lock_among_busy_near_ones() {
     const ROUND_TRIP: Duration = Duration::from_millis(100);
     // Node 2 votes, and node 3 does not.
     for far in [2, 3] {
-        let mut sites = vec![Site::default(); 4];
-        sites[far].distance = ROUND_TRIP / 2;
-        with_quorum(3, Plan { topology: Topology { sites }, ..calm() }, async |cluster| {
+        let mut locations = vec![Location::default(); 4];
+        locations[far].distance = ROUND_TRIP / 2;
+        with_quorum(3, Plan { topology: Topology { locations }, ..calm() }, async |cluster| {
             let cluster = &*cluster;
             let mut held = cluster.write(far, lock()).await.expect("it is free").uuid;
             let hold = async {
@@ -207,9 +207,9 @@ fn a_lock_outlasts_a_power_cut_even_if_local_writes_are_not_synced() {
 #[test]
 fn a_voter_that_has_missed_a_write_fetches_it_before_it_votes_alone() {
     // Its own stale votes are the first that it gets.
-    let mut sites = vec![Site::default(); 4];
-    sites[2].distance = SECOND / 50;
-    with_quorum(3, Plan { topology: Topology { sites }, ..calm() }, async |cluster| {
+    let mut locations = vec![Location::default(); 4];
+    locations[2].distance = SECOND / 50;
+    with_quorum(3, Plan { topology: Topology { locations }, ..calm() }, async |cluster| {
         cluster.0.take_down(2);
         let written = cluster.put(0, "strong/n", 1).await.expect("a majority is left");
         cluster.0.start(2);
@@ -303,10 +303,10 @@ fn an_idle_register_drops_its_expired_values_and_its_uuids() {
 /// must take under two seconds, and they must all know of the sickness.
 fn others_move_on(sicken: impl Fn(&Node)) {
     for delay_ms in (0..24).step_by(4) {
-        let mut sites = vec![Site::default(); 4];
-        sites[1].distance = Duration::from_millis(3);
-        sites[2].distance = Duration::from_millis(3);
-        with_quorum(3, Plan { topology: Topology { sites }, ..calm() }, async |cluster| {
+        let mut locations = vec![Location::default(); 4];
+        locations[1].distance = Duration::from_millis(3);
+        locations[2].distance = Duration::from_millis(3);
+        with_quorum(3, Plan { topology: Topology { locations }, ..calm() }, async |cluster| {
             if delay_ms > 0 {
                 cluster.put(3, LOCK, 1).await.expect("all are well");
             }

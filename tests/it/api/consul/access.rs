@@ -7,7 +7,7 @@ use super::{acquire, create_session, index_of, patient_site, txn};
 use crate::support::client::text;
 use crate::support::guarded::Guarded;
 use crate::support::node::audited;
-use crate::support::{Client, SOON, Site, ensure, eventually};
+use crate::support::{Client, SOON, Testbed, ensure, eventually};
 
 fn client_with(guarded: &Guarded, scopes: &[&str]) -> Client {
     Client::new(guarded.node.http).with_token(&guarded.token(scopes, "1h"))
@@ -144,7 +144,7 @@ async fn an_admin_can_destroy_any_session_but_cannot_touch_its_key() {
 
 #[tokio::test]
 async fn the_rate_limit_applies() {
-    let guarded = Guarded::at(Site::alone().set("limits.requests_per_second", 5)).await;
+    let guarded = Guarded::at(Testbed::alone().set("limits.requests_per_second", 5)).await;
     let client = client_with(&guarded, &["read:"]);
     let limited = eventually(SOON, "a request is refused", async || {
         let answer = client.get("/v1/kv/a").await;

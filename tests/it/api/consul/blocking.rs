@@ -3,7 +3,7 @@
 use reqwest::Method;
 
 use super::{hold, index_of, patient_site};
-use crate::support::Site;
+use crate::support::Testbed;
 
 #[tokio::test]
 async fn a_query_wakes_only_for_its_own_changes() {
@@ -32,7 +32,7 @@ async fn a_query_wakes_only_for_its_own_changes() {
 
 #[tokio::test]
 async fn a_list_wakes_for_an_older_write_that_arrives_in_a_merge() {
-    let mut cluster = Site::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().cluster(2).await;
     let mut n2 = cluster.nodes.remove(1);
     let mut n1 = cluster.nodes.remove(0);
     n1.stop().await;
@@ -57,7 +57,7 @@ async fn a_list_wakes_for_an_older_write_that_arrives_in_a_merge() {
 
 #[tokio::test]
 async fn a_list_waits_on_its_newest_modify_index() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let older = client.put("/kv/app/a", "x").await.expect(201).timestamp();
     let newest = client.put("/kv/app/b", "x").await.expect(201).timestamp();

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{acquire, create_session, pair, patient_site, three_voters, txn};
 use crate::support::client::text;
 use crate::support::command::{on, on_with};
-use crate::support::{Client, SOON, Site, ensure, eventually};
+use crate::support::{Client, SOON, Testbed, ensure, eventually};
 
 fn value_of(pair: &Value) -> Vec<u8> {
     BASE64_STANDARD.decode(text(&pair["Value"])).unwrap()
@@ -54,11 +54,11 @@ async fn swaps_through_all_nodes_lose_no_increment() {
 #[tokio::test]
 async fn a_request_beyond_a_limit_is_refused_and_changes_nothing() {
     const MIB: usize = 1 << 20;
-    let site = patient_site()
+    let testbed = patient_site()
         .set("limits.value_bytes_max", 1 << 20)
         .set("limits.body_bytes_max", 2 << 20)
         .set("limits.txn_operations_max", 8);
-    let node = site.node("n1", &[]).await;
+    let node = testbed.node("n1", &[]).await;
     let client = &node.client;
     for number in 0..3 {
         client.put(&format!("/v1/kv/large/{number}"), vec![0; MIB]).await.expect(200);
@@ -82,7 +82,7 @@ async fn a_request_beyond_a_limit_is_refused_and_changes_nothing() {
 
 #[tokio::test]
 async fn a_transaction_cannot_name_a_tree() {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     for verb in ["get-tree", "delete-tree"] {
         let txn = json!([{"KV": {"Verb": "set", "Key": "a"}}, {"KV": {"Verb": verb, "Key": "b"}}]);
         let refused = node.client.put("/v1/txn", txn.to_string()).await.expect(400);

@@ -16,12 +16,12 @@ struct Line {
     text: String,
 }
 
-pub struct Story {
+pub struct Timeline {
     start: Instant,
     lines: Vec<Line>,
 }
 
-impl Story {
+impl Timeline {
     pub fn new(start: Instant) -> Self {
         Self { start, lines: Vec::new() }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::plan::{DAY, Event, HOUR_US, Load, Noise, Plan, YEAR_US};
-use crate::topology::{Site, Topology};
+use crate::topology::{Location, Topology};
 use crate::world::{Outcome, World, in_virtual_time, run};
 
 /// A light, mixed workload.
@@ -253,7 +253,8 @@ fn an_empty_node_waits_for_a_member_that_it_only_hears_of() {
 /// at its own address, and served without waiting for its data.
 #[test]
 fn an_empty_node_waits_for_a_member_that_advertises_no_address_either() {
-    let topology = Topology { sites: vec![Site { is_unadvertised: true, ..Site::default() }; 2] };
+    let topology =
+        Topology { locations: vec![Location { is_unadvertised: true, ..Location::default() }; 2] };
     let waits_ended = (0..8).map(|n| {
         let (begin, absent) = (Duration::from_secs(2), Duration::from_millis(6_000 + 250 * n));
         let blocked = Event::Blocked { at: 0, lasting: Duration::from_secs(14) };
