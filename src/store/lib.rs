@@ -95,7 +95,7 @@ use feed::{Feed, FeedState};
 pub use fitness::{Duty, Unfit};
 use identity::{Identity, OpenError};
 use kvs_core::model::{Key, NodeId};
-use kvs_core::proto::digest::ElementKey;
+use kvs_core::proto::merkle::ElementKey;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::Metrics;
 pub use maintenance::Maintenance;
@@ -136,7 +136,7 @@ struct Shared {
     clock: Clock,
     metrics: Arc<Metrics>,
     settings: Settings,
-    digest_key: ElementKey,
+    merkle_key: ElementKey,
     identity: Identity,
     /// See [`meta::FORMER_IDS`].
     former_ids: Vec<NodeId>,
@@ -206,18 +206,18 @@ impl Store {
         settings: &Settings,
     ) -> Result<(Self, Writer), OpenError> {
         let identity = identity::open(engine.as_ref(), &clock, settings)?;
-        let digest_key = ElementKey::new(&settings.digest_key);
-        let (saved_digest, leaves) = SavedDigest::load(engine.as_ref(), &digest_key)?;
-        let tree = Tree::complete(engine.as_ref(), &digest_key, leaves, &saved_digest.gaps())?;
+        let merkle_key = ElementKey::new(&settings.merkle_key);
+        let (saved_digest, leaves) = SavedDigest::load(engine.as_ref(), &merkle_key)?;
+        let tree = Tree::complete(engine.as_ref(), &merkle_key, leaves, &saved_digest.gaps())?;
         let window = Window::open(engine.as_ref(), &clock, settings.boot.as_deref(), 1)?;
         let mut bookkeeping = Bookkeeping::load(engine.as_ref())?;
         bookkeeping.marker =
-            bookkeeping.marker.vouch(settings.digest_key, tree.digest.root().all)?;
+            bookkeeping.marker.vouch(settings.merkle_key, tree.digest.root().all)?;
         let knowledge = Knowledge::load(engine.as_ref())?;
         let clocks = ClockState::new(&clock, settings, &knowledge.stored);
         let shared = Arc::new(Shared {
             settings: settings.clone(),
-            digest_key,
+            merkle_key,
             identity,
             former_ids: meta::get(engine.as_ref(), meta::FORMER_IDS)?.unwrap_or_default(),
             tree: tree.into(),
@@ -311,7 +311,7 @@ impl Store {
             let cached = self.shared.bookkeeping();
             let stored = Bookkeeping::load(engine).expect("the meta entries can be read");
             let marker =
-                stored.marker.vouch(self.shared.settings.digest_key, tree.digest.root().all);
+                stored.marker.vouch(self.shared.settings.merkle_key, tree.digest.root().all);
             let marker = marker.expect("the last commit left these records");
             let Bookkeeping { due, let_go_from, .. } = cached;
             assert_eq!(Bookkeeping { marker, let_go_from, due, ..stored }, cached);

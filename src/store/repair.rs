@@ -31,7 +31,7 @@ use super::sites::quota::Usage;
 use super::{Counts, StorageError};
 use kvs_core::model::member::KnownMember;
 use kvs_core::model::{Key, NodeId, SiteNumber};
-use kvs_core::proto::digest::{ElementKey, Sum};
+use kvs_core::proto::merkle::{ElementKey, Sum};
 use kvs_core::proto::quorum::Roster;
 use kvs_core::proto::system::SystemSet;
 use kvs_runtime::clock::Clock;
@@ -47,7 +47,7 @@ pub enum Kept {
     Records,
     /// All records of some commit, and their context. Later commits may be lost, so it also has a
     /// new id and must sync.
-    Context,
+    CausalContext,
     /// All records, the context, the id and the votes.
     Everything,
 }
@@ -112,7 +112,7 @@ pub fn heal(engine: &dyn Engine, clock: &Clock, has_peers: bool) -> Result<Kept,
     let done = rebuild(engine, clock, engine.witness(), least)?;
     let outcome = match done.kept {
         Kept::Everything => "rebuilt the database with all its records",
-        Kept::Context => {
+        Kept::CausalContext => {
             "the latest commits may be lost, so this node takes a new id and syncs with a peer"
         }
         Kept::Records => {
@@ -150,10 +150,10 @@ fn rebuild(
             marker = or_damage(Marker::load(source))?;
         }
         let marker = marker.ok();
-        let digest_key = marker.and_then(|marker| marker.digest_key());
-        let mut copy = NewDatabase::new(target, digest_key.unwrap_or_default(), &mut done);
+        let merkle_key = marker.and_then(|marker| marker.merkle_key());
+        let mut copy = NewDatabase::new(target, merkle_key.unwrap_or_default(), &mut done);
         copy.records(source)?;
-        if digest_key.is_some()
+        if merkle_key.is_some()
             && let Some(marker) = marker
         {
             copy.done.kept = copy.judge(source, marker, witness)?;
@@ -165,7 +165,7 @@ fn rebuild(
         if copy.done.kept == Kept::Everything {
             return copy.old_self(source).map(|()| false);
         }
-        copy.new_self(source, clock, digest_key).map(|()| true)
+        copy.new_self(source, clock, merkle_key).map(|()| true)
     })?;
     Ok(done)
 }
@@ -183,9 +183,9 @@ struct NewDatabase<'a> {
 }
 
 impl<'a> NewDatabase<'a> {
-    fn new(target: &'a dyn Engine, digest_key: [u8; 32], done: &'a mut Repaired) -> Self {
+    fn new(target: &'a dyn Engine, merkle_key: [u8; 32], done: &'a mut Repaired) -> Self {
         let batch = Batch::new(target);
-        let element_key = ElementKey::new(&digest_key);
+        let element_key = ElementKey::new(&merkle_key);
         Self {
             target,
             batch,
@@ -214,7 +214,7 @@ impl<'a> NewDatabase<'a> {
         // Whatever could not be read was out of date, or has turned up elsewhere.
         self.done.damage = Damage::default();
         if or_damage(Knowledge::load(source))?.is_err() {
-            self.done.dropped.insert(Family::Context);
+            self.done.dropped.insert(Family::CausalContext);
             return Ok(Kept::Records);
         }
         let mut is_sound = true;
@@ -226,13 +226,13 @@ impl<'a> NewDatabase<'a> {
             self.done.doubt = None;
             return Ok(Kept::Everything);
         }
-        Ok(Kept::Context)
+        Ok(Kept::CausalContext)
     }
 
     /// Completes the copy with all the metadata and the context.
     fn old_self(&mut self, source: &dyn Engine) -> Result<(), StorageError> {
         self.family(source, Family::Meta)?;
-        self.family(source, Family::Context)?;
+        self.family(source, Family::CausalContext)?;
         let mut last = Batch::new(self.target);
         last.delete(Family::Meta, meta::FEED_EPOCH.as_bytes());
         self.logs(source, &mut last)?;
@@ -245,7 +245,7 @@ impl<'a> NewDatabase<'a> {
         &mut self,
         source: &dyn Engine,
         clock: &Clock,
-        digest_key: Option<[u8; 32]>,
+        merkle_key: Option<[u8; 32]>,
     ) -> Result<(), StorageError> {
         let target = self.target;
         let mut last = Batch::new(target);
@@ -256,12 +256,12 @@ impl<'a> NewDatabase<'a> {
         let old = meta::get::<Identity>(target, meta::IDENTITY)?;
         let cluster = old.and_then(|old| old.cluster);
         commit_meta(target, Identity::renew(old, clock, cluster).entries(target)?)?;
-        if self.done.kept == Kept::Context {
+        if self.done.kept == Kept::CausalContext {
             for run in Knowledge::load(source)?.context.runs() {
                 context::put_run(&mut self.batch, run);
             }
         }
-        if let Some(key) = digest_key {
+        if let Some(key) = merkle_key {
             Marker::load(target)?.vouch(key, self.sum)?.advance(&mut self.batch);
         }
         self.step()

@@ -15,15 +15,15 @@ use super::families::meta;
 use super::write::merge::Via;
 use super::{Applied, Shared, StorageError, Store, WriteError, lock};
 use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
-use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::membership::MEMBERS_MAX;
-use kvs_core::proto::wire::Outline;
+use kvs_core::proto::wire::HeaderOnly;
 
 /// The state that each side sends before comparing records.
 #[derive(Clone, Debug)]
 pub struct Opening {
     /// A copy of its context.
-    pub context: Arc<Context>,
+    pub context: Arc<CausalContext>,
     /// See [`Clocks::high`](crate::Clocks::high).
     pub high: Timestamp,
     /// The actor at the time of the copy.
@@ -52,7 +52,7 @@ pub struct Exchange {
     store: Store,
     peer: NodeId,
     own: Opening,
-    theirs: Arc<Context>,
+    theirs: Arc<CausalContext>,
     their_high: Timestamp,
     /// How many live values the session has removed.
     let_go: u64,
@@ -61,7 +61,7 @@ pub struct Exchange {
 /// What [`SyncSessions`] keeps in memory.
 pub(super) struct SyncState {
     /// Which of this node's writes each peer is known to have seen.
-    witnesses: Mutex<BTreeMap<NodeId, Context>>,
+    witnesses: Mutex<BTreeMap<NodeId, CausalContext>>,
     is_filled: AtomicBool,
     must_sync: AtomicBool,
 }
@@ -120,7 +120,7 @@ impl SyncSessions<'_> {
         self,
         peer: NodeId,
         own: &Opening,
-        theirs: Arc<Context>,
+        theirs: Arc<CausalContext>,
         their_high: Timestamp,
     ) -> Result<Exchange, ExchangeError> {
         if let Some(actor) = own.actor
@@ -152,7 +152,7 @@ impl SyncSessions<'_> {
 
     /// Returns whether this process can keep `actor`. If a peer has `seen` more writes than this
     /// process made, the machine was resumed from a snapshot.
-    async fn check_actor(self, actor: u64, seen: Context) -> Result<bool, WriteError> {
+    async fn check_actor(self, actor: u64, seen: CausalContext) -> Result<bool, WriteError> {
         let job = self.store.run(None, move |group| {
             let stamps = &mut group.pending.stamps;
             let Some(last) = stamps.last.filter(|last| last.actor == actor) else {
@@ -171,7 +171,7 @@ impl SyncSessions<'_> {
     }
 
     /// Records that `peer` has seen these writes.
-    pub fn note_seen(self, peer: NodeId, seen: &Context) {
+    pub fn note_seen(self, peer: NodeId, seen: &CausalContext) {
         let seen = &self.written(seen);
         if let Some(witnessed) = lock(&self.store.shared.sync.witnesses).get_mut(&peer) {
             witnessed.unite(seen);
@@ -197,7 +197,7 @@ impl SyncSessions<'_> {
         Some(written.count()).filter(|count| is_known || *count == 0)
     }
 
-    /// Merges complete records ([`Record::is_whole`]) as if a peer had pushed them.
+    /// Merges complete records ([`Record::is_intact`]) as if a peer had pushed them.
     ///
     /// # Errors
     /// See [`Self::apply_pushed`].
@@ -216,17 +216,17 @@ impl SyncSessions<'_> {
         touches: Vec<(Key, Header)>,
         replaced: Vec<Dot>,
     ) -> Result<Applied, WriteError> {
-        let outlines = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
+        let headers = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
         let via = Via::Push { replaced };
         self.store
-            .run(Some("merge"), move |group| group.merge(records, outlines, &via))
+            .run(Some("merge"), move |group| group.merge(records, headers, &via))
             .await?
             .require_all()
     }
 
     /// The writes this node has seen. Records that it still stores may not be listed yet.
     #[must_use]
-    pub fn context(self) -> Arc<Context> {
+    pub fn context(self) -> Arc<CausalContext> {
         self.store.shared.knowledge().context.clone()
     }
 
@@ -272,7 +272,7 @@ impl SyncSessions<'_> {
     }
 
     /// This node's writes in `context`.
-    fn written(self, context: &Context) -> Context {
+    fn written(self, context: &CausalContext) -> CausalContext {
         let actors = &self.store.shared.knowledge().actors;
         // Every push is confirmed with a few runs, and must not cost more with each start.
         if context.len() < actors.len() {
@@ -292,7 +292,7 @@ impl Opening {
 impl Exchange {
     /// The context that the peer sent.
     #[must_use]
-    pub fn theirs(&self) -> Arc<Context> {
+    pub fn theirs(&self) -> Arc<CausalContext> {
         self.theirs.clone()
     }
 
@@ -318,9 +318,9 @@ impl Exchange {
     pub async fn apply(
         &mut self,
         records: Vec<(Key, Record)>,
-        outlines: Vec<Outline>,
+        headers: Vec<HeaderOnly>,
     ) -> Result<Applied, ExchangeError> {
-        let applied = self.merge(records, outlines).await?;
+        let applied = self.merge(records, headers).await?;
         let mut postponed = applied.postponed.clone();
         while !postponed.is_empty() {
             let absent = postponed.into_iter().map(|key| (key, None)).collect();
@@ -332,13 +332,11 @@ impl Exchange {
     async fn merge(
         &mut self,
         records: Vec<(Key, Record)>,
-        outlines: Vec<Outline>,
+        headers: Vec<HeaderOnly>,
     ) -> Result<Applied, ExchangeError> {
         let via = Via::Session { seen: self.theirs() };
-        let applied = self
-            .store
-            .run(Some("merge"), move |group| group.merge(records, outlines, &via))
-            .await?;
+        let applied =
+            self.store.run(Some("merge"), move |group| group.merge(records, headers, &via)).await?;
         self.let_go += applied.let_go;
         self.check()?;
         Ok(applied.require_all()?)

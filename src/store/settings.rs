@@ -35,7 +35,7 @@ pub struct Settings {
     /// The size of the record cache.
     pub recent_bytes_max: usize,
     /// The secret digest key shared by the cluster.
-    pub digest_key: [u8; 32],
+    pub merkle_key: [u8; 32],
     /// Parts of the digest are saved while a start would have to read more records than this.
     pub unsaved_records_max: u64,
     /// The cluster that the data must belong to, if any.
@@ -80,7 +80,7 @@ impl Default for Settings {
             free_bytes_min: 0,
             boot: None,
             recent_bytes_max: 1 << 20,
-            digest_key: [0; 32],
+            merkle_key: [0; 32],
             unsaved_records_max: 100_000,
             cluster: None,
             site: None,

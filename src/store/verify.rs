@@ -9,7 +9,7 @@ use super::families::check::Check;
 pub use super::families::check::{Disagreement, REPAIR, Verified};
 use super::families::identity::{Identity, OpenError};
 use super::families::{context, digest, expiry, feed, meta, records, reports, requests, votes};
-use kvs_core::proto::digest::ElementKey;
+use kvs_core::proto::merkle::ElementKey;
 
 type Pass = fn(&mut Check<'_>) -> Result<(), StorageError>;
 
@@ -17,7 +17,7 @@ type Pass = fn(&mut Check<'_>) -> Result<(), StorageError>;
 const PASSES: [(Family, Pass); 11] = [
     (Family::Meta, meta::verify),
     (Family::Meta, votes::verify),
-    (Family::Context, context::verify),
+    (Family::CausalContext, context::verify),
     (Family::Records, records::verify),
     (Family::Expiry, |check| expiry::verify(check, Family::Expiry)),
     (Family::Expired, |check| expiry::verify(check, Family::Expired)),
@@ -34,7 +34,7 @@ pub struct ClusterKeys {
     /// The cluster's id.
     pub cluster: Uuid,
     /// The key for its digests.
-    pub digest_key: [u8; 32],
+    pub merkle_key: [u8; 32],
 }
 
 /// Verifies everything in `engine`. `progress` receives the number of entries read so far, and
@@ -50,11 +50,11 @@ pub fn verify(
 ) -> Result<Verified, OpenError> {
     let mut check = Check::new(engine, progress, report);
     let cluster = check.meta::<Identity>(meta::IDENTITY).and_then(|identity| identity.cluster);
-    check.digest_key = match (cluster, keys) {
+    check.merkle_key = match (cluster, keys) {
         (Some(found), Some(keys)) if found != keys.cluster => {
             return Err(OpenError::OtherCluster { found, configured: keys.cluster });
         }
-        (_, Some(keys)) => Some(ElementKey::new(&keys.digest_key)),
+        (_, Some(keys)) => Some(ElementKey::new(&keys.merkle_key)),
         (None, None) => Some(ElementKey::new(&[0; 32])),
         (Some(_), None) => None,
     };
@@ -85,7 +85,7 @@ pub(super) mod tests {
 
     pub fn verified(engine: &dyn Engine) -> (Verified, Vec<Disagreement>) {
         let mut found = Vec::new();
-        let keys = ClusterKeys { cluster: Uuid::nil(), digest_key: [5; 32] };
+        let keys = ClusterKeys { cluster: Uuid::nil(), merkle_key: [5; 32] };
         let done = verify(engine, Some(&keys), &|_| {}, &mut |problem| found.push(problem));
         (done.unwrap(), found)
     }
@@ -186,7 +186,7 @@ pub(super) mod tests {
         let name = meta::IDENTITY.as_bytes();
         change(&engine, Family::Meta, name, Some(&meta::encode(&identity)));
         assert!(run(None).unwrap().fingerprint.is_none());
-        let keys = ClusterKeys { cluster: Uuid::from_u128(2), digest_key: [5; 32] };
+        let keys = ClusterKeys { cluster: Uuid::from_u128(2), merkle_key: [5; 32] };
         assert!(matches!(run(Some(&keys)), Err(OpenError::OtherCluster { .. })));
     }
 }

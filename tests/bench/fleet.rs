@@ -58,7 +58,7 @@ impl Shop {
         let settings = Settings {
             site: Some(join.id),
             cluster: Some(join.cluster),
-            digest_key: join.digest_key(),
+            merkle_key: join.merkle_key(),
             feed_entries_max: 64,
             ..Settings::default()
         };

@@ -20,13 +20,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use figure::figure;
-use kvs_core::model::member::Report;
+use kvs_core::model::member::StoreSummary;
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
-use kvs_core::proto::context::{Context, Run};
-use kvs_core::proto::digest::{BlockSum, Delta, Digest, ElementKey, ShortId, Sum, TreePlace};
+use kvs_core::proto::context::{CausalContext, Run};
+use kvs_core::proto::merkle::{BlockSum, Delta, ElementKey, MerkleTree, ShortId, Sum, TreePlace};
 use kvs_core::proto::reconcile::{
     Initiator, ListedRecord, Replica, Responder, SessionLimits, Step,
 };
@@ -69,7 +69,7 @@ fn main() {
                         let [ours, theirs] = &mut sides;
                         theirs.apply((0..differences).map(|n| (key(n), header(at))).collect());
                         session(ours, theirs, limits, &mut all);
-                        assert_eq!(ours.digest.root(), theirs.digest.root(), "one is enough");
+                        assert_eq!(ours.tree.root(), theirs.tree.root(), "one is enough");
                     }
                     let runs = runs as f64;
                     println!(
@@ -124,7 +124,7 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
     let mut initiator = Initiator::new(limits, Arc::new(theirs.context.clone()));
     let mut began = cpu_ms();
     loop {
-        let request = match initiator.poll(ours, ours.report()).expect("memory does not fail") {
+        let request = match initiator.poll(ours, ours.summary()).expect("memory does not fail") {
             Step::Apply(records) => {
                 let records = records.into_iter().map(|(key, record)| (key, record.header));
                 cost.own_ms += cpu_ms() - began;
@@ -134,26 +134,26 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
             }
             Step::Done(_) => break,
             Step::Send(request) => request,
-            Step::ApplyOutlines(_) => unreachable!("values are small, and nothing was let go"),
+            Step::ApplyHeaders(_) => unreachable!("values are small, and nothing was let go"),
         };
         let moves =
-            matches!(request, Request::WantKeys(_) | Request::Give(_) | Request::End { .. });
+            matches!(request, Request::WantKeys(_) | Request::Records(_) | Request::End { .. });
         cost.rounds_to_find += u64::from(!moves);
         let frame = wire::encode(&request);
         cost.own_ms += cpu_ms() - began;
         cost.bytes += bare_request(request);
         began = cpu_ms();
-        let responder = Responder { report: theirs.report(), seen: seen.clone(), limits };
+        let responder = Responder { summary: theirs.summary(), seen: seen.clone(), limits };
         let request = wire::decode(&frame).expect("what was encoded");
         let response = match responder.respond(request, theirs).expect("memory does not fail") {
             Step::Send(response) => response,
-            Step::Done(_) => Response::Ended(theirs.report()),
+            Step::Done(_) => Response::Ended(theirs.summary()),
             Step::Apply(records) => {
                 let records = records.into_iter().map(|(key, record)| (key, record.header));
                 theirs.apply(records.collect());
-                Response::Taken
+                Response::Stored
             }
-            Step::ApplyOutlines(_) => unreachable!("values are small"),
+            Step::ApplyHeaders(_) => unreachable!("values are small"),
         };
         let frame = wire::encode(&response);
         cost.their_ms += cpu_ms() - began;
@@ -173,7 +173,7 @@ fn travelling(message: &[u8]) -> usize {
 
 /// The bytes of a request without its records.
 fn bare_request(mut request: Request) -> usize {
-    if let Request::Give(records) = &mut request {
+    if let Request::Records(records) = &mut request {
         records.clear();
     }
     travelling(&wire::encode(&request))
@@ -182,8 +182,8 @@ fn bare_request(mut request: Request) -> usize {
 /// The bytes of a response without its records.
 fn bare_response(mut response: Response) -> usize {
     match &mut response {
-        Response::Given(given) => given.iter_mut().for_each(|given| given.records.clear()),
-        Response::Decoded { given, .. } => given.records.clear(),
+        Response::Records(batch) => batch.iter_mut().for_each(|batch| batch.records.clear()),
+        Response::Decoded { batch, .. } => batch.records.clear(),
         _ => {}
     }
     travelling(&wire::encode(&response))
@@ -193,9 +193,9 @@ fn bare_response(mut response: Response) -> usize {
 
 struct Side {
     records: BTreeMap<Box<[u8]>, (Timestamp, RecordHash)>,
-    digest: Digest,
+    tree: MerkleTree,
     element: ElementKey,
-    context: Context,
+    context: CausalContext,
 }
 
 /// Returns the key of record `n`, or a new key next to it.
@@ -229,11 +229,11 @@ impl Side {
     fn new(records: u64) -> Self {
         let element = ElementKey::new(&[3; 32]);
         let run = |n: u64| Run::up_to(Dot::new(n.wrapping_mul(0x9E37_79B9_7F4A_7C15), records));
-        let mut context: Context = (1..number("KVS_BENCH_ACTORS", 100)).map(run).collect();
+        let mut context: CausalContext = (1..number("KVS_BENCH_ACTORS", 100)).map(run).collect();
         context.insert(header(1).dot);
         let mut side = Self {
             records: BTreeMap::new(),
-            digest: Digest::new(element.clone()),
+            tree: MerkleTree::new(element.clone()),
             element,
             context,
         };
@@ -242,7 +242,7 @@ impl Side {
         let hash = header.hash();
         for n in 0..records {
             let key = key(n, 0);
-            side.digest.append(key.as_bytes(), &side.element.element(key.as_bytes(), &hash));
+            side.tree.append(key.as_bytes(), &side.element.element(key.as_bytes(), &hash));
             side.records.insert(key.as_bytes().into(), (at, hash));
         }
         side
@@ -263,12 +263,16 @@ impl Side {
         let records = &self.records;
         let element = &self.element;
         let read = &mut |from: &[u8], to: Option<&[u8]>| Ok(sum(records, element, from, to));
-        let Ok(()) = self.digest.apply::<Infallible>(&deltas, read);
+        let Ok(()) = self.tree.apply::<Infallible>(&deltas, read);
     }
 
-    fn report(&self) -> Report {
-        let root = self.digest.root();
-        Report { fingerprint: root.fingerprint(), records: root.count, ..Report::default() }
+    fn summary(&self) -> StoreSummary {
+        let root = self.tree.root();
+        StoreSummary {
+            fingerprint: root.fingerprint(),
+            records: root.count,
+            ..StoreSummary::default()
+        }
     }
 }
 
@@ -295,23 +299,23 @@ fn sum(
 impl Replica for Side {
     type Error = Infallible;
     fn root(&self) -> Sum {
-        self.digest.root()
+        self.tree.root()
     }
     fn place(&self, key: &[u8]) -> TreePlace {
-        self.digest.place(key)
+        self.tree.place(key)
     }
     fn height(&self) -> u8 {
-        self.digest.height()
+        self.tree.height()
     }
     fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
-        self.digest.boundaries(level, from, to, most)
+        self.tree.boundaries(level, from, to, most)
     }
     fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, Infallible> {
         let read =
             &mut |from: &[u8], to: Option<&[u8]>| Ok(sum(&self.records, &self.element, from, to));
-        self.digest.sum(from, to, read)
+        self.tree.sum(from, to, read)
     }
-    fn pieces(
+    fn subranges(
         &self,
         level: u8,
         from: &[u8],
@@ -319,7 +323,7 @@ impl Replica for Side {
     ) -> Result<Vec<BlockSum>, Infallible> {
         let read =
             &mut |from: &[u8], to: Option<&[u8]>| Ok(sum(&self.records, &self.element, from, to));
-        self.digest.pieces(level, from, to, read)
+        self.tree.subranges(level, from, to, read)
     }
     fn list(
         &self,
@@ -343,7 +347,7 @@ impl Replica for Side {
         };
         Ok(entry.map(record))
     }
-    fn outline(&self, _: &Key, _: u64) -> Result<Option<Header>, Infallible> {
+    fn header_only(&self, _: &Key, _: u64) -> Result<Option<Header>, Infallible> {
         Ok(None)
     }
     fn id(&self, key: &Key, header: &Header) -> ShortId {

@@ -275,7 +275,7 @@ impl Audit {
     ) {
         self.follow_commits();
         let (held, now) = (record.map(|record| &record.header), self.clocks[slot].now());
-        if held != self.current(slot, key) || !record.is_none_or(Record::is_whole) {
+        if held != self.current(slot, key) || !record.is_none_or(Record::is_intact) {
             let what = format!("node {slot} reads {:?}, unlike its disk", held.map(described));
             self.violated(Some(key), &what);
         }

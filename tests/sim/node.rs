@@ -335,7 +335,7 @@ impl Node {
             unsaved_records_max: 0,
             site: join.map(|join| join.id),
             site_runs_max: common.site_runs_max,
-            digest_key: join.map_or(common.secret.digest_key(), Join::digest_key),
+            merkle_key: join.map_or(common.secret.merkle_key(), Join::merkle_key),
             cluster: Some(common.secret.cluster_id()),
             history_depth: common.config.revision_history_depth,
             idempotency_bytes_max: common.config.limits.idempotency_bytes_max,

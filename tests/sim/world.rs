@@ -44,7 +44,7 @@ const SMALL: SessionLimits = SessionLimits {
     sketched_min: 4,
     sketched_max: 64,
     blocks_max: 4,
-    outlined_bytes_min: 64,
+    header_only_bytes_min: 64,
     ..SessionLimits::STANDARD
 };
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kvs_cluster::gossip::{Gossip, GossipSocket};
 use kvs_cluster::peer::{Bound, Endpoint, Link, Stream, StreamKind};
-use kvs_core::model::member::Report;
+use kvs_core::model::member::StoreSummary;
 use kvs_core::model::{Member, MemberState, NodeId};
 use kvs_core::proto::seal::Keyring;
 use kvs_core::proto::wire::{self, Push, Request, Response};
@@ -96,7 +96,7 @@ async fn serve_link(
     // A node starts no session before it has this greeting.
     let Ok(mut pushes) = link.open(StreamKind::Push).await else { return };
     // If the connection is lost, the loop below ends at once.
-    let _ = pushes.send(&wire::encode(&Push::Report(Report::default()))).await;
+    let _ = pushes.send(&wire::encode(&Push::Summary(StoreSummary::default()))).await;
     let mut streams = JoinSet::new();
     while let Ok((kind, stream)) = link.accept().await {
         streams.spawn(serve(kind, stream, answer.clone()));

@@ -12,7 +12,7 @@ use kvs_cluster::peer::encode_member;
 use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, Member, NodeId, Timestamp, Version,
 };
-use kvs_core::proto::context::Context;
+use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::secret::{Secret, Side};
 use kvs_core::proto::wire::bulk::{self, Bulk};
 use kvs_core::proto::wire::{self, Push, PushAnswer, Pushed, Request, Response, WireRecord};
@@ -183,7 +183,7 @@ impl Peer {
 
 /// The first two messages of a session, with the sums of an empty context.
 pub fn opening(high: Timestamp) -> [Request; 2] {
-    [Request::Open(Clock::system().now()), Request::Sums(high, Context::default().sums())]
+    [Request::Open(Clock::system().now()), Request::Sums(high, CausalContext::default().sums())]
 }
 
 /// Builds a push of records that replace nothing.

@@ -15,7 +15,7 @@ use crate::output::envelope::{or_dash, short_time};
 use crate::output::{Grid, Output, printable, short_id, size};
 use crate::words::{count, span};
 use kvs_core::model::member::RENEW_BEFORE;
-use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncReport};
+use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncResult};
 use kvs_core::model::{MemberState, Timestamp};
 use kvs_server::api::request::LeaveBody;
 use kvs_server::api::{self, Cluster, MemberBody, Sessions};
@@ -350,7 +350,7 @@ pub async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
 }
 
 fn session_row(
-    session: &SyncReport,
+    session: &SyncResult,
     members: &[MemberBody],
     hub: Option<String>,
     wide: bool,

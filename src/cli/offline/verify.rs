@@ -53,7 +53,7 @@ pub fn verify(data_dir: &Path, key_file: Option<&Path>, out: &mut Output<'_>) ->
 
 fn cluster_keys(file: &Path) -> Result<ClusterKeys> {
     let secret = read_secret(file)?;
-    Ok(ClusterKeys { cluster: secret.cluster_id(), digest_key: secret.digest_key() })
+    Ok(ClusterKeys { cluster: secret.cluster_id(), merkle_key: secret.merkle_key() })
 }
 
 /// Finds the database in a data directory.

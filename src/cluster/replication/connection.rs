@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::lock;
-use super::pacer::{Outset, Pacer};
+use super::pacer::{InitialState, Pacer};
 use crate::peer::Link;
 use kvs_core::model::Member;
 
@@ -24,7 +24,7 @@ pub(super) struct PeerConnection {
     /// Signals that a heartbeat is due.
     pub(super) heartbeat_due: Notify,
     /// Signals that the report may have changed.
-    pub(super) has_news: Notify,
+    pub(super) summary_changed: Notify,
     /// Held by the running session. A pair has only one at a time.
     pub(super) session: tokio::sync::Mutex<()>,
     /// Whether this node's own session is running, or waiting for `session`.
@@ -32,15 +32,15 @@ pub(super) struct PeerConnection {
 }
 
 impl PeerConnection {
-    pub(super) fn new(link: Arc<dyn Link>, now: Instant, outset: Outset) -> Self {
+    pub(super) fn new(link: Arc<dyn Link>, now: Instant, initial: InitialState) -> Self {
         Self {
             link,
-            is_dialed: outset.is_dialed,
+            is_dialed: initial.is_dialed,
             opened_at: now,
-            pacer: Mutex::new(Pacer::new(now, outset)),
+            pacer: Mutex::new(Pacer::new(now, initial)),
             schedule_changed: Notify::new(),
             heartbeat_due: Notify::new(),
-            has_news: Notify::new(),
+            summary_changed: Notify::new(),
             session: tokio::sync::Mutex::new(()),
             is_initiating: AtomicBool::new(false),
         }

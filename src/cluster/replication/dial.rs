@@ -129,7 +129,7 @@ impl Dials {
         }
         let why = error.to_string();
         self.shared.statuses.unreached(member, &why, reason);
-        self.shared.orders.fail(member.id, &why);
+        self.shared.waiters.fail(member.id, &why);
     }
 
     fn count(&self, outcome: &'static str) {

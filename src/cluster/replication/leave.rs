@@ -75,18 +75,18 @@ async fn hand_over(
     let deadline = clock.instant() + HAND_OVER_MAX;
     loop {
         // Sessions open through the writer, so they cover every write accepted so far.
-        let (answer, reports) = oneshot::channel();
+        let (answer, results) = oneshot::channel();
         sync.send(answer).await.map_err(|_| WriteError::ShuttingDown)?;
-        let reports = reports.await.map_err(|_| WriteError::ShuttingDown)?;
+        let results = results.await.map_err(|_| WriteError::ShuttingDown)?;
         // Only trust peers that responded just now. The others may have lost their disks.
-        let synced = reports.iter().filter(|report| report.error.is_none());
-        let synced: Vec<_> = synced.map(|report| report.id).collect();
+        let synced = results.iter().filter(|result| result.error.is_none());
+        let synced: Vec<_> = synced.map(|result| result.id).collect();
         // A peer that starts to leave after this has the writes by then, and hands them on.
         let answers = join_all(synced.iter().map(|id| quorum.is_staying(*id))).await;
         let staying: Vec<_> =
             synced.iter().zip(answers).filter(|(_, stays)| *stays).map(|(id, _)| *id).collect();
         let why = if synced.is_empty() {
-            let error = reports.iter().find_map(|report| report.error.as_deref());
+            let error = results.iter().find_map(|result| result.error.as_deref());
             error.unwrap_or("no other member is up")
         } else if staying.is_empty() {
             "the other members are leaving too"

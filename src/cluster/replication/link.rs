@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 
 use super::connection::PeerConnection;
-use super::pacer::Pulse;
+use super::pacer::Liveness;
 use super::shared::Shared;
 use super::stream::{StreamError, send};
 use super::{log_panic, push, schedule, session, system};
@@ -55,21 +55,21 @@ async fn serve_streams(
 /// Sends heartbeats while nothing arrives, and returns when it is time to give up.
 async fn watch_silence(shared: &Shared, connection: &PeerConnection) {
     let interval = connection.pacer().tick_interval();
-    let mut previous = Pulse::Heard;
+    let mut previous = Liveness::Heard;
     loop {
         shared.clock.tick(interval).await;
-        let pulse = connection.pacer().tick(connection.link.received(), connection.round_trip());
-        match pulse {
-            Pulse::Heard => shared.statuses.heard(connection.peer().id),
-            Pulse::Quiet => {}
-            Pulse::Overdue | Pulse::Silent => connection.heartbeat_due.notify_one(),
-            Pulse::Lost => return,
+        let liveness = connection.pacer().tick(connection.link.received(), connection.round_trip());
+        match liveness {
+            Liveness::Heard => shared.statuses.heard(connection.peer().id),
+            Liveness::Quiet => {}
+            Liveness::Overdue | Liveness::Silent => connection.heartbeat_due.notify_one(),
+            Liveness::Lost => return,
         }
-        if (pulse == Pulse::Silent) != (previous == Pulse::Silent) {
+        if (liveness == Liveness::Silent) != (previous == Liveness::Silent) {
             shared.connections_changed.notify_one();
             connection.schedule_changed.notify_one();
         }
-        previous = pulse;
+        previous = liveness;
     }
 }
 
@@ -87,7 +87,7 @@ impl Drop for Ending<'_> {
         // If it has been replaced, the new connection serves the orders.
         if shared.connections().remove(connection) {
             shared.connections_changed.notify_one();
-            shared.orders.fail(connection.peer().id, "the connection was lost");
+            shared.waiters.fail(connection.peer().id, "the connection was lost");
         }
     }
 }

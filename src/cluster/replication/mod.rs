@@ -15,7 +15,6 @@ mod duplicates;
 mod lag;
 mod leave;
 mod link;
-mod orders;
 mod outage;
 mod pacer;
 mod partial;
@@ -28,6 +27,7 @@ mod stream;
 mod system;
 mod timing;
 mod transfer;
+mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -48,7 +48,7 @@ use crate::quorum::Quorum;
 use bootstrap::{Bootstrap, Candidate};
 use dial::Dials;
 use kvs_core::model::member::{
-    Connected, Found, PeerStatus, Reach, Report, SeedAnswer, SyncReport,
+    Connected, Found, PeerStatus, Reach, SeedAnswer, StoreSummary, SyncResult,
 };
 use kvs_core::model::{Member, MemberState, NodeId};
 use kvs_core::proto::membership::MEMBERS_MAX;
@@ -58,11 +58,11 @@ use kvs_runtime::config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::{Store, lock};
 pub use leave::{LeaveError, leave};
-use orders::Orders;
 pub(crate) use partial::Partials;
 use shared::{RUNS_HELD_MAX, Shared};
 use status::Statuses;
 use timing::{ANSWER_WAIT, PAUSE, SHORT_PAUSE, SLOW};
+use waiters::SyncWaiters;
 
 /// The number of probe periods between heartbeats.
 const PERIODS_PER_HEARTBEAT: u32 = 2;
@@ -73,7 +73,7 @@ const IDLE_INTERVALS: u32 = 3;
 const PEER_GONE: &str = "the peer is down or has left the cluster";
 
 /// A request for a session with every reachable peer. Receives one report per peer.
-pub type SyncRequest = oneshot::Sender<Vec<SyncReport>>;
+pub type SyncRequest = oneshot::Sender<Vec<SyncResult>>;
 
 /// The inputs and outputs of replication.
 pub struct Replication {
@@ -143,7 +143,7 @@ impl Replication {
             connections_changed: Notify::new(),
             connected: self.connected.clone(),
             connected_published: Notify::new(),
-            orders: Orders::default(),
+            waiters: SyncWaiters::default(),
             partials: Partials::default(),
             runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             members: self.members.clone(),
@@ -334,7 +334,7 @@ impl Peers {
         let up = up.filter(|member| connected.contains_key(&member.id) || !is_stale(member));
         let up: BTreeMap<_, _> = up.map(|member| (member.id, member.clone())).collect();
         for gone in self.up.keys().filter(|id| !up.contains_key(id)) {
-            shared.orders.fail(*gone, PEER_GONE);
+            shared.waiters.fail(*gone, PEER_GONE);
             if !shared.statuses.is_reached(*gone) {
                 shared.statuses.disconnected(*gone);
             }
@@ -365,7 +365,7 @@ impl Peers {
         seeds: &[SeedAnswer],
         waits_for: &watch::Sender<String>,
     ) -> bool {
-        let own = self.shared.report();
+        let own = self.shared.summary();
         let candidates: Vec<_> =
             self.up.values().map(|member| self.candidate(member, &own, syncing)).collect();
         let store = &self.shared.store;
@@ -391,24 +391,29 @@ impl Peers {
     }
 
     /// Describes a member for the bootstrap rule. Gossip says who is `syncing` until they report.
-    fn candidate(&self, member: &Member, own: &Report, syncing: &BTreeSet<NodeId>) -> Candidate {
+    fn candidate(
+        &self,
+        member: &Member,
+        own: &StoreSummary,
+        syncing: &BTreeSet<NodeId>,
+    ) -> Candidate {
         let me = &self.shared.me;
         let status = self.shared.statuses.get(member.id);
-        let report = match status.report {
-            Some(held) if status.reach == Reach::Reached => Some(held.report),
+        let summary = match status.summary {
+            Some(held) if status.reach == Reach::Reached => Some(held.summary),
             _ => None,
         };
-        let equal = report.is_some_and(|report| report.fingerprint == own.fingerprint);
+        let equal = summary.is_some_and(|summary| summary.fingerprint == own.fingerprint);
         Candidate {
             id: member.id,
             name: member.name.clone(),
             address: member.peer,
             gossip: member.gossip,
             is_older: (member.joined_at, member.id) < (me.joined_at, me.id),
-            syncing: report.map_or(syncing.contains(&member.id), |report| report.syncing),
+            syncing: summary.map_or(syncing.contains(&member.id), |summary| summary.syncing),
             reach: status.reach,
             equal: equal && status.last_sync_at.is_some(),
-            misses_member: report.is_some_and(|report| report.misses_member),
+            misses_member: summary.is_some_and(|summary| summary.misses_member),
             error: status.error,
         }
     }
@@ -450,7 +455,7 @@ impl Peers {
         let mut answers = Vec::new();
         for (id, member) in members {
             // The order comes first, so that the task that the request wakes finds it.
-            answers.push((id, shared.orders.place(id)));
+            answers.push((id, shared.waiters.add(id)));
             shared.request_session(id);
             if shared.members.borrow().contains(&(member.clone(), MemberState::Alive)) {
                 self.dials.dial_now(member);
@@ -458,20 +463,20 @@ impl Peers {
         }
         let clock = shared.clock.clone();
         self.tasks.spawn(async move {
-            let mut reports = Vec::new();
+            let mut results = Vec::new();
             let deadline = clock.instant() + ANSWER_WAIT;
             for (id, answered) in answers {
-                reports.push(match tokio::time::timeout_at(deadline, answered).await {
-                    Ok(Ok(report)) => report,
-                    Ok(Err(_)) => SyncReport::failed(id, PEER_GONE),
-                    Err(_) => SyncReport::failed(
+                results.push(match tokio::time::timeout_at(deadline, answered).await {
+                    Ok(Ok(result)) => result,
+                    Ok(Err(_)) => SyncResult::failed(id, PEER_GONE),
+                    Err(_) => SyncResult::failed(
                         id,
                         "timed out after 30 s; any running session continues",
                     ),
                 });
             }
             // The client may have disconnected.
-            let _ = request.send(reports);
+            let _ = request.send(results);
         });
     }
 }

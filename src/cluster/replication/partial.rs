@@ -27,14 +27,14 @@ const STALE_AFTER: Duration = Duration::from_secs(86_400);
 
 type Hash = [u8; 32];
 
-struct Beginning {
+struct PartialValue {
     hash: Hash,
     bytes: Vec<u8>,
     continued_at: Instant,
     room: Option<OwnedSemaphorePermit>,
 }
 
-impl Beginning {
+impl PartialValue {
     /// The least valuable beginning is the first to make room.
     fn worth(&self, now: Instant) -> usize {
         if now - self.continued_at < STALE_AFTER { self.bytes.len() } else { 0 }
@@ -42,7 +42,7 @@ impl Beginning {
 }
 
 pub(crate) struct Partials {
-    kept: Mutex<Vec<Beginning>>,
+    kept: Mutex<Vec<PartialValue>>,
     room: Arc<Semaphore>,
     leaving: Mutex<Vec<Weak<LeavingValue>>>,
     leaving_room: Arc<Semaphore>,
@@ -97,9 +97,9 @@ impl Partials {
     ) -> Option<ArrivingValue<'_>> {
         let mut kept = lock(&self.kept);
         if offset > 0 {
-            let fits = |it: &Beginning| it.bytes.len() == offset && it.bytes.capacity() >= size;
+            let fits = |it: &PartialValue| it.bytes.len() == offset && it.bytes.capacity() >= size;
             let at = kept.iter().position(|it| it.hash == hash && fits(it))?;
-            let value = Beginning { continued_at: now, ..kept.remove(at) };
+            let value = PartialValue { continued_at: now, ..kept.remove(at) };
             return Some(ArrivingValue { partials: self, value });
         }
         kept.sort_by_key(|it| Reverse(it.worth(now)));
@@ -113,7 +113,7 @@ impl Partials {
                 kept.remove(at);
             }
         }
-        let value = Beginning { hash, bytes: Vec::with_capacity(size), continued_at: now, room };
+        let value = PartialValue { hash, bytes: Vec::with_capacity(size), continued_at: now, room };
         Some(ArrivingValue { partials: self, value })
     }
 }
@@ -121,7 +121,7 @@ impl Partials {
 /// A value that is being received. If it is dropped unfinished, what has arrived is kept.
 pub(super) struct ArrivingValue<'a> {
     partials: &'a Partials,
-    value: Beginning,
+    value: PartialValue,
 }
 
 impl ArrivingValue<'_> {
@@ -129,12 +129,12 @@ impl ArrivingValue<'_> {
         self.value.bytes.len()
     }
 
-    pub(super) fn append(&mut self, piece: &[u8]) {
+    pub(super) fn append(&mut self, chunk: &[u8]) {
         debug_assert!(
-            self.len() + piece.len() <= self.value.bytes.capacity(),
+            self.len() + chunk.len() <= self.value.bytes.capacity(),
             "a value stays within the memory that it reserved"
         );
-        self.value.bytes.extend_from_slice(piece);
+        self.value.bytes.extend_from_slice(chunk);
     }
 
     /// Takes the bytes. Their memory stays reserved until this is dropped.
@@ -149,7 +149,7 @@ impl Drop for ArrivingValue<'_> {
         if self.value.bytes.is_empty() {
             return;
         }
-        let Beginning { hash, continued_at, .. } = self.value;
+        let PartialValue { hash, continued_at, .. } = self.value;
         let bytes = std::mem::take(&mut self.value.bytes);
         let room = self.value.room.take();
         let mut kept = lock(&self.partials.kept);
@@ -158,7 +158,7 @@ impl Drop for ArrivingValue<'_> {
             return;
         }
         kept.retain(|it| it.hash != hash);
-        kept.push(Beginning { hash, bytes, continued_at, room });
+        kept.push(PartialValue { hash, bytes, continued_at, room });
         kept.sort_by_key(|it| Reverse(it.worth(continued_at)));
         kept.truncate(KEPT_MAX);
     }
@@ -182,9 +182,9 @@ mod tests {
 
     #[test]
     fn values_that_arrive_in_brief_turns_all_finish() {
-        const PIECE: usize = 1 << 20;
+        const CHUNK: usize = 1 << 20;
         // First the memory runs out, and then the number of beginnings.
-        for (peers, size, piece) in [(5, 15 * PIECE, PIECE), (40, 15_000, 1000)] {
+        for (peers, size, chunk) in [(5, 15 * CHUNK, CHUNK), (40, 15_000, 1000)] {
             let partials = Partials::default();
             let now = Clock::system().instant();
             let mut sending: Vec<u8> = (0..peers).collect();
@@ -193,7 +193,7 @@ mod tests {
                     let hash = [*peer; 32];
                     let mut value =
                         partials.resume(hash, size, partials.offset(&hash), now).unwrap();
-                    value.append(&vec![0; piece]);
+                    value.append(&vec![0; chunk]);
                     value.len() < size || value.finish().len() < size
                 });
             }

@@ -18,9 +18,9 @@ use super::shared::Shared;
 use super::stream::{StreamError, check_values, send};
 use super::timing::{LAN_ROUND_TRIP, LONG_PAUSE, PAUSE};
 use crate::peer::{Stream, StreamKind};
-use kvs_core::model::member::Report;
+use kvs_core::model::member::StoreSummary;
 use kvs_core::model::{Dot, Member, NodeId, Timestamp};
-use kvs_core::proto::context::Context;
+use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::reconcile::Replica;
 use kvs_core::proto::wire::{self, Push, PushAnswer, Pushed, WireRecord};
 use kvs_store::feed::{Cause, FeedEntry, FeedReader, Missed};
@@ -34,7 +34,7 @@ const GATHER_RECORDS_MIN: usize = 8;
 const GATHER_FOR: Duration = Duration::from_millis(4);
 /// Every write changes every node's report to every peer. So the pause between reports is this
 /// times the square of the number of peers, which keeps them a small part of the traffic.
-const REPORT_PAUSE: Duration = Duration::from_millis(7);
+const SUMMARY_PAUSE: Duration = Duration::from_millis(7);
 
 /// Keeps a push stream open until the task is aborted.
 pub(super) async fn keep_pushing(
@@ -51,7 +51,7 @@ pub(super) async fn keep_pushing(
 /// A frame of records that the peer has not acknowledged.
 struct InFlight {
     /// The writes that the peer will have seen.
-    writes: Context,
+    writes: CausalContext,
     bytes: usize,
     sent_at: Instant,
 }
@@ -64,7 +64,7 @@ struct Pusher<'a> {
     stream: Stream,
     feed: FeedReader,
     in_flight: VecDeque<InFlight>,
-    reported: Report,
+    last_summary: StoreSummary,
     /// The earliest time for the next report of a new fingerprint.
     paused_until: Instant,
 }
@@ -82,14 +82,14 @@ impl<'a> Pusher<'a> {
             stream: connection.link.open(StreamKind::Push).await?,
             feed: shared.store.feed().read_from_now(),
             in_flight: VecDeque::new(),
-            reported: shared.report(),
+            last_summary: shared.summary(),
             paused_until: shared.clock.instant(),
         };
         connection.pacer().push_stream_opened();
         shared.statuses.change_lag(id, Lag::cut);
         // The session begins after the feed does, so no commit is missed by both.
         connection.request_session();
-        send(&mut pusher.stream, &Push::Report(pusher.reported)).await?;
+        send(&mut pusher.stream, &Push::Summary(pusher.last_summary)).await?;
         pusher.keep_sending().await
     }
 
@@ -98,7 +98,7 @@ impl<'a> Pusher<'a> {
         // Polling the fingerprint catches changes that bypass the feed, and all changes if
         // `sync.push` is off.
         let poll_interval = PAUSE.min(settings.interval);
-        let mut report_at = clock.instant();
+        let mut summary_at = clock.instant();
         loop {
             let has_room = settings.push && self.connection.pacer().may_push();
             let first = tokio::select! {
@@ -111,14 +111,14 @@ impl<'a> Pusher<'a> {
                     send(&mut self.stream, &Push::Heartbeat).await?;
                     continue;
                 }
-                () = self.connection.has_news.notified(), if self.reported.syncing => {
-                    self.send_report().await?;
+                () = self.connection.summary_changed.notified(), if self.last_summary.syncing => {
+                    self.send_summary().await?;
                     continue;
                 }
                 // This comes before the writes, which are always ready under load.
-                () = sleep_until(report_at) => {
-                    self.send_report().await?;
-                    report_at = clock.instant() + clock.until_tick(poll_interval);
+                () = sleep_until(summary_at) => {
+                    self.send_summary().await?;
+                    summary_at = clock.instant() + clock.until_tick(poll_interval);
                     continue;
                 }
                 first = self.feed.next(), if has_room => first,
@@ -126,7 +126,7 @@ impl<'a> Pusher<'a> {
             let allowance = self.connection.pacer().push_allowance();
             let records = self.collect(first, allowance).await;
             // The report waits for a moment, so that it covers a whole burst of commits.
-            report_at = report_at.min((clock.instant() + LAN_ROUND_TRIP).max(self.paused_until));
+            summary_at = summary_at.min((clock.instant() + LAN_ROUND_TRIP).max(self.paused_until));
             self.send_records(records, allowance).await?;
         }
     }
@@ -144,19 +144,19 @@ impl<'a> Pusher<'a> {
     }
 
     /// Sends a report if it has changed, unless it is too soon after the last one.
-    async fn send_report(&mut self) -> Result<(), StreamError> {
-        let report = self.shared.report();
+    async fn send_summary(&mut self) -> Result<(), StreamError> {
+        let summary = self.shared.summary();
         let now = self.shared.clock.instant();
-        let has_changed = Report { now: report.now, ..self.reported } != report;
+        let has_changed = StoreSummary { now: summary.now, ..self.last_summary } != summary;
         // The pause does not apply during the initial sync, when peers may be waiting for the
         // report before they serve.
-        if !has_changed || (now < self.paused_until && !self.reported.syncing) {
+        if !has_changed || (now < self.paused_until && !self.last_summary.syncing) {
             return Ok(());
         }
         let peers = u32::try_from(self.shared.connected.borrow().len()).unwrap_or(u32::MAX);
-        self.paused_until = now + LONG_PAUSE.min(REPORT_PAUSE * peers.saturating_mul(peers));
-        self.reported = report;
-        Ok(send(&mut self.stream, &Push::Report(report)).await?)
+        self.paused_until = now + LONG_PAUSE.min(SUMMARY_PAUSE * peers.saturating_mul(peers));
+        self.last_summary = summary;
+        Ok(send(&mut self.stream, &Push::Summary(summary)).await?)
     }
 
     async fn send_records(
@@ -172,7 +172,7 @@ impl<'a> Pusher<'a> {
             self.leave_to_session();
             return Ok(());
         }
-        let mut writes = Context::default();
+        let mut writes = CausalContext::default();
         for record in &records {
             writes.insert(record.header.dot);
             record.replaced.into_iter().for_each(|dot| writes.insert(dot));
@@ -292,7 +292,7 @@ async fn load(
     } else {
         // Even an outline is read from the store, which withholds a write that may be restamped.
         let key = key.clone();
-        let read = move |store: &Store| match store.sessions().outline(&key, size_max)? {
+        let read = move |store: &Store| match store.sessions().header_only(&key, size_max)? {
             Some(header) => Ok(Some((header, None))),
             None => Ok(store.sessions().record(&key)?.map(|it| (it.header, Some(it.body)))),
         };
@@ -311,24 +311,24 @@ pub(super) async fn merge_pushes(
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
     let from = connection.peer();
-    let mut has_reported = false;
+    let mut has_summary = false;
     while let Some(frame) = stream.receive().await? {
         match wire::decode(&frame)? {
             Push::Records { now, records } => {
                 let is_taken = take_pushed(shared, from, now, records).await?;
-                let answer = if is_taken { PushAnswer::Durable } else { PushAnswer::NotTaken };
+                let answer = if is_taken { PushAnswer::Durable } else { PushAnswer::NotStored };
                 send(stream, &answer).await?;
             }
-            Push::Report(report) => {
-                shared.statuses.reported(from.id, report);
-                if !has_reported {
-                    has_reported = true;
-                    connection.pacer().first_report_arrived();
+            Push::Summary(summary) => {
+                shared.statuses.note_summary(from.id, summary);
+                if !has_summary {
+                    has_summary = true;
+                    connection.pacer().first_summary_arrived();
                     shared.connections_changed.notify_one();
                     connection.schedule_changed.notify_one();
                 }
                 // One whole session with a serving peer ends the initial sync.
-                if shared.is_syncing() && !report.syncing {
+                if shared.is_syncing() && !summary.syncing {
                     shared.request_session(from.id);
                 }
             }
@@ -372,13 +372,13 @@ async fn take_pushed(
 async fn merge(shared: &Shared, records: Vec<Pushed>) -> Result<bool, StreamError> {
     let replaced: Vec<Dot> = records.iter().filter_map(|record| record.replaced).collect();
     let mut whole = Vec::new();
-    let mut outlines = Vec::new();
+    let mut headers = Vec::new();
     for Pushed { key, header, body, .. } in records {
         match body {
             Some(body) => whole.push(WireRecord { key, header, body }),
-            None => outlines.push((key, header)),
+            None => headers.push((key, header)),
         }
     }
     let whole = check_values(&shared.store, whole).await?;
-    Ok(shared.store.sessions().apply_pushed(whole, outlines, replaced).await?.is_complete())
+    Ok(shared.store.sessions().apply_pushed(whole, headers, replaced).await?.is_complete())
 }

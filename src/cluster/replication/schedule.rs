@@ -15,7 +15,7 @@ use super::connection::PeerConnection;
 use super::pacer::{NextSession, SessionEnd};
 use super::session::pull;
 use super::shared::Shared;
-use kvs_core::model::member::SyncReport;
+use kvs_core::model::member::SyncResult;
 
 /// Runs the sessions that are due, until the task is aborted.
 pub(super) async fn keep_synced(
@@ -35,8 +35,8 @@ pub(super) async fn keep_synced(
 }
 
 fn next_session(shared: &Shared, connection: &PeerConnection) -> NextSession {
-    let orders = shared.orders.count(connection.peer().id);
-    connection.pacer().next_session(shared.clock.instant(), orders)
+    let waiters = shared.waiters.count(connection.peer().id);
+    connection.pacer().next_session(shared.clock.instant(), waiters)
 }
 
 async fn initiate(shared: &Shared, connection: &PeerConnection, rng: &mut StdRng) {
@@ -47,12 +47,12 @@ async fn initiate(shared: &Shared, connection: &PeerConnection, rng: &mut StdRng
     // If the peer's session had the lock, it may have served the requests.
     if next_session(shared, connection) == NextSession::Now {
         // Later orders need a session that covers the writes made in the meantime.
-        let orders = shared.orders.count(connection.peer().id);
-        let (report, end) = pull(shared, connection).await;
-        connection.pacer().attempt_ended(shared.clock.instant(), end, orders, rng);
-        note_failure(shared, connection, end, &report);
+        let waiters = shared.waiters.count(connection.peer().id);
+        let (result, end) = pull(shared, connection).await;
+        connection.pacer().attempt_ended(shared.clock.instant(), end, waiters, rng);
+        note_failure(shared, connection, end, &result);
         if end != SessionEnd::Busy {
-            shared.orders.answer(orders, &report);
+            shared.waiters.answer(waiters, &result);
         }
     }
     connection.is_initiating.store(false, Ordering::Relaxed);
@@ -63,7 +63,7 @@ fn note_failure(
     shared: &Shared,
     connection: &PeerConnection,
     end: SessionEnd,
-    report: &SyncReport,
+    result: &SyncResult,
 ) {
     let reason = match end {
         SessionEnd::Done | SessionEnd::Busy => return,
@@ -71,8 +71,8 @@ fn note_failure(
         SessionEnd::Paused | SessionEnd::PeerPaused => "storage_full",
         SessionEnd::WrongClock => "clock",
     };
-    let why = report.error.as_deref().unwrap_or_default();
-    shared.statuses.set_error(report.id, why);
+    let why = result.error.as_deref().unwrap_or_default();
+    shared.statuses.set_error(result.id, why);
     if end != SessionEnd::Failed || connection.pacer().keeps_failing() {
         shared.statuses.outages().begin(connection.peer(), why, reason, shared.clock.instant());
     }

@@ -13,20 +13,20 @@ use super::connection::PeerConnection;
 use super::pacer::{SessionEnd, SessionStart};
 use super::reserve;
 use super::shared::Shared;
-use super::stream::{StreamError, merge_error, receive, screen, send};
+use super::stream::{StreamError, check_response, merge_error, receive, send};
 use super::timing::SHORT_PAUSE;
 use super::transfer::Transfer;
 use crate::peer::{PeerError, Stream, StreamKind};
-use kvs_core::model::member::{Report, SyncReport};
+use kvs_core::model::member::{StoreSummary, SyncResult};
 use kvs_core::model::{Key, NodeId, Record, Timestamp};
 use kvs_core::proto::context::{Run, Sums};
 use kvs_core::proto::reconcile::{Initiator, Responder, SessionError, Step};
 use kvs_core::proto::secret::Side;
-use kvs_core::proto::wire::{self, Outline, RUNS_MAX, Request, Response};
+use kvs_core::proto::wire::{self, HeaderOnly, RUNS_MAX, Request, Response};
 use kvs_store::{Exchange, Opening, Store};
 
 /// Initiates a session. Returns a report even if it fails.
-pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncReport, SessionEnd) {
+pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncResult, SessionEnd) {
     debug_assert!(connection.session.try_lock().is_err(), "the caller holds the session lock");
     let id = connection.peer().id;
     let began = shared.clock.instant();
@@ -54,7 +54,7 @@ pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncR
     } else if let Err(error) = &result {
         tracing::debug!(peer = %id, %error, "a session ended early; another one will follow");
     }
-    let report = SyncReport {
+    let result = SyncResult {
         id,
         rounds: tally.rounds,
         bytes_sent: stream.as_ref().map_or(0, Stream::bytes_sent),
@@ -64,13 +64,13 @@ pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncR
         duration_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
         error: result.err().map(|error| error.to_string()),
     };
-    (report, end)
+    (result, end)
 }
 
 /// Returns the reason that a responder gave before it stopped reading, if it gave one.
 async fn last_word(stream: &mut Stream) -> Option<StreamError> {
     let frame = stream.receive_within(SHORT_PAUSE).await.ok()??;
-    screen(wire::decode(&frame).ok()?).err()
+    check_response(wire::decode(&frame).ok()?).err()
 }
 
 fn end_of(result: &Result<(), StreamError>) -> SessionEnd {
@@ -111,8 +111,8 @@ async fn complete(
     shared: &Shared,
     connection: &PeerConnection,
     start: SessionStart,
-    first: Report,
-    last: Report,
+    first: StoreSummary,
+    last: StoreSummary,
 ) -> Result<(), StreamError> {
     shared.statuses.finished(connection.peer().id, last, start.at.into_std());
     // Only a peer that was serving from the start ends the initial sync. Any other may have
@@ -177,38 +177,38 @@ impl Pull<'_> {
     }
 
     /// Compares records and exchanges those that differ. Returns the peer's last report.
-    async fn compare(&mut self, transfer: &mut Outgoing<'_>) -> Result<Report, StreamError> {
+    async fn compare(&mut self, transfer: &mut Outgoing<'_>) -> Result<StoreSummary, StreamError> {
         let shared = self.shared;
         loop {
             transfer.fetch_if_many().await?;
-            let report = shared.report();
+            let summary = shared.summary();
             self.initiator.set_records_bytes_max(transfer.limits().records_bytes_max);
             let step = self
-                .on_store(move |initiator, store| initiator.poll(&store.sessions(), report))
+                .on_store(move |initiator, store| initiator.poll(&store.sessions(), summary))
                 .await;
             transfer.exchange.check()?;
             match step {
                 Ok(Step::Apply(records)) => self.merge(transfer, records, Vec::new()).await?,
-                Ok(Step::ApplyOutlines(outlines)) => {
-                    self.merge(transfer, Vec::new(), outlines).await?;
+                Ok(Step::ApplyHeaders(headers)) => {
+                    self.merge(transfer, Vec::new(), headers).await?;
                 }
                 Ok(Step::Send(Request::End { .. })) => {
                     // The responder gives no more values once it has answered the end.
                     transfer.fetch().await?;
-                    transfer.send(Request::End { report: shared.report() }).await?;
+                    transfer.send(Request::End { summary: shared.summary() }).await?;
                     self.handle_response(transfer).await?;
                 }
                 Ok(Step::Send(request)) => {
                     let is_first = self.initiator.peer().is_none();
                     transfer.send(request).await?;
                     self.handle_response(transfer).await?;
-                    if let Some(report) = self.initiator.peer()
+                    if let Some(summary) = self.initiator.peer()
                         && is_first
                     {
-                        shared.statuses.reported(self.connection.peer().id, report);
+                        shared.statuses.note_summary(self.connection.peer().id, summary);
                     }
                 }
-                Ok(Step::Done(report)) => return Ok(report),
+                Ok(Step::Done(summary)) => return Ok(summary),
                 // A peer whose disk is full still gives its values.
                 Err(paused @ SessionError::Paused(_)) => {
                     transfer.fetch().await?;
@@ -228,14 +228,14 @@ impl Pull<'_> {
         &mut self,
         transfer: &mut Outgoing<'_>,
         records: Vec<(Key, Record)>,
-        outlines: Vec<Outline>,
+        headers: Vec<HeaderOnly>,
     ) -> Result<(), StreamError> {
         let ahead = self.initiator.ask_ahead();
         let has_asked = ahead.is_some();
         if let Some(request) = ahead {
             transfer.send(request).await?;
         }
-        let applied = transfer.merge(records, outlines).await?;
+        let applied = transfer.merge(records, headers).await?;
         if has_asked {
             self.handle_response(transfer).await?;
         }
@@ -245,7 +245,7 @@ impl Pull<'_> {
     }
 
     async fn handle_response(&mut self, transfer: &mut Outgoing<'_>) -> Result<(), StreamError> {
-        let response = screen(transfer.receive().await?.0)?;
+        let response = check_response(transfer.receive().await?.0)?;
         Ok(self.on_store(|initiator, store| initiator.handle(&store.sessions(), response)).await?)
     }
 
@@ -328,7 +328,7 @@ async fn serve(
     transfer.finish().await?;
     complete(shared, connection, start, first, last).await?;
     // This goes last, because the initiator takes it as proof that this node has all its writes.
-    transfer.send(Response::Ended(shared.report())).await
+    transfer.send(Response::Ended(shared.summary())).await
 }
 
 /// Answers requests up to the last one. Returns the peer's first and last reports.
@@ -336,21 +336,21 @@ async fn answer_requests(
     shared: &Shared,
     connection: &PeerConnection,
     transfer: &mut Incoming<'_>,
-) -> Result<(Report, Report), StreamError> {
+) -> Result<(StoreSummary, StoreSummary), StreamError> {
     // This is cleared if the session can no longer be whole.
     let mut first = None;
     loop {
         let (request, frame) = transfer.receive().await?;
         match request {
-            Request::Begin { report, .. } => {
-                shared.statuses.reported(connection.peer().id, report);
-                first = Some(report);
+            Request::Begin { summary, .. } => {
+                shared.statuses.note_summary(connection.peer().id, summary);
+                first = Some(summary);
             }
             Request::End { .. } => {}
             _ => transfer.take_turn()?,
         }
         let responder = Responder {
-            report: shared.report(),
+            summary: shared.summary(),
             seen: transfer.exchange.theirs(),
             limits: transfer.limits(),
         };
@@ -362,7 +362,7 @@ async fn answer_requests(
         let response = match step {
             Step::Send(response) => response,
             Step::Apply(records) => accept(shared, transfer, records, Vec::new()).await?,
-            Step::ApplyOutlines(outlines) => accept(shared, transfer, Vec::new(), outlines).await?,
+            Step::ApplyHeaders(headers) => accept(shared, transfer, Vec::new(), headers).await?,
             Step::Done(last) => return Ok((first.ok_or_else(StreamError::unexpected)?, last)),
         };
         if matches!(response, Response::Paused(_)) {
@@ -378,10 +378,10 @@ async fn accept(
     shared: &Shared,
     transfer: &mut Incoming<'_>,
     records: Vec<(Key, Record)>,
-    outlines: Vec<Outline>,
+    headers: Vec<HeaderOnly>,
 ) -> Result<Response, StreamError> {
-    let count = (records.len() + outlines.len()) as u64;
-    match transfer.merge(records, outlines).await {
+    let count = (records.len() + headers.len()) as u64;
+    match transfer.merge(records, headers).await {
         Err(StreamError::Paused(why)) => {
             shared.metrics.merges_paused.inc_by(count);
             return Ok(Response::Paused(why.to_string()));
@@ -390,7 +390,7 @@ async fn accept(
     };
     count_records(shared, "received", count);
     transfer.fetch_if_many().await?;
-    Ok(Response::Taken)
+    Ok(Response::Stored)
 }
 
 /// Checks the peer's `clock` and takes a snapshot of the local context.
@@ -419,14 +419,14 @@ async fn exchange(
     if sums != own_sums {
         let mut context = own.context.shared(&sums);
         let runs: Vec<_> = own.context.difference(&sums).collect();
-        let mut pieces = runs.chunks(RUNS_MAX);
+        let mut chunks = runs.chunks(RUNS_MAX);
         let mut longest = RUNS_MAX;
         // Both sides see both lengths, so they stop after the same round.
         while longest >= RUNS_MAX {
-            let piece = pieces.next().unwrap_or_default();
-            let received = swap_runs(stream, side, piece.to_vec()).await?;
-            room.push(reserve(&shared.runs, received.len()).ok_or(StreamError::NoRoom)?);
-            longest = piece.len().max(received.len());
+            let chunk = chunks.next().unwrap_or_default();
+            let received = swap_runs(stream, side, chunk.to_vec()).await?;
+            room.push(reserve(&shared.runs, received.len()).ok_or(StreamError::OverBudget)?);
+            longest = chunk.len().max(received.len());
             context.extend(received);
         }
         theirs = Arc::new(context);
@@ -446,7 +446,7 @@ async fn swap_runs(
         if let Request::Runs(theirs) = wire::decode(&receive(stream).await?)? {
             return Ok(theirs);
         }
-    } else if let Response::Runs(theirs) = screen(wire::decode(&receive(stream).await?)?)? {
+    } else if let Response::Runs(theirs) = check_response(wire::decode(&receive(stream).await?)?)? {
         send(stream, &Request::Runs(runs)).await?;
         return Ok(theirs);
     }
@@ -456,5 +456,5 @@ async fn swap_runs(
 /// Sends a request and waits for the response.
 async fn call(stream: &mut Stream, request: &Request) -> Result<Response, StreamError> {
     send(stream, request).await?;
-    screen(wire::decode(&receive(stream).await?)?)
+    check_response(wire::decode(&receive(stream).await?)?)
 }

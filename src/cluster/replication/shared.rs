@@ -11,14 +11,14 @@ use tokio_util::sync::CancellationToken;
 use super::connection::PeerConnection;
 use super::connections::PeerConnections;
 use super::lock;
-use super::orders::Orders;
-use super::pacer::Outset;
+use super::pacer::InitialState;
 use super::partial::Partials;
 use super::status::Statuses;
 use super::stream::StreamError;
+use super::waiters::SyncWaiters;
 use crate::peer::Link;
 use crate::quorum::Quorum;
-use kvs_core::model::member::{Connected, Report};
+use kvs_core::model::member::{Connected, StoreSummary};
 use kvs_core::model::{Header, Member, MemberState, NodeId, Timestamp};
 use kvs_core::proto::context::RUNS_STORED_MAX;
 use kvs_core::proto::reconcile::{Replica, SessionLimits};
@@ -53,7 +53,7 @@ pub(super) struct Shared {
     /// Tells the main task that `connected` has changed. A second waiter on that channel would be woken
     /// in random order, which the simulator could not replay.
     pub(super) connected_published: Notify,
-    pub(super) orders: Orders,
+    pub(super) waiters: SyncWaiters,
     pub(super) partials: Partials,
     /// The memory for peers' contexts. Has [`RUNS_HELD_MAX`] permits.
     pub(super) runs: Arc<Semaphore>,
@@ -66,11 +66,11 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Summarizes the local store for peers.
-    pub(super) fn report(&self) -> Report {
+    pub(super) fn summary(&self) -> StoreSummary {
         let root = self.store.sessions().root();
         let fingerprint = root.fingerprint();
         let syncing = self.is_syncing();
-        Report {
+        StoreSummary {
             fingerprint,
             records: root.count,
             syncing,
@@ -83,8 +83,8 @@ impl Shared {
     /// rely on that, so it has to be true from the moment that the member is connected.
     fn misses_member(&self, fingerprint: [u8; 32]) -> bool {
         let may_have_more = |id: NodeId| {
-            let report = self.statuses.get(id).report.map(|held| held.report);
-            !report.is_some_and(|report| report.syncing && report.fingerprint == fingerprint)
+            let summary = self.statuses.get(id).summary.map(|held| held.summary);
+            !summary.is_some_and(|summary| summary.syncing && summary.fingerprint == fingerprint)
         };
         self.has_absent_member.load(Ordering::Relaxed)
             || self.connections().live().any(|connection| may_have_more(connection.peer().id))
@@ -103,21 +103,21 @@ impl Shared {
 
     /// Has every push stream check whether its peer needs a new report.
     pub(super) fn wake_pushers(&self) {
-        self.connections().iter().for_each(|it| it.has_news.notify_one());
+        self.connections().iter().for_each(|it| it.summary_changed.notify_one());
     }
 
     /// Creates the state for a new link.
     pub(super) fn connection(&self, link: Arc<dyn Link>, is_dialed: bool) -> PeerConnection {
-        let outset = Outset {
+        let initial = InitialState {
             is_dialed,
             is_syncing: self.is_syncing(),
             is_peer_syncing: self.syncing_members.borrow().contains(&link.peer().id),
             heartbeat: self.heartbeat,
             round_trip: link.round_trip(),
             received: link.received(),
-            large_value_bytes: self.limits.outlined_bytes_min,
+            large_value_bytes: self.limits.header_only_bytes_min,
         };
-        PeerConnection::new(link, self.clock.instant(), outset)
+        PeerConnection::new(link, self.clock.instant(), initial)
     }
 
     pub(super) fn connections(&self) -> MutexGuard<'_, PeerConnections> {

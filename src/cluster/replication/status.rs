@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::lag::Lag;
 use super::lock;
 use super::outage::Outages;
-use kvs_core::model::member::{Connected, HeldReport, PeerStatus, Reach, Report};
+use kvs_core::model::member::{Connected, PeerStatus, Reach, ReceivedSummary, StoreSummary};
 use kvs_core::model::{Member, NodeId};
 use kvs_core::proto::membership::MEMBERS_MAX;
 use kvs_runtime::clock::Clock;
@@ -19,7 +19,7 @@ use kvs_store::Store;
 /// Above this many peers, entries for those that were never dialed are evicted.
 const PEERS_MAX: usize = 2 * MEMBERS_MAX;
 /// The maximum reordering expected between reports on different streams.
-const REPORTS_APART_MAX: Duration = Duration::from_secs(60);
+const SUMMARIES_APART_MAX: Duration = Duration::from_secs(60);
 
 /// The status of each peer. It outlasts the peer's connections.
 pub(super) struct Statuses {
@@ -55,8 +55,8 @@ impl Statuses {
 
     /// Whether the latest report of a peer shows this node's fingerprint.
     pub(super) fn is_equal(&self, id: NodeId) -> bool {
-        let report = self.peers.borrow().get(&id).and_then(|status| status.report);
-        report.is_some_and(|held| held.report.fingerprint == self.store.fingerprint())
+        let summary = self.peers.borrow().get(&id).and_then(|status| status.summary);
+        summary.is_some_and(|held| held.summary.fingerprint == self.store.fingerprint())
     }
 
     /// Shows in the peers' status who is connected.
@@ -102,7 +102,7 @@ impl Statuses {
     /// Records that a peer was heard, so that its latest report is still current.
     pub(super) fn heard(&self, id: NodeId) {
         self.peers.send_if_modified(|peers| {
-            if let Some(held) = peers.get_mut(&id).and_then(|status| status.report.as_mut()) {
+            if let Some(held) = peers.get_mut(&id).and_then(|status| status.summary.as_mut()) {
                 held.at = self.clock.now();
             }
             false
@@ -110,17 +110,17 @@ impl Statuses {
     }
 
     /// Records a report that has just arrived.
-    pub(super) fn reported(&self, id: NodeId, report: Report) {
-        self.change(id, |status| replace_older(&mut status.report, report, &self.clock));
+    pub(super) fn note_summary(&self, id: NodeId, summary: StoreSummary) {
+        self.change(id, |status| replace_older(&mut status.summary, summary, &self.clock));
     }
 
     /// Records a whole session. Each side has now seen everything the other had at `began`.
-    pub(super) fn finished(&self, id: NodeId, report: Report, began: Instant) {
+    pub(super) fn finished(&self, id: NodeId, summary: StoreSummary, began: Instant) {
         self.change_lag(id, |lag, _| lag.session(began));
         self.outages().end(id, self.clock.instant());
         self.change(id, |status| {
             status.error = None;
-            replace_older(&mut status.report, report, &self.clock);
+            replace_older(&mut status.summary, summary, &self.clock);
             status.last_sync_at = Some(self.clock.now());
             status.synced_from = Some(began);
         });
@@ -157,13 +157,13 @@ impl Statuses {
     }
 }
 
-/// Replaces `latest` unless `report` arrived out of order. A backward jump of [`REPORTS_APART_MAX`]
+/// Replaces `latest` unless `summary` arrived out of order. A backward jump of [`SUMMARIES_APART_MAX`]
 /// or more is treated as a clock correction and accepted.
-fn replace_older(latest: &mut Option<HeldReport>, report: Report, clock: &Clock) {
-    let overtaken = |latest: &Report| {
-        report.now < latest.now && latest.now.since(report.now) < REPORTS_APART_MAX
+fn replace_older(latest: &mut Option<ReceivedSummary>, summary: StoreSummary, clock: &Clock) {
+    let overtaken = |latest: &StoreSummary| {
+        summary.now < latest.now && latest.now.since(summary.now) < SUMMARIES_APART_MAX
     };
-    if !latest.is_some_and(|latest| overtaken(&latest.report)) {
-        *latest = Some(HeldReport { report, at: clock.now() });
+    if !latest.is_some_and(|latest| overtaken(&latest.summary)) {
+        *latest = Some(ReceivedSummary { summary, at: clock.now() });
     }
 }

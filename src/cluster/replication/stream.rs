@@ -25,7 +25,7 @@ pub(super) async fn receive(stream: &mut Stream) -> Result<Bytes, StreamError> {
 }
 
 /// Turns a response that ends the session into an error, and sanitizes any text from the peer.
-pub(super) fn screen(response: Response) -> Result<Response, StreamError> {
+pub(super) fn check_response(response: Response) -> Result<Response, StreamError> {
     match response {
         Response::Failed(why) => Err(SessionError::Peer(printable(&why)).into()),
         Response::Paused(why) => Ok(Response::Paused(printable(&why))),
@@ -79,7 +79,7 @@ pub(super) enum StreamError {
     )]
     Clocks,
     #[error("the memory budget for peer contexts is exhausted")]
-    NoRoom,
+    OverBudget,
 }
 
 impl From<ChannelError> for StreamError {

@@ -13,17 +13,17 @@ use tokio::time::{Instant, sleep_until};
 
 use super::connection::PeerConnection;
 use super::shared::Shared;
-use super::stream::{StreamError, check_values, merge_error, receive, screen, send};
+use super::stream::{StreamError, check_response, check_values, merge_error, receive, send};
 use super::timing::SLOW;
 use crate::peer::Stream;
 use kvs_core::model::{Content, Header, Key, Record};
 use kvs_core::proto::reconcile::{Replica, SessionError, SessionLimits};
 use kvs_core::proto::wire::bulk::{self, Bulk, PartRecord, SessionMessage, WantedValue};
-use kvs_core::proto::wire::{self, FRAME_BYTES_MAX, Outline, Request, Response, WireRecord};
+use kvs_core::proto::wire::{self, FRAME_BYTES_MAX, HeaderOnly, Request, Response, WireRecord};
 use kvs_store::{Applied, Exchange};
 
 /// The size of the pieces of a large value.
-const PIECE_BYTES: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 /// The limit on the parts of one message. An honest peer sends a quarter of this.
 const PARTS_BYTES_MAX: usize = 4 << 20;
 /// Values are fetched before the end of the session once this many are lacking.
@@ -38,7 +38,7 @@ pub(super) struct Transfer<'a, Out, In> {
     /// The memory for the peer's context.
     _room: Vec<OwnedSemaphorePermit>,
     /// Whether it has changed this node's records.
-    has_news: bool,
+    summary_changed: bool,
     /// The hashes of the values that were outlined and are needed.
     lacking: BTreeMap<Key, [u8; 32]>,
     /// Records that have arrived, and when to merge them at the latest.
@@ -61,7 +61,7 @@ impl Inbound for Request {
 
 impl Inbound for Response {
     fn interruption(self) -> StreamError {
-        screen(self).err().unwrap_or_else(StreamError::unexpected)
+        check_response(self).err().unwrap_or_else(StreamError::unexpected)
     }
 }
 
@@ -78,7 +78,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
             stream,
             exchange,
             _room: room,
-            has_news: false,
+            summary_changed: false,
             lacking: BTreeMap::new(),
             unmerged: Vec::new(),
             merge_at: None,
@@ -104,7 +104,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
 
     pub(super) async fn send(&mut self, mut message: Out) -> Result<(), StreamError> {
         let part_bytes =
-            usize::try_from(self.shared.limits.outlined_bytes_min).unwrap_or(usize::MAX);
+            usize::try_from(self.shared.limits.header_only_bytes_min).unwrap_or(usize::MAX);
         for part in bulk::split(&mut message, part_bytes) {
             self.send_bulk(part).await?;
         }
@@ -147,7 +147,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
                     self.take_turn()?;
                     self.send_values(wanted).await?;
                 }
-                Ok(Bulk::Value { .. } | Bulk::Piece(_)) => return Err(StreamError::unexpected()),
+                Ok(Bulk::Value { .. } | Bulk::Chunk(_)) => return Err(StreamError::unexpected()),
             }
         }
     }
@@ -190,16 +190,16 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     pub(super) async fn merge(
         &mut self,
         records: Vec<(Key, Record)>,
-        outlines: Vec<Outline>,
+        headers: Vec<HeaderOnly>,
     ) -> Result<Applied, StreamError> {
-        let headers = outlines.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
+        let present = headers.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
         let whole = records.iter().map(|(_, record)| &record.header);
-        self.shared.check_time(whole.chain(headers.clone().map(|(_, header)| header)))?;
+        self.shared.check_time(whole.chain(present.clone().map(|(_, header)| header)))?;
         let hashes: BTreeMap<_, _> =
-            headers.map(|(key, it)| (key.clone(), value_of(it).0)).collect();
-        let applied = self.exchange.apply(records, outlines).await;
+            present.map(|(key, it)| (key.clone(), value_of(it).0)).collect();
+        let applied = self.exchange.apply(records, headers).await;
         let applied = applied.map_err(|error| merge_error(&self.shared.store, error))?;
-        self.has_news |= applied.replaced > 0;
+        self.summary_changed |= applied.replaced > 0;
         for key in &applied.lacking {
             self.lacking.insert(key.clone(), hashes.get(key).copied().unwrap_or_default());
         }
@@ -262,8 +262,8 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         while value.len() < size {
             self.take_turn()?;
             match self.next_bulk().await? {
-                Bulk::Piece(piece) if piece.len() == PIECE_BYTES.min(size - value.len()) => {
-                    value.append(&piece);
+                Bulk::Chunk(chunk) if chunk.len() == CHUNK_BYTES.min(size - value.len()) => {
+                    value.append(&chunk);
                 }
                 _ => return Err(StreamError::unexpected()),
             }
@@ -293,8 +293,8 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
             let value = self.shared.partials.hold(current, body).ok_or_else(StreamError::busy)?;
             self.send_bulk(Bulk::Value { header: Some(header), offset }).await?;
             let rest = value.bytes.slice(usize::try_from(offset).unwrap_or_default()..);
-            for piece in rest.chunks(PIECE_BYTES) {
-                self.send_bulk(Bulk::Piece(rest.slice_ref(piece))).await?;
+            for chunk in rest.chunks(CHUNK_BYTES) {
+                self.send_bulk(Bulk::Chunk(rest.slice_ref(chunk))).await?;
             }
         }
         Ok(())
@@ -308,7 +308,10 @@ impl<Out, In> Drop for Transfer<'_, Out, In> {
         let is_slow = self.connection.pacer().is_turn_long(now);
         self.connection.pacer().turn_ended(now, self.stream.bytes_answered());
         // Merged records are not pushed, so the others would fetch them over the slow link too.
-        if is_slow && self.shared.settings.push && (self.has_news || self.exchange.has_let_go()) {
+        if is_slow
+            && self.shared.settings.push
+            && (self.summary_changed || self.exchange.has_let_go())
+        {
             let id = self.connection.peer().id;
             let connections = self.shared.connections();
             let others = connections.live().filter(|other| other.peer().id != id);

@@ -17,7 +17,7 @@ pub struct Ancestry(Vec<Dot>);
 
 /// How a write is related to another write to the same key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kinship {
+pub enum Causality {
     /// Its writer had seen the other write.
     Descends,
     /// It does not descend from the other write, although their lines meet.
@@ -66,16 +66,16 @@ impl Header {
 
     /// Returns how this write is related to `other`, a different write to the same key.
     #[must_use]
-    pub fn kinship(&self, other: &Self) -> Kinship {
+    pub fn causality(&self, other: &Self) -> Causality {
         match self.line().find(|dot| dot.actor == other.dot.actor) {
             // A machine that was resumed from a snapshot can give two writes the same dot.
             Some(dot) if dot.counter >= other.dot.counter && self.dot != other.dot => {
-                Kinship::Descends
+                Causality::Descends
             }
-            Some(_) => Kinship::Forked,
+            Some(_) => Causality::Forked,
             // A common ancestor is older than `other`, so it would have been left out first.
-            None if self.line().any(|dot| other.ancestry.0.contains(&dot)) => Kinship::Forked,
-            None => Kinship::Unrelated,
+            None if self.line().any(|dot| other.ancestry.0.contains(&dot)) => Causality::Forked,
+            None => Causality::Unrelated,
         }
     }
 }
@@ -95,7 +95,7 @@ mod tests {
 
     proptest! {
             #[test]
-            fn kinship_is_exact_unless_the_ancestry_is_full(
+            fn causality_is_exact_unless_the_ancestry_is_full(
                 template in any_header(),
                 writers in proptest::collection::vec(0..24_u64, 1..80),
             ) {
@@ -110,16 +110,16 @@ mod tests {
                 }
                 let last = line.pop().unwrap();
                 for ancestor in &line {
-                    let kinship = last.kinship(ancestor);
-                    let is_left_out = kinship == Kinship::Unrelated && last.ancestry.is_full();
-                    prop_assert!(kinship == Kinship::Descends || is_left_out, "{kinship:?}");
-                    prop_assert_ne!(ancestor.kinship(&last), Kinship::Descends);
+                    let causality = last.causality(ancestor);
+                    let is_left_out = causality == Causality::Unrelated && last.ancestry.is_full();
+                    prop_assert!(causality == Causality::Descends || is_left_out, "{causality:?}");
+                    prop_assert_ne!(ancestor.causality(&last), Causality::Descends);
                 }
                 for fork in &forks {
-                    prop_assert_ne!(last.kinship(fork), Kinship::Descends);
+                    prop_assert_ne!(last.causality(fork), Causality::Descends);
                 }
                 let sibling = write(line.last(), Dot::new(99, 1));
-                prop_assert_eq!(last.kinship(&sibling) == Kinship::Forked, !line.is_empty());
+                prop_assert_eq!(last.causality(&sibling) == Causality::Forked, !line.is_empty());
             }
         }
 

@@ -210,7 +210,7 @@ pub struct Found {
 
 /// A summary of a node's store, sent to its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct StoreSummary {
     /// The fingerprint of all records, including deleted and expired ones.
     pub fingerprint: [u8; 32],
     /// The number of records, including deleted and expired ones.
@@ -225,9 +225,9 @@ pub struct Report {
 
 /// A peer's latest report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeldReport {
+pub struct ReceivedSummary {
     /// What the peer reported.
-    pub report: Report,
+    pub summary: StoreSummary,
     /// The wall-clock time at which it was last known to be current, for display. A peer reports
     /// every change, so its report stays current for as long as it is heard.
     pub at: Timestamp,
@@ -249,7 +249,7 @@ pub enum Reach {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The latest report.
-    pub report: Option<HeldReport>,
+    pub summary: Option<ReceivedSummary>,
     /// Whether data reaches the peer.
     pub reach: Reach,
     /// The latest connection or session error. Cleared when a session succeeds.
@@ -307,7 +307,7 @@ pub struct CertificateLife {
 /// The result of syncing with one peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Session")]
-pub struct SyncReport {
+pub struct SyncResult {
     /// The id of the peer.
     #[serde(serialize_with = "id_to_text", deserialize_with = "id_from_text")]
     #[schemars(with = "Uuid")]
@@ -330,7 +330,7 @@ pub struct SyncReport {
     pub error: Option<String>,
 }
 
-impl SyncReport {
+impl SyncResult {
     /// Creates a report that contains only an error.
     #[must_use]
     pub fn failed(id: NodeId, error: &str) -> Self {

@@ -285,7 +285,7 @@ impl Record {
     /// Whether the body matches the size and hash in the header. Check this before merging a record
     /// from a peer.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_intact(&self) -> bool {
         match &self.header.content {
             Content::Tombstone => self.body.is_empty(),
             value @ Content::Value { .. } => value.describes(&self.body),
@@ -416,8 +416,8 @@ pub(crate) mod tests {
         let header = sample();
         let record =
             |body: &'static [u8]| Record { header: header.clone(), body: Bytes::from_static(body) };
-        assert!(record(b"{}").is_whole());
-        assert!(!record(b"[]").is_whole() && !record(b"{} ").is_whole());
+        assert!(record(b"{}").is_intact());
+        assert!(!record(b"[]").is_intact() && !record(b"{} ").is_intact());
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub const SITE_RUNS_MAX: usize = 512;
 
 /// A set of dots, stored as runs. Most actors need a single run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Context(RangeInclusiveSet<Dot>);
+pub struct CausalContext(RangeInclusiveSet<Dot>);
 
 /// The dots from the first to the last. Only a site's runs span several actors. An inverted run is
 /// treated as empty.
@@ -87,7 +87,7 @@ impl From<SiteNumber> for Run {
     }
 }
 
-impl Context {
+impl CausalContext {
     /// Returns whether the write has been seen.
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
@@ -230,13 +230,13 @@ impl Context {
     }
 }
 
-impl Extend<Run> for Context {
+impl Extend<Run> for CausalContext {
     fn extend<T: IntoIterator<Item = Run>>(&mut self, runs: T) {
         self.0.extend(runs.into_iter().map(|run| run.0..=run.1).filter(|run| !run.is_empty()));
     }
 }
 
-impl FromIterator<Run> for Context {
+impl FromIterator<Run> for CausalContext {
     fn from_iter<T: IntoIterator<Item = Run>>(runs: T) -> Self {
         let mut context = Self::default();
         context.extend(runs);
@@ -244,7 +244,7 @@ impl FromIterator<Run> for Context {
     }
 }
 
-impl From<Run> for Context {
+impl From<Run> for CausalContext {
     fn from(run: Run) -> Self {
         Self::from_iter([run])
     }
@@ -279,8 +279,8 @@ mod tests {
         vec(any_dot(), 0..60)
     }
 
-    fn context(dots: &[Dot]) -> Context {
-        let mut context = Context::default();
+    fn context(dots: &[Dot]) -> CausalContext {
+        let mut context = CausalContext::default();
         for dot in dots {
             context.insert(*dot);
         }
@@ -326,7 +326,7 @@ mod tests {
             context.extend([Run(first, last)]);
             prop_assert!(context.contains(first) || last < first);
             let all: Vec<_> = context.difference(&Sums(sums)).collect();
-            let mut copy = Context::default();
+            let mut copy = CausalContext::default();
             copy.extend(all);
             prop_assert_eq!(copy, context);
         }
@@ -338,14 +338,14 @@ mod tests {
             actor: nth.wrapping_mul(0x9E37_79B9_7F4A_7C15),
             counter: NonZeroU64::new(counter).unwrap(),
         };
-        let mut old = Context::default();
+        let mut old = CausalContext::default();
         old.extend((0..50_000).map(|nth| Run::up_to(dot(nth, 1 << 20))));
         let [a, b] = [1, 2].map(|busy| {
             let mut context = old.clone();
             context.insert(dot(busy, (1 << 20) + 1));
             context
         });
-        let sent = |own: &Context, peer: &Context| {
+        let sent = |own: &CausalContext, peer: &CausalContext| {
             let runs: Vec<_> = own.difference(&peer.sums()).collect();
             encode(&own.sums()).len() + encode(&runs).len()
         };

@@ -189,17 +189,17 @@ pub struct ElementKey {
 impl ElementKey {
     /// Derives the keys from the cluster's digest key.
     #[must_use]
-    pub fn new(digest_key: &[u8; 32]) -> Self {
-        Self::with_level_bits(digest_key, LEVEL_BITS)
+    pub fn new(merkle_key: &[u8; 32]) -> Self {
+        Self::with_level_bits(merkle_key, LEVEL_BITS)
     }
 
     /// Like [`Self::new`], but with a fan-out of `2^level_bits`, which must be at least 2. Tests
     /// use this to get deep trees.
     #[must_use]
-    pub fn with_level_bits(digest_key: &[u8; 32], level_bits: u32) -> Self {
+    pub fn with_level_bits(merkle_key: &[u8; 32], level_bits: u32) -> Self {
         Self {
-            element: blake3::derive_key("kvs 2026-11 digest element v1", digest_key),
-            place: blake3::derive_key("kvs 2026-11 digest place v1", digest_key),
+            element: blake3::derive_key("kvs 2026-11 digest element v1", merkle_key),
+            place: blake3::derive_key("kvs 2026-11 digest place v1", merkle_key),
             level_bits,
         }
     }

@@ -3,7 +3,7 @@
 //! Callers supply the time and the input, then drain the output. This lets the node, the simulator
 //! and the fuzzer run the same code.
 //!
-//! - [`digest`] and [`element`]: the hash tree used to compare two stores.
+//! - [`merkle`] and [`element`]: the hash tree used to compare two stores.
 //! - [`sketch`]: compact summaries for finding the difference between large sets.
 //! - [`reconcile`]: sessions that exchange differing records.
 //! - [`wire`]: the messages between peers.
@@ -18,10 +18,10 @@
 //! - [`secret`]: the cluster secret and the keys derived from it.
 
 pub mod context;
-pub mod digest;
 pub mod element;
 pub mod list;
 pub mod membership;
+pub mod merkle;
 pub mod probe;
 pub mod quorum;
 pub mod reconcile;

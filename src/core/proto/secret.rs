@@ -17,7 +17,7 @@ const FORMAT: u32 = 1;
 pub const SECRET_FILE_BYTES_MAX: usize = 4096;
 
 const CLUSTER_ID_CONTEXT: &str = "kvs 2026 cluster id, format 1";
-const DIGEST_KEY_CONTEXT: &str = "kvs 2026 digest key, format 1";
+const MERKLE_KEY_CONTEXT: &str = "kvs 2026 digest key, format 1";
 const PEER_KEY_CONTEXT: &str = "kvs 2026 peer key, format 1";
 
 const UNREADABLE: &str = "not a cluster secret file (expected exactly `format`, `gossip_key` and \
@@ -111,8 +111,8 @@ impl Secret {
 
     /// Derives the input for [`ElementKey`](super::element::ElementKey).
     #[must_use]
-    pub fn digest_key(&self) -> [u8; 32] {
-        blake3::derive_key(DIGEST_KEY_CONTEXT, &self.secret)
+    pub fn merkle_key(&self) -> [u8; 32] {
+        blake3::derive_key(MERKLE_KEY_CONTEXT, &self.secret)
     }
 }
 
@@ -180,13 +180,13 @@ mod tests {
         let made = secret(1, 2);
         assert_eq!(made.cluster_id().to_string(), "c2c9db79-0794-87ff-a12e-71b2acfb18ed");
         assert_eq!(made.cluster_id().get_version_num(), 8);
-        let digest_key = blake3::Hash::from_bytes(made.digest_key());
+        let merkle_key = blake3::Hash::from_bytes(made.merkle_key());
         let hex = "9f4a758f3dcc293f9cf7497360f29e39edc8d0242bd447ab6c5a434f597439dd";
-        assert_eq!(digest_key.to_hex().as_str(), hex);
+        assert_eq!(merkle_key.to_hex().as_str(), hex);
         assert_eq!(made.cluster_id(), secret(9, 2).cluster_id());
-        assert_eq!(made.digest_key(), secret(9, 2).digest_key());
+        assert_eq!(made.merkle_key(), secret(9, 2).merkle_key());
         assert_ne!(made.cluster_id(), secret(1, 3).cluster_id());
-        assert_ne!(made.digest_key(), secret(1, 3).digest_key());
+        assert_ne!(made.merkle_key(), secret(1, 3).merkle_key());
     }
 
     #[test]

@@ -96,7 +96,7 @@ impl Join {
 
     /// The key of the site's own digest. No other node knows it, so none can unbalance the tree.
     #[must_use]
-    pub fn digest_key(&self) -> [u8; 32] {
+    pub fn merkle_key(&self) -> [u8; 32] {
         blake3::derive_key("kvs 2026 site digest key, format 1", &self.secret)
     }
 }
@@ -263,7 +263,7 @@ impl Offer {
 }
 
 fn is_sound(header: &Header, body: Option<Bytes>) -> bool {
-    body.is_none_or(|body| Record { header: header.clone(), body }.is_whole())
+    body.is_none_or(|body| Record { header: header.clone(), body }.is_intact())
 }
 
 /// A record that the site holds.

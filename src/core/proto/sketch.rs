@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::digest::ShortId;
+use super::merkle::ShortId;
 
 /// The maximum number of symbols in a sketch.
 pub const SYMBOLS_MAX: usize = 1 << 16;

@@ -34,7 +34,7 @@ use uuid::Uuid;
 
 use self::schema::{AnySchema, Base64Schema, FingerprintSchema, MomentSchema};
 pub use kvs_cluster::quorum::{QuorumStatus, VoterState};
-use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncReport};
+use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncResult};
 use kvs_core::model::{Key, MemberState, Timestamp};
 use kvs_store::{NodeMode, StorageRoom};
 
@@ -537,7 +537,7 @@ pub struct MemberBody {
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Sessions {
-    pub peers: Vec<SyncReport>,
+    pub peers: Vec<SyncResult>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -300,7 +300,7 @@ fn open_store(
     join: Option<&Join>,
 ) -> Result<(Store, Writer), NodeError> {
     let cluster = sockets.map(|it| it.secret.cluster_id()).or(join.map(|join| join.cluster));
-    let digest_key = sockets.map(|it| it.secret.digest_key()).or(join.map(Join::digest_key));
+    let merkle_key = sockets.map(|it| it.secret.merkle_key()).or(join.map(Join::merkle_key));
     let dir = &config.node.data_dir;
     let failed = |why: String| bad_data_dir(dir, &why);
     let sync = config.storage.durability == Durability::Sync;
@@ -326,7 +326,7 @@ fn open_store(
             boot: if sync { None } else { Some(process::boot_id(clock)) },
             recent_bytes_max,
             // A standalone node never compares digests, so any key will do.
-            digest_key: digest_key.unwrap_or_default(),
+            merkle_key: merkle_key.unwrap_or_default(),
             cluster,
             site: join.map(|join| join.id),
             history_depth: config.history_depth(),

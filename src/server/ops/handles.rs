@@ -11,7 +11,7 @@ use super::access::PublicKeys;
 use kvs_cluster::peer::SiteDoor;
 use kvs_cluster::quorum::Quorum;
 use kvs_cluster::site::{Hub, Site};
-use kvs_core::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncReport};
+use kvs_core::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncResult};
 use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
@@ -39,7 +39,7 @@ pub struct Handles {
     /// The replication status of each peer.
     pub peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
     /// Starts a session with every alive peer and replies once all sessions have finished.
-    pub sync: mpsc::Sender<oneshot::Sender<Vec<SyncReport>>>,
+    pub sync: mpsc::Sender<oneshot::Sender<Vec<SyncResult>>>,
     /// `true` until the initial sync completes. Reads and writes are rejected in the meantime.
     pub syncing: watch::Receiver<bool>,
     /// Asks the node to leave the cluster.

@@ -243,8 +243,8 @@ fn converged(
 ) -> Option<bool> {
     let mut converged = Some(true);
     for (member, _) in others.iter().filter(|(_, state)| *state == MemberState::Alive) {
-        match peers.get(&member.id).map(|status| (status.reach, status.report)) {
-            Some((_, Some(last))) if last.report.fingerprint != fingerprint => return Some(false),
+        match peers.get(&member.id).map(|status| (status.reach, status.summary)) {
+            Some((_, Some(last))) if last.summary.fingerprint != fingerprint => return Some(false),
             Some((Reach::Reached, Some(_))) => {}
             _ => converged = None,
         }
@@ -290,7 +290,7 @@ fn member_body(
     since: Timestamp,
     peer: Option<&PeerStatus>,
 ) -> api::MemberBody {
-    let report = peer.and_then(|peer| peer.report);
+    let summary = peer.and_then(|peer| peer.summary);
     let silence = match state {
         MemberState::Alive | MemberState::Stopped => None,
         MemberState::Suspect => Some("no recent response".to_owned()),
@@ -306,8 +306,8 @@ fn member_body(
         peer: member.peer.to_string(),
         http: member.http.to_string(),
         software: member.software.clone(),
-        fingerprint: report.map(|held| hex(&held.report.fingerprint)),
-        fingerprint_at: report.map(|held| held.at.rfc3339()),
+        fingerprint: summary.map(|held| hex(&held.summary.fingerprint)),
+        fingerprint_at: summary.map(|held| held.at.rfc3339()),
         unseen: None,
         last_sync_at: peer.and_then(|peer| peer.last_sync_at).map(Timestamp::rfc3339),
         clock_skew_ms: peer.and_then(|peer| peer.clock_skew_ms),
@@ -357,7 +357,7 @@ fn lag(status: &PeerStatus, unseen: Option<u64>, started_at: Timestamp, clock: &
         Some(since) => clock.instant().into_std().saturating_duration_since(since),
         None if status.reach == Reach::Reached || unseen == Some(0) => Duration::ZERO,
         // Nothing is pushed without a connection, so the write's time is not known.
-        None => clock.now().since(status.report.map_or(started_at, |held| held.at)),
+        None => clock.now().since(status.summary.map_or(started_at, |held| held.at)),
     }
 }
 
@@ -368,7 +368,7 @@ fn seconds(at: Timestamp) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvs_core::model::member::{HeldReport, Report};
+    use kvs_core::model::member::{ReceivedSummary, StoreSummary};
     use kvs_runtime::clock::Fixed;
 
     /// Creates a member named `n{id}`.
@@ -399,12 +399,12 @@ mod tests {
         let time = Fixed::still(0, 1);
         let clock = Clock::from_source(time.clone());
         time.pass(Duration::from_secs(100));
-        let heard = Some(HeldReport { report: Report::default(), at: clock.now() });
+        let heard = Some(ReceivedSummary { summary: StoreSummary::default(), at: clock.now() });
         time.pass(Duration::from_secs(10));
         let pushed = Some(clock.instant().into_std());
         time.pass(Duration::from_secs(1));
-        let seconds = |reach, report, unconfirmed_since, unseen| {
-            let status = PeerStatus { report, reach, unconfirmed_since, ..PeerStatus::default() };
+        let seconds = |reach, summary, unconfirmed_since, unseen| {
+            let status = PeerStatus { summary, reach, unconfirmed_since, ..PeerStatus::default() };
             lag(&status, unseen, Timestamp::ZERO, &clock).as_secs()
         };
         assert_eq!(seconds(Reach::Reached, heard, None, Some(1)), 0, "about to be pushed");
@@ -422,9 +422,9 @@ mod tests {
         let states = [MemberState::Alive, MemberState::Alive, MemberState::Suspect];
         let members: Vec<_> = (1..).map(member).zip(states).collect();
         let check = |reach, fingerprint| {
-            let report = Report { fingerprint, ..Report::default() };
-            let report = Some(HeldReport { report, at: Timestamp::ZERO });
-            let peer = PeerStatus { report, reach, ..PeerStatus::default() };
+            let summary = StoreSummary { fingerprint, ..StoreSummary::default() };
+            let summary = Some(ReceivedSummary { summary, at: Timestamp::ZERO });
+            let peer = PeerStatus { summary, reach, ..PeerStatus::default() };
             converged(&members[1..], &[(NodeId::from_u128(2), peer)].into(), [1; 32])
         };
         assert_eq!(check(Reach::Reached, [1; 32]), Some(true), "the suspect one does not count");

@@ -29,7 +29,7 @@ pub enum Family {
     /// An index of tombstones, by timestamp.
     Tombstones,
     /// The writes this node has seen, and its local actors.
-    Context,
+    CausalContext,
     /// Recent requests, kept to recognize retries.
     Requests,
     /// Recent changes, by feed position.
@@ -51,7 +51,7 @@ impl Family {
         Self::Expiry,
         Self::Expired,
         Self::Tombstones,
-        Self::Context,
+        Self::CausalContext,
         Self::Requests,
         Self::Feed,
         Self::Superseded,
@@ -69,7 +69,7 @@ impl Family {
             Self::Expiry => "expiry",
             Self::Expired => "expired",
             Self::Tombstones => "tombstones",
-            Self::Context => "context",
+            Self::CausalContext => "context",
             Self::Requests => "requests",
             Self::Feed => "feed",
             Self::Superseded => "superseded",
@@ -80,7 +80,7 @@ impl Family {
 }
 
 /// The entry with the number of the latest commit. Each commit writes it last.
-pub(super) const LAST_COMMIT: (Family, &[u8]) = (Family::Context, &[]);
+pub(super) const LAST_COMMIT: (Family, &[u8]) = (Family::CausalContext, &[]);
 
 /// Why stored data could not be accessed. If a commit fails, its outcome is unknown until
 /// [`Engine::reopen`] succeeds.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::scan_while;
 use crate::engine::{Engine, Family};
 use crate::{Counts, StorageError};
-use kvs_core::proto::context::Context;
-use kvs_core::proto::digest::ElementKey;
+use kvs_core::proto::context::CausalContext;
+use kvs_core::proto::merkle::ElementKey;
 
 /// The number of entries between progress reports.
 const PROGRESS_ENTRIES: u64 = 1000;
@@ -57,9 +57,9 @@ pub struct Check<'a> {
     pub engine: &'a dyn Engine,
     progress: &'a dyn Fn(u64),
     report: &'a mut dyn FnMut(Disagreement),
-    pub digest_key: Option<ElementKey>,
+    pub merkle_key: Option<ElementKey>,
     /// The stored context, once it has been read successfully.
-    pub context: Option<Arc<Context>>,
+    pub context: Option<Arc<CausalContext>>,
     entries_read: u64,
     pub done: Verified,
 }
@@ -71,7 +71,7 @@ impl<'a> Check<'a> {
         report: &'a mut dyn FnMut(Disagreement),
     ) -> Self {
         let done = Verified::default();
-        Self { engine, progress, report, digest_key: None, context: None, entries_read: 0, done }
+        Self { engine, progress, report, merkle_key: None, context: None, entries_read: 0, done }
     }
 
     /// Visits the entries in `[from, to)` and counts them as progress.

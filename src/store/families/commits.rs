@@ -19,7 +19,7 @@ use super::{Group, codec, meta, scan_while};
 use crate::StorageError;
 use crate::engine::{Engine, Family, LAST_COMMIT};
 use crate::read::digest::Summand;
-use kvs_core::proto::digest::{Delta, ElementKey, ShortId, Sum};
+use kvs_core::proto::merkle::{Delta, ElementKey, ShortId, Sum};
 
 const PREFIX: u8 = b'#';
 
@@ -67,7 +67,7 @@ impl Marker {
             if found.is_some() {
                 return Err(missing);
             }
-            scan_while(engine, Family::Context, &[], None, |_, _| Err(missing.clone()))?;
+            scan_while(engine, Family::CausalContext, &[], None, |_, _| Err(missing.clone()))?;
         }
         let (family, key) = LAST_COMMIT;
         let number = found.map(|found| found.number.to_be_bytes().to_vec());
@@ -79,7 +79,7 @@ impl Marker {
     }
 
     /// The digest key that the records were summed with, if they have been.
-    pub fn digest_key(&self) -> Option<[u8; 32]> {
+    pub fn merkle_key(&self) -> Option<[u8; 32]> {
         self.records.map(|left| left.key)
     }
 
@@ -88,7 +88,7 @@ impl Marker {
     pub fn check(&self, key: Option<&ElementKey>, sum: Sum) -> Result<(), StorageError> {
         self.check_count(sum.count)?;
         let is_same_key =
-            key.map(key_id) == self.digest_key().map(|it| key_id(&ElementKey::new(&it)));
+            key.map(key_id) == self.merkle_key().map(|it| key_id(&ElementKey::new(&it)));
         if is_same_key && self.records.is_some_and(|left| sum != left.sum) {
             let text = "some records are not the ones that the last commit left";
             return Err(StorageError::Corrupt(text.to_owned()));
@@ -134,10 +134,10 @@ pub fn commit_meta(engine: &dyn Engine, entries: meta::MetaChanges) -> Result<()
 impl Group<'_> {
     /// Works out how the digest changes, and writes the marker.
     pub(super) fn finish_commit(&mut self) {
-        let digest_key = &self.shared.digest_key;
+        let merkle_key = &self.shared.merkle_key;
         for (key, slot) in &self.pending.records {
             let summand = |stored: &Stored| Summand {
-                element: digest_key.element(key.as_bytes(), &stored.header.hash()),
+                element: merkle_key.element(key.as_bytes(), &stored.header.hash()),
                 is_dead: stored.is_dead(),
             };
             let old = slot.before.as_deref().map(summand);

@@ -23,7 +23,7 @@ use crate::clocks::trust::ClockReading;
 use crate::engine::{Engine, Family};
 use kvs_core::model::site::SITE_ACTOR;
 use kvs_core::model::{Dot, Key, SiteNumber, Timestamp};
-use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::context::{CausalContext, Run};
 use kvs_runtime::clock::EARLIEST;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,7 +85,7 @@ pub struct Stamps {
 /// The in-memory copy of this family, as of the last commit.
 #[derive(Debug, Default)]
 pub struct Knowledge {
-    pub context: Arc<Context>,
+    pub context: Arc<CausalContext>,
     /// The actors this data directory has written under.
     pub actors: BTreeSet<u64>,
     pub stamps: Stamps,
@@ -102,9 +102,9 @@ impl Knowledge {
     }
 
     fn load_context(engine: &dyn Engine) -> Result<Self, StorageError> {
-        let mut context = Context::default();
+        let mut context = CausalContext::default();
         let mut actors = BTreeSet::new();
-        scan_while(engine, Family::Context, &[0], None, |key, value| {
+        scan_while(engine, Family::CausalContext, &[0], None, |key, value| {
             match (key.as_chunks(), value.as_chunks()) {
                 (([actor], []), ([], [])) => actors.extend([u64::from_be_bytes(*actor)]),
                 (([actor, first], []), ([last_actor, last], [])) if key <= value => {
@@ -136,7 +136,11 @@ fn dot_from(actor: [u8; 8], counter: [u8; 8]) -> Dot {
 }
 
 pub fn put_run(batch: &mut Batch<'_>, Run(first, last): Run) {
-    batch.put(Family::Context, dot_bytes(first).as_flattened(), dot_bytes(last).as_flattened());
+    batch.put(
+        Family::CausalContext,
+        dot_bytes(first).as_flattened(),
+        dot_bytes(last).as_flattened(),
+    );
 }
 
 impl Pending {
@@ -144,7 +148,7 @@ impl Pending {
         self.stores_totals || !self.seen.is_empty() || !self.forgotten.is_empty()
     }
 
-    fn change_context(&self, context: &mut Context) {
+    fn change_context(&self, context: &mut CausalContext) {
         context.unite(&self.seen);
         context.remove(&self.forgotten);
     }
@@ -185,7 +189,7 @@ impl Group<'_> {
             "a dot was skipped or used twice"
         );
         if dot.counter.get() == 1 && !self.has_seen(dot) {
-            self.batch.put(Family::Context, &dot.actor.to_be_bytes(), &[]);
+            self.batch.put(Family::CausalContext, &dot.actor.to_be_bytes(), &[]);
             self.pending.new_actors.push(dot.actor);
             if self.shared.is_site() {
                 self.raise_site_actor(dot.actor);
@@ -224,14 +228,14 @@ impl Group<'_> {
             put_run(&mut self.batch, run);
         }
         for first in stale {
-            self.batch.delete(Family::Context, dot_bytes(first).as_flattened());
+            self.batch.delete(Family::CausalContext, dot_bytes(first).as_flattened());
         }
         let totals = *self.totals();
         self.put_meta(meta::TOTALS, &totals);
     }
 
     /// Returns the runs that this group changes, as they were and as they will be.
-    fn changed_runs(&self) -> (Context, Context) {
+    fn changed_runs(&self) -> (CausalContext, CausalContext) {
         let mut old = self.context.touching(&self.pending.seen);
         old.unite(&self.context.touching(&self.pending.forgotten));
         let mut new = old.clone();
@@ -254,7 +258,7 @@ pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
     let is_members = SiteNumber::of_node(stored.header.origin).is_none();
     if is_members && !stored.marks.named && !context.contains(stored.header.dot) {
         let problem = "this local write is missing from the context";
-        check.found(Family::Context, key.as_bytes(), problem, REPAIR);
+        check.found(Family::CausalContext, key.as_bytes(), problem, REPAIR);
     }
 }
 
@@ -286,11 +290,11 @@ mod tests {
     #[tokio::test]
     async fn verify_finds_wrong_runs_and_totals() {
         let (engine, _) = filled().await;
-        plant(&engine, Family::Context, b"?", Some(b""), &[("context", "")]);
+        plant(&engine, Family::CausalContext, b"?", Some(b""), &[("context", "")]);
         // Cut the run of local writes short.
         let dot = stored(&engine, "swept").header.dot;
         let [first, last] = [Dot::new(dot.actor, 1), dot].map(|dot| dot_bytes(dot).concat());
-        plant(&engine, Family::Context, &first, Some(&last), &[("context", "expires")]);
+        plant(&engine, Family::CausalContext, &first, Some(&last), &[("context", "expires")]);
         let totals: Totals = meta::get(engine.as_ref(), meta::TOTALS).unwrap().unwrap();
         let early = Timestamp::saturating(START + 50_000_000 - 1);
         for wrong in [

@@ -20,7 +20,7 @@ use super::{Group, scan_while};
 use crate::engine::{Engine, Family};
 use crate::read::digest::{KeyBounds, RangeSums, Tree, read_leaves};
 use crate::{Maintenance, Shared, StorageError, WriteError, lock};
-use kvs_core::proto::digest::{BlockSum, ElementKey, ShortId, Sum};
+use kvs_core::proto::merkle::{BlockSum, ElementKey, ShortId, Sum};
 
 /// About 64 records. Longer spans need less memory, but each write discards more.
 const SPAN_LEAVES: usize = 4;
@@ -302,7 +302,7 @@ impl Maintenance {
 
 /// Checks every span that a start would use against the records.
 pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
-    let Some(key) = check.digest_key.clone() else { return Ok(()) };
+    let Some(key) = check.merkle_key.clone() else { return Ok(()) };
     check.each(Family::Digest, &[], None, |check, start, value| {
         let Some((span, leaves)) = decode(&key, start, value) else { return Ok(()) };
         // The records pass reports records that cannot be read.
@@ -367,7 +367,7 @@ mod tests {
         let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
         fill(engine.clone(), &clock).await;
         let (opened, mut rng) = (Opened::new(engine.clone(), &clock), StdRng::seed_from_u64(1));
-        let (store, element_key) = (&opened.store, ElementKey::new(&settings().digest_key));
+        let (store, element_key) = (&opened.store, ElementKey::new(&settings().merkle_key));
         // Mostly change boundaries, so that leaves split and merge.
         let mut keys: Vec<_> = (0..KEYS).map(|n| key(&n.to_string())).collect();
         keys.retain(|key| element_key.place(key.as_bytes()).level > 0 || rng.random_bool(0.03));
@@ -398,10 +398,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn spans_do_not_survive_a_write_under_another_digest_key() {
+    async fn spans_do_not_survive_a_write_under_another_merkle_key() {
         let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
         fill(engine.clone(), &clock).await;
-        let other = Settings { digest_key: [6; 32], ..settings() };
+        let other = Settings { merkle_key: [6; 32], ..settings() };
         let opened = Opened::with(engine.clone(), &clock, &other);
         opened.store.check_invariants(true);
         opened.store.write(put("150", b"y")).await.unwrap();
@@ -427,7 +427,7 @@ mod tests {
         for at in 0..first.len() {
             let mut damaged = first.to_vec();
             damaged[at] ^= 1;
-            assert!(decode(&ElementKey::new(&settings().digest_key), b"", &damaged).is_none());
+            assert!(decode(&ElementKey::new(&settings().merkle_key), b"", &damaged).is_none());
         }
         plant(
             &engine,

@@ -52,8 +52,8 @@ use context::Stamps;
 use expiry::Due;
 use feed::{FeedBlock, FeedEntry};
 use kvs_core::model::{Key, Timestamp, Version};
-use kvs_core::proto::context::Context;
-use kvs_core::proto::digest::Delta;
+use kvs_core::proto::context::CausalContext;
+use kvs_core::proto::merkle::Delta;
 use kvs_core::proto::quorum::{Register, Vote};
 use log::Log;
 use meta::NodeMode;
@@ -77,7 +77,7 @@ pub struct Group<'a> {
     /// Whether the most recent peer's clock confirms the local one.
     pub is_confirmed: bool,
     /// The context as of the previous commit.
-    pub context: Arc<Context>,
+    pub context: Arc<CausalContext>,
     /// The client behind the current job, for the audit log.
     pub author: Option<Arc<Author>>,
     audited: Vec<AuditedWrite>,
@@ -99,9 +99,9 @@ pub struct Pending {
     /// Forces the totals to disk even if the context is unchanged.
     pub stores_totals: bool,
     /// Dots to add to the context.
-    pub seen: Context,
+    pub seen: CausalContext,
     /// Dots to remove from the context.
-    pub forgotten: Context,
+    pub forgotten: CausalContext,
     new_actors: Vec<u64>,
     /// The internal records that have yet to be written or deleted for reports.
     pub shared_reports: Vec<(Key, Option<bytes::Bytes>)>,

@@ -22,7 +22,7 @@ use super::{Group, expiry, history, scan_while};
 use crate::engine::{Engine, Family};
 use crate::{StorageError, checked_key, missing_value};
 use kvs_core::model::{Content, Header, Key};
-use kvs_core::proto::digest::Sum;
+use kvs_core::proto::merkle::Sum;
 
 /// Returns the key of a large value. NUL is a safe separator because keys cannot contain it.
 #[must_use]
@@ -305,8 +305,8 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
             let Some(stored) = stored else { return Ok(true) };
             revisions += u64::from(stored.revisions.count);
             check.done.counts.add(key, stored.is_dead());
-            match &check.digest_key {
-                Some(digest_key) => sum.add(&digest_key.element(key, &stored.header.hash())),
+            match &check.merkle_key {
+                Some(merkle_key) => sum.add(&merkle_key.element(key, &stored.header.hash())),
                 None => sum.count += 1,
             }
             let key = checked_key(key)?;
@@ -320,11 +320,11 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
         })?;
         verify_values(check, &from, next.as_deref(), values)?;
     }
-    if check.digest_key.is_some() {
+    if check.merkle_key.is_some() {
         check.done.fingerprint = Some(sum.fingerprint());
     }
     context::verify_totals(check, totals);
-    let key = check.digest_key.as_ref();
+    let key = check.merkle_key.as_ref();
     if let Err(error) = Marker::load(check.engine).and_then(|marker| marker.check(key, sum)) {
         check.found(Family::Records, b"", &error.to_string(), REPAIR);
     }

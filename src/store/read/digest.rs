@@ -12,7 +12,7 @@ use crate::engine::{Engine, Family};
 use crate::families::stored::{self, Summary};
 use crate::{Counts, StorageError};
 use kvs_core::model::Key;
-use kvs_core::proto::digest::{BlockSum, Delta, Digest, Element, ElementKey, Sum, Total};
+use kvs_core::proto::merkle::{BlockSum, Delta, Element, ElementKey, MerkleTree, Sum, Total};
 
 /// The keys in `[from, to)`. `None` means no upper bound.
 pub type KeyBounds<'a> = (&'a [u8], Option<&'a [u8]>);
@@ -76,7 +76,7 @@ impl Total for RangeSums {
 
 /// The digest and the record counts.
 pub struct Tree {
-    pub digest: Digest<RangeSums>,
+    pub digest: MerkleTree<RangeSums>,
     /// Excludes the internal keys.
     pub counts: Counts,
     pub(super) key: ElementKey,
@@ -144,7 +144,7 @@ impl Tree {
             leaves.extend(part.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
         }
         leaves.sort_by(|a, b| a.0.cmp(&b.0));
-        let mut digest = Digest::empty(key.clone());
+        let mut digest = MerkleTree::empty(key.clone());
         for (start, sums) in leaves {
             digest.append_block(&start, &sums);
         }
@@ -185,7 +185,7 @@ impl Tree {
     }
 }
 
-/// Sums the records of a range into blocks for [`Digest::append_block`].
+/// Sums the records of a range into blocks for [`MerkleTree::append_block`].
 pub fn read_leaves(
     engine: &dyn Engine,
     key: &ElementKey,

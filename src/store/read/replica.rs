@@ -8,7 +8,7 @@ use super::digest::{self};
 use crate::families::stored::{Body, Stored};
 use crate::{StorageError, SyncSessions, checked_key};
 use kvs_core::model::{Header, Key, Record, Timestamp};
-use kvs_core::proto::digest::{BlockSum, ShortId, Sum, TreePlace};
+use kvs_core::proto::merkle::{BlockSum, ShortId, Sum, TreePlace};
 use kvs_core::proto::reconcile::{ListedRecord, Replica};
 
 /// An unconfirmed record above the stored `high` may still be restamped, so it must not be sent.
@@ -43,17 +43,17 @@ impl Replica for SyncSessions<'_> {
         Ok(self.store.sums(from, to)?.all)
     }
 
-    fn pieces(
+    fn subranges(
         &self,
         level: u8,
         from: &[u8],
         to: Option<&[u8]>,
     ) -> Result<Vec<BlockSum>, StorageError> {
         let tree = self.store.shared.tree();
-        let pieces = tree.digest.pieces(level, from, to, &mut |from, to| {
+        let subranges = tree.digest.subranges(level, from, to, &mut |from, to| {
             digest::leaf_sums(self.store.shared.engine.as_ref(), &tree.key, from, to)
         })?;
-        Ok(pieces.into_iter().map(|(start, sums)| (start, sums.all)).collect())
+        Ok(subranges.into_iter().map(|(start, sums)| (start, sums.all)).collect())
     }
 
     fn list(
@@ -98,7 +98,7 @@ impl Replica for SyncSessions<'_> {
         Ok(Some(Record { header: sendable(stored, high)?, body }))
     }
 
-    fn outline(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, StorageError> {
+    fn header_only(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, StorageError> {
         let high = self.store.shared.knowledge().stored.high;
         let found = self.store.shared.stored(key)?;
         let large = found.filter(|s| s.header.content.size() >= bytes_min);

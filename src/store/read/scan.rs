@@ -12,7 +12,7 @@ use crate::feed::Scope;
 use crate::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
 use kvs_core::model::site::covers;
 use kvs_core::model::{Header, Key, Prefix, Timestamp};
-use kvs_core::proto::digest::Sum;
+use kvs_core::proto::merkle::Sum;
 use kvs_core::proto::wire;
 
 /// After this many dead records in a row, a scan asks the digest where to continue.
@@ -176,7 +176,7 @@ impl Store {
             .scope()
             .filter(|scope| !scope.prefixes().any(|own| covers(own, prefix.as_str())))
         {
-            sums.live.add(&self.shared.digest_key.element(&wire::encode(&scope), &[0; 32]));
+            sums.live.add(&self.shared.merkle_key.element(&wire::encode(&scope), &[0; 32]));
         }
         Ok(Some(digest::tag_of(&sums.live)))
     }
@@ -185,7 +185,7 @@ impl Store {
     pub fn tag_of<'a>(&self, values: impl Iterator<Item = (&'a Key, &'a Header)>) -> Uuid {
         let mut sum = Sum::default();
         for (key, header) in values {
-            sum.add(&self.shared.digest_key.element(key.as_bytes(), &header.hash()));
+            sum.add(&self.shared.merkle_key.element(key.as_bytes(), &header.hash()));
         }
         digest::tag_of(&sum)
     }

@@ -16,7 +16,7 @@ use crate::{CURRENT_BYTES_MAX, LostWrite, StorageError, Store, Superseded};
 use kvs_core::model::Key;
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::site::{KeyRange, SiteNumber, below};
-use kvs_core::proto::digest::Sum;
+use kvs_core::proto::merkle::Sum;
 use kvs_core::proto::reconcile::Replica as _;
 
 /// How many reports of one site are listed at a time.

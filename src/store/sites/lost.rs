@@ -37,7 +37,7 @@ impl LostWrite {
     pub fn decode(value: &Bytes) -> Option<Superseded> {
         let Self { key, at, causal, in_txn, winner, lost } = wire::decode(value).ok()?;
         let txn = in_txn.then_some(lost.header.version.uuid);
-        let lost = Entry { body: lost.is_whole().then_some(lost.body), header: lost.header };
+        let lost = Entry { body: lost.is_intact().then_some(lost.body), header: lost.header };
         let winner = winner.map(|header| Entry { header, body: None });
         Some(Superseded { key, at, causal, txn, lost, winner })
     }

@@ -21,7 +21,7 @@ use crate::read::digest::try_scan;
 use crate::{HubSide, Settings, StorageError, WriteError, checked_key};
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Content, Dot, Header, Share, SiteNumber, Timestamp};
-use kvs_core::proto::context::{Context, RUNS_STORED_MAX, Run};
+use kvs_core::proto::context::{CausalContext, RUNS_STORED_MAX, Run};
 use kvs_core::proto::site::{Difference, Holding, Offer, PART_BYTES, Removal, Uptake};
 
 /// The largest `limits.value_bytes_max`. Only a report, which contains a value, may be larger.
@@ -35,13 +35,13 @@ const COPIED_BYTES_MAX: usize = 1 << 20;
 const FLOOR_RUNS: usize = 17;
 
 /// The limit on the runs of one site. It shrinks before all sites together can fill the context.
-fn cap(settings: &Settings, context: &Context) -> usize {
+fn cap(settings: &Settings, context: &CausalContext) -> usize {
     let is_crowded = context.len() > RUNS_STORED_MAX / 4 * 3;
     if is_crowded { settings.site_runs_max.min(FLOOR_RUNS) } else { settings.site_runs_max }
 }
 
 /// Claims stop at half the cap, so that the gaps between waiting writes cannot block new ones.
-fn cap_for_claims(settings: &Settings, context: &Context) -> usize {
+fn cap_for_claims(settings: &Settings, context: &CausalContext) -> usize {
     cap(settings, context) / 2
 }
 
@@ -103,7 +103,7 @@ impl HubSide<'_> {
     pub async fn believe(self, share: &Share, mut claim: Vec<Run>) -> Result<(), WriteError> {
         // Otherwise a thief could make the members let go of any write.
         claim.retain(|Run(first, last)| share.owns(first.actor) && share.owns(last.actor));
-        let news = Context::from_iter(claim).without(&self.store.sessions().context());
+        let news = CausalContext::from_iter(claim).without(&self.store.sessions().context());
         if news.is_empty() {
             return Ok(());
         }

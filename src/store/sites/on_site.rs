@@ -14,7 +14,7 @@ use crate::families::{Group, meta};
 use crate::read::digest::visit_headers;
 use crate::{Causal, Shared, SiteSide, StorageError, WriteError, lock};
 use kvs_core::model::{Content, Key, Share, SiteScope, Timestamp};
-use kvs_core::proto::context::Context;
+use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{Difference, Removal, Terms};
 
 /// Reports copy values, so a job leaves the rest to the next one once its group is this large.
@@ -97,7 +97,7 @@ impl SiteSide<'_> {
         self,
         join: [u8; 32],
         terms: Terms,
-        seen: Context,
+        seen: CausalContext,
     ) -> Result<(), WriteError> {
         let scope = Arc::new(terms.scope.clone());
         let store = self.store.run(None, move |group| {
@@ -200,7 +200,7 @@ impl Group<'_> {
         &mut self,
         old: &SiteScope,
         new: &SiteScope,
-        seen: &Context,
+        seen: &CausalContext,
     ) -> Result<(), StorageError> {
         let Shared { engine, identity, .. } = self.shared;
         let [old, new] = [old, new].map(|scope| Share::new(identity.node, scope.clone()).ranges);

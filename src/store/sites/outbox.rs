@@ -8,7 +8,7 @@ use crate::families::Group;
 use crate::{SiteSide, StorageError, WriteError};
 use kvs_core::model::site::{ALL_KEYS, KeyRange};
 use kvs_core::model::{Dot, Key, Share, SiteNumber};
-use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::context::{CausalContext, Run};
 
 /// Records to send, and the gaps between their dots, which are claimed afterwards. A hub has room
 /// for the runs of one batch, however scattered the whole outbox is.
@@ -41,17 +41,17 @@ impl SiteSide<'_> {
     pub fn outbox(
         self,
         share: &Share,
-        seen: &Context,
+        seen: &CausalContext,
         with_floor: bool,
     ) -> Result<Vec<OutboxBatch>, StorageError> {
         // The dots are read before the records, or a new write could be taken for a gap.
         let unsent = self.store.sessions().context();
-        let mut gaps = Context::clone(&unsent);
+        let mut gaps = CausalContext::clone(&unsent);
         if with_floor {
             gaps.unite(&self.floor(share).without(seen));
         }
         let mut records = Vec::new();
-        let mut search = |range: &KeyRange, gaps: &mut Context| {
+        let mut search = |range: &KeyRange, gaps: &mut CausalContext| {
             records.extend(self.store.shared_ranges().find(range, usize::MAX, |key, header| {
                 let dot = header.dot;
                 let is_due = unsent.contains(dot) || (share.owns(dot.actor) && !seen.contains(dot));
@@ -73,18 +73,18 @@ impl SiteSide<'_> {
     }
 
     /// The site's dots up to the last one that it may have used.
-    fn floor(self, share: &Share) -> Context {
+    fn floor(self, share: &Share) -> CausalContext {
         let stamps = self.store.shared.knowledge().stamps;
         let last = stamps.last.unwrap_or(Dot::new(stamps.totals.site_actor, u64::MAX));
         let Run(first, _) = share.number().into();
-        if share.owns(last.actor) { Run(first, last).into() } else { Context::default() }
+        if share.owns(last.actor) { Run(first, last).into() } else { CausalContext::default() }
     }
 
     /// Takes writes out of the outbox.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn mark_sent(self, writes: Context) -> Result<(), WriteError> {
+    pub async fn mark_sent(self, writes: CausalContext) -> Result<(), WriteError> {
         let job = self.store.run(None, move |group| {
             group.pending.forgotten.unite(&writes.intersection(&group.context));
             Ok(())
@@ -97,7 +97,7 @@ impl SiteSide<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn rise_above(self, seen: Context) -> Result<bool, WriteError> {
+    pub async fn rise_above(self, seen: CausalContext) -> Result<bool, WriteError> {
         let Some(Run(_, latest)) = seen.runs().last() else { return Ok(true) };
         if SiteNumber::is_last_actor(latest.actor) {
             return Ok(false);
@@ -126,7 +126,7 @@ impl Group<'_> {
     }
 }
 
-fn batches(records: Vec<(Dot, Key)>, gaps: &Context, gaps_max: usize) -> Vec<OutboxBatch> {
+fn batches(records: Vec<(Dot, Key)>, gaps: &CausalContext, gaps_max: usize) -> Vec<OutboxBatch> {
     let mut records = records.into_iter().peekable();
     let mut batches = Vec::new();
     let mut batch = OutboxBatch::default();

@@ -13,7 +13,7 @@ use quick_cache::sync::Cache;
 use crate::read::digest::visit_headers;
 use crate::{SharedRanges, StorageError};
 use kvs_core::model::site::KeyRange;
-use kvs_core::proto::digest::{ElementKey, Sum};
+use kvs_core::proto::merkle::{ElementKey, Sum};
 use kvs_core::proto::reconcile::Replica;
 
 /// Up to this many records are read instead of divided further.
@@ -73,7 +73,7 @@ impl SharedRanges<'_> {
                 Some(&range.end),
                 |key, it| {
                     let hash = it.header.hash();
-                    own.add(&self.store.shared.digest_key.element(key, &hash));
+                    own.add(&self.store.shared.merkle_key.element(key, &hash));
                     public.add(&sums.key.element(key, &hash));
                     ControlFlow::Continue(())
                 },
@@ -99,7 +99,7 @@ impl SharedRanges<'_> {
         let level = (1..=self.store.sessions().height()).rfind(has_enough).unwrap_or(1);
         let mut end = range.end.clone();
         let mut parts = Vec::new();
-        for (start, sum) in self.store.sessions().pieces(level, from, to)?.into_iter().rev() {
+        for (start, sum) in self.store.sessions().subranges(level, from, to)?.into_iter().rev() {
             let start = Bytes::from(start);
             parts.push((start.clone()..std::mem::replace(&mut end, start), sum));
         }

@@ -129,7 +129,10 @@ async fn a_future_dated_write_is_not_sent_until_it_is_restamped() {
         let now = START + SECOND;
         clock.set(now);
         assert!(matches!(store.sessions().record(&key("a")), Err(StorageError::Unconfirmed)));
-        assert!(matches!(store.sessions().outline(&key("a"), 1), Err(StorageError::Unconfirmed)));
+        assert!(matches!(
+            store.sessions().header_only(&key("a"), 1),
+            Err(StorageError::Unconfirmed)
+        ));
         assert_eq!(stamp(store, delete("b")).await, now, "the future does not count");
 
         let opening = store.sessions().open(at(now)).await.unwrap().unwrap();

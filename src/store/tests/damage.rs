@@ -7,7 +7,7 @@ use crate::damage::{all_keys, survey};
 use crate::engine::{Changes, ScanVisitor};
 use crate::repair::{Kept, heal, repair};
 use kvs_core::model::{NodeId, Prefix};
-use kvs_core::proto::context::{Context, RUNS_STORED_MAX, Run};
+use kvs_core::proto::context::{CausalContext, RUNS_STORED_MAX, Run};
 
 /// An engine that records its commits and counts the entries that scans visit.
 #[derive(Default)]
@@ -52,7 +52,7 @@ fn try_open(engine: Arc<dyn Engine>) -> Result<Store, OpenError> {
 
 fn problems(engine: &dyn Engine) -> Vec<String> {
     let mut found = Vec::new();
-    let keys = verify::ClusterKeys { cluster: Uuid::nil(), digest_key: settings().digest_key };
+    let keys = verify::ClusterKeys { cluster: Uuid::nil(), merkle_key: settings().merkle_key };
     verify::verify(engine, Some(&keys), &|_| {}, &mut |it| found.push(it.problem)).unwrap();
     found
 }
@@ -84,7 +84,7 @@ async fn every_run_of_missing_commits_is_noticed_and_can_be_repaired() {
             assert_eq!(problems(damaged.as_ref()), [""; 0], "{first}..{end}");
             let store = try_open(damaged).unwrap();
             assert!(store.sessions().must_sync() && !store.sessions().is_filled());
-            assert_eq!(*store.sessions().context(), Context::default());
+            assert_eq!(*store.sessions().context(), CausalContext::default());
             assert_ne!(store.identity().node, identity.node);
         }
     }
@@ -203,7 +203,7 @@ async fn a_repair_keeps_what_it_can_prove() {
     let cases: [Case; 6] = [
         ("nothing else", |_| {}, Kept::Everything),
         ("the digest", |dir| flip(dir, Family::Digest, 10), Kept::Everything),
-        ("no witness", |dir| remove(dir, ".witness"), Kept::Context),
+        ("no witness", |dir| remove(dir, ".witness"), Kept::CausalContext),
         ("no values", |dir| remove(dir, ".blob"), Kept::Records),
         ("old records", |dir| lose_tables(dir, &[Family::Records]), Kept::Records),
         (
@@ -262,7 +262,7 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
     store.write(put("before", b"v")).await.unwrap();
     watcher.next().await.unwrap();
     let own = store.sessions().open(store.shared.now()).await.unwrap().unwrap();
-    let theirs = Arc::new(Context::from_iter([Run::up_to(Dot::new(1, 9))]));
+    let theirs = Arc::new(CausalContext::from_iter([Run::up_to(Dot::new(1, 9))]));
     let mut exchange =
         store.sessions().exchange(NodeId::from_u128(1), &own, theirs, own.high).await.unwrap();
 
@@ -290,7 +290,7 @@ async fn a_full_context_forgets_no_write() {
     let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
     let sessions = opened.store.sessions();
     let runs = (0..=RUNS_STORED_MAX as u64).map(|actor| Run::up_to(Dot::new(actor, 1)));
-    let theirs = Arc::new(runs.collect::<Context>());
+    let theirs = Arc::new(runs.collect::<CausalContext>());
     let own = sessions.open(opened.store.shared.now()).await.unwrap().unwrap();
     let exchange = sessions.exchange(NodeId::from_u128(1), &own, theirs.clone(), own.high);
     exchange.await.unwrap().finish().await.unwrap();

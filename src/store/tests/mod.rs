@@ -46,7 +46,7 @@ pub(super) fn settings() -> Settings {
         free_bytes_min: 0,
         boot: None,
         recent_bytes_max: 1 << 20,
-        digest_key: [5; 32],
+        merkle_key: [5; 32],
         cluster: None,
         history_depth: 3,
         idempotency_bytes_max: 1 << 20,

@@ -13,10 +13,10 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use kvs_core::model::member::Report;
+use kvs_core::model::member::StoreSummary;
 use kvs_core::model::{Dot, Prefix};
 use kvs_core::proto::reconcile::{Initiator, Replica, Responder, SessionLimits, Step};
-use kvs_core::proto::wire::{Outline, Request, Response};
+use kvs_core::proto::wire::{HeaderOnly, Request, Response};
 
 const DRIFT: u64 = 6;
 const KEPT: u64 = 20;
@@ -77,7 +77,7 @@ enum Message {
     /// One side asks for the values that it lacks, before the session ends.
     Fetch(usize),
     /// The records that this side asked for, and the keys that no longer have one.
-    Values(usize, Vec<(Key, Record)>, Vec<Outline>),
+    Values(usize, Vec<(Key, Record)>, Vec<HeaderOnly>),
 }
 
 /// The initiator comes first in each pair.
@@ -149,7 +149,7 @@ impl World {
             ..Settings::default()
         };
         let limits = SessionLimits {
-            outlined_bytes_min: 1 + choose(1, 100),
+            header_only_bytes_min: 1 + choose(1, 100),
             listed_max: 1 + choose(2, 20),
             sketched_min: 1 + choose(3, 1000),
             ..SessionLimits::STANDARD
@@ -348,7 +348,7 @@ impl World {
     async fn step(&self, session: &mut Session) -> Fallible<bool> {
         let [a, b] = session.ends.map(|n| &self.nodes[n].store);
         let Session { sides: [at_a, at_b], lacking, initiator, under_way, .. } = session;
-        let report = Report::default();
+        let summary = StoreSummary::default();
         match under_way.take() {
             Some(Message::Request(Request::End { .. })) if !lacking[1].is_empty() => {
                 *under_way = Some(Message::Fetch(1));
@@ -368,24 +368,24 @@ impl World {
             Some(Message::Values(side, records, absent)) => {
                 let exchange = if side == 0 { at_a } else { at_b }.as_mut().unwrap();
                 exchange.apply(records, absent).await?;
-                *under_way = Some(Message::Request(Request::End { report }));
+                *under_way = Some(Message::Request(Request::End { summary }));
                 return Ok(false);
             }
             Some(Message::Request(request)) => {
                 let side = at_b.as_mut().unwrap();
-                let responder = Responder { report, seen: side.theirs(), limits: self.limits };
+                let responder = Responder { summary, seen: side.theirs(), limits: self.limits };
                 let response = match responder.respond(request, &b.sessions())? {
                     Step::Send(response) => response,
                     Step::Done(_) => {
                         side.finish().await?;
-                        Response::Ended(report)
+                        Response::Ended(summary)
                     }
                     Step::Apply(records) => {
-                        side.apply(records, Vec::new()).await.map(|_| Response::Taken)?
+                        side.apply(records, Vec::new()).await.map(|_| Response::Stored)?
                     }
-                    Step::ApplyOutlines(outlines) => {
-                        lacking[1].extend(side.apply(Vec::new(), outlines).await?.lacking);
-                        Response::Taken
+                    Step::ApplyHeaders(headers) => {
+                        lacking[1].extend(side.apply(Vec::new(), headers).await?.lacking);
+                        Response::Stored
                     }
                 };
                 if matches!(response, Response::Ended(_)) {
@@ -398,9 +398,9 @@ impl World {
             None => {}
         }
         loop {
-            let (records, outlines) = match initiator.poll(&a.sessions(), report)? {
+            let (records, headers) = match initiator.poll(&a.sessions(), summary)? {
                 Step::Apply(records) => (records, Vec::new()),
-                Step::ApplyOutlines(outlines) => (Vec::new(), outlines),
+                Step::ApplyHeaders(headers) => (Vec::new(), headers),
                 Step::Send(Request::End { .. }) if !lacking[0].is_empty() => {
                     *under_way = Some(Message::Fetch(0));
                     return Ok(false);
@@ -414,7 +414,7 @@ impl World {
                     return Ok(true);
                 }
             };
-            let applied = at_a.as_mut().unwrap().apply(records, outlines).await?;
+            let applied = at_a.as_mut().unwrap().apply(records, headers).await?;
             initiator.tell_absent(&applied.absent);
             lacking[0].extend(applied.lacking);
         }
@@ -474,7 +474,8 @@ impl World {
                 if self.shared_wrong_clock && header.expires_at.is_some() {
                     continue;
                 }
-                if !self.nodes[*node].reports().iter().any(|report| report.lost.header == *header) {
+                if !self.nodes[*node].reports().iter().any(|summary| summary.lost.header == *header)
+                {
                     return Err(format!("a write of {key} was silently lost: {header:?}"));
                 }
             }
@@ -607,7 +608,7 @@ async fn a_value_that_was_deleted_and_written_again_is_not_called_concurrent() {
     for event in [Sweep(1), Put(1, 0, None), Put(1, 1, None), Sync(0, 1)] {
         world.play(event).await;
     }
-    let reports: Vec<_> = world.nodes[0].reports().iter().map(|report| report.causal).collect();
+    let reports: Vec<_> = world.nodes[0].reports().iter().map(|summary| summary.causal).collect();
     assert_eq!(reports, [Causal::Unknown, Causal::Concurrent]);
 }
 
@@ -663,7 +664,7 @@ async fn removed_large_values_do_not_evict_the_report_of_a_lost_write() {
     }
     store.maintenance().sweep().await.unwrap();
     world.sync(0, 1).await.unwrap();
-    let reports: Vec<_> = world.nodes[1].reports().iter().map(|report| report.causal).collect();
+    let reports: Vec<_> = world.nodes[1].reports().iter().map(|summary| summary.causal).collect();
     assert_eq!(reports, [Causal::Concurrent, Causal::LetGo]);
 }
 
@@ -704,6 +705,7 @@ async fn after_a_rollback_only_a_write_that_the_winner_never_saw_is_reported() {
     for event in [Event::Skew(0, 0), Event::Restart(0), Event::Sync(0, 1)] {
         world.play(event).await;
     }
-    let reported: Vec<_> = world.nodes[0].reports().into_iter().map(|report| report.key).collect();
+    let reported: Vec<_> =
+        world.nodes[0].reports().into_iter().map(|summary| summary.key).collect();
     assert_eq!(reported, [key("b")]);
 }

@@ -485,7 +485,7 @@ impl<'a> RegisterAttempt<'a> {
         let mut record = Record { header: draft.header, body };
         record.header.version.timestamp = self.next_timestamp();
         // The request may have come from another node.
-        if record.body.len() > STRONG_VALUE_BYTES_MAX || !record.is_whole() {
+        if record.body.len() > STRONG_VALUE_BYTES_MAX || !record.is_intact() {
             return Err(WriteError::ValueTooLarge(STRONG_VALUE_BYTES_MAX));
         }
         Ok(record)

@@ -16,7 +16,7 @@ use crate::families::feed::Cause;
 use crate::write::merge::Via;
 use crate::{Causal, Change, StorageError, Store, WriteError};
 use kvs_core::model::{Content, Key, Record, Timestamp};
-use kvs_core::proto::context::Context;
+use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::quorum::{Ballot, Base, Head, Proposal, Register, Roster, Vote};
 
 /// A register with more values is worked on outside the runtime's threads.
@@ -185,7 +185,7 @@ impl Votes<'_> {
         let is_news = |(_, record): &(Key, Record)| !context.contains(record.header.dot);
         let is_valid = |(key, record): &(Key, Record)| {
             key.is_strong()
-                && record.is_whole()
+                && record.is_intact()
                 && record.header.version.timestamp <= Timestamp::YEAR_2201
         };
         let records: Vec<_> = records.into_iter().filter(is_news).filter(is_valid).collect();
@@ -282,7 +282,7 @@ impl Group<'_> {
         head: Head,
         made: Made,
     ) -> Result<bool, WriteError> {
-        let unseen = Context::from_iter(head.writes()).without(&self.context);
+        let unseen = CausalContext::from_iter(head.writes()).without(&self.context);
         let news = made.records.iter().filter(|(_, it)| !self.has_seen(it.header.dot)).count();
         // A copy that has missed earlier writes needs the whole state. With the changes alone, it
         // could later take a value that they have deleted.

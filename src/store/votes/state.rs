@@ -169,7 +169,7 @@ impl<'a> RegisterState<'a> {
         let is_valid = key.is_strong()
             && header.content != Content::Tombstone
             && header.version.timestamp <= self.head.latest
-            && record.is_whole();
+            && record.is_intact();
         if is_valid { Ok(record) } else { Err(StorageError::damaged(key.as_str(), "invalid vote")) }
     }
 

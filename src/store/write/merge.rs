@@ -16,10 +16,10 @@ use crate::families::feed::Cause;
 use crate::families::records::{Draft, NewValue, has_value};
 use crate::families::stored::{Marks, Stored};
 use crate::{Applied, Causal, Shared, StorageError, WriteError};
-use kvs_core::model::ancestry::Kinship;
+use kvs_core::model::ancestry::Causality;
 use kvs_core::model::{Content, Dot, Header, Key, Record, SiteNumber};
-use kvs_core::proto::context::Context;
-use kvs_core::proto::wire::Outline;
+use kvs_core::proto::context::CausalContext;
+use kvs_core::proto::wire::HeaderOnly;
 
 /// Removed values are copied into reports. Once a group is this large, it leaves further removals
 /// to the next one.
@@ -35,7 +35,7 @@ pub enum Via {
     },
     Session {
         /// The peer's context, copied before it read any of the records.
-        seen: Arc<Context>,
+        seen: Arc<CausalContext>,
     },
     /// From a state that a majority of the voters has accepted.
     Quorum,
@@ -67,7 +67,7 @@ impl Group<'_> {
     pub fn merge(
         &mut self,
         records: Vec<(Key, Record)>,
-        outlines: Vec<Outline>,
+        headers: Vec<HeaderOnly>,
         via: &Via,
     ) -> Result<Applied, WriteError> {
         // The clock may have been stepped since the session was opened.
@@ -78,9 +78,9 @@ impl Group<'_> {
             records.len() > CACHED_MAX && matches!(via, Via::Session { .. });
         let is_low = self.shared.require_space().is_err();
         let records = records.into_iter().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
-        let outlines = outlines.into_iter().map(|(key, header)| (key, header.map(|h| (h, None))));
+        let headers = headers.into_iter().map(|(key, header)| (key, header.map(|h| (h, None))));
         let mut applied = Applied::default();
-        for (key, sent) in records.chain(outlines) {
+        for (key, sent) in records.chain(headers) {
             let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
             let reception = match (via, write) {
                 (Via::Push { .. }, Some((dot, _))) if !self.has_room_for(dot) => Reception::Lacking,
@@ -234,10 +234,10 @@ impl Group<'_> {
         // tombstone was dropped.
         let apart = winner.version.timestamp.since(lost.version.timestamp);
         let may_forget = winner.ancestry.is_full() || apart >= self.shared.settings.tombstones_kept;
-        match winner.kinship(lost) {
-            Kinship::Descends => None,
-            Kinship::Unrelated if may_forget && !is_unseen => Some(Causal::Unknown),
-            Kinship::Unrelated | Kinship::Forked => Some(Causal::Concurrent),
+        match winner.causality(lost) {
+            Causality::Descends => None,
+            Causality::Unrelated if may_forget && !is_unseen => Some(Causal::Unknown),
+            Causality::Unrelated | Causality::Forked => Some(Causal::Concurrent),
         }
     }
 

@@ -13,7 +13,7 @@ use crate::feed::Scope;
 use crate::read::digest::tag_of;
 use crate::{Change, StorageError, Store, WriteError};
 use kvs_core::model::{Content, Key, Prefix, Tags, Version};
-use kvs_core::proto::digest::Sum;
+use kvs_core::proto::merkle::Sum;
 
 const STEP_KEYS: usize = 256;
 

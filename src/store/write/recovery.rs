@@ -159,7 +159,7 @@ impl Writer {
         if identity != Some(shared.identity) {
             return Err(StorageError::Corrupt("they belong to another node".to_owned()));
         }
-        let key = &shared.digest_key;
+        let key = &shared.merkle_key;
         let tree = Tree::build(engine, key)?;
         *lock(&shared.saved_digest) = SavedDigest::load(engine, key)?.0;
         // If the feed was dropped, skipping a position tells its readers that they missed something.
@@ -168,7 +168,7 @@ impl Writer {
             Window::open(engine, &shared.clock, shared.settings.boot.as_deref(), begin_min)?;
         let mut bookkeeping = Bookkeeping::load(engine)?;
         let sum = tree.digest.root().all;
-        bookkeeping.marker = bookkeeping.marker.vouch(shared.settings.digest_key, sum)?;
+        bookkeeping.marker = bookkeeping.marker.vouch(shared.settings.merkle_key, sum)?;
         shared.publish_bookkeeping(&bookkeeping);
         shared.votes.reload(engine)?;
         let knowledge = Knowledge::load(engine)?;
@@ -188,7 +188,7 @@ impl Writer {
         let shared = &self.shared;
         match heal(shared.engine.as_ref(), &shared.clock, shared.settings.cluster.is_some()) {
             Ok(Kept::Everything) => None,
-            Ok(Kept::Context | Kept::Records) => {
+            Ok(Kept::CausalContext | Kept::Records) => {
                 shared.outlived.cancel();
                 Some(UNTIL_STOPPED)
             }

@@ -10,18 +10,18 @@ use crate::families::stored::{Marks, Stored};
 use crate::read::digest::visit_headers;
 use crate::{StorageError, checked_key};
 use kvs_core::model::{Header, Key};
-use kvs_core::proto::context::Context;
+use kvs_core::proto::context::CausalContext;
 
 impl Group<'_> {
     /// Switches to a new actor and forgets the `unsure` dots, which may each have been used twice.
     /// The records keep their versions, so the outcome of merges does not change.
-    pub fn restamp_unsure(&mut self, mut unsure: Context) -> Result<(), StorageError> {
+    pub fn restamp_unsure(&mut self, mut unsure: CausalContext) -> Result<(), StorageError> {
         let last = self.pending.stamps.last.take();
         if unsure.is_empty() {
             return Ok(());
         }
         let Self { now, uptime, shared, .. } = *self;
-        let mut kept = Context::default();
+        let mut kept = CausalContext::default();
         let is_wrong = |header: &Header, marks: Marks| {
             let age = match marks.written_after {
                 // A site may have started without a clock.

@@ -23,7 +23,7 @@ use crate::engine::Engine;
 use crate::families::{CommitError, Group, Pending};
 use crate::read::digest::{Summand, Tree};
 use crate::{Obstacle, Shared, StorageError, WriteError, lock};
-use kvs_core::proto::digest::Delta;
+use kvs_core::proto::merkle::Delta;
 
 /// A group stops taking jobs once it has read and written this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;

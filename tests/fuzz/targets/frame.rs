@@ -8,13 +8,13 @@ use std::task::{self, Poll};
 use bytes::Bytes;
 use kvs_cluster::peer::{Counters, FRAME_BYTES_MAX, Stream, decode_member, encode_member};
 use kvs_core::model::{Dot, Header, Member, NodeId, Timestamp};
-use kvs_core::proto::context::{Context, Run};
-use kvs_core::proto::digest::Sum;
+use kvs_core::proto::context::{CausalContext, Run};
+use kvs_core::proto::merkle::Sum;
 use kvs_core::proto::sketch::Sketch;
 use kvs_core::proto::wire::bulk::{self, Bulk, SessionMessage, WantedValue};
 use kvs_core::proto::wire::{
-    self, BlockSummary, CutRange, Given, Outline, Push, Pushed, Range, Request, Response, Wanted,
-    WantedMode, WireRecord,
+    self, BlockSummary, CutRange, HeaderOnly, Push, Pushed, Range, RecordBatch, Request, Response,
+    Wanted, WantedMode, WireRecord,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -148,28 +148,28 @@ fn decode_all(message: &[u8]) {
     match decode::<Request>(message).inspect(check_parts) {
         Some(Request::Bulk(Bulk::Part(records))) => {
             let fits = records.iter().all(|(list, _)| *list == 0);
-            let mut request = Request::Give(Vec::new());
+            let mut request = Request::Records(Vec::new());
             assert_eq!(bulk::join(&mut request, records).is_ok(), fits);
             request.records().into_iter().flat_map(std::mem::take).for_each(check);
         }
-        Some(Request::Give(records)) => records.into_iter().for_each(check),
+        Some(Request::Records(records)) => records.into_iter().for_each(check),
         Some(Request::Sums(_, sums)) => {
             let mut rebuilt = context().shared(&sums);
             rebuilt.extend(context().difference(&sums));
             assert_eq!(rebuilt, context(), "each run is either shared or sent");
         }
         Some(Request::Runs(runs)) => {
-            let context = Context::from_iter(runs);
-            assert_eq!(context.runs().collect::<Context>(), context);
+            let context = CausalContext::from_iter(runs);
+            assert_eq!(context.runs().collect::<CausalContext>(), context);
         }
         _ => {}
     }
-    let given = match decode::<Response>(message).inspect(check_parts) {
-        Some(Response::Given(given)) => given,
-        Some(Response::Decoded { given, .. }) => vec![given],
+    let batch = match decode::<Response>(message).inspect(check_parts) {
+        Some(Response::Records(batch)) => batch,
+        Some(Response::Decoded { batch, .. }) => vec![batch],
         _ => Vec::new(),
     };
-    given.into_iter().flat_map(|given| given.records).for_each(check);
+    batch.into_iter().flat_map(|batch| batch.records).for_each(check);
 }
 
 fn decode<T>(bytes: &[u8]) -> Option<T>
@@ -206,7 +206,7 @@ fn check_parts<M: SessionMessage + Clone + PartialEq + Debug>(message: &M) {
 fn check(record: WireRecord) {
     let (key, header): (_, Header) = (record.key.clone(), record.header.clone());
     if let Ok((checked, record)) = record.checked() {
-        assert!(checked == key && record.header == header && record.is_whole());
+        assert!(checked == key && record.header == header && record.is_intact());
         record::laws(&key, &record);
     }
 }
@@ -232,7 +232,7 @@ fn range(to: Option<&'static [u8]>) -> Range {
     Range { from: Bytes::from_static(b"a"), to: to.map(Bytes::from_static) }
 }
 
-fn outline() -> Outline {
+fn header_only() -> HeaderOnly {
     let WireRecord { key, header, .. } = record::sample(&[7; 40]);
     (key, Some(header))
 }
@@ -249,15 +249,15 @@ fn requests() -> Vec<Request> {
         Request::Open(NOW),
         Request::Sums(NOW, context().sums()),
         Request::Runs(context().runs().collect()),
-        Request::Begin { report: super::session::report(3), root: Sum::default() },
+        Request::Begin { summary: super::session::summary(3), root: Sum::default() },
         Request::Cut(vec![(range(None), 3), (range(Some(b"b")), 1)]),
         Request::Want(vec![wanted(WantedMode::Only), wanted(WantedMode::AllBut)]),
-        Request::Give(vec![record::sample(b"{}"), record::sample(&[7; 40])]),
-        Request::End { report: super::session::report(4) },
-        Request::Offer(vec![outline(), (outline().0, None)]),
+        Request::Records(vec![record::sample(b"{}"), record::sample(&[7; 40])]),
+        Request::End { summary: super::session::summary(4) },
+        Request::Offer(vec![header_only(), (header_only().0, None)]),
         Request::Sketch { level: 2, symbols: 16 },
         Request::WantSketched { ranges: vec![range(Some(b"b")), range(None)], sketch: sketch() },
-        Request::WantKeys(vec![outline().0]),
+        Request::WantKeys(vec![header_only().0]),
     ]
 }
 
@@ -266,36 +266,37 @@ fn responses() -> Vec<Response> {
     let children = vec![child.clone(), child];
     let records = vec![record::sample(b"{}")];
     let resume = Some(Bytes::from_static(b"app/y"));
-    let given = Given { records, outlines: vec![outline()], unknown: vec![0, 300], resume };
+    let batch =
+        RecordBatch { records, headers: vec![header_only()], unknown: vec![0, 300], resume };
     vec![
         Response::Opened(NOW),
         Response::Sums(NOW, context().sums()),
         Response::Runs(context().runs().collect()),
         Response::WrongClock,
-        Response::Begun { report: super::session::report(3), root: Sum::default() },
-        Response::Pieces(vec![
+        Response::Begun { summary: super::session::summary(3), root: Sum::default() },
+        Response::Subranges(vec![
             CutRange::Children { level: 2, children },
             CutRange::Ids(vec![[9; 8]]),
         ]),
-        Response::Given(vec![given.clone()]),
-        Response::Taken,
-        Response::Ended(super::session::report(4)),
+        Response::Records(vec![batch.clone()]),
+        Response::Stored,
+        Response::Ended(super::session::summary(4)),
         Response::Failed("why".to_owned()),
         Response::Busy,
         Response::Paused("why".to_owned()),
         Response::Sketched(sketch()),
-        Response::Decoded { given, rest: vec![outline().0], lacking: vec![[8; 8]] },
+        Response::Decoded { batch, rest: vec![header_only().0], lacking: vec![[8; 8]] },
         Response::Undecoded(300),
     ]
 }
 
 fn bulks() -> [Bulk; 4] {
-    let (key, header) = outline();
+    let (key, header) = header_only();
     [
         Bulk::Part(vec![(0, record::sample(b"{}")), (0, record::sample(&[7; 40]))]),
         Bulk::Fetch(vec![WantedValue { key, hash: [4; 32], offset: 1 << 14 }]),
         Bulk::Value { header, offset: 1 << 14 },
-        Bulk::Piece(Bytes::from_static(&[7; 40])),
+        Bulk::Chunk(Bytes::from_static(&[7; 40])),
     ]
 }
 
@@ -304,16 +305,16 @@ fn pushed(WireRecord { key, header, body }: WireRecord) -> Pushed {
 }
 
 fn pushes() -> [Push; 3] {
-    let outlined = Pushed { body: None, replaced: None, ..pushed(record::sample(&[7; 40])) };
+    let without_values = Pushed { body: None, replaced: None, ..pushed(record::sample(&[7; 40])) };
     [
-        Push::Records { now: NOW, records: vec![pushed(record::sample(b"{}")), outlined] },
-        Push::Report(super::session::report(2)),
+        Push::Records { now: NOW, records: vec![pushed(record::sample(b"{}")), without_values] },
+        Push::Summary(super::session::summary(2)),
         Push::Heartbeat,
     ]
 }
 
-fn context() -> Context {
-    Context::from_iter([
+fn context() -> CausalContext {
+    CausalContext::from_iter([
         Run::up_to(Dot::new(7, 300)),
         Run(Dot::new(u64::MAX - 1, 5), Dot::new(u64::MAX, u64::MAX)),
     ])

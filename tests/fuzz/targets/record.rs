@@ -83,7 +83,7 @@ fn disk(bytes: &[u8]) {
 
 /// Checks the properties that every record must have.
 pub fn laws(key: &Key, record: &Record) {
-    assert!(record.is_whole());
+    assert!(record.is_intact());
     let hash = record.header.hash();
     assert!(!record.header.beats(Some(&record.header)));
     assert!(record.header.beats(None));

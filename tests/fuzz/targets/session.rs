@@ -7,17 +7,17 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use kvs_core::model::member::Report;
+use kvs_core::model::member::StoreSummary;
 use kvs_core::model::{Content, Dot, Header, Key, NodeId, Record, Timestamp};
-use kvs_core::proto::digest::Sum;
+use kvs_core::proto::merkle::Sum;
 use kvs_core::proto::reconcile::{
     Initiator, Replica, Responder, SessionError, SessionLimits, Step,
 };
 use kvs_core::proto::sketch::Sketch;
 use kvs_core::proto::wire::bulk::Bulk;
 use kvs_core::proto::wire::{
-    self, BlockSummary, CutRange, FRAME_BYTES_MAX, Given, Outline, Range, Request, Response,
-    Wanted, WantedMode, WireRecord,
+    self, BlockSummary, CutRange, FRAME_BYTES_MAX, HeaderOnly, Range, RecordBatch, Request,
+    Response, Wanted, WantedMode, WireRecord,
 };
 use kvs_runtime::clock::{Clock, Source};
 use kvs_runtime::telemetry::Metrics;
@@ -80,7 +80,7 @@ impl Side {
             superseded_bytes_max: 1 << 20,
             free_bytes_min: 0,
             boot: None,
-            digest_key: [5; 32],
+            merkle_key: [5; 32],
             ..Settings::default()
         };
         let engine = Arc::new(Memory::default());
@@ -91,9 +91,14 @@ impl Side {
         Self { store, engine }
     }
 
-    fn report(&self) -> Report {
+    fn summary(&self) -> StoreSummary {
         let root = self.store.sessions().root();
-        Report { fingerprint: root.fingerprint(), records: root.count, now: still(), ..report(0) }
+        StoreSummary {
+            fingerprint: root.fingerprint(),
+            records: root.count,
+            now: still(),
+            ..summary(0)
+        }
     }
 
     async fn apply(&self, records: Vec<(Key, Record)>) {
@@ -124,7 +129,7 @@ impl Side {
         let visit = &mut |key: &[u8], _: &[u8]| {
             let key = Key::from_bytes(key).expect("a key");
             let record = self.store.record_now(&key).expect("readable").expect("it is there");
-            assert!(record.is_whole(), "the bytes of {key} match their hash");
+            assert!(record.is_intact(), "the bytes of {key} match their hash");
             count += 1;
             internal += u64::from(key.is_internal());
             ControlFlow::Continue(())
@@ -158,8 +163,13 @@ impl Side {
     }
 }
 
-pub fn report(records: u64) -> Report {
-    Report { fingerprint: [7; 32], records, now: Timestamp::saturating(5), ..Report::default() }
+pub fn summary(records: u64) -> StoreSummary {
+    StoreSummary {
+        fingerprint: [7; 32],
+        records,
+        now: Timestamp::saturating(5),
+        ..StoreSummary::default()
+    }
 }
 
 /// One side of a running session.
@@ -170,9 +180,9 @@ struct Merging {
 }
 
 impl Merging {
-    async fn merge(&mut self, records: Vec<(Key, Record)>, outlines: Vec<Outline>) -> Applied {
-        assert!(records.iter().all(|(_, it)| it.is_whole()), "only authentic records merge");
-        let applied = self.exchange.apply(records, outlines).await.expect("memory does not fail");
+    async fn merge(&mut self, records: Vec<(Key, Record)>, headers: Vec<HeaderOnly>) -> Applied {
+        assert!(records.iter().all(|(_, it)| it.is_intact()), "only authentic records merge");
+        let applied = self.exchange.apply(records, headers).await.expect("memory does not fail");
         self.lacking.extend(applied.lacking.iter().cloned());
         applied
     }
@@ -250,7 +260,7 @@ const SIZES: [SessionLimits; 3] = [
         ranges_max: 3,
         ids_max: 5,
         records_bytes_max: 900,
-        outlined_bytes_min: 20,
+        header_only_bytes_min: 20,
         sketched_min: 4,
         sketched_max: 60,
         blocks_max: 6,
@@ -261,7 +271,7 @@ const SIZES: [SessionLimits; 3] = [
         ranges_max: 1,
         ids_max: 64,
         records_bytes_max: 1,
-        outlined_bytes_min: 1,
+        header_only_bytes_min: 1,
         sketched_min: 4,
         sketched_max: 1000,
         blocks_max: 2,
@@ -291,14 +301,14 @@ impl Session<'_> {
         let mut theirs = self.responder.exchange(&second, &first).await;
         let mut initiator = Initiator::new(self.initiator_limits, ours.exchange.theirs());
         loop {
-            let step = initiator.poll(&self.initiator.store.sessions(), self.initiator.report());
+            let step = initiator.poll(&self.initiator.store.sessions(), self.initiator.summary());
             let mut request = match step {
                 Ok(Step::Apply(records)) => {
                     initiator.tell_absent(&ours.merge(records, Vec::new()).await.absent);
                     continue;
                 }
-                Ok(Step::ApplyOutlines(outlines)) => {
-                    let applied = ours.merge(Vec::new(), outlines).await;
+                Ok(Step::ApplyHeaders(headers)) => {
+                    let applied = ours.merge(Vec::new(), headers).await;
                     initiator.tell_absent(&applied.absent);
                     continue;
                 }
@@ -339,7 +349,7 @@ impl Session<'_> {
 
     async fn answer(&self, side: &mut Merging, request: Request) -> Option<Response> {
         let responder = Responder {
-            report: self.responder.report(),
+            summary: self.responder.summary(),
             seen: side.exchange.theirs(),
             limits: self.responder_limits,
         };
@@ -347,15 +357,15 @@ impl Session<'_> {
             Ok(Step::Send(response)) => Some(response),
             Ok(Step::Done(_)) => {
                 side.fetch(self.initiator).await;
-                Some(Response::Ended(self.responder.report()))
+                Some(Response::Ended(self.responder.summary()))
             }
             Ok(Step::Apply(records)) => {
                 side.merge(records, Vec::new()).await;
-                Some(Response::Taken)
+                Some(Response::Stored)
             }
-            Ok(Step::ApplyOutlines(outlines)) => {
-                side.merge(Vec::new(), outlines).await;
-                Some(Response::Taken)
+            Ok(Step::ApplyHeaders(headers)) => {
+                side.merge(Vec::new(), headers).await;
+                Some(Response::Stored)
             }
             Err(error) => {
                 refused(&error);
@@ -440,19 +450,19 @@ fn change_request(script: &mut Script<'_>, request: &mut Request) {
         (0..script.byte() % 6).map(|_| wanted(script)).collect()
     };
     *request = match script.byte() % 10 {
-        0 => Request::Begin { report: report(script.number(8)), root: Sum::default() },
+        0 => Request::Begin { summary: summary(script.number(8)), root: Sum::default() },
         1 => Request::Cut((0..script.byte() % 6).map(|_| (range(script), script.byte())).collect()),
         2 => Request::Want(wants(script)),
         5 => Request::Open(still()),
-        6 => Request::Offer(outlines(script)),
+        6 => Request::Offer(headers(script)),
         7 => Request::Sketch { level: script.byte(), symbols: script.number(3) as u32 },
         8 => Request::WantSketched {
             ranges: (0..script.byte() % 4).map(|_| range(script)).collect(),
             sketch: any_sketch(script),
         },
         9 => Request::WantKeys(keys(script)),
-        3 => Request::Give((0..script.byte() % 6).map(|_| any_record(script)).collect()),
-        _ => Request::End { report: report(0) },
+        3 => Request::Records((0..script.byte() % 6).map(|_| any_record(script)).collect()),
+        _ => Request::End { summary: summary(0) },
     };
 }
 
@@ -470,17 +480,17 @@ fn any_sketch(script: &mut Script<'_>) -> Bytes {
     sketch.encode()
 }
 
-fn outlines(script: &mut Script<'_>) -> Vec<Outline> {
-    let outline = |script: &mut Script<'_>| {
+fn headers(script: &mut Script<'_>) -> Vec<HeaderOnly> {
+    let header_only = |script: &mut Script<'_>| {
         let WireRecord { key, header, .. } = any_record(script);
         (key, (script.byte() % 4 != 3).then_some(header))
     };
-    (0..script.byte() % 6).map(|_| outline(script)).collect()
+    (0..script.byte() % 6).map(|_| header_only(script)).collect()
 }
 
-fn any_given(script: &mut Script<'_>) -> Given {
-    Given {
-        outlines: Vec::new(),
+fn any_batch(script: &mut Script<'_>) -> RecordBatch {
+    RecordBatch {
+        headers: Vec::new(),
         records: (0..script.byte() % 4).map(|_| any_record(script)).collect(),
         unknown: vec![script.byte().into()],
         resume: (script.byte() % 2 == 1).then(|| range(script).from),
@@ -520,18 +530,18 @@ fn change_cut(script: &mut Script<'_>, cut: &mut CutRange) {
     }
 }
 
-fn change_given(script: &mut Script<'_>, given: &mut Given) {
+fn change_batch(script: &mut Script<'_>, batch: &mut RecordBatch) {
     match script.byte() % 8 {
-        0 => drop(given.records.pop()),
-        1 => given.records.push(any_record(script)),
-        2 => given.records.reverse(),
-        3 => given.unknown.push(script.number(4) as u32),
-        4 => given.unknown = (0..u32::from(script.byte())).collect(),
-        5 => given.resume = Some(range(script).from),
-        6 => given.resume = None,
+        0 => drop(batch.records.pop()),
+        1 => batch.records.push(any_record(script)),
+        2 => batch.records.reverse(),
+        3 => batch.unknown.push(script.number(4) as u32),
+        4 => batch.unknown = (0..u32::from(script.byte())).collect(),
+        5 => batch.resume = Some(range(script).from),
+        6 => batch.resume = None,
         _ => {
-            let at = script.below(given.records.len().max(1));
-            if let Some(record) = given.records.get_mut(at) {
+            let at = script.below(batch.records.len().max(1));
+            if let Some(record) = batch.records.get_mut(at) {
                 record.body = Bytes::copy_from_slice(script.bytes());
             }
         }
@@ -543,26 +553,26 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
         (0..3, _) => {}
         (3, _) => {
             *response = match script.byte() % 13 {
-                0 => Response::Begun { report: report(0), root: Sum::default() },
-                1 => Response::Pieces((0..script.byte() % 4).map(|_| any_cut(script)).collect()),
-                2 => Response::Given((0..script.byte() % 4).map(|_| any_given(script)).collect()),
+                0 => Response::Begun { summary: summary(0), root: Sum::default() },
+                1 => Response::Subranges((0..script.byte() % 4).map(|_| any_cut(script)).collect()),
+                2 => Response::Records((0..script.byte() % 4).map(|_| any_batch(script)).collect()),
                 8 => {
-                    let any = |script: &mut Script<'_>| Given {
-                        outlines: outlines(script),
-                        ..any_given(script)
+                    let any = |script: &mut Script<'_>| RecordBatch {
+                        headers: headers(script),
+                        ..any_batch(script)
                     };
-                    Response::Given((0..script.byte() % 4).map(|_| any(script)).collect())
+                    Response::Records((0..script.byte() % 4).map(|_| any(script)).collect())
                 }
                 9 => Response::Bulk(Bulk::Part(vec![(script.byte().into(), any_record(script))])),
                 10 => Response::Sketched(any_sketch(script)),
                 11 => Response::Undecoded(script.number(8)),
                 12 => Response::Decoded {
-                    given: Given { outlines: outlines(script), ..any_given(script) },
+                    batch: RecordBatch { headers: headers(script), ..any_batch(script) },
                     rest: keys(script),
                     lacking: ids(script),
                 },
-                3 => Response::Taken,
-                4 => Response::Ended(report(0)),
+                3 => Response::Stored,
+                4 => Response::Ended(summary(0)),
                 5 => Response::Failed(script.text()),
                 6 => Response::Paused(script.text()),
                 _ => Response::Busy,
@@ -575,22 +585,22 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
             bytes[at] ^= script.byte();
             *root = wire::decode(&bytes).unwrap_or_default();
         }
-        (_, Response::Pieces(pieces)) if !pieces.is_empty() => {
-            let at = script.below(pieces.len());
-            change_cut(script, &mut pieces[at]);
+        (_, Response::Subranges(subranges)) if !subranges.is_empty() => {
+            let at = script.below(subranges.len());
+            change_cut(script, &mut subranges[at]);
         }
-        (7, Response::Given(given)) => drop(given.pop()),
-        (_, Response::Given(given)) if !given.is_empty() => {
-            let at = script.below(given.len());
+        (7, Response::Records(batch)) => drop(batch.pop()),
+        (_, Response::Records(batch)) if !batch.is_empty() => {
+            let at = script.below(batch.len());
             match script.byte() % 3 {
-                0 => drop(given[at].outlines.pop()),
-                1 => given[at].outlines.extend(outlines(script)),
-                _ => change_given(script, &mut given[at]),
+                0 => drop(batch[at].headers.pop()),
+                1 => batch[at].headers.extend(headers(script)),
+                _ => change_batch(script, &mut batch[at]),
             }
         }
         (7, Response::Decoded { rest, .. }) => *rest = keys(script),
         (6, Response::Decoded { lacking, .. }) => lacking.extend(ids(script)),
-        (_, Response::Decoded { given, .. }) => change_given(script, given),
+        (_, Response::Decoded { batch, .. }) => change_batch(script, batch),
         _ => {}
     }
 }

@@ -17,7 +17,7 @@ use kvs_core::model::site::{ALL_KEYS, below, only};
 use kvs_core::model::{
     Content, ContentType, Dot, Header, Key, Prefix, SiteKey, SiteRecord, Timestamp,
 };
-use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::release::PROTOCOLS;
 use kvs_core::proto::site::{
     Ending, Hello, Holding, HubResponse, Inventory, Offer, Piece, Progress, Release, Sign,
@@ -178,7 +178,7 @@ impl World {
     }
 
     /// Returns what the thief must not change: records, and which writes of others count as seen.
-    fn protected(&self) -> (Vec<(Key, Header)>, Context) {
+    fn protected(&self) -> (Vec<(Key, Header)>, CausalContext) {
         let (store, number) = (&self.side.store, self.thief.number());
         let own = ["w/".to_owned(), format!(".kvs/lost/{number}/")];
         let status = key(&format!(".kvs/status/{number}/n1"));
@@ -269,8 +269,8 @@ fn attacks(World { side, thief, honest, .. }: &World) -> Vec<Vec<SiteRequest>> {
         side.store.record_now(&key("w/a")).expect("a good disk").expect("it is there").header;
     let holding = |at| Holding { key: key(at), id: [0; 8], dot: held.dot };
     let own = |at: &str, counter| offer(thief, at, counter);
-    let outline = |at, counter| Offer { body: None, ..own(at, counter) };
-    let mut touch = outline("w/a", 1);
+    let header_only = |at, counter| Offer { body: None, ..own(at, counter) };
+    let mut touch = header_only("w/a", 1);
     touch.header.parent = Some(held.version.uuid);
     touch.header.expires_at = Some(now());
     let mut delete = Offer { body: Some(Bytes::new()), ..own("w/a", 3) };
@@ -282,8 +282,8 @@ fn attacks(World { side, thief, honest, .. }: &World) -> Vec<Vec<SiteRequest>> {
     let claim = dots.map(|first| dots.map(|last| Run(first, last.next()))).concat();
     let report = |site: &SiteRecord| own(&format!(".kvs/lost/{}/1", site.number()), 1);
     let mut attacks = vec![
-        vec![Give(vec![touch, outline("w/a", 2), delete])],
-        vec![Give(vec![outline("w/b", 1)]), piece, Give(vec![outline("w/b", 1)])],
+        vec![Give(vec![touch, header_only("w/a", 2), delete])],
+        vec![Give(vec![header_only("w/b", 1)]), piece, Give(vec![header_only("w/b", 1)])],
         vec![Give((1..9).map(|counter| own("w/b", counter)).collect())],
         vec![Give(vec![own("w/b", 3600), offer(honest, "w/b", 1), report(honest), report(thief)])],
         vec![Claim(claim.clone()), Finish { now: now(), ending: Ending::Whole }, HasSeen(claim)],

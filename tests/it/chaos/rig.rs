@@ -315,12 +315,12 @@ impl Rig {
             let first = export.iter().zip(&exports[0]).find(|(theirs, ours)| theirs != ours);
             assert!(*export == exports[0], "{} exports other bytes: {first:?}", node.place.name);
         }
-        let digest_key = peer::secret(&self.testbed).digest_key();
+        let merkle_key = peer::secret(&self.testbed).merkle_key();
         for node in &mut self.nodes {
             node.stop().await;
         }
-        kill_writes::hold_the_same(&self.nodes, digest_key).await;
-        let store = kill_writes::opened(&self.nodes[0].place.data_dir(), digest_key);
+        kill_writes::hold_the_same(&self.nodes, merkle_key).await;
+        let store = kill_writes::opened(&self.nodes[0].place.data_dir(), merkle_key);
         let held = keys.iter().filter_map(|key| {
             let record =
                 store.record_now(&Key::parse(key).expect("a key")).expect("it is whole")?;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvs_core::model::Timestamp;
-use kvs_core::model::member::Report;
-use kvs_core::proto::digest::Sum;
+use kvs_core::model::member::StoreSummary;
+use kvs_core::proto::merkle::Sum;
 use kvs_core::proto::wire::{Request, Response};
 use kvs_runtime::clock::Clock;
 use reqwest::Method;
@@ -257,7 +257,7 @@ async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_r
             peer.send_push(&push(vec![record])).await.expect("an answer");
         } else {
             let now = Clock::system().now();
-            let report = Report {
+            let summary = StoreSummary {
                 fingerprint: [0; 32],
                 records: 0,
                 syncing: false,
@@ -266,8 +266,8 @@ async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_r
             };
             let session = opening(late).into_iter().chain([
                 Request::Runs(Vec::new()),
-                Request::Begin { report, root: Sum::default() },
-                Request::End { report },
+                Request::Begin { summary, root: Sum::default() },
+                Request::End { summary },
             ]);
             assert!(matches!(peer.says(session).await.last(), Some(Response::Ended(_))));
         }

@@ -487,7 +487,7 @@ async fn a_member_whose_disk_fails_catches_up_by_itself() {
     for node in &mut nodes {
         node.stop().await;
     }
-    hold_the_same(&nodes, peer::secret(&testbed).digest_key()).await;
+    hold_the_same(&nodes, peer::secret(&testbed).merkle_key()).await;
 }
 
 /// A small file system, unmounted on drop.

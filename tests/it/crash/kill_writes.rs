@@ -19,26 +19,26 @@ const CLUSTER_ROUNDS: usize = 6;
 const ACKS_MAX: usize = 400;
 
 /// Opens a stopped node's store.
-pub fn opened(data_dir: &Path, digest_key: [u8; 32]) -> Store {
+pub fn opened(data_dir: &Path, merkle_key: [u8; 32]) -> Store {
     let engine =
         Rocks::open(&data_dir.join(DATABASE_DIR), 8 << 20, true).expect("the database opens");
-    let settings = Settings { digest_key, ..Settings::default() };
+    let settings = Settings { merkle_key, ..Settings::default() };
     let opened = Store::open(Arc::new(engine), Clock::system(), Metrics::new(), &settings);
     opened.expect("the store opens").0
 }
 
 /// Recomputes a stopped node's fingerprint from its records.
-pub fn recomputed(data_dir: &Path, digest_key: [u8; 32]) -> String {
+pub fn recomputed(data_dir: &Path, merkle_key: [u8; 32]) -> String {
     let recomputed =
-        opened(data_dir, digest_key).recomputed_fingerprint().expect("every record is whole");
+        opened(data_dir, merkle_key).recomputed_fingerprint().expect("every record is whole");
     blake3::Hash::from_bytes(recomputed).to_hex().to_string()
 }
 
 /// Checks that stopped nodes have the same lasting values and correct digests.
-pub async fn hold_the_same(nodes: &[Node], digest_key: [u8; 32]) {
+pub async fn hold_the_same(nodes: &[Node], merkle_key: [u8; 32]) {
     let mut all = Vec::new();
     for node in nodes {
-        let store = opened(&node.place.data_dir(), digest_key);
+        let store = opened(&node.place.data_dir(), merkle_key);
         let recomputed = store.recomputed_fingerprint().expect("every record is whole");
         assert_eq!(recomputed, store.fingerprint(), "the digest of {}", node.place.name);
         let page = store.scan(&Prefix::all(), None, usize::MAX, None).await;
@@ -112,7 +112,7 @@ async fn kill_again_and_again(testbed: &Testbed, rounds: usize) {
 #[ignore = "slow"]
 async fn a_member_killed_under_load_comes_back_with_every_acknowledged_write() {
     let testbed = Testbed::clustered();
-    let key = peer::secret(&testbed).digest_key();
+    let key = peer::secret(&testbed).merkle_key();
     let mut load = Load::default();
     let mut rng = Clock::system().rng();
     let mut cluster = testbed.cluster(2).await;

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use kvs_core::model::member::Report;
+use kvs_core::model::member::StoreSummary;
 use kvs_core::model::{Content, Dot, Header, Timestamp};
 use kvs_core::proto::context::Run;
-use kvs_core::proto::digest::Sum;
+use kvs_core::proto::merkle::Sum;
 use kvs_core::proto::wire::{
-    self, BlockSummary, CutRange, Given, Push, PushAnswer, RUNS_MAX, Range, Request, Response,
-    Wanted, WantedMode, WireRecord,
+    self, BlockSummary, CutRange, Push, PushAnswer, RUNS_MAX, Range, RecordBatch, Request,
+    Response, Wanted, WantedMode, WireRecord,
 };
 use kvs_runtime::clock::Clock;
 use tokio::io::AsyncWriteExt;
@@ -312,8 +312,8 @@ async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
                 Run(last, last),
                 Run(last, first),
             ]),
-            Request::Begin { report: report(), root: Sum::default() },
-            Request::End { report: report() },
+            Request::Begin { summary: summary(), root: Sum::default() },
+            Request::End { summary: summary() },
         ])
     };
     assert!(has_failed(&peer.says(session(Timestamp::MAX)).await));
@@ -459,8 +459,8 @@ async fn the_node_refuses_a_record_whose_bytes_do_not_match_its_header() {
     }
     for forged in forged() {
         let before = refused(node, "malformed").await;
-        let begin = Request::Begin { report: report(), root: Sum::default() };
-        let answers = peer.ask(&[begin, Request::Give(vec![forged])]).await;
+        let begin = Request::Begin { summary: summary(), root: Sum::default() };
+        let answers = peer.ask(&[begin, Request::Records(vec![forged])]).await;
         assert!(matches!(answers[0], Response::Begun { .. }));
         assert!(matches!(&answers[1], Response::Failed(why) if why.contains("forged/value")));
         grows(node, "kvs_peer_refused_total", &[("reason", "malformed")], before).await;
@@ -486,7 +486,7 @@ async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestam
     };
     let [near, far] = [50, 600].map(|s| Clock::system().now().plus(Duration::from_secs(s)));
     assert_eq!(push_at("near", near).await, Some(PushAnswer::Durable));
-    assert_eq!(push_at("far", far).await, Some(PushAnswer::NotTaken));
+    assert_eq!(push_at("far", far).await, Some(PushAnswer::NotStored));
     assert_eq!(node.client.metric("kvs_pushes_untaken_total", &[]).await, 1);
     let [_, sums] = opening(far);
     let answers = peer.says([Request::Open(far), sums]).await;
@@ -497,8 +497,13 @@ async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestam
     cluster.converged().await;
 }
 
-fn report() -> Report {
-    Report { fingerprint: [7; 32], records: 1, now: Clock::system().now(), ..Report::default() }
+fn summary() -> StoreSummary {
+    StoreSummary {
+        fingerprint: [7; 32],
+        records: 1,
+        now: Clock::system().now(),
+        ..StoreSummary::default()
+    }
 }
 
 #[tokio::test]
@@ -525,13 +530,16 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
     for range in &ranges {
         for level in [0, 1, 200, 255] {
             let answers = peer.ask(&[Request::Cut(vec![(range.clone(), level)])]).await;
-            assert!(matches!(answers[0], Response::Pieces(_) | Response::Failed(_)), "{range:?}");
+            assert!(
+                matches!(answers[0], Response::Subranges(_) | Response::Failed(_)),
+                "{range:?}"
+            );
         }
         for mode in [WantedMode::Only, WantedMode::AllBut] {
-            let ids = vec![kvs_core::proto::digest::ShortId::default(); 1000];
+            let ids = vec![kvs_core::proto::merkle::ShortId::default(); 1000];
             let wanted = Wanted { range: range.clone(), ids, mode };
             let answers = peer.ask(&[Request::Want(vec![wanted.clone(), wanted])]).await;
-            assert!(matches!(answers[0], Response::Given(_) | Response::Failed(_)), "{range:?}");
+            assert!(matches!(answers[0], Response::Records(_) | Response::Failed(_)), "{range:?}");
         }
     }
     let before = refused(node, "malformed").await;
@@ -539,7 +547,7 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
     assert!(matches!(peer.ask(&[many]).await[0], Response::Failed(_)));
     grows(node, "kvs_peer_refused_total", &[("reason", "malformed")], before).await;
     // End a session and send a comparison without opening one first.
-    let end = Request::End { report: report() };
+    let end = Request::End { summary: summary() };
     assert!(matches!(peer.ask(std::slice::from_ref(&end)).await[..], [Response::Failed(_)]));
     assert!(has_failed(&peer.says([end]).await));
     for n in 0..300 {
@@ -559,23 +567,23 @@ async fn a_session_ends_when_a_member_lies() {
         let mut root = Sum::default();
         root.count = 1000;
         if matches!(request, Request::Begin { .. }) {
-            let begun = Response::Begun { report: report(), root };
+            let begun = Response::Begun { summary: summary(), root };
             return Some(wire::encode(&begun));
         }
         let mut forged = record("forged/lie", b"good");
         forged.body = b"evil"[..].into();
-        let given = |records, unknown| Given { records, unknown, ..Given::default() };
+        let batch = |records, unknown| RecordBatch { records, unknown, ..RecordBatch::default() };
         let child = BlockSummary { short: 1, count: u64::MAX, low: [7; 16] };
         let children =
             |level, count| CutRange::Children { level, children: vec![child.clone(); count] };
         let lie = match turn.fetch_add(1, Ordering::SeqCst) % 9 {
-            0 => Response::Pieces(Vec::new()),
-            1 => Response::Pieces(vec![children(0, 1)]),
-            2 => Response::Pieces(vec![children(255, 5000)]),
-            3 => Response::Given(vec![given(vec![forged], Vec::new())]),
-            4 => Response::Given(vec![given(Vec::new(), vec![u32::MAX]); 3]),
-            5 => Response::Taken,
-            6 => Response::Ended(report()),
+            0 => Response::Subranges(Vec::new()),
+            1 => Response::Subranges(vec![children(0, 1)]),
+            2 => Response::Subranges(vec![children(255, 5000)]),
+            3 => Response::Records(vec![batch(vec![forged], Vec::new())]),
+            4 => Response::Records(vec![batch(Vec::new(), vec![u32::MAX]); 3]),
+            5 => Response::Stored,
+            6 => Response::Ended(summary()),
             7 => Response::Failed("\u{1b}[31m\nno".repeat(1000)),
             _ => return Some(noise(3000, 1).to_vec()),
         };

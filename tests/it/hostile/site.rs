@@ -256,9 +256,9 @@ async fn a_small_frame_cannot_make_the_hub_copy_a_large_value_again_and_again() 
     let value = Bytes::from(format!("\"{}\"", "a".repeat(1_000_000)));
     hub.client.put_json("/kv/shops/1/large", value.clone()).await.expect(201);
     let mut thief = Thief::connect(&steal(&hub, "100000000")).await;
-    let outline = |_| Offer { body: None, ..thief.write("shops/1/large", value.clone()) };
-    let outlines = (0..200).map(outline).collect();
-    let copies = thief.give(outlines).await.into_iter().filter(|it| *it == Uptake::Held).count();
+    let header_only = |_| Offer { body: None, ..thief.write("shops/1/large", value.clone()) };
+    let headers = (0..200).map(header_only).collect();
+    let copies = thief.give(headers).await.into_iter().filter(|it| *it == Uptake::Held).count();
     assert!((1..=2).contains(&copies), "{copies} copies");
 }
 

@@ -36,7 +36,7 @@ enum Rule {
     /// It ends by uniting them.
     Unite,
     /// It does so only if it has compared every key.
-    Whole,
+    Complete,
     /// A node reports a write of its own that loses.
     Report,
 
@@ -111,7 +111,7 @@ fn every_rule_is_needed() {
         (Rule::Replaced, Setting::Plain),
         (Rule::CopyFirst, Setting::Plain),
         (Rule::Unite, Setting::Plain),
-        (Rule::Whole, Setting::Plain),
+        (Rule::Complete, Setting::Plain),
         (Rule::Report, Setting::Plain),
         (Rule::High, Setting::OneClock),
         (Rule::Agree, Setting::OneClock),

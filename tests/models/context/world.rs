@@ -257,7 +257,7 @@ impl World {
     /// only if it `is_told` so.
     pub fn close(&mut self, at: usize, is_told: bool) {
         let Session { ends: [a, b], openings, stages } = self.sessions.remove(at);
-        if stages == [Stage::Done; KEYS] || !self.obeys(Rule::Whole) {
+        if stages == [Stage::Done; KEYS] || !self.obeys(Rule::Complete) {
             self.unite(b, &openings[0]);
             if is_told {
                 self.unite(a, &openings[1]);

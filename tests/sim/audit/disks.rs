@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kvs_core::model::ancestry::Kinship;
+use kvs_core::model::ancestry::Causality;
 use kvs_core::model::{Content, Dot, Header, Key, NodeId, Timestamp, Version};
 use tokio::time::Instant;
 
@@ -135,7 +135,7 @@ impl Audit {
             let may_fall =
                 is_ahead && (!self.writes[&id(old)].is_shared || self.restored.contains(&id(old)));
             require(!falls || may_fall, "is not later than what it replaced");
-            let knows = is_restamp || new.kinship(old) == Kinship::Descends;
+            let knows = is_restamp || new.causality(old) == Causality::Descends;
             require(knows, "does not descend from what it replaced");
             if is_restamp && let Err(what) = self.check_restamp(commit, key, old, new) {
                 require(false, what);

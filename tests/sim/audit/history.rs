@@ -71,7 +71,7 @@ impl Audit {
             let what = format!("node {slot} shows {revision:?}, but {by:?} followed it");
             self.violated(Some(key), &what);
         }
-        let is_whole = |body| Record { header: header.clone(), body }.is_whole();
+        let is_whole = |body| Record { header: header.clone(), body }.is_intact();
         if !revision.body.clone().is_some_and(is_whole) {
             let what =
                 format!("a revision of node {slot} has lost its bytes: {}", described(header));

@@ -1,7 +1,7 @@
 //! Derives the superseded-write reports that each commit must contain from the disk's history, and
 //! checks that the node produces exactly those.
 
-use kvs_core::model::ancestry::Kinship;
+use kvs_core::model::ancestry::Causality;
 use kvs_core::model::{Content, Header, Key, Record};
 use kvs_store::{Causal, Superseded, SupersededPage};
 
@@ -92,12 +92,12 @@ impl Audit {
         // A process has seen its own earlier writes, even those that had lost by then.
         let is_successor =
             |write: &Header| write.dot.actor == lost.dot.actor && write.dot > lost.dot;
-        let wrong = match winner.kinship(lost) {
-            Kinship::Descends if knew || line().any(is_successor) => return None,
-            Kinship::Descends => "is lost in silence to",
+        let wrong = match winner.causality(lost) {
+            Causality::Descends if knew || line().any(is_successor) => return None,
+            Causality::Descends => "is lost in silence to",
             _ if knew && !winner.ancestry.is_full() => "counts as concurrent with its successor",
-            Kinship::Forked => return Some(&[Causal::Concurrent]),
-            Kinship::Unrelated => return Some(&[Causal::Concurrent, Causal::Unknown]),
+            Causality::Forked => return Some(&[Causal::Concurrent]),
+            Causality::Unrelated => return Some(&[Causal::Concurrent, Causal::Unknown]),
         };
         let slot = commit.slot;
         let (lost, winner) = (described(lost), described(winner));
@@ -151,7 +151,7 @@ impl Audit {
 fn is_report_of(item: &Superseded, loss: &Loss) -> bool {
     let body = item.lost.body.clone().unwrap_or_default();
     let lost = Record { header: item.lost.header.clone(), body };
-    lost.is_whole()
+    lost.is_intact()
         && lost.header == loss.lost
         && item.key == loss.key
         && item.winner.as_ref().map(|winner| &winner.header) == loss.winner.as_ref()

@@ -452,7 +452,7 @@ impl Fleet {
                 let Some(record) = store.record_now(&key).expect("the disk is good") else {
                     continue;
                 };
-                let mut is_sound = record.is_whole();
+                let mut is_sound = record.is_intact();
                 let is_report = SiteNumber::of_report(&key).is_some() && !record.body.is_empty();
                 if slot == 0 && is_report && Some(origin) != self.audit.thief {
                     self.audit.count("reports read on members");

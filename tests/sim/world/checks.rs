@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use kvs_core::model::{Header, Key, Prefix};
-use kvs_core::proto::digest::{Digest, ElementKey};
+use kvs_core::proto::merkle::{ElementKey, MerkleTree};
 use kvs_store::engine::Family;
 
 use super::World;
@@ -46,12 +46,12 @@ impl World {
     }
 
     fn fingerprint(&self, held: &BTreeMap<Key, Header>) -> [u8; 32] {
-        let key = ElementKey::new(&self.common.secret.digest_key());
-        let mut digest = Digest::new(key.clone());
+        let key = ElementKey::new(&self.common.secret.merkle_key());
+        let mut tree = MerkleTree::new(key.clone());
         for (at, header) in held {
-            digest.append(at.as_bytes(), &key.element(at.as_bytes(), &header.hash()));
+            tree.append(at.as_bytes(), &key.element(at.as_bytes(), &header.hash()));
         }
-        digest.root().fingerprint()
+        tree.root().fingerprint()
     }
 
     /// Checks every key on one node and returns its records.

@@ -36,7 +36,7 @@ const SAMPLE_BYTES_MIN: u64 = 16 << 10;
 
 /// What is known about a connection when it opens.
 #[derive(Clone, Copy)]
-pub(super) struct Outset {
+pub(super) struct InitialState {
     /// Whether this node dialed.
     pub(super) is_dialed: bool,
     /// Whether this node is in its initial sync, and so has much to fetch.
@@ -54,7 +54,7 @@ pub(super) struct Outset {
 
 /// What the peer's silence means, from the shortest to the longest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Pulse {
+pub(super) enum Liveness {
     /// Something has arrived since the last tick.
     Heard,
     Quiet,
@@ -68,7 +68,7 @@ pub(super) enum Pulse {
 
 /// Whether the peer has sent its first report.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum FirstReport {
+enum FirstSummary {
     Awaited,
     /// It did so on the connection that this one has replaced.
     Inherited,
@@ -129,11 +129,11 @@ pub(super) struct PushAllowance {
 
 /// Makes the decisions for one connection.
 pub(super) struct Pacer {
-    outset: Outset,
+    initial: InitialState,
 
-    first_report: FirstReport,
+    first_summary: FirstSummary,
     silence: Silence,
-    pulse: Pulse,
+    liveness: Liveness,
 
     /// How many requests for a session there have been.
     requests: u64,
@@ -141,7 +141,7 @@ pub(super) struct Pacer {
     synced: Option<SessionStart>,
     paused_until: Instant,
     /// The operators' orders that have to wait for the end of the pause.
-    orders_deferred: usize,
+    waiters_deferred: usize,
     /// For sessions that fail or have to wait.
     backoff: Backoff,
     /// The number of consecutive sessions that have failed.
@@ -158,21 +158,21 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    pub(super) fn new(now: Instant, outset: Outset) -> Self {
+    pub(super) fn new(now: Instant, initial: InitialState) -> Self {
         // One side starts the first session, since two at once would cost a brief contact a round
         // trip. Fetching is much faster than giving, so a new node goes before the dialer.
-        let Outset { is_dialed, is_syncing, is_peer_syncing, .. } = outset;
+        let InitialState { is_dialed, is_syncing, is_peer_syncing, .. } = initial;
         let goes_first = if is_syncing == is_peer_syncing { is_dialed } else { is_syncing };
-        let head_start = LAN_ROUND_TRIP + 2 * outset.round_trip;
+        let head_start = LAN_ROUND_TRIP + 2 * initial.round_trip;
         Self {
-            outset,
-            first_report: FirstReport::Awaited,
-            silence: Silence { received: outset.received, lasted: Duration::ZERO },
-            pulse: Pulse::Heard,
+            initial,
+            first_summary: FirstSummary::Awaited,
+            silence: Silence { received: initial.received, lasted: Duration::ZERO },
+            liveness: Liveness::Heard,
             requests: 0,
             synced: None,
             paused_until: if goes_first { now } else { now + head_start },
-            orders_deferred: 0,
+            waiters_deferred: 0,
             backoff: Backoff::default(),
             failures: 0,
             moving: Moving::No,
@@ -188,61 +188,61 @@ impl Pacer {
 impl Pacer {
     /// This connection takes the place of another one to the same process.
     pub(super) fn replaced(&mut self, old: &Self) {
-        if old.first_report != FirstReport::Awaited {
-            self.first_report = FirstReport::Inherited;
+        if old.first_summary != FirstSummary::Awaited {
+            self.first_summary = FirstSummary::Inherited;
         }
     }
 
-    pub(super) fn first_report_arrived(&mut self) {
-        self.first_report = FirstReport::Arrived;
+    pub(super) fn first_summary_arrived(&mut self) {
+        self.first_summary = FirstSummary::Arrived;
     }
 
     pub(super) fn tick_interval(&self) -> Duration {
-        self.outset.heartbeat / TICKS_PER_HEARTBEAT
+        self.initial.heartbeat / TICKS_PER_HEARTBEAT
     }
 
     /// A [`Self::tick_interval`] has passed, and the link's count stands at `received`.
-    pub(super) fn tick(&mut self, received: u64, round_trip: Duration) -> Pulse {
+    pub(super) fn tick(&mut self, received: u64, round_trip: Duration) -> Liveness {
         self.silence.tick(self.tick_interval(), received);
-        let pulse = self.judge_silence(round_trip);
-        if self.pulse >= Pulse::Silent && pulse < Pulse::Silent {
+        let liveness = self.judge_silence(round_trip);
+        if self.liveness >= Liveness::Silent && liveness < Liveness::Silent {
             // The peer's clock was forgotten in the meantime, and only a session measures it.
             self.request_session();
         }
-        self.pulse = pulse;
-        pulse
+        self.liveness = liveness;
+        liveness
     }
 
-    fn judge_silence(&self, round_trip: Duration) -> Pulse {
-        let Outset { heartbeat, is_dialed, .. } = self.outset;
+    fn judge_silence(&self, round_trip: Duration) -> Liveness {
+        let InitialState { heartbeat, is_dialed, .. } = self.initial;
         let tick = self.tick_interval();
         // One heartbeat and its acknowledgement serve both ends, so the dialer goes first.
         let due = if is_dialed { heartbeat.saturating_sub(tick) } else { heartbeat };
         let patience = heartbeat + tick / 2 + 2 * round_trip;
         match self.silence.lasted {
-            Duration::ZERO => Pulse::Heard,
-            silence if silence < due => Pulse::Quiet,
-            silence if silence < patience => Pulse::Overdue,
-            silence if silence < CLOSED_AFTER_MIN.max(2 * patience) => Pulse::Silent,
-            _ => Pulse::Lost,
+            Duration::ZERO => Liveness::Heard,
+            silence if silence < due => Liveness::Quiet,
+            silence if silence < patience => Liveness::Overdue,
+            silence if silence < CLOSED_AFTER_MIN.max(2 * patience) => Liveness::Silent,
+            _ => Liveness::Lost,
         }
     }
 
     /// Whether data flows.
     pub(super) fn is_live(&self) -> bool {
-        self.first_report != FirstReport::Awaited && !self.is_silent()
+        self.first_summary != FirstSummary::Awaited && !self.is_silent()
     }
 
     /// Whether a heartbeat has gone unanswered.
     pub(super) fn is_silent(&self) -> bool {
-        self.pulse >= Pulse::Silent
+        self.liveness >= Liveness::Silent
     }
 
     /// Whether it has been silent for so long that a new connection would recover sooner. QUIC
     /// doubles the pause before each retransmission.
     pub(super) fn is_stale(&self, received: u64) -> bool {
         received == self.silence.received
-            && self.silence.lasted >= self.outset.heartbeat.max(REPLACED_AFTER_MIN)
+            && self.silence.lasted >= self.initial.heartbeat.max(REPLACED_AFTER_MIN)
     }
 }
 
@@ -254,14 +254,14 @@ impl Pacer {
         self.requests += 1;
     }
 
-    /// `orders` counts the operators who are waiting for the report of a session with this peer.
-    pub(super) fn next_session(&self, now: Instant, orders: usize) -> NextSession {
-        let is_ready = self.outset.is_dialed || self.first_report == FirstReport::Arrived;
+    /// `waiters` counts the operators who are waiting for the report of a session with this peer.
+    pub(super) fn next_session(&self, now: Instant, waiters: usize) -> NextSession {
+        let is_ready = self.initial.is_dialed || self.first_summary == FirstSummary::Arrived;
         let served = self.synced.map_or(0, |start| start.requests);
-        let is_wanted = self.requests > served || orders > 0;
+        let is_wanted = self.requests > served || waiters > 0;
         if !is_ready || !is_wanted {
             NextSession::NotDue
-        } else if now >= self.paused_until || orders > self.orders_deferred {
+        } else if now >= self.paused_until || waiters > self.waiters_deferred {
             NextSession::Now
         } else {
             NextSession::At(self.paused_until)
@@ -284,12 +284,12 @@ impl Pacer {
         self.has_backlog = false;
     }
 
-    /// This node's own attempt at a session has ended. When it began, `orders` were waiting.
+    /// This node's own attempt at a session has ended. When it began, `waiters` were waiting.
     pub(super) fn attempt_ended(
         &mut self,
         now: Instant,
         end: SessionEnd,
-        orders: usize,
+        waiters: usize,
         rng: &mut impl Rng,
     ) {
         let pause = match end {
@@ -307,7 +307,7 @@ impl Pacer {
         };
         self.paused_until = now + pause;
         // A busy session leaves its orders unanswered. If they ended the pause, there would be none.
-        self.orders_deferred = if end == SessionEnd::Busy { orders } else { 0 };
+        self.waiters_deferred = if end == SessionEnd::Busy { waiters } else { 0 };
         self.failures = if end == SessionEnd::Failed { self.failures + 1 } else { 0 };
     }
 
@@ -386,7 +386,7 @@ impl Pacer {
     pub(super) fn push_allowance(&self) -> PushAllowance {
         // A pushed value holds up the writes behind it, and is lost if the link is cut.
         let value_bytes =
-            if self.is_fast { WINDOW_BYTES_MAX as u64 + 1 } else { self.outset.large_value_bytes };
+            if self.is_fast { WINDOW_BYTES_MAX as u64 + 1 } else { self.initial.large_value_bytes };
         let is_congested = self.window_bytes < FRAME_BYTES_MAX && self.in_flight_bytes > 0;
         PushAllowance {
             frame_bytes: FRAME_BYTES_MAX.min(self.window_bytes / 2),

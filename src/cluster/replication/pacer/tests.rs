@@ -3,13 +3,13 @@
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
+use super::Liveness::{Heard, Lost, Overdue, Quiet, Silent};
 use super::NextSession::{At, NotDue, Now};
-use super::Pulse::{Heard, Lost, Overdue, Quiet, Silent};
 use super::*;
 use kvs_runtime::clock::Clock;
 
 const ROUND_TRIP: Duration = ms(10);
-const DIALER: Outset = Outset {
+const DIALER: InitialState = InitialState {
     is_dialed: true,
     is_syncing: false,
     is_peer_syncing: false,
@@ -18,15 +18,15 @@ const DIALER: Outset = Outset {
     received: 0,
     large_value_bytes: 4096,
 };
-const ACCEPTOR: Outset = Outset { is_dialed: false, ..DIALER };
+const ACCEPTOR: InitialState = InitialState { is_dialed: false, ..DIALER };
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-fn open(outset: Outset) -> (Pacer, Instant) {
+fn open(initial: InitialState) -> (Pacer, Instant) {
     let now = Clock::system().instant();
-    (Pacer::new(now, outset), now)
+    (Pacer::new(now, initial), now)
 }
 
 /// Ends an attempt, and returns how long the next request has to wait.
@@ -74,7 +74,7 @@ fn the_acceptor_leaves_the_first_session_to_the_dialer() {
     pacer.request_session();
     assert_eq!(pacer.next_session(now, 0), NotDue);
 
-    pacer.first_report_arrived();
+    pacer.first_summary_arrived();
     assert_eq!(pacer.next_session(now, 0), At(now + ms(40)));
 
     let dialers = pacer.session_start(now + ms(10));
@@ -84,12 +84,12 @@ fn the_acceptor_leaves_the_first_session_to_the_dialer() {
 
 #[test]
 fn a_new_node_starts_the_first_session_even_if_it_was_dialed() {
-    let (mut new, now) = open(Outset { is_syncing: true, ..ACCEPTOR });
+    let (mut new, now) = open(InitialState { is_syncing: true, ..ACCEPTOR });
     new.request_session();
-    new.first_report_arrived();
+    new.first_summary_arrived();
     assert_eq!(new.next_session(now, 0), Now);
 
-    let (mut old, now) = open(Outset { is_peer_syncing: true, ..DIALER });
+    let (mut old, now) = open(InitialState { is_peer_syncing: true, ..DIALER });
     old.request_session();
     assert_eq!(old.next_session(now, 0), At(now + ms(40)));
 }
@@ -137,7 +137,7 @@ fn silence_brings_heartbeats_then_a_new_dial_and_then_the_end() {
 #[test]
 fn a_peer_that_is_heard_again_gets_a_session() {
     let (mut pacer, now) = open(DIALER);
-    pacer.first_report_arrived();
+    pacer.first_summary_arrived();
     while pacer.tick(0, ROUND_TRIP) < Silent {}
     assert!(!pacer.is_live());
     assert_eq!(pacer.next_session(now, 0), NotDue);

@@ -3,7 +3,7 @@
 use super::*;
 use crate::replication::connection::PeerConnection;
 use crate::replication::connections::PeerConnections;
-use crate::replication::pacer::Pulse;
+use crate::replication::pacer::Liveness;
 
 const WAN: Duration = Duration::from_millis(50);
 
@@ -32,7 +32,7 @@ impl View {
 
     fn connect(&mut self, peer: u128) -> Arc<PeerConnection> {
         let connection = self.open(member(peer), WAN);
-        connection.pacer().first_report_arrived();
+        connection.pacer().first_summary_arrived();
         connection
     }
 
@@ -65,7 +65,7 @@ async fn a_session_waits_for_one_that_is_making_progress() {
     node.begin_moving(&moving);
     assert_eq!([2, 3].map(|peer| node.must_wait(peer)), [false, true]);
 
-    while moving.pacer().tick(0, WAN) < Pulse::Silent {}
+    while moving.pacer().tick(0, WAN) < Liveness::Silent {}
     assert!(!node.must_wait(3), "that session is making no progress");
     moving.pacer().tick(1, WAN);
 
@@ -81,7 +81,7 @@ async fn a_session_on_a_lan_waits_only_once_it_is_large_and_only_for_an_earlier_
     let mut node = View::new();
     let [later, earlier] = [2, 3].map(|peer| node.open(member(peer), Duration::from_millis(1)));
     for connection in [&earlier, &later] {
-        connection.pacer().first_report_arrived();
+        connection.pacer().first_summary_arrived();
         node.begin_moving(connection);
         sleep(Duration::from_millis(1)).await;
     }
@@ -98,7 +98,7 @@ async fn a_session_does_not_wait_for_one_on_a_much_slower_link() {
     {
         let mut node = View::new();
         let moving = node.open(member(2), Duration::from_millis(theirs));
-        moving.pacer().first_report_arrived();
+        moving.pacer().first_summary_arrived();
         node.begin_moving(&moving);
         // A node in its initial sync has a backlog, so it waits even on a LAN.
         node.shared.syncing.send_replace(true);

@@ -45,7 +45,7 @@ fn replication(dialer: Arc<dyn Dialer>) -> Replication {
         superseded_bytes_max: 1 << 20,
         free_bytes_min: 0,
         boot: None,
-        digest_key: [5; 32],
+        merkle_key: [5; 32],
         ..kvs_store::Settings::default()
     };
     let engine = Arc::new(Memory::default());
@@ -171,9 +171,9 @@ async fn a_sync_request_has_one_deadline_for_all_peers() {
     let (answer, answered) = oneshot::channel();
     running.requests.send(answer).await.unwrap();
     let limit = timeout(ANSWER_WAIT * 10, answered).await;
-    let reports = limit.expect("the request did not time out").unwrap();
+    let results = limit.expect("the request did not time out").unwrap();
     assert_eq!(began.elapsed().as_secs(), ANSWER_WAIT.as_secs(), "one deadline, not one per peer");
-    let failed: Vec<_> = reports.iter().map(|r| (r.id, r.error.as_deref())).collect();
+    let failed: Vec<_> = results.iter().map(|r| (r.id, r.error.as_deref())).collect();
     let late = Some("timed out after 30 s; any running session continues");
     assert_eq!(failed, [2, 3, 4].map(|id| (member(id).id, late)));
 }

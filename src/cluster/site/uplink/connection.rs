@@ -12,14 +12,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::Site;
-use super::pacer::{Pacer, Pulse, Setback, TICK};
+use super::pacer::{Liveness, Pacer, Setback, TICK};
 use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
 use crate::site::pieces::Arriving;
 use crate::site::queue::KeyQueue;
 use crate::site::{HANDOVER_WAIT, LinkError, clocks_parted, receive, send, stopping};
-use kvs_core::model::member::SyncReport;
+use kvs_core::model::member::SyncResult;
 use kvs_core::model::{Share, SiteScope, Timestamp};
-use kvs_core::proto::context::Context;
+use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{Difference, Farewell, HubResponse, SiteRequest, Welcome};
 use kvs_store::{ClockReading, lock};
 
@@ -60,11 +60,11 @@ pub struct Work {
     pub to_give: KeyQueue,
     pub to_upload: KeyQueue,
     /// The writes that the hub has acknowledged since the session began.
-    pub given: Context,
+    pub given: CausalContext,
     /// The site's dots that the hub is known to have seen. It may never have had their records.
-    pub seen: Context,
+    pub seen: CausalContext,
     /// Each waits for a session that has yet to begin.
-    pub orders: Vec<oneshot::Sender<SyncReport>>,
+    pub orders: Vec<oneshot::Sender<SyncResult>>,
     /// Whether a push has begun a download. The hub learns of its end only from a session.
     pub owes_session: bool,
     pub pacer: Pacer,
@@ -110,7 +110,7 @@ impl Connection {
         let Welcome { protocol, name, id, terms, seen, .. } = &self.welcome;
         self.take_hub_time();
         store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_parted)?;
-        let seen: Context = seen.iter().copied().collect();
+        let seen: CausalContext = seen.iter().copied().collect();
         self.learn_seen(seen.clone()).await?;
         store.site().accept_terms(site.0.join_hash, terms.clone(), seen).await?;
         let name = printable(name);
@@ -121,7 +121,7 @@ impl Connection {
         state.terms = terms.clone();
         state.connection = Some(self.clone());
         // A wider scope may have keys that those writes changed.
-        state.shown = Context::default();
+        state.shown = CausalContext::default();
         let uplink = &mut state.uplink;
         uplink.hub = Some(name);
         uplink.hub_id = Some(*id);
@@ -148,7 +148,7 @@ impl Connection {
     }
 
     /// Takes note of all the hub's runs of this site.
-    pub async fn learn_seen(&self, seen: Context) -> Result<(), LinkError> {
+    pub async fn learn_seen(&self, seen: CausalContext) -> Result<(), LinkError> {
         self.work().seen.unite(&seen);
         if self.site.store().site().rise_above(seen).await? {
             return Ok(());
@@ -225,12 +225,12 @@ impl Connection {
                 return Err(clocks_parted().into());
             }
             let was_silent = self.work().pacer.is_silent();
-            let pulse = self.work().pacer.tick(link.received(), link.round_trip());
-            match pulse {
-                Pulse::Heard => site.state().uplink.last_contact_at = Some(site.clock().now()),
-                Pulse::Quiet => {}
-                Pulse::HeartbeatDue => self.heartbeat_due.notify_one(),
-                Pulse::Lost => return Err(LinkError::Silent),
+            let liveness = self.work().pacer.tick(link.received(), link.round_trip());
+            match liveness {
+                Liveness::Heard => site.state().uplink.last_contact_at = Some(site.clock().now()),
+                Liveness::Quiet => {}
+                Liveness::HeartbeatDue => self.heartbeat_due.notify_one(),
+                Liveness::Lost => return Err(LinkError::Silent),
             }
             if self.work().pacer.is_silent() != was_silent {
                 self.changed.notify_waiters();

@@ -9,7 +9,7 @@ use crate::peer::printable;
 use crate::site::queue::KeyQueue;
 use crate::site::{LinkError, PUSH_WAIT, pieces};
 use kvs_core::model::{Content, Header, Key};
-use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::site::{HubResponse, Offer, PART_BYTES, SiteRequest, Uptake};
 use kvs_core::proto::wire::record_bytes;
 use kvs_store::StorageError;
@@ -204,8 +204,8 @@ impl<'a> Giver<'a> {
             _ => return Err(LinkError::unexpected()),
         };
         self.was_postponed = uptakes.iter().any(|it| matches!(it, Uptake::Postponed(_)));
-        let mut sent = Context::default();
-        let mut held = Context::default();
+        let mut sent = CausalContext::default();
+        let mut held = CausalContext::default();
         for ((_, header), uptake) in records.iter().zip(&uptakes) {
             if matches!(uptake, Uptake::Held | Uptake::Outdated) {
                 sent.insert(header.dot);

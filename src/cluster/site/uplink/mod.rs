@@ -26,9 +26,9 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::{HANDOVER_POLL, LinkError};
 use crate::peer::{HubDialer, Stream, StreamKind};
 use connection::{Connection, Downloads};
-use kvs_core::model::member::SyncReport;
+use kvs_core::model::member::SyncResult;
 use kvs_core::model::{HubAddress, NodeId, Timestamp};
-use kvs_core::proto::context::{Context, Run, SITE_RUNS_MAX};
+use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
 use kvs_core::proto::element::ShortId;
 use kvs_core::proto::site::{Join, Terms};
 use kvs_runtime::clock::Clock;
@@ -111,7 +111,7 @@ struct State {
     revocations: ShortId,
     /// Other nodes' writes that clients are waiting for, and those that the site is known to show.
     awaited: Vec<Run>,
-    shown: Context,
+    shown: CausalContext,
 }
 
 /// A stream for a request that the hub runs.
@@ -157,7 +157,7 @@ impl Site {
     ///
     /// # Errors
     /// Fails if the site is not connected, or the connection ends.
-    pub async fn sync(&self) -> Result<SyncReport, String> {
+    pub async fn sync(&self) -> Result<SyncResult, String> {
         let (order, report) = oneshot::channel();
         self.connection()?.change(|work| {
             work.orders.retain(|order| !order.is_closed());

@@ -7,7 +7,7 @@ use super::session::Session;
 use crate::site::{LinkError, pieces};
 use kvs_core::model::site::{ALL_KEYS, only};
 use kvs_core::model::{Dot, Key};
-use kvs_core::proto::context::{Context, Run, SITE_RUNS_MAX};
+use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
 use kvs_core::proto::site::{Difference, HubResponse, Removal, SiteRequest};
 use kvs_store::{OutboxBatch, StorageError, Store};
 
@@ -59,7 +59,7 @@ impl Session<'_> {
     /// Asks the hub to count these dots as seen, and learns which it has accepted.
     pub async fn claim(&mut self, gaps: Vec<Run>) -> Result<(), LinkError> {
         let connection = self.connection;
-        let claimed: Context = gaps.iter().copied().collect();
+        let claimed: CausalContext = gaps.iter().copied().collect();
         let seen = self.ask_for_runs(&SiteRequest::Claim(gaps)).await?;
         // No hub will ever take the dots of a former id, so those are done with.
         let own = Run::from(connection.share.number()).into();
@@ -124,14 +124,14 @@ impl Session<'_> {
     }
 
     /// Returns those of the `runs` that the hub has seen in full.
-    pub async fn ask_seen(&mut self, runs: Vec<Run>) -> Result<Context, LinkError> {
+    pub async fn ask_seen(&mut self, runs: Vec<Run>) -> Result<CausalContext, LinkError> {
         if runs.is_empty() {
-            return Ok(Context::default());
+            return Ok(CausalContext::default());
         }
         self.ask_for_runs(&SiteRequest::HasSeen(runs)).await
     }
 
-    async fn ask_for_runs(&mut self, request: &SiteRequest) -> Result<Context, LinkError> {
+    async fn ask_for_runs(&mut self, request: &SiteRequest) -> Result<CausalContext, LinkError> {
         self.ask(request).await?;
         match self.requests.receive().await? {
             HubResponse::Seen(runs) => Ok(runs.into_iter().collect()),

@@ -22,7 +22,7 @@ const METERED_IDLE: Duration = Duration::from_secs(900);
 
 /// What a tick calls for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pulse {
+pub enum Liveness {
     /// Something has arrived since the last tick.
     Heard,
     Quiet,
@@ -127,7 +127,7 @@ impl Pacer {
     }
 
     /// A [`TICK`] has passed, and the link's count stands at `received`.
-    pub fn tick(&mut self, received: u64, round_trip: Duration) -> Pulse {
+    pub fn tick(&mut self, received: u64, round_trip: Duration) -> Liveness {
         let silence = self.silence.tick(TICK, received);
         if silence.is_zero() {
             self.unanswered = Duration::ZERO;
@@ -139,13 +139,13 @@ impl Pacer {
         let overdue = self.unanswered.saturating_sub(4 * round_trip);
         self.is_silent = overdue > ANSWER_WAIT;
         if silence.is_zero() {
-            Pulse::Heard
+            Liveness::Heard
         } else if overdue > patience(false) {
-            Pulse::Lost
+            Liveness::Lost
         } else if silence >= self.heartbeat && !expects_answer {
-            Pulse::HeartbeatDue
+            Liveness::HeartbeatDue
         } else {
-            Pulse::Quiet
+            Liveness::Quiet
         }
     }
 
@@ -344,14 +344,17 @@ mod tests {
             let ticks = |pacer: &mut Pacer, wanted| {
                 (0..100).take_while(|_| pacer.tick(1, Duration::ZERO) == wanted).count()
             };
-            assert_eq!(pacer.tick(1, Duration::ZERO), Pulse::Heard);
-            assert_eq!(ticks(pacer, Pulse::Quiet), quiet_ticks);
-            assert_eq!(ticks(pacer, Pulse::HeartbeatDue), 100);
+            assert_eq!(pacer.tick(1, Duration::ZERO), Liveness::Heard);
+            assert_eq!(ticks(pacer, Liveness::Quiet), quiet_ticks);
+            assert_eq!(ticks(pacer, Liveness::HeartbeatDue), 100);
             assert!(!pacer.is_silent());
             pacer.sent(1);
-            assert_eq!(ticks(pacer, Pulse::Quiet), 32);
-            assert_eq!((pacer.tick(1, Duration::ZERO), pacer.is_silent()), (Pulse::Lost, true));
-            assert_eq!((pacer.tick(2, Duration::ZERO), pacer.is_silent()), (Pulse::Heard, false));
+            assert_eq!(ticks(pacer, Liveness::Quiet), 32);
+            assert_eq!((pacer.tick(1, Duration::ZERO), pacer.is_silent()), (Liveness::Lost, true));
+            assert_eq!(
+                (pacer.tick(2, Duration::ZERO), pacer.is_silent()),
+                (Liveness::Heard, false)
+            );
         }
     }
 }

@@ -17,9 +17,9 @@ use super::connection::{Connection, Requests, Traffic, Work};
 use crate::site::LinkError;
 use crate::site::queue::KeyQueue;
 use kvs_core::model::Timestamp;
-use kvs_core::model::member::SyncReport;
+use kvs_core::model::member::SyncResult;
 use kvs_core::model::site::KeyRange;
-use kvs_core::proto::context::{Context, Run, SITE_RUNS_MAX};
+use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
 use kvs_core::proto::reconcile::Replica as _;
 use kvs_core::proto::site::{Compared, Holding, HubResponse, Inventory, SiteRequest};
 use kvs_store::{StorageError, Store, lock};
@@ -65,7 +65,7 @@ impl Session<'_> {
         let is_retry = !connection.work().pacer.outcome().is_whole();
         let orders = connection.change(|work| {
             work.pacer.session_began();
-            work.given = Context::default();
+            work.given = CausalContext::default();
             work.traffic = Traffic::default();
             std::mem::take(&mut work.orders)
         });
@@ -113,7 +113,7 @@ impl Session<'_> {
         let duration = site.clock().instant() - began;
         let (pause, traffic) =
             connection.change(|work| (work.pacer.session_ended(floor), work.traffic));
-        let report = SyncReport {
+        let report = SyncResult {
             id: connection.welcome.id,
             rounds: traffic.rounds,
             bytes_sent: traffic.bytes_sent,
@@ -168,7 +168,7 @@ impl Session<'_> {
     }
 
     /// Lets clients rely on all that the hub had when the session began, such as the `seen` writes.
-    async fn show(&mut self, seen: Context) -> Result<(), LinkError> {
+    async fn show(&mut self, seen: CausalContext) -> Result<(), LinkError> {
         let site = &self.connection.site;
         site.store().site().serve_whole_scope().await?;
         site.store().sessions().set_filled().await?;
@@ -178,7 +178,7 @@ impl Session<'_> {
         }
         let shown = &mut site.state().shown;
         if shown.len() > SITE_RUNS_MAX {
-            *shown = Context::default();
+            *shown = CausalContext::default();
         }
         shown.unite(&seen);
         Ok(())

@@ -7,7 +7,7 @@ use super::connection::{Connection, Requests};
 use crate::peer::Stream;
 use crate::site::{LinkError, receive, send};
 use kvs_core::model::{Dot, Key};
-use kvs_core::proto::context::Context;
+use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::context::Run;
 use kvs_core::proto::site::{Difference, Holding, HubResponse, News, Sign, SiteRequest};
 
@@ -46,7 +46,7 @@ pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infa
                 let terms = site.state().terms.clone();
                 site.store()
                     .site()
-                    .accept_terms(site.0.join_hash, terms, Context::default())
+                    .accept_terms(site.0.join_hash, terms, CausalContext::default())
                     .await?;
             }
             News::Stopping => return Err(connection.drain().await),

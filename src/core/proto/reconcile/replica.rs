@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use crate::model::member::Report;
+use crate::model::member::StoreSummary;
 use crate::model::{Header, Key, KeyError, Record};
-use crate::proto::digest::{BlockSum, ShortId, Sum, TreePlace};
 use crate::proto::list::LIST_ITEMS_MAX;
+use crate::proto::merkle::{BlockSum, ShortId, Sum, TreePlace};
 use crate::proto::sketch::Sketch;
-use crate::proto::wire::{self, Outline, Range, WireError};
+use crate::proto::wire::{self, HeaderOnly, Range, WireError};
 
 /// The next action for the side of a session that sends messages of type `M`.
 #[derive(Debug)]
@@ -18,9 +18,9 @@ pub enum Step<M> {
     /// Merge these records.
     Apply(Vec<(Key, Record)>),
     /// Merge these outlines.
-    ApplyOutlines(Vec<Outline>),
+    ApplyHeaders(Vec<HeaderOnly>),
     /// The comparison is complete. Contains the peer's final report.
-    Done(Report),
+    Done(StoreSummary),
 }
 
 /// A record in a listing.
@@ -61,7 +61,7 @@ pub trait Replica {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    fn pieces(
+    fn subranges(
         &self,
         level: u8,
         from: &[u8],
@@ -101,7 +101,7 @@ pub trait Replica {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    fn outline(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, Self::Error>;
+    fn header_only(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, Self::Error>;
     /// Computes the short id that [`Replica::list`] would report for this record.
     fn id(&self, key: &Key, header: &Header) -> ShortId;
 }
@@ -122,7 +122,7 @@ pub struct SessionLimits {
     pub records_bytes_max: usize,
     /// Values of this size or larger are only outlined. The peer may already have them, and if not,
     /// it fetches them in pieces after the small records.
-    pub outlined_bytes_min: u64,
+    pub header_only_bytes_min: u64,
     /// The minimum record count for using sketches. Below it, cutting is just as cheap.
     pub sketched_min: u64,
     /// The maximum number of records per sketch. Both sides keep these keys in memory for one
@@ -140,7 +140,7 @@ impl SessionLimits {
         ranges_max: 256,
         ids_max: 4096,
         records_bytes_max: 1 << 20,
-        outlined_bytes_min: 16 << 10,
+        header_only_bytes_min: 16 << 10,
         sketched_min: 1000,
         sketched_max: 1 << 17,
         blocks_max: 1 << 12,
@@ -148,8 +148,8 @@ impl SessionLimits {
 
     /// Returns how much of a frame an outline counts for. It is more than its size, so that a brief
     /// contact is not spent on outlines alone.
-    pub(super) fn outline_bytes(&self, key_bytes: usize) -> usize {
-        let value_bytes = self.outlined_bytes_min.min(Self::STANDARD.outlined_bytes_min) / 4;
+    pub(super) fn header_only_bytes(&self, key_bytes: usize) -> usize {
+        let value_bytes = self.header_only_bytes_min.min(Self::STANDARD.header_only_bytes_min) / 4;
         wire::record_bytes(key_bytes, value_bytes)
     }
 

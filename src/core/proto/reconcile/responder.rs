@@ -11,13 +11,14 @@ use super::replica::{
     sketch_of,
 };
 use crate::model::Key;
-use crate::model::member::Report;
-use crate::proto::context::Context;
-use crate::proto::digest::{BlockSum, ShortId, Sum};
+use crate::model::member::StoreSummary;
+use crate::proto::context::CausalContext;
 use crate::proto::list::LIST_ITEMS_MAX;
+use crate::proto::merkle::{BlockSum, ShortId, Sum};
 use crate::proto::sketch::{SYMBOLS_MAX, SetDifference, Sketch};
 use crate::proto::wire::{
-    self, BlockSummary, CutRange, Given, Range, Request, Response, Wanted, WantedMode, WireRecord,
+    self, BlockSummary, CutRange, Range, RecordBatch, Request, Response, Wanted, WantedMode,
+    WireRecord,
 };
 
 /// The maximum number of adjacent blocks combined into one child. Beyond that, the range is cut at
@@ -34,9 +35,9 @@ const JOINED_MAX: usize = 8;
 #[derive(Clone, Debug)]
 pub struct Responder {
     /// A summary of the local store.
-    pub report: Report,
+    pub summary: StoreSummary,
     /// The initiator's context at the start of the session.
-    pub seen: Arc<Context>,
+    pub seen: Arc<CausalContext>,
     /// Limits on the size of each response.
     pub limits: SessionLimits,
 }
@@ -44,7 +45,7 @@ pub struct Responder {
 impl Responder {
     /// Answers one request without changing the store.
     ///
-    /// Once merged records are durable, send [`Response::Taken`]. After [`Step::Done`], fetch the
+    /// Once merged records are durable, send [`Response::Stored`]. After [`Step::Done`], fetch the
     /// values that are lacking, unite the contexts and send [`Response::Ended`].
     ///
     /// # Errors
@@ -54,31 +55,31 @@ impl Responder {
         request: Request,
         replica: &R,
     ) -> Fallible<Step<Response>, R> {
-        let report = self.report;
+        let summary = self.summary;
         let limits = &self.limits;
         let answer = match request {
-            Request::Begin { .. } => Response::Begun { report, root: replica.root() },
+            Request::Begin { .. } => Response::Begun { summary, root: replica.root() },
             Request::Cut(ranges) => {
                 check_ranges(ranges.len())?;
                 let cut = |(range, level): &(Range, u8)| cut(replica, range, *level, limits);
-                Response::Pieces(ranges.iter().map(cut).collect::<Result<_, _>>()?)
+                Response::Subranges(ranges.iter().map(cut).collect::<Result<_, _>>()?)
             }
             Request::Want(wanted) => {
                 check_ranges(wanted.len())?;
-                let given = give(replica, &wanted, limits)?;
-                Response::Given(given.into_iter().map(|it| self.outline_seen(it)).collect())
+                let batch = collect_records(replica, &wanted, limits)?;
+                Response::Records(batch.into_iter().map(|it| self.omit_seen_values(it)).collect())
             }
             Request::Sketch { level, symbols } => sketch_blocks(replica, level, symbols, limits)?,
             Request::WantSketched { ranges, sketch } => {
-                self.give_sketched(replica, &ranges, &sketch)?
+                self.collect_sketched(replica, &ranges, &sketch)?
             }
-            Request::WantKeys(keys) => self.give_keys(replica, keys, Vec::new())?,
-            Request::Give(records) => {
+            Request::WantKeys(keys) => self.collect_keys(replica, keys, Vec::new())?,
+            Request::Records(records) => {
                 let records = records.into_iter().map(WireRecord::checked);
                 return Ok(Step::Apply(records.collect::<Result<_, _>>()?));
             }
-            Request::Offer(outlines) => return Ok(Step::ApplyOutlines(outlines)),
-            Request::End { report } => return Ok(Step::Done(report)),
+            Request::Offer(headers) => return Ok(Step::ApplyHeaders(headers)),
+            Request::End { summary } => return Ok(Step::Done(summary)),
             Request::Open(_) | Request::Sums(..) | Request::Runs(_) | Request::Bulk(_) => {
                 return Err(SessionError::unexpected());
             }
@@ -87,7 +88,7 @@ impl Responder {
     }
 
     /// Compares the local records in `ranges` with the initiator's sketch.
-    fn give_sketched<R: Replica>(
+    fn collect_sketched<R: Replica>(
         &self,
         replica: &R,
         ranges: &[Range],
@@ -115,28 +116,28 @@ impl Responder {
         let Some(keys) = mine.keys(&first) else {
             return Ok(Response::Undecoded(u64::MAX));
         };
-        self.give_keys(replica, keys, second.into_iter().collect())
+        self.collect_keys(replica, keys, second.into_iter().collect())
     }
 
     /// Builds a response with as many of the records for `keys` as fit in a frame.
-    fn give_keys<R: Replica>(
+    fn collect_keys<R: Replica>(
         &self,
         replica: &R,
         keys: Vec<Key>,
         lacking: Vec<ShortId>,
     ) -> Fallible<Response, R> {
-        let (given, rest) = read(replica, keys, &self.limits)?;
-        Ok(Response::Decoded { given: self.outline_seen(given), rest, lacking })
+        let (batch, rest) = read(replica, keys, &self.limits)?;
+        Ok(Response::Decoded { batch: self.omit_seen_values(batch), rest, lacking })
     }
 
     /// Leaves out the values that the initiator has seen, because it has almost certainly replaced
     /// them.
-    fn outline_seen(&self, mut given: Given) -> Given {
+    fn omit_seen_values(&self, mut batch: RecordBatch) -> RecordBatch {
         let is_seen =
             |it: &mut WireRecord| !it.body.is_empty() && self.seen.contains(it.header.dot);
-        let seen = given.records.extract_if(.., is_seen);
-        given.outlines.extend(seen.map(|record| (record.key, Some(record.header))));
-        given
+        let seen = batch.records.extract_if(.., is_seen);
+        batch.headers.extend(seen.map(|record| (record.key, Some(record.header))));
+        batch
     }
 }
 
@@ -174,21 +175,21 @@ fn cut<R: Replica>(
     while level < replica.height() && too_many(level) {
         level += 1;
     }
-    let pieces = replica.pieces(level, from, to).map_err(SessionError::Store)?;
+    let subranges = replica.subranges(level, from, to).map_err(SessionError::Store)?;
     // Prefer combining blocks, because the next level up may have no boundary inside the range.
-    let joined = pieces.len().div_ceil(limits.children_max.max(1)).max(1);
-    let child = |(at, pieces): (usize, &[BlockSum])| {
+    let joined = subranges.len().div_ceil(limits.children_max.max(1)).max(1);
+    let child = |(at, subranges): (usize, &[BlockSum])| {
         let mut all = Sum::default();
-        for (_, sum) in pieces {
+        for (_, sum) in subranges {
             all.add_sum(sum);
         }
-        let short = match pieces.first() {
+        let short = match subranges.first() {
             Some((start, _)) if at > 0 => replica.place(start).short,
             _ => 0,
         };
         BlockSummary { short, count: all.count, low: all.low().to_le_bytes() }
     };
-    let children = pieces.chunks(joined).enumerate().map(child).collect();
+    let children = subranges.chunks(joined).enumerate().map(child).collect();
     Ok(CutRange::Children { level, children })
 }
 
@@ -205,32 +206,32 @@ fn sketch_blocks<R: Replica>(
     if replica.boundaries(level, &[], None, most) == most {
         return Ok(Response::Undecoded(u64::MAX));
     }
-    let blocks = replica.pieces(level, &[], None).map_err(SessionError::Store)?;
+    let blocks = replica.subranges(level, &[], None).map_err(SessionError::Store)?;
     let symbols = usize::try_from(symbols).unwrap_or(SYMBOLS_MAX);
     Ok(Response::Sketched(sketch_of(&block_ids(&blocks), symbols).encode()))
 }
 
 /// Collects the requested records, range by range, until the frame is full.
-fn give<R: Replica>(
+fn collect_records<R: Replica>(
     replica: &R,
     wanted: &[Wanted],
     limits: &SessionLimits,
-) -> Fallible<Vec<Given>, R> {
+) -> Fallible<Vec<RecordBatch>, R> {
     let mut answers = Vec::new();
-    let mut room = limits.records_bytes_max;
+    let mut bytes_left = limits.records_bytes_max;
     for wanted in wanted {
-        let given = if wanted.mode == WantedMode::AllBut && wanted.ids.is_empty() {
-            give_all(replica, &wanted.range, &mut room, limits)?
+        let batch = if wanted.mode == WantedMode::AllBut && wanted.ids.is_empty() {
+            collect_all(replica, &wanted.range, &mut bytes_left, limits)?
         } else {
-            give_range(replica, wanted, &mut room, limits)?
+            collect_range(replica, wanted, &mut bytes_left, limits)?
         };
-        let is_empty = given.records.is_empty() && given.outlines.is_empty();
-        if given.resume.is_some() && is_empty && !answers.is_empty() {
+        let is_empty = batch.records.is_empty() && batch.headers.is_empty();
+        if batch.resume.is_some() && is_empty && !answers.is_empty() {
             // Nothing from this range fits. The initiator will request it again.
             break;
         }
-        let full = given.resume.is_some();
-        answers.push(given);
+        let full = batch.resume.is_some();
+        answers.push(batch);
         if full {
             break;
         }
@@ -238,38 +239,38 @@ fn give<R: Replica>(
     Ok(answers)
 }
 
-/// Like [`give_range`] for all records of a range, which mostly need no listing.
-fn give_all<R: Replica>(
+/// Like [`collect_range`] for all records of a range, which mostly need no listing.
+fn collect_all<R: Replica>(
     replica: &R,
     Range { from, to }: &Range,
-    room: &mut usize,
+    bytes_left: &mut usize,
     limits: &SessionLimits,
-) -> Fallible<Given, R> {
+) -> Fallible<RecordBatch, R> {
     let mut records = Vec::new();
     let rest = replica.read_ahead(from, to.as_deref(), &mut |key, record| {
         let record = WireRecord::new(key, record);
-        let Some(left) = room.checked_sub(record.size()) else { return false };
-        *room = left;
+        let Some(left) = bytes_left.checked_sub(record.size()) else { return false };
+        *bytes_left = left;
         records.push(record);
         true
     });
-    let mut given = Given::default();
+    let mut batch = RecordBatch::default();
     if let Some(from) = rest.map_err(SessionError::Store)? {
         let range = Range { from: from.into(), to: to.clone() };
         let wanted = Wanted { range, ids: Vec::new(), mode: WantedMode::AllBut };
-        given = give_range(replica, &wanted, room, limits)?;
+        batch = collect_range(replica, &wanted, bytes_left, limits)?;
     }
-    records.append(&mut given.records);
-    Ok(Given { records, ..given })
+    records.append(&mut batch.records);
+    Ok(RecordBatch { records, ..batch })
 }
 
-/// Collects the requested records from one range, deducting their size from `room`.
-fn give_range<R: Replica>(
+/// Collects the requested records from one range, deducting their size from `bytes_left`.
+fn collect_range<R: Replica>(
     replica: &R,
     wanted: &Wanted,
-    room: &mut usize,
+    bytes_left: &mut usize,
     limits: &SessionLimits,
-) -> Fallible<Given, R> {
+) -> Fallible<RecordBatch, R> {
     let ids: BTreeSet<ShortId> = wanted.ids.iter().copied().collect();
     let mut seen = BTreeSet::new();
     let mut keys = Vec::new();
@@ -282,14 +283,14 @@ fn give_range<R: Replica>(
         }
         let is_wanted = is_listed == (wanted.mode == WantedMode::Only);
         if is_wanted && resume.is_none() {
-            let size = if listed.bytes >= limits.outlined_bytes_min {
-                limits.outline_bytes(listed.key.len())
+            let size = if listed.bytes >= limits.header_only_bytes_min {
+                limits.header_only_bytes(listed.key.len())
             } else {
                 wire::record_bytes(listed.key.len(), listed.bytes)
             };
             // Always include the first record of a frame to guarantee progress.
-            if size <= *room || *room == limits.records_bytes_max {
-                *room = room.saturating_sub(size);
+            if size <= *bytes_left || *bytes_left == limits.records_bytes_max {
+                *bytes_left = bytes_left.saturating_sub(size);
                 keys.push(Key::from_bytes(listed.key));
             } else {
                 resume = Some(Bytes::copy_from_slice(listed.key));
@@ -299,7 +300,7 @@ fn give_range<R: Replica>(
     };
     replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
     let keys = keys.into_iter().collect::<Result<_, _>>()?;
-    let (given, rest) = read(replica, keys, limits)?;
+    let (batch, rest) = read(replica, keys, limits)?;
     // Keys are only left over if a record grew after it was listed.
     let grown = rest.first().map(|key| Bytes::copy_from_slice(key.as_bytes()));
     let resume = grown.or(resume);
@@ -310,7 +311,7 @@ fn give_range<R: Replica>(
         // The missing ids may be in the rest of the range.
         (WantedMode::Only, Some(_)) => Vec::new(),
     };
-    Ok(Given { unknown, resume, ..given })
+    Ok(RecordBatch { unknown, resume, ..batch })
 }
 
 /// Reads records until a frame is full. Also returns the keys that didn't fit.
@@ -318,9 +319,9 @@ fn read<R: Replica>(
     replica: &R,
     keys: Vec<Key>,
     limits: &SessionLimits,
-) -> Fallible<(Given, Vec<Key>), R> {
+) -> Fallible<(RecordBatch, Vec<Key>), R> {
     let mut records = Vec::new();
-    let mut outlines = Vec::new();
+    let mut headers = Vec::new();
     let mut keys = keys.into_iter();
     let mut rest = Vec::new();
     let mut bytes = 0;
@@ -329,15 +330,15 @@ fn read<R: Replica>(
             rest.push(key);
             break;
         }
-        let outline = replica.outline(&key, limits.outlined_bytes_min);
-        if let Some(header) = outline.map_err(SessionError::Store)? {
-            bytes += limits.outline_bytes(key.as_bytes().len());
-            outlines.push((key, Some(header)));
+        let header_only = replica.header_only(&key, limits.header_only_bytes_min);
+        if let Some(header) = header_only.map_err(SessionError::Store)? {
+            bytes += limits.header_only_bytes(key.as_bytes().len());
+            headers.push((key, Some(header)));
             continue;
         }
         let Some(record) = replica.record(&key).map_err(SessionError::Store)? else {
             bytes += wire::record_bytes(key.as_bytes().len(), 0);
-            outlines.push((key, None));
+            headers.push((key, None));
             continue;
         };
         let record = WireRecord::new(key, record);
@@ -349,5 +350,5 @@ fn read<R: Replica>(
         records.push(record);
     }
     rest.extend(keys);
-    Ok((Given { records, outlines, ..Given::default() }, rest))
+    Ok((RecordBatch { records, headers, ..RecordBatch::default() }, rest))
 }

@@ -28,7 +28,7 @@ pub enum Bulk {
         offset: u64,
     },
     /// The next bytes of a value.
-    Piece(Bytes),
+    Chunk(Bytes),
 }
 
 /// A value that the sender of a [`Bulk::Fetch`] needs.
@@ -65,7 +65,7 @@ impl SessionMessage for Request {
     }
 
     fn records(&mut self) -> Vec<&mut Vec<WireRecord>> {
-        if let Self::Give(records) = self { vec![records] } else { Vec::new() }
+        if let Self::Records(records) = self { vec![records] } else { Vec::new() }
     }
 }
 
@@ -80,8 +80,8 @@ impl SessionMessage for Response {
 
     fn records(&mut self) -> Vec<&mut Vec<WireRecord>> {
         match self {
-            Self::Given(all) => all.iter_mut().map(|given| &mut given.records).collect(),
-            Self::Decoded { given, .. } => vec![&mut given.records],
+            Self::Records(all) => all.iter_mut().map(|batch| &mut batch.records).collect(),
+            Self::Decoded { batch, .. } => vec![&mut batch.records],
             _ => Vec::new(),
         }
     }

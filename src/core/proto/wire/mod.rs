@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use self::bulk::Bulk;
 use super::context::{Run, Sums};
-use super::digest::{ShortId, Sum};
 use super::list::{counted, list};
-use crate::model::member::Report;
+use super::merkle::{ShortId, Sum};
+use crate::model::member::StoreSummary;
 use crate::model::{Dot, Header, Key, Record, Timestamp};
 
 /// The maximum number of context runs per message.
@@ -41,7 +41,7 @@ pub struct WireRecord {
 }
 
 /// A record without its value, or `None` if the sender has no record for the key.
-pub type Outline = (Key, Option<Header>);
+pub type HeaderOnly = (Key, Option<Header>);
 
 /// The key range `[from, to)`. A range from a peer may be inverted, and its bounds need not be
 /// valid keys.
@@ -103,13 +103,13 @@ pub enum WantedMode {
 
 /// A batch of records from the responder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Given {
+pub struct RecordBatch {
     /// The records, in key order.
     #[serde(deserialize_with = "list")]
     pub records: Vec<WireRecord>,
     /// Records whose large values were omitted, and keys that turned out to be absent.
     #[serde(deserialize_with = "list")]
-    pub outlines: Vec<Outline>,
+    pub headers: Vec<HeaderOnly>,
     /// The indexes of requested ids that were not found. If `resume` is set, this is empty for
     /// [`WantedMode::Only`] and includes ids not yet reached for [`WantedMode::AllBut`].
     #[serde(deserialize_with = "list")]
@@ -130,7 +130,7 @@ pub enum Request {
     /// Begins comparing records.
     Begin {
         /// A summary of the initiator's store.
-        report: Report,
+        summary: StoreSummary,
         /// The initiator's root.
         root: Sum,
     },
@@ -139,14 +139,14 @@ pub enum Request {
     /// Asks for records.
     Want(#[serde(deserialize_with = "list")] Vec<Wanted>),
     /// Sends records that the responder lacks.
-    Give(#[serde(deserialize_with = "list")] Vec<WireRecord>),
+    Records(#[serde(deserialize_with = "list")] Vec<WireRecord>),
     /// Ends the session.
     End {
         /// A summary of the initiator's store.
-        report: Report,
+        summary: StoreSummary,
     },
     /// Sends outlines of records that the responder lacks.
-    Offer(#[serde(deserialize_with = "list")] Vec<Outline>),
+    Offer(#[serde(deserialize_with = "list")] Vec<HeaderOnly>),
     /// Asks for a sketch of the responder's blocks.
     Sketch {
         /// The level of the blocks.
@@ -181,23 +181,23 @@ pub enum Response {
     /// Answers [`Request::Begin`].
     Begun {
         /// A summary of the responder's store.
-        report: Report,
+        summary: StoreSummary,
         /// The responder's root.
         root: Sum,
     },
     /// Answers [`Request::Cut`] with one entry per range.
-    Pieces(#[serde(deserialize_with = "list")] Vec<CutRange>),
+    Subranges(#[serde(deserialize_with = "list")] Vec<CutRange>),
     /// Answers [`Request::Want`] with one entry per range, stopping early if the frame is full.
-    Given(#[serde(deserialize_with = "list")] Vec<Given>),
-    /// Answers [`Request::Give`] or [`Request::Offer`] once the records are durable.
-    Taken,
+    Records(#[serde(deserialize_with = "list")] Vec<RecordBatch>),
+    /// Answers [`Request::Records`] or [`Request::Offer`] once the records are durable.
+    Stored,
     /// Answers [`Request::End`].
-    Ended(Report),
+    Ended(StoreSummary),
     /// Aborts the session with a human-readable error.
     Failed(String),
     /// Ends the session because another one would move the same records. Try again later.
     Busy,
-    /// Rejects records in a [`Request::Give`] or [`Request::Offer`] because merging is paused
+    /// Rejects records in a [`Request::Records`] or [`Request::Offer`] because merging is paused
     /// for the given reason. Deletes among them may have been merged.
     Paused(String),
     /// Answers [`Request::Sketch`] with an encoded [`Sketch`](crate::proto::sketch::Sketch).
@@ -205,7 +205,7 @@ pub enum Response {
     /// Answers [`Request::WantKeys`], or a [`Request::WantSketched`] that decoded successfully.
     Decoded {
         /// The requested records that fit in the frame.
-        given: Given,
+        batch: RecordBatch,
         /// The keys of those that didn't fit, in order.
         #[serde(deserialize_with = "list")]
         rest: Vec<Key>,
@@ -234,7 +234,7 @@ pub enum Push {
         records: Vec<Pushed>,
     },
     /// A summary of the sender's store. Every stream begins with one.
-    Report(Report),
+    Summary(StoreSummary),
     /// Makes the transport send an acknowledgement.
     Heartbeat,
 }
@@ -267,7 +267,7 @@ pub enum PushAnswer {
     /// All records are durable.
     Durable,
     /// At least one record was not accepted. A session will deliver it later.
-    NotTaken,
+    NotStored,
 }
 
 /// Estimates the encoded size of a record.
@@ -290,7 +290,7 @@ impl WireRecord {
     /// Fails if the body doesn't match the header.
     pub fn checked(self) -> Result<(Key, Record), WireError> {
         let record = Record { header: self.header, body: self.body };
-        if record.is_whole() {
+        if record.is_intact() {
             Ok((self.key, record))
         } else {
             Err(WireError(format!(

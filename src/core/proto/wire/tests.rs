@@ -56,9 +56,9 @@ fn the_bytes_are_pinned() {
     let pinned = [
         hex(&encode(&push(vec![sample()]))),
         hex(&encode(&Request::Cut(vec![(Range { from: Bytes::from_static(b"a"), to: None }, 3)]))),
-        hex(&encode(&Response::Pieces(vec![CutRange::Ids(vec![[9; 8]])]))),
+        hex(&encode(&Response::Subranges(vec![CutRange::Ids(vec![[9; 8]])]))),
         hex(&encode(&Request::Offer(Vec::new()))),
-        hex(&encode(&Response::Taken)),
+        hex(&encode(&Response::Stored)),
         hex(&encode(&Request::Sketch { level: 1, symbols: 16 })),
         hex(&encode(&Request::WantKeys(Vec::new()))),
         hex(&encode(&Response::Undecoded(7))),
@@ -178,10 +178,10 @@ fn through_parts<M: SessionMessage>(mut message: M) -> M {
 
 #[test]
 fn a_small_message_is_not_split_and_a_part_must_fit_its_message() {
-    let mut request = Request::Give(vec![sample(); 2]);
+    let mut request = Request::Records(vec![sample(); 2]);
     assert_eq!(bulk::split(&mut request, 2 * sample().size()), []);
     assert!(bulk::join(&mut request, vec![(1, sample())]).is_err());
-    assert!(bulk::join(&mut Response::Taken, vec![(0, sample())]).is_err());
+    assert!(bulk::join(&mut Response::Stored, vec![(0, sample())]).is_err());
 }
 
 proptest! {
@@ -190,16 +190,16 @@ proptest! {
         sizes in proptest::collection::vec(proptest::collection::vec(0..3000_usize, 0..6), 1..5)
     ) {
         let record = |size: &usize| WireRecord { body: vec![7; *size].into(), ..sample() };
-        let given = |sizes: &Vec<usize>| Given {
+        let batch = |sizes: &Vec<usize>| RecordBatch {
             records: sizes.iter().map(record).collect(),
-            outlines: vec![(sample().key, None)],
-            ..Given::default()
+            headers: vec![(sample().key, None)],
+            ..RecordBatch::default()
         };
-        let request = Request::Give(given(&sizes[0]).records);
+        let request = Request::Records(batch(&sizes[0]).records);
         prop_assert_eq!(through_parts(request.clone()), request);
         let decoded =
-            Response::Decoded { given: given(&sizes[0]), rest: Vec::new(), lacking: Vec::new() };
-        for response in [decoded, Response::Given(sizes.iter().map(given).collect())] {
+            Response::Decoded { batch: batch(&sizes[0]), rest: Vec::new(), lacking: Vec::new() };
+        for response in [decoded, Response::Records(sizes.iter().map(batch).collect())] {
             prop_assert_eq!(through_parts(response.clone()), response);
         }
     }

@@ -53,7 +53,7 @@ pub(crate) fn handles(
         free_bytes_min: 0,
         boot: None,
         recent_bytes_max: 0,
-        digest_key: [5; 32],
+        merkle_key: [5; 32],
         cluster: None,
         history_depth: config.history_depth(),
         idempotency_bytes_max: config.limits.idempotency_bytes_max,

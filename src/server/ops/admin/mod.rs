@@ -19,7 +19,7 @@ use super::handles::LeaveRequest;
 use crate::api::code::Code;
 use crate::api::{BackupBody, Left, Revocation};
 use kvs_cluster::site::Site;
-use kvs_core::model::member::SyncReport;
+use kvs_core::model::member::SyncResult;
 use kvs_core::model::{NodeId, Timestamp};
 use kvs_core::proto::system::TokenId;
 use kvs_core::proto::system::revocations::kept_for;
@@ -50,24 +50,24 @@ impl Admin {
     }
 
     /// Runs a session with every alive peer, or with this site's hub.
-    pub(crate) async fn sync(&self) -> Result<Vec<SyncReport>, Error> {
+    pub(crate) async fn sync(&self) -> Result<Vec<SyncResult>, Error> {
         match &self.ops.node.site {
             Some(site) => Ok(vec![self.sync_with_hub(site).await?]),
             None => self.sync_with_peers().await,
         }
     }
 
-    async fn sync_with_hub(&self, site: &Site) -> Result<SyncReport, Error> {
+    async fn sync_with_hub(&self, site: &Site) -> Result<SyncResult, Error> {
         let session = self.ops.stop.run_until_cancelled(timeout(SYNC_WAIT, site.sync())).await;
         let error = match session.ok_or(Error::SHUTTING_DOWN)? {
             Ok(Ok(report)) => return Ok(report),
             Ok(Err(why)) => why,
             Err(_) => "the session is still running; follow it with `kvs status`".to_owned(),
         };
-        Ok(SyncReport::failed(site.status().hub_id.unwrap_or(NodeId::from_u128(0)), &error))
+        Ok(SyncResult::failed(site.status().hub_id.unwrap_or(NodeId::from_u128(0)), &error))
     }
 
-    async fn sync_with_peers(&self) -> Result<Vec<SyncReport>, Error> {
+    async fn sync_with_peers(&self) -> Result<Vec<SyncResult>, Error> {
         if !self.ops.config().clustering_enabled {
             return Ok(Vec::new());
         }

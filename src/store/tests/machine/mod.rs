@@ -24,7 +24,7 @@ use crate::feed::{FeedEntry, FeedPosition, FeedReader};
 use crate::verify::tests::verified;
 use crate::{Applied, Operation, OperationResult, Settings, Store, Superseded, WriteError, layout};
 use kvs_core::model::{Dot, Key, NodeId, Prefix, Record, Timestamp};
-use kvs_core::proto::context::{Context, Run};
+use kvs_core::proto::context::{CausalContext, Run};
 use kvs_runtime::clock::{Clock, Fixed};
 use kvs_runtime::telemetry::Metrics;
 use model::{Answer, Model, Request, Rules, Told, dies_at};
@@ -114,7 +114,7 @@ impl Node {
             free_bytes_min: 0,
             boot: None,
             recent_bytes_max: 4096,
-            digest_key: [5; 32],
+            merkle_key: [5; 32],
             cluster: None,
             history_depth: rules.map_or(HISTORY_DEPTH, |r| u32::try_from(r.history_depth).unwrap()),
             idempotency_bytes_max: bounds.requests,
@@ -512,7 +512,7 @@ impl Machine {
     }
 }
 
-fn context(dots: impl IntoIterator<Item = Dot>) -> Arc<Context> {
+fn context(dots: impl IntoIterator<Item = Dot>) -> Arc<CausalContext> {
     Arc::new(dots.into_iter().map(|dot| Run(dot, dot)).collect())
 }
 

@@ -15,7 +15,7 @@ use crate::{
     Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
     OperationResult, Outcome, Revision, Superseded, Txn, TxnDone, Write,
 };
-use kvs_core::model::ancestry::Kinship;
+use kvs_core::model::ancestry::Causality;
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::{
     Ancestry, Condition, Content, Dot, Expected, Header, Key, NodeId, Receipt, Record, Tags,
@@ -638,9 +638,9 @@ impl Model {
         let is_same = is_same && header.content == winner.content;
         let apart = winner.version.timestamp.since(header.version.timestamp);
         let may_forget = winner.ancestry.is_full() || apart >= self.rules.tombstones_kept;
-        let causal = match winner.kinship(header) {
-            Kinship::Descends => return,
-            Kinship::Unrelated if may_forget => Causal::Unknown,
+        let causal = match winner.causality(header) {
+            Causality::Descends => return,
+            Causality::Unrelated if may_forget => Causal::Unknown,
             _ => Causal::Concurrent,
         };
         if header.origin != self.rules.node || is_over || is_same {

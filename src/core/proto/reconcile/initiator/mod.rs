@@ -14,12 +14,12 @@ use bytes::Bytes;
 
 use self::task::{SessionTask, rest_of};
 use super::replica::{Fallible, ListedRecord, Replica, SessionError, SessionLimits, Step};
-use crate::model::member::Report;
+use crate::model::member::StoreSummary;
 use crate::model::{Dot, Key, Record};
-use crate::proto::context::Context;
-use crate::proto::digest::{BlockSum, ShortId, Sum};
+use crate::proto::context::CausalContext;
+use crate::proto::merkle::{BlockSum, ShortId, Sum};
 use crate::proto::wire::{
-    BlockSummary, CutRange, Given, Outline, Range, Request, Response, Wanted, WantedMode,
+    BlockSummary, CutRange, HeaderOnly, Range, RecordBatch, Request, Response, Wanted, WantedMode,
 };
 
 /// Session statistics.
@@ -40,7 +40,7 @@ enum Phase {
     /// All tasks are done and `End` has been sent.
     Ending,
     /// The responder has acknowledged `End`.
-    Done(Report),
+    Done(StoreSummary),
 }
 
 /// The state machine that drives a session.
@@ -62,17 +62,17 @@ pub struct Initiator {
     asked: Vec<SessionTask>,
     to_apply: Vec<(Key, Record)>,
     /// Received outlines that are waiting to be merged.
-    outlines: Vec<Outline>,
+    headers: Vec<HeaderOnly>,
     phase: Phase,
     /// Whether a request is in flight.
     waiting: bool,
     tally: SessionTally,
-    peer: Option<Report>,
+    peer: Option<StoreSummary>,
     /// The responder's reason for not accepting records. Once this is set, the session only
     /// sends tombstones.
     paused: Option<String>,
     /// The responder's context at the start of the session.
-    seen: Arc<Context>,
+    seen: Arc<CausalContext>,
     /// The latest batch of writes that were withheld because the responder has seen them.
     doubted: BTreeSet<Dot>,
     /// Withheld writes that the responder turned out to have, possibly in another version. These
@@ -86,14 +86,14 @@ impl Initiator {
     /// # Panics
     /// Panics if `limits` is invalid.
     #[must_use]
-    pub fn new(limits: SessionLimits, seen: Arc<Context>) -> Self {
+    pub fn new(limits: SessionLimits, seen: Arc<CausalContext>) -> Self {
         limits.check_invariants();
         Self {
             limits,
             tasks: Vec::new(),
             asked: Vec::new(),
             to_apply: Vec::new(),
-            outlines: Vec::new(),
+            headers: Vec::new(),
             phase: Phase::Beginning,
             waiting: false,
             tally: SessionTally::default(),
@@ -124,11 +124,11 @@ impl Initiator {
 
     /// Returns the responder's initial report, once it has arrived.
     #[must_use]
-    pub fn peer(&self) -> Option<Report> {
+    pub fn peer(&self) -> Option<StoreSummary> {
         self.peer
     }
 
-    /// Returns the next step. `report` describes the local store.
+    /// Returns the next step. `summary` describes the local store.
     ///
     /// # Errors
     /// Fails if the store cannot be read. Returns [`SessionError::Paused`] instead of finishing if
@@ -136,17 +136,21 @@ impl Initiator {
     ///
     /// # Panics
     /// Panics if a request is still in flight.
-    pub fn poll<R: Replica>(&mut self, replica: &R, report: Report) -> Fallible<Step<Request>, R> {
+    pub fn poll<R: Replica>(
+        &mut self,
+        replica: &R,
+        summary: StoreSummary,
+    ) -> Fallible<Step<Request>, R> {
         assert!(!self.waiting, "polled while a request is in flight");
         if !self.to_apply.is_empty() {
             return Ok(Step::Apply(std::mem::take(&mut self.to_apply)));
         }
-        if !self.outlines.is_empty() {
-            return Ok(Step::ApplyOutlines(std::mem::take(&mut self.outlines)));
+        if !self.headers.is_empty() {
+            return Ok(Step::ApplyHeaders(std::mem::take(&mut self.headers)));
         }
         let request = match &self.phase {
-            Phase::Done(report) => return Ok(Step::Done(*report)),
-            Phase::Beginning => Request::Begin { report, root: replica.root() },
+            Phase::Done(summary) => return Ok(Step::Done(*summary)),
+            Phase::Beginning => Request::Begin { summary, root: replica.root() },
             Phase::Working | Phase::Ending => {
                 if let Some(request) = self.next_request(replica)? {
                     request
@@ -155,7 +159,7 @@ impl Initiator {
                     return Err(SessionError::Paused(why.clone()));
                 } else {
                     self.phase = Phase::Ending;
-                    Request::End { report }
+                    Request::End { summary }
                 }
             }
         };
@@ -175,23 +179,23 @@ impl Initiator {
         match (response, &self.phase) {
             (Response::Busy, _) => return Err(SessionError::Busy),
             (Response::Failed(why), _) => return Err(SessionError::Peer(why)),
-            (Response::Begun { report, root }, Phase::Beginning) => {
-                self.peer = Some(report);
+            (Response::Begun { summary, root }, Phase::Beginning) => {
+                self.peer = Some(summary);
                 self.phase = Phase::Working;
                 self.compare_roots(replica, root)?;
             }
-            (Response::Ended(report), Phase::Ending) => self.phase = Phase::Done(report),
+            (Response::Ended(summary), Phase::Ending) => self.phase = Phase::Done(summary),
             (Response::Paused(why), Phase::Working) => {
                 self.paused.get_or_insert(why);
             }
-            (Response::Taken, Phase::Working) if asked.is_empty() => {}
-            (Response::Pieces(pieces), Phase::Working) if pieces.len() == asked.len() => {
-                for (task, piece) in asked.into_iter().zip(pieces) {
-                    self.compare(replica, task, piece)?;
+            (Response::Stored, Phase::Working) if asked.is_empty() => {}
+            (Response::Subranges(subranges), Phase::Working) if subranges.len() == asked.len() => {
+                for (task, subrange) in asked.into_iter().zip(subranges) {
+                    self.compare(replica, task, subrange)?;
                 }
             }
-            (Response::Given(given), Phase::Working) => {
-                self.receive_all(replica, asked, given)?;
+            (Response::Records(batch), Phase::Working) => {
+                self.receive_all(replica, asked, batch)?;
             }
             (response, Phase::Working) => self.compare_sketched(replica, asked, response)?,
             _ => return Err(SessionError::unexpected()),
@@ -232,7 +236,7 @@ impl Initiator {
     ) -> Fallible<(), R> {
         let few = self.limits.listed_max;
         if theirs == 0 {
-            self.tasks.push(SessionTask::GiveAllBut(range, BTreeSet::new()));
+            self.tasks.push(SessionTask::SendAllBut(range, BTreeSet::new()));
         } else if mine <= few || (level <= 1 && theirs > few) {
             self.want_others(replica, range)?;
         } else {
@@ -257,7 +261,7 @@ impl Initiator {
                 // Level 0 has no blocks.
                 let level = level.max(1);
                 let from = &*range.from;
-                let mine = replica.pieces(level, from, range.to.as_deref());
+                let mine = replica.subranges(level, from, range.to.as_deref());
                 let mine = mine.map_err(SessionError::Store)?;
                 for differing in align(replica, &range, &mine, &children) {
                     if differing.range == range && (level > asked_level || level <= 1) {
@@ -289,7 +293,7 @@ impl Initiator {
         replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
         // Push this first so that it runs last. Incoming records may replace the ones we would
         // send.
-        self.tasks.push(SessionTask::GiveAllBut(range.clone(), ids.into_iter().collect()));
+        self.tasks.push(SessionTask::SendAllBut(range.clone(), ids.into_iter().collect()));
         if !missing.is_empty() {
             let ids = missing.into_iter().collect();
             let wanted = Wanted { range, ids, mode: WantedMode::Only };
@@ -303,15 +307,15 @@ impl Initiator {
         &mut self,
         replica: &R,
         asked: Vec<SessionTask>,
-        given: Vec<Given>,
+        batch: Vec<RecordBatch>,
     ) -> Fallible<(), R> {
-        if given.is_empty() || given.len() > asked.len() {
+        if batch.is_empty() || batch.len() > asked.len() {
             return Err(SessionError::Malformed("wrong number of ranges".to_owned()));
         }
-        let mut given = given.into_iter();
+        let mut batch = batch.into_iter();
         for task in asked {
-            match given.next() {
-                Some(given) => self.receive(replica, task, given)?,
+            match batch.next() {
+                Some(batch) => self.receive(replica, task, batch)?,
                 // The frame was full, so ask again.
                 None => self.tasks.push(task),
             }
@@ -324,16 +328,16 @@ impl Initiator {
         &mut self,
         replica: &R,
         task: SessionTask,
-        given: Given,
+        batch: RecordBatch,
     ) -> Fallible<(), R> {
         let SessionTask::Want { wanted, mine } = task else {
             return Err(SessionError::unexpected());
         };
-        let unknown = given.unknown.clone();
-        let resume = given.resume.clone();
+        let unknown = batch.unknown.clone();
+        let resume = batch.resume.clone();
         // The ids only serve to filter local records, and computing them is expensive.
-        let theirs = if mine.is_empty() { BTreeSet::new() } else { ids_of(replica, &given) };
-        self.take(replica, given)?;
+        let theirs = if mine.is_empty() { BTreeSet::new() } else { ids_of(replica, &batch) };
+        self.take(replica, batch)?;
         if wanted.mode == WantedMode::Only && (resume.is_some() || !unknown.is_empty()) {
             // A requested record may have been replaced anywhere in the range. Asking by id again
             // could keep missing a key that changes constantly.
@@ -353,19 +357,19 @@ impl Initiator {
             self.tasks.push(rest_of(&wanted, &mine, from));
         }
         if !keys.is_empty() {
-            self.tasks.push(SessionTask::Give { keys, theirs });
+            self.tasks.push(SessionTask::Send { keys, theirs });
         }
         Ok(())
     }
 
     /// Validates records and queues them for merging.
-    fn take<R: Replica>(&mut self, replica: &R, given: Given) -> Fallible<(), R> {
-        let Given { records, outlines, .. } = given;
-        let headers = outlines.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
-        self.tally.records_received += (records.len() + headers.clone().count()) as u64;
+    fn take<R: Replica>(&mut self, replica: &R, batch: RecordBatch) -> Fallible<(), R> {
+        let RecordBatch { records, headers, .. } = batch;
+        let present = headers.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
+        self.tally.records_received += (records.len() + present.clone().count()) as u64;
         let mut keys = Vec::new();
         let mut theirs = BTreeSet::new();
-        for (key, header) in records.iter().map(|r| (&r.key, &r.header)).chain(headers) {
+        for (key, header) in records.iter().map(|r| (&r.key, &r.header)).chain(present) {
             if self.doubted.remove(&header.dot) {
                 self.twins.insert(header.dot);
                 keys.push(key.clone());
@@ -373,9 +377,9 @@ impl Initiator {
             }
         }
         if !keys.is_empty() {
-            self.tasks.push(SessionTask::Give { keys, theirs });
+            self.tasks.push(SessionTask::Send { keys, theirs });
         }
-        self.outlines.extend(outlines);
+        self.headers.extend(headers);
         for record in records {
             self.to_apply.push(record.checked()?);
         }
@@ -386,7 +390,7 @@ impl Initiator {
     /// the records that the responder sent.
     pub fn tell_absent(&mut self, keys: &[Key]) {
         for keys in keys.chunks(self.limits.ids_max) {
-            self.tasks.push(SessionTask::Give { keys: keys.to_vec(), theirs: BTreeSet::new() });
+            self.tasks.push(SessionTask::Send { keys: keys.to_vec(), theirs: BTreeSet::new() });
         }
     }
 
@@ -403,7 +407,7 @@ impl Initiator {
     /// Panics if one is violated.
     pub fn check_invariants(&self) {
         let Self { limits, tasks, asked, phase, waiting, tally, peer, paused, .. } = self;
-        let merges = !self.to_apply.is_empty() || !self.outlines.is_empty();
+        let merges = !self.to_apply.is_empty() || !self.headers.is_empty();
         limits.check_invariants();
         let begins = matches!(phase, Phase::Beginning);
         assert_eq!(peer.is_none(), begins, "the peer's report does not match the phase");
@@ -427,10 +431,11 @@ impl Initiator {
 }
 
 /// Computes the short ids of the records and outlines in a response.
-fn ids_of<R: Replica>(replica: &R, given: &Given) -> BTreeSet<ShortId> {
-    let outlined = given.outlines.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
-    let whole = given.records.iter().map(|record| (&record.key, &record.header));
-    whole.chain(outlined).map(|(key, header)| replica.id(key, header)).collect()
+fn ids_of<R: Replica>(replica: &R, batch: &RecordBatch) -> BTreeSet<ShortId> {
+    let without_values =
+        batch.headers.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
+    let whole = batch.records.iter().map(|record| (&record.key, &record.header));
+    whole.chain(without_values).map(|(key, header)| replica.id(key, header)).collect()
 }
 
 fn all_keys() -> Range {
@@ -478,7 +483,7 @@ fn align<R: Replica>(
             }
         }
         let mut sum = Sum::default();
-        mine.iter().take(end_mine).skip(at_mine).for_each(|(_, piece)| sum.add_sum(piece));
+        mine.iter().take(end_mine).skip(at_mine).for_each(|(_, subrange)| sum.add_sum(subrange));
         // These values are untrusted, so the arithmetic must not overflow.
         let mut low = 0_u128;
         let mut count = 0_u64;

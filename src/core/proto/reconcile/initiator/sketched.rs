@@ -6,13 +6,13 @@ use bytes::Bytes;
 use super::task::{SessionTask, Sketched};
 use super::{Initiator, all_keys, lowest_level};
 use crate::model::Key;
-use crate::proto::digest::{BlockSum, ShortId};
 use crate::proto::list::LIST_ITEMS_MAX;
+use crate::proto::merkle::{BlockSum, ShortId};
 use crate::proto::reconcile::replica::{
     Fallible, ListedRecords, Replica, SessionError, block_ids, sketch_of,
 };
 use crate::proto::sketch::{SYMBOL_BYTES, Sketch};
-use crate::proto::wire::{Given, Range, Request, Response};
+use crate::proto::wire::{Range, RecordBatch, Request, Response};
 
 /// The size of the first sketch. It can decode one or two differences and estimate larger counts.
 const SYMBOLS_FIRST: usize = 16;
@@ -75,7 +75,7 @@ impl Initiator {
             }
             (
                 Some(SessionTask::WantSketched(asked)),
-                Response::Decoded { given, rest, lacking },
+                Response::Decoded { batch, rest, lacking },
             ) => {
                 let lacking = lacking.into_iter().collect();
                 let Some(mine) = asked.listing.keys(&lacking) else {
@@ -83,12 +83,12 @@ impl Initiator {
                     self.cut_all(replica);
                     return Ok(());
                 };
-                self.take_keys(replica, given, rest, mine)
+                self.take_keys(replica, batch, rest, mine)
             }
-            (Some(SessionTask::WantKeys { keys, mine }), Response::Decoded { given, rest, .. })
+            (Some(SessionTask::WantKeys { keys, mine }), Response::Decoded { batch, rest, .. })
                 if rest.len() < keys.len() =>
             {
-                self.take_keys(replica, given, rest, mine)
+                self.take_keys(replica, batch, rest, mine)
             }
             _ => Err(SessionError::unexpected()),
         }
@@ -102,7 +102,7 @@ impl Initiator {
         tries: u8,
         theirs: &Sketch,
     ) -> Fallible<(), R> {
-        let blocks = replica.pieces(level, &[], None).map_err(SessionError::Store)?;
+        let blocks = replica.subranges(level, &[], None).map_err(SessionError::Store)?;
         let ids = block_ids(&blocks);
         match sketch_of(&ids, theirs.symbols()).difference(theirs) {
             Ok(difference) => {
@@ -239,19 +239,19 @@ impl Initiator {
     fn take_keys<R: Replica>(
         &mut self,
         replica: &R,
-        given: Given,
+        batch: RecordBatch,
         rest: Vec<Key>,
         mine: Vec<Key>,
     ) -> Fallible<(), R> {
-        let theirs = super::ids_of(replica, &given);
-        self.take(replica, given)?;
+        let theirs = super::ids_of(replica, &batch);
+        self.take(replica, batch)?;
         // Don't send a record until the responder's version of the same key has arrived.
         let (later, now) = mine.into_iter().partition(|key| rest.binary_search(key).is_ok());
         if !rest.is_empty() {
             self.tasks.push(SessionTask::WantKeys { keys: rest, mine: later });
         }
         if !now.is_empty() {
-            self.tasks.push(SessionTask::Give { keys: now, theirs });
+            self.tasks.push(SessionTask::Send { keys: now, theirs });
         }
         Ok(())
     }

@@ -7,12 +7,12 @@ use bytes::Bytes;
 
 use super::Initiator;
 use crate::model::{Content, Key};
-use crate::proto::digest::ShortId;
+use crate::proto::merkle::ShortId;
 use crate::proto::reconcile::replica::{
     Fallible, ListedRecord, ListedRecords, Replica, SessionError, SessionLimits,
 };
 use crate::proto::sketch::SYMBOLS_MAX;
-use crate::proto::wire::{Outline, Range, Request, Wanted, WantedMode, WireRecord};
+use crate::proto::wire::{HeaderOnly, Range, Request, Wanted, WantedMode, WireRecord};
 
 /// The maximum number of id lists built at once.
 const LISTS_MAX: usize = 16;
@@ -29,11 +29,11 @@ pub(super) enum SessionTask {
     WantOthers(Range),
     /// Send the records for `keys`, skipping the short ids in `theirs`. Large values are offered as
     /// outlines.
-    Give { keys: Vec<Key>, theirs: BTreeSet<ShortId> },
+    Send { keys: Vec<Key>, theirs: BTreeSet<ShortId> },
     /// Send outlines.
-    Offer(Vec<Outline>),
+    Offer(Vec<HeaderOnly>),
     /// Send every record in the range except those with these ids.
-    GiveAllBut(Range, BTreeSet<ShortId>),
+    SendAllBut(Range, BTreeSet<ShortId>),
     /// Compare all blocks at `level` using a sketch.
     Sketch { level: u8, symbols: usize, tries: u8 },
     /// Compare records using a sketch, and fetch the missing ones.
@@ -128,7 +128,7 @@ impl Initiator {
             match task {
                 // A paused responder only accepts tombstones for values that it has.
                 SessionTask::Offer(_) if self.paused.is_some() => {}
-                SessionTask::GiveAllBut(_, ids) if self.paused.is_some() && ids.is_empty() => {}
+                SessionTask::SendAllBut(_, ids) if self.paused.is_some() && ids.is_empty() => {}
                 SessionTask::Cut(..) => return Ok(Some(self.ask_cut(task))),
                 SessionTask::Want { .. } => return Ok(Some(self.ask_want(task))),
                 SessionTask::Sketch { level, symbols, .. } => {
@@ -144,17 +144,17 @@ impl Initiator {
                     self.asked.push(task);
                     return Ok(Some(request));
                 }
-                SessionTask::Give { keys, theirs } => {
-                    if let Some(request) = self.give(replica, keys, theirs)? {
+                SessionTask::Send { keys, theirs } => {
+                    if let Some(request) = self.send_records(replica, keys, theirs)? {
                         return Ok(Some(request));
                     }
                 }
-                SessionTask::Offer(outlines) => {
-                    let headers = outlines.iter().filter(|(_, header)| header.is_some());
-                    self.tally.records_sent += headers.count() as u64;
-                    return Ok(Some(Request::Offer(outlines)));
+                SessionTask::Offer(headers) => {
+                    let present = headers.iter().filter(|(_, header)| header.is_some());
+                    self.tally.records_sent += present.count() as u64;
+                    return Ok(Some(Request::Offer(headers)));
                 }
-                SessionTask::GiveAllBut(range, ids) => self.list_to_give(replica, range, ids)?,
+                SessionTask::SendAllBut(range, ids) => self.list_to_send(replica, range, ids)?,
                 SessionTask::WantOthers(range) => {
                     self.want_others(replica, range)?;
                 }
@@ -166,7 +166,7 @@ impl Initiator {
     /// Returns the next request early if it only fetches records. It covers different keys, so it
     /// can be sent while the previous batch is being merged. Handle the response after the merge.
     pub fn ask_ahead(&mut self) -> Option<Request> {
-        let is_last = !self.waiting && self.to_apply.is_empty() && self.outlines.is_empty();
+        let is_last = !self.waiting && self.to_apply.is_empty() && self.headers.is_empty();
         let want = self.tasks.pop_if(|task| is_last && matches!(task, SessionTask::Want { .. }))?;
         let request = self.ask_want(want);
         Some(self.under_way(request))
@@ -216,31 +216,32 @@ impl Initiator {
 
     /// Fills one frame with the records for `keys` and requeues the rest. Returns `None` if there
     /// are no full records to send.
-    fn give<R: Replica>(
+    fn send_records<R: Replica>(
         &mut self,
         replica: &R,
         mut keys: Vec<Key>,
         theirs: BTreeSet<ShortId>,
     ) -> Fallible<Option<Request>, R> {
         let mut records = Vec::new();
-        let mut outlines = Vec::new();
+        let mut headers = Vec::new();
         let mut bytes = 0;
         // Avoid reading values that a paused responder would reject.
-        let outlined_min = if self.paused.is_some() { 1 } else { self.limits.outlined_bytes_min };
+        let header_only_min =
+            if self.paused.is_some() { 1 } else { self.limits.header_only_bytes_min };
         let mut seen = Vec::new();
         keys.reverse();
-        while outlines.len() + seen.len() < self.limits.ids_max
+        while headers.len() + seen.len() < self.limits.ids_max
             && bytes <= self.limits.records_bytes_max
             && let Some(key) = keys.pop()
         {
             let (header, body) = if let Some(header) =
-                replica.outline(&key, outlined_min).map_err(SessionError::Store)?
+                replica.header_only(&key, header_only_min).map_err(SessionError::Store)?
             {
                 (header, None)
             } else if let Some(record) = replica.record(&key).map_err(SessionError::Store)? {
                 (record.header, Some(record.body))
             } else {
-                outlines.push((key, None));
+                headers.push((key, None));
                 continue;
             };
             let is_unwanted = self.paused.is_some() && header.content != Content::Tombstone;
@@ -254,8 +255,8 @@ impl Initiator {
                 continue;
             }
             let Some(body) = body else {
-                bytes += self.limits.outline_bytes(key.as_bytes().len());
-                outlines.push((key, Some(header)));
+                bytes += self.limits.header_only_bytes(key.as_bytes().len());
+                headers.push((key, Some(header)));
                 continue;
             };
             let record = WireRecord { key, header, body };
@@ -270,22 +271,22 @@ impl Initiator {
         }
         keys.reverse();
         if !keys.is_empty() {
-            self.tasks.push(SessionTask::Give { keys, theirs });
+            self.tasks.push(SessionTask::Send { keys, theirs });
         }
         if !seen.is_empty() {
             let (keys, dots) = seen.into_iter().unzip();
             self.doubted = dots;
             self.tasks.push(SessionTask::WantKeys { keys, mine: Vec::new() });
         }
-        if !outlines.is_empty() {
-            self.tasks.push(SessionTask::Offer(outlines));
+        if !headers.is_empty() {
+            self.tasks.push(SessionTask::Offer(headers));
         }
         self.tally.records_sent += records.len() as u64;
-        if records.is_empty() { Ok(None) } else { Ok(Some(Request::Give(records))) }
+        if records.is_empty() { Ok(None) } else { Ok(Some(Request::Records(records))) }
     }
 
     /// Queues the first batch of a range's records for sending, and defers the rest.
-    fn list_to_give<R: Replica>(
+    fn list_to_send<R: Replica>(
         &mut self,
         replica: &R,
         range: Range,
@@ -307,10 +308,10 @@ impl Initiator {
         };
         replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
         if let Some(from) = rest {
-            self.tasks.push(SessionTask::GiveAllBut(Range { from, to: range.to }, ids));
+            self.tasks.push(SessionTask::SendAllBut(Range { from, to: range.to }, ids));
         }
         let keys = keys.into_iter().collect::<Result<_, _>>()?;
-        self.tasks.push(SessionTask::Give { keys, theirs: BTreeSet::new() });
+        self.tasks.push(SessionTask::Send { keys, theirs: BTreeSet::new() });
         Ok(())
     }
 }

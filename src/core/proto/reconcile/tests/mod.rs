@@ -15,14 +15,14 @@ use uuid::Uuid;
 use super::{
     Initiator, ListedRecord, Replica, Responder, SessionError, SessionLimits, SessionTally, Step,
 };
-use crate::model::member::Report;
+use crate::model::member::StoreSummary;
 use crate::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
-use crate::proto::context::Context;
-use crate::proto::digest::{BlockSum, Digest, Element, ElementKey, ShortId, Sum, TreePlace};
+use crate::proto::context::CausalContext;
+use crate::proto::merkle::{BlockSum, Element, ElementKey, MerkleTree, ShortId, Sum, TreePlace};
 use crate::proto::wire::{
-    self, Given, Outline, Range, Request, Response, Wanted, WantedMode, WireRecord,
+    self, HeaderOnly, Range, RecordBatch, Request, Response, Wanted, WantedMode, WireRecord,
 };
 
 const TINY: SessionLimits = SessionLimits {
@@ -31,7 +31,7 @@ const TINY: SessionLimits = SessionLimits {
     ranges_max: 3,
     ids_max: 5,
     records_bytes_max: 3000,
-    outlined_bytes_min: 84,
+    header_only_bytes_min: 84,
     sketched_min: u64::MAX,
     sketched_max: 90,
     blocks_max: 6,
@@ -42,7 +42,7 @@ const SKETCHED: SessionLimits = SessionLimits { sketched_min: 4, ..TINY };
 struct Map {
     records: BTreeMap<Key, Record>,
     key: ElementKey,
-    digest: Digest,
+    tree: MerkleTree,
     /// Keys, elements and sizes, sorted for range lookups.
     sorted: Vec<(Key, Element, u64)>,
     /// The keys whose values were outlined and have to be fetched.
@@ -72,18 +72,18 @@ impl Map {
 
     fn of_secret(records: BTreeMap<Key, Record>, secret: u8, level_bits: u32) -> Self {
         let key = ElementKey::with_level_bits(&[secret; 32], level_bits);
-        let digest = Digest::new(key.clone());
-        let mut map = Self { records, digest, key, sorted: Vec::new(), lacking: Vec::new() };
+        let tree = MerkleTree::new(key.clone());
+        let mut map = Self { records, tree, key, sorted: Vec::new(), lacking: Vec::new() };
         map.rebuild();
         map
     }
 
     fn rebuild(&mut self) {
-        self.digest = Digest::new(self.key.clone());
+        self.tree = MerkleTree::new(self.key.clone());
         self.sorted.clear();
         for (key, record) in &self.records {
             let element = self.key.element(key.as_bytes(), &record.header.hash());
-            self.digest.append(key.as_bytes(), &element);
+            self.tree.append(key.as_bytes(), &element);
             self.sorted.push((key.clone(), element, record.header.content.size()));
         }
     }
@@ -99,16 +99,16 @@ impl Map {
     }
 
     /// Merges outlines and notes the keys whose values are missing.
-    fn apply_outlines(&mut self, outlines: Vec<Outline>) {
+    fn apply_headers(&mut self, headers: Vec<HeaderOnly>) {
         let mut records = Vec::new();
-        for (key, header) in outlines {
+        for (key, header) in headers {
             // The contexts are empty, so a key that the peer lacks changes nothing.
             let Some(header) = header else { continue };
             let held = self.records.get(&key);
             match held.filter(|held| header.parent == Some(held.header.version.uuid)) {
                 Some(Record { body, .. }) => {
                     let record = Record { header, body: body.clone() };
-                    assert!(record.is_whole(), "only touches have parents here");
+                    assert!(record.is_intact(), "only touches have parents here");
                     records.push((key, record));
                 }
                 None if held.is_some_and(|held| held.header.version >= header.version) => {}
@@ -129,9 +129,13 @@ impl Map {
         bytes
     }
 
-    fn report(&self) -> Report {
-        let root = self.digest.root();
-        Report { fingerprint: root.fingerprint(), records: root.count, ..Report::default() }
+    fn summary(&self) -> StoreSummary {
+        let root = self.tree.root();
+        StoreSummary {
+            fingerprint: root.fingerprint(),
+            records: root.count,
+            ..StoreSummary::default()
+        }
     }
 
     fn inside(&self, from: &[u8], to: Option<&[u8]>) -> &[(Key, Element, u64)] {
@@ -150,27 +154,27 @@ impl Map {
 impl Replica for Map {
     type Error = Infallible;
     fn root(&self) -> Sum {
-        self.digest.root()
+        self.tree.root()
     }
     fn place(&self, key: &[u8]) -> TreePlace {
-        self.digest.place(key)
+        self.tree.place(key)
     }
     fn height(&self) -> u8 {
-        self.digest.height()
+        self.tree.height()
     }
     fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
-        self.digest.boundaries(level, from, to, most)
+        self.tree.boundaries(level, from, to, most)
     }
     fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, Infallible> {
-        self.digest.sum(from, to, &mut |from, to| Ok(self.naive(from, to)))
+        self.tree.sum(from, to, &mut |from, to| Ok(self.naive(from, to)))
     }
-    fn pieces(
+    fn subranges(
         &self,
         level: u8,
         from: &[u8],
         to: Option<&[u8]>,
     ) -> Result<Vec<BlockSum>, Infallible> {
-        self.digest.pieces(level, from, to, &mut |from, to| Ok(self.naive(from, to)))
+        self.tree.subranges(level, from, to, &mut |from, to| Ok(self.naive(from, to)))
     }
     fn list(
         &self,
@@ -190,7 +194,7 @@ impl Replica for Map {
     fn record(&self, key: &Key) -> Result<Option<Record>, Infallible> {
         Ok(self.records.get(key).cloned())
     }
-    fn outline(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, Infallible> {
+    fn header_only(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, Infallible> {
         let record = self.records.get(key).filter(|record| record.body.len() as u64 >= bytes_min);
         Ok(record.map(|record| record.header.clone()))
     }
@@ -212,7 +216,7 @@ fn initiator_with(limits: SessionLimits) -> Initiator {
 }
 
 fn responder(map: &Map) -> Responder {
-    Responder { report: map.report(), seen: Arc::default(), limits: TINY }
+    Responder { summary: map.summary(), seen: Arc::default(), limits: TINY }
 }
 
 /// Runs a whole session over encoded frames.
@@ -242,7 +246,7 @@ fn session_among(
     let mut bytes = 0;
     loop {
         meanwhile(driver, other);
-        let step = initiator.poll(driver, driver.report()).unwrap();
+        let step = initiator.poll(driver, driver.summary()).unwrap();
         let mut merging = None;
         let request = match step {
             Step::Apply(records) => {
@@ -254,8 +258,8 @@ fn session_among(
                     continue;
                 }
             }
-            Step::ApplyOutlines(outlines) => {
-                driver.apply_outlines(outlines);
+            Step::ApplyHeaders(headers) => {
+                driver.apply_headers(headers);
                 continue;
             }
             Step::Done(_) => {
@@ -265,7 +269,7 @@ fn session_among(
             Step::Send(request) => request,
         };
         assert!(initiator.tally().rounds < 10_000, "the session does not end");
-        if let Request::Give(records) = &request {
+        if let Request::Records(records) = &request {
             assert_fits(records, &limits);
         }
         if matches!(request, Request::End { .. }) {
@@ -278,7 +282,7 @@ fn session_among(
         let responder = Responder { limits: theirs, ..responder(other) };
         let request = wire::decode(&frame).unwrap();
         let response = carry_out(other, responder.respond(request, other).unwrap());
-        assert_fits(&given(&response), &theirs);
+        assert_fits(&batch(&response), &theirs);
         let frame = wire::encode(&response);
         bytes += wire::pack(&frame).map_or(frame.len(), |packed| packed.len());
         meanwhile(driver, other);
@@ -292,33 +296,33 @@ fn session_among(
 /// Carries out a reply and returns the response.
 fn carry_out(side: &mut Map, reply: Step<Response>) -> Response {
     match reply {
-        Step::Done(_) => Response::Ended(side.report()),
+        Step::Done(_) => Response::Ended(side.summary()),
         Step::Send(response) => response,
         Step::Apply(records) => {
             side.apply(records);
-            Response::Taken
+            Response::Stored
         }
-        Step::ApplyOutlines(outlines) => {
-            side.apply_outlines(outlines);
-            Response::Taken
+        Step::ApplyHeaders(headers) => {
+            side.apply_headers(headers);
+            Response::Stored
         }
     }
 }
 
 /// Returns the full records in a response.
-fn given(response: &Response) -> Vec<WireRecord> {
-    let given: Vec<&Given> = match response {
-        Response::Given(given) => given.iter().collect(),
+fn batch(response: &Response) -> Vec<WireRecord> {
+    let batch: Vec<&RecordBatch> = match response {
+        Response::Records(batch) => batch.iter().collect(),
         _ => Vec::new(),
     };
-    given.iter().flat_map(|given| given.records.clone()).collect()
+    batch.iter().flat_map(|batch| batch.records.clone()).collect()
 }
 
 /// Asserts that a frame is within the limit or contains a single record, and has no large value.
 fn assert_fits(records: &[WireRecord], limits: &SessionLimits) {
     let bytes: usize = records.iter().map(WireRecord::size).sum();
     assert!(records.len() <= 1 || bytes <= limits.records_bytes_max, "{bytes} bytes in a frame");
-    let is_small = |record: &WireRecord| (record.body.len() as u64) < limits.outlined_bytes_min;
+    let is_small = |record: &WireRecord| (record.body.len() as u64) < limits.header_only_bytes_min;
     assert!(records.iter().all(is_small), "a large value was not outlined");
 }
 
@@ -432,8 +436,8 @@ proptest! {
     ) {
         // Fuzzing found an endless loop when the initiator had a higher `listed_max` than the
         // responder.
-        let outlined_bytes_min = u64::MAX;
-        let other_limits = SessionLimits { listed_max, children_max, outlined_bytes_min, ..TINY };
+        let header_only_bytes_min = u64::MAX;
+        let other_limits = SessionLimits { listed_max, children_max, header_only_bytes_min, ..TINY };
         for (limits, theirs) in [(tiny, other_limits), (other_limits, tiny)] {
             let mut both: BTreeMap<_, _> = (0..same).map(|n| (key(n), record(n, 1, 1))).collect();
             let mut other = both.clone();
@@ -458,7 +462,7 @@ proptest! {
         }
         if let Ok(response) = wire::decode(&bytes) {
             let mut initiator = initiator_with(TINY);
-            let _ = initiator.poll(&map, map.report());
+            let _ = initiator.poll(&map, map.summary());
             let _ = initiator.handle(&map, response);
         }
     }
@@ -586,47 +590,47 @@ fn a_busy_side_may_end_a_session_at_its_start_or_later() {
     for answered in 0..2 {
         let mut initiator = initiator_with(TINY);
         for _ in 0..answered {
-            let Ok(Step::Send(request)) = initiator.poll(&some, some.report()) else { panic!() };
+            let Ok(Step::Send(request)) = initiator.poll(&some, some.summary()) else { panic!() };
             let reply = responder(&none).respond(request, &none).unwrap();
             initiator.handle(&some, carry_out(&mut none, reply)).unwrap();
         }
-        initiator.poll(&some, some.report()).unwrap();
+        initiator.poll(&some, some.summary()).unwrap();
         assert!(matches!(initiator.handle(&some, Response::Busy), Err(SessionError::Busy)));
     }
 }
 
 #[test]
-fn a_value_that_the_initiator_has_seen_is_only_outlined() {
+fn a_value_that_the_initiator_has_seen_is_left_out() {
     let seen = record(0, 1, 1);
     let unseen = record(1, 2, 1);
     let header = Header { content: Content::Tombstone, ..record(2, 3, 1).header };
     let deleted = Record { header, body: Bytes::new() };
-    let mut context = Context::default();
+    let mut context = CausalContext::default();
     context.insert(seen.header.dot);
     context.insert(deleted.header.dot);
-    let expected = Given {
+    let expected = RecordBatch {
         records: vec![
             WireRecord::new(key(1), unseen.clone()),
             WireRecord::new(key(2), deleted.clone()),
         ],
-        outlines: vec![(key(0), Some(seen.header.clone()))],
-        ..Given::default()
+        headers: vec![(key(0), Some(seen.header.clone()))],
+        ..RecordBatch::default()
     };
     let map = Map::new((0..).map(key).zip([seen, unseen, deleted]).collect(), 4);
     let responder = Responder { seen: Arc::new(context), ..responder(&map) };
 
     let range = Range { from: Bytes::new(), to: None };
     let by_range = Request::Want(vec![Wanted { range, ids: Vec::new(), mode: WantedMode::AllBut }]);
-    let Ok(Step::Send(Response::Given(given))) = responder.respond(by_range, &map) else {
+    let Ok(Step::Send(Response::Records(batch))) = responder.respond(by_range, &map) else {
         panic!("no records")
     };
-    assert_eq!(given, std::slice::from_ref(&expected));
+    assert_eq!(batch, std::slice::from_ref(&expected));
 
     let by_key = Request::WantKeys((0..3).map(key).collect());
-    let Ok(Step::Send(Response::Decoded { given, .. })) = responder.respond(by_key, &map) else {
+    let Ok(Step::Send(Response::Decoded { batch, .. })) = responder.respond(by_key, &map) else {
         panic!("no records")
     };
-    assert_eq!(given, expected);
+    assert_eq!(batch, expected);
 }
 
 /// A paused responder must never receive `End`.
@@ -638,20 +642,20 @@ fn a_side_that_accepts_no_records_still_sends_its_own() {
     let mut initiator = initiator_with(TINY);
     let mut gave = 0;
     let error = loop {
-        let request = match initiator.poll(&some, some.report()) {
+        let request = match initiator.poll(&some, some.summary()) {
             Ok(Step::Send(request)) => request,
             Ok(Step::Apply(records)) => {
                 some.apply(records);
                 continue;
             }
-            Ok(Step::ApplyOutlines(_)) => panic!("unexpected outlines"),
+            Ok(Step::ApplyHeaders(_)) => panic!("unexpected outlines"),
             Ok(Step::Done(_)) => panic!("the responder lacks records"),
             Err(error) => break error,
         };
         let response = match responder(&paused).respond(request, &paused).unwrap() {
             Step::Send(response) => response,
             Step::Done(_) => panic!("the responder lacks records"),
-            Step::Apply(_) | Step::ApplyOutlines(_) => {
+            Step::Apply(_) | Step::ApplyHeaders(_) => {
                 gave += 1;
                 Response::Paused("no room".to_owned())
             }
@@ -673,7 +677,7 @@ fn a_paused_responder_is_still_sent_every_delete() {
     let paused = Map::new((0..80).map(|n| (key(n), record(n, 1, 1))).collect(), 4);
     let mut initiator = initiator_with(TINY);
     let mut sent = BTreeMap::new();
-    while let Ok(step) = initiator.poll(&some, some.report()) {
+    while let Ok(step) = initiator.poll(&some, some.summary()) {
         assert!(!matches!(step, Step::Done(_)));
         let Step::Send(request) = step else { continue };
         let response = match responder(&paused).respond(request, &paused).unwrap() {
@@ -682,7 +686,7 @@ fn a_paused_responder_is_still_sent_every_delete() {
                 sent.extend(records);
                 Response::Paused("no room".to_owned())
             }
-            Step::ApplyOutlines(_) | Step::Done(_) => panic!("expected tombstones"),
+            Step::ApplyHeaders(_) | Step::Done(_) => panic!("expected tombstones"),
         };
         initiator.handle(&some, response).unwrap();
     }
@@ -693,7 +697,7 @@ fn a_paused_responder_is_still_sent_every_delete() {
 fn a_response_without_a_request_is_malformed() {
     let map = Map::new(BTreeMap::new(), 4);
     let mut initiator = initiator_with(TINY);
-    let result = initiator.handle(&map, Response::Taken);
+    let result = initiator.handle(&map, Response::Stored);
     assert!(matches!(result, Err(SessionError::Malformed(_))));
 }
 
@@ -702,6 +706,6 @@ fn a_response_without_a_request_is_malformed() {
 fn polling_while_a_request_is_under_way_is_a_bug() {
     let map = Map::new(BTreeMap::new(), 4);
     let mut initiator = initiator_with(TINY);
-    initiator.poll(&map, map.report()).unwrap();
-    let _ = initiator.poll(&map, map.report());
+    initiator.poll(&map, map.summary()).unwrap();
+    let _ = initiator.poll(&map, map.summary());
 }

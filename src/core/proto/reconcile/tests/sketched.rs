@@ -72,14 +72,14 @@ proptest! {
         };
         loop {
             prop_assert!(initiator.tally().rounds < 1_000, "the session does not end");
-            let request = match initiator.poll(&a, a.report()) {
+            let request = match initiator.poll(&a, a.summary()) {
                 Ok(Step::Send(request)) => request,
                 Ok(Step::Apply(records)) => {
                     a.apply(records);
                     continue;
                 }
-                Ok(Step::ApplyOutlines(outlines)) => {
-                    a.apply_outlines(outlines);
+                Ok(Step::ApplyHeaders(headers)) => {
+                    a.apply_headers(headers);
                     continue;
                 }
                 Ok(Step::Done(_)) | Err(_) => break,
@@ -99,7 +99,7 @@ proptest! {
 /// Runs a session until a request matches `is_it`, and returns that request.
 fn until(initiator: &mut Initiator, (a, b): (&Map, &Map), is_it: fn(&Request) -> bool) -> Request {
     loop {
-        let Ok(Step::Send(request)) = initiator.poll(a, a.report()) else { panic!("no request") };
+        let Ok(Step::Send(request)) = initiator.poll(a, a.summary()) else { panic!("no request") };
         if is_it(&request) {
             return request;
         }
@@ -115,7 +115,11 @@ fn an_incorrect_sketch_falls_back_to_cutting() {
     let (a, b) = sides(500, &[(3, Some(2), None), (77, None, Some(2)), (400, Some(3), Some(2))]);
     let is_sketch = |request: &Request| matches!(request, Request::WantSketched { .. });
     let wrong = [
-        Response::Decoded { given: Given::default(), rest: Vec::new(), lacking: vec![[7; 8]] },
+        Response::Decoded {
+            batch: RecordBatch::default(),
+            rest: Vec::new(),
+            lacking: vec![[7; 8]],
+        },
         Response::Undecoded(u64::MAX),
     ];
     for response in wrong {

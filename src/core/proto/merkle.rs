@@ -42,7 +42,7 @@ type Blocks<S> = BTreeMap<Box<[u8]>, S>;
 /// - A boundary at one level is also a boundary at all lower levels. The top level has at least two
 ///   blocks.
 /// - Each block is the sum of its children, and each level adds up to the root.
-pub struct Digest<S = Sum> {
+pub struct MerkleTree<S = Sum> {
     /// Index i contains the blocks of level i + 1.
     levels: Vec<Blocks<S>>,
     root: S,
@@ -52,7 +52,7 @@ pub struct Digest<S = Sum> {
 /// Sums the records in `[from, to)`. If `to` is `None`, the range has no upper bound.
 pub type ReadLeaf<'a, S, E> = dyn FnMut(&[u8], Option<&[u8]>) -> Result<S, E> + 'a;
 
-impl Digest {
+impl MerkleTree {
     /// Creates an empty digest that tracks a plain [`Sum`].
     #[must_use]
     pub fn new(key: ElementKey) -> Self {
@@ -60,7 +60,7 @@ impl Digest {
     }
 }
 
-impl<S: Total> Digest<S> {
+impl<S: Total> MerkleTree<S> {
     /// Creates an empty digest.
     #[must_use]
     pub fn empty(key: ElementKey) -> Self {
@@ -319,7 +319,7 @@ impl<S: Total> Digest<S> {
     ///
     /// # Errors
     /// Fails if a leaf cannot be read.
-    pub fn pieces<E>(
+    pub fn subranges<E>(
         &self,
         level: u8,
         from: &[u8],
@@ -342,11 +342,11 @@ impl<S: Total> Digest<S> {
             starts.extend(inner.map(|(start, _)| &**start));
         }
         let ends = starts.iter().skip(1).map(|start| Some(*start)).chain([to]);
-        let mut pieces = Vec::with_capacity(starts.len());
+        let mut subranges = Vec::with_capacity(starts.len());
         for (start, end) in starts.iter().zip(ends) {
-            pieces.push(((*start).into(), self.sum_from(level, start, end, read_leaf)?));
+            subranges.push(((*start).into(), self.sum_from(level, start, end, read_leaf)?));
         }
-        Ok(pieces)
+        Ok(subranges)
     }
 
     /// Counts the boundaries of `level` strictly inside the range, stopping at `most`.
@@ -460,18 +460,18 @@ mod tests {
         sum
     }
 
-    fn build(held: &Records) -> Digest {
-        let mut digest = Digest::new(element_key());
+    fn build(held: &Records) -> MerkleTree {
+        let mut tree = MerkleTree::new(element_key());
         for (key, hash) in held {
-            let element = digest.element(key, hash);
-            digest.append(key, &element);
+            let element = tree.element(key, hash);
+            tree.append(key, &element);
         }
-        digest
+        tree
     }
 
     /// Applies changes to the map and then to the digest, as the writer does. Removing a missing
     /// key is a no-op.
-    fn write(digest: &mut Digest, held: &mut Records, group: &[(u8, Option<u8>)]) {
+    fn write(tree: &mut MerkleTree, held: &mut Records, group: &[(u8, Option<u8>)]) {
         let mut deltas: BTreeMap<Box<[u8]>, Delta> = BTreeMap::new();
         for (key, value) in group {
             let key: Box<[u8]> = Box::from([b'k', *key]);
@@ -479,14 +479,13 @@ mod tests {
                 Some(value) => held.insert(key.clone(), [*value; 32]),
                 None => held.remove(&key),
             };
-            let old = old.map(|old| digest.element(&key, &old));
-            let new = value.map(|value| digest.element(&key, &[value; 32]));
+            let old = old.map(|old| tree.element(&key, &old));
+            let new = value.map(|value| tree.element(&key, &[value; 32]));
             deltas.entry(key.clone()).or_insert(Delta { key, old, new }).new = new;
         }
         let mut deltas: Vec<_> = deltas.into_values().collect();
         deltas.retain(|delta| delta.old.is_some() || delta.new.is_some());
-        let applied =
-            digest.apply::<Infallible>(&deltas, &mut |from, to| Ok(naive(held, from, to)));
+        let applied = tree.apply::<Infallible>(&deltas, &mut |from, to| Ok(naive(held, from, to)));
         assert_eq!(applied, Ok(()));
     }
 
@@ -502,28 +501,28 @@ mod tests {
         fn every_range_has_the_sum_of_its_records(
             groups in groups(), from in 0..60_u8, to in proptest::option::of(0..60_u8)
         ) {
-            let mut digest = Digest::new(element_key());
+            let mut tree = MerkleTree::new(element_key());
             let mut held = Records::new();
             for group in &groups {
-                write(&mut digest, &mut held, group);
-                digest.check_invariants();
+                write(&mut tree, &mut held, group);
+                tree.check_invariants();
             }
-            let mut again = Digest::new(element_key());
-            digest.leaves(&[]).for_each(|(start, sum)| again.append_block(start, sum));
-            again.check_against(&digest);
+            let mut again = MerkleTree::new(element_key());
+            tree.leaves(&[]).for_each(|(start, sum)| again.append_block(start, sum));
+            again.check_against(&tree);
             let from = [b'k', from];
             let to = to.map(|to| [b'k', to]);
             let to = to.as_ref().map(|to| &to[..]);
             let mut read = |from: &[u8], to: Option<&[u8]>| {
-                assert_eq!(digest.boundaries(1, from, to, 1), 0, "a read spans more than one leaf");
+                assert_eq!(tree.boundaries(1, from, to, 1), 0, "a read spans more than one leaf");
                 Ok::<_, Infallible>(naive(&held, from, to))
             };
-            prop_assert_eq!(digest.sum(&from, to, &mut read), Ok(naive(&held, &from, to)));
-            for level in 1..=digest.height() + 1 {
-                let pieces = digest.pieces(level, &from, to, &mut read).unwrap();
+            prop_assert_eq!(tree.sum(&from, to, &mut read), Ok(naive(&held, &from, to)));
+            for level in 1..=tree.height() + 1 {
+                let subranges = tree.subranges(level, &from, to, &mut read).unwrap();
                 let mut total = Sum::default();
-                for (at, (start, sum)) in pieces.iter().enumerate() {
-                    let end = pieces.get(at + 1).map(|(start, _)| &**start).or(to);
+                for (at, (start, sum)) in subranges.iter().enumerate() {
+                    let end = subranges.get(at + 1).map(|(start, _)| &**start).or(to);
                     prop_assert_eq!(sum, &naive(&held, start, end));
                     total.add_sum(sum);
                 }
@@ -533,71 +532,71 @@ mod tests {
 
         #[test]
         fn incremental_updates_match_a_full_scan(groups in groups()) {
-            let mut digest = Digest::new(element_key());
+            let mut tree = MerkleTree::new(element_key());
             let mut held = Records::new();
             for group in &groups {
-                write(&mut digest, &mut held, group);
+                write(&mut tree, &mut held, group);
                 let rebuilt = build(&held);
                 rebuilt.check_invariants();
-                digest.check_against(&rebuilt);
+                tree.check_against(&rebuilt);
             }
         }
 
         #[test]
-        fn removing_all_records_empties_the_digest(groups in groups()) {
-            let mut digest = Digest::new(element_key());
+        fn removing_all_records_empties_the_tree(groups in groups()) {
+            let mut tree = MerkleTree::new(element_key());
             let mut held = Records::new();
             for group in &groups {
-                write(&mut digest, &mut held, group);
+                write(&mut tree, &mut held, group);
             }
             let all: Group = (0..60).map(|key| (key, None)).collect();
-            write(&mut digest, &mut held, &all);
-            prop_assert_eq!((digest.root(), digest.height()), (Sum::default(), 0));
+            write(&mut tree, &mut held, &all);
+            prop_assert_eq!((tree.root(), tree.height()), (Sum::default(), 0));
         }
     }
 
     /// A digest of 60 records with at least three levels.
-    fn sixty() -> Digest {
-        let mut digest = Digest::new(element_key());
+    fn sixty() -> MerkleTree {
+        let mut tree = MerkleTree::new(element_key());
         let mut held = Records::new();
         let group: Group = (0..60).map(|key| (key, Some(key))).collect();
-        write(&mut digest, &mut held, &group);
-        assert!(digest.height() >= 3);
-        digest
+        write(&mut tree, &mut held, &group);
+        assert!(tree.height() >= 3);
+        tree
     }
 
     #[test]
     #[should_panic(expected = "not the sum of its parts")]
     fn a_wrong_inner_sum_is_noticed_though_the_root_is_right() {
-        let mut digest = sixty();
-        let element = digest.element(b"k", &[0; 32]);
-        let mut large = digest.levels[1].values_mut().filter(|sum| sum.count > 1);
+        let mut tree = sixty();
+        let element = tree.element(b"k", &[0; 32]);
+        let mut large = tree.levels[1].values_mut().filter(|sum| sum.count > 1);
         large.next().unwrap().add(&element);
         large.next().unwrap().remove(&element);
-        digest.check_invariants();
+        tree.check_invariants();
     }
 
     #[test]
     #[should_panic(expected = "cuts where the level below does not")]
     fn a_boundary_that_the_level_below_lacks_is_noticed() {
-        let mut digest = sixty();
-        let start = digest.levels[1].keys().nth(1).unwrap().clone();
-        let rest = digest.levels[0].remove(&start).unwrap();
-        block_of(&mut digest.levels[0], &start).1.add_sum(&rest);
-        digest.check_invariants();
+        let mut tree = sixty();
+        let start = tree.levels[1].keys().nth(1).unwrap().clone();
+        let rest = tree.levels[0].remove(&start).unwrap();
+        block_of(&mut tree.levels[0], &start).1.add_sum(&rest);
+        tree.check_invariants();
     }
 
     #[test]
     #[should_panic(expected = "do not match the records")]
     fn a_key_that_starts_no_block_is_noticed_by_a_scan() {
-        let mut digest = sixty();
-        let higher = digest.levels[1].clone();
-        let start = digest.levels[0].keys().find(|start| !higher.contains_key(*start));
+        let mut tree = sixty();
+        let higher = tree.levels[1].clone();
+        let start = tree.levels[0].keys().find(|start| !higher.contains_key(*start));
         let start = start.unwrap().clone();
-        let rest = digest.levels[0].remove(&start).unwrap();
-        block_of(&mut digest.levels[0], &start).1.add_sum(&rest);
-        digest.check_invariants();
-        digest.check_against(&sixty());
+        let rest = tree.levels[0].remove(&start).unwrap();
+        block_of(&mut tree.levels[0], &start).1.add_sum(&rest);
+        tree.check_invariants();
+        tree.check_against(&sixty());
     }
 
     fn apply_to_sixty(deltas: &[Delta]) {
@@ -620,20 +619,20 @@ mod tests {
     #[test]
     #[should_panic(expected = "already in the digest")]
     fn inserting_a_boundary_twice_panics() {
-        let mut digest = sixty();
-        let key = digest.levels[0].keys().nth(1).unwrap().clone();
-        let new = Some(digest.element(&key, &[9; 32]));
-        let _ = digest
+        let mut tree = sixty();
+        let key = tree.levels[0].keys().nth(1).unwrap().clone();
+        let new = Some(tree.element(&key, &[9; 32]));
+        let _ = tree
             .apply::<Infallible>(&[Delta { key, old: None, new }], &mut |_, _| Ok(Sum::default()));
     }
 
     #[test]
     #[should_panic(expected = "element count out of range")]
-    fn removing_a_record_from_an_empty_digest_panics() {
-        let mut digest = Digest::new(element_key());
+    fn removing_a_record_from_an_empty_tree_panics() {
+        let mut tree = MerkleTree::new(element_key());
         let old = Some(Element([1; 32]));
         let delta = Delta { key: (*b"k").into(), old, new: None };
-        let _ = digest.apply::<Infallible>(&[delta], &mut |_, _| Ok(Sum::default()));
+        let _ = tree.apply::<Infallible>(&[delta], &mut |_, _| Ok(Sum::default()));
     }
 
     #[test]

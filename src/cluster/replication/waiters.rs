@@ -10,26 +10,26 @@ use tokio::sync::oneshot;
 
 use super::lock;
 use kvs_core::model::NodeId;
-use kvs_core::model::member::SyncReport;
+use kvs_core::model::member::SyncResult;
 
 /// The limit on orders that wait for one peer.
-const ORDERS_MAX: usize = 16;
+const WAITERS_MAX: usize = 16;
 
 /// The orders for each peer, oldest first.
 #[derive(Default)]
-pub(super) struct Orders(Mutex<BTreeMap<NodeId, Vec<oneshot::Sender<SyncReport>>>>);
+pub(super) struct SyncWaiters(Mutex<BTreeMap<NodeId, Vec<oneshot::Sender<SyncResult>>>>);
 
-impl Orders {
+impl SyncWaiters {
     /// Adds an order. If too many are waiting, it is answered with an error at once.
-    pub(super) fn place(&self, id: NodeId) -> oneshot::Receiver<SyncReport> {
-        let (order, answer) = oneshot::channel();
+    pub(super) fn add(&self, id: NodeId) -> oneshot::Receiver<SyncResult> {
+        let (waiter, answer) = oneshot::channel();
         let mut all = lock(&self.0);
-        let orders = all.entry(id).or_default();
-        if orders.len() < ORDERS_MAX {
-            orders.push(order);
+        let waiters = all.entry(id).or_default();
+        if waiters.len() < WAITERS_MAX {
+            waiters.push(waiter);
         } else {
             let why = "too many sync requests are queued for this peer; try again later";
-            let _ = order.send(SyncReport::failed(id, why));
+            let _ = waiter.send(SyncResult::failed(id, why));
         }
         answer
     }
@@ -38,20 +38,20 @@ impl Orders {
         lock(&self.0).get(&id).map_or(0, Vec::len)
     }
 
-    /// Sends `report` to the oldest `count` orders for its peer.
-    pub(super) fn answer(&self, count: usize, report: &SyncReport) {
+    /// Sends `result` to the oldest `count` orders for its peer.
+    pub(super) fn answer(&self, count: usize, result: &SyncResult) {
         let mut all = lock(&self.0);
-        let Some(orders) = all.get_mut(&report.id) else { return };
-        for order in orders.drain(..count.min(orders.len())) {
-            let _ = order.send(report.clone());
+        let Some(waiters) = all.get_mut(&result.id) else { return };
+        for waiter in waiters.drain(..count.min(waiters.len())) {
+            let _ = waiter.send(result.clone());
         }
-        if orders.is_empty() {
-            all.remove(&report.id);
+        if waiters.is_empty() {
+            all.remove(&result.id);
         }
     }
 
     /// Answers all orders for a peer with an error.
     pub(super) fn fail(&self, id: NodeId, why: &str) {
-        self.answer(ORDERS_MAX, &SyncReport::failed(id, why));
+        self.answer(WAITERS_MAX, &SyncResult::failed(id, why));
     }
 }
