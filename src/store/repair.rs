@@ -32,7 +32,7 @@ use super::{Counts, StorageError};
 use kvs_core::model::member::KnownMember;
 use kvs_core::model::{Key, NodeId, SiteNumber};
 use kvs_core::proto::merkle::{ElementKey, Sum};
-use kvs_core::proto::quorum::Roster;
+use kvs_core::proto::quorum::VoterConfig;
 use kvs_core::proto::system::SystemSet;
 use kvs_runtime::clock::Clock;
 
@@ -388,7 +388,7 @@ impl<'a> NewDatabase<'a> {
     fn metadata(&mut self, source: &dyn Engine, last: &mut Batch<'_>) -> Result<(), StorageError> {
         // Without the identity, there is no telling which cluster the roster is from.
         if self.entry::<Identity>(source, last, meta::IDENTITY)?.is_some() {
-            self.entry::<Roster>(source, last, votes::ROSTER)?;
+            self.entry::<VoterConfig>(source, last, votes::CONFIG)?;
         }
         self.entry::<Vec<NodeId>>(source, last, meta::FORMER_IDS)?;
         self.entry::<String>(source, last, meta::NAME)?;

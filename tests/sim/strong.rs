@@ -47,7 +47,7 @@ struct Run {
     rng: StdRng,
     book: Arc<Mutex<Book>>,
     /// The node that keeps its disk, so that some node always knows of the quorum.
-    keeper: usize,
+    founder: usize,
     /// The chance in each step that an operator changes the voters.
     changes: f64,
     /// When an operator runs a recovery, whether or not it is needed.
@@ -61,14 +61,14 @@ struct Run {
 /// Adapts the plan of `seed`, and returns it with the slot of the keeper.
 fn draw_plan(seed: u64, rng: &mut StdRng, is_timely: bool) -> (Plan, usize) {
     let mut plan = Plan::draw_for_mesh(seed);
-    let (keeper, wrong) = (rng.random_range(0..plan.founders), rng.random_range(0..plan.nodes));
+    let (founder, wrong) = (rng.random_range(0..plan.founders), rng.random_range(0..plan.nodes));
     plan.load.clients = 0;
     plan.mirrored = false;
     plan.events.retain(|(_, event)| match *event {
         // A cloned disk is not covered, and the other two only end the run early.
         Event::Cloned { .. } | Event::Left { .. } | Event::DaysPass => false,
         Event::Emptied { at, .. } | Event::SetBack { at, .. } | Event::CommitsLost { at, .. } => {
-            at != keeper
+            at != founder
         }
         Event::ClockStep { at, .. } => at == wrong || !is_timely,
         _ => true,
@@ -84,7 +84,7 @@ fn draw_plan(seed: u64, rng: &mut StdRng, is_timely: bool) -> (Plan, usize) {
         Location { distance: Duration::from_millis(millis), ..Location::default() }
     };
     plan.topology.locations = (0..plan.nodes).map(location).collect();
-    (plan, keeper)
+    (plan, founder)
 }
 
 fn play(seed: u64) -> Counts {
@@ -108,13 +108,13 @@ impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed.wrapping_mul(41).wrapping_add(13));
         let is_timely = rng.random_bool(0.8);
-        let (plan, keeper) = draw_plan(seed, &mut rng, is_timely);
+        let (plan, founder) = draw_plan(seed, &mut rng, is_timely);
         let world = World::new(plan);
         let moment = world.start + world.plan.lasting.mul_f64(rng.random());
         let mut run = Self {
             founding: Arc::default(),
             book: Arc::new(Mutex::new(Book::new(world.start))),
-            keeper,
+            founder,
             changes: *pick(&mut rng, &[0.0, 0.003, 0.01, 0.05]),
             recovery: rng.random_bool(0.6).then_some(moment),
             is_timely,
@@ -136,10 +136,10 @@ impl Run {
     }
 
     /// Picks voters among the first `nodes`.
-    fn draw_voters(&mut self, nodes: usize, with_keeper: bool) -> Vec<String> {
+    fn draw_voters(&mut self, nodes: usize, with_founder: bool) -> Vec<String> {
         let mut slots: Vec<_> = (0..nodes).collect();
         slots.shuffle(&mut self.rng);
-        slots.sort_by_key(|slot| !(with_keeper && *slot == self.keeper));
+        slots.sort_by_key(|slot| !(with_founder && *slot == self.founder));
         slots.truncate(*pick(&mut self.rng, &[1, 2, 3, 3, 3, 3, 3, 4, 5, 5]));
         if slots.len() == 1 {
             // A single voter's clock is the only one.
@@ -193,16 +193,16 @@ impl Run {
 
     /// Asks the keeper to begin the quorum, unless it has done so or is still trying.
     fn found(&mut self) {
-        let up = self.world.nodes[self.keeper].up.as_ref();
+        let up = self.world.nodes[self.founder].up.as_ref();
         if Arc::strong_count(&self.founding) > 1
-            || up.is_none_or(|up| up.store.votes().standing().roster.exists())
+            || up.is_none_or(|up| up.store.votes().standing().config.exists())
         {
             return;
         }
         let names = self.draw_voters(self.world.plan.founders, true);
         // The founder is the only voter for a moment, and so its clock is the only one.
-        self.book().may_expire_early |= self.world.plan.skews[self.keeper] != 0;
-        let up = self.world.nodes[self.keeper].up.as_mut().expect("it is up");
+        self.book().may_expire_early |= self.world.plan.skews[self.founder] != 0;
+        let up = self.world.nodes[self.founder].up.as_mut().expect("it is up");
         let (quorum, stop, founding) =
             (up.quorum.clone(), up.no_more.clone(), self.founding.clone());
         // Once the faults have ended, the clients have been stopped and no node will be.
@@ -255,22 +255,22 @@ impl Run {
     /// Returns the roster, once all nodes have the same one.
     fn common_standing(&self) -> Option<Standing> {
         let standings: Vec<_> = self.world.up().map(|up| up.store.votes().standing()).collect();
-        let is_common = standings.iter().all(|it| it.roster == standings[0].roster);
+        let is_common = standings.iter().all(|it| it.config == standings[0].config);
         standings.into_iter().next().filter(|_| is_common)
     }
 
     /// Whether the disks that are left cannot make a majority.
-    fn is_lost(&self, Standing { roster, .. }: &Standing) -> bool {
+    fn is_lost(&self, Standing { config, .. }: &Standing) -> bool {
         let ready = |voter: &Voter| {
             let up = self.world.up().find(|up| up.identity.node == voter.id)?;
             Some(up.store.votes().standing().ready)
         };
-        let left: Vec<_> = roster.voters.iter().filter_map(ready).collect();
-        let sources = roster.previous.iter().filter_map(ready);
-        let sources = sources.filter(|ready| ready + 1 >= roster.epoch).count();
-        let can_fetch = left.contains(&roster.epoch) || 2 * sources > roster.previous.len();
+        let left: Vec<_> = config.voters.iter().filter_map(ready).collect();
+        let sources = config.previous.iter().filter_map(ready);
+        let sources = sources.filter(|ready| ready + 1 >= config.epoch).count();
+        let can_fetch = left.contains(&config.epoch) || 2 * sources > config.previous.len();
         // A founder may have been killed, or have had a wrong clock.
-        !roster.is_founded() || left.len() < roster.needed() || !can_fetch
+        !config.is_founded() || left.len() < config.needed() || !can_fetch
     }
 
     /// Waits until all voters vote. That must need no help, unless too many disks are gone.
@@ -283,7 +283,7 @@ impl Run {
             sleep(5 * STEP).await;
             self.world.check_panics();
             self.found();
-            let standing = self.common_standing().filter(|it| it.roster.exists());
+            let standing = self.common_standing().filter(|it| it.config.exists());
             let votes = |voter: &Voter| {
                 let is_it = |up: &&Up| up.identity.node == voter.id;
                 self.world
@@ -291,7 +291,7 @@ impl Run {
                     .find(is_it)
                     .is_some_and(|up| up.store.votes().standing().votes(up.identity.node))
             };
-            if standing.as_ref().is_some_and(|it| it.roster.voters.iter().all(votes)) {
+            if standing.as_ref().is_some_and(|it| it.config.voters.iter().all(votes)) {
                 continue;
             }
             if Instant::now() > deadline {
@@ -306,7 +306,7 @@ impl Run {
 
     async fn recover(&mut self) {
         let losses = ["emptied", "set back", "commits lost"];
-        let is_founded = self.common_standing().is_some_and(|it| it.roster.is_founded());
+        let is_founded = self.common_standing().is_some_and(|it| it.config.is_founded());
         if is_founded && !losses.iter().any(|kind| self.world.faults.contains_key(kind)) {
             self.violated(None, "the quorum is lost, although no disk is");
         }

@@ -17,7 +17,7 @@ use super::QuorumShared;
 use crate::peer::{Link, PeerError, Stream, StreamKind};
 use kvs_core::model::{NodeId, Timestamp};
 use kvs_core::proto::quorum::{
-    Question, Questions, Register, Replies, RosterId, Topic, VoterReply,
+    ConfigId, Register, RequestKind, VoterReplies, VoterReply, VoterRequest, VoterRequests,
 };
 use kvs_core::proto::wire::{self, WireError};
 use kvs_store::{Standing, WriteError, lock};
@@ -57,7 +57,7 @@ pub(super) struct Channel {
     pub(super) name: String,
     /// The peer's standing, once it has told it and this node has learned its roster.
     pub(super) standing: watch::Sender<Option<Standing>>,
-    questions: mpsc::UnboundedSender<OpenQuestion>,
+    requests: mpsc::UnboundedSender<PendingRequest>,
     /// Bounds all that waits to be sent, in bytes.
     room: Arc<Semaphore>,
     heard: Mutex<Heard>,
@@ -74,33 +74,33 @@ struct Heard {
     asked_at: Option<Instant>,
 }
 
-struct OpenQuestion {
-    question: Question,
+struct PendingRequest {
+    request: VoterRequest,
     reply: Option<oneshot::Sender<VoterReply>>,
     _room: Option<OwnedSemaphorePermit>,
 }
 
 /// The receiving end of a [`Channel`].
-pub(super) struct QuestionBacklog {
-    queue: mpsc::UnboundedReceiver<OpenQuestion>,
+pub(super) struct RequestBacklog {
+    queue: mpsc::UnboundedReceiver<PendingRequest>,
     /// The questions for the next frame.
-    next: VecDeque<OpenQuestion>,
+    next: VecDeque<PendingRequest>,
     /// The registers for which the peer needs a whole state.
-    behind: BTreeMap<Register, RosterId>,
+    behind: BTreeMap<Register, ConfigId>,
 }
 
 impl Channel {
-    pub(super) fn new(link: &dyn Link) -> (Self, QuestionBacklog) {
-        let (questions, queue) = mpsc::unbounded_channel();
+    pub(super) fn new(link: &dyn Link) -> (Self, RequestBacklog) {
+        let (requests, queue) = mpsc::unbounded_channel();
         let channel = Self {
             id: link.peer().id,
             name: link.peer().name.clone(),
             standing: watch::Sender::new(None),
-            questions,
+            requests,
             room: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
             heard: Heard { round_trip: link.round_trip(), ..Heard::default() }.into(),
         };
-        (channel, QuestionBacklog { queue, next: VecDeque::new(), behind: BTreeMap::new() })
+        (channel, RequestBacklog { queue, next: VecDeque::new(), behind: BTreeMap::new() })
     }
 
     pub(super) fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
@@ -108,13 +108,13 @@ impl Channel {
     }
 
     /// Asks once. Without a reply, this waits for as long as the connection lasts.
-    pub(super) async fn ask(&self, question: Question) -> VoterReply {
-        let Some(room) = self.reserve(size_of::<OpenQuestion>() + question.size()) else {
+    pub(super) async fn ask(&self, request: VoterRequest) -> VoterReply {
+        let Some(room) = self.reserve(size_of::<PendingRequest>() + request.size()) else {
             return VoterReply::Unable;
         };
         let (reply, replied) = oneshot::channel();
         let _ =
-            self.questions.send(OpenQuestion { question, reply: Some(reply), _room: Some(room) });
+            self.requests.send(PendingRequest { request, reply: Some(reply), _room: Some(room) });
         replied.await.unwrap_or(VoterReply::Unable)
     }
 
@@ -172,7 +172,7 @@ impl Channel {
     }
 }
 
-impl QuestionBacklog {
+impl RequestBacklog {
     /// Waits until there is something to send. Cancel safe.
     async fn ready(&mut self) {
         if self.next.is_empty() && self.behind.is_empty() {
@@ -181,11 +181,11 @@ impl QuestionBacklog {
     }
 
     fn bytes(&self) -> usize {
-        self.next.iter().map(|asked| asked.question.size()).sum()
+        self.next.iter().map(|asked| asked.request.size()).sum()
     }
 
     /// Returns the questions for the next frame.
-    fn frame(&mut self) -> Vec<Question> {
+    fn frame(&mut self) -> Vec<VoterRequest> {
         let mut bytes = self.bytes();
         while bytes < FRAME_BYTES
             && self.next.len() < FRAME_MESSAGES_MAX
@@ -193,21 +193,21 @@ impl QuestionBacklog {
         {
             // A majority may have answered by now. An accept still keeps this voter up to date.
             let is_awaited = asked.reply.as_ref().is_some_and(|reply| !reply.is_closed());
-            if is_awaited || matches!(asked.question.topic, Topic::Accept(..)) {
-                bytes += asked.question.size();
+            if is_awaited || matches!(asked.request.kind, RequestKind::Accept(..)) {
+                bytes += asked.request.size();
                 self.next.push_back(asked);
             }
         }
-        self.next.iter().map(|asked| asked.question.clone()).collect()
+        self.next.iter().map(|asked| asked.request.clone()).collect()
     }
 
     fn deliver(&mut self, replies: Vec<VoterReply>) {
         for reply in replies {
-            let Some(OpenQuestion { question, reply: to, .. }) = self.next.pop_front() else {
+            let Some(PendingRequest { request, reply: to, .. }) = self.next.pop_front() else {
                 return;
             };
-            if let (Topic::Accept(register, _), VoterReply::Behind) = (question.topic, &reply) {
-                self.behind.insert(register, question.roster);
+            if let (RequestKind::Accept(register, _), VoterReply::Behind) = (request.kind, &reply) {
+                self.behind.insert(register, request.config);
             }
             if let Some(to) = to {
                 let _ = to.send(reply);
@@ -218,14 +218,14 @@ impl QuestionBacklog {
 
 impl QuorumShared {
     /// Sends this node's questions and standing to a peer.
-    pub(super) async fn keep_asking(
+    pub(super) async fn run_request_sender(
         &self,
         link: &dyn Link,
         channel: &Channel,
-        mut backlog: QuestionBacklog,
+        mut backlog: RequestBacklog,
     ) -> Infallible {
         loop {
-            let Err(error) = self.converse(link, channel, &mut backlog).await;
+            let Err(error) = self.send_requests(link, channel, &mut backlog).await;
             tracing::debug!(peer = %channel.name, %error, "cannot reach a voter; trying again");
             // Their askers get `Unable`, and decide for themselves whether to ask again.
             backlog.next.clear();
@@ -233,16 +233,16 @@ impl QuorumShared {
         }
     }
 
-    async fn converse(
+    async fn send_requests(
         &self,
         link: &dyn Link,
         channel: &Channel,
-        backlog: &mut QuestionBacklog,
+        backlog: &mut RequestBacklog,
     ) -> Result<Infallible, ChannelError> {
         let mut stream = link.open(StreamKind::Quorum).await?;
         let mut told = None;
         let mut was_unfit = false;
-        let summary = |standing: &Standing| Some((standing.roster_id, standing.ready));
+        let summary = |standing: &Standing| Some((standing.config_id, standing.ready));
         loop {
             tokio::select! {
                 biased;
@@ -251,12 +251,12 @@ impl QuorumShared {
                 () = self.clock.tick(FITNESS_TOLD_EVERY) => {}
             }
             self.add_whole_states(backlog).await?;
-            let questions = backlog.frame();
-            let is_empty = questions.is_empty();
+            let requests = backlog.frame();
+            let is_empty = requests.is_empty();
             // Taken after the questions, so that it is at least as new as theirs.
             let now = self.store.votes().standing();
             let standing =
-                if summary(&now) == told { None } else { Some(((*now.roster).clone(), now.ready)) };
+                if summary(&now) == told { None } else { Some(((*now.config).clone(), now.ready)) };
             told = summary(&now);
             let is_unfit = self.fitness().is_err();
             if std::mem::replace(&mut was_unfit, is_unfit) == is_unfit
@@ -266,12 +266,12 @@ impl QuorumShared {
                 continue;
             }
             channel.note_asked(self.clock.instant());
-            stream.send(&wire::encode(&Questions { standing, is_unfit, questions })).await?;
+            stream.send(&wire::encode(&VoterRequests { standing, is_unfit, requests })).await?;
 
             let Some(frame) = stream.receive().await? else {
                 return Err(PeerError::Unreachable("the peer closed the stream".to_owned()).into());
             };
-            let Replies { clock, uptime, replies } = wire::decode(&frame)?;
+            let VoterReplies { clock, uptime, replies } = wire::decode(&frame)?;
             let now = self.clock.instant();
             lock(&channel.heard).clock = Some((clock, now));
             channel.note_heard(uptime, now);
@@ -285,16 +285,17 @@ impl QuorumShared {
 
     /// Repeats this node's own votes to a voter that is behind. To that voter they are only accepts
     /// that come late, and the changes that follow can build on them.
-    async fn add_whole_states(&self, backlog: &mut QuestionBacklog) -> Result<(), WriteError> {
+    async fn add_whole_states(&self, backlog: &mut RequestBacklog) -> Result<(), WriteError> {
         let mut bytes = backlog.bytes();
         while bytes < FRAME_BYTES
-            && let Some((register, roster)) = backlog.behind.pop_first()
+            && let Some((register, config)) = backlog.behind.pop_first()
         {
             let Some(state) = self.store.votes().accepted(register).await? else { continue };
-            let question = Question { roster, topic: Topic::Accept(register, Box::new(state)) };
-            bytes += question.size();
+            let request =
+                VoterRequest { config, kind: RequestKind::Accept(register, Box::new(state)) };
+            bytes += request.size();
             // It goes first, because the changes that are waiting may need it as their base.
-            backlog.next.push_front(OpenQuestion { question, reply: None, _room: None });
+            backlog.next.push_front(PendingRequest { request, reply: None, _room: None });
         }
         Ok(())
     }
@@ -305,16 +306,16 @@ impl QuorumShared {
         stream: &mut Stream,
     ) -> Result<(), ChannelError> {
         while let Some(frame) = stream.receive().await? {
-            let Questions { standing, is_unfit, questions } = wire::decode(&frame)?;
+            let VoterRequests { standing, is_unfit, requests } = wire::decode(&frame)?;
             lock(&channel.heard).is_unfit = is_unfit;
-            if let Some((roster, ready)) = standing {
+            if let Some((config, ready)) = standing {
                 // This comes first: the questions may be for this roster, and whoever waits for the
                 // peer's standing expects to find it stored.
-                self.store.votes().learn_roster(roster.clone()).await?;
-                let own = self.store.votes().standing().roster;
-                let is_foreign = roster.is_foreign_to(&own);
-                let is_newcomer = own.is_standalone && !roster.is_standalone && roster.is_founded();
-                channel.standing.send_replace(Some(Standing::new(roster, ready)));
+                self.store.votes().learn_config(config.clone()).await?;
+                let own = self.store.votes().standing().config;
+                let is_foreign = config.is_foreign_to(&own);
+                let is_newcomer = own.is_standalone && !config.is_standalone && config.is_founded();
+                channel.standing.send_replace(Some(Standing::new(config, ready)));
                 if is_foreign {
                     let advice = self.explain_foreign(channel);
                     tracing::warn!("{advice}");
@@ -323,35 +324,35 @@ impl QuorumShared {
                     }
                 }
             }
-            let replies = self.store.votes().answer(questions).await;
-            let replies = Replies { clock: self.clock.now(), uptime: self.uptime(), replies };
+            let replies = self.store.votes().answer(requests).await;
+            let replies = VoterReplies { clock: self.clock.now(), uptime: self.uptime(), replies };
             stream.send(&wire::encode(&replies)).await?;
         }
         Ok(())
     }
 
     /// Asks a node once, which may be this one.
-    pub(super) async fn ask(&self, node: NodeId, question: Question) -> VoterReply {
+    pub(super) async fn ask(&self, node: NodeId, request: VoterRequest) -> VoterReply {
         if node == self.id {
             return self
                 .store
                 .votes()
-                .answer(vec![question])
+                .answer(vec![request])
                 .await
                 .pop()
                 .unwrap_or(VoterReply::Unable);
         }
         match self.peer(node) {
-            Some(peer) => peer.channel.ask(question).await,
+            Some(peer) => peer.channel.ask(request).await,
             None => VoterReply::Unable,
         }
     }
 
     /// Asks a node until it answers.
-    pub(super) async fn call(&self, node: NodeId, question: &Question) -> VoterReply {
+    pub(super) async fn call(&self, node: NodeId, request: &VoterRequest) -> VoterReply {
         let mut pause = ASK_AGAIN_MIN;
         loop {
-            match self.ask(node, question.clone()).await {
+            match self.ask(node, request.clone()).await {
                 VoterReply::Unable | VoterReply::Behind => sleep(pause).await,
                 reply => return reply,
             }

@@ -21,19 +21,19 @@ use super::channel::{
 use super::{FETCH_WAIT, Peer, QuorumError, QuorumShared};
 use crate::peer::{Link, Stream, StreamKind, printable};
 use kvs_core::model::{NodeId, TextPrefix};
-use kvs_core::proto::quorum::{Question, Register, RosterId, Topic, Voter};
+use kvs_core::proto::quorum::{ConfigId, Register, RequestKind, Voter, VoterRequest};
 use kvs_core::proto::wire;
 use kvs_store::{Answer, Standing, StrongBatch, StrongRequest, lock};
 
 /// How many errands a node runs for one peer at a time.
-const ERRANDS_MAX: usize = 8192;
+const RPCS_MAX: usize = 8192;
 /// A voter gives up on a request early by this share of the timeout, so that its report is in time.
 const MARGIN_DIVISOR: u32 = 10;
 /// A write can only be sent to one voter, which must have shown this recently that it is running.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Errand {
+pub(super) enum Rpc {
     /// From a node that does not vote. It is sent once, and the voter treats it as its own.
     Request(Register, Box<StrongRequest>),
     /// From a voter. It may be sent to several, and be proposed by the sender too.
@@ -47,7 +47,7 @@ pub(super) enum Errand {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum ErrandReport {
+pub(super) enum RpcReply {
     /// The node has done nothing that could still take effect, unless the errand was a batch.
     Declined,
     /// For each request its answer, or `None` if it has to be made again.
@@ -58,7 +58,7 @@ pub(super) enum ErrandReport {
     OutcomeUnknown,
 }
 
-impl From<QuorumError> for ErrandReport {
+impl From<QuorumError> for RpcReply {
     fn from(error: QuorumError) -> Self {
         match error {
             QuorumError::NoQuorum(why) => Self::NoQuorum(why),
@@ -68,39 +68,39 @@ impl From<QuorumError> for ErrandReport {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Letter {
-    Errand {
+pub(super) enum RpcMessage {
+    Call {
         number: u64,
-        roster: RosterId,
+        config: ConfigId,
         /// The receiver's uptime after which nothing may be proposed for it. A duration would not
         /// include the time in transit, and wall clocks can be wrong.
         deadline: u64,
-        errand: Errand,
+        rpc: Rpc,
     },
-    Report(u64, ErrandReport),
+    Reply(u64, RpcReply),
 }
 
-/// An encoded [`Letter`], and the memory that it takes.
-pub(super) type Sealed = (bytes::Bytes, OwnedSemaphorePermit);
+/// An encoded [`RpcMessage`], and the memory that it takes.
+pub(super) type Encoded = (bytes::Bytes, OwnedSemaphorePermit);
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Letters {
+pub(super) struct RpcFrame {
     /// The sender's steady clock, in milliseconds since it started.
     uptime: u64,
-    letters: Vec<bytes::Bytes>,
+    messages: Vec<bytes::Bytes>,
 }
 
 /// The errands that this node has sent on one connection.
-pub(super) struct Errands {
-    outbox: mpsc::UnboundedSender<Sealed>,
-    awaited: Mutex<BTreeMap<u64, oneshot::Sender<ErrandReport>>>,
+pub(super) struct PendingRpcs {
+    outbox: mpsc::UnboundedSender<Encoded>,
+    awaited: Mutex<BTreeMap<u64, oneshot::Sender<RpcReply>>>,
     count: AtomicU64,
 }
 
-impl Errands {
-    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<Sealed>) {
-        let (outbox, letters) = mpsc::unbounded_channel();
-        (Self { outbox, awaited: Mutex::default(), count: 0.into() }, letters)
+impl PendingRpcs {
+    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<Encoded>) {
+        let (outbox, messages) = mpsc::unbounded_channel();
+        (Self { outbox, awaited: Mutex::default(), count: 0.into() }, messages)
     }
 
     /// Ends all waits, because the connection has ended.
@@ -110,7 +110,7 @@ impl Errands {
 }
 
 /// Forgets an errand that nobody waits for any longer.
-struct Awaited<'a>(&'a Errands, u64);
+struct Awaited<'a>(&'a PendingRpcs, u64);
 
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
@@ -120,12 +120,12 @@ impl Drop for Awaited<'_> {
 
 impl Peer {
     /// Returns `false` if the letter will never leave.
-    fn post(&self, letter: &Letter) -> bool {
-        let letter = wire::encode(letter);
-        let Some(room) = self.channel.reserve(size_of::<Sealed>() + letter.len()) else {
+    fn enqueue(&self, message: &RpcMessage) -> bool {
+        let message = wire::encode(message);
+        let Some(room) = self.channel.reserve(size_of::<Encoded>() + message.len()) else {
             return false;
         };
-        self.errands.outbox.send((letter.into(), room)).is_ok()
+        self.rpcs.outbox.send((message.into(), room)).is_ok()
     }
 }
 
@@ -134,32 +134,32 @@ impl QuorumShared {
     pub(super) async fn send(
         &self,
         to: &Peer,
-        roster: RosterId,
-        errand: Errand,
+        config: ConfigId,
+        rpc: Rpc,
         deadline: Instant,
-    ) -> Option<ErrandReport> {
+    ) -> Option<RpcReply> {
         let slack = self.timeout / MARGIN_DIVISOR + (deadline - self.clock.instant()) / 100;
         if to.channel.uptime_by(deadline, slack).is_none() {
             // Any reply brings a reading of its steady clock.
-            to.channel.ask(Question { roster, topic: Topic::Status }).await;
+            to.channel.ask(VoterRequest { config, kind: RequestKind::Status }).await;
         }
         let Some(deadline) = to.channel.uptime_by(deadline, slack) else {
-            return Some(ErrandReport::Declined);
+            return Some(RpcReply::Declined);
         };
-        let awaited = Awaited(&to.errands, to.errands.count.fetch_add(1, Relaxed));
-        let (report, reported) = oneshot::channel();
-        lock(&to.errands.awaited).insert(awaited.1, report);
-        if !to.post(&Letter::Errand { number: awaited.1, roster, deadline, errand }) {
-            return Some(ErrandReport::Declined);
+        let awaited = Awaited(&to.rpcs, to.rpcs.count.fetch_add(1, Relaxed));
+        let (reply, replied) = oneshot::channel();
+        lock(&to.rpcs.awaited).insert(awaited.1, reply);
+        if !to.enqueue(&RpcMessage::Call { number: awaited.1, config, deadline, rpc }) {
+            return Some(RpcReply::Declined);
         }
         to.channel.note_asked(self.clock.instant());
-        reported.await.ok()
+        replied.await.ok()
     }
 
     /// Returns the connected voter that is likely to answer first.
     pub(super) fn nearest_voter(&self, standing: &Standing, but: &[NodeId]) -> Option<Arc<Peer>> {
         let now = self.clock.instant();
-        let voters = standing.roster.voters.iter().filter(|voter| !but.contains(&voter.id));
+        let voters = standing.config.voters.iter().filter(|voter| !but.contains(&voter.id));
         voters
             .filter_map(|voter| self.peer(voter.id))
             .min_by_key(|peer| (peer.channel.is_unfit(), peer.channel.delay(now)))
@@ -188,19 +188,16 @@ impl QuorumShared {
     pub(super) async fn relay(
         &self,
         standing: &Standing,
-        errand: &Errand,
+        rpc: &Rpc,
         has_effect: bool,
         deadline: Instant,
-    ) -> Result<Option<ErrandReport>, QuorumError> {
-        debug_assert!(
-            !matches!(errand, Errand::Batch(..)),
-            "a declined batch may still take effect"
-        );
+    ) -> Result<Option<RpcReply>, QuorumError> {
+        debug_assert!(!matches!(rpc, Rpc::Batch(..)), "a declined batch may still take effect");
         let their_deadline = deadline - self.timeout / MARGIN_DIVISOR;
         let mut declined = Vec::new();
         let mut pause = ASK_AGAIN_MIN;
-        let mut patience = self.patience(&standing.roster);
-        while self.store.votes().standing().roster_id == standing.roster_id
+        let mut patience = self.patience(&standing.config);
+        while self.store.votes().standing().config_id == standing.config_id
             && !self.may_propose(standing)
         {
             if self.is_too_late(their_deadline) {
@@ -217,7 +214,7 @@ impl QuorumShared {
             patience = self.timeout.min(2 * patience);
 
             if has_effect && !voter.channel.was_heard_within(HEARD_WITHIN, self.clock.instant()) {
-                let status = Question { roster: standing.roster_id, topic: Topic::Status };
+                let status = VoterRequest { config: standing.config_id, kind: RequestKind::Status };
                 tokio::select! {
                     biased;
                     _ = voter.channel.ask(status) => {}
@@ -227,54 +224,54 @@ impl QuorumShared {
             }
             // A write stays with its voter. A second one would put it in another batch, and no mark
             // would show that the two are the same.
-            let report = tokio::select! {
+            let reply = tokio::select! {
                 biased;
-                it = self.send(&voter, standing.roster_id, errand.clone(), their_deadline) => it,
+                it = self.send(&voter, standing.config_id, rpc.clone(), their_deadline) => it,
                 () = self.await_nearer(&voter, standing, &declined, wait), if !has_effect => continue,
                 () = sleep_until(deadline) => None,
             };
-            match report {
-                Some(ErrandReport::NoQuorum(why)) => {
+            match reply {
+                Some(RpcReply::NoQuorum(why)) => {
                     return Err(QuorumError::NoQuorum(printable(&why)));
                 }
-                Some(ErrandReport::OutcomeUnknown) | None if has_effect => {
+                Some(RpcReply::OutcomeUnknown) | None if has_effect => {
                     // Until then it may still be proposed, after a write that the client makes next.
                     sleep_until(deadline).await;
                     return Err(QuorumError::OutcomeUnknown);
                 }
-                Some(ErrandReport::Declined | ErrandReport::OutcomeUnknown) | None => {
+                Some(RpcReply::Declined | RpcReply::OutcomeUnknown) | None => {
                     declined.push(voter.channel.id);
                 }
-                report => return Ok(report),
+                reply => return Ok(reply),
             }
         }
         Ok(None)
     }
 
     /// Sends this node's letters to a peer. Those on a stream that fails are lost.
-    pub(super) async fn keep_posting(
+    pub(super) async fn run_rpc_sender(
         &self,
         link: &dyn Link,
         peer: &Peer,
-        mut outbox: mpsc::UnboundedReceiver<Sealed>,
+        mut outbox: mpsc::UnboundedReceiver<Encoded>,
     ) -> Infallible {
         let mut open: Option<Stream> = None;
         while let Some((first, _room)) = outbox.recv().await {
             let mut bytes = first.len();
-            let mut letters = vec![first];
+            let mut messages = vec![first];
             while bytes < FRAME_BYTES
-                && letters.len() < FRAME_MESSAGES_MAX
-                && let Ok((letter, _)) = outbox.try_recv()
+                && messages.len() < FRAME_MESSAGES_MAX
+                && let Ok((message, _)) = outbox.try_recv()
             {
-                bytes += letter.len();
-                letters.push(letter);
+                bytes += message.len();
+                messages.push(message);
             }
             let send = async {
                 let mut stream = match open.take() {
                     Some(stream) => stream,
                     None => link.open(StreamKind::Forward).await?,
                 };
-                let frame = wire::encode(&Letters { uptime: self.uptime(), letters });
+                let frame = wire::encode(&RpcFrame { uptime: self.uptime(), messages });
                 stream.send(&frame).await.map(|()| stream)
             };
             match send.await {
@@ -290,27 +287,27 @@ impl QuorumShared {
     }
 
     /// Runs a peer's errands, and passes on its reports.
-    pub(super) async fn read_letters(
+    pub(super) async fn serve_rpcs(
         self: &Arc<Self>,
         peer: &Arc<Peer>,
         stream: &mut Stream,
     ) -> Result<(), ChannelError> {
         let mut running = JoinSet::new();
         while let Some(frame) = stream.receive().await? {
-            let Letters { uptime, letters } = wire::decode(&frame)?;
+            let RpcFrame { uptime, messages } = wire::decode(&frame)?;
             peer.channel.note_heard(uptime, self.clock.instant());
             while running.try_join_next().is_some() {}
-            for letter in letters {
-                match wire::decode(&letter)? {
-                    Letter::Report(number, report) => {
-                        if let Some(awaited) = lock(&peer.errands.awaited).remove(&number) {
-                            let _ = awaited.send(report);
+            for message in messages {
+                match wire::decode(&message)? {
+                    RpcMessage::Reply(number, reply) => {
+                        if let Some(awaited) = lock(&peer.rpcs.awaited).remove(&number) {
+                            let _ = awaited.send(reply);
                         }
                     }
-                    Letter::Errand { number, .. } if running.len() >= ERRANDS_MAX => {
-                        peer.post(&Letter::Report(number, ErrandReport::Declined));
+                    RpcMessage::Call { number, .. } if running.len() >= RPCS_MAX => {
+                        peer.enqueue(&RpcMessage::Reply(number, RpcReply::Declined));
                     }
-                    Letter::Errand { number, roster, deadline, errand } => {
+                    RpcMessage::Call { number, config, deadline, rpc } => {
                         // The uptime is rounded down, which must not extend the deadline.
                         let left =
                             Duration::from_millis(deadline.saturating_sub(self.uptime() + 1));
@@ -319,8 +316,8 @@ impl QuorumShared {
                         let shared = Arc::clone(self);
                         let peer = Arc::clone(peer);
                         running.spawn(async move {
-                            let report = shared.run_errand(roster, errand, deadline).await;
-                            peer.post(&Letter::Report(number, report));
+                            let reply = shared.run_rpc(config, rpc, deadline).await;
+                            peer.enqueue(&RpcMessage::Reply(number, reply));
                         });
                     }
                 }
@@ -329,51 +326,46 @@ impl QuorumShared {
         Ok(())
     }
 
-    pub(super) async fn run_errand(
-        &self,
-        roster: RosterId,
-        errand: Errand,
-        deadline: Instant,
-    ) -> ErrandReport {
+    pub(super) async fn run_rpc(&self, config: ConfigId, rpc: Rpc, deadline: Instant) -> RpcReply {
         let standing = self.store.votes().standing();
-        let has_roster = standing.roster_id == roster;
-        let may_propose = has_roster && self.may_propose(&standing);
+        let has_config = standing.config_id == config;
+        let may_propose = has_config && self.may_propose(&standing);
         // Another voter may be better connected.
         let may_decide =
-            may_propose && self.voters_in_reach(&standing.roster) >= standing.roster.needed();
-        match errand {
-            Errand::Request(register, request) if may_decide => {
+            may_propose && self.voters_in_reach(&standing.config) >= standing.config.needed();
+        match rpc {
+            Rpc::Request(register, request) if may_decide => {
                 match self.decide_here(&standing, register, &request, deadline).await {
-                    Ok(Some(answer)) => ErrandReport::Answers(vec![Some(answer)]),
-                    Ok(None) => ErrandReport::Declined,
+                    Ok(Some(answer)) => RpcReply::Answers(vec![Some(answer)]),
+                    Ok(None) => RpcReply::Declined,
                     Err(error) => error.into(),
                 }
             }
-            Errand::Batch(register, batch) if may_propose => {
-                let answers = self.host(register, batch, deadline).await;
-                answers.map_or(ErrandReport::Declined, ErrandReport::Answers)
+            Rpc::Batch(register, batch) if may_propose => {
+                let answers = self.decide_forwarded(register, batch, deadline).await;
+                answers.map_or(RpcReply::Declined, RpcReply::Answers)
             }
-            Errand::Registers(prefix) if may_decide => {
+            Rpc::Registers(prefix) if may_decide => {
                 match timeout_at(deadline, self.ask_for_registers(&standing, &prefix)).await {
-                    Ok(Some(registers)) => ErrandReport::Registers(registers),
-                    Ok(None) => ErrandReport::Declined,
+                    Ok(Some(registers)) => RpcReply::Registers(registers),
+                    Ok(None) => RpcReply::Declined,
                     Err(_) => self.no_quorum().into(),
                 }
             }
-            Errand::Reach(nodes) => {
+            Rpc::Reach(nodes) => {
                 if self.reaches_majority(&nodes).await {
-                    ErrandReport::Done
+                    RpcReply::Done
                 } else {
-                    ErrandReport::Declined
+                    RpcReply::Declined
                 }
             }
-            Errand::Fetch if has_roster => {
+            Rpc::Fetch if has_config => {
                 match timeout(FETCH_WAIT, self.fetch_ahead(&standing)).await {
-                    Ok(Ok(())) => ErrandReport::Done,
-                    _ => ErrandReport::Declined,
+                    Ok(Ok(())) => RpcReply::Done,
+                    _ => RpcReply::Declined,
                 }
             }
-            _ => ErrandReport::Declined,
+            _ => RpcReply::Declined,
         }
     }
 }

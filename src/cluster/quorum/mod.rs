@@ -29,9 +29,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::peer::{Link, Stream};
 use channel::Channel;
 pub use channel::ChannelError;
-use forward::{Errand, ErrandReport, Errands};
+use forward::{PendingRpcs, Rpc, RpcReply};
 use kvs_core::model::{Key, Member, NodeId, Receipt, Record, TextPrefix, Timestamp};
-use kvs_core::proto::quorum::{Question, Register, Roster, Topic, Voter, VoterReply, is_chosen};
+use kvs_core::proto::quorum::{
+    Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, is_chosen,
+};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
@@ -42,7 +44,7 @@ use kvs_store::{
 };
 pub use queue::QuorumRunner;
 use queue::RoundInput;
-use round::{Answers, GuestBatch, OwnRequest};
+use round::{Answers, ForwardedBatch, OwnRequest};
 pub use voters::{NamedVoter, QuorumStatus, VoterState};
 
 /// How many registers one request works on at a time.
@@ -122,7 +124,7 @@ struct QuorumShared {
 /// A node that this one is connected to.
 struct Peer {
     channel: Channel,
-    errands: Errands,
+    rpcs: PendingRpcs,
 }
 
 /// Lists a peer for as long as its connection is in use.
@@ -132,7 +134,7 @@ impl Drop for PeerGuard {
     fn drop(&mut self) {
         let QuorumLink { shared, peer } = &self.0;
         lock(&shared.peers).retain(|other| !Arc::ptr_eq(other, peer));
-        peer.errands.close();
+        peer.rpcs.close();
     }
 }
 
@@ -157,7 +159,7 @@ impl QuorumLink {
     /// # Errors
     /// See [`ChannelError`].
     pub async fn serve_forwards(&self, stream: &mut Stream) -> Result<(), ChannelError> {
-        self.shared.read_letters(&self.peer, stream).await
+        self.shared.serve_rpcs(&self.peer, stream).await
     }
 
     /// Runs `exchange`, which takes data from the peer, for as long as the peer is not known to belong
@@ -168,14 +170,14 @@ impl QuorumLink {
     pub async fn unless_foreign<T>(&self, exchange: impl Future<Output = T>) -> Result<T, String> {
         let store = &self.shared.store;
         let mut told = self.peer.channel.standing.subscribe();
-        if store.votes().standing().roster.exists() {
+        if store.votes().standing().config.exists() {
             // Its roster is on the way. This handle keeps the sender alive.
             let _ = told.wait_for(Option::is_some).await;
         }
         let is_foreign = |theirs: &Option<Standing>| {
             theirs
                 .as_ref()
-                .is_some_and(|it| it.roster.is_foreign_to(&store.votes().standing().roster))
+                .is_some_and(|it| it.config.is_foreign_to(&store.votes().standing().config))
         };
         let foreign = async { drop(told.wait_for(is_foreign).await) };
         tokio::select! {
@@ -226,9 +228,8 @@ impl Quorum {
         link: Arc<dyn Link>,
     ) -> (QuorumLink, impl Future<Output = Infallible> + use<>) {
         let (channel, backlog) = Channel::new(&*link);
-        let (errands, outbox) = Errands::new();
-        let handle =
-            QuorumLink { shared: self.0.clone(), peer: Arc::new(Peer { channel, errands }) };
+        let (rpcs, outbox) = PendingRpcs::new();
+        let handle = QuorumLink { shared: self.0.clone(), peer: Arc::new(Peer { channel, rpcs }) };
         lock(&self.0.peers).push(handle.peer.clone());
         // The guard is made outside the future, which may be dropped before it is ever polled.
         let guard = PeerGuard(handle.clone());
@@ -237,8 +238,8 @@ impl Quorum {
             let QuorumLink { shared, peer } = &guard.0;
             tokio::select! {
                 biased;
-                never = shared.keep_asking(&*link, &peer.channel, backlog) => never,
-                never = shared.keep_posting(&*link, peer, outbox) => never,
+                never = shared.run_request_sender(&*link, &peer.channel, backlog) => never,
+                never = shared.run_rpc_sender(&*link, peer, outbox) => never,
             }
         };
         (handle, run)
@@ -250,7 +251,7 @@ impl Quorum {
     /// # Errors
     /// See [`QuorumError`].
     pub async fn read(&self, key: &Key) -> Result<Option<Entry>, QuorumError> {
-        let read = self.0.read(|roster| roster.register(key), Selection::Key(key.clone())).await;
+        let read = self.0.read(|config| config.register(key), Selection::Key(key.clone())).await;
         Ok(self.0.counted("read", read)?.pop().map(|(_, entry)| entry))
     }
 
@@ -327,7 +328,7 @@ impl Quorum {
         } else {
             None
         };
-        let values = self.0.read(|roster| roster.register(first), Selection::Keys(keys)).await?;
+        let values = self.0.read(|config| config.register(first), Selection::Keys(keys)).await?;
         let done = self.0.store.txn_on(txn, values).await?;
         if is_waiting && !done.failed.is_empty() {
             return Err(WriteError::NotYet(None).into());
@@ -354,7 +355,7 @@ impl Quorum {
             if admitted.is_err() && !request.task.has_uuid() {
                 return Err(WriteError::ReadOnly.into());
             }
-            let answer = self.0.decide(|roster| roster.register(&key), &request).await?;
+            let answer = self.0.decide(|config| config.register(&key), &request).await?;
             let store = author.map_or_else(|| store.clone(), |author| store.by(author));
             let audit = store.votes().audit(&request.task, &answer);
             if let Some(Err(error)) = self.0.unless_hanging(audit).await {
@@ -395,9 +396,9 @@ impl QuorumShared {
     }
 
     fn explain_foreign(&self, peer: &Channel) -> String {
-        let is_newcomer = |roster: &Roster| roster.is_standalone || roster.voters.is_empty();
-        let theirs = peer.standing.borrow().as_ref().is_some_and(|it| is_newcomer(&it.roster));
-        let newcomer = match (is_newcomer(&self.store.votes().standing().roster), theirs) {
+        let is_newcomer = |config: &VoterConfig| config.is_standalone || config.voters.is_empty();
+        let theirs = peer.standing.borrow().as_ref().is_some_and(|it| is_newcomer(&it.config));
+        let newcomer = match (is_newcomer(&self.store.votes().standing().config), theirs) {
             (true, false) => &self.name,
             (false, true) => &peer.name,
             _ => "the newcomer",
@@ -423,11 +424,11 @@ impl QuorumShared {
     }
 
     /// Whether this node should decide requests, rather than leave them to another voter.
-    fn is_willing(&self, roster: &Roster) -> bool {
+    fn is_willing(&self, config: &VoterConfig) -> bool {
         match self.fitness() {
             Ok(()) => true,
             // If no voter is better off, a slow disk may yet finish, and a read needs no clock.
-            Err(Unfit::Hanging | Unfit::Clock(_)) => roster
+            Err(Unfit::Hanging | Unfit::Clock(_)) => config
                 .voters
                 .iter()
                 .filter_map(|it| self.peer(it.id))
@@ -450,7 +451,7 @@ impl QuorumShared {
     async fn unless_hanging<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let steps_aside = || {
             self.fitness() == Err(Unfit::Hanging)
-                && !self.is_willing(&self.store.votes().standing().roster)
+                && !self.is_willing(&self.store.votes().standing().config)
         };
         tokio::select! {
             biased;
@@ -460,22 +461,22 @@ impl QuorumShared {
     }
 
     fn may_propose(&self, standing: &Standing) -> bool {
-        standing.votes(self.id) && self.is_willing(&standing.roster)
+        standing.votes(self.id) && self.is_willing(&standing.config)
     }
 
     /// Counts the voters that this node is connected to, itself included.
-    fn voters_in_reach(&self, roster: &Roster) -> usize {
-        roster.voters.iter().filter(|it| it.id == self.id || self.peer(it.id).is_some()).count()
+    fn voters_in_reach(&self, config: &VoterConfig) -> usize {
+        config.voters.iter().filter(|it| it.id == self.id || self.peer(it.id).is_some()).count()
     }
 
     /// Returns the clocks of the other voters that are connected.
-    fn voter_clocks(&self, roster: &Roster) -> Vec<Timestamp> {
+    fn voter_clocks(&self, config: &VoterConfig) -> Vec<Timestamp> {
         let now = self.clock.instant();
-        roster.voters.iter().filter_map(|voter| self.peer(voter.id)?.channel.clock(now)).collect()
+        config.voters.iter().filter_map(|voter| self.peer(voter.id)?.channel.clock(now)).collect()
     }
 
     /// Waits until all connected peers have told their rosters.
-    async fn hear_rosters(&self) {
+    async fn hear_configs(&self) {
         let peers = lock(&self.peers).clone();
         for peer in peers {
             let _ = peer.channel.standing.subscribe().wait_for(Option::is_some).await;
@@ -487,20 +488,20 @@ impl QuorumShared {
         if let Err(Unfit::Foreign(why)) = self.fitness() {
             return Err(QuorumError::NoQuorum(why));
         }
-        if !self.is_standalone && self.store.votes().standing().roster.voters.is_empty() {
+        if !self.is_standalone && self.store.votes().standing().config.voters.is_empty() {
             // A node that has just joined may not have been told of the quorum yet.
-            let _ = timeout_at(deadline, self.hear_rosters()).await;
-            if self.store.votes().standing().roster.voters.is_empty() {
+            let _ = timeout_at(deadline, self.hear_configs()).await;
+            if self.store.votes().standing().config.voters.is_empty() {
                 return Err(QuorumError::Disabled);
             }
         }
-        let founded = self.store.votes().await_standing(|standing| standing.roster.is_founded());
+        let founded = self.store.votes().await_standing(|standing| standing.config.is_founded());
         timeout_at(deadline, founded).await.map_err(|_| self.no_quorum())
     }
 
     async fn read(
         &self,
-        register: impl Fn(&Roster) -> Register,
+        register: impl Fn(&VoterConfig) -> Register,
         selection: Selection,
     ) -> Result<Vec<(Key, Entry)>, QuorumError> {
         let Verdict::Values(values) = self.perform(register, Task::Read(selection)).await? else {
@@ -514,7 +515,7 @@ impl QuorumShared {
 
     async fn perform(
         &self,
-        register: impl Fn(&Roster) -> Register,
+        register: impl Fn(&VoterConfig) -> Register,
         task: Task,
     ) -> Result<Verdict, QuorumError> {
         let request = StrongRequest { task, origin: self.id, is_admitted: true, is_waiting: false };
@@ -524,28 +525,27 @@ impl QuorumShared {
     /// Has the voters decide a request.
     async fn decide(
         &self,
-        register: impl Fn(&Roster) -> Register,
+        register: impl Fn(&VoterConfig) -> Register,
         request: &StrongRequest,
     ) -> Result<Answer, QuorumError> {
         let deadline = self.clock.instant() + self.timeout;
         loop {
             let standing = self.founded(deadline).await?;
             // The hash that assigns the registers is keyed by the roster, so it is only known now.
-            let register = register(&standing.roster);
-            let answer = if standing.roster.seat(self.id).is_some()
-                && self.is_willing(&standing.roster)
-            {
-                self.decide_here(&standing, register, request, deadline).await?
-            } else {
-                let errand = Errand::Request(register, Box::new(request.clone()));
-                match self.relay(&standing, &errand, request.task.has_effect(), deadline).await? {
-                    Some(ErrandReport::Answers(mut answers)) => {
-                        Some(answers.pop().flatten().ok_or(QuorumError::OutcomeUnknown)?)
+            let register = register(&standing.config);
+            let answer =
+                if standing.config.seat(self.id).is_some() && self.is_willing(&standing.config) {
+                    self.decide_here(&standing, register, request, deadline).await?
+                } else {
+                    let rpc = Rpc::Request(register, Box::new(request.clone()));
+                    match self.relay(&standing, &rpc, request.task.has_effect(), deadline).await? {
+                        Some(RpcReply::Answers(mut answers)) => {
+                            Some(answers.pop().flatten().ok_or(QuorumError::OutcomeUnknown)?)
+                        }
+                        Some(_) => return Err(QuorumError::OutcomeUnknown),
+                        None => None,
                     }
-                    Some(_) => return Err(QuorumError::OutcomeUnknown),
-                    None => None,
-                }
-            };
+                };
             if let Some(answer) = answer {
                 self.update_copy(&answer).await;
                 return Ok(answer);
@@ -585,7 +585,7 @@ impl QuorumShared {
     }
 
     /// Decides another voter's batch, or returns `None` to decline it.
-    async fn host(
+    async fn decide_forwarded(
         &self,
         register: Register,
         batch: Arc<StrongBatch>,
@@ -593,7 +593,7 @@ impl QuorumShared {
     ) -> Option<Answers> {
         let (respond, response) = oneshot::channel();
         self.work
-            .send((register, RoundInput::Guest(GuestBatch { batch, deadline, respond })))
+            .send((register, RoundInput::Forwarded(ForwardedBatch { batch, deadline, respond })))
             .await
             .ok()?;
         response.await.ok()
@@ -607,32 +607,32 @@ impl QuorumShared {
         register: Register,
         selection: &Selection,
     ) -> Option<Vec<(Key, Record)>> {
-        let roster = &standing.roster;
-        let (vote, seen) = self.store.votes().vote(roster, register);
+        let config = &standing.config;
+        let (vote, seen) = self.store.votes().vote(config, register);
         let values = self.store.votes().read(register, vote, selection).await.ok()??;
         let mut showings = vec![vote.show(seen)];
-        for reply in self.ask_others(standing, Topic::Read(register)).await? {
-            let VoterReply::Shown(showing, _) = reply else { return None };
-            showings.push(showing);
+        for reply in self.ask_others(standing, RequestKind::Read(register)).await? {
+            let VoterReply::Shown(summary, _) = reply else { return None };
+            showings.push(summary);
         }
         // Only an attempt can expire a value. One clock is enough to ask for that.
-        let now = self.voter_clocks(roster).into_iter().fold(self.clock.now(), Ord::max);
+        let now = self.voter_clocks(config).into_iter().fold(self.clock.now(), Ord::max);
         let are_live = values.iter().all(|(_, record)| record.header.is_live(now));
-        if is_chosen(roster, &showings) && are_live { Some(values) } else { None }
+        if is_chosen(config, &showings) && are_live { Some(values) } else { None }
     }
 
     /// Returns the replies of as many other voters as make a majority with this one, or `None` if its
     /// standing has changed.
-    async fn ask_others(&self, standing: &Standing, topic: Topic) -> Option<Vec<VoterReply>> {
+    async fn ask_others(&self, standing: &Standing, kind: RequestKind) -> Option<Vec<VoterReply>> {
         debug_assert!(standing.votes(self.id), "this node counts towards the majority");
-        let question = Question { roster: standing.roster_id, topic };
-        let others = standing.roster.voters.iter().filter(|voter| voter.id != self.id);
+        let request = VoterRequest { config: standing.config_id, kind };
+        let others = standing.config.voters.iter().filter(|voter| voter.id != self.id);
         let calls: FuturesUnordered<_> =
-            others.map(|voter| self.call(voter.id, &question)).collect();
+            others.map(|voter| self.call(voter.id, &request)).collect();
         tokio::select! {
             biased;
             _ = self.store.votes().await_standing(|now| now != standing) => None,
-            replies = calls.take(standing.roster.needed() - 1).collect() => Some(replies),
+            replies = calls.take(standing.config.needed() - 1).collect() => Some(replies),
         }
     }
 
@@ -642,15 +642,15 @@ impl QuorumShared {
         loop {
             let standing = self.founded(deadline).await?;
             if let Some(group) = prefix.group() {
-                return Ok(vec![standing.roster.register_named(group)]);
+                return Ok(vec![standing.config.register_named(group)]);
             }
             let found = if standing.votes(self.id) {
                 let asked = timeout_at(deadline, self.ask_for_registers(&standing, prefix));
                 asked.await.map_err(|_| self.no_quorum())?
             } else {
-                let errand = Errand::Registers(prefix.clone());
-                match self.relay(&standing, &errand, false, deadline).await? {
-                    Some(ErrandReport::Registers(registers)) => Some(registers),
+                let rpc = Rpc::Registers(prefix.clone());
+                match self.relay(&standing, &rpc, false, deadline).await? {
+                    Some(RpcReply::Registers(registers)) => Some(registers),
                     _ => None,
                 }
             };
@@ -667,9 +667,10 @@ impl QuorumShared {
         standing: &Standing,
         prefix: &TextPrefix,
     ) -> Option<Vec<Register>> {
-        let topic = Topic::Registers(prefix.clone());
-        let own = self.ask(self.id, Question { roster: standing.roster_id, topic: topic.clone() });
-        let (own, others) = tokio::join!(own, self.ask_others(standing, topic));
+        let kind = RequestKind::Registers(prefix.clone());
+        let own =
+            self.ask(self.id, VoterRequest { config: standing.config_id, kind: kind.clone() });
+        let (own, others) = tokio::join!(own, self.ask_others(standing, kind));
         let mut registers = BTreeSet::new();
         for reply in others?.into_iter().chain([own]) {
             let VoterReply::Registers(named) = reply else { return None };
@@ -686,16 +687,16 @@ impl QuorumShared {
 
     /// Explains why the voters did not answer in time.
     fn no_quorum(&self) -> QuorumError {
-        let roster = self.store.votes().standing().roster;
-        let names: Vec<_> = roster.voters.iter().map(|voter| voter.name.as_str()).collect();
+        let config = self.store.votes().standing().config;
+        let names: Vec<_> = config.voters.iter().map(|voter| voter.name.as_str()).collect();
         let names = names.join(", ");
-        let lost = roster.voters.iter().filter(|voter| self.has_new_id(voter)).count();
-        QuorumError::NoQuorum(if !roster.is_founded() {
+        let lost = config.voters.iter().filter(|voter| self.has_new_id(voter)).count();
+        QuorumError::NoQuorum(if !config.is_founded() {
             format!(
                 "{names} is founding the quorum; if that was interrupted, repeat `kvs quorum init` \
                  or `kvs quorum recover`"
             )
-        } else if roster.voters.len() - lost < roster.needed() {
+        } else if config.voters.len() - lost < config.needed() {
             format!(
                 "too many of the voters ({names}) have been emptied, restored or repaired to regain \
                  their votes; see `kvs quorum recover --help`"

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::QuorumShared;
-use super::round::{GuestBatch, OwnRequest, Round};
+use super::round::{ForwardedBatch, OwnRequest, Round};
 use kvs_core::model::NodeId;
 use kvs_core::proto::quorum::{Ballot, Register};
 
@@ -18,11 +18,11 @@ use kvs_core::proto::quorum::{Ballot, Register};
 const BATCH_REQUESTS_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// After this many rounds in a row for the same guest alone, that guest had better keep the register.
-const GUEST_ROUNDS_MAX: u8 = 4;
+const FORWARDED_ROUNDS_MAX: u8 = 4;
 
 pub(super) enum RoundInput {
     Own(Box<OwnRequest>),
-    Guest(GuestBatch),
+    Forwarded(ForwardedBatch),
 }
 
 /// Does the work of a [`Quorum`](super::Quorum).
@@ -41,7 +41,7 @@ impl QuorumRunner {
             biased;
             () = stop.cancelled() => {}
             () = queues.serve(queued) => {}
-            never = shared.keep_vote() => match never {},
+            never = shared.run_voter() => match never {},
         }
     }
 }
@@ -51,10 +51,10 @@ struct RegisterQueue {
     is_busy: bool,
     own: VecDeque<OwnRequest>,
     /// A voter only waits for its latest batch.
-    guests: BTreeMap<NodeId, GuestBatch>,
+    forwarded: BTreeMap<NodeId, ForwardedBatch>,
     kept: Option<Ballot>,
     /// The guest that the last rounds were for, and their number.
-    sole_guest: Option<(NodeId, u8)>,
+    sole_forwarder: Option<(NodeId, u8)>,
 }
 
 struct RegisterQueues {
@@ -83,7 +83,7 @@ impl RegisterQueues {
                     let queue = self.all.entry(register).or_default();
                     match work {
                         RoundInput::Own(own) => queue.own.push_back(*own),
-                        RoundInput::Guest(guest) => drop(queue.guests.insert(guest.batch.voter, guest)),
+                        RoundInput::Forwarded(pending) => drop(queue.forwarded.insert(pending.batch.voter, pending)),
                     }
                     register
                 }
@@ -116,20 +116,22 @@ impl RegisterQueues {
             // This frees its buffer. There are thousands of queues, and none is ever removed.
             queue.own = VecDeque::new();
         }
-        let guests: Vec<_> = std::mem::take(&mut queue.guests).into_values().collect();
-        queue.sole_guest = match (own.as_slice(), guests.as_slice(), queue.sole_guest) {
+        let forwarded: Vec<_> = std::mem::take(&mut queue.forwarded).into_values().collect();
+        queue.sole_forwarder = match (own.as_slice(), forwarded.as_slice(), queue.sole_forwarder) {
             ([], [], _) => return,
-            ([], [guest], Some((id, rounds))) if id == guest.batch.voter => Some((id, rounds + 1)),
-            ([], [guest], _) => Some((guest.batch.voter, 1)),
+            ([], [pending], Some((id, rounds))) if id == pending.batch.voter => {
+                Some((id, rounds + 1))
+            }
+            ([], [pending], _) => Some((pending.batch.voter, 1)),
             _ => None,
         };
-        if queue.sole_guest.take_if(|(_, rounds)| *rounds > GUEST_ROUNDS_MAX).is_some() {
+        if queue.sole_forwarder.take_if(|(_, rounds)| *rounds > FORWARDED_ROUNDS_MAX).is_some() {
             // Dropping the batch declines it, so its voter proposes it and becomes the keeper.
             debug_assert!(own.is_empty(), "only a guest may be dropped");
             return;
         }
         queue.is_busy = true;
-        let round = Round::run(self.shared.clone(), register, own, guests, queue.kept.take());
+        let round = Round::run(self.shared.clone(), register, own, forwarded, queue.kept.take());
         self.rounds.spawn(round.map(move |kept| (register, kept)));
     }
 }

@@ -15,10 +15,11 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::channel::{ASK_AGAIN_MAX, ASK_AGAIN_MIN};
-use super::forward::{Errand, ErrandReport};
+use super::forward::{Rpc, RpcReply};
 use super::{Peer, QuorumError, QuorumShared};
 use kvs_core::proto::quorum::{
-    Ballot, Base, Proposer, ProposerStep, Question, Register, Roster, Seat, Situation, Topic,
+    Ballot, Base, Proposer, ProposerStep, Register, RequestKind, Seat, Situation, VoterConfig,
+    VoterRequest,
 };
 use kvs_store::{
     Answer, Decision, Standing, StrongAttempt, StrongBatch, StrongRequest, VoterTime, WriteError,
@@ -48,7 +49,7 @@ pub(super) struct OwnRequest {
 }
 
 /// Another voter's batch. Dropping it declines it.
-pub(super) struct GuestBatch {
+pub(super) struct ForwardedBatch {
     pub(super) batch: Arc<StrongBatch>,
     pub(super) deadline: Instant,
     pub(super) respond: oneshot::Sender<Answers>,
@@ -59,7 +60,7 @@ pub(super) struct Round {
     register: Register,
     /// This node's batch, and the earliest deadline in it.
     own: Option<(Arc<StrongBatch>, Instant)>,
-    guests: Vec<GuestBatch>,
+    forwarded: Vec<ForwardedBatch>,
     /// The ballot of the last state that this process has had chosen.
     kept: Option<Ballot>,
     /// Whether this node's batch has been proposed or forwarded.
@@ -74,7 +75,7 @@ impl Round {
         shared: Arc<QuorumShared>,
         register: Register,
         own: Vec<OwnRequest>,
-        guests: Vec<GuestBatch>,
+        forwarded: Vec<ForwardedBatch>,
         kept: Option<Ballot>,
     ) -> Option<Ballot> {
         let standing = shared.store.votes().standing();
@@ -85,7 +86,7 @@ impl Round {
         let batch = shared.batch(&standing, requests).await;
         let own = batch.map(Arc::new).zip(deadline);
         let mut round =
-            Self { shared, register, own, guests, kept, is_in_doubt: false, obstacle: None };
+            Self { shared, register, own, forwarded, kept, is_in_doubt: false, obstacle: None };
         let answers = round.decide(standing).await;
         // Answers come from a chosen state, whose mark stops every other copy of the batch. A request
         // that they leave out can therefore be made again.
@@ -107,22 +108,22 @@ impl Round {
     /// Returns the answers to this node's batch, or `None` if it has to give up.
     async fn decide(&mut self, mut standing: Standing) -> Option<Answers> {
         let shared = Arc::clone(&self.shared);
-        let guests_deadline = self.guests.iter().map(|guest| guest.deadline).max();
-        let deadline = self.own.as_ref().map(|(_, deadline)| *deadline).or(guests_deadline)?;
+        let forwarded_deadline = self.forwarded.iter().map(|pending| pending.deadline).max();
+        let deadline = self.own.as_ref().map(|(_, deadline)| *deadline).or(forwarded_deadline)?;
         loop {
-            let was_willing = shared.is_willing(&standing.roster);
+            let was_willing = shared.is_willing(&standing.config);
             let outcome = tokio::select! {
                 biased;
                 // Nothing may be proposed after the deadline, so that comes first.
                 () = sleep_until(deadline) => return None,
                 outcome = self.reach_consensus(&standing) => outcome,
                 _ = shared.store.votes().await_standing(|now| *now != standing) => None,
-                () = shared.await_fitness(|| shared.is_willing(&standing.roster) != was_willing) => None,
+                () = shared.await_fitness(|| shared.is_willing(&standing.config) != was_willing) => None,
             };
             match outcome {
                 Some(RoundOutcome::Chosen(decision)) => return Some(self.finish(*decision).await),
-                Some(RoundOutcome::Reported(answers)) => return Some(answers),
-                None => self.guests.clear(),
+                Some(RoundOutcome::Answered(answers)) => return Some(answers),
+                None => self.forwarded.clear(),
             }
             standing = shared.store.votes().standing();
             if !self.is_in_doubt {
@@ -130,7 +131,7 @@ impl Round {
             }
             // A batch in doubt has to keep its number. As a new batch, it could take effect twice.
             let (batch, _) = self.own.as_ref()?;
-            if !batch.is_valid_under(&standing.roster) {
+            if !batch.is_valid_under(&standing.config) {
                 // Until then, a copy may still be proposed under the old roster.
                 sleep_until(deadline).await;
                 return None;
@@ -141,44 +142,44 @@ impl Round {
     /// Returns `None` if only guests were left, and they have been sent away.
     async fn reach_consensus(&mut self, standing: &Standing) -> Option<RoundOutcome> {
         let shared = Arc::clone(&self.shared);
-        let roster = &*standing.roster;
-        let seat = match roster.seat(shared.id) {
+        let config = &*standing.config;
+        let seat = match config.seat(shared.id) {
             Some(seat) if shared.may_propose(standing) => seat,
             _ => return self.hand_over(standing).await,
         };
         // Taking `kept` makes sure that no step is used twice, even if this future is dropped.
-        let mut proposer = Proposer::new(roster, seat, self.kept.take());
+        let mut proposer = Proposer::new(config, seat, self.kept.take());
         let mut next = None;
         let mut time = Err(String::new());
         loop {
             let now = shared.clock.instant();
-            self.guests.retain(|it| it.deadline > now && it.batch.is_valid_under(roster));
+            self.forwarded.retain(|it| it.deadline > now && it.batch.is_valid_under(config));
             self.batches().next()?;
             let step = next.take().unwrap_or_else(|| {
-                time = shared.voter_time(roster, self.register);
-                proposer.choose(&self.situation(roster, time.as_ref().ok()))
+                time = shared.voter_time(config, self.register);
+                proposer.choose(&self.situation(config, time.as_ref().ok()))
             });
             next = match step {
-                ProposerStep::Forward(keeper) => {
-                    let keeper = roster.voters.get(usize::from(keeper))?;
-                    let Some(keeper) = shared.peer(keeper.id) else { continue };
-                    match self.forward(&keeper, standing).await {
-                        Some(answers) => return Some(RoundOutcome::Reported(answers)),
+                ProposerStep::Forward(distinguished) => {
+                    let distinguished = config.voters.get(usize::from(distinguished))?;
+                    let Some(distinguished) = shared.peer(distinguished.id) else { continue };
+                    match self.forward(&distinguished, standing).await {
+                        Some(answers) => return Some(RoundOutcome::Answered(answers)),
                         None => None,
                     }
                 }
                 ProposerStep::Pause => {
                     let [random] = shared.clock.random();
                     let attempts = 1.0 + 3.0 * f64::from(random) / 255.0;
-                    sleep(shared.attempt_time(roster).mul_f64(attempts)).await;
+                    sleep(shared.attempt_time(config).mul_f64(attempts)).await;
                     None
                 }
                 ProposerStep::Prepare(ballot) => {
-                    let known = shared.store.votes().vote(roster, self.register).0.accepted;
-                    let topic = Topic::Prepare { register: self.register, ballot, known };
-                    let step = self.ask(standing, topic, &mut proposer).await;
+                    let known = shared.store.votes().vote(config, self.register).0.accepted;
+                    let kind = RequestKind::Prepare { register: self.register, ballot, known };
+                    let step = self.ask(standing, kind, &mut proposer).await;
                     // The promises have brought fresh readings of the voters' clocks.
-                    time = shared.voter_time(roster, self.register);
+                    time = shared.voter_time(config, self.register);
                     Some(step)
                 }
                 ProposerStep::Propose(ballot, base) => {
@@ -189,11 +190,11 @@ impl Round {
                 }
                 ProposerStep::Yield | ProposerStep::Chosen(_) => {
                     shared.count_attempt("refused");
-                    self.guests.clear();
+                    self.forwarded.clear();
                     None
                 }
                 ProposerStep::Lost => {
-                    self.guests.clear();
+                    self.forwarded.clear();
                     sleep(ASK_AGAIN_MAX).await;
                     None
                 }
@@ -203,40 +204,43 @@ impl Round {
 
     fn batches(&self) -> impl Iterator<Item = &Arc<StrongBatch>> {
         let own = self.own.iter().map(|(batch, _)| batch);
-        own.chain(self.guests.iter().map(|guest| &guest.batch))
+        own.chain(self.forwarded.iter().map(|pending| &pending.batch))
     }
 
-    fn situation(&self, roster: &Roster, time: Option<&VoterTime>) -> Situation {
-        let (vote, seen) = self.shared.store.votes().vote(roster, self.register);
+    fn situation(&self, config: &VoterConfig, time: Option<&VoterTime>) -> Situation {
+        let (vote, seen) = self.shared.store.votes().vote(config, self.register);
         let may_expire =
             time.is_none_or(|time| vote.head.ends.is_some_and(|at| at <= time.earliest));
         Situation {
             vote,
             seen,
-            prompt: self.shared.prompt_voters(roster),
-            has_guests: !self.guests.is_empty(),
+            prompt: self.shared.prompt_voters(config),
+            has_forwarded: !self.forwarded.is_empty(),
             needs_clocks: may_expire || self.batches().any(|it| it.sets_lifetime()),
         }
     }
 
     /// Sends this node's batch to another voter. Returns `None` without prompt answers.
     async fn forward(&mut self, to: &Peer, standing: &Standing) -> Option<Answers> {
-        debug_assert!(self.guests.is_empty(), "guests would wait for an answer that never comes");
+        debug_assert!(
+            self.forwarded.is_empty(),
+            "guests would wait for an answer that never comes"
+        );
         let (batch, deadline) = self.own.clone()?;
         // This is never taken back. Even a voter that declines the batch may have proposed it.
         self.is_in_doubt = true;
         self.shared.count_attempt("forwarded");
-        let errand = Errand::Batch(self.register, batch);
-        let report = self.shared.send(to, standing.roster_id, errand, deadline);
-        match timeout(self.shared.patience(&standing.roster), report).await {
-            Ok(Some(ErrandReport::Answers(answers))) => Some(answers),
+        let rpc = Rpc::Batch(self.register, batch);
+        let reply = self.shared.send(to, standing.config_id, rpc, deadline);
+        match timeout(self.shared.patience(&standing.config), reply).await {
+            Ok(Some(RpcReply::Answers(answers))) => Some(answers),
             _ => None,
         }
     }
 
     /// Has other voters decide the batch of a node that cannot vote at present.
     async fn hand_over(&mut self, standing: &Standing) -> Option<RoundOutcome> {
-        self.guests.clear();
+        self.forwarded.clear();
         self.own.as_ref()?;
         let mut tried = Vec::new();
         loop {
@@ -247,7 +251,7 @@ impl Round {
             };
             tried.push(voter.channel.id);
             if let Some(answers) = self.forward(&voter, standing).await {
-                return Some(RoundOutcome::Reported(answers));
+                return Some(RoundOutcome::Answered(answers));
             }
         }
     }
@@ -256,15 +260,15 @@ impl Round {
     async fn ask(
         &mut self,
         standing: &Standing,
-        topic: Topic,
+        kind: RequestKind,
         proposer: &mut Proposer<'_>,
     ) -> ProposerStep {
         let shared = &*self.shared;
-        let question = &Question { roster: standing.roster_id, topic };
+        let request = &VoterRequest { config: standing.config_id, kind };
         let calls = standing
-            .roster
+            .config
             .seats()
-            .map(|(seat, voter)| shared.call(voter.id, question).map(move |reply| (seat, reply)));
+            .map(|(seat, voter)| shared.call(voter.id, request).map(move |reply| (seat, reply)));
         let mut calls: FuturesUnordered<_> = calls.collect();
         while let Some((seat, reply)) = calls.next().await {
             let step = proposer.hear(seat, reply);
@@ -290,18 +294,18 @@ impl Round {
         time: &Result<VoterTime, String>,
         proposer: &mut Proposer<'_>,
     ) -> Option<Decision> {
-        debug_assert!(standing.roster.has_made(ballot), "promises do not outlast their epoch");
+        debug_assert!(standing.config.has_made(ballot), "promises do not outlast their epoch");
         debug_assert!(
-            self.batches().all(|batch| batch.is_valid_under(&standing.roster)),
+            self.batches().all(|batch| batch.is_valid_under(&standing.config)),
             "the register may have dropped the mark of this batch"
         );
         let shared = Arc::clone(&self.shared);
         let register = self.register;
         let decided = match time.clone() {
             Ok(time) => {
-                let roster = standing.roster.clone();
+                let config = standing.config.clone();
                 let batches = self.batches().cloned().collect();
-                let what = StrongAttempt { roster, register, ballot, base, batches, time };
+                let what = StrongAttempt { config, register, ballot, base, batches, time };
                 shared.store.votes().decide(what).await.map_err(|error| error.to_string())
             }
             Err(why) => Err(why),
@@ -310,7 +314,7 @@ impl Round {
             Ok(decision) => decision?,
             Err(why) => {
                 self.obstacle = Some(why);
-                self.guests.clear();
+                self.forwarded.clear();
                 self.own.as_ref()?;
                 sleep(ASK_AGAIN_MAX).await;
                 return None;
@@ -320,8 +324,8 @@ impl Round {
         self.obstacle = None;
         self.is_in_doubt = true;
         let began = shared.clock.instant();
-        let topic = Topic::Accept(register, Box::new(decision.proposal.clone()));
-        let ProposerStep::Chosen(chosen) = self.ask(standing, topic, proposer).await else {
+        let kind = RequestKind::Accept(register, Box::new(decision.proposal.clone()));
+        let ProposerStep::Chosen(chosen) = self.ask(standing, kind, proposer).await else {
             return None;
         };
         debug_assert_eq!(chosen, decision.proposal.ballot);
@@ -333,12 +337,12 @@ impl Round {
 
     /// Publishes a chosen state and answers the guests. Returns the answers to this node's batch.
     async fn finish(&mut self, decision: Decision) -> Answers {
-        let Decision { proposal, mut answers, made, next_roster } = decision;
+        let Decision { proposal, mut answers, made, next_config } = decision;
         debug_assert_eq!(answers.len(), self.batches().count(), "answers are matched by position");
         let store = &self.shared.store;
         let _ = store.votes().note_lost(self.register, false);
-        let published = if let Some(next) = next_roster {
-            store.votes().learn_roster(next).await.map(|()| true)
+        let published = if let Some(next) = next_config {
+            store.votes().learn_config(next).await.map(|()| true)
         } else {
             let publish =
                 store.votes().publish(self.register, proposal.ballot, proposal.head, made);
@@ -354,8 +358,8 @@ impl Round {
         }
         let mut answers = answers.into_iter();
         let own = if self.own.is_some() { answers.next() } else { None };
-        for (guest, answers) in self.guests.drain(..).zip(answers) {
-            let _ = guest.respond.send(answers);
+        for (pending, answers) in self.forwarded.drain(..).zip(answers) {
+            let _ = pending.respond.send(answers);
         }
         own.unwrap_or_default()
     }
@@ -365,7 +369,7 @@ enum RoundOutcome {
     /// This node's own proposal has been chosen.
     Chosen(Box<Decision>),
     /// Another voter has had this node's batch decided.
-    Reported(Answers),
+    Answered(Answers),
 }
 
 impl QuorumShared {
@@ -375,8 +379,8 @@ impl QuorumShared {
         standing: &Standing,
         requests: Vec<StrongRequest>,
     ) -> Option<StrongBatch> {
-        let roster = &standing.roster;
-        if requests.is_empty() || !roster.is_founded() || roster.seat(self.id).is_none() {
+        let config = &standing.config;
+        if requests.is_empty() || !config.is_founded() || config.seat(self.id).is_none() {
             return None;
         }
         let start = self.start.get_or_try_init(|| self.store.votes().count_start());
@@ -385,7 +389,7 @@ impl QuorumShared {
             return None;
         };
         let number = (*start, self.batches.fetch_add(1, Relaxed));
-        Some(StrongBatch { voter: self.id, number, made_in: (roster.seed, roster.epoch), requests })
+        Some(StrongBatch { voter: self.id, number, made_in: (config.seed, config.epoch), requests })
     }
 
     fn count_attempt(&self, outcome: &'static str) {
@@ -393,13 +397,13 @@ impl QuorumShared {
     }
 
     /// Estimates how long this node needs for a prepare and an accept.
-    fn attempt_time(&self, roster: &Roster) -> Duration {
-        let peers = roster.voters.iter().filter_map(|voter| self.peer(voter.id));
+    fn attempt_time(&self, config: &VoterConfig) -> Duration {
+        let peers = config.voters.iter().filter_map(|voter| self.peer(voter.id));
         let mut round_trips: Vec<_> = peers.map(|peer| peer.channel.round_trip()).collect();
         // Only the nearest majority has to answer, and this node is part of it.
         round_trips.push(Duration::ZERO);
         round_trips.sort_unstable();
-        round_trips.truncate(roster.needed());
+        round_trips.truncate(config.needed());
         let measured = Duration::from_micros(self.accept_micros.load(Relaxed));
         let accept = round_trips.into_iter().fold(measured, Duration::max);
         (2 * accept).min(self.timeout / ATTEMPTS_PER_TIMEOUT_MIN).max(ATTEMPT_TIME_MIN)
@@ -413,15 +417,15 @@ impl QuorumShared {
     }
 
     /// How long this node waits for another voter before it does without.
-    pub(super) fn patience(&self, roster: &Roster) -> Duration {
-        PATIENCE_MIN.max(PATIENCE_ATTEMPTS * self.attempt_time(roster))
+    pub(super) fn patience(&self, config: &VoterConfig) -> Duration {
+        PATIENCE_MIN.max(PATIENCE_ATTEMPTS * self.attempt_time(config))
     }
 
-    fn prompt_voters(&self, roster: &Roster) -> Vec<Seat> {
+    fn prompt_voters(&self, config: &VoterConfig) -> Vec<Seat> {
         let now = self.clock.instant();
-        let patience = self.patience(roster);
+        let patience = self.patience(config);
         let mut prompt = Vec::new();
-        for (seat, voter) in roster.seats() {
+        for (seat, voter) in config.seats() {
             if self.peer(voter.id).is_some_and(|peer| peer.channel.delay(now) < patience) {
                 prompt.push(seat);
             }
@@ -432,13 +436,13 @@ impl QuorumShared {
     /// Returns the time by the voters whose clocks agree with this node's, if they are a majority.
     pub(super) fn voter_time(
         &self,
-        roster: &Roster,
+        config: &VoterConfig,
         register: Register,
     ) -> Result<VoterTime, String> {
-        if register == Register::ROSTER {
+        if register == Register::CONFIG {
             // The voters can be changed whatever the clocks show.
             return Ok(VoterTime::default());
         }
-        self.store.clocks().voter_time(self.voter_clocks(roster), roster.needed())
+        self.store.clocks().voter_time(self.voter_clocks(config), config.needed())
     }
 }

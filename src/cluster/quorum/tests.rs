@@ -7,8 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::forward::{Letter, Letters};
-use kvs_core::proto::quorum::{Questions, Replies};
+use super::forward::{RpcFrame, RpcMessage};
+use kvs_core::proto::quorum::{VoterReplies, VoterRequests};
 use kvs_core::proto::system::SystemSet;
 use kvs_core::proto::{site, wire};
 
@@ -35,10 +35,10 @@ fn the_messages_of_every_release_keep_their_meaning() {
             "Push" => check::<wire::Push>,
             "PushAnswer" => check::<wire::PushAnswer>,
             "SystemSet" => check::<SystemSet>,
-            "Questions" => check::<Questions>,
-            "Replies" => check::<Replies>,
-            "Letters" => check::<Letters>,
-            "Letter" => check::<Letter>,
+            "VoterRequests" => check::<VoterRequests>,
+            "VoterReplies" => check::<VoterReplies>,
+            "RpcFrame" => check::<RpcFrame>,
+            "RpcMessage" => check::<RpcMessage>,
             "Release" => check::<site::Release>,
             "Hello" => check::<site::Hello>,
             "News" => check::<site::News>,

@@ -13,11 +13,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::forward::{Errand, ErrandReport};
+use super::forward::{Rpc, RpcReply};
 use super::{FETCH_WAIT, Quorum, QuorumError, QuorumShared, REGISTERS_AT_ONCE};
 use kvs_core::model::NodeId;
 use kvs_core::proto::quorum::{
-    Question, Register, Roster, Topic, Voter, VoterReply, VoterStatus, majority_of,
+    Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, VoterStatus, majority_of,
 };
 use kvs_store::{Duty, Standing, Task, VoterTime, WriteError, lock};
 
@@ -92,20 +92,20 @@ impl Quorum {
     /// # Errors
     /// Fails if there are no voters.
     pub async fn status(&self) -> Result<QuorumStatus, QuorumError> {
-        let Standing { roster, roster_id, .. } = self.0.store.votes().standing();
-        if roster.voters.is_empty() {
+        let Standing { config, config_id, .. } = self.0.store.votes().standing();
+        if config.voters.is_empty() {
             return Err(QuorumError::Disabled);
         }
         let probes =
-            join_all(roster.voters.iter().map(|it| self.0.probe(it.id, STATUS_WAIT))).await;
+            join_all(config.voters.iter().map(|it| self.0.probe(it.id, STATUS_WAIT))).await;
         let mut voters = Vec::new();
-        for (voter, status) in roster.voters.iter().zip(&probes) {
+        for (voter, status) in config.voters.iter().zip(&probes) {
             let state = match status {
                 _ if self.0.is_unfit(voter.id) => VoterState::Unfit,
                 Some(it)
-                    if roster.is_founded()
-                        && it.roster == roster_id
-                        && it.ready == roster.epoch =>
+                    if config.is_founded()
+                        && it.config == config_id
+                        && it.ready == config.epoch =>
                 {
                     VoterState::Voting
                 }
@@ -115,8 +115,8 @@ impl Quorum {
             voters.push(NamedVoter { name: voter.name.clone(), state });
         }
         Ok(QuorumStatus {
-            generation: roster.generation,
-            epoch: roster.epoch,
+            generation: config.generation,
+            epoch: config.epoch,
             voters,
             votes_lost: probes.iter().flatten().any(|status| status.votes_lost),
         })
@@ -126,13 +126,13 @@ impl Quorum {
     pub async fn depends_on_this_node(&self) -> bool {
         let standing = self.0.store.votes().standing();
         let ballots = self.0.store.votes().accepted_ballots();
-        let is_in_use = ballots.keys().any(|register| *register != Register::ROSTER);
+        let is_in_use = ballots.keys().any(|register| *register != Register::CONFIG);
         if !is_in_use || !standing.votes(self.0.id) {
             return false;
         }
         let Ok(mut others) = self.status().await else { return false };
         others.voters.retain(|voter| voter.name != self.0.name);
-        others.voting() < standing.roster.needed()
+        others.voting() < standing.config.needed()
     }
 
     /// Returns whether a connected node, which need not be a voter, confirms that it is not leaving.
@@ -149,10 +149,10 @@ impl Quorum {
                 return voter.id == self.0.id && standing.votes(voter.id);
             };
             let told = peer.channel.standing.borrow();
-            told.as_ref().is_some_and(|it| it.roster_id == standing.roster_id && it.votes(voter.id))
+            told.as_ref().is_some_and(|it| it.config_id == standing.config_id && it.votes(voter.id))
         };
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        let all = &standing.roster.voters;
+        let all = &standing.config.voters;
         metrics.quorum_voters.set(gauge(all.len()));
         metrics
             .quorum_voters_voting
@@ -187,15 +187,15 @@ impl Quorum {
             // It founds its quorum by itself, and may have just started.
             self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
         }
-        let is_founded = self.0.store.votes().standing().roster.is_founded();
+        let is_founded = self.0.store.votes().standing().config.is_founded();
         let voters = if is_founded { Vec::new() } else { self.0.identify(names).await? };
-        let _ = timeout(self.0.timeout, self.0.hear_rosters()).await;
+        let _ = timeout(self.0.timeout, self.0.hear_configs()).await;
         let standing = self.0.store.votes().standing();
-        if !is_founded && !standing.roster.is_founded() {
+        if !is_founded && !standing.config.is_founded() {
             self.0.check_company(is_forced)?;
             return self.found(&standing, voters, sync).await;
         }
-        let Roster { voters, is_standalone, .. } = &*standing.roster;
+        let VoterConfig { voters, is_standalone, .. } = &*standing.config;
         let is_same =
             voters.len() == names.len() && voters.iter().all(|it| names.contains(&it.name));
         match (is_same, is_standalone) {
@@ -216,14 +216,14 @@ impl Quorum {
         is_forced: bool,
         sync: impl Fn() -> F,
     ) -> Result<QuorumStatus, QuorumError> {
-        if !self.0.store.votes().standing().roster.exists() {
+        if !self.0.store.votes().standing().config.exists() {
             return Err(QuorumError::Disabled);
         }
         self.0.check_company(is_forced)?;
         let standing = self.0.store.votes().standing();
         if !is_forced
-            && standing.roster.is_founded()
-            && self.0.settle(Register::ROSTER).await.is_ok()
+            && standing.config.is_founded()
+            && self.0.settle(Register::CONFIG).await.is_ok()
         {
             return Err(QuorumError::Unsafe(IS_WORKING));
         }
@@ -287,7 +287,9 @@ impl QuorumShared {
 
     /// Asks a node for its status once.
     async fn probe(&self, node: NodeId, within: Duration) -> Option<VoterStatus> {
-        match timeout(within, self.ask(node, Question { roster: 0, topic: Topic::Status })).await {
+        match timeout(within, self.ask(node, VoterRequest { config: 0, kind: RequestKind::Status }))
+            .await
+        {
             Ok(VoterReply::Status(status)) => Some(status),
             _ => None,
         }
@@ -306,28 +308,28 @@ impl QuorumShared {
     }
 
     /// Has each of `nodes` run an errand. `failure` says what is wrong with one that does not finish it.
-    async fn have_all(
+    async fn call_all(
         &self,
         nodes: &[Voter],
-        errand: &Errand,
+        rpc: &Rpc,
         within: Duration,
         failure: &str,
     ) -> Result<(), QuorumError> {
-        let roster = self.store.votes().standing().roster_id;
+        let config = self.store.votes().standing().config_id;
         let deadline = self.clock.instant() + within;
         let runs = nodes.iter().map(|node| async move {
-            let report = match self.peer(node.id) {
+            let reply = match self.peer(node.id) {
                 Some(peer) => {
-                    let report = self.send(&peer, roster, errand.clone(), deadline);
-                    timeout(within, report).await.ok().flatten()
+                    let reply = self.send(&peer, config, rpc.clone(), deadline);
+                    timeout(within, reply).await.ok().flatten()
                 }
                 None if node.id == self.id => {
-                    Some(Box::pin(self.run_errand(roster, errand.clone(), deadline)).await)
+                    Some(Box::pin(self.run_rpc(config, rpc.clone(), deadline)).await)
                 }
                 None => None,
             };
-            match report {
-                Some(ErrandReport::Done) => Ok(()),
+            match reply {
+                Some(RpcReply::Done) => Ok(()),
                 _ => Err(QuorumError::NoQuorum(format!("{} {failure}", node.name))),
             }
         });
@@ -356,7 +358,7 @@ impl QuorumShared {
             let check = async {
                 let voters = try_join_all(names.iter().map(|name| self.find_running(name))).await?;
                 let failure = "is not connected to a majority of the new voters";
-                self.have_all(&voters, &Errand::Reach(voters.clone()), 2 * STATUS_WAIT, failure)
+                self.call_all(&voters, &Rpc::Reach(voters.clone()), 2 * STATUS_WAIT, failure)
                     .await?;
                 Ok(voters)
             };
@@ -370,32 +372,32 @@ impl QuorumShared {
     /// Ends the epoch only once each new voter has shown that it can fetch the registers. It then has
     /// little left to fetch while strong requests wait.
     async fn change_voters(&self, old: &Standing, voters: Vec<Voter>) -> Result<(), QuorumError> {
-        let next = old.roster.followed_by(voters);
-        if next.voters == old.roster.voters {
+        let next = old.config.followed_by(voters);
+        if next.voters == old.config.voters {
             return Ok(());
         }
         let failure = "is not connected to a majority of the present voters";
-        let reach = Errand::Reach(old.roster.voters.clone());
-        self.have_all(&next.voters, &reach, 2 * STATUS_WAIT, failure).await?;
+        let reach = Rpc::Reach(old.config.voters.clone());
+        self.call_all(&next.voters, &reach, 2 * STATUS_WAIT, failure).await?;
         // The roster travels ahead of a question, so this makes sure that all of them have it.
         join_all(next.voters.iter().map(|voter| self.probe(voter.id, STATUS_WAIT))).await;
         let failure = "cannot fetch the strong keys from a majority of the present voters";
-        self.have_all(&next.voters, &Errand::Fetch, FETCH_WAIT, failure).await?;
+        self.call_all(&next.voters, &Rpc::Fetch, FETCH_WAIT, failure).await?;
         self.elect(old, next).await
     }
 
     /// Has the voters choose `next` as the successor of the `current` roster.
-    async fn elect(&self, current: &Standing, next: Roster) -> Result<(), QuorumError> {
-        debug_assert_eq!(next.previous, current.roster.voters, "the new voters fetch from these");
-        let task = Task::Elect(current.roster_id, Box::new(next.clone()));
-        let elected = self.perform(|_| Register::ROSTER, task).await;
-        let is_over = |standing: &Standing| standing.roster_id != current.roster_id;
+    async fn elect(&self, current: &Standing, next: VoterConfig) -> Result<(), QuorumError> {
+        debug_assert_eq!(next.previous, current.config.voters, "the new voters fetch from these");
+        let task = Task::Elect(current.config_id, Box::new(next.clone()));
+        let elected = self.perform(|_| Register::CONFIG, task).await;
+        let is_over = |standing: &Standing| standing.config_id != current.config_id;
         // The end of the epoch can fail the very request that caused it. The new roster tells.
         if !is_over(&self.store.votes().standing()) {
             elected?;
         }
         let learned = timeout(self.timeout, self.store.votes().await_standing(is_over)).await;
-        let chosen = learned.map_err(|_| QuorumError::OutcomeUnknown)?.roster;
+        let chosen = learned.map_err(|_| QuorumError::OutcomeUnknown)?.config;
         if chosen.voters == next.voters { Ok(()) } else { Err(overtaken()) }
     }
 
@@ -416,7 +418,7 @@ impl QuorumShared {
         let peers = lock(&self.peers).clone();
         for peer in &peers {
             let told = peer.channel.standing.borrow().clone();
-            if told.is_some_and(|told| told.roster.is_foreign_to(&before.roster)) {
+            if told.is_some_and(|told| told.config.is_foreign_to(&before.config)) {
                 return Err(QuorumError::NoQuorum(self.explain_foreign(&peer.channel)));
             }
         }
@@ -425,13 +427,13 @@ impl QuorumShared {
         let mut clocks: Vec<_> = clocks.chain([now]).collect();
         let middle = (clocks.len() - 1) / 2;
         let date = *clocks.select_nth_unstable(middle).1;
-        let mut founding = before.roster.founding(me, clock.random(), seed, date);
+        let mut founding = before.config.founding(me, clock.random(), seed, date);
         if self.is_standalone && founding.lineage.is_some() {
             // It may return to a cluster whose quorum has gone on working.
             founding.lineage = Some(seed);
         }
 
-        store.votes().begin_founding(&before.roster, founding.clone()).await?;
+        store.votes().begin_founding(&before.config, founding.clone()).await?;
         let standing = self.standing_under(&founding)?;
 
         let gathered =
@@ -442,8 +444,8 @@ impl QuorumShared {
         let (mut registers, latest) =
             store.votes().survey_copy().await.map_err(WriteError::Failed)?;
         registers.extend(store.votes().accepted_ballots().into_keys());
-        let first = Arc::new(Roster {
-            floor: latest.max(before.roster.floor),
+        let first = Arc::new(VoterConfig {
+            floor: latest.max(before.config.floor),
             is_standalone: self.is_standalone,
             ..founding.followed_by(founding.voters.clone())
         });
@@ -454,21 +456,21 @@ impl QuorumShared {
         restarts.try_collect::<()>().await?;
         self.standing_under(&founding)?;
         // This node votes from here on, so every register must have been restarted by now.
-        store.votes().learn_roster(Roster::clone(&first)).await?;
+        store.votes().learn_config(VoterConfig::clone(&first)).await?;
         self.standing_under(&first)
     }
 
-    /// Returns this node's standing, unless another roster has replaced `roster`.
-    fn standing_under(&self, roster: &Roster) -> Result<Standing, QuorumError> {
+    /// Returns this node's standing, unless another roster has replaced `config`.
+    fn standing_under(&self, config: &VoterConfig) -> Result<Standing, QuorumError> {
         let standing = self.store.votes().standing();
-        if *standing.roster == *roster { Ok(standing) } else { Err(overtaken()) }
+        if *standing.config == *config { Ok(standing) } else { Err(overtaken()) }
     }
 
     /// Fetches a node's votes for a founding, if it answers.
     async fn gather_votes(&self, founding: &Standing, node: NodeId) -> Result<(), QuorumError> {
-        debug_assert!(!founding.roster.is_founded(), "nobody may vote under this roster");
+        debug_assert!(!founding.config.is_founded(), "nobody may vote under this roster");
         match self.probe(node, STATUS_WAIT).await {
-            Some(status) if status.roster != founding.roster_id => Err(overtaken()),
+            Some(status) if status.config != founding.config_id => Err(overtaken()),
             // It has stored the roster and stopped voting, so what it hands over is final.
             Some(_) => Ok(self.fetch_pages(founding, node).await?),
             None => Ok(()),
@@ -476,10 +478,10 @@ impl QuorumShared {
     }
 
     /// Does whatever this node's standing calls for, and starts over whenever that changes.
-    pub(super) async fn keep_vote(&self) -> Infallible {
+    pub(super) async fn run_voter(&self) -> Infallible {
         // A former member keeps the voters of its cluster.
-        let has_voters = |roster: &Roster| roster.exists() && !roster.voters.is_empty();
-        while self.is_standalone && !has_voters(&self.store.votes().standing().roster) {
+        let has_voters = |config: &VoterConfig| config.exists() && !config.voters.is_empty();
+        while self.is_standalone && !has_voters(&self.store.votes().standing().config) {
             if let Err(error) =
                 self.found(&self.store.votes().standing(), || async { Ok(()) }).await
             {
@@ -491,9 +493,9 @@ impl QuorumShared {
         loop {
             let standing = self.store.votes().standing();
             self.log_standing(&standing);
-            let chores = async {
+            let maintenance = async {
                 loop {
-                    if let Err(error) = self.do_chore(&standing, &mut may_regain_at).await {
+                    if let Err(error) = self.maintain_vote(&standing, &mut may_regain_at).await {
                         tracing::debug!(%error, "a voter's chore failed; trying again");
                     }
                     sleep(RETRY_DELAY).await;
@@ -502,9 +504,9 @@ impl QuorumShared {
             let next = tokio::select! {
                 biased;
                 next = self.store.votes().await_standing(|now| *now != standing) => next,
-                never = chores => never,
+                never = maintenance => never,
             };
-            if standing.votes(self.id) && next.roster.seed != standing.roster.seed {
+            if standing.votes(self.id) && next.config.seed != standing.config.seed {
                 tracing::warn!(
                     "`kvs quorum recover` has replaced the voters; strong writes that it did not \
                      reach are lost"
@@ -514,22 +516,22 @@ impl QuorumShared {
     }
 
     fn log_standing(&self, standing: &Standing) {
-        let Roster { generation, epoch, voters, .. } = &*standing.roster;
-        if standing.roster.is_founded() {
+        let VoterConfig { generation, epoch, voters, .. } = &*standing.config;
+        if standing.config.is_founded() {
             let names: Vec<_> = voters.iter().map(|voter| voter.name.as_str()).collect();
             let votes = standing.votes(self.id);
             tracing::info!(generation, epoch, votes, "the voters are {}", names.join(", "));
         }
     }
 
-    async fn do_chore(
+    async fn maintain_vote(
         &self,
         standing: &Standing,
         may_regain_at: &mut Instant,
     ) -> Result<(), QuorumError> {
-        let roster = &standing.roster;
-        let seat = match roster.voters.iter().find(|voter| voter.name == self.name) {
-            Some(seat) if roster.is_founded() => seat,
+        let config = &standing.config;
+        let seat = match config.voters.iter().find(|voter| voter.name == self.name) {
+            Some(seat) if config.is_founded() => seat,
             _ => return std::future::pending().await,
         };
         if seat.id != self.id {
@@ -540,7 +542,7 @@ impl QuorumShared {
             return regained.inspect_err(|_| *may_regain_at = self.clock.instant());
         }
         if standing.votes(self.id) {
-            self.keep_settled().await
+            self.run_settler().await
         } else {
             Ok(self.fetch(standing).await?)
         }
@@ -548,11 +550,11 @@ impl QuorumShared {
 
     /// Takes the place of the voter that had this node's name before its disk was lost.
     async fn regain(&self, standing: &Standing) -> Result<(), QuorumError> {
-        let mut voters = standing.roster.voters.clone();
+        let mut voters = standing.config.voters.clone();
         for voter in voters.iter_mut().filter(|voter| voter.name == self.name) {
             voter.id = self.id;
         }
-        self.elect(standing, standing.roster.followed_by(voters)).await
+        self.elect(standing, standing.config.followed_by(voters)).await
     }
 
     /// Fetches from a majority of the present voters, unless this node is one that votes.
@@ -560,33 +562,33 @@ impl QuorumShared {
         if standing.votes(self.id) {
             return Ok(());
         }
-        let sources = standing.roster.voters.iter();
+        let sources = standing.config.voters.iter();
         let fetches =
-            sources.map(|source| self.fetch_from(standing, source, standing.roster.epoch));
-        let fetches = fetches.collect::<FuturesUnordered<_>>().take(standing.roster.needed());
+            sources.map(|source| self.fetch_from(standing, source, standing.config.epoch));
+        let fetches = fetches.collect::<FuturesUnordered<_>>().take(standing.config.needed());
         fetches.map_ok(drop).try_collect().await
     }
 
     /// Fetches the registers, and starts to vote. Every chosen state is at a majority of the previous
     /// voters, and at each voter that has already fetched.
     async fn fetch(&self, standing: &Standing) -> Result<(), WriteError> {
-        let roster = &standing.roster;
-        debug_assert!(roster.is_founded() && roster.seat(self.id).is_some());
-        let newcomers = roster.voters.iter().filter(|voter| !roster.previous.contains(voter));
+        let config = &standing.config;
+        debug_assert!(config.is_founded() && config.seat(self.id).is_some());
+        let newcomers = config.voters.iter().filter(|voter| !config.previous.contains(voter));
         let fetch = |source, since| {
             self.fetch_from(standing, source, since).map_ok(move |ready| (source, ready))
         };
         let mut fetches = FuturesUnordered::new();
-        fetches.extend(roster.previous.iter().map(|source| fetch(source, roster.epoch - 1)));
-        fetches.extend(newcomers.map(|source| fetch(source, roster.epoch)));
+        fetches.extend(config.previous.iter().map(|source| fetch(source, config.epoch - 1)));
+        fetches.extend(newcomers.map(|source| fetch(source, config.epoch)));
         let mut finished = 0;
         while let Some((source, ready)) = fetches.try_next().await? {
             finished += 1;
-            if ready == roster.epoch || 2 * finished > roster.previous.len() {
-                return self.store.votes().start_voting(standing.roster_id).await;
+            if ready == config.epoch || 2 * finished > config.previous.len() {
+                return self.store.votes().start_voting(standing.config_id).await;
             }
             // It may yet fetch from previous voters that are gone before this node reaches them.
-            fetches.push(fetch(source, roster.epoch));
+            fetches.push(fetch(source, config.epoch));
         }
         Ok(())
     }
@@ -599,12 +601,12 @@ impl QuorumShared {
         source: &Voter,
         since: u64,
     ) -> Result<u64, WriteError> {
-        let Standing { roster, roster_id, .. } = standing;
-        let question = Question { roster: *roster_id, topic: Topic::Status };
+        let Standing { config, config_id, .. } = standing;
+        let request = VoterRequest { config: *config_id, kind: RequestKind::Status };
         let ready = loop {
-            if let VoterReply::Status(status) = self.call(source.id, &question).await
-                && status.roster == *roster_id
-                && (since..=roster.epoch).contains(&status.ready)
+            if let VoterReply::Status(status) = self.call(source.id, &request).await
+                && status.config == *config_id
+                && (since..=config.epoch).contains(&status.ready)
             {
                 break status.ready;
             }
@@ -615,15 +617,15 @@ impl QuorumShared {
     }
 
     async fn fetch_pages(&self, standing: &Standing, source: NodeId) -> Result<(), WriteError> {
-        let roster = standing.roster_id;
+        let config = standing.config_id;
         let mut next = Some(Register::FIRST);
         while let Some(from) = next {
             let known =
                 self.store.votes().accepted_ballots().split_off(&from).into_iter().collect();
-            let question = Question { roster, topic: Topic::Fetch { from, known } };
-            if let VoterReply::Page(page) = self.call(source, &question).await {
+            let request = VoterRequest { config, kind: RequestKind::Fetch { from, known } };
+            if let VoterReply::Page(page) = self.call(source, &request).await {
                 next = page.next;
-                self.store.votes().take_page(roster, page).await?;
+                self.store.votes().take_page(config, page).await?;
             }
         }
         Ok(())
@@ -631,7 +633,7 @@ impl QuorumShared {
 
     /// Brings this node's votes and its copy into line with the registers: after a proposer has died,
     /// after this node has missed writes, and after a node has brought strays.
-    async fn keep_settled(&self) -> Result<(), QuorumError> {
+    async fn run_settler(&self) -> Result<(), QuorumError> {
         let mut unsettled_before = BTreeMap::new();
         let mut strays_before = BTreeMap::new();
         loop {
@@ -640,18 +642,18 @@ impl QuorumShared {
                 continue;
             }
             let mut unsettled = self.store.votes().unsettled();
-            if self.store.votes().has_accepted_roster().map_err(WriteError::Failed)? {
-                unsettled.insert(Register::ROSTER, None);
+            if self.store.votes().has_accepted_config().map_err(WriteError::Failed)? {
+                unsettled.insert(Register::CONFIG, None);
             }
             let strays = self.store.votes().strays(STRAYS_MAX).await?;
             // Whatever has changed since the last look is being taken care of.
             unsettled_before.retain(|register, ballot| unsettled.get(register) == Some(ballot));
             strays_before.retain(|key, timestamp| strays.get(key) == Some(timestamp));
-            let roster = self.store.votes().standing().roster;
+            let config = self.store.votes().standing().config;
             let mut tasks: Vec<_> =
                 unsettled_before.into_keys().map(|it| (it, Task::Settle)).collect();
             for (key, timestamp) in strays_before {
-                tasks.push((roster.register(&key), Task::Correct(key, timestamp)));
+                tasks.push((config.register(&key), Task::Correct(key, timestamp)));
             }
             // One register that fails must not hold up the others.
             stream::iter(tasks)

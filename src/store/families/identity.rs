@@ -13,7 +13,7 @@ use super::{scan_while, votes};
 use crate::engine::{Engine, Family};
 use crate::{Settings, StorageError, Store, WriteError};
 use kvs_core::model::{Content, NodeId, Prefix, SiteNumber, Timestamp};
-use kvs_core::proto::quorum::Roster;
+use kvs_core::proto::quorum::VoterConfig;
 use kvs_runtime::clock::Clock;
 
 /// The persistent identity of a node.
@@ -198,10 +198,10 @@ impl Identity {
             return Ok(entries);
         }
         if is_unknown {
-            let roster = meta::get::<Roster>(engine, votes::ROSTER)?;
-            let kept = roster.filter(|roster| has_keys && roster.exists());
-            let kept = kept.map(|roster| meta::encode(&roster.vacated(self.joined_at)));
-            entries.push((votes::ROSTER.into(), kept));
+            let config = meta::get::<VoterConfig>(engine, votes::CONFIG)?;
+            let kept = config.filter(|config| has_keys && config.exists());
+            let kept = kept.map(|config| meta::encode(&config.vacated(self.joined_at)));
+            entries.push((votes::CONFIG.into(), kept));
         }
         entries.extend(votes::forget(engine)?);
         Ok(entries)

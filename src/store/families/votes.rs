@@ -22,9 +22,9 @@ use super::{Group, scan_while};
 use crate::engine::{Engine, Family};
 use crate::{Shared, StorageError};
 use kvs_core::model::NodeId;
-use kvs_core::proto::quorum::{Ballot, Proposal, Register, Roster, RosterId, Row, Vote};
+use kvs_core::proto::quorum::{Ballot, ConfigId, Proposal, Register, Row, Vote, VoterConfig};
 
-pub const ROSTER: &str = "roster";
+pub const CONFIG: &str = "roster";
 pub const START: &str = "start";
 const ALL_VOTES: &str = "vote/";
 const READY: &str = "vote/ready";
@@ -37,30 +37,30 @@ pub type Rows = BTreeMap<String, Bytes>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
     /// The roster, which has no voters until this node has learned of a quorum.
-    pub roster: Arc<Roster>,
+    pub config: Arc<VoterConfig>,
     /// The roster's hash.
-    pub roster_id: RosterId,
+    pub config_id: ConfigId,
     /// The latest epoch in which this node had all registers, or 0.
     pub ready: u64,
 }
 
 impl Standing {
     pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
-        let roster = meta::get(engine, ROSTER)?.unwrap_or_default();
-        Ok(Self::new(roster, meta::get(engine, READY)?.unwrap_or_default()))
+        let config = meta::get(engine, CONFIG)?.unwrap_or_default();
+        Ok(Self::new(config, meta::get(engine, READY)?.unwrap_or_default()))
     }
 
     /// Pairs a roster with the epoch that a node is `ready` for.
     #[must_use]
-    pub fn new(roster: Roster, ready: u64) -> Self {
-        Self { roster_id: roster.id(), roster: Arc::new(roster), ready }
+    pub fn new(config: VoterConfig, ready: u64) -> Self {
+        Self { config_id: config.id(), config: Arc::new(config), ready }
     }
 
     /// Whether the node with this standing, which has the id `me`, votes.
     #[must_use]
     pub fn votes(&self, me: NodeId) -> bool {
-        let Self { roster, ready, .. } = self;
-        roster.is_founded() && roster.seat(me).is_some() && *ready == roster.epoch
+        let Self { config, ready, .. } = self;
+        config.is_founded() && config.seat(me).is_some() && *ready == config.epoch
     }
 }
 
@@ -142,7 +142,7 @@ impl Group<'_> {
     }
 
     pub fn store_standing(&mut self, standing: Standing) {
-        self.put_meta(ROSTER, &*standing.roster);
+        self.put_meta(CONFIG, &*standing.config);
         self.put_meta(READY, &standing.ready);
         self.batch.changes.must_sync = true;
         self.pending.standing = Some(standing);
@@ -235,7 +235,7 @@ impl Group<'_> {
 
 /// Checks that the roster and the votes can be read, and that each row belongs to a vote.
 pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
-    check.meta::<Roster>(ROSTER);
+    check.meta::<VoterConfig>(CONFIG);
     check.meta::<u64>(START);
     check.meta::<u64>(READY);
     let engine = check.engine;

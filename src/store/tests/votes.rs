@@ -3,34 +3,34 @@
 use super::*;
 use kvs_core::model::Timestamp;
 use kvs_core::proto::quorum::{
-    Base, Head, Proposal, Question, Register, Roster, Topic, Voter, VoterReply,
+    Base, Head, Proposal, Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest,
 };
 
 /// Makes the store the only voter of the next generation.
-async fn found(store: &Store) -> Roster {
+async fn found(store: &Store) -> VoterConfig {
     let (me, old) =
         (Voter { name: "n1".to_owned(), id: store.identity().node }, store.votes().standing());
-    let founding = old.roster.founding(me, [1; 32], old.roster.seed + 1, Timestamp::ZERO);
+    let founding = old.config.founding(me, [1; 32], old.config.seed + 1, Timestamp::ZERO);
     let first = founding.followed_by(founding.voters.clone());
-    store.votes().learn_roster(founding).await.unwrap();
-    store.votes().learn_roster(first.clone()).await.unwrap();
+    store.votes().learn_config(founding).await.unwrap();
+    store.votes().learn_config(first.clone()).await.unwrap();
     first
 }
 
-async fn ask(store: &Store, roster: &Roster, topic: Topic) -> VoterReply {
-    store.votes().answer(vec![Question { roster: roster.id(), topic }]).await.remove(0)
+async fn ask(store: &Store, config: &VoterConfig, kind: RequestKind) -> VoterReply {
+    store.votes().answer(vec![VoterRequest { config: config.id(), kind }]).await.remove(0)
 }
 
-fn accept(roster: &Roster) -> Topic {
-    let ballot = roster.first_ballot();
+fn accept(config: &VoterConfig) -> RequestKind {
+    let ballot = config.first_ballot();
     let proposal = Proposal { ballot, base: None, head: Head::default(), rows: Vec::new() };
-    Topic::Accept(Register::FIRST, Box::new(proposal))
+    RequestKind::Accept(Register::FIRST, Box::new(proposal))
 }
 
 /// Decides and publishes the first write of a new quorum.
 pub(super) async fn write_strong(store: &Store, write: Write, now: Timestamp) {
-    let roster = Arc::new(found(store).await);
-    let (register, ballot) = (roster.register(&write.key), roster.first_ballot());
+    let config = Arc::new(found(store).await);
+    let (register, ballot) = (config.register(&write.key), config.first_ballot());
     let voter = store.identity().node;
     let requests = vec![StrongRequest {
         task: Task::Write(write),
@@ -38,20 +38,20 @@ pub(super) async fn write_strong(store: &Store, write: Write, now: Timestamp) {
         is_admitted: true,
         is_waiting: false,
     }];
-    let batch = StrongBatch { voter, number: (1, 1), made_in: (roster.seed, 1), requests };
+    let batch = StrongBatch { voter, number: (1, 1), made_in: (config.seed, 1), requests };
     let time = VoterTime::at(now);
     let (base, batches) = (Base::Own(None), vec![Arc::new(batch)]);
-    let attempt = StrongAttempt { roster, register, ballot, base, batches, time };
+    let attempt = StrongAttempt { config, register, ballot, base, batches, time };
     let decision = store.votes().decide(attempt).await.unwrap().unwrap();
     store.votes().publish(register, ballot, decision.proposal.head, decision.made).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_voter_serves_only_its_latest_roster() {
+async fn a_voter_serves_only_its_latest_config() {
     let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
     let old = found(&opened.store).await;
     let new = old.followed_by(old.voters.clone());
-    opened.store.votes().learn_roster(new.clone()).await.unwrap();
+    opened.store.votes().learn_config(new.clone()).await.unwrap();
     assert_eq!(
         ask(&opened.store, &new, accept(&new)).await,
         VoterReply::Unable,
@@ -69,24 +69,29 @@ async fn votes_last_until_the_founder_of_the_next_generation_has_had_them() {
     assert_eq!(ask(store, &old, accept(&old)).await, VoterReply::Accepted);
     let founder = Voter { name: "n2".to_owned(), id: NodeId::from_u128(2) };
     let founding = old.founding(founder, [2; 32], 9, Timestamp::ZERO);
-    store.votes().learn_roster(founding.clone()).await.unwrap();
+    store.votes().learn_config(founding.clone()).await.unwrap();
     assert_eq!(store.votes().accepted_ballots().len(), 1);
-    store.votes().learn_roster(founding.followed_by(old.voters)).await.unwrap();
+    store.votes().learn_config(founding.followed_by(old.voters)).await.unwrap();
     assert_eq!(store.votes().accepted_ballots().len(), 0);
 }
 
-fn batch(roster: &Roster, voter: NodeId, number: u64, write: Write) -> Arc<StrongBatch> {
-    batch_of(roster, voter, number, vec![Task::Write(write)])
+fn batch(config: &VoterConfig, voter: NodeId, number: u64, write: Write) -> Arc<StrongBatch> {
+    batch_of(config, voter, number, vec![Task::Write(write)])
 }
 
-fn batch_of(roster: &Roster, voter: NodeId, number: u64, tasks: Vec<Task>) -> Arc<StrongBatch> {
+fn batch_of(
+    config: &VoterConfig,
+    voter: NodeId,
+    number: u64,
+    tasks: Vec<Task>,
+) -> Arc<StrongBatch> {
     let request =
         |task| StrongRequest { task, origin: voter, is_admitted: true, is_waiting: false };
     let requests = tasks.into_iter().map(request).collect();
     Arc::new(StrongBatch {
         voter,
         number: (1, number),
-        made_in: (roster.seed, roster.epoch),
+        made_in: (config.seed, config.epoch),
         requests,
     })
 }
@@ -94,16 +99,16 @@ fn batch_of(roster: &Roster, voter: NodeId, number: u64, tasks: Vec<Task>) -> Ar
 #[tokio::test]
 async fn a_late_copy_of_a_batch_changes_nothing_even_if_the_first_was_refused() {
     let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
-    let roster = Arc::new(found(&opened.store).await);
+    let config = Arc::new(found(&opened.store).await);
     let [a, b] = [1, 2].map(NodeId::from_u128);
-    let refused = batch(&roster, a, 1, delete("strong/k"));
-    let first = batch(&roster, b, 1, put("strong/k", b"1"));
-    let second = batch(&roster, b, 2, put("strong/k", b"2"));
+    let refused = batch(&config, a, 1, delete("strong/k"));
+    let first = batch(&config, b, 1, put("strong/k", b"1"));
+    let second = batch(&config, b, 2, put("strong/k", b"2"));
     let now = Timestamp::saturating(START);
     let attempt = StrongAttempt {
-        register: roster.register(&key("strong/k")),
-        ballot: roster.first_ballot(),
-        roster,
+        register: config.register(&key("strong/k")),
+        ballot: config.first_ballot(),
+        config,
         base: Base::Own(None),
         batches: [&refused, &first, &first, &second, &first, &refused].map(Arc::clone).into(),
         time: VoterTime::at(now),
@@ -129,7 +134,7 @@ async fn batch_numbers_rise_across_a_restart_within_one_second() {
 #[test]
 fn a_batch_stays_void_when_its_voter_returns_without_a_mark() {
     let [a, b] = [1, 2].map(|n| Voter { name: format!("n{n}"), id: NodeId::from_u128(n) });
-    let first = Roster::default().followed_by(vec![a.clone()]);
+    let first = VoterConfig::default().followed_by(vec![a.clone()]);
     let late = batch(&first, a.id, 1, put("strong/k", b"1"));
     let second = first.followed_by(vec![b.clone()]);
     let third = second.followed_by(vec![b]);
@@ -142,14 +147,14 @@ const GROUPED: &str = "strong/@g/k";
 /// Decides the first batches of some voters in one attempt, and returns the last one's answers.
 async fn last_answers(batches: Vec<(u128, Vec<Task>)>) -> Vec<Option<Answer>> {
     let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
-    let roster = Arc::new(found(&opened.store).await);
-    let batch = |(voter, tasks)| batch_of(&roster, NodeId::from_u128(voter), 1, tasks);
+    let config = Arc::new(found(&opened.store).await);
+    let batch = |(voter, tasks)| batch_of(&config, NodeId::from_u128(voter), 1, tasks);
     let now = Timestamp::saturating(START);
     let attempt = StrongAttempt {
-        register: roster.register(&key(GROUPED)),
-        ballot: roster.first_ballot(),
+        register: config.register(&key(GROUPED)),
+        ballot: config.first_ballot(),
         batches: batches.into_iter().map(batch).collect(),
-        roster,
+        config,
         base: Base::Own(None),
         time: VoterTime::at(now),
     };

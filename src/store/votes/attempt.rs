@@ -21,7 +21,7 @@ use crate::{
 };
 use kvs_core::model::patch::Allowance;
 use kvs_core::model::{Content, Dot, Key, NodeId, Receipt, Record, Timestamp, Version};
-use kvs_core::proto::quorum::{Register, Roster, STRONG_VALUE_BYTES_MAX};
+use kvs_core::proto::quorum::{Register, STRONG_VALUE_BYTES_MAX, VoterConfig};
 
 /// No write may grow the values of a register beyond this size.
 const REGISTER_BYTES_MAX: u64 = 2 << 20;
@@ -52,7 +52,7 @@ pub struct Made {
 /// A state that is being changed.
 pub(super) struct RegisterAttempt<'a> {
     shared: &'a Shared,
-    roster: &'a Roster,
+    config: &'a VoterConfig,
     register: Register,
     time: VoterTime,
     pub(super) state: RegisterState<'a>,
@@ -103,16 +103,16 @@ fn kept_in_mark(task: &Task, answer: &Answer) -> Option<(Verdict, Option<Version
 impl<'a> RegisterAttempt<'a> {
     pub(super) fn new(
         shared: &'a Shared,
-        roster: &'a Roster,
+        config: &'a VoterConfig,
         register: Register,
         mut state: RegisterState<'a>,
         time: VoterTime,
     ) -> Result<Self, StorageError> {
-        state.head.latest = state.head.latest.max(roster.floor);
-        state.head.forgotten = state.head.forgotten.max(roster.recovered_at.unwrap_or_default());
+        state.head.latest = state.head.latest.max(config.floor);
+        state.head.forgotten = state.head.forgotten.max(config.recovered_at.unwrap_or_default());
         state.check_head()?;
         let made = Made::default();
-        Ok(Self { shared, roster, register, time, state, made, read_bytes: 0, written_bytes: 0 })
+        Ok(Self { shared, config, register, time, state, made, read_bytes: 0, written_bytes: 0 })
     }
 
     /// Removes what has had its time. Expiry is a delete, or a proposer with a slower clock would
@@ -220,11 +220,11 @@ impl<'a> RegisterAttempt<'a> {
             Task::Settle => {}
             Task::Correct(key, stray) => self.correct(key, *stray)?,
             Task::Elect(current, next) => {
-                let chosen = self.state.next_roster()?;
-                let is_decided = chosen.is_some_and(|chosen| chosen.epoch > self.roster.epoch);
-                if self.register == Register::ROSTER && *current == self.roster.id() && !is_decided
+                let chosen = self.state.next_config()?;
+                let is_decided = chosen.is_some_and(|chosen| chosen.epoch > self.config.epoch);
+                if self.register == Register::CONFIG && *current == self.config.id() && !is_decided
                 {
-                    self.state.set_next_roster(next);
+                    self.state.set_next_config(next);
                 }
             }
         }
@@ -354,7 +354,7 @@ impl<'a> RegisterAttempt<'a> {
 
     /// Returns the value of a key that a request with this `uuid` is about to use.
     fn load(&self, key: &Key, uuid: Option<Uuid>) -> Result<Option<Record>, WriteError> {
-        if !key.is_strong() || self.roster.register(key) != self.register {
+        if !key.is_strong() || self.config.register(key) != self.register {
             return Err(WriteError::StrongKey);
         }
         let value = self.state.value(key)?;
@@ -528,7 +528,7 @@ impl<'a> RegisterAttempt<'a> {
             may_share: true,
             is_behind: false,
             identity: Identity { node: origin, ..*identity },
-            dot: Dot::new(self.roster.actor(self.register), count + 1),
+            dot: Dot::new(self.config.actor(self.register), count + 1),
             uuid: uuid.unwrap_or_else(|| clock.uuid()),
             marks: Marks::default(),
         }

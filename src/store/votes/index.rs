@@ -12,14 +12,14 @@ use crate::engine::Engine;
 use crate::read::digest::visit_headers;
 use crate::{StorageError, WriteError, lock};
 use kvs_core::model::{Content, Header, Key, Prefix, TextPrefix, Timestamp};
-use kvs_core::proto::quorum::{Register, Roster};
+use kvs_core::proto::quorum::{Register, VoterConfig};
 
 #[derive(Default)]
 pub struct StrongKeys(Mutex<Index>);
 
 #[derive(Default)]
 struct Index {
-    roster: Arc<Roster>,
+    config: Arc<VoterConfig>,
     by_name: BTreeMap<Box<str>, Register>,
     by_register: BTreeMap<Register, BTreeSet<Key>>,
     /// The keys whose records may be [strays](is_stray).
@@ -28,20 +28,20 @@ struct Index {
 
 /// Whether a record comes from outside the current generation, and could make the copies differ from
 /// the register. A node that was away during a recovery brings such records.
-pub fn is_stray(roster: &Roster, key: &Key, header: &Header) -> bool {
-    roster.is_founded()
-        && header.dot.actor != roster.actor(roster.register(key))
-        && (header.content != Content::Tombstone || header.version.timestamp > roster.floor)
+pub fn is_stray(config: &VoterConfig, key: &Key, header: &Header) -> bool {
+    config.is_founded()
+        && header.dot.actor != config.actor(config.register(key))
+        && (header.content != Content::Tombstone || header.version.timestamp > config.floor)
 }
 
 impl Index {
     fn insert(&mut self, key: &Key, header: &Header) {
         if header.content != Content::Tombstone && !self.by_name.contains_key(key.as_str()) {
-            let register = self.roster.register(key);
+            let register = self.config.register(key);
             self.by_name.insert(key.as_str().into(), register);
             self.by_register.entry(register).or_default().insert(key.clone());
         }
-        if is_stray(&self.roster, key, header) {
+        if is_stray(&self.config, key, header) {
             self.suspects.insert(key.clone());
         } else {
             self.suspects.remove(key);
@@ -63,17 +63,21 @@ fn visit_strong(
 }
 
 impl StrongKeys {
-    pub fn load(engine: &dyn Engine, roster: &Arc<Roster>) -> Result<Self, StorageError> {
-        let mut index = Index { roster: Arc::clone(roster), ..Index::default() };
+    pub fn load(engine: &dyn Engine, config: &Arc<VoterConfig>) -> Result<Self, StorageError> {
+        let mut index = Index { config: Arc::clone(config), ..Index::default() };
         visit_strong(engine, |key, header| index.insert(key, header))?;
         Ok(Self(index.into()))
     }
 
-    /// Builds the index again if `roster` begins a generation. No write may be in progress.
-    pub fn follow(&self, engine: &dyn Engine, roster: &Arc<Roster>) -> Result<(), StorageError> {
-        let old = Arc::clone(&lock(&self.0).roster);
-        if (old.seed, old.is_founded()) != (roster.seed, roster.is_founded()) {
-            let new = Self::load(engine, roster)?;
+    /// Builds the index again if `config` begins a generation. No write may be in progress.
+    pub fn follow(
+        &self,
+        engine: &dyn Engine,
+        config: &Arc<VoterConfig>,
+    ) -> Result<(), StorageError> {
+        let old = Arc::clone(&lock(&self.0).config);
+        if (old.seed, old.is_founded()) != (config.seed, config.is_founded()) {
+            let new = Self::load(engine, config)?;
             *lock(&self.0) = std::mem::take(&mut lock(&new.0));
         }
         Ok(())
@@ -134,11 +138,11 @@ impl Votes<'_> {
         }
         // Only the writer can tell that no stray is about to be committed.
         let job = self.store.run(None, move |group| {
-            let roster = group.standing().roster;
+            let config = group.standing().config;
             let mut strays = BTreeMap::new();
             for key in suspects {
                 match group.current(&key)? {
-                    Some(it) if is_stray(&roster, &key, &it.header) => {
+                    Some(it) if is_stray(&config, &key, &it.header) => {
                         strays.insert(key, it.header.version.timestamp);
                     }
                     _ => drop(lock(&group.shared.votes.keys.0).suspects.remove(&key)),

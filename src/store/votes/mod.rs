@@ -24,7 +24,7 @@ use super::{StorageError, Store, lock};
 pub use attempt::Made;
 use index::StrongKeys;
 use kvs_core::model::{Header, Key, NodeId};
-use kvs_core::proto::quorum::{Register, RosterId, Vote};
+use kvs_core::proto::quorum::{ConfigId, Register, Vote};
 pub use propose::{Decision, StrongAttempt};
 pub use request::{Answer, Selection, StrongBatch, StrongRefusal, StrongRequest, Task, Verdict};
 
@@ -61,8 +61,8 @@ impl CommittedVotes {
         self.all.get(&register).copied().unwrap_or_default()
     }
 
-    fn serves(&self, roster: RosterId, me: NodeId) -> bool {
-        self.standing.roster_id == roster && self.standing.votes(me)
+    fn serves(&self, config: ConfigId, me: NodeId) -> bool {
+        self.standing.config_id == config && self.standing.votes(me)
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) struct VoteState {
 impl VoteState {
     pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let committed = CommittedVotes::load(engine)?;
-        let keys = StrongKeys::load(engine, &committed.standing.roster)?;
+        let keys = StrongKeys::load(engine, &committed.standing.config)?;
         Ok(Self {
             committed: committed.into(),
             standing_changed: Notify::new(),
@@ -89,7 +89,7 @@ impl VoteState {
 
     pub fn reload(&self, engine: &dyn Engine) -> Result<(), StorageError> {
         let committed = CommittedVotes::load(engine)?;
-        self.keys.follow(engine, &committed.standing.roster)?;
+        self.keys.follow(engine, &committed.standing.config)?;
         *self.committed() = committed;
         self.standing_changed.notify_waiters();
         Ok(())
@@ -121,7 +121,7 @@ impl VoteState {
     pub fn publish(&self, engine: &dyn Engine, group: &mut Pending) -> Result<(), StorageError> {
         // The votes are on disk, so they have to be shown even if the index cannot be built.
         let indexed = match &group.standing {
-            Some(standing) => self.keys.follow(engine, &standing.roster),
+            Some(standing) => self.keys.follow(engine, &standing.config),
             None => Ok(()),
         };
         let mut votes = self.committed();
@@ -132,7 +132,7 @@ impl VoteState {
             };
         }
         if let Some(standing) = group.standing.take() {
-            if standing.roster.seed != votes.standing.roster.seed {
+            if standing.config.seed != votes.standing.config.seed {
                 votes.lost.clear();
             }
             votes.standing = standing;

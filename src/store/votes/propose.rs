@@ -17,7 +17,7 @@ use crate::write::merge::Via;
 use crate::{Causal, Change, StorageError, Store, WriteError};
 use kvs_core::model::{Content, Key, Record, Timestamp};
 use kvs_core::proto::context::CausalContext;
-use kvs_core::proto::quorum::{Ballot, Base, Head, Proposal, Register, Roster, Vote};
+use kvs_core::proto::quorum::{Ballot, Base, Head, Proposal, Register, Vote, VoterConfig};
 
 /// A register with more values is worked on outside the runtime's threads.
 const INLINE_BYTES_MAX: u64 = 64 << 10;
@@ -32,14 +32,14 @@ pub struct Decision {
     /// What to publish.
     pub made: Made,
     /// The roster that the state names.
-    pub next_roster: Option<Roster>,
+    pub next_config: Option<VoterConfig>,
 }
 
 /// What an attempt is made of.
 #[derive(Debug)]
 pub struct StrongAttempt {
     /// The roster that it is made under.
-    pub roster: Arc<Roster>,
+    pub config: Arc<VoterConfig>,
     /// The register.
     pub register: Register,
     /// The ballot to propose.
@@ -59,7 +59,7 @@ impl Votes<'_> {
     /// # Errors
     /// Fails if the state cannot be read, or if it or a request is invalid.
     pub async fn decide(self, what: StrongAttempt) -> Result<Option<Decision>, StorageError> {
-        let (vote, _) = self.vote(&what.roster, what.register);
+        let (vote, _) = self.vote(&what.config, what.register);
         let mut changes = what.batches.iter().flat_map(|batch| batch.changes());
         let is_heavy = vote.head.bytes > INLINE_BYTES_MAX
             || RegisterState::is_forgetting_due(&vote.head, what.time.earliest)
@@ -79,7 +79,7 @@ impl Votes<'_> {
     }
 
     fn attempt(self, what: StrongAttempt, vote: Vote) -> Result<Option<Decision>, StorageError> {
-        let StrongAttempt { roster, register, ballot, base, batches, time } = what;
+        let StrongAttempt { config, register, ballot, base, batches, time } = what;
         let (base_ballot, state) = match base {
             Base::Own(base) if base != vote.accepted => return Ok(None),
             Base::Own(base) => {
@@ -89,16 +89,16 @@ impl Votes<'_> {
                 (Some(sent.ballot), RegisterState::whole(&self.store.shared, register, *sent))
             }
         };
-        let mut attempt = RegisterAttempt::new(&self.store.shared, &roster, register, state, time)?;
+        let mut attempt = RegisterAttempt::new(&self.store.shared, &config, register, state, time)?;
         let mut decide = || {
-            if base_ballot.is_some_and(|base| !roster.has_made(base)) {
-                attempt.state.drop_marks(&roster)?;
+            if base_ballot.is_some_and(|base| !config.has_made(base)) {
+                attempt.state.drop_marks(&config)?;
             }
             attempt.sweep()?;
             let answers =
                 batches.iter().map(|batch| attempt.run(batch)).collect::<Result<_, _>>()?;
             let next =
-                if register == Register::ROSTER { attempt.state.next_roster()? } else { None };
+                if register == Register::CONFIG { attempt.state.next_config()? } else { None };
             Ok::<_, StorageError>((answers, next))
         };
         // Rows of two different states can look like damage.
@@ -106,9 +106,9 @@ impl Votes<'_> {
         if !attempt.state.is_intact()? {
             return Ok(None);
         }
-        let (answers, next_roster) = decided?;
+        let (answers, next_config) = decided?;
         let proposal = attempt.state.propose(ballot);
-        Ok(Some(Decision { proposal, answers, made: attempt.made, next_roster }))
+        Ok(Some(Decision { proposal, answers, made: attempt.made, next_config }))
     }
 
     /// Reads from this node's `vote`. Returns `None` if it has been replaced since.
@@ -137,12 +137,12 @@ impl Votes<'_> {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn has_accepted_roster(self) -> Result<bool, StorageError> {
-        let roster = self.standing().roster;
-        let (vote, _) = self.vote(&roster, Register::ROSTER);
+    pub fn has_accepted_config(self) -> Result<bool, StorageError> {
+        let config = self.standing().config;
+        let (vote, _) = self.vote(&config, Register::CONFIG);
         let state =
-            RegisterState::own(&self.store.shared, Register::ROSTER, vote.accepted, vote.head);
-        Ok(state.next_roster()?.is_some_and(|next| next.epoch > roster.epoch))
+            RegisterState::own(&self.store.shared, Register::CONFIG, vote.accepted, vote.head);
+        Ok(state.next_config()?.is_some_and(|next| next.epoch > config.epoch))
     }
 
     /// Brings this node's copy up to the state with `ballot` and `head`, which has been chosen. A
@@ -220,7 +220,7 @@ impl Votes<'_> {
         job.await
     }
 
-    /// Starts a register of the generation that this node is founding. `roster` is that of epoch 1.
+    /// Starts a register of the generation that this node is founding. `config` is that of epoch 1.
     ///
     /// The register gets the newest that this node's vote and copy have for each key. All values are
     /// written again, because a node that is away may have other writes under the old dots.
@@ -229,16 +229,16 @@ impl Votes<'_> {
     /// Fails on shutdown, low disk space or a storage error.
     pub async fn restart_register(
         self,
-        roster: Arc<Roster>,
+        config: Arc<VoterConfig>,
         register: Register,
         time: VoterTime,
     ) -> Result<(), WriteError> {
         let job = self.store.run(Some("publish"), move |group| {
-            let founding = group.standing().roster;
-            if founding.seed != roster.seed || founding.is_founded() {
+            let founding = group.standing().config;
+            if founding.seed != config.seed || founding.is_founded() {
                 return Ok(());
             }
-            if register == Register::ROSTER {
+            if register == Register::CONFIG {
                 return Ok(group.drop_vote(register)?);
             }
             let ballot = founding.first_ballot();
@@ -247,7 +247,7 @@ impl Votes<'_> {
             let mut state = RegisterState::whole(group.shared, register, accepted);
             let values = group.surviving_values(register, &state)?;
             state.clear();
-            let mut attempt = RegisterAttempt::new(group.shared, &roster, register, state, time)?;
+            let mut attempt = RegisterAttempt::new(group.shared, &config, register, state, time)?;
             for (key, value) in values {
                 attempt.restate(&key, None, value.as_ref());
             }
@@ -294,10 +294,10 @@ impl Group<'_> {
                 return Ok(false);
             }
         }
-        let roster = self.standing().roster;
+        let config = self.standing().config;
         for (key, record) in made.corrections.iter().filter_map(|at| made.records.get(*at)) {
             if let Some(old) = self.live(key)?
-                && is_stray(&roster, key, &old.header)
+                && is_stray(&config, key, &old.header)
                 && old.header.content != record.header.content
             {
                 self.report(key, &old, None, Causal::LetGo);

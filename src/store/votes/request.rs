@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::{Change, Entry, Lifetime, Operation, Txn, TxnDone, Write, WriteError};
 use kvs_core::model::patch::PatchError;
 use kvs_core::model::{Header, Key, NodeId, Receipt, Record, TextPrefix, Timestamp, Version};
-use kvs_core::proto::quorum::{Roster, RosterId};
+use kvs_core::proto::quorum::{ConfigId, VoterConfig};
 
 /// A register stores why a patch has failed, and that text quotes a path of any length.
 const MISFIT_CHARS_MAX: usize = 256;
@@ -38,7 +38,7 @@ pub enum Task {
     /// Makes the copies show what the register has, although one has a stray with this timestamp.
     Correct(Key, Timestamp),
     /// Proposes a successor to the roster with this id, unless one has been chosen already.
-    Elect(RosterId, Box<Roster>),
+    Elect(ConfigId, Box<VoterConfig>),
 }
 
 /// A task, and what the node that the client asked has to add.
@@ -167,9 +167,9 @@ impl StrongBatch {
     /// Whether the register still knows if it has applied this batch. It forgets a voter two epochs
     /// after its last one.
     #[must_use]
-    pub fn is_valid_under(&self, roster: &Roster) -> bool {
+    pub fn is_valid_under(&self, config: &VoterConfig) -> bool {
         let (seed, epoch) = self.made_in;
-        seed == roster.seed && roster.epoch <= epoch.saturating_add(1) && roster.names(self.voter)
+        seed == config.seed && config.epoch <= epoch.saturating_add(1) && config.names(self.voter)
     }
 
     /// Whether it may give a value a time to live.

@@ -19,13 +19,13 @@ use super::request::{Selection, Verdict};
 use crate::families::votes::Rows;
 use crate::{Shared, StorageError, checked_key};
 use kvs_core::model::{Content, Key, NodeId, Record, Timestamp, Version};
-use kvs_core::proto::quorum::{Ballot, Head, Proposal, Register, Roster};
+use kvs_core::proto::quorum::{Ballot, Head, Proposal, Register, VoterConfig};
 use kvs_core::proto::wire::{self, record_bytes};
 
 const VALUE: &str = "k";
 const MARK: &str = "m";
 const UUID: &str = "u";
-const NEXT_ROSTER: &str = "r";
+const NEXT_CONFIG: &str = "r";
 
 /// How long a client's uuid is remembered, and how many are.
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
@@ -230,8 +230,8 @@ impl<'a> RegisterState<'a> {
     }
 
     /// Drops the marks of the nodes whose batches are no longer valid.
-    pub(super) fn drop_marks(&mut self, roster: &Roster) -> Result<(), StorageError> {
-        let voters = roster.voters.iter().chain(&roster.previous);
+    pub(super) fn drop_marks(&mut self, config: &VoterConfig) -> Result<(), StorageError> {
+        let voters = config.voters.iter().chain(&config.previous);
         let kept: Vec<_> = voters.map(|voter| mark_name(voter.id)).collect();
         let stale = self.starting(MARK)?.into_keys().filter(|name| !kept.contains(name));
         self.changed.extend(stale.map(|name| (name, None)));
@@ -284,11 +284,11 @@ impl<'a> RegisterState<'a> {
         Ok(())
     }
 
-    pub(super) fn next_roster(&self) -> Result<Option<Roster>, StorageError> {
-        self.get(NEXT_ROSTER)
+    pub(super) fn next_config(&self) -> Result<Option<VoterConfig>, StorageError> {
+        self.get(NEXT_CONFIG)
     }
 
-    pub(super) fn set_next_roster(&mut self, next: &Roster) {
-        self.set(NEXT_ROSTER.to_owned(), next);
+    pub(super) fn set_next_config(&mut self, next: &VoterConfig) {
+        self.set(NEXT_CONFIG.to_owned(), next);
     }
 }

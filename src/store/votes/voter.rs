@@ -9,8 +9,8 @@ use crate::families::Group;
 use crate::families::votes::{START, Standing};
 use crate::{StorageError, Store, WriteError};
 use kvs_core::proto::quorum::{
-    Ballot, Proposal, Question, Register, Roster, RosterId, StatePage, Topic, Vote, VoterReply,
-    VoterStatus,
+    Ballot, ConfigId, Proposal, Register, RequestKind, StatePage, Vote, VoterConfig, VoterReply,
+    VoterRequest, VoterStatus,
 };
 
 /// A voter stops answering once its replies have this size. The last one can add a page.
@@ -40,15 +40,15 @@ impl Votes<'_> {
         }
     }
 
-    /// Stores `roster` if it replaces the current one.
+    /// Stores `config` if it replaces the current one.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn learn_roster(self, roster: Roster) -> Result<(), WriteError> {
-        if !roster.replaces(&self.standing().roster) {
+    pub async fn learn_config(self, config: VoterConfig) -> Result<(), WriteError> {
+        if !config.replaces(&self.standing().config) {
             return Ok(());
         }
-        self.store.run(None, move |group| Ok(group.learn_roster(roster)?)).await
+        self.store.run(None, move |group| Ok(group.learn_config(config)?)).await
     }
 
     /// Stores the first roster of a generation that this node founds, unless another generation has
@@ -56,12 +56,16 @@ impl Votes<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn begin_founding(self, before: &Roster, roster: Roster) -> Result<(), WriteError> {
-        let generation = |it: &Roster| (it.exists(), it.lineage, it.generation);
+    pub async fn begin_founding(
+        self,
+        before: &VoterConfig,
+        config: VoterConfig,
+    ) -> Result<(), WriteError> {
+        let generation = |it: &VoterConfig| (it.exists(), it.lineage, it.generation);
         let before = generation(before);
         let job = self.store.run(None, move |group| {
-            if generation(&group.standing().roster) == before {
-                group.store_roster(roster)?;
+            if generation(&group.standing().config) == before {
+                group.store_config(config)?;
             }
             Ok(())
         });
@@ -86,15 +90,15 @@ impl Votes<'_> {
 
     /// Answers questions as a voter, once the votes are durable. If the replies would not fit in a
     /// frame, it answers only the first ones.
-    pub async fn answer(self, questions: Vec<Question>) -> Vec<VoterReply> {
-        let has_list = questions.iter().any(|it| matches!(it.topic, Topic::Registers(_)));
+    pub async fn answer(self, requests: Vec<VoterRequest>) -> Vec<VoterReply> {
+        let has_list = requests.iter().any(|it| matches!(it.kind, RequestKind::Registers(_)));
         let look_up = move |store: &Store| {
             let mut looked_up = Vec::new();
             let mut bytes = 0;
-            for question in questions {
-                let reply = store.votes().look_up(&question);
+            for request in requests {
+                let reply = store.votes().look_up(&request);
                 bytes += reply.as_ref().map_or(0, VoterReply::size);
-                looked_up.push((question, reply));
+                looked_up.push((request, reply));
                 if bytes >= REPLIES_BYTES_MAX {
                     break;
                 }
@@ -110,9 +114,9 @@ impl Votes<'_> {
         let voted = self.store.run(None, move |group| {
             let mut replies = Vec::new();
             let mut bytes = 0;
-            for (question, reply) in looked_up {
+            for (request, reply) in looked_up {
                 let reply =
-                    reply.unwrap_or_else(|| group.vote(&question).unwrap_or(VoterReply::Unable));
+                    reply.unwrap_or_else(|| group.vote(&request).unwrap_or(VoterReply::Unable));
                 bytes += reply.size();
                 replies.push(reply);
                 if bytes >= REPLIES_BYTES_MAX {
@@ -126,8 +130,8 @@ impl Votes<'_> {
 
     /// Returns this node's vote, and how many of the register's writes its copy had seen before.
     #[must_use]
-    pub fn vote(self, roster: &Roster, register: Register) -> (Vote, u64) {
-        let seen = self.seen(roster, register);
+    pub fn vote(self, config: &VoterConfig, register: Register) -> (Vote, u64) {
+        let seen = self.seen(config, register);
         (self.state().committed().get(register), seen)
     }
 
@@ -157,7 +161,7 @@ impl Votes<'_> {
         for register in Register::for_keys() {
             let Vote { accepted, head, .. } = votes.get(register);
             let is_ahead = head.writes().is_some_and(|writes| !context.covers(writes));
-            let is_behind = head.count() < context.last(votes.standing.roster.actor(register));
+            let is_behind = head.count() < context.last(votes.standing.config.actor(register));
             let has_garbage = head.ends.is_some_and(|ends| ends <= past)
                 || RegisterState::is_forgetting_due(&head, past);
             if is_ahead || is_behind || has_garbage || votes.lost.contains(&register) {
@@ -196,9 +200,9 @@ impl Votes<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn take_page(self, roster: RosterId, page: StatePage) -> Result<(), WriteError> {
+    pub async fn take_page(self, config: ConfigId, page: StatePage) -> Result<(), WriteError> {
         let job = self.store.run(None, move |group| {
-            if group.may_fetch(roster) {
+            if group.may_fetch(config) {
                 for (register, state) in &page.proposals {
                     group.adopt(*register, state)?;
                 }
@@ -208,15 +212,15 @@ impl Votes<'_> {
         job.await
     }
 
-    /// Starts to vote under `roster`. Call this once all registers have been fetched.
+    /// Starts to vote under `config`. Call this once all registers have been fetched.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn start_voting(self, roster: RosterId) -> Result<(), WriteError> {
+    pub async fn start_voting(self, config: ConfigId) -> Result<(), WriteError> {
         let job = self.store.run(None, move |group| {
-            if group.may_fetch(roster) {
+            if group.may_fetch(config) {
                 let standing = group.standing();
-                group.store_standing(Standing { ready: standing.roster.epoch, ..standing });
+                group.store_standing(Standing { ready: standing.config.epoch, ..standing });
             }
             Ok(())
         });
@@ -224,25 +228,25 @@ impl Votes<'_> {
     }
 
     /// Returns how many of a register's writes this node's copy has seen, at least.
-    fn seen(self, roster: &Roster, register: Register) -> u64 {
-        self.store.shared.knowledge().context.last(roster.actor(register))
+    fn seen(self, config: &VoterConfig, register: Register) -> u64 {
+        self.store.shared.knowledge().context.last(config.actor(register))
     }
 
     /// Answers a question that needs no commit, and so does not have to wait for the writer.
-    fn look_up(self, question: &Question) -> Option<VoterReply> {
+    fn look_up(self, request: &VoterRequest) -> Option<VoterReply> {
         let me = self.store.shared.identity.node;
-        match &question.topic {
-            Topic::Read(register) => {
-                let seen = self.seen(&self.standing().roster, *register);
+        match &request.kind {
+            RequestKind::Read(register) => {
+                let seen = self.seen(&self.standing().config, *register);
                 let votes = self.state().committed();
                 let shown = VoterReply::Shown(votes.get(*register).show(seen), None);
-                Some(if votes.serves(question.roster, me) { shown } else { VoterReply::Unable })
+                Some(if votes.serves(request.config, me) { shown } else { VoterReply::Unable })
             }
-            Topic::Registers(prefix) => {
+            RequestKind::Registers(prefix) => {
                 // A context from after the votes were read could hide a write that a list must show.
                 let context = self.store.shared.knowledge().context.clone();
                 let votes = self.state().committed();
-                if !votes.serves(question.roster, me) {
+                if !votes.serves(request.config, me) {
                     return Some(VoterReply::Unable);
                 }
                 let mut registers = BTreeSet::new();
@@ -262,38 +266,38 @@ impl Votes<'_> {
 }
 
 impl Group<'_> {
-    fn vote(&mut self, question: &Question) -> Result<VoterReply, StorageError> {
+    fn vote(&mut self, request: &VoterRequest) -> Result<VoterReply, StorageError> {
         let standing = self.standing();
-        let Standing { roster, roster_id, ready } = &standing;
-        if question.topic == Topic::Status {
+        let Standing { config, config_id, ready } = &standing;
+        if request.kind == RequestKind::Status {
             // Nobody may count on a node that is leaving, although it votes until it stops.
             if self.shared.admission.is_leaving() {
                 return Ok(VoterReply::Unable);
             }
             let votes_lost = !self.shared.votes.committed().lost.is_empty();
             return Ok(VoterReply::Status(VoterStatus {
-                roster: *roster_id,
+                config: *config_id,
                 ready: *ready,
                 votes_lost,
             }));
         }
-        if *roster_id != question.roster {
+        if *config_id != request.config {
             return Ok(VoterReply::Unable);
         }
-        match &question.topic {
-            Topic::Fetch { from, known } => self.page(*from, known).map(VoterReply::Page),
+        match &request.kind {
+            RequestKind::Fetch { from, known } => self.page(*from, known).map(VoterReply::Page),
             _ if !standing.votes(self.shared.identity.node) => Ok(VoterReply::Unable),
-            Topic::Prepare { register, ballot, known } if roster.has_made(*ballot) => {
+            RequestKind::Prepare { register, ballot, known } if config.has_made(*ballot) => {
                 let mut vote = self.load_vote(*register);
                 if !vote.promise(*ballot) {
                     return Ok(VoterReply::Refused(vote.promised));
                 }
                 let state = if vote.accepted > *known { self.accepted(*register)? } else { None };
                 self.store_vote(*register, vote);
-                let seen = self.context.last(roster.actor(*register));
+                let seen = self.context.last(config.actor(*register));
                 Ok(VoterReply::Shown(vote.show(seen), state.map(Box::new)))
             }
-            Topic::Accept(register, proposal) if roster.has_made(proposal.ballot) => {
+            RequestKind::Accept(register, proposal) if config.has_made(proposal.ballot) => {
                 let old = self.load_vote(*register);
                 let mut vote = old;
                 let reply = vote.accept(proposal);
@@ -329,24 +333,24 @@ impl Group<'_> {
         Ok(page)
     }
 
-    fn learn_roster(&mut self, roster: Roster) -> Result<(), StorageError> {
-        if roster.replaces(&self.standing().roster) { self.store_roster(roster) } else { Ok(()) }
+    fn learn_config(&mut self, config: VoterConfig) -> Result<(), StorageError> {
+        if config.replaces(&self.standing().config) { self.store_config(config) } else { Ok(()) }
     }
 
-    fn store_roster(&mut self, roster: Roster) -> Result<(), StorageError> {
-        let Standing { roster: old, mut ready, .. } = self.standing();
+    fn store_config(&mut self, config: VoterConfig) -> Result<(), StorageError> {
+        let Standing { config: old, mut ready, .. } = self.standing();
         let me = self.shared.identity.node;
-        let is_same_generation = roster.seed == old.seed;
-        let keeps_votes = if roster.epoch == 0 {
+        let is_same_generation = config.seed == old.seed;
+        let keeps_votes = if config.epoch == 0 {
             // The founder is about to fetch them.
             ready = 0;
-            roster.secret == old.secret
-        } else if roster.epoch == 1 && old.seat(me).is_some() && is_same_generation {
+            config.secret == old.secret
+        } else if config.epoch == 1 && old.seat(me).is_some() && is_same_generation {
             // This node is the founder, and has restarted the registers.
             ready = 1;
             true
         } else {
-            is_same_generation && old.is_founded() && roster.names(me)
+            is_same_generation && old.is_founded() && config.names(me)
         };
         if !keeps_votes {
             ready = 0;
@@ -355,13 +359,13 @@ impl Group<'_> {
                 self.drop_vote(register).inspect_err(|error| self.batch.fail(error.clone()))?;
             }
         }
-        self.store_standing(Standing::new(roster, ready));
+        self.store_standing(Standing::new(config, ready));
         Ok(())
     }
 
     /// Whether this node has the given roster, but does not vote under it.
-    fn may_fetch(&self, roster: RosterId) -> bool {
+    fn may_fetch(&self, config: ConfigId) -> bool {
         let standing = self.standing();
-        standing.roster_id == roster && !standing.votes(self.shared.identity.node)
+        standing.config_id == config && !standing.votes(self.shared.identity.node)
     }
 }

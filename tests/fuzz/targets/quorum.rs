@@ -5,7 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvs_core::model::{ContentType, Key, Timestamp};
 use kvs_core::proto::quorum::{
-    Base, Proposal, Question, Questions, Register, Replies, Roster, Topic, Voter,
+    Base, Proposal, Register, RequestKind, Voter, VoterConfig, VoterReplies, VoterRequest,
+    VoterRequests,
 };
 use kvs_core::proto::wire;
 use kvs_store::{
@@ -15,7 +16,7 @@ use uuid::Uuid;
 
 use super::session::{Side, Still};
 
-const QUESTIONS: u8 = 0;
+const REQUESTS: u8 = 0;
 const STATE: u8 = 1;
 const BATCH: u8 = 2;
 
@@ -24,9 +25,9 @@ fn key() -> Key {
 }
 
 /// Returns a roster in which the node is the only voter.
-fn roster(store: &Store) -> Roster {
+fn config(store: &Store) -> VoterConfig {
     let me = Voter { name: "n1".to_owned(), id: store.identity().node };
-    Roster::default().founding(me.clone(), [1; 32], 0, Timestamp::ZERO).followed_by(vec![me])
+    VoterConfig::default().founding(me.clone(), [1; 32], 0, Timestamp::ZERO).followed_by(vec![me])
 }
 
 fn batch(store: &Store) -> StrongBatch {
@@ -41,10 +42,10 @@ fn batch(store: &Store) -> StrongBatch {
 
 /// Does what a proposer does, and returns the state that it would propose.
 async fn propose(store: &Store, base: Base, batch: StrongBatch) -> Option<Proposal> {
-    let (roster, now) = (Arc::new(roster(store)), Still::clock(1).now());
-    let (register, ballot) = (roster.register(&key()), roster.first_ballot());
+    let (config, now) = (Arc::new(config(store)), Still::clock(1).now());
+    let (register, ballot) = (config.register(&key()), config.first_ballot());
     let (batches, time) = (vec![batch.into()], VoterTime::at(now));
-    let attempt = StrongAttempt { roster, register, ballot, base, batches, time };
+    let attempt = StrongAttempt { config, register, ballot, base, batches, time };
     let decision = store.votes().decide(attempt).await.ok()??;
     // The store may refuse it, for example if it is dated far ahead.
     let _ = store.votes().publish(register, ballot, decision.proposal.head, decision.made).await;
@@ -54,11 +55,11 @@ async fn propose(store: &Store, base: Base, batch: StrongBatch) -> Option<Propos
 /// Treats the input as a frame for a voter, a state that a voter reports, or a forwarded batch.
 pub fn run(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
-    let _ = wire::decode::<Replies>(bytes);
+    let _ = wire::decode::<VoterReplies>(bytes);
     super::block_on(async {
         let side = Side::new(1);
         let store = &side.store;
-        store.votes().learn_roster(roster(store)).await.expect("a good disk");
+        store.votes().learn_config(config(store)).await.expect("a good disk");
         if kind % 3 == STATE {
             if let Ok(state) = wire::decode(bytes) {
                 propose(store, Base::Sent(state), batch(store)).await;
@@ -67,12 +68,12 @@ pub fn run(data: &[u8]) {
             if let Ok(batch) = wire::decode(bytes) {
                 propose(store, Base::Own(None), batch).await;
             }
-        } else if let Ok(Questions { standing, questions, .. }) = wire::decode(bytes) {
-            if let Some((roster, _)) = standing {
-                store.votes().learn_roster(roster).await.expect("a good disk");
+        } else if let Ok(VoterRequests { standing, requests, .. }) = wire::decode(bytes) {
+            if let Some((config, _)) = standing {
+                store.votes().learn_config(config).await.expect("a good disk");
             }
-            let count = questions.len();
-            assert!(store.votes().answer(questions).await.len() <= count);
+            let count = requests.len();
+            assert!(store.votes().answer(requests).await.len() <= count);
         }
         side.check();
     });
@@ -82,21 +83,21 @@ pub fn seeds() -> Vec<Vec<u8>> {
     super::block_on(async {
         let store = &Side::new(1).store;
         let proposal = propose(store, Base::Own(None), batch(store)).await.expect("a valid write");
-        let roster = roster(store);
-        let (register, ballot) = (roster.register(&key()), proposal.ballot);
-        let topics = [
-            Topic::Prepare { register, ballot, known: None },
-            Topic::Accept(register, Box::new(proposal.clone())),
-            Topic::Read(register),
-            Topic::Registers("strong/".into()),
-            Topic::Fetch { from: Register::FIRST, known: Vec::new() },
-            Topic::Status,
+        let config = config(store);
+        let (register, ballot) = (config.register(&key()), proposal.ballot);
+        let kinds = [
+            RequestKind::Prepare { register, ballot, known: None },
+            RequestKind::Accept(register, Box::new(proposal.clone())),
+            RequestKind::Read(register),
+            RequestKind::Registers("strong/".into()),
+            RequestKind::Fetch { from: Register::FIRST, known: Vec::new() },
+            RequestKind::Status,
         ];
-        let questions = topics.map(|topic| Question { roster: roster.id(), topic }).into();
+        let requests = kinds.map(|kind| VoterRequest { config: config.id(), kind }).into();
         let frame =
-            wire::encode(&Questions { standing: Some((roster, 1)), is_unfit: false, questions });
+            wire::encode(&VoterRequests { standing: Some((config, 1)), is_unfit: false, requests });
         let seeds = [
-            (QUESTIONS, frame),
+            (REQUESTS, frame),
             (STATE, wire::encode(&proposal)),
             (BATCH, wire::encode(&batch(store))),
         ];

@@ -5,10 +5,10 @@ use std::rc::Rc;
 use crate::Rule;
 use crate::copies::Decided;
 use crate::history::{Operation, Response};
-use crate::proposer::Chore;
+use crate::proposer::Task;
 use crate::state::{
-    Answers, Ballot, Batch, DRIFT, NODES, Name, ROSTER, Record, Request, Roster, Row, State, Voter,
-    is_majority,
+    Answers, Ballot, Batch, CONFIG, DRIFT, NODES, Name, Record, Request, Row, State, Voter,
+    VoterConfig, is_majority,
 };
 use crate::world::World;
 
@@ -72,7 +72,7 @@ impl Attempt {
     fn remember(&mut self, uuid: i64, response: Response) {
         let rows = &mut self.state.rows;
         rows.insert(Name::Uuid(uuid), Row::Response(response));
-        let uuids: Vec<_> = rows.range(Name::Uuid(0)..Name::NextRoster).map(|it| *it.0).collect();
+        let uuids: Vec<_> = rows.range(Name::Uuid(0)..Name::NextConfig).map(|it| *it.0).collect();
         if let (Name::Uuid(earliest), true) = (uuids[0], uuids.len() > UUIDS_MAX) {
             rows.remove(&uuids[0]);
             self.state.head.forgotten = self.state.head.forgotten.max(earliest);
@@ -83,13 +83,13 @@ impl Attempt {
 impl World {
     /// Returns the earliest and the latest clock of the voters, if the node may date a write.
     fn voter_time(&self, node: usize) -> Option<(i64, i64)> {
-        let (roster, here) = (self.roster(node), &self.nodes[node]);
+        let (config, here) = (self.config(node), &self.nodes[node]);
         let offset =
             |it: &Voter| if it.0 == node { Some(here.offset) } else { here.process.offsets[it.0] };
         let agrees = |it: &i64| (it - here.offset).abs() <= DRIFT || !self.obeys(Rule::Clocks);
-        let mut offsets: Vec<_> = roster.voters.iter().filter_map(offset).filter(agrees).collect();
+        let mut offsets: Vec<_> = config.voters.iter().filter_map(offset).filter(agrees).collect();
         let is_lone = offsets.len() == 1 && self.obeys(Rule::LoneClock);
-        if !is_majority(offsets.len(), &roster.voters) || (is_lone && !self.is_confirmed(node)) {
+        if !is_majority(offsets.len(), &config.voters) || (is_lone && !self.is_confirmed(node)) {
             return None;
         }
         if !self.obeys(Rule::Lease) {
@@ -112,12 +112,12 @@ impl World {
         ballot: Ballot,
         base: &State,
     ) -> Option<Outcome> {
-        let roster = self.roster(node);
-        let (earliest, latest) = if register == ROSTER { (0, 0) } else { self.voter_time(node)? };
+        let config = self.config(node);
+        let (earliest, latest) = if register == CONFIG { (0, 0) } else { self.voter_time(node)? };
         let (actor, is_rising) = (self.actor(node, register), self.obeys(Rule::Latest));
         let mut state = base.clone();
-        state.head.latest = state.head.latest.max(roster.floor);
-        state.rows.retain(|name, _| !matches!(name, Name::Mark(id) if !roster.names(*id)));
+        state.head.latest = state.head.latest.max(config.floor);
+        state.rows.retain(|name, _| !matches!(name, Name::DedupEntry(id) if !config.names(*id)));
         let mut attempt = Attempt { state, made: Vec::new(), actor, earliest, latest, is_rising };
         for old in base.values() {
             if attempt.has_ended(&old) && self.obeys(Rule::Expiry) {
@@ -125,14 +125,14 @@ impl World {
             }
         }
         let round = self.round(node, register);
-        let batches: Vec<_> = round.own.iter().chain(&round.guests).cloned().collect();
-        if let Some(chore) = round.chore.clone() {
-            self.do_chore(&roster, chore, &mut attempt);
+        let batches: Vec<_> = round.own.iter().chain(&round.forwarded).cloned().collect();
+        if let Some(task) = round.task.clone() {
+            self.run_task(&config, task, &mut attempt);
         }
         let mut answers = Vec::new();
         for batch in batches {
             let is_late = batch.deadline <= self.now && self.obeys(Rule::Deadline);
-            let is_valid = roster.epoch <= batch.epoch + 1 && roster.names(batch.voter.1);
+            let is_valid = config.epoch <= batch.epoch + 1 && config.names(batch.voter.1);
             if !is_late && (is_valid || !self.obeys(Rule::Void)) {
                 answers.push((batch.clone(), self.run(&batch, &mut attempt)));
             }
@@ -142,17 +142,17 @@ impl World {
         Some((state, decided, answers))
     }
 
-    fn do_chore(&self, roster: &Roster, chore: Chore, attempt: &mut Attempt) {
-        match chore {
-            Chore::Settle => {}
-            Chore::Elect(next) => {
+    fn run_task(&self, config: &VoterConfig, task: Task, attempt: &mut Attempt) {
+        match task {
+            Task::Settle => {}
+            Task::Elect(next) => {
                 let is_decided =
-                    attempt.state.next_roster().is_some_and(|it| it.epoch > roster.epoch);
-                if next.epoch == roster.epoch + 1 && (!is_decided || !self.obeys(Rule::Once)) {
-                    attempt.state.rows.insert(Name::NextRoster, Row::Roster(next));
+                    attempt.state.next_config().is_some_and(|it| it.epoch > config.epoch);
+                if next.epoch == config.epoch + 1 && (!is_decided || !self.obeys(Rule::Once)) {
+                    attempt.state.rows.insert(Name::NextConfig, Row::VoterConfig(next));
                 }
             }
-            Chore::Correct(stray) => {
+            Task::Correct(stray) => {
                 let value = attempt.state.value(stray.key);
                 if value.is_none_or(|value| value.timestamp <= stray.timestamp) {
                     attempt.state.head.latest = attempt.state.head.latest.max(stray.timestamp);
@@ -163,8 +163,8 @@ impl World {
     }
 
     fn run(&mut self, batch: &Batch, attempt: &mut Attempt) -> Answers {
-        let name = Name::Mark(batch.voter.1);
-        if let Some(Row::Mark(number, answers)) = attempt.state.rows.get(&name)
+        let name = Name::DedupEntry(batch.voter.1);
+        if let Some(Row::DedupEntry(number, answers)) = attempt.state.rows.get(&name)
             && *number >= batch.number
         {
             // After a later batch, nobody is waiting for these answers.
@@ -182,8 +182,8 @@ impl World {
         };
         let kept: Answers = answers.iter().zip(&batch.tries).map(keep).collect();
         let has_written = kept.iter().any(|it| matches!(it, Some(Response::Wrote(..))));
-        if self.obeys(Rule::Marks) && (has_written || self.obeys(Rule::RefusedMarks)) {
-            attempt.state.rows.insert(name, Row::Mark(batch.number, kept));
+        if self.obeys(Rule::Dedup) && (has_written || self.obeys(Rule::DedupRefusals)) {
+            attempt.state.rows.insert(name, Row::DedupEntry(batch.number, kept));
         }
         answers
     }

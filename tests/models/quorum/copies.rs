@@ -39,7 +39,7 @@ impl Store {
 
 impl World {
     pub fn actor(&self, node: usize, register: usize) -> u64 {
-        let generation = if self.obeys(Rule::NewActor) { self.roster(node).generation } else { 1 };
+        let generation = if self.obeys(Rule::NewActor) { self.config(node).generation } else { 1 };
         10 * generation + register as u64
     }
 
@@ -112,7 +112,7 @@ impl World {
     /// Dead records are kept for far longer than a correction takes, so this assumes that no stray is
     /// dropped. One that had replaced a value would leave the copies without it until its next write.
     pub fn collect(&mut self, node: usize, key: usize) {
-        let actor = 10 * self.newest_roster().generation;
+        let actor = 10 * self.newest_config().generation;
         if self.nodes[node].disk.store.records[key].is_some_and(|it| it.dot.0 < actor) {
             return;
         }

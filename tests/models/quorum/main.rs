@@ -59,9 +59,9 @@ rules! {
     /// A write that has been proposed or has left the node fails with "outcome unknown".
     Honest,
     /// The register remembers the number of each voter's last batch.
-    Marks,
+    Dedup,
     /// It does so even if the whole batch was refused.
-    RefusedMarks,
+    DedupRefusals,
     /// Batch numbers rise across restarts.
     Start,
     /// A batch is void once its voter's mark may have been dropped.

@@ -6,9 +6,9 @@ use crate::Rule;
 use crate::attempt::Attempt;
 use crate::copies::Decided;
 use crate::history::Response;
-use crate::proposer::Chore;
+use crate::proposer::Task;
 use crate::state::{
-    Ballot, Disk, Head, KEYS, NODES, REGISTERS, ROSTER, Record, Roster, State, Vote, Voter,
+    Ballot, CONFIG, Disk, Head, KEYS, NODES, REGISTERS, Record, State, Vote, Voter, VoterConfig,
     is_majority, register_of,
 };
 use crate::world::{Process, World};
@@ -33,11 +33,12 @@ impl World {
         let high = self.nodes[founder].disk.store.high;
         let known = votes.iter().map(|vote| vote.state.head.latest).fold(high, i64::max);
         let floor = if self.obeys(Rule::Floor) { known } else { 0 };
-        let generation = self.roster(founder).generation + 1;
+        let generation = self.config(founder).generation + 1;
         let voters = vec![self.voter(founder)];
-        let roster = Rc::new(Roster { generation, epoch: 1, floor, voters, previous: Vec::new() });
-        self.enact(founder, roster.clone());
-        peers.iter().for_each(|peer| self.learn(*peer, roster.clone()));
+        let config =
+            Rc::new(VoterConfig { generation, epoch: 1, floor, voters, previous: Vec::new() });
+        self.enact(founder, config.clone());
+        peers.iter().for_each(|peer| self.learn(*peer, config.clone()));
         self.nodes[founder].disk.ready = 1;
         self.nodes[founder].disk.votes = Default::default();
         for (register, values) in values.into_iter().enumerate() {
@@ -64,9 +65,9 @@ impl World {
     }
 
     fn restart_register(&mut self, node: usize, register: usize, values: Vec<Record>) {
-        let (roster, actor) = (self.roster(node), self.actor(node, register));
+        let (config, actor) = (self.config(node), self.actor(node, register));
         let state =
-            State { head: Head { latest: roster.floor, ..Head::default() }, ..State::default() };
+            State { head: Head { latest: config.floor, ..Head::default() }, ..State::default() };
         let now = self.now + self.nodes[node].offset;
         let mut attempt =
             Attempt { state, made: Vec::new(), actor, earliest: now, latest: now, is_rising: true };
@@ -74,8 +75,8 @@ impl World {
             attempt.write(record);
         }
         let Attempt { state, made, .. } = attempt;
-        self.adopted.extend(state.values().into_iter().map(|it| (roster.generation, it)));
-        let ballot = Ballot { generation: roster.generation, ..Ballot::default() };
+        self.adopted.extend(state.values().into_iter().map(|it| (config.generation, it)));
+        let ballot = Ballot { generation: config.generation, ..Ballot::default() };
         let decided = Decided { register, actor, ballot, head: state.head, made };
         self.nodes[node].disk.votes[register] =
             Vote { promised: ballot, accepted: Some(ballot), state: Rc::new(state) };
@@ -83,15 +84,15 @@ impl World {
     }
 
     /// Has a node store a roster that it has founded or had chosen.
-    pub fn enact(&mut self, node: usize, roster: Rc<Roster>) {
-        let first = self.rosters.entry(roster.rank()).or_insert_with(|| roster.clone()).clone();
-        self.check(first == roster, "one epoch has two rosters");
-        self.learn(node, roster);
+    pub fn enact(&mut self, node: usize, config: Rc<VoterConfig>) {
+        let first = self.configs.entry(config.rank()).or_insert_with(|| config.clone()).clone();
+        self.check(first == config, "one epoch has two rosters");
+        self.learn(node, config);
     }
 
     /// Asks the voter `node` to propose other voters.
     pub fn set_voters(&mut self, node: usize, names: &[usize]) {
-        let old = self.roster(node);
+        let old = self.config(node);
         let voters: Vec<_> = names.iter().map(|name| self.voter(*name)).collect();
         let reaches = |from: usize, all: &[Voter]| {
             is_majority(all.iter().filter(|to| self.reaches(from, to.0)).count(), all)
@@ -102,39 +103,40 @@ impl World {
         }
     }
 
-    fn elect(&mut self, node: usize, old: &Roster, voters: Vec<Voter>) {
-        let next = Roster { epoch: old.epoch + 1, voters, previous: old.voters.clone(), ..*old };
-        if *self.roster(node) == *old {
-            self.begin(node, ROSTER, Some(Chore::Elect(Rc::new(next))));
+    fn elect(&mut self, node: usize, old: &VoterConfig, voters: Vec<Voter>) {
+        let next =
+            VoterConfig { epoch: old.epoch + 1, voters, previous: old.voters.clone(), ..*old };
+        if *self.config(node) == *old {
+            self.begin(node, CONFIG, Some(Task::Elect(Rc::new(next))));
         }
     }
 
     /// Does what a node does from time to time: fetch, regain its vote, settle and correct.
-    pub fn do_chores(&mut self, node: usize) {
-        let (roster, me) = (self.roster(node), self.voter(node));
-        if roster.generation == 0 && !self.obeys(Rule::Asked) {
+    pub fn run_maintenance(&mut self, node: usize) {
+        let (config, me) = (self.config(node), self.voter(node));
+        if config.generation == 0 && !self.obeys(Rule::Asked) {
             return self.found(node, &[]);
         }
         self.fetch(node);
-        if roster.voters.iter().any(|voter| voter.0 == node && *voter != me) {
+        if config.voters.iter().any(|voter| voter.0 == node && *voter != me) {
             let voters =
-                roster.voters.iter().map(|it| if it.0 == node { me } else { *it }).collect();
+                config.voters.iter().map(|it| if it.0 == node { me } else { *it }).collect();
             let able: Vec<_> =
-                (0..NODES).filter(|it| self.votes(*it) && self.roster(*it) == roster).collect();
+                (0..NODES).filter(|it| self.votes(*it) && self.config(*it) == config).collect();
             let asked = if able.is_empty() { node } else { self.pick(&able) };
-            return self.elect(asked, &roster, voters);
+            return self.elect(asked, &config, voters);
         }
         for register in (0..REGISTERS).filter(|_| self.votes(node)).collect::<Vec<_>>() {
             let (actor, disk) = (self.actor(node, register), &self.nodes[node].disk);
             let state = &disk.votes[register].state;
             let is_unsettled = !disk.store.covers(actor, state.head.count)
                 || state.head.count < self.seen(node, register)
-                || state.next_roster().is_some_and(|next| next.epoch > roster.epoch);
+                || state.next_config().is_some_and(|next| next.epoch > config.epoch);
             let mut values = (0..KEYS).filter_map(|key| disk.store.records[key]);
             let is_stray = |it: &Record| register_of(it.key) == register && it.dot.0 < actor;
             let correct =
-                values.find(is_stray).filter(|_| self.obeys(Rule::Strays)).map(Chore::Correct);
-            let settle = (is_unsettled && self.obeys(Rule::Settle)).then_some(Chore::Settle);
+                values.find(is_stray).filter(|_| self.obeys(Rule::Strays)).map(Task::Correct);
+            let settle = (is_unsettled && self.obeys(Rule::Settle)).then_some(Task::Settle);
             self.begin(node, register, correct.or(settle));
         }
     }
@@ -160,29 +162,29 @@ impl World {
         let old = self.nodes[node].backup.clone().filter(|_| is_restored);
         self.nodes[node].disk = match old {
             Some(old) if !self.obeys(Rule::NewId) => old,
-            Some(Disk { roster, store, .. }) => Disk { id, roster, store, ..Disk::default() },
+            Some(Disk { config, store, .. }) => Disk { id, config, store, ..Disk::default() },
             None => Disk { id, ..Disk::default() },
         };
     }
 
-    pub fn newest_roster(&self) -> Rc<Roster> {
-        self.rosters.values().last().cloned().unwrap_or_default()
+    pub fn newest_config(&self) -> Rc<VoterConfig> {
+        self.configs.values().last().cloned().unwrap_or_default()
     }
 
     /// Whether the newest roster can work, even `without` that node's disk.
     pub fn can_work(&self, without: Option<usize>) -> bool {
-        let roster = self.newest_roster();
+        let config = self.newest_config();
         let count = |voters: &[Voter], epoch: u64| {
             let has = |voter: &&Voter| {
                 let disk = &self.nodes[voter.0].disk;
-                let is_ready = disk.roster.generation == roster.generation && disk.ready >= epoch;
+                let is_ready = disk.config.generation == config.generation && disk.ready >= epoch;
                 disk.id == voter.1 && Some(voter.0) != without && (epoch == 0 || is_ready)
             };
             voters.iter().filter(has).count()
         };
-        let is_known = (0..NODES).any(|node| Some(node) != without && self.roster(node) == roster);
-        let has_registers = count(&roster.voters, roster.epoch) > 0
-            || is_majority(count(&roster.previous, roster.epoch - 1), &roster.previous);
-        is_known && has_registers && is_majority(count(&roster.voters, 0), &roster.voters)
+        let is_known = (0..NODES).any(|node| Some(node) != without && self.config(node) == config);
+        let has_registers = count(&config.voters, config.epoch) > 0
+            || is_majority(count(&config.previous, config.epoch - 1), &config.previous);
+        is_known && has_registers && is_majority(count(&config.voters, 0), &config.voters)
     }
 }

@@ -10,22 +10,23 @@ use crate::Rule;
 use crate::copies::Decided;
 use crate::history::{Operation, Response};
 use crate::state::{
-    Answers, Ballot, Batch, Body, Message, Proposal, Record, Roster, Vote, is_majority, register_of,
+    Answers, Ballot, Batch, Body, Message, Proposal, Record, Vote, VoterConfig, is_majority,
+    register_of,
 };
 use crate::world::World;
 
 /// What a round does besides deciding batches.
 #[derive(Clone)]
-pub enum Chore {
+pub enum Task {
     Settle,
-    Elect(Rc<Roster>),
+    Elect(Rc<VoterConfig>),
     Correct(Record),
 }
 
 #[derive(Default)]
 pub struct Queue {
     tries: Vec<usize>,
-    guests: Vec<Rc<Batch>>,
+    forwarded: Vec<Rc<Batch>>,
     /// The last ballot that this process has had chosen.
     kept: Option<Ballot>,
     /// The highest round that it has used or heard of.
@@ -36,8 +37,8 @@ pub struct Queue {
 #[derive(Default)]
 pub struct Round {
     pub own: Option<Rc<Batch>>,
-    pub guests: Vec<Rc<Batch>>,
-    pub chore: Option<Chore>,
+    pub forwarded: Vec<Rc<Batch>>,
+    pub task: Option<Task>,
     is_in_doubt: bool,
     pub phase: Phase,
     tag: u64,
@@ -52,13 +53,13 @@ pub enum Phase {
     Read,
     Prepare(Ballot),
     /// With the batches' answers, and the roster that the state names.
-    Accept(Decided, Vec<(Rc<Batch>, Answers)>, Option<Rc<Roster>>),
+    Accept(Decided, Vec<(Rc<Batch>, Answers)>, Option<Rc<VoterConfig>>),
 }
 
 impl Queue {
     pub fn end_epoch(&mut self) {
         self.kept = None;
-        self.guests.clear();
+        self.forwarded.clear();
         self.round.iter_mut().for_each(Round::pause);
     }
 }
@@ -66,7 +67,7 @@ impl Queue {
 impl Round {
     /// Closes the open question, and sends the guests away.
     fn pause(&mut self) {
-        self.guests.clear();
+        self.forwarded.clear();
         (self.phase, self.tag) = (Phase::Pause, 0);
     }
 }
@@ -92,23 +93,24 @@ impl World {
     }
 
     pub fn host(&mut self, node: usize, register: usize, batch: Rc<Batch>) {
-        self.queue(node, register).guests.push(batch);
+        self.queue(node, register).forwarded.push(batch);
         self.begin(node, register, None);
     }
 
     /// Starts a round, if there is work and none is under way.
-    pub fn begin(&mut self, node: usize, register: usize, chore: Option<Chore>) {
+    pub fn begin(&mut self, node: usize, register: usize, task: Option<Task>) {
         let queue = self.queue(node, register);
-        let is_idle = queue.tries.is_empty() && queue.guests.is_empty() && chore.is_none();
+        let is_idle = queue.tries.is_empty() && queue.forwarded.is_empty() && task.is_none();
         if queue.round.is_some() || is_idle {
             return;
         }
-        let (tries, guests) = (std::mem::take(&mut queue.tries), std::mem::take(&mut queue.guests));
+        let (tries, forwarded) =
+            (std::mem::take(&mut queue.tries), std::mem::take(&mut queue.forwarded));
         let own = self.batch(node, tries);
-        let is_plain = own.is_some() && guests.is_empty() && chore.is_none();
+        let is_plain = own.is_some() && forwarded.is_empty() && task.is_none();
         let mut tries = own.iter().flat_map(|batch| &batch.tries);
         let only_reads = tries.all(|at| self.history[*at].request.operation == Operation::Get);
-        self.queue(node, register).round = Some(Round { own, guests, chore, ..Round::default() });
+        self.queue(node, register).round = Some(Round { own, forwarded, task, ..Round::default() });
         if is_plain && only_reads {
             self.ask(node, register, Phase::Read, &Body::Read);
         } else {
@@ -122,13 +124,13 @@ impl World {
         self.nodes[node].process.batches += 1;
         let (voter, here) = (self.voter(node), &self.nodes[node]);
         let start = if self.obeys(Rule::Start) { here.disk.starts } else { 0 };
-        let (number, epoch) = ((start, here.process.batches), here.disk.roster.epoch);
+        let (number, epoch) = ((start, here.process.batches), here.disk.config.epoch);
         Some(Rc::new(Batch { voter, number, epoch, deadline, tries }))
     }
 
     /// Goes on with a round that has no open question, or has waited long enough.
     pub fn choose(&mut self, node: usize, register: usize) {
-        let (roster, vote) = (self.roster(node), self.nodes[node].disk.votes[register].clone());
+        let (config, vote) = (self.config(node), self.nodes[node].disk.votes[register].clone());
         let must_forward = !self.votes(node) || self.percent(self.forwarding);
         let is_behind = vote.state.head.count < self.seen(node, register);
         let kept = self.queue(node, register).kept.take();
@@ -136,15 +138,15 @@ impl World {
         if let Some(own) = round.own.clone().filter(|_| must_forward) {
             round.pause();
             round.is_in_doubt = true;
-            let (keeper, _) = self.pick(&roster.voters);
-            self.send((node, keeper), register, 0, Body::Forward(own));
+            let (distinguished, _) = self.pick(&config.voters);
+            self.send((node, distinguished), register, 0, Body::Forward(own));
         } else if !self.votes(node) {
             self.finish(node, register, Vec::new());
         } else if let Some(kept) = kept.filter(|it| vote.accepted == Some(*it) && !is_behind) {
             let step = kept.step + u64::from(self.obeys(Rule::Step));
             self.propose(node, register, Ballot { step, ..kept }, &vote);
         } else {
-            let (generation, epoch) = (roster.generation, roster.epoch);
+            let (generation, epoch) = (config.generation, config.epoch);
             let epoch = if self.obeys(Rule::Epoch) { epoch } else { 0 };
             let queue = self.queue(node, register);
             queue.highest = queue.highest.max(vote.promised.round) + 1;
@@ -154,17 +156,17 @@ impl World {
         }
     }
 
-    fn ask(&mut self, node: usize, register: usize, phase: Phase, question: &Body) {
+    fn ask(&mut self, node: usize, register: usize, phase: Phase, request: &Body) {
         let tag = self.unique();
         let round = self.round(node, register);
         (round.phase, round.tag, round.replies) = (phase, tag, BTreeMap::new());
-        for (to, _) in &self.roster(node).voters {
-            self.send((node, *to), register, tag, question.clone());
+        for (to, _) in &self.config(node).voters {
+            self.send((node, *to), register, tag, request.clone());
         }
     }
 
     pub fn hear(&mut self, reply: &Message) {
-        let (node, register, roster) = (reply.to, reply.register, self.roster(reply.to));
+        let (node, register, config) = (reply.to, reply.register, self.config(reply.to));
         let queue = self.queue(node, register);
         let Some(round) = queue.round.as_mut().filter(|it| it.tag == reply.tag) else { return };
         let granted = match (&reply.body, &round.phase) {
@@ -178,7 +180,7 @@ impl World {
         };
         round.replies.insert(reply.from, granted);
         let own = round.replies.get(&node).map(|(vote, _)| vote.accepted);
-        if !is_majority(round.replies.len(), &roster.voters) || own.is_none() {
+        if !is_majority(round.replies.len(), &config.voters) || own.is_none() {
             return;
         }
         let votes = || round.replies.values().map(|(vote, _)| vote);
@@ -239,7 +241,7 @@ impl World {
         let whole = Vote::default();
         let proposal = Proposal::new(ballot, &state, base.accepted.map_or(&whole, |_| base));
         self.round(node, register).is_in_doubt = true;
-        let phase = Phase::Accept(decided, answers, state.next_roster());
+        let phase = Phase::Accept(decided, answers, state.next_config());
         self.ask(node, register, phase, &Body::Accept(proposal));
     }
 

@@ -19,8 +19,8 @@ enum Event {
     Publish,
     Sync,
     Collect,
-    Chores,
-    SpreadRoster,
+    Maintenance,
+    SpreadConfig,
     Crash,
     BackUp,
     LoseDisk,
@@ -38,8 +38,8 @@ const WEIGHTS: [(Event, &[u32]); 15] = [
     (Event::Publish, &[3, 30]),
     (Event::Sync, &[0, 5, 20]),
     (Event::Collect, &[0, 5]),
-    (Event::Chores, &[5, 20]),
-    (Event::SpreadRoster, &[3, 20]),
+    (Event::Maintenance, &[5, 20]),
+    (Event::SpreadConfig, &[3, 20]),
     (Event::Crash, &[0, 2, 10, 60]),
     (Event::BackUp, &[2]),
     (Event::LoseDisk, &[0, 0, 1, 3]),
@@ -104,7 +104,7 @@ impl World {
             self.happen(*event, &mut weather);
         }
         let rules_alone = |node| {
-            self.rosters
+            self.configs
                 .values()
                 .skip(1)
                 .any(|it| matches!(it.voters[..], [(only, _)] if only == node))
@@ -139,8 +139,8 @@ impl World {
                 self.sync(node, other, is_whole);
             }
             Event::Collect => self.collect(node, other % KEYS),
-            Event::Chores => self.do_chores(node),
-            Event::SpreadRoster => self.send((node, other), 0, 0, Body::Roster),
+            Event::Maintenance => self.run_maintenance(node),
+            Event::SpreadConfig => self.send((node, other), 0, 0, Body::VoterConfig),
             Event::Crash => self.crash(node),
             Event::BackUp => self.nodes[node].backup = Some(self.nodes[node].disk.clone()),
             Event::LoseDisk if weather.is_reckless || self.can_work(Some(node)) => {
@@ -190,7 +190,7 @@ impl World {
 
     /// Has a client make a new request, or repeat one with its uuid.
     fn send_request(&mut self, node: usize, weather: &Weather) {
-        let generation = self.roster(node).generation;
+        let generation = self.config(node).generation;
         let mut recent = self.history.iter().rev().take(12).skip(self.rng.random_range(0..8));
         let again = recent.find(|it| it.request.has_uuid && it.generation == generation);
         let again = again.map(|it| it.request).filter(|_| self.percent(20));
@@ -245,7 +245,7 @@ impl World {
     /// Disks are lost, and an operator starts over. One node may sleep through that.
     fn recover(&mut self) {
         let (founder, sleeper) = (self.below(NODES), self.below(NODES));
-        if self.roster(founder).generation != 1 {
+        if self.config(founder).generation != 1 {
             return;
         }
         let peers: Vec<_> = (0..NODES).filter(|it| ![founder, sleeper].contains(it)).collect();
@@ -306,13 +306,13 @@ impl World {
         (self.timeout, self.forwarding) = (DRIFT, 0);
         let mut calm_turns = 0;
         for node in (0..NODES).cycle().take(20 * NODES) {
-            let rosters = self.rosters.len();
-            self.spread_roster(node);
+            let configs = self.configs.len();
+            self.spread_config(node);
             self.drain();
-            self.do_chores(node);
+            self.run_maintenance(node);
             (0..NODES).for_each(|node| self.work_off(node));
             self.sync(node, (node + 1) % NODES, true);
-            calm_turns = if self.rosters.len() > rosters { 0 } else { calm_turns + 1 };
+            calm_turns = if self.configs.len() > configs { 0 } else { calm_turns + 1 };
             if calm_turns == 5 * NODES {
                 break;
             }
@@ -322,7 +322,7 @@ impl World {
 
     /// All voters must vote, and every copy must equal the registers.
     fn check_health(&mut self) {
-        let voters = self.newest_roster().voters.clone();
+        let voters = self.newest_config().voters.clone();
         self.check(voters.iter().all(|(node, _)| self.votes(*node)), "a voter does not vote again");
         let copies = self.nodes[0].disk.store.records;
         let are_equal = self.nodes.iter().all(|node| node.disk.store.records == copies);

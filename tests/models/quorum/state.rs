@@ -8,7 +8,7 @@ use crate::history::{Operation, Response};
 pub const NODES: usize = 5;
 pub const KEYS: usize = 3;
 /// The register that decides the next roster. Those below it have the keys.
-pub const ROSTER: usize = 2;
+pub const CONFIG: usize = 2;
 pub const REGISTERS: usize = 3;
 /// `sync.clock_drift_max`.
 pub const DRIFT: i64 = 20_000;
@@ -23,7 +23,7 @@ pub type Dot = (u64, u64);
 pub type Answers = Vec<Option<Response>>;
 
 pub fn register_of(key: usize) -> usize {
-    key % ROSTER
+    key % CONFIG
 }
 
 pub fn is_majority(count: usize, of: &[Voter]) -> bool {
@@ -32,7 +32,7 @@ pub fn is_majority(count: usize, of: &[Voter]) -> bool {
 
 /// The default stands for a node that knows of no quorum.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Roster {
+pub struct VoterConfig {
     pub generation: u64,
     pub epoch: u64,
     pub floor: i64,
@@ -40,7 +40,7 @@ pub struct Roster {
     pub previous: Vec<Voter>,
 }
 
-impl Roster {
+impl VoterConfig {
     pub fn rank(&self) -> (u64, u64) {
         (self.generation, self.epoch)
     }
@@ -75,18 +75,18 @@ pub struct Record {
 pub enum Name {
     Key(usize),
     /// By the voter's id.
-    Mark(u64),
+    DedupEntry(u64),
     /// A uuid is its date.
     Uuid(i64),
-    NextRoster,
+    NextConfig,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Row {
     Value(Record),
-    Mark((u64, u64), Answers),
+    DedupEntry((u64, u64), Answers),
     Response(Response),
-    Roster(Rc<Roster>),
+    VoterConfig(Rc<VoterConfig>),
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -112,9 +112,9 @@ impl State {
         (0..KEYS).filter_map(|key| self.value(key)).collect()
     }
 
-    pub fn next_roster(&self) -> Option<Rc<Roster>> {
-        let Some(Row::Roster(roster)) = self.rows.get(&Name::NextRoster) else { return None };
-        Some(roster.clone())
+    pub fn next_config(&self) -> Option<Rc<VoterConfig>> {
+        let Some(Row::VoterConfig(config)) = self.rows.get(&Name::NextConfig) else { return None };
+        Some(config.clone())
     }
 }
 
@@ -159,7 +159,7 @@ pub struct Store {
 pub struct Disk {
     pub id: u64,
     pub starts: u64,
-    pub roster: Rc<Roster>,
+    pub config: Rc<VoterConfig>,
     /// The latest epoch in which it had all registers.
     pub ready: u64,
     pub votes: [Vote; REGISTERS],
@@ -208,14 +208,14 @@ pub enum Body {
     Forwarded((u64, u64), Answers),
     /// A record, and the dot of the one that it replaced.
     Push(Record, Option<Dot>),
-    Roster,
+    VoterConfig,
 }
 
 #[derive(Clone, Debug)]
 pub struct Message {
     pub from: usize,
     pub to: usize,
-    pub roster: Rc<Roster>,
+    pub config: Rc<VoterConfig>,
     /// How far the sender's clock is off.
     pub offset: i64,
     pub register: usize,

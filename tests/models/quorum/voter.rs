@@ -3,7 +3,9 @@
 use std::rc::Rc;
 
 use crate::Rule;
-use crate::state::{Ballot, Body, Message, NODES, Proposal, REGISTERS, Roster, Vote, is_majority};
+use crate::state::{
+    Ballot, Body, Message, NODES, Proposal, REGISTERS, Vote, VoterConfig, is_majority,
+};
 use crate::world::World;
 
 impl Vote {
@@ -31,17 +33,17 @@ impl Vote {
 }
 
 impl World {
-    pub fn vote(&mut self, question: &Message) {
-        let (node, theirs) = (question.to, &question.roster);
+    pub fn vote(&mut self, request: &Message) {
+        let (node, theirs) = (request.to, &request.config);
         let disk = &self.nodes[node].disk;
-        let is_served = disk.roster == *theirs
-            || (!self.obeys(Rule::Seal) && disk.roster.generation == theirs.generation);
+        let is_served = disk.config == *theirs
+            || (!self.obeys(Rule::Seal) && disk.config.generation == theirs.generation);
         if !is_served || disk.ready < theirs.epoch || !theirs.voters.contains(&self.voter(node)) {
             return;
         }
-        let (seen, needs_base) = (self.seen(node, question.register), self.obeys(Rule::Base));
-        let vote = &mut self.nodes[node].disk.votes[question.register];
-        let reply = match &question.body {
+        let (seen, needs_base) = (self.seen(node, request.register), self.obeys(Rule::Base));
+        let vote = &mut self.nodes[node].disk.votes[request.register];
+        let reply = match &request.body {
             Body::Read => Body::Shown(vote.clone(), seen),
             Body::Prepare(ballot) if *ballot > vote.promised => {
                 vote.promised = *ballot;
@@ -59,7 +61,7 @@ impl World {
             }
             _ => Body::Refused(vote.promised),
         };
-        self.reply(question, reply);
+        self.reply(request, reply);
     }
 
     /// Sends this node's whole vote to a voter that is behind, as an accept that comes late.
@@ -77,11 +79,11 @@ impl World {
 
     /// Whether `ballot` is of the node's epoch.
     pub fn has_made(&self, node: usize, ballot: Ballot) -> bool {
-        !self.obeys(Rule::Epoch) || self.roster(node).rank() == (ballot.generation, ballot.epoch)
+        !self.obeys(Rule::Epoch) || self.config(node).rank() == (ballot.generation, ballot.epoch)
     }
 
-    pub fn learn(&mut self, node: usize, new: Rc<Roster>) {
-        let old = self.roster(node);
+    pub fn learn(&mut self, node: usize, new: Rc<VoterConfig>) {
+        let old = self.config(node);
         if new.rank() <= old.rank() {
             return;
         }
@@ -100,24 +102,24 @@ impl World {
         if !self.obeys(Rule::Fetch) {
             self.nodes[node].disk.ready = new.epoch;
         }
-        self.nodes[node].disk.roster = new;
+        self.nodes[node].disk.config = new;
         self.nodes[node].process.fetched = Default::default();
         self.nodes[node].process.queues.iter_mut().for_each(|queue| queue.end_epoch());
-        self.spread_roster(node);
+        self.spread_config(node);
         self.fetch(node);
     }
 
-    pub fn spread_roster(&mut self, node: usize) {
-        (0..NODES).for_each(|to| self.send((node, to), 0, 0, Body::Roster));
+    pub fn spread_config(&mut self, node: usize) {
+        (0..NODES).for_each(|to| self.send((node, to), 0, 0, Body::VoterConfig));
     }
 
     pub fn fetch(&mut self, node: usize) {
-        let roster = self.roster(node);
+        let config = self.config(node);
         if !self.has_seat(node) || self.votes(node) {
             return;
         }
         for to in 0..NODES {
-            if roster.voters.iter().chain(&roster.previous).any(|voter| voter.0 == to) {
+            if config.voters.iter().chain(&config.previous).any(|voter| voter.0 == to) {
                 (0..REGISTERS).for_each(|register| self.send((node, to), register, 0, Body::Fetch));
             }
         }
@@ -126,7 +128,7 @@ impl World {
     /// Has a node that is about to become a voter copy the votes of `source`, while those can still
     /// change. That only saves time, so safety must not depend on what it gets.
     pub fn fetch_ahead(&mut self, node: usize, source: usize) {
-        if self.votes(node) || !self.votes(source) || self.roster(node) != self.roster(source) {
+        if self.votes(node) || !self.votes(source) || self.config(node) != self.config(source) {
             return;
         }
         let fetched = self.nodes[source].disk.votes.clone();
@@ -137,22 +139,22 @@ impl World {
 
     /// Takes a register from a voter that is `ready` for that epoch.
     pub fn take_page(&mut self, page: &Message, ready: u64, vote: &Vote) {
-        let roster = &page.roster;
+        let config = &page.config;
         let is_late = self.votes(page.to) && self.obeys(Rule::LatePage);
-        let is_source = ready + 1 >= roster.epoch || !self.obeys(Rule::Source);
+        let is_source = ready + 1 >= config.epoch || !self.obeys(Rule::Source);
         if is_late || !is_source || !self.has_seat(page.to) {
             return;
         }
         let may_cut_short = self.obeys(Rule::Shortcut);
         let node = &mut self.nodes[page.to];
         node.disk.votes[page.register].adopt(vote);
-        node.process.fetched[page.register].insert(page.from, ready == roster.epoch);
+        node.process.fetched[page.register].insert(page.from, ready == config.epoch);
         let has_all = node.process.fetched.iter().all(|sources| {
-            let old = roster.previous.iter().filter(|voter| sources.contains_key(&voter.0)).count();
-            is_majority(old, &roster.previous) || (may_cut_short && sources.values().any(|it| *it))
+            let old = config.previous.iter().filter(|voter| sources.contains_key(&voter.0)).count();
+            is_majority(old, &config.previous) || (may_cut_short && sources.values().any(|it| *it))
         });
         if has_all {
-            node.disk.ready = roster.epoch;
+            node.disk.ready = config.epoch;
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::copies::Decided;
 use crate::history::{Call, Operation, Response, is_linearizable};
 use crate::proposer::Queue;
 use crate::state::{
-    Body, DRIFT, Disk, Dot, KEYS, Message, NODES, REGISTERS, Record, Request, Roster, Voter,
+    Body, DRIFT, Disk, Dot, KEYS, Message, NODES, REGISTERS, Record, Request, Voter, VoterConfig,
 };
 
 /// What a crash takes.
@@ -67,7 +67,7 @@ pub struct World {
 
     // Only the judge knows the rest.
     pub history: Vec<Try>,
-    pub rosters: BTreeMap<(u64, u64), Rc<Roster>>,
+    pub configs: BTreeMap<(u64, u64), Rc<VoterConfig>>,
     pub published: BTreeMap<Dot, Record>,
     /// The values that each generation began with.
     pub adopted: Vec<(u64, Record)>,
@@ -92,7 +92,7 @@ impl World {
             net: Vec::new(),
             serial: 0,
             history: Vec::new(),
-            rosters: BTreeMap::new(),
+            configs: BTreeMap::new(),
             published: BTreeMap::new(),
             adopted: Vec::new(),
             may_expire_early: false,
@@ -131,8 +131,8 @@ impl World {
         *choices.choose(&mut self.rng).expect("there is a choice")
     }
 
-    pub fn roster(&self, node: usize) -> Rc<Roster> {
-        self.nodes[node].disk.roster.clone()
+    pub fn config(&self, node: usize) -> Rc<VoterConfig> {
+        self.nodes[node].disk.config.clone()
     }
 
     pub fn voter(&self, node: usize) -> Voter {
@@ -140,12 +140,12 @@ impl World {
     }
 
     pub fn has_seat(&self, node: usize) -> bool {
-        self.nodes[node].disk.roster.voters.contains(&self.voter(node))
+        self.nodes[node].disk.config.voters.contains(&self.voter(node))
     }
 
     pub fn votes(&self, node: usize) -> bool {
         let disk = &self.nodes[node].disk;
-        self.has_seat(node) && disk.ready == disk.roster.epoch
+        self.has_seat(node) && disk.ready == disk.config.epoch
     }
 
     pub fn reaches(&self, a: usize, b: usize) -> bool {
@@ -153,9 +153,9 @@ impl World {
     }
 
     pub fn send(&mut self, (from, to): (usize, usize), register: usize, tag: u64, body: Body) {
-        let (roster, offset) = (self.roster(from), self.nodes[from].offset);
+        let (config, offset) = (self.config(from), self.nodes[from].offset);
         if self.reaches(from, to) {
-            self.net.push(Message { from, to, roster, offset, register, tag, body });
+            self.net.push(Message { from, to, config, offset, register, tag, body });
         }
     }
 
@@ -166,26 +166,26 @@ impl World {
     pub fn deliver(&mut self, message: &Message) {
         let (node, register) = (message.to, message.register);
         self.nodes[node].process.offsets[message.from] = Some(message.offset);
-        let has_roster = self.roster(node) == message.roster;
+        let has_config = self.config(node) == message.config;
         match &message.body {
             Body::Read | Body::Prepare(_) | Body::Accept(_) => self.vote(message),
             Body::Shown(..) | Body::Accepted | Body::Refused(_) => self.hear(message),
-            Body::Behind if has_roster => self.repeat_vote(message),
-            Body::Fetch if has_roster => {
+            Body::Behind if has_config => self.repeat_vote(message),
+            Body::Fetch if has_config => {
                 let disk = &self.nodes[node].disk;
                 self.reply(message, Body::Page(disk.ready, disk.votes[register].clone()));
             }
-            Body::Page(ready, vote) if has_roster => self.take_page(message, *ready, vote),
-            Body::Relay(at) if has_roster && self.votes(node) => self.enqueue(node, *at),
+            Body::Page(ready, vote) if has_config => self.take_page(message, *ready, vote),
+            Body::Relay(at) if has_config && self.votes(node) => self.enqueue(node, *at),
             Body::Relayed(at, response) => self.end(*at, *response),
-            Body::Forward(batch) if has_roster => self.host(node, register, batch.clone()),
+            Body::Forward(batch) if has_config => self.host(node, register, batch.clone()),
             Body::Forwarded(number, answers) => self.take_answers(message, *number, answers),
             Body::Push(record, replaced) => {
                 let store = &mut self.nodes[node].disk.store;
                 store.merge(*record);
                 store.context.extend(replaced);
             }
-            Body::Roster => self.learn(node, message.roster.clone()),
+            Body::VoterConfig => self.learn(node, message.config.clone()),
             _ => {}
         }
     }
@@ -193,11 +193,11 @@ impl World {
     /// Has a client send a request to a node. Returns its index in the history.
     pub fn submit(&mut self, node: usize, request: Request) -> usize {
         self.now += 1;
-        let (roster, at) = (self.roster(node), self.history.len());
+        let (config, at) = (self.config(node), self.history.len());
         self.history.push(Try {
             request,
             node,
-            generation: roster.generation,
+            generation: config.generation,
             began: self.now,
             deadline: self.now + self.timeout,
             outcome: None,
@@ -205,11 +205,11 @@ impl World {
         });
         if self.has_seat(node) {
             self.enqueue(node, at);
-        } else if roster.voters.is_empty() {
+        } else if config.voters.is_empty() {
             self.end(at, None);
         } else {
             for _ in 0..if self.obeys(Rule::RelayOnce) { 1 } else { 2 } {
-                let (voter, _) = self.pick(&roster.voters);
+                let (voter, _) = self.pick(&config.voters);
                 self.send((node, voter), 0, 0, Body::Relay(at));
             }
         }

@@ -84,8 +84,8 @@ impl Cluster {
     /// Returns how many writes a voter's vote for a key has.
     fn voted(&self, slot: usize, name: &str) -> u64 {
         let store = &self.node(slot).store;
-        let roster = store.votes().standing().roster;
-        store.votes().vote(&roster, roster.register(&key(name))).0.head.count()
+        let config = store.votes().standing().config;
+        store.votes().vote(&config, config.register(&key(name))).0.head.count()
     }
 }
 
@@ -217,7 +217,7 @@ fn a_voter_that_has_missed_a_write_fetches_it_before_it_votes_alone() {
         let (Up { quorum, store, .. }, alone) = (cluster.node(2), names([2]));
         let change = async { quorum.set_voters(&alone).await.expect("all are up") };
         tokio::join!(change, async {
-            store.votes().await_standing(|it| it.roster.voters.len() == 1).await;
+            store.votes().await_standing(|it| it.config.voters.len() == 1).await;
             assert_eq!(cluster.voted(2, "strong/n"), 0, "it has caught up before the change");
         });
         let kept = quorum.read(&key("strong/n")).await.expect("no write is lost");
@@ -264,13 +264,13 @@ fn a_recovery_keeps_a_write_that_is_only_in_a_survivors_vote() {
 #[test]
 fn a_full_register_names_its_large_keys_and_still_takes_a_lock() {
     with_quorum(3, calm(), async |cluster| {
-        let roster = cluster.node(0).store.votes().standing().roster;
-        let register = roster.register(&key("strong/b/lock"));
+        let config = cluster.node(0).store.votes().standing().config;
+        let register = config.register(&key("strong/b/lock"));
         let all = (0..).map(|n| format!("strong/a/{n}"));
         let aimed: Vec<_> =
-            all.filter(|it| roster.register(&key(it)) == register).take(5).collect();
+            all.filter(|it| config.register(&key(it)) == register).take(5).collect();
         // Only a node can aim like this. Under another secret, the same names are spread out.
-        let other = kvs_core::proto::quorum::Roster { secret: [0; 32], ..(*roster).clone() };
+        let other = kvs_core::proto::quorum::VoterConfig { secret: [0; 32], ..(*config).clone() };
         assert!(aimed.iter().any(|it| other.register(&key(it)) != other.register(&key(&aimed[0]))));
 
         for name in &aimed[..4] {
@@ -293,8 +293,8 @@ fn an_idle_register_drops_its_expired_values_and_its_uuids() {
         cluster.write(0, write).await.expect("it is free");
         sleep(800 * SECOND).await;
         let votes = cluster.node(0).store.votes();
-        let roster = votes.standing().roster;
-        let head = votes.vote(&roster, roster.register(&key(LOCK))).0.head;
+        let config = votes.standing().config;
+        let head = votes.vote(&config, config.register(&key(LOCK))).0.head;
         assert_eq!((head.bytes, head.remembered), (0, 0));
     });
 }

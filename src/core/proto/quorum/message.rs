@@ -1,27 +1,27 @@
-//! The messages on a quorum stream. The side that opened it sends [`Questions`] and waits for the
-//! [`Replies`] before it sends more.
+//! The messages on a quorum stream. The side that opened it sends [`VoterRequests`] and waits for the
+//! [`VoterReplies`] before it sends more.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Ballot, Proposal, Register, Roster, RosterId};
+use super::{Ballot, ConfigId, Proposal, Register, VoterConfig};
 use crate::model::{TextPrefix, Timestamp};
 use crate::proto::list::list;
 
 /// A frame for a voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Questions {
+pub struct VoterRequests {
     /// The sender's roster and [`VoterStatus::ready`], in the first frame and after each change.
-    pub standing: Option<(Roster, u64)>,
+    pub standing: Option<(VoterConfig, u64)>,
     /// Whether the sender's disk or clock keeps it from deciding requests.
     pub is_unfit: bool,
     /// The questions.
     #[serde(deserialize_with = "list")]
-    pub questions: Vec<Question>,
+    pub requests: Vec<VoterRequest>,
 }
 
 /// A frame from a voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replies {
+pub struct VoterReplies {
     /// The voter's clock when it sent the frame.
     pub clock: Timestamp,
     /// Its steady clock, in milliseconds since it started.
@@ -33,16 +33,16 @@ pub struct Replies {
 
 /// One question to a voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
+pub struct VoterRequest {
     /// The roster that the sender is working under.
-    pub roster: RosterId,
+    pub config: ConfigId,
     /// What it wants.
-    pub topic: Topic,
+    pub kind: RequestKind,
 }
 
 /// What a voter can be asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Topic {
+pub enum RequestKind {
     /// Which ballot it has accepted.
     Read(Register),
     /// To promise a ballot, and to say which it has accepted.
@@ -82,18 +82,18 @@ pub enum VoterReply {
     /// It has accepted the proposal.
     Accepted,
     /// Grants a read, or a prepare with the whole state if the sender lacks it.
-    Shown(Showing, Option<Box<Proposal>>),
-    /// Answers [`Topic::Registers`].
+    Shown(VoteSummary, Option<Box<Proposal>>),
+    /// Answers [`RequestKind::Registers`].
     Registers(#[serde(deserialize_with = "list")] Vec<Register>),
-    /// Answers [`Topic::Status`].
+    /// Answers [`RequestKind::Status`].
     Status(VoterStatus),
-    /// Answers [`Topic::Fetch`].
+    /// Answers [`RequestKind::Fetch`].
     Page(StatePage),
 }
 
 /// How far a voter has come with a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Showing {
+pub struct VoteSummary {
     /// The ballot that it has accepted.
     pub accepted: Option<Ballot>,
     /// The number of writes in that state.
@@ -106,7 +106,7 @@ pub struct Showing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterStatus {
     /// The roster that it has stored.
-    pub roster: RosterId,
+    pub config: ConfigId,
     /// The latest epoch in which it had all registers, or 0.
     pub ready: u64,
     /// Whether it has found a register that lacks writes which were chosen.
@@ -123,15 +123,15 @@ pub struct StatePage {
     pub next: Option<Register>,
 }
 
-impl Question {
+impl VoterRequest {
     /// Estimates the encoded size.
     #[must_use]
     pub fn size(&self) -> usize {
-        64 + match &self.topic {
-            Topic::Accept(_, proposal) => proposal.size(),
-            Topic::Registers(prefix) => prefix.as_str().len(),
-            Topic::Fetch { known, .. } => 40 * known.len(),
-            Topic::Read(_) | Topic::Prepare { .. } | Topic::Status => 0,
+        64 + match &self.kind {
+            RequestKind::Accept(_, proposal) => proposal.size(),
+            RequestKind::Registers(prefix) => prefix.as_str().len(),
+            RequestKind::Fetch { known, .. } => 40 * known.len(),
+            RequestKind::Read(_) | RequestKind::Prepare { .. } | RequestKind::Status => 0,
         }
     }
 }

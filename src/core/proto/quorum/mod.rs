@@ -5,13 +5,13 @@
 //! Any voter can do that at any time, so there is no leader and no log.
 //!
 //! A state is a [`Head`] and some [`Row`]s, and a [`Proposal`] carries only the rows that change.
-//! This module has the voter's rule ([`Vote`]), the [`Proposer`]'s choices, the [`Roster`] of voters
+//! This module has the voter's rule ([`Vote`]), the [`Proposer`]'s choices, the [`VoterConfig`] of voters
 //! and the messages. `kvs_cluster::quorum` drives them, and `src/DESIGN.md` says why each rule is
 //! needed.
 
+mod config;
 mod message;
 mod proposer;
-mod roster;
 #[cfg(test)]
 mod tests;
 
@@ -21,11 +21,12 @@ use serde::{Deserialize, Serialize};
 use super::context::Run;
 use super::list::long_list;
 use crate::model::{Dot, Invalid, Timestamp};
+pub use config::{ConfigId, Voter, VoterConfig, majority_of};
 pub use message::{
-    Question, Questions, Replies, Showing, StatePage, Topic, VoterReply, VoterStatus,
+    RequestKind, StatePage, VoteSummary, VoterReplies, VoterReply, VoterRequest, VoterRequests,
+    VoterStatus,
 };
 pub use proposer::{Base, Proposer, ProposerStep, Situation, is_chosen};
-pub use roster::{Roster, RosterId, Voter, majority_of};
 
 /// The number of registers for keys.
 const REGISTERS: u16 = 4096;
@@ -47,9 +48,9 @@ impl Register {
     /// The lowest register.
     pub const FIRST: Self = Self(0);
     /// The register that decides the next roster. It has no keys.
-    pub const ROSTER: Self = Self(REGISTERS);
+    pub const CONFIG: Self = Self(REGISTERS);
 
-    /// Returns every register but [`Self::ROSTER`].
+    /// Returns every register but [`Self::CONFIG`].
     pub fn for_keys() -> impl Iterator<Item = Self> {
         (0..REGISTERS).map(Self)
     }
@@ -192,7 +193,7 @@ impl Vote {
 
     /// Describes the vote of a node that has `seen` the register's writes up to that count.
     #[must_use]
-    pub fn show(&self, seen: u64) -> Showing {
-        Showing { accepted: self.accepted, count: self.head.count(), seen }
+    pub fn show(&self, seen: u64) -> VoteSummary {
+        VoteSummary { accepted: self.accepted, count: self.head.count(), seen }
     }
 }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Ballot, Proposal, Roster, Seat, Showing, Vote, VoterReply};
+use super::{Ballot, Proposal, Seat, Vote, VoteSummary, VoterConfig, VoterReply};
 
 /// After each refusal, a proposer skips this many more rounds, so that it cannot lose for ever.
 const ROUNDS_PER_REFUSAL: u64 = 4;
@@ -17,12 +17,12 @@ const ROUNDS_PER_REFUSAL: u64 = 4;
 pub struct Situation {
     /// Its own vote.
     pub vote: Vote,
-    /// See [`Showing::seen`].
+    /// See [`VoteSummary::seen`].
     pub seen: u64,
     /// The other voters that are likely to answer within a few of its own attempts' time.
     pub prompt: Vec<Seat>,
     /// Whether it has batches from other voters, which are never passed on.
-    pub has_guests: bool,
+    pub has_forwarded: bool,
     /// Whether a lifetime begins or ends. That takes fresh clock readings, which a prepare gives.
     pub needs_clocks: bool,
 }
@@ -58,7 +58,7 @@ pub enum Base {
 /// Takes the batches of one register to a decision.
 #[derive(Debug)]
 pub struct Proposer<'a> {
-    roster: &'a Roster,
+    config: &'a VoterConfig,
     seat: Seat,
     /// Its last chosen ballot. A majority's promise for it may still stand.
     kept: Option<Ballot>,
@@ -72,7 +72,7 @@ pub struct Proposer<'a> {
     chosen_before: u64,
     /// The ballot in question, and who has granted it.
     ballot: Ballot,
-    promises: BTreeMap<Seat, (Showing, Option<Box<Proposal>>)>,
+    promises: BTreeMap<Seat, (VoteSummary, Option<Box<Proposal>>)>,
     accepts: Vec<Seat>,
     has_missed_writes: bool,
 }
@@ -81,14 +81,14 @@ impl<'a> Proposer<'a> {
     /// Creates the proposer of the voter in `seat`. `kept` is the ballot of the last
     /// [`ProposerStep::Chosen`] of this process, and must not be used twice.
     #[must_use]
-    pub fn new(roster: &'a Roster, seat: Seat, kept: Option<Ballot>) -> Self {
-        debug_assert!(usize::from(seat) < roster.voters.len(), "only a voter proposes");
+    pub fn new(config: &'a VoterConfig, seat: Seat, kept: Option<Ballot>) -> Self {
+        debug_assert!(usize::from(seat) < config.voters.len(), "only a voter proposes");
         Self {
-            roster,
+            config,
             seat,
             // The voters of a new epoch have promised it nothing.
-            kept: kept.filter(|kept| roster.has_made(*kept)),
-            highest: roster.first_ballot(),
+            kept: kept.filter(|kept| config.has_made(*kept)),
+            highest: config.first_ballot(),
             forwarded_to: None,
             refusals: 0,
             owes_pause: false,
@@ -112,7 +112,7 @@ impl<'a> Proposer<'a> {
         if let Some(kept) = self.kept.take()
             && kept == self.highest
             && !situation.needs_clocks
-            && prompt.len() + 1 >= self.roster.needed()
+            && prompt.len() + 1 >= self.config.needed()
             && vote.head.count() >= self.chosen_before
         {
             // Ballots name states, so the next state needs a ballot of its own.
@@ -121,27 +121,27 @@ impl<'a> Proposer<'a> {
         }
         // Round 0 means that nobody has proposed in this epoch. The step is left out, or a keeper that
         // is busy but does not answer would count as a new one each time.
-        let keeper = Ballot { step: 0, ..self.highest };
-        if keeper.round > 0
-            && prompt.contains(&keeper.seat)
-            && !situation.has_guests
-            && self.forwarded_to != Some(keeper)
+        let distinguished = Ballot { step: 0, ..self.highest };
+        if distinguished.round > 0
+            && prompt.contains(&distinguished.seat)
+            && !situation.has_forwarded
+            && self.forwarded_to != Some(distinguished)
         {
-            self.forwarded_to = Some(keeper);
-            return ProposerStep::Forward(keeper.seat);
+            self.forwarded_to = Some(distinguished);
+            return ProposerStep::Forward(distinguished.seat);
         }
         if std::mem::take(&mut self.owes_pause) {
             return ProposerStep::Pause;
         }
         let round = self.highest.round.saturating_add(1 + ROUNDS_PER_REFUSAL * self.refusals);
-        self.ballot = Ballot { round, seat: self.seat, ..self.roster.first_ballot() };
+        self.ballot = Ballot { round, seat: self.seat, ..self.config.first_ballot() };
         self.highest = self.highest.max(self.ballot);
         ProposerStep::Prepare(self.ballot)
     }
 
     /// Takes a voter's reply to the open question. Returns `None` while more are needed.
     pub fn hear(&mut self, from: Seat, reply: VoterReply) -> Option<ProposerStep> {
-        debug_assert!(usize::from(from) < self.roster.voters.len(), "only voters are counted");
+        debug_assert!(usize::from(from) < self.config.voters.len(), "only voters are counted");
         match reply {
             VoterReply::Refused(higher) => {
                 self.highest = self.highest.max(higher);
@@ -150,14 +150,14 @@ impl<'a> Proposer<'a> {
                 self.owes_pause = self.refusals > 1;
                 Some(ProposerStep::Yield)
             }
-            VoterReply::Shown(showing, state) => {
-                self.promises.insert(from, (showing, state));
+            VoterReply::Shown(summary, state) => {
+                self.promises.insert(from, (summary, state));
                 self.count_promises()
             }
             VoterReply::Accepted if !self.accepts.contains(&from) => {
                 self.accepts.push(from);
                 // The next proposal is decided on the own rows, so the own vote has to be among them.
-                if self.accepts.len() < self.roster.needed() || !self.accepts.contains(&self.seat) {
+                if self.accepts.len() < self.config.needed() || !self.accepts.contains(&self.seat) {
                     return None;
                 }
                 Some(ProposerStep::Chosen(self.ballot))
@@ -175,15 +175,15 @@ impl<'a> Proposer<'a> {
     fn count_promises(&mut self) -> Option<ProposerStep> {
         // Without its own promise on disk, this node could use the ballot again after a restart.
         let own = self.promises.get(&self.seat)?.0;
-        if self.promises.len() < self.roster.needed() {
+        if self.promises.len() < self.config.needed() {
             return None;
         }
         let (&source, &(newest, _)) =
-            self.promises.iter().max_by_key(|(_, (showing, _))| showing.accepted)?;
-        let seen = self.promises.values().map(|(showing, _)| showing.seen).max()?;
+            self.promises.iter().max_by_key(|(_, (summary, _))| summary.accepted)?;
+        let seen = self.promises.values().map(|(summary, _)| summary.seen).max()?;
         if newest.count < self.chosen_before {
             self.has_missed_writes = true;
-            if self.promises.len() < self.roster.voters.len() {
+            if self.promises.len() < self.config.voters.len() {
                 // A voter that has yet to answer may still have them.
                 return None;
             }
@@ -205,10 +205,10 @@ impl<'a> Proposer<'a> {
 
 /// Whether the replies of a majority to a read prove that the state they show is the current one.
 #[must_use]
-pub fn is_chosen(roster: &Roster, showings: &[Showing]) -> bool {
+pub fn is_chosen(config: &VoterConfig, showings: &[VoteSummary]) -> bool {
     let Some(first) = showings.first() else { return false };
     // Voters may all have fetched a ballot of an earlier epoch that was never chosen.
-    showings.len() >= roster.needed()
-        && first.accepted.is_none_or(|ballot| roster.has_made(ballot))
+    showings.len() >= config.needed()
+        && first.accepted.is_none_or(|ballot| config.has_made(ballot))
         && showings.iter().all(|it| it.accepted == first.accepted && it.seen <= it.count)
 }

@@ -7,9 +7,14 @@ const A: Seat = 0;
 const B: Seat = 1;
 const C: Seat = 2;
 
-fn roster() -> Roster {
+fn config() -> VoterConfig {
     let voter = |n: u8| Voter { name: format!("n{n}"), id: NodeId::from_u128(n.into()) };
-    Roster { generation: 1, epoch: 2, voters: (0..3).map(voter).collect(), ..Roster::default() }
+    VoterConfig {
+        generation: 1,
+        epoch: 2,
+        voters: (0..3).map(voter).collect(),
+        ..VoterConfig::default()
+    }
 }
 
 /// The voters' votes. A state is only the number of its writes.
@@ -65,8 +70,8 @@ impl Voters {
 
     /// Has the first of `majority` prepare and make one write. Returns the chosen ballot.
     fn write(&mut self, majority: &[Seat]) -> Ballot {
-        let roster = roster();
-        let mut proposer = Proposer::new(&roster, majority[0], None);
+        let config = config();
+        let mut proposer = Proposer::new(&config, majority[0], None);
         let mut step = proposer.choose(&self.situation(majority[0], &[]));
         loop {
             step = match step {
@@ -85,14 +90,14 @@ impl Voters {
 
     fn read(&self, seats: &[Seat]) -> bool {
         let show = |seat: &Seat| self.votes[usize::from(*seat)].show(self.seen[usize::from(*seat)]);
-        is_chosen(&roster(), &seats.iter().map(show).collect::<Vec<_>>())
+        is_chosen(&config(), &seats.iter().map(show).collect::<Vec<_>>())
     }
 }
 
 #[test]
 fn the_first_write_takes_a_prepare_and_an_accept() {
-    let (roster, mut voters) = (roster(), Voters::default());
-    let mut a = Proposer::new(&roster, A, None);
+    let (config, mut voters) = (config(), Voters::default());
+    let mut a = Proposer::new(&config, A, None);
     let prepare = a.choose(&voters.situation(A, &[B, C]));
     let ProposerStep::Prepare(ballot) = prepare else { panic!("{prepare:?}") };
     assert_eq!(voters.ask(&mut a, &prepare, &[A]), None);
@@ -103,8 +108,8 @@ fn the_first_write_takes_a_prepare_and_an_accept() {
 
 #[test]
 fn a_majority_counts_only_with_the_own_vote() {
-    let (roster, mut voters) = (roster(), Voters::default());
-    let mut a = Proposer::new(&roster, A, None);
+    let (config, mut voters) = (config(), Voters::default());
+    let mut a = Proposer::new(&config, A, None);
     let prepare = a.choose(&voters.situation(A, &[B, C]));
     assert_eq!(voters.ask(&mut a, &prepare, &[B, C]), None);
     let propose = voters.ask(&mut a, &prepare, &[A]).unwrap();
@@ -113,35 +118,35 @@ fn a_majority_counts_only_with_the_own_vote() {
 }
 
 #[test]
-fn the_keeper_skips_the_prepare_and_takes_the_next_step() {
-    let (roster, mut voters) = (roster(), Voters::default());
+fn the_distinguished_proposer_skips_the_prepare_and_takes_the_next_step() {
+    let (config, mut voters) = (config(), Voters::default());
     let kept = voters.write(&[A, B]);
-    let step = Proposer::new(&roster, A, Some(kept)).choose(&voters.situation(A, &[B]));
+    let step = Proposer::new(&config, A, Some(kept)).choose(&voters.situation(A, &[B]));
     assert_eq!(step, ProposerStep::Propose(Ballot { step: 1, ..kept }, Base::Own(Some(kept))));
 }
 
 #[test]
-fn the_keeper_prepares_when_it_is_cut_off_needs_clocks_or_has_new_voters() {
-    let (roster, mut voters) = (roster(), Voters::default());
+fn the_distinguished_proposer_prepares_when_it_is_cut_off_needs_clocks_or_has_new_voters() {
+    let (config, mut voters) = (config(), Voters::default());
     let kept = voters.write(&[A, B]);
-    let (usual, next) = (voters.situation(A, &[B]), roster.followed_by(roster.voters.clone()));
-    for (roster, situation) in [
-        (&roster, voters.situation(A, &[])),
-        (&roster, Situation { needs_clocks: true, ..usual.clone() }),
+    let (usual, next) = (voters.situation(A, &[B]), config.followed_by(config.voters.clone()));
+    for (config, situation) in [
+        (&config, voters.situation(A, &[])),
+        (&config, Situation { needs_clocks: true, ..usual.clone() }),
         (&next, usual),
     ] {
         assert!(matches!(
-            Proposer::new(roster, A, Some(kept)).choose(&situation),
+            Proposer::new(config, A, Some(kept)).choose(&situation),
             ProposerStep::Prepare(_)
         ));
     }
 }
 
 #[test]
-fn a_voter_forwards_to_the_keeper_once_and_then_proposes_itself() {
-    let (roster, mut voters) = (roster(), Voters::default());
+fn a_voter_forwards_to_the_distinguished_proposer_once_and_then_proposes_itself() {
+    let (config, mut voters) = (config(), Voters::default());
     let kept = voters.write(&[A, B]);
-    let mut b = Proposer::new(&roster, B, None);
+    let mut b = Proposer::new(&config, B, None);
     assert_eq!(b.choose(&voters.situation(B, &[A, C])), ProposerStep::Forward(A));
     assert!(
         matches!(b.choose(&voters.situation(B, &[A, C])), ProposerStep::Prepare(it) if it > kept)
@@ -149,25 +154,25 @@ fn a_voter_forwards_to_the_keeper_once_and_then_proposes_itself() {
 }
 
 #[test]
-fn nothing_is_forwarded_to_a_far_keeper_or_for_a_guest() {
-    let (roster, mut voters) = (roster(), Voters::default());
+fn nothing_is_forwarded_to_a_far_distinguished_proposer_or_for_a_forwarded_batch() {
+    let (config, mut voters) = (config(), Voters::default());
     voters.write(&[A, B]);
-    let with_guest = Situation { has_guests: true, ..voters.situation(B, &[A, C]) };
-    for situation in [voters.situation(B, &[C]), with_guest] {
+    let with_forwarded = Situation { has_forwarded: true, ..voters.situation(B, &[A, C]) };
+    for situation in [voters.situation(B, &[C]), with_forwarded] {
         assert!(matches!(
-            Proposer::new(&roster, B, None).choose(&situation),
+            Proposer::new(&config, B, None).choose(&situation),
             ProposerStep::Prepare(_)
         ));
     }
 }
 
 #[test]
-fn a_keeper_that_is_outbid_forwards_to_the_winner() {
-    let (roster, mut voters) = (roster(), Voters::default());
+fn a_distinguished_proposer_that_is_outbid_forwards_to_the_winner() {
+    let (config, mut voters) = (config(), Voters::default());
     let kept = voters.write(&[A, B]);
     voters.votes[2] = voters.votes[1];
     voters.write(&[B, C]);
-    let mut a = Proposer::new(&roster, A, Some(kept));
+    let mut a = Proposer::new(&config, A, Some(kept));
     let propose = a.choose(&voters.situation(A, &[B, C]));
     assert_eq!(voters.ask(&mut a, &propose, &[A, C]), Some(ProposerStep::Yield));
     assert_eq!(a.choose(&voters.situation(A, &[B, C])), ProposerStep::Forward(B));
@@ -175,9 +180,9 @@ fn a_keeper_that_is_outbid_forwards_to_the_winner() {
 
 #[test]
 fn a_proposer_pauses_from_its_second_refusal_and_bids_ever_higher() {
-    let (roster, voters) = (roster(), Voters::default());
-    let (mut a, alone) = (Proposer::new(&roster, A, None), voters.situation(A, &[]));
-    let rival = |round| VoterReply::Refused(Ballot { round, seat: B, ..roster.first_ballot() });
+    let (config, voters) = (config(), Voters::default());
+    let (mut a, alone) = (Proposer::new(&config, A, None), voters.situation(A, &[]));
+    let rival = |round| VoterReply::Refused(Ballot { round, seat: B, ..config.first_ballot() });
     a.choose(&alone);
     a.hear(B, rival(10));
     assert!(matches!(a.choose(&alone), ProposerStep::Prepare(Ballot { round: 15, .. })));
@@ -210,13 +215,13 @@ fn a_change_needs_its_base() {
 
 #[test]
 fn a_copy_shows_that_a_disk_was_set_back() {
-    let (roster, mut voters) = (roster(), Voters::default());
+    let (config, mut voters) = (config(), Voters::default());
     voters.write(&[A, B]);
     let snapshot = voters.votes[1];
     voters.write(&[A, B]);
     (voters.votes[1], voters.seen[2]) = (snapshot, 2);
-    voters.votes[2].promised = Ballot { round: 9, seat: C, ..roster.first_ballot() };
-    let mut c = Proposer::new(&roster, C, None);
+    voters.votes[2].promised = Ballot { round: 9, seat: C, ..config.first_ballot() };
+    let mut c = Proposer::new(&config, C, None);
     let prepare = c.choose(&voters.situation(C, &[]));
     assert_eq!(voters.ask(&mut c, &prepare, &[C, B]), None, "A may still have the write");
     assert!(c.has_missed_writes());
@@ -232,8 +237,8 @@ fn a_copy_shows_that_a_disk_was_set_back() {
 
 #[test]
 fn a_write_that_only_another_copy_shows_is_asked_about_again() {
-    let (roster, mut voters) = (roster(), Voters { seen: [0, 1, 0], ..Voters::default() });
-    let mut a = Proposer::new(&roster, A, None);
+    let (config, mut voters) = (config(), Voters { seen: [0, 1, 0], ..Voters::default() });
+    let mut a = Proposer::new(&config, A, None);
     let prepare = a.choose(&voters.situation(A, &[]));
     assert_eq!(voters.ask(&mut a, &prepare, &[A, B]), Some(ProposerStep::Yield));
     assert!(!a.has_missed_writes());
@@ -256,15 +261,15 @@ fn a_read_needs_a_majority_with_one_ballot_of_this_epoch() {
 
 #[test]
 fn two_quorums_from_one_backup_do_not_replace_each_other() {
-    let restored = roster().vacated(Timestamp::ZERO);
+    let restored = config().vacated(Timestamp::ZERO);
     let [first, second] = [1, 2].map(|seed| {
-        let founder = roster().voters.remove(0);
+        let founder = config().voters.remove(0);
         restored.founding(founder, [0; 32], seed, Timestamp::ZERO)
     });
     assert!(second.replaces(&first), "neither has decided anything yet");
-    let founded = |it: &Roster| it.followed_by(it.voters.clone());
+    let founded = |it: &VoterConfig| it.followed_by(it.voters.clone());
     assert!(founded(&first).replaces(&restored) && founded(&first).replaces(&second));
     assert!(founded(&first).is_foreign_to(&founded(&second)));
-    let repeated = second.founding(roster().voters.remove(0), [0; 32], 3, Timestamp::ZERO);
+    let repeated = second.founding(config().voters.remove(0), [0; 32], 3, Timestamp::ZERO);
     assert!(!repeated.replaces(&founded(&first)));
 }

@@ -42,7 +42,7 @@ impl Admin {
                     // This waits until the dead peers are known to be down.
                     sync().await.map_err(QuorumError::NoQuorum)?;
                 }
-                let founds = recover || init && !ops.store().votes().standing().roster.is_founded();
+                let founds = recover || init && !ops.store().votes().standing().config.is_founded();
                 if founds && !force && admin.is_in_minority() {
                     return Err(QuorumError::Unsafe(IS_IN_MINORITY));
                 }

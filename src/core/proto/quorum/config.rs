@@ -16,7 +16,7 @@ use crate::proto::list::list;
 use crate::proto::wire;
 
 /// A hash that identifies a roster.
-pub type RosterId = u64;
+pub type ConfigId = u64;
 
 /// Returns how many of `count` voters are a majority.
 #[must_use]
@@ -35,7 +35,7 @@ pub struct Voter {
 
 /// The voters of one epoch. The default has none, and stands for a node that knows of no quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Roster {
+pub struct VoterConfig {
     /// Identifies the quorum across recoveries, once it has had voters in this cluster.
     pub lineage: Option<u64>,
     /// Identifies the strong keys, also across a restore. It is the key of the hash that assigns the
@@ -61,7 +61,7 @@ pub struct Roster {
     pub previous: Vec<Voter>,
 }
 
-impl Roster {
+impl VoterConfig {
     /// Returns epoch 0 of the next generation. `secret` is only used if there is no quorum yet.
     #[must_use]
     pub fn founding(&self, founder: Voter, secret: [u8; 32], seed: u64, now: Timestamp) -> Self {
@@ -96,7 +96,7 @@ impl Roster {
 
     /// Returns its hash.
     #[must_use]
-    pub fn id(&self) -> RosterId {
+    pub fn id(&self) -> ConfigId {
         let hash = blake3::hash(&wire::encode(self));
         hash.as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
     }
