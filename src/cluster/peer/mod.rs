@@ -33,7 +33,7 @@ pub use hello::{decode_member, encode_member};
 use kvs_core::model::{CaHash, HubAddress, Member, SiteKey, Timestamp};
 use kvs_core::proto::release::PROTOCOLS;
 pub use rejection::printable;
-pub use site::{SiteDialer, SiteDoor, Tunnel, site_key, websocket_accept};
+pub use site::{SiteDialer, SiteListener, Tunnel, site_key, websocket_accept};
 pub use tls::check_files;
 
 /// The purpose of a stream, encoded in its first byte.

@@ -7,8 +7,8 @@
 //!
 //! Streams have no timeouts. A site has only a few, and a connection ends when it falls silent.
 
+mod chunks;
 mod hub;
-mod pieces;
 mod queue;
 mod uplink;
 
@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use crate::peer::{PeerError, Stream};
 pub use hub::{Forwarded, Hub, HubParts, HubRunner, SiteChange, SiteError, SiteState, SiteView};
-use kvs_core::proto::site::Farewell;
+use kvs_core::proto::site::CloseReason;
 use kvs_core::proto::wire::{self, WireError};
 use kvs_store::{StorageError, WriteError};
 pub use uplink::{HubStream, Site, SiteParts, SiteRunner, Uplink};
@@ -58,7 +58,7 @@ enum LinkError {
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error(transparent)]
-    Farewell(#[from] Farewell),
+    ClosedByHub(#[from] CloseReason),
 }
 
 impl LinkError {
@@ -86,13 +86,13 @@ async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> Result<T, LinkErro
     Ok(wire::decode(&stream.receive().await?.ok_or(LinkError::Closed)?)?)
 }
 
-fn stopping() -> Farewell {
-    Farewell::Refused("it is stopping".to_owned())
+fn stopping() -> CloseReason {
+    CloseReason::Refused("it is stopping".to_owned())
 }
 
 /// One of the clocks has jumped or drifted. The next connection sets the site's again.
-fn clocks_parted() -> Farewell {
+fn clocks_parted() -> CloseReason {
     let why = "the clocks have moved apart; if this lasts, give the site and the members the same \
                sync.clock_drift_max";
-    Farewell::Refused(why.to_owned())
+    CloseReason::Refused(why.to_owned())
 }

@@ -51,16 +51,16 @@ impl KeyQueue {
     }
 
     /// Stands for all keys that have been pushed so far.
-    pub fn mark(&self) -> u64 {
+    pub fn watermark(&self) -> u64 {
         self.next_ticket
     }
 
-    pub fn has_taken(&self, mark: u64) -> bool {
-        self.waiting.front().is_none_or(|(ticket, _)| *ticket >= mark)
+    pub fn has_taken(&self, watermark: u64) -> bool {
+        self.waiting.front().is_none_or(|(ticket, _)| *ticket >= watermark)
     }
 
-    pub fn has_finished(&self, mark: u64) -> bool {
-        self.has_taken(mark) && self.under_way.values().all(|ticket| *ticket >= mark)
+    pub fn has_finished(&self, watermark: u64) -> bool {
+        self.has_taken(watermark) && self.under_way.values().all(|ticket| *ticket >= watermark)
     }
 
     /// Puts the keys that are under way back in their places.

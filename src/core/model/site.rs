@@ -433,7 +433,7 @@ impl Share {
 
     /// Whether a hub takes this record from the site.
     #[must_use]
-    pub fn may_give(&self, key: &Key, header: &Header) -> bool {
+    pub fn may_push(&self, key: &Key, header: &Header) -> bool {
         header.origin == self.site && self.owns(header.dot.actor) && self.may_write(key)
     }
 }

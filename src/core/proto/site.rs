@@ -1,7 +1,7 @@
 //! The join string, and the messages between a site and its hub.
 //!
 //! The site opens every stream. On the first, it sends its [`Release`] and a [`Hello`], and the hub
-//! sends [`News`], which the site answers with a [`Sign`]. On the others, the site sends
+//! sends [`HubMessage`], which the site answers with a [`SiteMessage`]. On the others, the site sends
 //! [`SiteRequest`]s, and the hub answers each in order.
 
 use std::fmt;
@@ -125,7 +125,7 @@ pub struct Hello {
     pub process: u64,
     /// The [`Terms::changed_at`] that the site was last given.
     pub terms_changed_at: Timestamp,
-    /// The last tag in a [`News::Revoked`].
+    /// The last tag in a [`HubMessage::Revoked`].
     pub revocations: ShortId,
     /// The site's `sync.metered`.
     pub is_metered: bool,
@@ -177,7 +177,7 @@ pub struct Progress {
 
 /// A part of a large value. The record follows its last piece.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Piece {
+pub struct Chunk {
     /// What has to have arrived before it.
     pub after: Progress,
     /// The size of the whole value.
@@ -188,7 +188,7 @@ pub struct Piece {
 
 /// Why a hub refuses or ends a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Farewell {
+pub enum CloseReason {
     /// The site should try another hub. This stays the first variant, for other releases.
     #[error("{0}")]
     Refused(String),
@@ -208,12 +208,12 @@ pub enum Farewell {
 
 /// A message from the hub on the first stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum News {
+pub enum HubMessage {
     /// The last message. This stays the first variant, for other releases.
-    Farewell(Farewell),
+    Close(CloseReason),
     /// The first message, unless the site is refused.
     Welcome(Welcome),
-    /// New writes. The site answers with [`Sign::Taken`].
+    /// New writes. The site answers with [`SiteMessage::Ack`].
     Records(#[serde(deserialize_with = "list")] Vec<Offer>),
     /// Something has changed that only a session can tell.
     SessionDue,
@@ -229,11 +229,11 @@ pub enum News {
 
 /// A message from the site on the first stream, after its hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Sign {
+pub enum SiteMessage {
     /// Makes the transport send an acknowledgement.
     Heartbeat,
-    /// Answers [`News::Records`].
-    Taken,
+    /// Answers [`HubMessage::Records`].
+    Ack,
 }
 
 /// A record on its way in either direction.
@@ -257,18 +257,18 @@ impl Offer {
 
     /// Whether the value, if there is one, matches the header.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        is_sound(&self.header, self.body.clone())
+    pub fn is_intact(&self) -> bool {
+        is_intact(&self.header, self.body.clone())
     }
 }
 
-fn is_sound(header: &Header, body: Option<Bytes>) -> bool {
+fn is_intact(header: &Header, body: Option<Bytes>) -> bool {
     body.is_none_or(|body| Record { header: header.clone(), body }.is_intact())
 }
 
 /// A record that the site holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holding {
+pub struct HeldRecord {
     /// The record's key.
     pub key: Key,
     /// The beginning of the record's hash.
@@ -277,7 +277,7 @@ pub struct Holding {
     pub dot: Dot,
 }
 
-impl Holding {
+impl HeldRecord {
     /// Describes a record.
     #[must_use]
     pub fn of(key: Key, header: &Header) -> Self {
@@ -292,7 +292,7 @@ pub enum Inventory {
     /// A hash of the records. The hub says whether its own differs.
     Fingerprint([u8; 16]),
     /// Every record. The hub sends a [`Difference`] for each key that differs.
-    Records(#[serde(deserialize_with = "list")] Vec<Holding>),
+    Records(#[serde(deserialize_with = "list")] Vec<HeldRecord>),
 }
 
 /// The hub's decision about one key.
@@ -317,9 +317,9 @@ pub enum Removal {
 
 /// How a site's session has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ending {
+pub enum SessionEnd {
     /// Nothing was left over.
-    Whole,
+    Complete,
     /// Writes are waiting for a wider scope. The hub cannot see those by itself.
     OutOfScope,
     /// Something else was left over.
@@ -344,10 +344,10 @@ impl From<Offer> for Difference {
 }
 
 impl Difference {
-    /// See [`Offer::is_sound`].
+    /// See [`Offer::is_intact`].
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        self.held.as_ref().is_none_or(|(header, body)| is_sound(header, body.clone()))
+    pub fn is_intact(&self) -> bool {
+        self.held.as_ref().is_none_or(|(header, body)| is_intact(header, body.clone()))
     }
 
     /// Estimates the encoded size.
@@ -373,7 +373,7 @@ pub struct Compared {
 
 /// What a hub has done with a site's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Uptake {
+pub enum PushResult {
     /// The hub holds it.
     Held,
     /// The hub has seen it, but holds something else.
@@ -392,13 +392,13 @@ pub enum Uptake {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {
     /// Sends the site's own records.
-    Give(#[serde(deserialize_with = "list")] Vec<Offer>),
-    /// Gets no response. The next [`Self::Give`] on the stream has the record.
-    Piece(Piece),
+    Push(#[serde(deserialize_with = "list")] Vec<Offer>),
+    /// Gets no response. The next [`Self::Push`] on the stream has the record.
+    Chunk(Chunk),
     /// Compares ranges, which must be inside the site's share.
     Compare(#[serde(deserialize_with = "list")] Vec<(KeyRange, Inventory)>),
     /// Compares one key, and asks for its value even if that is large.
-    Fetch(Key, Option<Holding>, Progress),
+    Fetch(Key, Option<HeldRecord>, Progress),
     /// Asks whether the hub has seen these writes.
     HasSeen(#[serde(deserialize_with = "list")] Vec<Run>),
     /// Asks the hub to count these dots of the site's as seen.
@@ -408,7 +408,7 @@ pub enum SiteRequest {
         /// The site's clock.
         now: Timestamp,
         /// How the session went.
-        ending: Ending,
+        ending: SessionEnd,
     },
     /// Asks how far the members' timestamps reach, because the site's lie in the future.
     High,
@@ -417,12 +417,12 @@ pub enum SiteRequest {
 /// A hub's response to a [`SiteRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubResponse {
-    /// Answers [`SiteRequest::Give`] with one entry for each record, once they are durable.
-    Given(#[serde(deserialize_with = "list")] Vec<Uptake>),
+    /// Answers [`SiteRequest::Push`] with one entry for each record, once they are durable.
+    Pushed(#[serde(deserialize_with = "list")] Vec<PushResult>),
     /// Answers [`SiteRequest::Compare`], and repeats until all ranges are complete.
     Compared(Compared),
     /// Precedes [`Self::Fetched`].
-    Piece(Piece),
+    Chunk(Chunk),
     /// Answers [`SiteRequest::Fetch`]. `None` if the key does not differ.
     Fetched(Option<Box<Difference>>),
     /// Answers [`SiteRequest::HasSeen`] with the runs that the hub has seen in full, and

@@ -544,7 +544,7 @@ fn start_hub(
     });
     endpoint.serve_sites(Arc::new(hub.clone()));
     state.hub = Some(hub);
-    state.site_door = Some(endpoint.site_door());
+    state.site_listener = Some(endpoint.site_listener());
     start(parts, "the hub", |stop| runner.run(stop));
 }
 

@@ -39,7 +39,7 @@ const STRONG_FULL: Error = Error::fixed(
 );
 
 /// What the requests of each site share, even across connections.
-pub(super) struct Visitors {
+pub(super) struct SiteLimits {
     memory: Shares<NodeId>,
     /// Bytes of strong values that are being written.
     writing: Shares<NodeId>,
@@ -54,7 +54,7 @@ pub(super) struct ForwardedRequest {
     _memory: Permit,
 }
 
-impl Visitors {
+impl SiteLimits {
     pub(super) fn new() -> Self {
         Self {
             memory: Shares::new(MEMORY_BYTES_MAX),
@@ -102,8 +102,8 @@ impl ClientConnection for CancellationToken {
 impl Ops {
     /// One list keeps many reads in flight on the voters, so a site gets one at a time.
     pub(super) async fn turn_to_list(&self, caller: &Caller) -> Result<Permit, Error> {
-        match caller.visit() {
-            Some(visit) => self.visitors.listing.of(visit.site.id).take(1).await,
+        match caller.forwarded() {
+            Some(forwarded) => self.site_limits.listing.of(forwarded.site.id).take(1).await,
             None => Ok(Permit::default()),
         }
     }
@@ -117,12 +117,15 @@ impl Ops {
         results: usize,
         has_values: bool,
     ) -> Result<(), Error> {
-        let Some(visit) = caller.visit().filter(|it| it.shares_registers()) else { return Ok(()) };
+        let Some(forwarded) = caller.forwarded().filter(|it| it.shares_registers()) else {
+            return Ok(());
+        };
         // The register counts each 256 bytes as a response. It keeps up to 1 KiB of the values, and
         // all of their headers.
         let responses = if has_values { 4 + 3 * results } else { 1 + results / 8 };
         let cost = REMEMBER_EVERY * u32::try_from(responses).unwrap_or(u32::MAX);
-        let rested_at = lock(&self.visitors.rested_at).entry(visit.site.id).or_default().clone();
+        let rested_at =
+            lock(&self.site_limits.rested_at).entry(forwarded.site.id).or_default().clone();
         let turn = async {
             let mut rested_at = rested_at.lock().await;
             let now = self.clock().instant();
@@ -153,7 +156,7 @@ impl Ops {
         caller: &Caller,
         writes: Vec<(&Key, &Change)>,
     ) -> Result<Option<Permit>, Error> {
-        let Some(visit) = caller.visit() else { return Ok(None) };
+        let Some(forwarded) = caller.forwarded() else { return Ok(None) };
         // Renewing a session or freeing a lock must work even if the site has no room left.
         if caller.is_node {
             return Ok(None);
@@ -179,13 +182,13 @@ impl Ops {
             bytes += STRONG_KEY_BYTES + key.as_str().len() + added;
         }
         self.check_quota(caller, &sizes)?;
-        if bytes == 0 || !visit.shares_registers() {
+        if bytes == 0 || !forwarded.shares_registers() {
             return Ok(None);
         }
         if bytes > STRONG_BYTES_MAX {
             return Err(STRONG_FULL);
         }
-        let writing = self.visitors.writing.of(visit.site.id);
+        let writing = self.site_limits.writing.of(forwarded.site.id);
         // Reserving before counting lets concurrent writes see each other.
         let permit = writing.try_take(bytes).ok_or(STRONG_FULL)?;
         let room = writing.left();

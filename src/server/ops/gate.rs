@@ -55,8 +55,8 @@ impl<'a> Gate<'a> {
         body_bytes: usize,
         left: CancellationToken,
     ) -> Result<Caller, Error> {
-        let visit = self.ops.visitors.begin(site, body_bytes)?;
-        let mut caller = self.ops.access.admit_site(visit, rights)?;
+        let forwarded = self.ops.site_limits.begin(site, body_bytes)?;
+        let mut caller = self.ops.access.admit_site(forwarded, rights)?;
         caller.connection = Some(Arc::new(left));
         Ok(caller)
     }

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use uuid::Uuid;
 
 use super::access::PublicKeys;
-use kvs_cluster::peer::SiteDoor;
+use kvs_cluster::peer::SiteListener;
 use kvs_cluster::quorum::Quorum;
 use kvs_cluster::site::{Hub, Site};
 use kvs_core::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncResult};
@@ -63,7 +63,7 @@ pub struct Handles {
     /// The connection to a hub. Only sites have this.
     pub site: Option<Site>,
     /// Lets sites in over a WebSocket. Only members have one.
-    pub site_door: Option<Arc<SiteDoor>>,
+    pub site_listener: Option<Arc<SiteListener>>,
     /// The keys that verify tokens, or `None` if authentication is disabled.
     pub keys: Option<watch::Receiver<Arc<PublicKeys>>>,
 }
@@ -124,7 +124,7 @@ impl Handles {
             backups: watch::Sender::default(),
             hub: None,
             site: None,
-            site_door: None,
+            site_listener: None,
             keys: None,
         }
     }

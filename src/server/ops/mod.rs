@@ -60,7 +60,7 @@ pub(crate) use admin::Admin;
 pub use consul::Consul;
 use consul::Rechecks;
 pub(crate) use error::{Error, Extra, FailedCondition};
-use forwarded::Visitors;
+use forwarded::SiteLimits;
 pub(crate) use gate::Gate;
 pub use handles::{BackupState, Handles, LeaveRequest};
 pub(crate) use kvs_cluster::peer::{Tunnel, websocket_accept};
@@ -96,7 +96,7 @@ pub struct Ops {
     in_flight: WritesInFlight,
     turns: Turns,
     rechecks: Rechecks,
-    visitors: Visitors,
+    site_limits: SiteLimits,
     /// Locked during an atomic prefix delete.
     atomic_delete: Arc<Mutex<()>>,
     site_reports: Arc<Mutex<SiteReports>>,
@@ -139,7 +139,7 @@ impl Ops {
             in_flight: WritesInFlight::default(),
             turns: Turns::new(clock.clone()),
             rechecks: Rechecks::default(),
-            visitors: Visitors::new(),
+            site_limits: SiteLimits::new(),
             atomic_delete: Arc::default(),
             site_reports: Arc::default(),
             detached: TaskTracker::new(),
@@ -156,8 +156,8 @@ impl Ops {
         &self.node.clock
     }
 
-    pub(crate) fn site_door(&self) -> Option<&Arc<kvs_cluster::peer::SiteDoor>> {
-        self.node.site_door.as_ref()
+    pub(crate) fn site_listener(&self) -> Option<&Arc<kvs_cluster::peer::SiteListener>> {
+        self.node.site_listener.as_ref()
     }
 
     pub(crate) fn metrics(&self) -> &Arc<Metrics> {

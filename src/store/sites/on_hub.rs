@@ -22,7 +22,7 @@ use crate::{HubSide, Settings, StorageError, WriteError, checked_key};
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Content, Dot, Header, Share, SiteNumber, Timestamp};
 use kvs_core::proto::context::{CausalContext, RUNS_STORED_MAX, Run};
-use kvs_core::proto::site::{Difference, Holding, Offer, PART_BYTES, Removal, Uptake};
+use kvs_core::proto::site::{Difference, HeldRecord, Offer, PART_BYTES, PushResult, Removal};
 
 /// The largest `limits.value_bytes_max`. Only a report, which contains a value, may be larger.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
@@ -72,7 +72,7 @@ impl HubSide<'_> {
         job.await
     }
 
-    /// Merges a site's records, which must be [sound](Offer::is_sound). They are pushed to the other
+    /// Merges a site's records, which must be [sound](Offer::is_intact). They are pushed to the other
     /// members like this node's own.
     ///
     /// # Errors
@@ -83,7 +83,7 @@ impl HubSide<'_> {
         quota_bytes: u64,
         site_clock: ClockReading,
         offers: Vec<Offer>,
-    ) -> Result<Vec<Uptake>, WriteError> {
+    ) -> Result<Vec<PushResult>, WriteError> {
         let job = self.store.run(Some("merge"), move |group| {
             if group.shared.admission.is_leaving() {
                 return Err(WriteError::ShuttingDown);
@@ -137,14 +137,14 @@ impl HubSide<'_> {
         self,
         share: &Share,
         is_caught_up: bool,
-        (range, holdings): (&KeyRange, &[Holding]),
+        (range, holdings): (&KeyRange, &[HeldRecord]),
         value_bytes_max: usize,
     ) -> Result<(Vec<Difference>, Option<Bytes>), StorageError> {
         let reopenings = self.store.shared.reopenings.load(Ordering::SeqCst);
         // The context is read first. A write that arrived between the two reads would otherwise look
         // as if it had been let go.
         let context = self.store.sessions().context();
-        let goes = |theirs: &Holding, held: Option<&Header>| {
+        let goes = |theirs: &HeldRecord, held: Option<&Header>| {
             // A restamped write keeps its dot, and the versions then decide.
             let is_twin = held.is_some_and(|held| held.dot == theirs.dot);
             let is_seen = context.contains(theirs.dot);
@@ -165,7 +165,7 @@ impl HubSide<'_> {
             let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw))?;
             let holding = theirs.remove(key);
             let key = checked_key(key)?;
-            if holding.is_none_or(|it| *it != Holding::of(key.clone(), &stored.header)) {
+            if holding.is_none_or(|it| *it != HeldRecord::of(key.clone(), &stored.header)) {
                 bytes += charge_for(&key, &stored.header).min(PART_BYTES as u64);
                 found.push((key, holding.and_then(|it| goes(it, Some(&stored.header))), stored));
             }
@@ -238,17 +238,17 @@ impl Group<'_> {
         quota_bytes: u64,
         latest: Timestamp,
         Offer { key, header, body }: Offer,
-    ) -> Result<Uptake, StorageError> {
+    ) -> Result<PushResult, StorageError> {
         let is_oversized = header.content.size() > VALUE_BYTES_MAX && !key.is_internal();
-        if !share.may_give(&key, &header) || is_oversized {
-            return Ok(Uptake::Refused);
+        if !share.may_push(&key, &header) || is_oversized {
+            return Ok(PushResult::Refused);
         }
-        let postponed = |why: &str| Ok(Uptake::Postponed(why.to_owned()));
+        let postponed = |why: &str| Ok(PushResult::Postponed(why.to_owned()));
         if header.version.timestamp > latest {
             return postponed("they are dated in the future; check the site's clock");
         }
         if !self.has_room_for(header.dot) {
-            return Ok(Uptake::AtCap);
+            return Ok(PushResult::AtCap);
         }
         let current = self.current(&key)?;
         let ours = current.as_ref().map(|current| &current.header);
@@ -261,7 +261,7 @@ impl Group<'_> {
                 self.pending.stores_totals = true;
             }
             self.see(dot);
-            return Ok(if ours == Some(&header) { Uptake::Held } else { Uptake::Outdated });
+            return Ok(if ours == Some(&header) { PushResult::Held } else { PushResult::Outdated });
         }
         let is_tombstone = header.content == Content::Tombstone;
         let is_touch = ours.is_some_and(|it| it.origin == header.origin && header.is_touch_of(it));
@@ -278,15 +278,15 @@ impl Group<'_> {
         // One small frame could otherwise have a large value copied hundreds of times.
         let needs_copy = body.is_none() && !ours.is_some_and(|it| header.is_touch_of(it));
         if needs_copy && self.batch.bytes > COPIED_BYTES_MAX {
-            return Ok(Uptake::Lacking);
+            return Ok(PushResult::Lacking);
         }
         let Some(value) = self.value_for(&key, current.as_deref(), &header, body)? else {
-            return Ok(Uptake::Lacking);
+            return Ok(PushResult::Lacking);
         };
         self.audit(if is_tombstone { "delete" } else { "put" }, &key, header.version);
         let causal = ours.and_then(|ours| self.conflict(ours, &header, false));
         self.replace(&key, current.as_deref(), (header, value), causal, Cause::Client);
         self.see(dot);
-        Ok(Uptake::Held)
+        Ok(PushResult::Held)
     }
 }

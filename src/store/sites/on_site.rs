@@ -240,7 +240,7 @@ impl Group<'_> {
         let is_beaten = theirs.is_some_and(|theirs| theirs.beats(ours));
         if removal.is_none() && !is_beaten {
             match ours {
-                Some(ours) if share.may_give(&key, ours) => followed.newer.push(key),
+                Some(ours) if share.may_push(&key, ours) => followed.newer.push(key),
                 Some(ours) if share.owns(ours.dot.actor) => followed.waiting = Some(key),
                 _ => followed.has_stayed = true,
             }

@@ -20,8 +20,8 @@ use kvs_core::model::{
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::release::PROTOCOLS;
 use kvs_core::proto::site::{
-    Ending, Hello, Holding, HubResponse, Inventory, Offer, Piece, Progress, Release, Sign,
-    SiteRequest, Uptake,
+    Chunk, HeldRecord, Hello, HubResponse, Inventory, Offer, Progress, PushResult, Release,
+    SessionEnd, SiteMessage, SiteRequest,
 };
 use kvs_core::proto::wire;
 use kvs_runtime::config::Config;
@@ -207,9 +207,9 @@ impl World {
         for frame in greeting() {
             first.send(&frame).await.expect("it is open");
         }
-        let give = SiteRequest::Give(vec![offer(&self.honest, "x/new", 1)]);
-        requests.send(&wire::encode(&give)).await.expect("it is open");
-        let taken = wire::encode(&HubResponse::Given(vec![Uptake::Held]));
+        let push = SiteRequest::Push(vec![offer(&self.honest, "x/new", 1)]);
+        requests.send(&wire::encode(&push)).await.expect("it is open");
+        let taken = wire::encode(&HubResponse::Pushed(vec![PushResult::Held]));
         assert_eq!(drain(&mut requests).await, [taken]);
     }
 }
@@ -264,10 +264,10 @@ pub fn run(data: &[u8]) {
 }
 
 fn attacks(World { side, thief, honest, .. }: &World) -> Vec<Vec<SiteRequest>> {
-    use SiteRequest::{Claim, Compare, Fetch, Finish, Give, HasSeen};
+    use SiteRequest::{Claim, Compare, Fetch, Finish, HasSeen, Push};
     let held =
         side.store.record_now(&key("w/a")).expect("a good disk").expect("it is there").header;
-    let holding = |at| Holding { key: key(at), id: [0; 8], dot: held.dot };
+    let holding = |at| HeldRecord { key: key(at), id: [0; 8], dot: held.dot };
     let own = |at: &str, counter| offer(thief, at, counter);
     let header_only = |at, counter| Offer { body: None, ..own(at, counter) };
     let mut touch = header_only("w/a", 1);
@@ -277,19 +277,23 @@ fn attacks(World { side, thief, honest, .. }: &World) -> Vec<Vec<SiteRequest>> {
     delete.header.content = Content::Tombstone;
     let Content::Value { hash, .. } = held.content else { unreachable!() };
     let after = Progress { hash, offset: 0 };
-    let piece = SiteRequest::Piece(Piece { after, size: VALUE.len(), bytes: VALUE.into() });
+    let chunk = SiteRequest::Chunk(Chunk { after, size: VALUE.len(), bytes: VALUE.into() });
     let dots = [own("w", 1).header.dot, held.dot, offer(honest, "x", 1).header.dot];
     let claim = dots.map(|first| dots.map(|last| Run(first, last.next()))).concat();
     let report = |site: &SiteRecord| own(&format!(".kvs/lost/{}/1", site.number()), 1);
     let mut attacks = vec![
-        vec![Give(vec![touch, header_only("w/a", 2), delete])],
-        vec![Give(vec![header_only("w/b", 1)]), piece, Give(vec![header_only("w/b", 1)])],
-        vec![Give((1..9).map(|counter| own("w/b", counter)).collect())],
-        vec![Give(vec![own("w/b", 3600), offer(honest, "w/b", 1), report(honest), report(thief)])],
-        vec![Claim(claim.clone()), Finish { now: now(), ending: Ending::Whole }, HasSeen(claim)],
+        vec![Push(vec![touch, header_only("w/a", 2), delete])],
+        vec![Push(vec![header_only("w/b", 1)]), chunk, Push(vec![header_only("w/b", 1)])],
+        vec![Push((1..9).map(|counter| own("w/b", counter)).collect())],
+        vec![Push(vec![own("w/b", 3600), offer(honest, "w/b", 1), report(honest), report(thief)])],
+        vec![
+            Claim(claim.clone()),
+            Finish { now: now(), ending: SessionEnd::Complete },
+            HasSeen(claim),
+        ],
     ];
     for at in ["w/a", "r/a", "x/a", ".kvs/sites/w"] {
-        attacks.push(vec![Give(vec![own(at, 1)]), Fetch(key(at), Some(holding(at)), after)]);
+        attacks.push(vec![Push(vec![own(at, 1)]), Fetch(key(at), Some(holding(at)), after)]);
     }
     for range in [below("r"), only(b"w"), "r".into().."r0".into(), ALL_KEYS] {
         let listed = Inventory::Records(["r/a", "r/b", "x/a"].map(holding).into());
@@ -305,9 +309,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let attacks = super::block_on(async { attacks(&World::new(VALUE).await) });
     let mut seeds: Vec<_> =
         attacks.iter().map(|it| it.iter().fold(greet(Pen::default()), ask).done()).collect();
-    let answer = wire::encode(&HubResponse::Given(vec![Uptake::Held; 3]));
+    let answer = wire::encode(&HubResponse::Pushed(vec![PushResult::Held; 3]));
     assert!(super::block_on(play(&seeds[0], VALUE)).contains(&answer), "the seeds reach the store");
     let again = greet(greet(Pen::default()).byte(AGAIN));
-    seeds.push(again.byte(FIRST).bytes(&wire::encode(&Sign::Taken)).done());
+    seeds.push(again.byte(FIRST).bytes(&wire::encode(&SiteMessage::Ack)).done());
     seeds
 }

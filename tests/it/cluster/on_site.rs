@@ -8,7 +8,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use kvs_cluster::peer::{HubDialer as _, HubPeer, Link, SiteDialer, Stream, StreamKind};
 use kvs_core::proto::release::PROTOCOLS;
-use kvs_core::proto::site::{Hello, Join, News, Release};
+use kvs_core::proto::site::{Hello, HubMessage, Join, Release};
 use kvs_core::proto::wire;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::Metrics;
@@ -493,7 +493,7 @@ async fn tills_work_through_a_year_offline_with_credentials_that_open_nothing_el
 /// Speaks a site's protocol without any of a site's own checks.
 struct Thief {
     link: Arc<dyn Link<HubPeer>>,
-    _news: Stream,
+    _control: Stream,
     _dialer: SiteDialer,
 }
 
@@ -503,15 +503,15 @@ impl Thief {
         let dialer =
             SiteDialer::new(join.secret, false, clock.clone(), Metrics::new()).expect("a key");
         let link = dialer.dial(&join.hubs, &join.authorities).await.expect("a hub");
-        let mut news = link.open(StreamKind::System).await.expect("a stream");
+        let mut control = link.open(StreamKind::System).await.expect("a stream");
         let release = Release { protocols: PROTOCOLS, software: "1".to_owned() };
         let hello = Hello { now: clock.now(), is_metered: true, ..Hello::default() };
         for frame in [wire::encode(&release), wire::encode(&hello)] {
-            news.send(&frame).await.expect("it is sent");
+            control.send(&frame).await.expect("it is sent");
         }
-        let welcome = news.receive().await.expect("an answer").expect("a frame");
-        assert!(matches!(wire::decode(&welcome), Ok(News::Welcome(_))));
-        Self { link, _news: news, _dialer: dialer }
+        let welcome = control.receive().await.expect("an answer").expect("a frame");
+        assert!(matches!(wire::decode(&welcome), Ok(HubMessage::Welcome(_))));
+        Self { link, _control: control, _dialer: dialer }
     }
 
     /// Forwards a request with every right, and returns the head of the response.

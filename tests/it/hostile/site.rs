@@ -11,8 +11,8 @@ use kvs_core::model::{
 use kvs_core::proto::context::Run;
 use kvs_core::proto::release::{PROTOCOLS, Protocols};
 use kvs_core::proto::site::{
-    Hello, HubResponse, Inventory, Join, News, Offer, PART_BYTES, Piece, Progress, Release,
-    SiteRequest, Uptake,
+    Chunk, Hello, HubMessage, HubResponse, Inventory, Join, Offer, PART_BYTES, Progress,
+    PushResult, Release, SiteRequest,
 };
 use kvs_core::proto::wire;
 use kvs_runtime::clock::Clock;
@@ -49,7 +49,7 @@ async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> Option<T> {
 struct Thief {
     join: Join,
     link: Arc<dyn Link<HubPeer>>,
-    news: Stream,
+    control: Stream,
     requests: Stream,
     next: Dot,
     _dialer: SiteDialer,
@@ -61,16 +61,16 @@ impl Thief {
         let dialer =
             SiteDialer::new(join.secret, false, clock.clone(), Metrics::new()).expect("a key");
         let link = dialer.dial(&join.hubs, &join.authorities).await.ok()?;
-        let mut news = link.open(StreamKind::System).await.ok()?;
+        let mut control = link.open(StreamKind::System).await.ok()?;
         let release = Release { protocols: PROTOCOLS, software: "\x1b[2J".repeat(99) };
-        news.send(&wire::encode(&release)).await.ok()?;
+        control.send(&wire::encode(&release)).await.ok()?;
         // A metered site may be silent for longer.
         let hello = Hello { now: clock.now(), is_metered: true, ..Hello::default() };
-        news.send(&wire::encode(&hello)).await.ok()?;
-        let News::Welcome(_) = receive(&mut news).await? else { return None };
+        control.send(&wire::encode(&hello)).await.ok()?;
+        let HubMessage::Welcome(_) = receive(&mut control).await? else { return None };
         let requests = link.open(StreamKind::Session).await.ok()?;
         let next = Dot::new(SiteNumber::within(join.id).actor(clock.now().micros()), 1);
-        Some(Self { join: join.clone(), link, news, requests, next, _dialer: dialer })
+        Some(Self { join: join.clone(), link, control, requests, next, _dialer: dialer })
     }
 
     async fn connect(join: &Join) -> Self {
@@ -82,9 +82,9 @@ impl Thief {
         receive(&mut self.requests).await
     }
 
-    async fn give(&mut self, offers: Vec<Offer>) -> Vec<Uptake> {
-        match self.ask(SiteRequest::Give(offers)).await {
-            Some(HubResponse::Given(uptakes)) => uptakes,
+    async fn push(&mut self, offers: Vec<Offer>) -> Vec<PushResult> {
+        match self.ask(SiteRequest::Push(offers)).await {
+            Some(HubResponse::Pushed(results)) => results,
             other => panic!("{other:?}"),
         }
     }
@@ -110,8 +110,8 @@ impl Thief {
     }
 
     async fn next_push(&mut self) -> Vec<Offer> {
-        match receive(&mut self.news).await {
-            Some(News::Records(offers)) => offers,
+        match receive(&mut self.control).await {
+            Some(HubMessage::Records(offers)) => offers,
             other => panic!("{other:?}"),
         }
     }
@@ -154,8 +154,8 @@ async fn a_thief_learns_nothing_outside_the_scope_and_is_locked_out_by_one_comma
     let guesses = ["shops/1/copy", "shops/2/a", "shops/2/absent"];
     let guesses = guesses.map(|at| Offer { body: None, ..thief.write(at, SECRET) });
     assert_eq!(
-        thief.give(guesses.into()).await,
-        [Uptake::Lacking, Uptake::Refused, Uptake::Refused]
+        thief.push(guesses.into()).await,
+        [PushResult::Lacking, PushResult::Refused, PushResult::Refused]
     );
 
     let mut questions: Vec<_> =
@@ -210,10 +210,10 @@ async fn a_thief_changes_nothing_outside_the_scope() {
         (by_dot.header.dot, by_origin.header.origin) = (victim.dot.next(), victim.origin);
         forged.extend([by_dot, by_origin]);
     }
-    assert_eq!(thief.give(forged.clone()).await, vec![Uptake::Refused; forged.len()]);
+    assert_eq!(thief.push(forged.clone()).await, vec![PushResult::Refused; forged.len()]);
     let mut late = thief.write("shops/1/late", "1");
     late.header.version.timestamp = Timestamp::MAX;
-    assert!(matches!(thief.give(vec![late]).await[..], [Uptake::Postponed(_)]));
+    assert!(matches!(thief.push(vec![late]).await[..], [PushResult::Postponed(_)]));
 
     // What it may write must not spoil what others read.
     let mut odd = thief.write("shops/1/odd", r#"1,"key":"config/a"}"#);
@@ -222,7 +222,7 @@ async fn a_thief_changes_nothing_outside_the_scope() {
     odd.header.ancestry =
         Ancestry::from_dots(known.iter().map(|it| it.dot.next()).collect()).expect("few");
     let report = thief.write(&format!("{}/1", reports(join.id)), "not a report");
-    assert_eq!(thief.give(vec![odd, report]).await, [Uptake::Held, Uptake::Held]);
+    assert_eq!(thief.push(vec![odd, report]).await, [PushResult::Held, PushResult::Held]);
     for path in ["/scan/", "/ls/shops/1", "/history/shops/1/odd", "/superseded", "/sites"] {
         assert!(hub.client.get(path).await.expect(200).json().is_object());
     }
@@ -258,7 +258,7 @@ async fn a_small_frame_cannot_make_the_hub_copy_a_large_value_again_and_again() 
     let mut thief = Thief::connect(&steal(&hub, "100000000")).await;
     let header_only = |_| Offer { body: None, ..thief.write("shops/1/large", value.clone()) };
     let headers = (0..200).map(header_only).collect();
-    let copies = thief.give(headers).await.into_iter().filter(|it| *it == Uptake::Held).count();
+    let copies = thief.push(headers).await.into_iter().filter(|it| *it == PushResult::Held).count();
     assert!((1..=2).contains(&copies), "{copies} copies");
 }
 
@@ -272,9 +272,9 @@ async fn a_thief_who_takes_all_he_can_keeps_no_other_site_from_syncing() {
     let mut thief = Thief::connect(&steal(&hub, &QUOTA.to_string())).await;
 
     // It reads no answers or pushes, and finishes neither its upload nor its forwarded requests.
-    let piece = Piece { after: Progress::default(), size: 16 << 20, bytes: noise(PART_BYTES, 2) };
+    let chunk = Chunk { after: Progress::default(), size: 16 << 20, bytes: noise(PART_BYTES, 2) };
     let mut held =
-        vec![thief.open(StreamKind::Session, &wire::encode(&SiteRequest::Piece(piece))).await];
+        vec![thief.open(StreamKind::Session, &wire::encode(&SiteRequest::Chunk(chunk))).await];
     let head = br#"{"method":"PUT","target":"/kv/strong/1/a","headers":[],"body_bytes":2000000,
         "rights":{"anything":true,"read":true,"write":true}}"#;
     for _ in 0..50 {
@@ -293,7 +293,7 @@ async fn a_thief_who_takes_all_he_can_keeps_no_other_site_from_syncing() {
         for round in 0_u64.. {
             let offers = (0..200).map(|at| thief.write(&format!("shops/1/{round}/{at}"), "1"));
             let offers = offers.collect();
-            thief.give(offers).await;
+            thief.push(offers).await;
         }
     });
     hub.logs(&["site stolen", "quota"]).await;
@@ -320,11 +320,11 @@ async fn both_ends_name_a_protocol_of_another_release() {
     let dialer =
         SiteDialer::new(join.secret, false, Clock::system(), Metrics::new()).expect("a key");
     let link = dialer.dial(&join.hubs, &join.authorities).await.expect("the hub answers");
-    let mut news = link.open(StreamKind::System).await.expect("a stream");
+    let mut control = link.open(StreamKind::System).await.expect("a stream");
     let protocols = Protocols { oldest: PROTOCOLS.newest + 1, newest: u32::MAX };
     let release = Release { protocols, software: "9.9.9".to_owned() };
-    news.send(&wire::encode(&release)).await.expect("it is open");
-    let Some(News::Farewell(why)) = receive(&mut news).await else { panic!("it is refused") };
+    control.send(&wire::encode(&release)).await.expect("it is open");
+    let Some(HubMessage::Close(why)) = receive(&mut control).await else { panic!("it is refused") };
     let why = why.to_string();
     assert!(why.contains("9.9.9") && why.contains("the older release"), "{why}");
     assert_eq!(hub.client.get("/sites/stolen").await.json()["error"], why);

@@ -452,16 +452,16 @@ impl Fleet {
                 let Some(record) = store.record_now(&key).expect("the disk is good") else {
                     continue;
                 };
-                let mut is_sound = record.is_intact();
+                let mut is_intact = record.is_intact();
                 let is_report = SiteNumber::of_report(&key).is_some() && !record.body.is_empty();
                 if slot == 0 && is_report && Some(origin) != self.audit.thief {
                     self.audit.count("reports read on members");
-                    is_sound &= LostWrite::decode(&record.body).is_some_and(|it| {
+                    is_intact &= LostWrite::decode(&record.body).is_some_and(|it| {
                         it.lost.body.is_some()
                             && LostWrite::describes(&key, it.lost.header.version.uuid)
                     });
                 }
-                if !is_sound {
+                if !is_intact {
                     self.violated(Some(&key), &format!("a value is damaged on node {slot}"));
                 }
             }

@@ -14,7 +14,7 @@ use kvs_core::model::{
 use kvs_core::proto::context::Run;
 use kvs_core::proto::release::PROTOCOLS;
 use kvs_core::proto::site::{
-    Hello, HubResponse, Inventory, Join, News, Offer, Progress, Release, SiteRequest,
+    Hello, HubMessage, HubResponse, Inventory, Join, Offer, Progress, Release, SiteRequest,
 };
 use kvs_core::proto::wire;
 use kvs_runtime::clock::Source as _;
@@ -82,7 +82,7 @@ impl Thief {
             .send(&wire::encode(&Hello { now: self.clock.now(), ..Hello::default() }))
             .await
             .ok()?;
-        let News::Welcome(_) = receive(&mut first).await? else { return None };
+        let HubMessage::Welcome(_) = receive(&mut first).await? else { return None };
         let mut stream = link.open(StreamKind::Session).await.ok()?;
         loop {
             sleep(SECOND / 5).await;
@@ -123,7 +123,7 @@ impl Thief {
                 let runs = [Run(real.dot, last), Run(real.dot, own), Run(own, last), Run(own, own)];
                 SiteRequest::Claim(runs.into())
             }
-            _ => SiteRequest::Give(vec![self.forge_record(key, real)]),
+            _ => SiteRequest::Push(vec![self.forge_record(key, real)]),
         }
     }
 

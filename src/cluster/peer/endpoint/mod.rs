@@ -26,7 +26,7 @@ use super::rejection::{ConnectError, Reason, Rejection, RejectionLog, printable}
 use super::tls::{self, Tls};
 use super::trust::Trust;
 use super::{Dialed, Dialer, Link, PeerError, SiteGate};
-use crate::peer::site::{AnsweringSocket, SITE_CONNECTIONS_MAX, SiteDoor, is_site};
+use crate::peer::site::{AnsweringSocket, SITE_CONNECTIONS_MAX, SiteListener, is_site};
 use kvs_core::model::member::Connected;
 use kvs_core::model::{CaHash, Member};
 use kvs_core::proto::secret::{PeerKey, Side};
@@ -108,7 +108,7 @@ pub struct Endpoint {
     certificates: Mutex<Option<Renewal<Tls>>>,
     shared: Arc<EndpointShared>,
     handshakes: Handshakes,
-    sites: Arc<SiteDoor>,
+    sites: Arc<SiteListener>,
 }
 
 impl Endpoint {
@@ -137,7 +137,7 @@ impl Endpoint {
         let server = Some(bound.tls.server);
         let quic = quinn::Endpoint::new_with_abstract_socket(settings, server, socket, runtime)
             .map_err(failed)?;
-        let sites = SiteDoor::new(&bound.tls.material, clock.clone(), metrics.clone())
+        let sites = SiteListener::new(&bound.tls.material, clock.clone(), metrics.clone())
             .map_err(|error| format!("peer.cert cannot be used for sites: {error}"))?;
         let shared = EndpointShared {
             own: me,
@@ -171,7 +171,7 @@ impl Endpoint {
 
     /// Returns the door through which the HTTP server lets sites in.
     #[must_use]
-    pub fn site_door(&self) -> Arc<SiteDoor> {
+    pub fn site_listener(&self) -> Arc<SiteListener> {
         self.sites.clone()
     }
 

@@ -660,7 +660,7 @@ async fn sites_and_members_have_separate_handshake_slots() {
     let here = hub.me.peer.ip();
     let fill = |slots: &Handshakes| std::iter::from_fn(|| slots.begin(here)).collect::<Vec<_>>();
     let flood = fill(&hub.endpoint.sites.handshakes);
-    assert!(hub.endpoint.site_door().tunnel(here).is_none());
+    assert!(hub.endpoint.site_listener().tunnel(here).is_none());
     hub.serves(&member).await;
     drop(flood);
     let _flood = fill(&hub.endpoint.handshakes);
@@ -677,7 +677,7 @@ async fn a_tunnel_ends_on_silence_and_at_once_on_an_oversized_message() {
     for (sent, limit) in [(&[][..], DEADLINE), (oversized, Duration::from_secs(1))] {
         let (mut client, server) = tokio::io::duplex(64);
         tokio::io::AsyncWriteExt::write_all(&mut client, sent).await.unwrap();
-        let tunnel = hub.endpoint.site_door().tunnel(hub.me.peer.ip()).unwrap();
+        let tunnel = hub.endpoint.site_listener().tunnel(hub.me.peer.ip()).unwrap();
         timeout(limit, tunnel.serve(server)).await.unwrap();
     }
     // The example from RFC 6455.

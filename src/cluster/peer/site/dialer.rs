@@ -42,7 +42,7 @@ const TUNNEL_END: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 
 
 /// How much traffic a site spends on finding a hub.
 #[derive(Clone, Copy)]
-struct Thrift {
+struct DialBudget {
     /// The time between two probes, to whichever hub. Every dial still probes every hub.
     probe: Duration,
     /// The pause after a URL could not be reached.
@@ -51,12 +51,12 @@ struct Thrift {
     failed_max: Duration,
 }
 
-const UNMETERED: Thrift = Thrift {
+const UNMETERED: DialBudget = DialBudget {
     probe: Duration::from_millis(500),
     unreached: Duration::from_secs(2),
     failed_max: Duration::from_secs(15),
 };
-const METERED: Thrift = Thrift {
+const METERED: DialBudget = DialBudget {
     probe: Duration::from_millis(2500),
     unreached: Duration::from_secs(30),
     failed_max: Duration::from_secs(300),
@@ -65,14 +65,14 @@ const METERED: Thrift = Thrift {
 /// A site's end of the transport. It binds no port until it dials, so it needs no network to start.
 pub struct SiteDialer {
     pub(in crate::peer) signer: Arc<CertifiedKey>,
-    thrift: Thrift,
+    budget: DialBudget,
     clock: Clock,
     metrics: Arc<Metrics>,
-    ways: Mutex<Vec<Way>>,
+    routes: Mutex<Vec<Route>>,
 }
 
 /// What is known about one hub address from earlier dials.
-struct Way {
+struct Route {
     hub: HubAddress,
     /// `None` for a URL.
     prober: Option<Prober>,
@@ -110,24 +110,24 @@ impl SiteDialer {
         let signer = signer(&secret).map_err(|e| format!("cannot use the site's key: {e}"))?;
         Ok(Self {
             signer: Arc::new(signer),
-            thrift: if is_metered { METERED } else { UNMETERED },
-            ways: Mutex::default(),
+            budget: if is_metered { METERED } else { UNMETERED },
+            routes: Mutex::default(),
             clock,
             metrics,
         })
     }
 
-    /// Makes `ways` match `hubs`, in order of preference.
-    fn update(&self, ways: &mut Vec<Way>, hubs: &[HubAddress]) {
-        ways.retain(|way| hubs.contains(&way.hub));
+    /// Makes `routes` match `hubs`, in order of preference.
+    fn update(&self, routes: &mut Vec<Route>, hubs: &[HubAddress]) {
+        routes.retain(|route| hubs.contains(&route.hub));
         for hub in hubs {
-            if ways.iter().all(|way| way.hub != *hub) {
+            if routes.iter().all(|route| route.hub != *hub) {
                 let prober = if hub.is_url() {
                     None
                 } else {
                     Some(Prober::new(hub.clone(), self.clock.clone()))
                 };
-                ways.push(Way {
+                routes.push(Route {
                     hub: hub.clone(),
                     prober,
                     failure: None,
@@ -136,19 +136,21 @@ impl SiteDialer {
                 });
             }
         }
-        ways.sort_by_key(|way| (way.hub.is_url(), hubs.iter().position(|hub| *hub == way.hub)));
+        routes.sort_by_key(|route| {
+            (route.hub.is_url(), hubs.iter().position(|hub| *hub == route.hub))
+        });
     }
 
-    async fn first(&self, ways: &mut [Way], race: &Race) -> Option<(HubAddress, Reached)> {
+    async fn first(&self, routes: &mut [Route], race: &Race) -> Option<(HubAddress, Reached)> {
         let mut attempts = FuturesUnordered::new();
-        for (place, way) in (0..).zip(ways) {
+        for (place, route) in (0..).zip(routes) {
             let mut delay = (HEAD_START * place).min(DIAL_MAX / 2);
-            if way.hub.is_url() && race.udp_hubs > 0 {
+            if route.hub.is_url() && race.udp_hubs > 0 {
                 delay += UDP_HEAD_START;
             }
             attempts.push(async move {
                 sleep(delay).await;
-                Some((way.hub.clone(), self.pursue(way, race).await?))
+                Some((route.hub.clone(), self.pursue(route, race).await?))
             });
         }
         loop {
@@ -170,35 +172,35 @@ impl SiteDialer {
     }
 
     /// Tries one hub until it accepts or refuses, or until the dial is over.
-    async fn pursue(&self, way: &mut Way, race: &Race) -> Option<Reached> {
+    async fn pursue(&self, route: &mut Route, race: &Race) -> Option<Reached> {
         while self.clock.instant() < race.ends_at {
-            sleep_until(way.retry_at).await;
-            let reached = if let Some(prober) = &mut way.prober {
-                way.failure = None;
-                let address = prober.find(self.thrift.probe * race.udp_hubs).await;
+            sleep_until(route.retry_at).await;
+            let reached = if let Some(prober) = &mut route.prober {
+                route.failure = None;
+                let address = prober.find(self.budget.probe * race.udp_hubs).await;
                 let _underway = race.underway.token();
                 over_udp(address, race).await
             } else {
                 let _underway = race.underway.token();
-                match step(tunnel::request(&way.hub, &self.clock)).await {
+                match step(tunnel::request(&route.hub, &self.clock)).await {
                     Ok(response) => over_tunnel(response, race).await,
                     Err(failure) => {
-                        way.retry_at = self.clock.instant() + self.thrift.unreached;
-                        way.failure = Some(failure);
+                        route.retry_at = self.clock.instant() + self.budget.unreached;
+                        route.failure = Some(failure);
                         continue;
                     }
                 }
             };
             match reached {
                 Ok(reached) => {
-                    way.pause = Duration::ZERO;
+                    route.pause = Duration::ZERO;
                     return Some(reached);
                 }
-                Err(failure) => way.failure = Some(failure),
+                Err(failure) => route.failure = Some(failure),
             }
-            way.pause = (2 * way.pause).clamp(HEAD_START, self.thrift.failed_max);
-            way.retry_at = self.clock.instant() + way.pause;
-            if matches!(way.failure, Some(PeerError::Rejected(_))) {
+            route.pause = (2 * route.pause).clamp(HEAD_START, self.budget.failed_max);
+            route.retry_at = self.clock.instant() + route.pause;
+            if matches!(route.failure, Some(PeerError::Rejected(_))) {
                 break;
             }
         }
@@ -214,8 +216,8 @@ impl HubDialer for SiteDialer {
     ) -> BoxFuture<'a, Result<Arc<dyn Link<HubPeer>>, PeerError>> {
         Box::pin(async move {
             let config = site_config(self.signer.clone(), authorities, &self.clock);
-            let mut ways = self.ways.lock().await;
-            self.update(&mut ways, hubs);
+            let mut routes = self.routes.lock().await;
+            self.update(&mut routes, hubs);
             let race = Race {
                 config: config.map_err(|e| PeerError::Rejected(e.to_string()))?,
                 udp_hubs: hubs.iter().map(|hub| u32::from(!hub.is_url())).sum(),
@@ -223,10 +225,10 @@ impl HubDialer for SiteDialer {
                 underway: TaskTracker::new(),
                 ends_at: self.clock.instant() + DIAL_MAX,
             };
-            let Some((address, (connection, task))) = self.first(&mut ways, &race).await else {
-                return Err(summarize(&ways));
+            let Some((address, (connection, task))) = self.first(&mut routes, &race).await else {
+                return Err(summarize(&routes));
             };
-            ways.iter_mut().filter_map(|way| way.prober.as_mut()).for_each(Prober::close);
+            routes.iter_mut().filter_map(|route| route.prober.as_mut()).for_each(Prober::close);
             let validity = validity(&chain(&connection), authorities);
             Ok(Arc::new(QuicSiteLink {
                 connection,
@@ -284,24 +286,24 @@ fn lost(why: impl std::fmt::Display) -> PeerError {
 }
 
 /// Names the cause for each hub. Hubs with the same cause are listed together.
-fn summarize(ways: &[Way]) -> PeerError {
+fn summarize(routes: &[Route]) -> PeerError {
     use PeerError::{Malformed, Rejected, Unreachable};
-    if ways.is_empty() {
+    if routes.is_empty() {
         return Rejected("this site has no hub; get a new join string".to_owned());
     }
     let mut causes: Vec<(&str, Vec<&str>)> = Vec::new();
-    for way in ways {
-        let cause = match &way.failure {
+    for route in routes {
+        let cause = match &route.failure {
             Some(Unreachable(why) | Rejected(why) | Malformed(why)) => why,
-            None => way.prober.as_ref().map_or("no answer", |prober| &prober.cause),
+            None => route.prober.as_ref().map_or("no answer", |prober| &prober.cause),
         };
         match causes.iter_mut().find(|(known, _)| *known == cause) {
-            Some((_, hubs)) => hubs.push(way.hub.as_str()),
-            None => causes.push((cause, vec![way.hub.as_str()])),
+            Some((_, hubs)) => hubs.push(route.hub.as_str()),
+            None => causes.push((cause, vec![route.hub.as_str()])),
         }
     }
     let lines = causes.iter().map(|(cause, hubs)| format!("{}: {cause}", hubs.join(", ")));
     let text = lines.collect::<Vec<_>>().join(". ");
-    let is_refused = ways.iter().any(|way| matches!(way.failure, Some(Rejected(_))));
+    let is_refused = routes.iter().any(|route| matches!(route.failure, Some(Rejected(_))));
     if is_refused { Rejected(text) } else { Unreachable(text) }
 }

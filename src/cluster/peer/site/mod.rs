@@ -1,20 +1,20 @@
 //! QUIC between a site and its hub. It shares the peer port with the members, and nothing else.
 //!
 //! - [`dialer`] is the site's end. It sends each hub a [`probe`] until one answers.
-//! - [`door`] is the hub's end.
+//! - [`listener`] is the hub's end.
 //! - [`identity`] says how the two recognize each other, and [`link`] wraps their connection.
 //! - [`tunnel`] carries the same packets over a WebSocket where UDP is blocked.
 
 mod dialer;
-mod door;
 mod identity;
 mod link;
+mod listener;
 mod probe;
 mod tunnel;
 
 pub use dialer::SiteDialer;
-pub(super) use door::{SITE_CONNECTIONS_MAX, is_site};
-pub use door::{SiteDoor, Tunnel};
 pub use identity::site_key;
+pub(super) use listener::{SITE_CONNECTIONS_MAX, is_site};
+pub use listener::{SiteListener, Tunnel};
 pub(super) use probe::AnsweringSocket;
 pub use tunnel::websocket_accept;

@@ -21,7 +21,7 @@ use kvs_core::model::{
     Content, HubAddress, Key, Member, NodeId, Prefix, SiteKey, SiteNumber, SiteRecord, SiteScope,
     Timestamp,
 };
-use kvs_core::proto::site::Farewell;
+use kvs_core::proto::site::CloseReason;
 use kvs_store::{StorageError, Store, WriteError};
 
 const REMOVED: &str = ".kvs/removed";
@@ -327,9 +327,9 @@ impl Hub {
     }
 
     fn end_changed(&self, directory: &Directory, may_have_changed: impl Fn(&SiteRecord) -> bool) {
-        for visit in self.guests().visits() {
-            if may_have_changed(&visit.site) && !directory.is_current(&visit.site) {
-                visit.end(Farewell::Changed.into());
+        for connection in self.site_table().connections() {
+            if may_have_changed(&connection.site) && !directory.is_current(&connection.site) {
+                connection.end(CloseReason::Changed.into());
             }
         }
     }

@@ -1,14 +1,14 @@
 //! A member's side: it admits sites, answers their requests and pushes new writes to them.
 //!
-//! `directory` knows which sites there are, and `status` how they are doing. A `visit` is one site's
-//! connection, with its `requests` and its `outbox`. `guests` has what outlasts a visit.
+//! `directory` knows which sites there are, and `status` how they are doing. A `connection` is one site's
+//! connection, with its `requests` and its `push_queue`. `site_table` has what outlasts a visit.
 
+mod connection;
 mod directory;
-mod guests;
-mod outbox;
+mod push_queue;
 mod requests;
+mod site_table;
 mod status;
-mod visit;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -26,16 +26,16 @@ use crate::replication::{Partials, SyncRequest, log_panic};
 use crate::site::{HANDOVER_POLL, HANDOVER_WAIT};
 use directory::Directory;
 pub use directory::{SiteChange, SiteError};
-use guests::Guests;
 use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::site::HUBS_MAX;
 use kvs_core::model::{CaHash, HubAddress, Member, MemberState, NodeId, SiteRecord};
-use kvs_core::proto::site::Farewell;
+use kvs_core::proto::site::CloseReason;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::SyncConfig;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::feed::{Cause, FeedEntry, FeedReader};
 use kvs_store::{Duty, Obstacle, Store, Unfit, lock};
+use site_table::SiteTable;
 pub use status::{SiteState, SiteView};
 
 /// The limit on connections that are waiting for their task.
@@ -96,9 +96,9 @@ pub struct Hub(Arc<Shared>);
 
 struct Shared {
     node: HubParts,
-    /// Lock this before `guests`.
+    /// Lock this before `site_table`.
     directory: Mutex<Directory>,
-    guests: Mutex<Guests>,
+    site_table: Mutex<SiteTable>,
     /// Held while an operator's change is decided and written.
     editing: tokio::sync::Mutex<()>,
     arrivals: mpsc::Sender<Arc<dyn Link<SitePeer>>>,
@@ -127,7 +127,7 @@ impl Hub {
         let hub = Self(Arc::new(Shared {
             directory: Directory::load(&node.store).into(),
             node,
-            guests: Mutex::default(),
+            site_table: Mutex::default(),
             editing: tokio::sync::Mutex::default(),
             arrivals: sender,
             status_due: Notify::new(),
@@ -167,26 +167,28 @@ impl Hub {
     /// The number of all sites, and of those that are connected to this member.
     #[must_use]
     pub fn counts(&self) -> (usize, usize) {
-        (self.directory().records().count(), self.guests().visits().count())
+        (self.directory().records().count(), self.site_table().connections().count())
     }
 
     /// Asks the sites to move to other hubs, and gives them up to a second. Call this while the node
     /// still serves: a site cannot know what became of a write that raced with the shutdown.
     pub async fn hand_over(self) {
-        self.guests().is_closed = true;
+        self.site_table().is_closed = true;
         self.show_hubs();
-        self.guests().visits().for_each(|visit| visit.outbox.announce_stop());
+        self.site_table()
+            .connections()
+            .for_each(|connection| connection.push_queue.announce_stop());
         let until = self.clock().instant() + HANDOVER_WAIT;
-        while self.guests().visits().next().is_some() && self.clock().instant() < until {
+        while self.site_table().connections().next().is_some() && self.clock().instant() < until {
             sleep(HANDOVER_POLL).await;
         }
     }
 
     /// Lets the sites learn of new members before the ones that they know are gone.
     fn show_hubs(&self) {
-        let visits: Vec<_> = self.guests().visits().cloned().collect();
-        for visit in visits {
-            visit.outbox.show_hubs(self.hubs_for(&visit.site));
+        let connections: Vec<_> = self.site_table().connections().cloned().collect();
+        for connection in connections {
+            connection.push_queue.show_hubs(self.hubs_for(&connection.site));
         }
     }
 
@@ -202,12 +204,12 @@ impl Hub {
         lock(&self.0.directory)
     }
 
-    fn guests(&self) -> MutexGuard<'_, Guests> {
-        lock(&self.0.guests)
+    fn site_table(&self) -> MutexGuard<'_, SiteTable> {
+        lock(&self.0.site_table)
     }
 
     /// Fails if sites would be better off with another member. They are told no details.
-    fn check_fit(&self) -> Result<(), Farewell> {
+    fn check_fit(&self) -> Result<(), CloseReason> {
         let is_syncing = *self.0.node.syncing.borrow();
         let why = match self.store().check_fitness(Duty::Hub, is_syncing) {
             Ok(()) if !self.directory().is_stale => return Ok(()),
@@ -217,7 +219,7 @@ impl Hub {
             Err(Unfit::Clock(_)) => "its clock is in doubt",
             Err(Unfit::Leaving) => "it is leaving the cluster",
         };
-        Err(Farewell::Refused(format!("it serves no sites, because {why}")))
+        Err(CloseReason::Refused(format!("it serves no sites, because {why}")))
     }
 
     /// Returns for each other member whether `holds` is true of it. A name counts, not an id, because
@@ -266,7 +268,9 @@ impl Hub {
                 std::iter::once(first).chain(rest).for_each(|entry| self.follow(&entry));
             } else {
                 self.reload_directory();
-                self.guests().visits().for_each(|visit| visit.outbox.request_session());
+                self.site_table()
+                    .connections()
+                    .for_each(|connection| connection.push_queue.request_session());
             }
             sleep(FEED_PAUSE).await;
         }
@@ -276,21 +280,23 @@ impl Hub {
         if entry.key.is_internal() {
             self.update_directory(&entry.key);
         }
-        for visit in self.guests().readers(&entry.key) {
+        for connection in self.site_table().readers(&entry.key) {
             match entry.cause {
                 // A record of its own that comes through another hub may be from a copy of the site.
-                Cause::Client if visit.share.owns(entry.header.dot.actor) => {}
+                Cause::Client if connection.share.owns(entry.header.dot.actor) => {}
                 Cause::Client | Cause::Peer | Cause::LetGo if !self.0.node.settings.push => {
-                    visit.outbox.note_gap();
+                    connection.push_queue.note_gap();
                 }
-                Cause::Client | Cause::Peer => visit.outbox.push(entry, self.clock().instant()),
-                Cause::LetGo => visit.outbox.request_session(),
+                Cause::Client | Cause::Peer => {
+                    connection.push_queue.push(entry, self.clock().instant())
+                }
+                Cause::LetGo => connection.push_queue.request_session(),
                 _ => {}
             }
         }
     }
 
-    async fn watch_visits(&self) -> Infallible {
+    async fn watch_connections(&self) -> Infallible {
         let mut members = self.0.node.members.clone();
         loop {
             self.clock().tick(TICK).await;
@@ -300,21 +306,21 @@ impl Hub {
             if self.directory().is_stale {
                 self.reload_directory();
             }
-            let visits: Vec<_> = self.guests().visits().cloned().collect();
-            if visits.is_empty() {
+            let connections: Vec<_> = self.site_table().connections().cloned().collect();
+            if connections.is_empty() {
                 continue;
             }
             let fit = self.check_fit();
             let authorities = self.authorities();
             let is_cut_off = self.is_cut_off();
             let system = self.store().system_set().current();
-            for visit in visits {
-                visit.outbox.show(is_cut_off, &system);
-                self.note_progress(&visit);
+            for connection in connections {
+                connection.push_queue.show(is_cut_off, &system);
+                self.note_progress(&connection);
                 if let Err(unfit) = &fit {
-                    visit.end(unfit.clone().into());
-                } else if let Err(why) = visit.check(self, &authorities) {
-                    visit.end(why);
+                    connection.end(unfit.clone().into());
+                } else if let Err(why) = connection.check(self, &authorities) {
+                    connection.end(why);
                 }
             }
         }
@@ -338,22 +344,22 @@ impl HubRunner {
     /// Serves sites until `stop`. Dropping the future ends all their connections.
     pub async fn run(self, stop: CancellationToken) {
         let Self { hub, mut arrivals, feed } = self;
-        let mut visits = JoinSet::new();
+        let mut connections = JoinSet::new();
         let accept = async {
             while let Some(link) = arrivals.recv().await {
-                visits.spawn(visit::run(hub.clone(), link));
-                std::iter::from_fn(|| visits.try_join_next()).for_each(log_panic);
+                connections.spawn(connection::run(hub.clone(), link));
+                std::iter::from_fn(|| connections.try_join_next()).for_each(log_panic);
             }
         };
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
             never = hub.follow_feed(feed) => match never {},
-            never = hub.watch_visits() => match never {},
+            never = hub.watch_connections() => match never {},
             never = hub.keep_status_written() => match never {},
             () = accept => {}
         }
-        visits.shutdown().await;
+        connections.shutdown().await;
         // If this fails, the member list still shows that the sites are no longer connected here.
         let _ = timeout(STOP_WAIT, hub.write_status()).await;
     }

@@ -8,16 +8,16 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Hub;
-use super::guests::Visit;
+use super::site_table::SiteConnection;
 use crate::peer::Stream;
-use crate::site::pieces::{self, Arriving};
+use crate::site::chunks::{self, Arriving};
 use crate::site::{AT_CAP, LinkError, receive, send};
 use kvs_core::model::site::{KeyRange, only};
 use kvs_core::model::{Key, Share, Timestamp};
 use kvs_core::proto::context::{Run, SITE_RUNS_MAX};
 use kvs_core::proto::site::{
-    Compared, Difference, Ending, Floor, Holding, HubResponse, Inventory, Offer, PART_BYTES, Piece,
-    Progress, SiteRequest, Uptake,
+    Chunk, Compared, Difference, Floor, HeldRecord, HubResponse, Inventory, Offer, PART_BYTES,
+    Progress, PushResult, SessionEnd, SiteRequest,
 };
 use kvs_store::audit::Author;
 use kvs_store::{StorageError, Store, lock};
@@ -39,17 +39,21 @@ const WRITE_COST_MAX: Duration = Duration::from_secs(1);
 
 struct Responder<'a> {
     hub: &'a Hub,
-    visit: &'a Visit,
+    connection: &'a SiteConnection,
     stream: Stream,
     /// Whether the previous request was a piece.
-    has_pieces: bool,
+    has_chunks: bool,
 }
 
-pub async fn serve(hub: &Hub, visit: &Visit, stream: Stream) -> Result<Infallible, LinkError> {
-    let mut responder = Responder { hub, visit, stream, has_pieces: false };
+pub async fn serve(
+    hub: &Hub,
+    connection: &SiteConnection,
+    stream: Stream,
+) -> Result<Infallible, LinkError> {
+    let mut responder = Responder { hub, connection, stream, has_chunks: false };
     loop {
         let request = receive(&mut responder.stream).await?;
-        rest(&mut *visit.busy.lock().await, REQUEST_COST).await;
+        rest(&mut *connection.busy.lock().await, REQUEST_COST).await;
         // Boxed, because most streams are idle most of the time.
         Box::pin(responder.respond(request)).await?;
     }
@@ -66,8 +70,8 @@ async fn rest(busy: &mut Duration, worked: Duration) {
 impl Responder<'_> {
     async fn respond(&mut self, request: SiteRequest) -> Result<(), LinkError> {
         let response = match request {
-            SiteRequest::Give(offers) => HubResponse::Given(self.take(offers).await?),
-            SiteRequest::Piece(piece) => return self.append(&piece).await,
+            SiteRequest::Push(offers) => HubResponse::Pushed(self.merge_pushed(offers).await?),
+            SiteRequest::Chunk(chunk) => return self.append(&chunk).await,
             SiteRequest::Compare(ranges) => return self.compare(ranges.into()).await,
             SiteRequest::Fetch(key, holding, progress) => {
                 HubResponse::Fetched(self.fetch(key, holding, progress).await?.map(Box::new))
@@ -80,10 +84,12 @@ impl Responder<'_> {
             }
             SiteRequest::Claim(runs) => HubResponse::Seen(self.believe(runs).await?),
             SiteRequest::Finish { now, ending } => {
-                let floor = finish(self.hub, self.visit, now, ending)?;
+                let floor = finish(self.hub, self.connection, now, ending)?;
                 HubResponse::Finished(self.hub.clock().now(), floor)
             }
-            SiteRequest::High if !self.visit.has_caught_up(self.hub) => HubResponse::High(None),
+            SiteRequest::High if !self.connection.has_caught_up(self.hub) => {
+                HubResponse::High(None)
+            }
             SiteRequest::High => {
                 // An earlier time than now would tell the site when some other key was written.
                 let high = self.hub.store().clocks().high().max(self.hub.clock().now());
@@ -98,11 +104,11 @@ impl Responder<'_> {
         &mut self,
         work: impl FnOnce(&Store, &Share) -> T + Send + 'static,
     ) -> T {
-        let mut busy = self.visit.busy.lock().await;
+        let mut busy = self.connection.busy.lock().await;
         rest(&mut busy, Duration::ZERO).await;
         // The thread keeps the permit, since it goes on even if the site disconnects.
         let permit = self.hub.0.readers.clone().acquire_owned().await;
-        let share = self.visit.share.clone();
+        let share = self.connection.share.clone();
         let began = self.hub.clock().instant();
         let work = move |store: &Store| {
             let _permit = permit;
@@ -113,13 +119,13 @@ impl Responder<'_> {
         result
     }
 
-    async fn append(&mut self, piece: &Piece) -> Result<(), LinkError> {
-        if piece.size > VALUE_BYTES_MAX {
+    async fn append(&mut self, chunk: &Chunk) -> Result<(), LinkError> {
+        if chunk.size > VALUE_BYTES_MAX {
             return Err(LinkError::malformed("the value is too large"));
         }
-        self.has_pieces = true;
-        while !self.try_append(piece) {
-            if !self.hub.guests().make_room() {
+        self.has_chunks = true;
+        while !self.try_append(chunk) {
+            if !self.hub.site_table().make_room() {
                 sleep(ROOM_POLL).await;
             }
         }
@@ -127,34 +133,34 @@ impl Responder<'_> {
     }
 
     /// Returns `false` if the piece begins a value for which there is no memory.
-    fn try_append(&self, piece: &Piece) -> bool {
-        let mut guests = self.hub.guests();
-        let guest = guests.of(&self.visit.site);
-        if piece.after.offset == 0 {
-            guest.arriving = Arriving::default();
-            guest.arriving_room = None;
-            if piece.size > UNBUDGETED_BYTES_MAX {
-                guest.arriving_room =
-                    crate::replication::reserve(&self.hub.0.arriving_room, piece.size);
-                if guest.arriving_room.is_none() {
+    fn try_append(&self, chunk: &Chunk) -> bool {
+        let mut site_table = self.hub.site_table();
+        let entry = site_table.of(&self.connection.site);
+        if chunk.after.offset == 0 {
+            entry.arriving = Arriving::default();
+            entry.arriving_room = None;
+            if chunk.size > UNBUDGETED_BYTES_MAX {
+                entry.arriving_room =
+                    crate::replication::reserve(&self.hub.0.arriving_room, chunk.size);
+                if entry.arriving_room.is_none() {
                     return false;
                 }
             }
         }
-        guest.arriving.append(piece);
+        entry.arriving.append(chunk);
         true
     }
 
-    async fn take(&mut self, mut offers: Vec<Offer>) -> Result<Vec<Uptake>, LinkError> {
+    async fn merge_pushed(&mut self, mut offers: Vec<Offer>) -> Result<Vec<PushResult>, LinkError> {
         let hub = self.hub;
-        let visit @ Visit { site, share, link, .. } = self.visit;
+        let connection @ SiteConnection { site, share, link, .. } = self.connection;
         let mut room = None;
-        if let (true, Some(offer)) = (std::mem::take(&mut self.has_pieces), offers.first_mut()) {
-            let mut guests = hub.guests();
-            offer.body = std::mem::take(&mut guests.of(site).arriving).finish(&offer.header);
-            room = guests.of(site).arriving_room.take();
+        if let (true, Some(offer)) = (std::mem::take(&mut self.has_chunks), offers.first_mut()) {
+            let mut site_table = hub.site_table();
+            offer.body = std::mem::take(&mut site_table.of(site).arriving).finish(&offer.header);
+            room = site_table.of(site).arriving_room.take();
         }
-        let check = || offers.iter().all(Offer::is_sound).then_some(offers);
+        let check = || offers.iter().all(Offer::is_intact).then_some(offers);
         // Hashing a large value would block the runtime.
         let checked = if room.is_some() { self.in_turn(|_, _| check()).await } else { check() };
         let offers =
@@ -163,49 +169,48 @@ impl Responder<'_> {
         let author = Author { site: Some(site.name.clone()), address, ..Author::default() };
         let store = hub.store().by(Arc::new(author));
         // The writer is shared with every client, so a site has only one job in it at a time.
-        let mut busy = visit.busy.lock().await;
+        let mut busy = connection.busy.lock().await;
         rest(&mut busy, Duration::ZERO).await;
         let began = hub.clock().instant();
-        let uptakes = store
+        let results = store
             .hub()
-            .take_from_site(share.clone(), site.quota_bytes, visit.site_clock(), offers)
+            .take_from_site(share.clone(), site.quota_bytes, connection.site_clock(), offers)
             .await?;
         *busy += WRITE_COST_MAX.min(hub.clock().instant() - began);
         drop((busy, room));
-        match uptakes
-            .iter()
-            .find(|it| matches!(it, Uptake::Postponed(_) | Uptake::AtCap | Uptake::Refused))
-        {
-            Some(Uptake::Postponed(why)) => {
+        match results.iter().find(|it| {
+            matches!(it, PushResult::Postponed(_) | PushResult::AtCap | PushResult::Refused)
+        }) {
+            Some(PushResult::Postponed(why)) => {
                 hub.note_error(site, &format!("writes are waiting: {why}"));
             }
-            Some(Uptake::AtCap) => hub.note_error(site, AT_CAP),
+            Some(PushResult::AtCap) => hub.note_error(site, AT_CAP),
             Some(_) => hub.note_error(
                 site,
                 "the site has sent records that it may not write; if it may be stolen, remove it",
             ),
             None => {}
         }
-        Ok(uptakes)
+        Ok(results)
     }
 
     async fn believe(&mut self, mut claim: Vec<Run>) -> Result<Vec<Run>, LinkError> {
         claim.truncate(SITE_RUNS_MAX);
-        let mut busy = self.visit.busy.lock().await;
+        let mut busy = self.connection.busy.lock().await;
         *busy += REQUEST_COST * u32::try_from(claim.len()).unwrap_or_default();
-        self.hub.store().hub().believe(&self.visit.share, claim).await?;
-        Ok(self.visit.seen(self.hub))
+        self.hub.store().hub().believe(&self.connection.share, claim).await?;
+        Ok(self.connection.seen(self.hub))
     }
 
     async fn compare(
         &mut self,
         mut ranges: VecDeque<(KeyRange, Inventory)>,
     ) -> Result<(), LinkError> {
-        if !ranges.iter().all(|(range, _)| self.visit.share.holds_all(range)) {
+        if !ranges.iter().all(|(range, _)| self.connection.share.holds_all(range)) {
             return Err(LinkError::malformed("a range is outside the scope"));
         }
-        self.visit.outbox.note_comparison();
-        let is_caught_up = self.visit.has_caught_up(self.hub);
+        self.connection.push_queue.note_comparison();
+        let is_caught_up = self.connection.has_caught_up(self.hub);
         while !ranges.is_empty() {
             let turn = self.in_turn(move |store, share| {
                 (compare_some(store, share, is_caught_up, &mut ranges), ranges)
@@ -222,22 +227,22 @@ impl Responder<'_> {
     async fn release(&mut self, differences: &[Difference]) -> Result<(), LinkError> {
         let held = differences.iter().filter_map(|difference| difference.held.as_ref());
         let latest = held.map(|(header, _)| header.version.timestamp).max().unwrap_or_default();
-        Ok(self.hub.store().hub().release(latest, self.visit.site_clock()).await?)
+        Ok(self.hub.store().hub().release(latest, self.connection.site_clock()).await?)
     }
 
     async fn fetch(
         &mut self,
         key: Key,
-        holding: Option<Holding>,
+        holding: Option<HeldRecord>,
         progress: Progress,
     ) -> Result<Option<Difference>, LinkError> {
         let hub = self.hub;
-        let visit = self.visit;
-        if !visit.share.holds(&key) {
+        let connection = self.connection;
+        if !connection.share.holds(&key) {
             return Err(LinkError::malformed("a key is outside the scope"));
         }
-        let _fetching = visit.fetching.lock().await;
-        let is_caught_up = visit.has_caught_up(hub);
+        let _fetching = connection.fetching.lock().await;
+        let is_caught_up = connection.has_caught_up(hub);
         loop {
             let range = only(key.as_bytes());
             let holding = holding.clone();
@@ -252,16 +257,16 @@ impl Responder<'_> {
             let (mut found, _) = read.await?;
             let held = found.first_mut().and_then(|it| it.held.as_mut());
             let value =
-                held.and_then(|(header, body)| Some((pieces::hash_of(header), body.take()?)));
+                held.and_then(|(header, body)| Some((chunks::hash_of(header), body.take()?)));
             // A thousand sites may fetch one value at once, so they share a copy.
             let value = value.map(|(hash, body)| (hash, hub.0.leaving.hold(hash, body)));
             self.release(&found).await?;
             match value {
                 Some((_, None)) => sleep(ROOM_POLL).await,
                 Some((hash, Some(value))) => {
-                    for piece in pieces::cut(hash, value.bytes.clone(), progress) {
-                        rest(&mut *visit.busy.lock().await, REQUEST_COST).await;
-                        send(&mut self.stream, &HubResponse::Piece(piece)).await?;
+                    for chunk in chunks::cut(hash, value.bytes.clone(), progress) {
+                        rest(&mut *connection.busy.lock().await, REQUEST_COST).await;
+                        send(&mut self.stream, &HubResponse::Chunk(chunk)).await?;
                     }
                     return Ok(found.pop());
                 }
@@ -271,22 +276,28 @@ impl Responder<'_> {
     }
 }
 
-fn finish(hub: &Hub, visit: &Visit, now: Timestamp, ending: Ending) -> Result<Floor, LinkError> {
-    let site = &visit.site;
+fn finish(
+    hub: &Hub,
+    connection: &SiteConnection,
+    now: Timestamp,
+    ending: SessionEnd,
+) -> Result<Floor, LinkError> {
+    let site = &connection.site;
     hub.check_clock(now)?;
-    *lock(&visit.site_clock) = (now, hub.clock().instant());
-    if ending == Ending::OutOfScope {
+    *lock(&connection.site_clock) = (now, hub.clock().instant());
+    if ending == SessionEnd::OutOfScope {
         let why = "writes are waiting on the site, because it may no longer make them; `kvs status` \
                    there names one, and `kvs site set NAME --write` lets them in";
         hub.note_error(site, why);
     }
-    let is_whole = ending == Ending::Whole;
-    visit.outbox.note_session_end(is_whole);
-    hub.change_status(site, |status| status.finish_session(is_whole, hub.clock().now()));
-    let is_caught_up = visit.has_caught_up(hub);
+    let is_complete = ending == SessionEnd::Complete;
+    connection.push_queue.note_session_end(is_complete);
+    hub.change_status(site, |status| status.finish_session(is_complete, hub.clock().now()));
+    let is_caught_up = connection.has_caught_up(hub);
     // One machine's floor would cover the other's unsent writes.
-    let wants_floor = hub.store().hub().needs_floor(site.number()) && !hub.may_run_twice(visit)?;
-    if !is_caught_up && (wants_floor || !is_whole) {
+    let wants_floor =
+        hub.store().hub().needs_floor(site.number()) && !hub.may_run_twice(connection)?;
+    if !is_caught_up && (wants_floor || !is_complete) {
         hub.catch_up();
     }
     Ok(match (wants_floor, is_caught_up) {

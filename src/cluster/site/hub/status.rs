@@ -10,12 +10,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::directory::key_in;
-use super::guests::Visit;
+use super::site_table::SiteConnection;
 use super::{Hub, SiteError};
 use crate::site::patience;
 use kvs_core::model::site::below;
 use kvs_core::model::{Key, SiteKey, SiteNumber, SiteRecord, Timestamp};
-use kvs_core::proto::site::{Farewell, Hello};
+use kvs_core::proto::site::{CloseReason, Hello};
 use kvs_store::{StorageError, Usage, WriteError};
 
 /// Changes are gathered for this long, since many sites often arrive together.
@@ -81,7 +81,8 @@ pub struct Status {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Presence {
-    visit: u64,
+    #[serde(rename = "visit")]
+    connection: u64,
     since: Timestamp,
     /// A hub that crashes cannot say that its sites have left.
     hub_started_at: Timestamp,
@@ -90,8 +91,8 @@ struct Presence {
 }
 
 impl Status {
-    pub fn leave(&mut self, visit: u64, heard_at: Timestamp) {
-        if self.presence.take_if(|it| it.visit == visit).is_some() {
+    pub fn leave(&mut self, connection: u64, heard_at: Timestamp) {
+        if self.presence.take_if(|it| it.connection == connection).is_some() {
             self.heard_at = self.heard_at.max(Some(heard_at));
         }
     }
@@ -100,8 +101,8 @@ impl Status {
         self.error.take_if(|error| error == NEWER_TERMS);
     }
 
-    pub fn finish_session(&mut self, is_whole: bool, now: Timestamp) {
-        if is_whole {
+    pub fn finish_session(&mut self, is_complete: bool, now: Timestamp) {
+        if is_complete {
             self.error = None;
         }
         if self.heard_at.is_some_and(|at| now.distance(at) > RENEW_AFTER) {
@@ -169,11 +170,13 @@ impl Hub {
             if presence.is_some() { latest } else { all.iter().max_by_key(|it| it.judged_at) };
         let undone = self.undone_change(&record).map_err(WriteError::from)?;
         let error = undone
-            .or_else(|| is_cloned.then(|| Farewell::Replaced.to_string()))
+            .or_else(|| is_cloned.then(|| CloseReason::Replaced.to_string()))
             .or_else(|| judge?.error.clone());
-        let visit = self.guests().of(&record).visit.clone();
-        let is_up_to_date = presence.is_some_and(|presence| match visit {
-            Some(visit) if visit.id == presence.visit => visit.outbox.is_delivered(),
+        let connection = self.site_table().of(&record).connection.clone();
+        let is_up_to_date = presence.is_some_and(|presence| match connection {
+            Some(connection) if connection.id == presence.connection => {
+                connection.push_queue.is_delivered()
+            }
             _ => latest.is_some_and(|it| it.is_up_to_date),
         });
         Ok(SiteView {
@@ -196,7 +199,7 @@ impl Hub {
     /// Whether a second machine has been found with the site's key, or seems to be at another hub.
     pub(super) fn may_run_twice(
         &self,
-        Visit { site, hello, .. }: &Visit,
+        SiteConnection { site, hello, .. }: &SiteConnection,
     ) -> Result<bool, StorageError> {
         Ok(self.statuses(site)?.iter().any(|it| {
             it.cloned_key == Some(site.key)
@@ -210,7 +213,7 @@ impl Hub {
         for key in self.status_keys(site.number())? {
             all.extend(self.read_status(&key)?);
         }
-        if let Some(own) = self.guests().of(site).status.clone() {
+        if let Some(own) = self.site_table().of(site).status.clone() {
             all.retain(|it| it.hub != own.hub);
             all.push(own);
         }
@@ -251,8 +254,8 @@ impl Hub {
     }
 
     pub(super) fn change_status(&self, site: &Arc<SiteRecord>, change: impl FnOnce(&mut Status)) {
-        let mut guests = self.guests();
-        let status = guests.of(site).status.get_or_insert_with(|| {
+        let mut site_table = self.site_table();
+        let status = site_table.of(site).status.get_or_insert_with(|| {
             let stored = self.read_status(&self.status_key(site)).unwrap_or_default();
             Status {
                 hub: self.0.node.me.name.clone(),
@@ -263,7 +266,7 @@ impl Hub {
         let old = status.clone();
         change(status);
         if *status != old {
-            guests.unwritten.insert(site.number(), site.clone());
+            site_table.unwritten.insert(site.number(), site.clone());
             self.0.status_due.notify_one();
         }
     }
@@ -271,18 +274,18 @@ impl Hub {
     pub(super) fn note_arrival(
         &self,
         site: &Arc<SiteRecord>,
-        (visit, &Hello { process, is_metered, .. }): (u64, &Hello),
+        (connection, &Hello { process, is_metered, .. }): (u64, &Hello),
         software: String,
         is_cloned: bool,
     ) {
         let now = self.clock().now();
         let hub_started_at = self.0.node.me.started_at;
         if is_cloned {
-            self.note_error(site, &Farewell::Replaced.to_string());
+            self.note_error(site, &CloseReason::Replaced.to_string());
         }
         self.change_status(site, |status| {
             status.presence =
-                Some(Presence { visit, since: now, hub_started_at, process, is_metered });
+                Some(Presence { connection, since: now, hub_started_at, process, is_metered });
             status.heard_at = Some(now);
             status.judged_at = now;
             status.is_up_to_date = false;
@@ -295,9 +298,9 @@ impl Hub {
     }
 
     /// Tells the other members whether the site keeps up. Call this once in each tick.
-    pub(super) fn note_progress(&self, visit: &Visit) {
-        let keeps_up = visit.outbox.keeps_up();
-        self.change_status(&visit.site, |status| status.is_up_to_date = keeps_up);
+    pub(super) fn note_progress(&self, connection: &SiteConnection) {
+        let keeps_up = connection.push_queue.keeps_up();
+        self.change_status(&connection.site, |status| status.is_up_to_date = keeps_up);
     }
 
     /// Shows an error in the list of sites and in the log.
@@ -328,13 +331,13 @@ impl Hub {
     }
 
     pub(super) async fn write_status(&self) -> Result<(), WriteError> {
-        let mut sites = std::mem::take(&mut self.guests().unwritten);
+        let mut sites = std::mem::take(&mut self.site_table().unwritten);
         sites.retain(|_, site| self.directory().get(&site.name).is_some_and(|it| it.id == site.id));
         if sites.is_empty() {
             return Ok(());
         }
         let values = sites.values().map(|site| {
-            let json = serde_json::to_vec(&self.guests().of(site).status).ok();
+            let json = serde_json::to_vec(&self.site_table().of(site).status).ok();
             (self.status_key(site), json.map(Into::into))
         });
         let mut values: Vec<_> = values.collect();
@@ -344,6 +347,6 @@ impl Hub {
             );
         }
         let written = self.store().hub().put_internal(values).await;
-        written.inspect_err(|_| self.guests().unwritten.append(&mut sites))
+        written.inspect_err(|_| self.site_table().unwritten.append(&mut sites))
     }
 }

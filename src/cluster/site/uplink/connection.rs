@@ -14,13 +14,13 @@ use tokio_util::task::TaskTracker;
 use super::Site;
 use super::pacer::{Liveness, Pacer, Setback, TICK};
 use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
-use crate::site::pieces::Arriving;
+use crate::site::chunks::Arriving;
 use crate::site::queue::KeyQueue;
 use crate::site::{HANDOVER_WAIT, LinkError, clocks_parted, receive, send, stopping};
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
-use kvs_core::proto::site::{Difference, Farewell, HubResponse, SiteRequest, Welcome};
+use kvs_core::proto::site::{CloseReason, Difference, HubResponse, SiteRequest, Welcome};
 use kvs_store::{ClockReading, lock};
 
 /// How long after a hub has announced its stop a request may wait for the next hub.
@@ -57,10 +57,10 @@ pub struct Downloads {
 pub struct Work {
     pub downloads: Downloads,
     /// The keys whose records the hub may lack, and those whose large values it does lack.
-    pub to_give: KeyQueue,
+    pub to_push: KeyQueue,
     pub to_upload: KeyQueue,
     /// The writes that the hub has acknowledged since the session began.
-    pub given: CausalContext,
+    pub pushed: CausalContext,
     /// The site's dots that the hub is known to have seen. It may never have had their records.
     pub seen: CausalContext,
     /// Each waits for a session that has yet to begin.
@@ -155,7 +155,7 @@ impl Connection {
         }
         let why = "someone else with this site's join string has used up its write ids; remove the \
                    site, and add it again";
-        Err(Farewell::Refused(why.to_owned()).into())
+        Err(CloseReason::Refused(why.to_owned()).into())
     }
 
     /// Holds new requests for the next hub, and waits for those already sent to this one. Returns the
@@ -247,8 +247,8 @@ impl Connection {
     ) -> Result<(), LinkError> {
         let count = differences.iter().filter(|it| it.held.is_some()).count() as u64;
         let store = self.site.store();
-        let checked =
-            store.blocking(|_| differences.iter().all(Difference::is_sound).then_some(differences));
+        let checked = store
+            .blocking(|_| differences.iter().all(Difference::is_intact).then_some(differences));
         let differences =
             checked.await.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
         let followed = store.site().follow_hub(&self.share, differences).await?;
@@ -261,7 +261,7 @@ impl Connection {
                 work.pacer.set_back(Setback::DiskFull);
             }
             if compared {
-                work.to_give.extend(followed.newer);
+                work.to_push.extend(followed.newer);
                 if let Some(key) = followed.waiting {
                     work.pacer.set_back(Setback::OutOfScope(key));
                 }

@@ -1,17 +1,17 @@
 //! A site's side: it keeps a connection to one hub, and syncs over it.
 //!
-//! `search` finds the hub. On the `connection`, `give` sends the site's writes, `take` receives the
+//! `search` finds the hub. On the `connection`, `push` sends the site's writes, `receive` receives the
 //! hub's, and `session` finds what both have missed. Each kind of traffic has a stream of its own,
 //! and they share the link equally, so a new write never waits for a backlog. The `pacer` decides
 //! whether the hub is alive, and when a session is due. Each session begins with the `outbox`.
 
 mod connection;
-mod give;
 mod outbox;
 mod pacer;
+mod push;
+mod receive;
 mod search;
 mod session;
-mod take;
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -41,7 +41,7 @@ use search::Search;
 const SEEN_PAUSE_MIN: Duration = Duration::from_millis(20);
 const SEEN_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long to wait for the hub's reason after it has closed a stream, besides a round trip.
-const FAREWELL_WAIT: Duration = Duration::from_secs(1);
+const CLOSE_WAIT: Duration = Duration::from_secs(1);
 
 /// What a site needs from the rest of the node.
 pub struct SiteParts {
@@ -254,12 +254,12 @@ impl Site {
         let mut found = None;
         let mut downloads = Downloads::default();
         loop {
-            let (link, mut news, welcome) = search.welcomed(found.take()).await;
+            let (link, mut message, welcome) = search.welcomed(found.take()).await;
             let connection = Arc::new(Connection::new(self.clone(), link, welcome, downloads));
             let closing = Closing(&connection);
             tokio::select! {
                 biased;
-                Err(error) = sync_over(&connection, &mut news) => search.ended(&connection, &error),
+                Err(error) = sync_over(&connection, &mut message) => search.ended(&connection, &error),
                 better = search.better(&connection) => found = Some(better),
             }
             drop(closing);
@@ -281,19 +281,19 @@ impl Drop for Closing<'_> {
 
 async fn sync_over(
     connection: &Arc<Connection>,
-    news: &mut Stream,
+    message: &mut Stream,
 ) -> Result<Infallible, LinkError> {
     connection.open().await?;
     // The feed begins before the search for unsent writes, so none is missed by both.
     let feed = connection.site.store().feed().read_from_now();
     let requests = Box::pin(try_join5(
-        give::keep_pushing(connection, feed),
-        give::keep_giving(connection, give::Size::Small),
-        give::keep_giving(connection, give::Size::Large),
+        push::keep_pushing(connection, feed),
+        push::run_backlog(connection, push::Size::Small),
+        push::run_backlog(connection, push::Size::Large),
         session::keep_synced(connection),
-        take::keep_fetching(connection),
+        receive::keep_fetching(connection),
     ));
-    let mut listening = Box::pin(take::listen(connection, news));
+    let mut listening = Box::pin(receive::listen(connection, message));
     let error = tokio::select! {
         biased;
         failed = &mut listening => return failed,
@@ -301,7 +301,7 @@ async fn sync_over(
         Err(error) = requests => error,
     };
     if matches!(error, LinkError::Peer(_) | LinkError::Closed)
-        && let Ok(reason) = timeout(FAREWELL_WAIT + connection.link.round_trip(), listening).await
+        && let Ok(reason) = timeout(CLOSE_WAIT + connection.link.round_trip(), listening).await
     {
         return reason;
     }

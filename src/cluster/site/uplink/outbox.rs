@@ -4,7 +4,7 @@
 use super::connection::Connection;
 use super::pacer::Setback;
 use super::session::Session;
-use crate::site::{LinkError, pieces};
+use crate::site::{LinkError, chunks};
 use kvs_core::model::site::{ALL_KEYS, only};
 use kvs_core::model::{Dot, Key};
 use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
@@ -22,8 +22,8 @@ impl Session<'_> {
         let mut unclaimed = Vec::new();
         for OutboxBatch { records, gaps } in connection.site.store().blocking(read).await? {
             if !unclaimed.is_empty() {
-                let mark = connection.work().to_give.mark();
-                connection.until(|work| work.to_give.has_finished(mark)).await;
+                let mark = connection.work().to_push.mark();
+                connection.until(|work| work.to_push.has_finished(mark)).await;
                 self.claim(unclaimed).await?;
             }
             unclaimed = gaps;
@@ -37,8 +37,8 @@ impl Session<'_> {
         let is_begun = self.is_upload_begun(&key)?;
         self.connection.change(|work| {
             if share.owns(dot.actor) && share.may_write(&key) {
-                if is_begun { &mut work.to_upload } else { &mut work.to_give }.push(key);
-            } else if share.holds(&key) && (work.seen.contains(dot) || work.pacer.was_whole()) {
+                if is_begun { &mut work.to_upload } else { &mut work.to_push }.push(key);
+            } else if share.holds(&key) && (work.seen.contains(dot) || work.pacer.was_complete()) {
                 // The hub would refuse it, but seems to have it already.
                 work.downloads.lacking.push(key);
             }
@@ -53,7 +53,7 @@ impl Session<'_> {
             return Ok(false);
         }
         let offer = self.connection.site.store().shared_ranges().offer(key.clone(), 0)?;
-        Ok(offer.is_some_and(|offer| pieces::hash_of(&offer.header) == begun.hash))
+        Ok(offer.is_some_and(|offer| chunks::hash_of(&offer.header) == begun.hash))
     }
 
     /// Asks the hub to count these dots as seen, and learns which it has accepted.

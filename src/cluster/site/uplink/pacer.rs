@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::pacing::{Backoff, Silence};
 use crate::site::{AT_CAP, heartbeat, patience};
 use kvs_core::model::Key;
-use kvs_core::proto::site::{Ending, Floor};
+use kvs_core::proto::site::{Floor, SessionEnd};
 use kvs_runtime::config::SyncConfig;
 
 /// How often [`Pacer::tick`] has to be called.
@@ -63,15 +63,15 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.setback.is_none() && !self.has_missed
     }
 
-    pub fn ending(&self) -> Ending {
+    pub fn ending(&self) -> SessionEnd {
         match self.setback {
-            _ if self.is_whole() => Ending::Whole,
-            Some(Setback::OutOfScope(_)) => Ending::OutOfScope,
-            _ => Ending::Incomplete,
+            _ if self.is_complete() => SessionEnd::Complete,
+            Some(Setback::OutOfScope(_)) => SessionEnd::OutOfScope,
+            _ => SessionEnd::Incomplete,
         }
     }
 }
@@ -200,10 +200,10 @@ impl Pacer {
         if self.claims_floor || (self.outcome.is_at_cap && self.outcome.has_progressed) {
             self.request_session();
         }
-        let is_whole = self.outcome.is_whole();
-        self.synced = is_whole.then_some(self.begun);
-        self.has_stayed &= !is_whole;
-        if !is_whole || floor == Floor::Later {
+        let is_complete = self.outcome.is_complete();
+        self.synced = is_complete.then_some(self.begun);
+        self.has_stayed &= !is_complete;
+        if !is_complete || floor == Floor::Later {
             return self.retry.next(self.retry_min, self.idle.min(METERED_IDLE));
         }
         self.retry = Backoff::default();
@@ -211,12 +211,12 @@ impl Pacer {
     }
 
     /// Whether the last session was whole, and there has been no setback since.
-    pub fn was_whole(&self) -> bool {
+    pub fn was_complete(&self) -> bool {
         self.synced.is_some()
     }
 
     pub fn is_up_to_date(&self) -> bool {
-        self.synced == Some(self.requests) && self.outcome.is_whole()
+        self.synced == Some(self.requests) && self.outcome.is_complete()
     }
 }
 

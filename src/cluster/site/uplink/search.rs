@@ -13,7 +13,7 @@ use crate::peer::{Closed, PeerError, Stream, StreamKind, printable};
 use crate::site::{LinkError, receive, send};
 use kvs_core::model::{HubAddress, Timestamp};
 use kvs_core::proto::release::PROTOCOLS;
-use kvs_core::proto::site::{Farewell, Hello, News, Release, Welcome};
+use kvs_core::proto::site::{CloseReason, Hello, HubMessage, Release, Welcome};
 use kvs_store::lock;
 
 /// How long a welcome may take, besides a few round trips.
@@ -87,7 +87,7 @@ impl<'a> Search<'a> {
         let address = &current.link.peer().address;
         loop {
             if !address.is_url() {
-                current.until(|work| work.pacer.is_hub_behind() || work.pacer.was_whole()).await;
+                current.until(|work| work.pacer.is_hub_behind() || work.pacer.was_complete()).await;
                 if !current.work().pacer.is_hub_behind() {
                     *lock(&self.look_pause) = Backoff::default();
                 }
@@ -178,16 +178,16 @@ impl<'a> Search<'a> {
             send(&mut stream, &release).await?;
             send(&mut stream, &hello).await?;
             match receive(&mut stream).await? {
-                News::Welcome(welcome)
+                HubMessage::Welcome(welcome)
                     if link.peer().validity.contains(&self.time_by(&welcome)) =>
                 {
                     Ok((stream, welcome))
                 }
-                News::Welcome(_) => {
+                HubMessage::Welcome(_) => {
                     let why = "its certificate has expired; renew it with `kvs cert node NAME`";
-                    Err(Farewell::Refused(why.to_owned()).into())
+                    Err(CloseReason::Refused(why.to_owned()).into())
                 }
-                News::Farewell(farewell) => Err(farewell.into()),
+                HubMessage::Close(reason) => Err(reason.into()),
                 _ => Err(LinkError::unexpected()),
             }
         });
@@ -207,8 +207,8 @@ impl<'a> Search<'a> {
     /// Takes note of why a connection has ended.
     pub fn ended(&self, connection: &Connection, error: &LinkError) {
         let hub = &connection.link.peer().address;
-        if connection.work().pacer.was_whole()
-            && !matches!(error, LinkError::Farewell(Farewell::Replaced))
+        if connection.work().pacer.was_complete()
+            && !matches!(error, LinkError::ClosedByHub(CloseReason::Replaced))
         {
             lock(&self.refusals).clear();
         }
@@ -216,7 +216,7 @@ impl<'a> Search<'a> {
             LinkError::Peer(PeerError::Unreachable(_))
             | LinkError::Closed
             | LinkError::Silent
-            | LinkError::Farewell(Farewell::Changed) => {
+            | LinkError::ClosedByHub(CloseReason::Changed) => {
                 tracing::info!("disconnected from the hub at {hub}: {error}");
             }
             _ => self.refused(hub, error),
@@ -225,7 +225,7 @@ impl<'a> Search<'a> {
 
     fn refused(&self, hub: &HubAddress, error: &LinkError) {
         let pause_max = match error {
-            LinkError::Farewell(Farewell::Replaced) => LONG_PAUSE_MAX,
+            LinkError::ClosedByHub(CloseReason::Replaced) => LONG_PAUSE_MAX,
             // A contact that was too brief must not make the site miss the next one.
             LinkError::Silent => PAUSE_MIN,
             _ => self.pause_max(PAUSE_MAX),
@@ -237,7 +237,7 @@ impl<'a> Search<'a> {
             backoff,
             until: self.site.clock().instant() + pause,
             why: printable(&error.to_string()),
-            is_about_clock: matches!(error, LinkError::Farewell(Farewell::WrongClock(_))),
+            is_about_clock: matches!(error, LinkError::ClosedByHub(CloseReason::WrongClock(_))),
         };
         refusals.insert(hub.clone(), refusal);
         drop(refusals);

@@ -21,7 +21,7 @@ use kvs_core::model::member::SyncResult;
 use kvs_core::model::site::KeyRange;
 use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
 use kvs_core::proto::reconcile::Replica as _;
-use kvs_core::proto::site::{Compared, Holding, HubResponse, Inventory, SiteRequest};
+use kvs_core::proto::site::{Compared, HeldRecord, HubResponse, Inventory, SiteRequest};
 use kvs_store::{StorageError, Store, lock};
 
 /// A range that differs is listed if it has at most this many records.
@@ -62,10 +62,10 @@ impl Session<'_> {
         let connection @ Connection { site, .. } = self.connection;
         let store = site.store();
         let began = site.clock().instant();
-        let is_retry = !connection.work().pacer.outcome().is_whole();
+        let is_retry = !connection.work().pacer.outcome().is_complete();
         let orders = connection.change(|work| {
             work.pacer.session_began();
-            work.given = CausalContext::default();
+            work.pushed = CausalContext::default();
             work.traffic = Traffic::default();
             std::mem::take(&mut work.orders)
         });
@@ -76,14 +76,14 @@ impl Session<'_> {
         let seen = self.ask_seen(awaited).await?;
         self.compare_all().await?;
         // A record can move from the first queue to the second, so the order matters.
-        self.settle(|work| &work.to_give).await?;
+        self.settle(|work| &work.to_push).await?;
         self.settle(|work| &work.to_upload).await?;
         if !gaps.is_empty() {
             self.claim(gaps).await?;
         }
         self.settle(|work| &work.downloads.lacking).await?;
         let outcome = connection.work().pacer.outcome();
-        let is_whole = outcome.is_whole();
+        let is_complete = outcome.is_complete();
         let now = site.clock().now();
         self.ask(&SiteRequest::Finish { now, ending: outcome.ending() }).await?;
         if !outcome.has_missed {
@@ -93,7 +93,7 @@ impl Session<'_> {
             return Err(LinkError::unexpected());
         };
         *lock(&connection.hub_clock) = (hub_time, site.clock().instant());
-        if is_whole {
+        if is_complete {
             // These writes were replaced during the session, and the next one claims them.
             if !unsent.intersection(&store.sessions().context()).is_empty() {
                 connection.work().pacer.request_session();
@@ -108,7 +108,7 @@ impl Session<'_> {
         }
         let error = outcome.setback.map(|setback| setback.to_string());
         site.set_error(error.clone());
-        let labels = [("side", "pull"), ("outcome", if is_whole { "done" } else { "paused" })];
+        let labels = [("side", "pull"), ("outcome", if is_complete { "done" } else { "paused" })];
         site.0.node.metrics.sync_sessions.get_or_create(&labels).inc();
         let duration = site.clock().instant() - began;
         let (pause, traffic) =
@@ -144,8 +144,8 @@ impl Session<'_> {
         };
         if std::mem::take(&mut self.is_first) {
             // The site's own writes go first, and then what the last connection left undone.
-            let mark = connection.work().to_give.mark();
-            connection.until(|work| work.to_give.has_taken(mark)).await;
+            let watermark = connection.work().to_push.watermark();
+            connection.until(|work| work.to_push.has_taken(watermark)).await;
             self.compare_rest().await?;
         }
         // Every session does this, since a client may write outside the scope just as that changes.
@@ -188,7 +188,7 @@ impl Session<'_> {
     /// miss meanwhile is compared without waiting for the next session.
     async fn settle(&mut self, queue: fn(&Work) -> &KeyQueue) -> Result<(), LinkError> {
         let connection = self.connection;
-        let mark = queue(&connection.work()).mark();
+        let watermark = queue(&connection.work()).watermark();
         loop {
             let is_due = async {
                 sleep(PAUSE).await;
@@ -196,7 +196,7 @@ impl Session<'_> {
             };
             tokio::select! {
                 biased;
-                () = connection.until(|work| queue(work).has_finished(mark)) => return Ok(()),
+                () = connection.until(|work| queue(work).has_finished(watermark)) => return Ok(()),
                 () = is_due => self.compare_all().await?,
             }
             // A busy key leaves gaps meanwhile, and they would take the hub to its cap.
@@ -290,7 +290,7 @@ fn describe(
         let inventory = if *differs || store.sessions().sum(start, Some(end))?.count == 0 {
             let list = store
                 .shared_ranges()
-                .find(&range, LISTED_MAX + 1, |key, it| Some(Holding::of(key, it)))?;
+                .find(&range, LISTED_MAX + 1, |key, it| Some(HeldRecord::of(key, it)))?;
             if let Some(surplus) = list.get(LISTED_MAX) {
                 let mut parts: Vec<_> =
                     store.shared_ranges().split(&range)?.into_iter().map(|it| it.0).collect();

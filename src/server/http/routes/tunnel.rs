@@ -29,9 +29,9 @@ pub(in crate::http) async fn open(
     let upgrade =
         headers.get(UPGRADE).filter(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
     let key = upgrade.and(headers.get(SEC_WEBSOCKET_KEY)).ok_or_else(|| Error::bad(NO_UPGRADE))?;
-    let door = ops.site_door().ok_or_else(|| Error::bad(NO_HUB))?;
+    let listener = ops.site_listener().ok_or_else(|| Error::bad(NO_HUB))?;
     let address = author(&ops, &method, &headers, &extensions).address;
-    let tunnel = door.tunnel(address.unwrap_or(Ipv4Addr::UNSPECIFIED.into())).ok_or(BUSY)?;
+    let tunnel = listener.tunnel(address.unwrap_or(Ipv4Addr::UNSPECIFIED.into())).ok_or(BUSY)?;
     let accept = websocket_accept(key.as_bytes());
     let headers = [(UPGRADE, "websocket"), (SEC_WEBSOCKET_ACCEPT, &accept)];
     // The server hands the connection to the tunnel once it has sent this response.

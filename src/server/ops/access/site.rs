@@ -40,7 +40,7 @@ impl Bounds {
     fn scope(&self) -> &SiteScope {
         match self {
             Self::Own { scope, .. } => scope,
-            Self::Forwarded(visit) => &visit.site.scope,
+            Self::Forwarded(forwarded) => &forwarded.site.scope,
         }
     }
 
@@ -56,9 +56,9 @@ impl Bounds {
 }
 
 impl Caller {
-    pub(in crate::ops) fn visit(&self) -> Option<&ForwardedRequest> {
+    pub(in crate::ops) fn forwarded(&self) -> Option<&ForwardedRequest> {
         match self.bounds.as_deref()? {
-            Bounds::Forwarded(visit) => Some(visit),
+            Bounds::Forwarded(forwarded) => Some(forwarded),
             Bounds::Own { .. } => None,
         }
     }
@@ -73,7 +73,7 @@ impl Caller {
 
     /// The site that has forwarded the request to this node.
     pub(crate) fn site(&self) -> Option<&SiteRecord> {
-        self.visit().map(|visit| &*visit.site)
+        self.forwarded().map(|forwarded| &*forwarded.site)
     }
 
     pub(crate) fn rights(&self) -> Rights {
@@ -145,7 +145,7 @@ impl AccessControl {
     /// Creates the caller of a forwarded request, and counts it against its site's rate limits.
     pub(in crate::ops) fn admit_site(
         &self,
-        visit: ForwardedRequest,
+        forwarded: ForwardedRequest,
         rights: Rights,
     ) -> Result<Caller, Error> {
         if rights.claims.as_ref().is_some_and(|it| it.sub.len() + it.jti.len() > NAME_BYTES_MAX) {
@@ -153,7 +153,7 @@ impl AccessControl {
         }
         // Many sites can be behind one address, and one site can use many. So each gets the share of
         // an address, under one that is made from its id.
-        let address = Some(Ipv6Addr::from_bits(visit.site.id.uuid().as_u128()).into());
+        let address = Some(Ipv6Addr::from_bits(forwarded.site.id.uuid().as_u128()).into());
         self.rates.count(None, address)?;
         Ok(Caller {
             is_node: false,
@@ -164,7 +164,7 @@ impl AccessControl {
             address,
             author: None,
             connection: None,
-            bounds: Some(Arc::new(Bounds::Forwarded(visit))),
+            bounds: Some(Arc::new(Bounds::Forwarded(forwarded))),
         })
     }
 }

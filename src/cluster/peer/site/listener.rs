@@ -35,7 +35,7 @@ pub(in crate::peer) fn is_site(arrived: &Incoming) -> bool {
 }
 
 /// Where sites enter a member. It has its own limits, so that sites cannot crowd out members.
-pub struct SiteDoor {
+pub struct SiteListener {
     config: Mutex<Arc<quinn::ServerConfig>>,
     pub(in crate::peer) authorities: watch::Sender<Vec<CaHash>>,
     pub(in crate::peer) gate: OnceLock<Arc<dyn SiteGate>>,
@@ -45,7 +45,7 @@ pub struct SiteDoor {
     metrics: Arc<Metrics>,
 }
 
-impl SiteDoor {
+impl SiteListener {
     pub(in crate::peer) fn new(
         material: &Material,
         clock: Clock,
@@ -79,7 +79,7 @@ impl SiteDoor {
     #[must_use]
     pub fn tunnel(self: &Arc<Self>, address: IpAddr) -> Option<Tunnel> {
         let handshake = self.handshakes.begin(address)?;
-        Some(Tunnel { door: self.clone(), address: SocketAddr::new(address, 0), handshake })
+        Some(Tunnel { listener: self.clone(), address: SocketAddr::new(address, 0), handshake })
     }
 
     /// Completes a handshake and passes the connection to the gate.
@@ -121,7 +121,7 @@ impl SiteDoor {
 
 /// The right to make one attempt at connecting as a site over a WebSocket.
 pub struct Tunnel {
-    door: Arc<SiteDoor>,
+    listener: Arc<SiteListener>,
     address: SocketAddr,
     handshake: Handshake,
 }
@@ -130,8 +130,8 @@ impl Tunnel {
     /// Carries the site's connection over `socket`, which has just been upgraded to a WebSocket.
     /// Returns when either of them ends.
     pub async fn serve(self, socket: impl AsyncRead + AsyncWrite + Unpin) {
-        let Self { door, address, handshake } = self;
-        let mut config = quinn::ServerConfig::clone(&door.config());
+        let Self { listener, address, handshake } = self;
+        let mut config = quinn::ServerConfig::clone(&listener.config());
         config.max_incoming(1);
         let Ok((endpoint, carrying)) = tunnel::endpoint(socket, Some(config), address) else {
             return;
@@ -140,7 +140,7 @@ impl Tunnel {
             let Ok(Some(arrived)) = timeout(HANDSHAKE_MAX, endpoint.accept()).await else { return };
             // The tunnel takes no second connection.
             endpoint.set_server_config(None);
-            door.enter(arrived).await;
+            listener.enter(arrived).await;
             drop(handshake);
             endpoint.wait_idle().await;
             sleep(LINGER).await;

@@ -9,8 +9,8 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::guests::Visit;
-use super::outbox::Outbox;
+use super::push_queue::PushQueue;
+use super::site_table::SiteConnection;
 use super::status::NEWER_TERMS;
 use super::{Forwarded, Hub, requests};
 use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
@@ -18,14 +18,14 @@ use crate::site::{LinkError, clocks_parted, receive, send, stopping};
 use kvs_core::model::member::SOFTWARE_BYTES_MAX;
 use kvs_core::model::{Share, SiteRecord, Timestamp};
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
-use kvs_core::proto::site::{Farewell, Hello, News, Release, Terms, Welcome};
+use kvs_core::proto::site::{CloseReason, Hello, HubMessage, Release, Terms, Welcome};
 use kvs_store::lock;
 
 const HELLO_WAIT: Duration = Duration::from_secs(20);
 /// The shortest time between two welcomes of one site.
 const WELCOME_PAUSE: Duration = Duration::from_millis(200);
 /// How long the connection stays open for the farewell. Nothing is served meanwhile.
-const FAREWELL_WAIT: Duration = Duration::from_secs(3);
+const CLOSE_WAIT: Duration = Duration::from_secs(3);
 /// The shortest time between two requests that one site forwards.
 const FORWARD_PAUSE: Duration = Duration::from_millis(1);
 /// The streams of requests that a site needs.
@@ -43,15 +43,15 @@ impl Drop for Closing {
 }
 
 /// Unregisters a visit however its task ends.
-struct Leaving<'a>(&'a Hub, Arc<Visit>);
+struct Leaving<'a>(&'a Hub, Arc<SiteConnection>);
 
 impl Drop for Leaving<'_> {
     fn drop(&mut self) {
-        let Self(hub, visit) = self;
-        visit.ended.cancel();
-        let heard_at = hub.clock().now().minus(lock(&visit.silence).lasted);
-        if hub.guests().leave(visit) {
-            hub.change_status(&visit.site, |status| status.leave(visit.id, heard_at));
+        let Self(hub, connection) = self;
+        connection.ended.cancel();
+        let heard_at = hub.clock().now().minus(lock(&connection.silence).lasted);
+        if hub.site_table().leave(connection) {
+            hub.change_status(&connection.site, |status| status.leave(connection.id, heard_at));
         }
     }
 }
@@ -60,7 +60,7 @@ pub async fn run(hub: Hub, link: SiteLink) {
     let _closing = Closing(link.clone());
     let Ok((site, changed_at)) = hub.directory().authenticate(link.peer().key) else { return };
     let greeting = CancellationToken::new();
-    std::mem::replace(&mut hub.guests().of(&site).greeting, greeting.clone()).cancel();
+    std::mem::replace(&mut hub.site_table().of(&site).greeting, greeting.clone()).cancel();
     let greet = timeout(HELLO_WAIT, async {
         let Ok((StreamKind::System, mut stream)) = link.accept().await else { return None };
         Some((hub.greet(&link, &mut stream, &site, changed_at).await, stream))
@@ -73,75 +73,81 @@ pub async fn run(hub: Hub, link: SiteLink) {
         Err(error) => Err(error),
     };
     tracing::debug!(site = site.name, %error, "a site's connection ended");
-    let Some(farewell) = hub.farewell(&site, error) else { return };
+    let Some(reason) = hub.close_reason(&site, error) else { return };
     // Closing would discard the farewell, so the site is left to do that.
-    let part = timeout(FAREWELL_WAIT, async {
-        if send(&mut stream, &News::Farewell(farewell)).await.is_ok() {
+    let part = timeout(CLOSE_WAIT, async {
+        if send(&mut stream, &HubMessage::Close(reason)).await.is_ok() {
             while link.accept().await.is_ok() {
                 tokio::time::sleep(WELCOME_PAUSE).await;
             }
         }
     });
     // The site's next connection cuts this short, so that it cannot pile them up.
-    let next = hub.guests().of(&site).greeting.clone();
+    let next = hub.site_table().of(&site).greeting.clone();
     next.run_until_cancelled(part).await;
 }
 
 async fn serve(
     hub: &Hub,
-    visit: &Arc<Visit>,
+    connection: &Arc<SiteConnection>,
     stream: &mut Stream,
     changed_at: Timestamp,
 ) -> Result<Infallible, LinkError> {
-    let Visit { site, hello, outbox, site_clock, .. } = &**visit;
+    let SiteConnection { site, hello, push_queue, site_clock, .. } = &**connection;
     let me = &hub.0.node.me;
     let store = hub.store();
     // The site will refuse earlier terms, so their date must never be corrected.
-    store.hub().release(changed_at, visit.site_clock()).await?;
+    store.hub().release(changed_at, connection.site_clock()).await?;
     let welcome = Welcome {
-        protocol: visit.protocol,
+        protocol: connection.protocol,
         name: me.name.clone(),
         id: me.id,
         now: hub.clock().now(),
         terms: Terms {
             scope: site.scope.clone(),
             hubs: hub.hubs_for(site),
-            authorities: visit.authorities.clone(),
+            authorities: connection.authorities.clone(),
             changed_at,
         },
-        seen: visit.seen(hub),
-        progress: hub.guests().of(site).arriving.progress(),
+        seen: connection.seen(hub),
+        progress: hub.site_table().of(site).arriving.progress(),
     };
-    outbox.show(hub.is_cut_off(), &store.system_set().current());
+    push_queue.show(hub.is_cut_off(), &store.system_set().current());
     let hubs = welcome.terms.hubs.clone();
     let tell = async {
-        send(stream, &News::Welcome(welcome)).await?;
-        outbox.keep_sending(store, hub.clock(), stream, site_clock, hubs, hello.revocations).await
+        send(stream, &HubMessage::Welcome(welcome)).await?;
+        push_queue
+            .keep_sending(store, hub.clock(), stream, site_clock, hubs, hello.revocations)
+            .await
     };
     tokio::select! {
         biased;
-        () = visit.ended.cancelled() => Err(lock(&visit.ending).take().unwrap_or(LinkError::Closed)),
+        () = connection.ended.cancelled() => Err(lock(&connection.ending).take().unwrap_or(LinkError::Closed)),
         failed = tell => failed,
-        failed = accept_streams(hub, visit) => failed,
+        failed = accept_streams(hub, connection) => failed,
     }
 }
 
-async fn accept_streams(hub: &Hub, visit: &Arc<Visit>) -> Result<Infallible, LinkError> {
+async fn accept_streams(
+    hub: &Hub,
+    connection: &Arc<SiteConnection>,
+) -> Result<Infallible, LinkError> {
     let mut streams = FuturesUnordered::new();
     loop {
         let (kind, stream) = tokio::select! {
             biased;
             Some(failed) = streams.next() => return failed,
-            accepted = visit.link.accept() => accepted.map_err(|_| LinkError::Closed)?,
+            accepted = connection.link.accept() => accepted.map_err(|_| LinkError::Closed)?,
         };
         match kind {
             StreamKind::Session if streams.len() < STREAMS_MAX => {
-                streams.push(requests::serve(hub, visit, stream));
+                streams.push(requests::serve(hub, connection, stream));
             }
             StreamKind::Forward => {
-                let site = visit.site.clone();
-                let address = visit.link.peer().address;
-                let forwarded = Forwarded { site, address, stream, ended: visit.ended.clone() };
+                let site = connection.site.clone();
+                let address = connection.link.peer().address;
+                let forwarded =
+                    Forwarded { site, address, stream, ended: connection.ended.clone() };
                 // This only fails during shutdown.
                 let _ = hub.0.node.forwarded.send(forwarded).await;
                 tokio::time::sleep(FORWARD_PAUSE).await;
@@ -170,16 +176,16 @@ impl Hub {
                 self.0.node.me.software
             );
             self.note_error(site, &why);
-            return Err(Farewell::Refused(why).into());
+            return Err(CloseReason::Refused(why).into());
         };
         let hello: Hello = receive(stream).await?;
         let site_clock = (self.agree_on_time(hello.now)?, self.clock().instant());
         self.check_useful(site, &hello, changed_at)?;
-        let next_welcome = self.guests().of(site).next_welcome;
+        let next_welcome = self.site_table().of(site).next_welcome;
         if let Some(at) = next_welcome {
             sleep_until(at).await;
         }
-        let visit = Visit {
+        let connection = SiteConnection {
             id: u64::from_le_bytes(self.clock().random()),
             link: link.clone(),
             site: site.clone(),
@@ -189,18 +195,18 @@ impl Hub {
             hello,
             first_request_at: OnceLock::new(),
             authorities: self.authorities(),
-            outbox: Outbox::default(),
+            push_queue: PushQueue::default(),
             silence: Mutex::default(),
             busy: tokio::sync::Mutex::default(),
             fetching: tokio::sync::Mutex::default(),
             ended: CancellationToken::new(),
             ending: Mutex::default(),
         };
-        Ok(self.enter(Arc::new(visit), software)?)
+        Ok(self.enter(Arc::new(connection), software)?)
     }
 
     /// Returns the time that a site will go by, whose machine's clock shows `theirs`.
-    fn agree_on_time(&self, theirs: Timestamp) -> Result<Timestamp, Farewell> {
+    fn agree_on_time(&self, theirs: Timestamp) -> Result<Timestamp, CloseReason> {
         let now = self.clock().now();
         if self.store().clocks().is_reference() {
             return Ok(now);
@@ -211,14 +217,14 @@ impl Hub {
         let way = if theirs > now { "ahead of" } else { "behind" };
         // An exact figure would differ at each attempt, and so be written and logged each time.
         let minutes = ((theirs.distance(now).as_secs() + 30) / 60).max(1);
-        Err(Farewell::WrongClock(format!(
+        Err(CloseReason::WrongClock(format!(
             "the site's clock is about {minutes} min {way} the hub's, and no other member has \
              confirmed the hub's; start another member, or correct the wrong clock (check NTP)"
         )))
     }
 
     /// Fails unless the site's clock, which shows `theirs`, agrees with this member's.
-    pub(super) fn check_clock(&self, theirs: Timestamp) -> Result<(), Farewell> {
+    pub(super) fn check_clock(&self, theirs: Timestamp) -> Result<(), CloseReason> {
         let agrees = theirs.distance(self.clock().now()) <= self.0.node.settings.clock_drift_max;
         if agrees { Ok(()) } else { Err(clocks_parted()) }
     }
@@ -229,9 +235,9 @@ impl Hub {
         site: &Arc<SiteRecord>,
         hello: &Hello,
         changed_at: Timestamp,
-    ) -> Result<(), Farewell> {
-        if hello.has_hub && (self.is_cut_off() || self.guests().of(site).visit.is_some()) {
-            return Err(Farewell::Refused("it is no better than the current hub".to_owned()));
+    ) -> Result<(), CloseReason> {
+        if hello.has_hub && (self.is_cut_off() || self.site_table().of(site).connection.is_some()) {
+            return Err(CloseReason::Refused("it is no better than the current hub".to_owned()));
         }
         // No new change could overtake one that a fast clock has dated before a restore.
         let fastest = self.clock().now().plus(self.0.node.settings.clock_drift_max);
@@ -239,60 +245,64 @@ impl Hub {
         if hello.terms_changed_at > changed_at && hello.terms_changed_at <= latest {
             self.catch_up();
             self.note_error(site, NEWER_TERMS);
-            return Err(Farewell::Refused(NEWER_TERMS.to_owned()));
+            return Err(CloseReason::Refused(NEWER_TERMS.to_owned()));
         }
         Ok(())
     }
 
-    fn enter(&self, visit: Arc<Visit>, software: String) -> Result<Leaving<'_>, Farewell> {
-        let Visit { site, hello, .. } = &*visit;
+    fn enter(
+        &self,
+        connection: Arc<SiteConnection>,
+        software: String,
+    ) -> Result<Leaving<'_>, CloseReason> {
+        let SiteConnection { site, hello, .. } = &*connection;
         // Holding this lock keeps a removal from slipping in between the check and the entry.
         let directory = self.directory();
         if !directory.is_current(site) {
-            return Err(Farewell::Changed);
+            return Err(CloseReason::Changed);
         }
-        let mut guests = self.guests();
-        if guests.is_closed {
+        let mut site_table = self.site_table();
+        if site_table.is_closed {
             return Err(stopping());
         }
-        let old = guests.enter(&visit);
-        let guest = guests.of(site);
-        guest.next_welcome = Some(self.clock().instant() + WELCOME_PAUSE);
+        let old = site_table.enter(&connection);
+        let entry = site_table.of(site);
+        entry.next_welcome = Some(self.clock().instant() + WELCOME_PAUSE);
         // A restart pushes out the old process too, but only a second machine comes back.
-        let is_cloned = guest.displaced.take_if(|process| *process == hello.process).is_some();
+        let is_cloned = entry.displaced.take_if(|process| *process == hello.process).is_some();
         match old {
             Some(old) if old.hello.process == hello.process => old.end(LinkError::Closed),
             Some(old) => {
-                guest.displaced = Some(old.hello.process);
-                old.end(Farewell::Replaced.into());
+                entry.displaced = Some(old.hello.process);
+                old.end(CloseReason::Replaced.into());
             }
             None => {}
         }
-        drop((guests, directory));
-        self.note_arrival(site, (visit.id, hello), software, is_cloned);
-        Ok(Leaving(self, visit))
+        drop((site_table, directory));
+        self.note_arrival(site, (connection.id, hello), software, is_cloned);
+        Ok(Leaving(self, connection))
     }
 
     /// Tells the operator why a connection ends, if that matters. Returns what to tell the site.
-    fn farewell(&self, site: &Arc<SiteRecord>, error: LinkError) -> Option<Farewell> {
+    fn close_reason(&self, site: &Arc<SiteRecord>, error: LinkError) -> Option<CloseReason> {
         match error {
             LinkError::Peer(_) | LinkError::Closed | LinkError::Silent => None,
-            LinkError::Farewell(farewell) => {
-                if let Farewell::WrongClock(why) = &farewell {
+            LinkError::ClosedByHub(reason) => {
+                if let CloseReason::WrongClock(why) = &reason {
                     self.note_error(site, why);
                 }
-                Some(farewell)
+                Some(reason)
             }
             LinkError::Malformed(_) => {
                 self.0.node.metrics.peer_refused.get_or_create(&[("reason", "malformed")]).inc();
                 let why = "the site has broken the protocol; if it may be stolen, remove it";
                 self.note_error(site, why);
-                Some(Farewell::Refused(why.to_owned()))
+                Some(CloseReason::Refused(why.to_owned()))
             }
             // The error itself may name a key that the site must not know.
-            LinkError::Write(_) => {
-                Some(Farewell::Refused("it has a problem with its storage or its clock".to_owned()))
-            }
+            LinkError::Write(_) => Some(CloseReason::Refused(
+                "it has a problem with its storage or its clock".to_owned(),
+            )),
         }
     }
 }

@@ -7,10 +7,10 @@ use super::connection::{Connection, Requests, Work};
 use super::pacer::Setback;
 use crate::peer::printable;
 use crate::site::queue::KeyQueue;
-use crate::site::{LinkError, PUSH_WAIT, pieces};
+use crate::site::{LinkError, PUSH_WAIT, chunks};
 use kvs_core::model::{Content, Header, Key};
 use kvs_core::proto::context::{CausalContext, Run};
-use kvs_core::proto::site::{HubResponse, Offer, PART_BYTES, SiteRequest, Uptake};
+use kvs_core::proto::site::{HubResponse, Offer, PART_BYTES, PushResult, SiteRequest};
 use kvs_core::proto::wire::record_bytes;
 use kvs_store::StorageError;
 use kvs_store::feed::{Cause, FeedEntry, FeedReader};
@@ -29,11 +29,11 @@ pub enum Size {
 
 impl Size {
     fn queue(self, work: &mut Work) -> &mut KeyQueue {
-        if self == Self::Small { &mut work.to_give } else { &mut work.to_upload }
+        if self == Self::Small { &mut work.to_push } else { &mut work.to_upload }
     }
 
     fn is_ready(self, work: &Work) -> bool {
-        if self == Self::Small { work.to_give.is_ready() } else { work.to_upload.is_ready() }
+        if self == Self::Small { work.to_push.is_ready() } else { work.to_upload.is_ready() }
     }
 }
 
@@ -42,13 +42,13 @@ pub async fn keep_pushing(
     connection: &Connection,
     mut feed: FeedReader,
 ) -> Result<Infallible, LinkError> {
-    let mut giver = Giver::new(connection, None);
+    let mut pusher = Pusher::new(connection, None);
     loop {
-        let has_room = connection.site.settings().push && giver.in_flight_bytes < PART_BYTES;
+        let has_room = connection.site.settings().push && pusher.in_flight_bytes < PART_BYTES;
         let first = tokio::select! {
             biased;
-            response = giver.requests.receive() => {
-                giver.acknowledged(response?).await?;
+            response = pusher.requests.receive() => {
+                pusher.acknowledged(response?).await?;
                 continue;
             }
             first = feed.next(), if has_room => first,
@@ -67,7 +67,7 @@ pub async fn keep_pushing(
                 break;
             }
         }
-        giver.send(offers).await?;
+        pusher.send(offers).await?;
     }
 }
 
@@ -81,7 +81,7 @@ fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, S
     if site.clock().now().since(header.version.timestamp) > PUSH_WAIT || !share.may_write(key) {
         // The backlog skips the writes that are replaced meanwhile, and a session accounts for them.
         connection.change(|work| {
-            work.to_give.push(key.clone());
+            work.to_push.push(key.clone());
             work.pacer.request_session();
         });
         return Ok(None);
@@ -91,20 +91,20 @@ fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, S
         return Ok(Some(Offer { key: key.clone(), header: header.clone(), body }));
     }
     let offer = site.store().shared_ranges().offer(key.clone(), PART_BYTES)?;
-    Ok(offer.filter(|offer| share.may_give(key, &offer.header)))
+    Ok(offer.filter(|offer| share.may_push(key, &offer.header)))
 }
 
 /// Sends the current records of the keys in a queue.
-pub async fn keep_giving(connection: &Connection, size: Size) -> Result<Infallible, LinkError> {
-    let mut giver = Giver::new(connection, Some(size));
+pub async fn run_backlog(connection: &Connection, size: Size) -> Result<Infallible, LinkError> {
+    let mut pusher = Pusher::new(connection, Some(size));
     let mut progress = connection.welcome.progress;
     let mut frame_bytes = FIRST_FRAME_BYTES;
     loop {
-        let has_room = giver.in_flight_bytes < if giver.was_postponed { 1 } else { WINDOW_BYTES };
+        let has_room = pusher.in_flight_bytes < if pusher.was_postponed { 1 } else { WINDOW_BYTES };
         tokio::select! {
             biased;
-            response = giver.requests.receive() => {
-                giver.acknowledged(response?).await?;
+            response = pusher.requests.receive() => {
+                pusher.acknowledged(response?).await?;
                 continue;
             }
             () = connection.until(|work| size.is_ready(work)), if has_room => {}
@@ -116,18 +116,18 @@ pub async fn keep_giving(connection: &Connection, size: Size) -> Result<Infallib
         {
             bytes += offer.size();
             if size == Size::Large {
-                let hash = pieces::hash_of(&offer.header);
+                let hash = chunks::hash_of(&offer.header);
                 let value = offer.body.take();
                 let has = std::mem::take(&mut progress);
-                for piece in pieces::cut(hash, value.unwrap_or_default(), has) {
-                    giver.requests.send(&SiteRequest::Piece(piece)).await?;
+                for chunk in chunks::cut(hash, value.unwrap_or_default(), has) {
+                    pusher.requests.send(&SiteRequest::Chunk(chunk)).await?;
                 }
                 bytes = frame_bytes;
             }
             offers.push(offer);
         }
         frame_bytes = PART_BYTES.min(2 * frame_bytes);
-        giver.send(offers).await?;
+        pusher.send(offers).await?;
     }
 }
 
@@ -143,7 +143,7 @@ async fn next_offer(connection: &Connection, size: Size) -> Result<Option<Offer>
             }
         };
         if let Some(offer) = offer
-            && connection.share.may_give(&key, &offer.header)
+            && connection.share.may_push(&key, &offer.header)
             && is_due(&connection.work(), &offer.header)
         {
             return Ok(Some(offer));
@@ -155,10 +155,10 @@ async fn next_offer(connection: &Connection, size: Size) -> Result<Option<Offer>
 
 fn is_due(work: &Work, Header { dot, content, .. }: &Header) -> bool {
     let adds_run = !work.seen.touches(Run(*dot, *dot));
-    !work.given.contains(*dot) && work.pacer.is_worth_sending(content.size(), adds_run)
+    !work.pushed.contains(*dot) && work.pacer.is_worth_sending(content.size(), adds_run)
 }
 
-struct Giver<'a> {
+struct Pusher<'a> {
     connection: &'a Connection,
     requests: Requests<'a>,
     /// `None` for the stream of new writes.
@@ -169,7 +169,7 @@ struct Giver<'a> {
     was_postponed: bool,
 }
 
-impl<'a> Giver<'a> {
+impl<'a> Pusher<'a> {
     fn new(connection: &'a Connection, size: Option<Size>) -> Self {
         let requests = Requests::new(connection);
         Self {
@@ -191,7 +191,7 @@ impl<'a> Giver<'a> {
         let records = offers.iter().map(|it| (it.key.clone(), it.header.clone())).collect();
         self.in_flight.push_back((records, bytes));
         self.in_flight_bytes += bytes;
-        self.requests.send(&SiteRequest::Give(offers)).await
+        self.requests.send(&SiteRequest::Push(offers)).await
     }
 
     async fn acknowledged(&mut self, response: HubResponse) -> Result<(), LinkError> {
@@ -199,37 +199,37 @@ impl<'a> Giver<'a> {
         let size = self.size;
         let (records, bytes) = self.in_flight.pop_front().ok_or_else(LinkError::unexpected)?;
         self.in_flight_bytes -= bytes;
-        let uptakes = match response {
-            HubResponse::Given(uptakes) if uptakes.len() == records.len() => uptakes,
+        let results = match response {
+            HubResponse::Pushed(results) if results.len() == records.len() => results,
             _ => return Err(LinkError::unexpected()),
         };
-        self.was_postponed = uptakes.iter().any(|it| matches!(it, Uptake::Postponed(_)));
+        self.was_postponed = results.iter().any(|it| matches!(it, PushResult::Postponed(_)));
         let mut sent = CausalContext::default();
         let mut held = CausalContext::default();
-        for ((_, header), uptake) in records.iter().zip(&uptakes) {
-            if matches!(uptake, Uptake::Held | Uptake::Outdated) {
+        for ((_, header), result) in records.iter().zip(&results) {
+            if matches!(result, PushResult::Held | PushResult::Outdated) {
                 sent.insert(header.dot);
             }
             // A write that has lost stays unsent until a session brings the winner. If its key left
             // the scope before that, it would otherwise go without a report.
-            if *uptake == Uptake::Held {
+            if *result == PushResult::Held {
                 held.insert(header.dot);
             }
         }
         connection.site.store().site().mark_sent(held).await?;
         connection.count_records("sent", sent.count());
         connection.change(|work| {
-            work.given.unite(&sent);
+            work.pushed.unite(&sent);
             work.seen.unite(&sent);
-            if size.is_some() && uptakes.contains(&Uptake::Held) {
+            if size.is_some() && results.contains(&PushResult::Held) {
                 work.pacer.progressed();
             }
             work.traffic.records_sent += sent.count();
-            for ((key, header), uptake) in records.into_iter().zip(uptakes) {
+            for ((key, header), result) in records.into_iter().zip(results) {
                 if let Some(size) = size {
                     size.queue(work).finish(&key);
                 }
-                note(work, size, (key, &header), uptake);
+                note(work, size, (key, &header), result);
             }
         });
         Ok(())
@@ -237,19 +237,19 @@ impl<'a> Giver<'a> {
 }
 
 /// Queues what follows from the hub's answer about one record.
-fn note(work: &mut Work, size: Option<Size>, (key, header): (Key, &Header), uptake: Uptake) {
+fn note(work: &mut Work, size: Option<Size>, (key, header): (Key, &Header), result: PushResult) {
     let waiting = |why: &str| Setback::Waiting(why.to_owned());
-    match uptake {
-        Uptake::Held if header.content == Content::Tombstone => work.pacer.room_made(),
+    match result {
+        PushResult::Held if header.content == Content::Tombstone => work.pacer.room_made(),
         // A session brings the winner. The backlog has one already.
-        Uptake::Outdated if size.is_none() => work.pacer.request_session(),
-        Uptake::Held | Uptake::Outdated => {}
-        Uptake::Lacking if size != Some(Size::Large) => work.to_upload.extend([key]),
-        Uptake::Lacking => work.pacer.set_back(waiting("a large value has to be sent again")),
-        Uptake::Postponed(why) => {
+        PushResult::Outdated if size.is_none() => work.pacer.request_session(),
+        PushResult::Held | PushResult::Outdated => {}
+        PushResult::Lacking if size != Some(Size::Large) => work.to_upload.extend([key]),
+        PushResult::Lacking => work.pacer.set_back(waiting("a large value has to be sent again")),
+        PushResult::Postponed(why) => {
             work.pacer.value_postponed(header.content.size(), printable(&why));
         }
-        Uptake::AtCap => work.pacer.cap_reached(),
-        Uptake::Refused => work.pacer.set_back(waiting("the hub refuses them")),
+        PushResult::AtCap => work.pacer.cap_reached(),
+        PushResult::Refused => work.pacer.set_back(waiting("the hub refuses them")),
     }
 }

@@ -16,7 +16,7 @@ use crate::site::queue::KeyQueue;
 use crate::site::{LinkError, PUSH_WAIT, receive, send};
 use kvs_core::model::{HubAddress, Key};
 use kvs_core::proto::element::ShortId;
-use kvs_core::proto::site::{News, Offer, PART_BYTES, Sign};
+use kvs_core::proto::site::{HubMessage, Offer, PART_BYTES, SiteMessage};
 use kvs_core::proto::system::SystemSet;
 use kvs_core::proto::wire;
 use kvs_runtime::clock::Clock;
@@ -30,7 +30,7 @@ const REVOKED_PER_FRAME: usize = 256;
 const HEARTBEAT_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
-pub struct Outbox {
+pub struct PushQueue {
     state: Mutex<State>,
     changed: Notify,
 }
@@ -90,7 +90,7 @@ impl State {
     }
 }
 
-impl Outbox {
+impl PushQueue {
     pub fn push(&self, FeedEntry { key, is_touch, .. }: &FeedEntry, now: Instant) {
         let mut state = lock(&self.state);
         state.drop_backlog(now);
@@ -120,9 +120,9 @@ impl Outbox {
         state.gaps_compared.get_or_insert(state.gaps);
     }
 
-    pub fn note_session_end(&self, is_whole: bool) {
+    pub fn note_session_end(&self, is_complete: bool) {
         let mut state = lock(&self.state);
-        state.gaps_closed = state.gaps_compared.take().filter(|_| is_whole);
+        state.gaps_closed = state.gaps_compared.take().filter(|_| is_complete);
     }
 
     /// Whether the site is known to have all that this hub has for it.
@@ -187,10 +187,10 @@ impl Outbox {
             let new_hubs = lock(&self.state).hubs.take().filter(|new| *new != hubs);
             if let Some(new) = new_hubs {
                 hubs.clone_from(&new);
-                send(stream, &News::Hubs(new)).await?;
+                send(stream, &HubMessage::Hubs(new)).await?;
             }
             if std::mem::take(&mut lock(&self.state).is_stop_due) {
-                send(stream, &News::Stopping).await?;
+                send(stream, &HubMessage::Stopping).await?;
             }
             let (system, is_cut_off) = {
                 let state = lock(&self.state);
@@ -201,7 +201,7 @@ impl Outbox {
                 told = system;
             }
             if std::mem::replace(&mut was_cut_off, is_cut_off) != is_cut_off {
-                send(stream, &News::CutOff(is_cut_off)).await?;
+                send(stream, &HubMessage::CutOff(is_cut_off)).await?;
             }
             if in_flight.iter().sum::<usize>() < PART_BYTES {
                 let offers = self.take_frame(store)?;
@@ -209,20 +209,20 @@ impl Outbox {
                     let site_clock = *lock(site_clock);
                     store.hub().release(latest, site_clock).await?;
                     in_flight.push_back(offers.iter().map(Offer::size).sum());
-                    send(stream, &News::Records(offers)).await?;
+                    send(stream, &HubMessage::Records(offers)).await?;
                     // Not sooner, or a single write would be dropped for waiting out one slow frame.
                     lock(&self.state).drop_backlog(clock.instant());
                 }
             }
             self.note_in_flight(!in_flight.is_empty());
             if lock(&self.state).take_session_due() {
-                send(stream, &News::SessionDue).await?;
+                send(stream, &HubMessage::SessionDue).await?;
             }
             tokio::select! {
                 biased;
-                sign = receive(stream) => match sign? {
-                    Sign::Taken => drop(in_flight.pop_front().ok_or_else(LinkError::unexpected)?),
-                    Sign::Heartbeat => sleep(HEARTBEAT_PAUSE).await,
+                message = receive(stream) => match message? {
+                    SiteMessage::Ack => drop(in_flight.pop_front().ok_or_else(LinkError::unexpected)?),
+                    SiteMessage::Heartbeat => sleep(HEARTBEAT_PAUSE).await,
                 },
                 () = self.changed.notified() => {}
             }
@@ -272,7 +272,7 @@ async fn send_revocations(
     let mut frames = revoked.chunks(REVOKED_PER_FRAME);
     while let Some(frame) = frames.next() {
         let tag = if frames.len() == 0 { tag_of(system) } else { ShortId::default() };
-        send(stream, &News::Revoked(frame.to_vec(), tag)).await?;
+        send(stream, &HubMessage::Revoked(frame.to_vec(), tag)).await?;
     }
     Ok(())
 }

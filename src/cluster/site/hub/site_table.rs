@@ -8,21 +8,21 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::outbox::Outbox;
+use super::push_queue::PushQueue;
 use super::status::Status;
 use super::{Hub, TICK};
 use crate::pacing::Silence;
 use crate::peer::{Link, SitePeer};
-use crate::site::pieces::Arriving;
+use crate::site::chunks::Arriving;
 use crate::site::{LinkError, patience};
 use kvs_core::model::{CaHash, Key, Share, SiteNumber, SiteRecord};
 use kvs_core::proto::context::Run;
-use kvs_core::proto::site::{Farewell, Hello};
+use kvs_core::proto::site::{CloseReason, Hello};
 use kvs_core::proto::wire::RUNS_MAX;
 use kvs_store::{ClockReading, lock};
 
 /// A site's connection, once it has been welcomed.
-pub struct Visit {
+pub struct SiteConnection {
     pub id: u64,
     pub link: Arc<dyn Link<SitePeer>>,
     pub site: Arc<SiteRecord>,
@@ -33,7 +33,7 @@ pub struct Visit {
     pub first_request_at: OnceLock<Instant>,
     /// The CAs that the site was told of.
     pub authorities: Vec<CaHash>,
-    pub outbox: Outbox,
+    pub push_queue: PushQueue,
     pub site_clock: Mutex<ClockReading>,
     pub silence: Mutex<Silence>,
     /// Held during each request's work. It adds up the time for which the site has yet to rest.
@@ -44,7 +44,7 @@ pub struct Visit {
     pub ending: Mutex<Option<LinkError>>,
 }
 
-impl Visit {
+impl SiteConnection {
     pub fn end(&self, why: LinkError) {
         lock(&self.ending).get_or_insert(why);
         self.ended.cancel();
@@ -74,7 +74,7 @@ impl Visit {
             return Err(LinkError::Silent);
         }
         if self.authorities != authorities {
-            return Err(Farewell::Changed.into());
+            return Err(CloseReason::Changed.into());
         }
         let (shown, at) = self.site_clock();
         Ok(hub.check_clock(shown.plus(hub.clock().instant() - at))?)
@@ -88,8 +88,8 @@ impl Visit {
 
 /// One site.
 #[derive(Default)]
-pub struct Guest {
-    pub visit: Option<Arc<Visit>>,
+pub struct SiteEntry {
+    pub connection: Option<Arc<SiteConnection>>,
     /// Ends the connection that has not been welcomed yet. There is only one at a time.
     pub greeting: CancellationToken,
     /// The earliest time for its next welcome.
@@ -104,8 +104,8 @@ pub struct Guest {
 }
 
 #[derive(Default)]
-pub struct Guests {
-    all: BTreeMap<SiteNumber, Guest>,
+pub struct SiteTable {
+    all: BTreeMap<SiteNumber, SiteEntry>,
     /// The visiting sites by their prefixes.
     by_prefix: BTreeMap<String, BTreeSet<SiteNumber>>,
     /// The sites whose status has changed since it was written.
@@ -114,45 +114,47 @@ pub struct Guests {
     pub is_closed: bool,
 }
 
-impl Guests {
-    pub fn of(&mut self, site: &SiteRecord) -> &mut Guest {
+impl SiteTable {
+    pub fn of(&mut self, site: &SiteRecord) -> &mut SiteEntry {
         self.all.entry(site.number()).or_default()
     }
 
-    pub fn visits(&self) -> impl Iterator<Item = &Arc<Visit>> {
-        self.all.values().filter_map(|guest| guest.visit.as_ref())
+    pub fn connections(&self) -> impl Iterator<Item = &Arc<SiteConnection>> {
+        self.all.values().filter_map(|entry| entry.connection.as_ref())
     }
 
     /// The visits that hold `key`, some of them more than once.
-    pub fn readers<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = &'a Arc<Visit>> {
+    pub fn readers<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = &'a Arc<SiteConnection>> {
         let text = key.as_str();
         let folders = text.match_indices('/').map(|(at, _)| text.split_at(at).0);
         let sites = folders.chain(["", text]).filter_map(|prefix| self.by_prefix.get(prefix));
-        let visits = sites.flatten().filter_map(|site| self.all.get(site)?.visit.as_ref());
-        visits.filter(|visit| visit.share.holds(key))
+        let connections =
+            sites.flatten().filter_map(|site| self.all.get(site)?.connection.as_ref());
+        connections.filter(|connection| connection.share.holds(key))
     }
 
     /// Adds a visit, and returns the one that it replaces.
-    pub fn enter(&mut self, visit: &Arc<Visit>) -> Option<Arc<Visit>> {
-        let old = self.of(&visit.site).visit.clone();
+    pub fn enter(&mut self, connection: &Arc<SiteConnection>) -> Option<Arc<SiteConnection>> {
+        let old = self.of(&connection.site).connection.clone();
         if let Some(old) = &old {
             self.leave(old);
         }
-        for prefix in visit.prefixes() {
-            self.by_prefix.entry(prefix).or_default().insert(visit.site.number());
+        for prefix in connection.prefixes() {
+            self.by_prefix.entry(prefix).or_default().insert(connection.site.number());
         }
-        self.of(&visit.site).visit = Some(visit.clone());
+        self.of(&connection.site).connection = Some(connection.clone());
         old
     }
 
     /// Removes a visit. Returns `false` if it has been replaced already.
-    pub fn leave(&mut self, visit: &Arc<Visit>) -> bool {
-        if self.of(&visit.site).visit.take_if(|it| Arc::ptr_eq(it, visit)).is_none() {
+    pub fn leave(&mut self, connection: &Arc<SiteConnection>) -> bool {
+        if self.of(&connection.site).connection.take_if(|it| Arc::ptr_eq(it, connection)).is_none()
+        {
             return false;
         }
-        for prefix in visit.prefixes() {
+        for prefix in connection.prefixes() {
             let mut sites = self.by_prefix.remove(&prefix).unwrap_or_default();
-            sites.remove(&visit.site.number());
+            sites.remove(&connection.site.number());
             if !sites.is_empty() {
                 self.by_prefix.insert(prefix, sites);
             }
@@ -162,11 +164,13 @@ impl Guests {
 
     /// Drops the least advanced value of a site that is away. Returns whether there was one.
     pub fn make_room(&mut self) -> bool {
-        let away =
-            self.all.values_mut().filter(|it| it.visit.is_none() && it.arriving_room.is_some());
-        let Some(guest) = away.min_by_key(|it| it.arriving.progress().offset) else { return false };
-        guest.arriving = Arriving::default();
-        guest.arriving_room = None;
+        let away = self
+            .all
+            .values_mut()
+            .filter(|it| it.connection.is_none() && it.arriving_room.is_some());
+        let Some(entry) = away.min_by_key(|it| it.arriving.progress().offset) else { return false };
+        entry.arriving = Arriving::default();
+        entry.arriving_room = None;
         true
     }
 }

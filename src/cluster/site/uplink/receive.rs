@@ -9,7 +9,9 @@ use crate::site::{LinkError, receive, send};
 use kvs_core::model::{Dot, Key};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::context::Run;
-use kvs_core::proto::site::{Difference, Holding, HubResponse, News, Sign, SiteRequest};
+use kvs_core::proto::site::{
+    Difference, HeldRecord, HubMessage, HubResponse, SiteMessage, SiteRequest,
+};
 
 /// How many values are asked for at once, so that each does not cost a round trip.
 const FETCHES_MAX: usize = 16;
@@ -17,31 +19,31 @@ const FETCHES_MAX: usize = 16;
 pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infallible, LinkError> {
     let site = &connection.site;
     loop {
-        let news = tokio::select! {
+        let message = tokio::select! {
             biased;
-            news = receive(stream) => news?,
+            message = receive(stream) => message?,
             () = connection.heartbeat_due.notified() => {
                 connection.expect_answer();
-                send(stream, &Sign::Heartbeat).await?;
+                send(stream, &SiteMessage::Heartbeat).await?;
                 continue;
             }
         };
-        match news {
-            News::Records(offers) => {
+        match message {
+            HubMessage::Records(offers) => {
                 connection
                     .follow(offers.into_iter().map(Difference::from).collect(), false)
                     .await?;
-                send(stream, &Sign::Taken).await?;
+                send(stream, &SiteMessage::Ack).await?;
             }
-            News::SessionDue => connection.change(|work| work.pacer.request_session()),
-            News::CutOff(is_cut_off) => {
+            HubMessage::SessionDue => connection.change(|work| work.pacer.request_session()),
+            HubMessage::CutOff(is_cut_off) => {
                 connection.change(|work| work.pacer.set_hub_cut_off(is_cut_off));
             }
-            News::Revoked(revoked, tag) => {
+            HubMessage::Revoked(revoked, tag) => {
                 site.store().system_set().change(|set, _| set.learn_revoked(&revoked)).await?;
                 site.state().revocations = tag;
             }
-            News::Hubs(hubs) => {
+            HubMessage::Hubs(hubs) => {
                 site.state().terms.hubs = hubs;
                 let terms = site.state().terms.clone();
                 site.store()
@@ -49,9 +51,9 @@ pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infa
                     .accept_terms(site.0.join_hash, terms, CausalContext::default())
                     .await?;
             }
-            News::Stopping => return Err(connection.drain().await),
-            News::Farewell(farewell) => return Err(farewell.into()),
-            News::Welcome(_) => return Err(LinkError::unexpected()),
+            HubMessage::Stopping => return Err(connection.drain().await),
+            HubMessage::Close(reason) => return Err(reason.into()),
+            HubMessage::Welcome(_) => return Err(LinkError::unexpected()),
         }
     }
 }
@@ -68,13 +70,13 @@ pub async fn keep_fetching(connection: &Connection) -> Result<Infallible, LinkEr
             () = is_ready, if asked.len() < FETCHES_MAX => {
                 let Some(key) = connection.work().downloads.lacking.take() else { continue };
                 let held = connection.site.store().shared_ranges().offer(key.clone(), 0)?;
-                let holding = held.map(|it| Holding::of(it.key, &it.header));
+                let holding = held.map(|it| HeldRecord::of(it.key, &it.header));
                 asked.push_back((key.clone(), holding.as_ref().map(|it| it.dot)));
                 let has = std::mem::take(&mut progress);
                 requests.send(&SiteRequest::Fetch(key, holding, has)).await?;
             }
             response = requests.receive() => match response? {
-                HubResponse::Piece(piece) => connection.work().downloads.arriving.append(&piece),
+                HubResponse::Chunk(chunk) => connection.work().downloads.arriving.append(&chunk),
                 HubResponse::Fetched(difference) => {
                     let (key, dot) = asked.pop_front().ok_or_else(LinkError::unexpected)?;
                     store_fetched(connection, &key, dot, difference).await?;

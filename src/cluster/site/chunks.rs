@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use kvs_core::model::{Content, Header};
-use kvs_core::proto::site::{PART_BYTES, Piece, Progress};
+use kvs_core::proto::site::{Chunk, PART_BYTES, Progress};
 
 /// Returns the hash of a record's value.
 pub fn hash_of(header: &Header) -> [u8; 32] {
@@ -14,10 +14,10 @@ pub fn hash_of(header: &Header) -> [u8; 32] {
 }
 
 /// Cuts a value into the pieces that a receiver lacks. There is always at least one.
-pub fn cut(hash: [u8; 32], value: Bytes, has: Progress) -> impl Iterator<Item = Piece> {
+pub fn cut(hash: [u8; 32], value: Bytes, has: Progress) -> impl Iterator<Item = Chunk> {
     let size = value.len();
     let start = if has.hash == hash { has.offset.min(size) } else { 0 };
-    (start..=size).step_by(PART_BYTES).map(move |offset| Piece {
+    (start..=size).step_by(PART_BYTES).map(move |offset| Chunk {
         after: Progress { hash, offset },
         size,
         bytes: value.slice(offset..size.min(offset + PART_BYTES)),
@@ -38,7 +38,7 @@ impl Arriving {
     }
 
     /// A piece that does not fit is ignored. The value is then lacking, and is sent again.
-    pub fn append(&mut self, Piece { after, size, bytes }: &Piece) {
+    pub fn append(&mut self, Chunk { after, size, bytes }: &Chunk) {
         if after.offset == 0 && *size <= kvs_core::proto::wire::FRAME_BYTES_MAX {
             *self = Self { hash: after.hash, size: *size, bytes: Vec::with_capacity(*size) };
         }
