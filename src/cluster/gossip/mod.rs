@@ -3,9 +3,9 @@
 //! Only datagrams sealed with the cluster's key reach the protocol. All others are counted and
 //! dropped. Network errors never stop the task.
 
-mod attendance;
 mod seeds;
 mod socket;
+mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,9 +17,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::attendance::Attendance;
 use self::seeds::Seeds;
 pub use self::socket::{Datagrams, GossipSocket, Received};
+use self::tracker::MemberTracker;
 use kvs_core::model::member::{Connected, Found, KnownMember, SeedAnswer};
 use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
 use kvs_core::proto::membership::{Membership, MembershipError};
@@ -76,7 +76,7 @@ impl Gossip {
     pub async fn run(self, stop: CancellationToken) {
         let incarnation = self.clock.now().micros();
         let period = self.settings.probe_period;
-        let attendance = Attendance::new(&self.known.borrow());
+        let tracker = MemberTracker::new(&self.known.borrow());
         let known: Vec<_> = self.known.borrow().iter().map(|known| known.member.clone()).collect();
         let me = self.me.clone();
         let rng = self.clock.rng();
@@ -92,7 +92,7 @@ impl Gossip {
         let driver = Driver {
             machine,
             start: self.clock.instant(),
-            attendance,
+            tracker,
             save_at: Duration::ZERO,
             seeds: Seeds::new(
                 self.settings.seeds.clone(),
@@ -112,7 +112,7 @@ struct Driver {
     io: Gossip,
     machine: Membership,
     start: Instant,
-    attendance: Attendance,
+    tracker: MemberTracker,
     /// When to save the members even if none has changed.
     save_at: Duration,
     seeds: Seeds,
@@ -141,7 +141,7 @@ impl Driver {
                 seeds = self.seeds.next(eager, |id| self.machine.is_connected_to(id)) => {
                     let now = self.now();
                     for seed in seeds {
-                        self.machine.knock(now, seed);
+                        self.machine.discover(now, seed);
                     }
                 }
                 Ok(()) = self.io.connected.changed() => {
@@ -261,24 +261,24 @@ impl Driver {
         show(&self.io.seeds, self.seeds.answers());
         show(&self.io.syncing_members, self.machine.syncing());
         let now = self.now();
-        self.attendance.update(self.machine.members(), now, self.io.clock.now());
+        self.tracker.update(self.machine.members(), now, self.io.clock.now());
         let is_retired = |id| self.machine.is_retired(id);
         for Member { name, id, .. } in
-            self.attendance.forget(self.io.settings.forget_after, is_retired)
+            self.tracker.forget(self.io.settings.forget_after, is_retired)
         {
             tracing::info!(
                 "removed member {name} ({id}): retired, replaced, or absent for longer than gossip.forget_after"
             );
             self.machine.forget(id);
         }
-        let members = self.attendance.members();
+        let members = self.tracker.members();
         if now < self.save_at && *self.io.members.borrow() == members {
             return;
         }
         self.save_at =
             now + (self.io.settings.forget_after / ABSENCE_STEPS).max(Duration::from_secs(1));
-        show(&self.io.known, self.attendance.known());
-        show(&self.io.since, self.attendance.since());
+        show(&self.io.known, self.tracker.known());
+        show(&self.io.since, self.tracker.since());
         show(&self.io.members, members.clone());
         for (name, state) in [
             ("alive", MemberState::Alive),

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_seed_is_unresponsive_after_three_unanswered_knocks() {
+    async fn a_seed_is_unresponsive_after_three_unanswered_pings() {
         let mut seeds = seeds();
         let errors = |seeds: &Seeds| -> Vec<_> {
             seeds.answers().into_iter().map(|answer| answer.error).collect()

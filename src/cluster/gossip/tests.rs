@@ -265,10 +265,10 @@ async fn a_seed_that_listens_everywhere_is_dialed_at_the_address_that_was_asked(
     // Like a firewall, a connected socket drops answers from any other address.
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     socket.connect(asked).await.unwrap();
-    let mut knock = [0; 200];
-    knock[0] = 3;
+    let mut ping = [0; 200];
+    ping[0] = 3;
     let seal = Seal::new(&secret(1).gossip_key().0, secret(1).cluster_id());
-    let sent = socket.send(&seal.seal([0; 24], &knock)).await.unwrap();
+    let sent = socket.send(&seal.seal([0; 24], &ping)).await.unwrap();
     let received = timeout(DEADLINE, socket.recv(&mut [0; 2000])).await.unwrap().unwrap();
     assert!(received <= sent, "{received} bytes in answer to {sent}");
 }

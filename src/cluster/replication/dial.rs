@@ -16,9 +16,9 @@ use kvs_core::model::member::Found;
 use kvs_core::model::{Member, NodeId};
 use kvs_core::proto::membership::MEMBERS_MAX;
 
-/// A dial may take this long, plus [`KNOCKS_PER_DIAL`] times what the knock before it took.
+/// A dial may take this long, plus [`PINGS_PER_DIAL`] times what the knock before it took.
 const DIAL_WAIT: Duration = Duration::from_secs(5);
-const KNOCKS_PER_DIAL: u32 = 10;
+const PINGS_PER_DIAL: u32 = 10;
 /// The pause after a failed dial is the duration of the failure divided by this, up to
 /// [`PAUSE_MAX`].
 const FAILURE_PER_PAUSE: u32 = 10;
@@ -50,7 +50,7 @@ impl Dials {
         let attempts = self.attempts.get(&(member.id, member.peer));
         // A member that has restarted may have been repaired.
         if !attempts.is_some_and(|it| it.member == member && it.next_at > Some(now)) {
-            self.dial(member, DIAL_WAIT + round_trip.unwrap_or_default() * KNOCKS_PER_DIAL);
+            self.dial(member, DIAL_WAIT + round_trip.unwrap_or_default() * PINGS_PER_DIAL);
         }
     }
 

@@ -23,22 +23,22 @@ const QUEUE_MAX: usize = 64;
 /// down, reply and announce itself.
 const ANSWERS_MAX: usize = 16;
 /// It may also knock at this many members that it has just heard of.
-const KNOCKS_MAX: usize = 16;
+const PINGS_MAX: usize = 16;
 /// The number of members that lies are about.
 const LIED_ABOUT: u8 = 16;
 
 // --- a copy of the membership wire format --------------------------------------------------------
 
-const KNOCK: u8 = 3;
+const DISCOVERY_PING: u8 = 3;
 const ANSWER: u8 = 4;
-const KNOCK_BYTES: usize = 200;
+const DISCOVERY_PING_BYTES: usize = 200;
 
 type Nonce = [u8; 8];
 
 #[derive(Clone, Serialize)]
 struct Identity {
     member: Member,
-    bump: u64,
+    generation: u64,
     stage: Stage,
 }
 
@@ -131,7 +131,7 @@ impl World {
         let under_way = VecDeque::new();
         let mut world = Self { nodes, now, under_way, nonce: [0; 8], heard: Vec::new(), trace: 0 };
         for n in 1..NODES {
-            world.nodes[n].knock(now, member(0).gossip);
+            world.nodes[n].discover(now, member(0).gossip);
             world.drain(n);
         }
         world
@@ -142,10 +142,10 @@ impl World {
         while let Some(found) = self.nodes[n].poll_found() {
             assert!(found.member.check().is_ok(), "{found:?}");
         }
-        let (mut knocks, mut others) = (0, 0);
+        let (mut pings, mut others) = (0, 0);
         while let Some((to, bytes)) = self.nodes[n].poll_output() {
-            if let [KNOCK, rest @ ..] = &*bytes {
-                knocks += 1;
+            if let [DISCOVERY_PING, rest @ ..] = &*bytes {
+                pings += 1;
                 if n == 0 {
                     self.nonce = *rest.first_chunk().expect("a nonce");
                 }
@@ -154,7 +154,7 @@ impl World {
             }
             self.send(n, to, bytes);
         }
-        (knocks, others)
+        (pings, others)
     }
 
     fn send(&mut self, from: usize, to: SocketAddr, bytes: Vec<u8>) {
@@ -192,8 +192,8 @@ impl World {
             Ok(None) | Err(_) => {}
         }
         assert!(self.nodes[to].incarnation() >= before, "an incarnation never falls");
-        let (knocks, others) = self.drain(to);
-        assert!(knocks <= KNOCKS_MAX, "{knocks} knocks for one datagram");
+        let (pings, others) = self.drain(to);
+        assert!(pings <= PINGS_MAX, "{pings} knocks for one datagram");
         assert!(others <= ANSWERS_MAX, "{others} datagrams for one");
     }
 
@@ -258,7 +258,7 @@ fn who(script: &mut Script<'_>, world: &World) -> Identity {
     let mut member = member(u16::from(number % LIED_ABOUT));
     let current =
         world.nodes.get(usize::from(number % LIED_ABOUT)).map_or(100, Membership::incarnation);
-    let bump = match script.byte() % 8 {
+    let generation = match script.byte() % 8 {
         0 => 0,
         1..=3 => current,
         4 => current.saturating_add(1),
@@ -276,7 +276,7 @@ fn who(script: &mut Script<'_>, world: &World) -> Identity {
         _ => {}
     }
     let stage = script.pick(&[Stage::Serving, Stage::Syncing, Stage::Leaving]);
-    Identity { member, bump, stage }
+    Identity { member, generation, stage }
 }
 
 fn world_address(script: &mut Script<'_>) -> SocketAddr {
@@ -293,7 +293,7 @@ fn lie(script: &mut Script<'_>, world: &World) -> Vec<u8> {
     let dst = match script.byte() {
         0..200 => Identity {
             member: member(0),
-            bump: world.nodes[0].incarnation(),
+            generation: world.nodes[0].incarnation(),
             stage: Stage::Serving,
         },
         _ => who(script, world),
@@ -323,15 +323,23 @@ fn lie(script: &mut Script<'_>, world: &World) -> Vec<u8> {
 }
 
 /// Sends a knock of about the right size, answers the latest knock, or replaces the connections.
-fn knock_or_connect(script: &mut Script<'_>, world: &mut World) {
+fn ping_or_connect(script: &mut Script<'_>, world: &mut World) {
     match script.byte() % 3 {
         0 => {
-            let mut knock = vec![KNOCK, script.byte()];
-            knock.resize(script.pick(&[KNOCK_BYTES, KNOCK_BYTES - 1, KNOCK_BYTES + 1, 9]), 0);
-            world.attack(&knock);
+            let mut ping = vec![DISCOVERY_PING, script.byte()];
+            ping.resize(
+                script.pick(&[
+                    DISCOVERY_PING_BYTES,
+                    DISCOVERY_PING_BYTES - 1,
+                    DISCOVERY_PING_BYTES + 1,
+                    9,
+                ]),
+                0,
+            );
+            world.attack(&ping);
         }
         1 => {
-            world.nodes[0].knock(world.now, member(script.byte().into()).gossip);
+            world.nodes[0].discover(world.now, member(script.byte().into()).gossip);
             world.drain(0);
             let member = who(script, world).member;
             let answer = encoded(&(ANSWER, world.nonce, member));
@@ -359,20 +367,20 @@ fn crowd(script: &mut Script<'_>, world: &mut World) {
     for packet in 0..u64::from(packets) {
         let stranger = |n: u64| {
             let number = u16::try_from(first + packet * 8 + n).expect("below 2^16");
-            Identity { member: member(number), bump: 1, stage: Stage::Serving }
+            Identity { member: member(number), generation: 1, stage: Stage::Serving }
         };
         let update =
             |n| Update { identity: stranger(n), incarnation: 0, state: MemberState::Alive };
         let header = Header {
             src: Identity {
                 member: member(1),
-                bump: world.nodes[1].incarnation(),
+                generation: world.nodes[1].incarnation(),
                 stage: Stage::Serving,
             },
             src_incarnation: 0,
             dst: Identity {
                 member: member(0),
-                bump: world.nodes[0].incarnation(),
+                generation: world.nodes[0].incarnation(),
                 stage: Stage::Serving,
             },
             message: Message::Gossip,
@@ -420,7 +428,7 @@ fn play(data: &[u8]) -> u64 {
                 world.attack(bytes);
             }
             5 if script.byte() >= 240 => crowd(&mut script, &mut world),
-            7 => knock_or_connect(&mut script, &mut world),
+            7 => ping_or_connect(&mut script, &mut world),
             _ => {
                 let bytes = lie(&mut script, &world);
                 world.attack(&bytes);
@@ -446,8 +454,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let after = |pen: Pen| pen.byte(1).byte(0).byte(250).byte(1).done();
     let kind = |kind| after(from_1(met()).byte(kind).byte(3).byte(0));
     let about = |kind| after(from_1(met()).byte(kind).byte(3).byte(2).byte(1).byte(0).byte(0));
-    let news = |bump: u8, state| {
-        let update = from_1(met()).byte(8).byte(0).byte(1).byte(0).byte(bump).byte(0);
+    let news = |generation: u8, state| {
+        let update = from_1(met()).byte(8).byte(0).byte(1).byte(0).byte(generation).byte(0);
         after(update.number(2, 1).byte(state))
     };
     let mut seeds: Vec<_> = [0, 1, 6, 7, 8].map(kind).into();
@@ -455,8 +463,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     seeds.extend([news(1, 1), news(1, 2), news(4, 2), news(5, 0)]);
     seeds.push(after(from_1(met()).byte(9).byte(0).number(8, 5000).byte(0)));
     // A knock and its replay, an answer from a stranger, and a connection and its loss.
-    let knock = |pen: Pen| pen.byte(7).byte(0).byte(5).byte(0);
-    seeds.push(after(knock(knock(met()))));
+    let ping = |pen: Pen| pen.byte(7).byte(0).byte(5).byte(0);
+    seeds.push(after(ping(ping(met()))));
     seeds.push(after(met().byte(7).byte(1).byte(9).byte(9).byte(1).byte(0).byte(0)));
     let connected = met().byte(7).byte(2).byte(1).byte(1).byte(1).byte(0).byte(0);
     seeds.push(after(connected.byte(0).byte(250).byte(7).byte(2).byte(0)));

@@ -635,7 +635,7 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let mut third = place.start().await;
     let mut buffer = [0; 2048];
     let receiving = middle.recv_from(&mut buffer);
-    let (length, knocker) = tokio::time::timeout(SOON, receiving).await.expect("a knock").unwrap();
+    let (length, pinger) = tokio::time::timeout(SOON, receiving).await.expect("a knock").unwrap();
     let sealed = &buffer[..length];
     let to: SocketAddr = node.gossip.expect("clustered");
     let before = node.client.metric("kvs_gossip_dropped_total", &[]).await;
@@ -665,7 +665,7 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     assert!(victim.try_recv(&mut [0; 2048]).is_err(), "a replay was answered");
     assert!(node.member(&third.id).await.is_none(), "a knock makes nobody a member");
     // The answer lets the new node join, wherever it comes from.
-    victim.send_to(&answer[..answered], knocker).await.expect("sent");
+    victim.send_to(&answer[..answered], pinger).await.expect("sent");
     node.shows(&third.id, "alive").await;
     crate::support::cluster::converged(&[node, &cluster.nodes[1], &third], SOON).await;
     third.stop().await;

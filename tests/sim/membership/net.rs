@@ -329,7 +329,7 @@ impl Net {
             Event::Seeds { life, .. } if life != node.life => return,
             Event::Seeds { life, .. } => {
                 for seed in node.due_seeds() {
-                    node.machine.knock(at, address(seed));
+                    node.machine.discover(at, address(seed));
                 }
                 node.ticks += 1;
                 self.schedule(now + PERIOD, Event::Seeds { port, life });

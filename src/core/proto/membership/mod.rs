@@ -1,14 +1,14 @@
 //! Failure detection using SWIM with suspicion, as a deterministic state machine around foca.
 //!
-//! foca is given the node id as a member's address, and the identity with the highest `bump` wins.
+//! foca is given the node id as a member's address, and the identity with the highest `generation` wins.
 //! A node that restarts or moves therefore replaces its old entry immediately. A new node at an old
 //! address is a separate member.
 //!
 //! foca probes every member. Its verdict has one exception: a member that is heard on its connection
 //! is shown as alive, because a busy link can delay probes for longer than foca waits.
 
+mod discovery;
 mod effects;
-mod knock;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,10 +20,11 @@ use foca::{Foca, NoCustomBroadcast, PeriodicParams};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
+use self::discovery::Discovery;
 use self::effects::Effects;
-use self::knock::Knocks;
 use self::wire::{
-    Codec, Datagram, DatagramHeader, KnockAnswer, MemberIdentity, Message, Stage, Update, from_foca,
+    Codec, Datagram, DatagramHeader, DiscoveryAnswer, MemberIdentity, Message, Stage, Update,
+    from_foca,
 };
 pub use self::wire::{DATAGRAM_BYTES_MAX, MembershipError};
 use crate::model::member::{Connected, Found};
@@ -40,8 +41,8 @@ pub const MEMBERS_MAX: usize = 1024;
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// The number of probe periods between routine knocks at members. A node that is alone and has
 /// seeds mostly knocks at those.
-const KNOCK_EVERY: u64 = 2;
-const KNOCK_ALONE_EVERY: u64 = 10;
+const DISCOVER_EVERY: u64 = 2;
+const DISCOVER_ALONE_EVERY: u64 = 10;
 /// A member that others vouch for is dialed anyway after this many unanswered knocks.
 const UNANSWERED_MAX: u32 = 2;
 
@@ -70,10 +71,10 @@ pub struct Membership {
     connected: Connected,
     /// This node as it was configured. See [`Self::heard_at`].
     configured: Member,
-    knocks: Knocks,
+    discovery: Discovery,
     found: VecDeque<Found>,
-    /// The period in which [`Self::knock`] was last called.
-    seed_knocked: Option<u64>,
+    /// The period in which [`Self::discover`] was last called.
+    seed_pinged: Option<u64>,
     /// The round-robin cursor for [`Self::learn`].
     asked: Option<NodeId>,
     /// Probe periods since startup.
@@ -108,7 +109,7 @@ impl Membership {
         mut rng: StdRng,
     ) -> Result<Self, MembershipError> {
         let identity =
-            MemberIdentity { member: me.clone(), bump: incarnation, stage: Stage::Serving };
+            MemberIdentity { member: me.clone(), generation: incarnation, stage: Stage::Serving };
         identity.check()?;
         let config = foca_config(probe_period);
         let mut effects = Effects::default();
@@ -118,7 +119,7 @@ impl Membership {
             effects.meet(member);
         }
         Ok(Self {
-            knocks: Knocks::new(probe_period, StdRng::from_rng(&mut rng)),
+            discovery: Discovery::new(probe_period, StdRng::from_rng(&mut rng)),
             foca: Foca::new(identity, config.clone(), rng, Codec),
             config,
             effects,
@@ -128,7 +129,7 @@ impl Membership {
             connected: Connected::new(),
             configured: me,
             found: VecDeque::new(),
-            seed_knocked: None,
+            seed_pinged: None,
             asked: None,
             periods: 0,
             active: 0,
@@ -175,26 +176,26 @@ impl Membership {
         }
         self.effects.now = now;
         let result = match wire::decode_any(bytes)? {
-            Datagram::Knock(nonce) if self.knocks.admit(nonce) => {
-                let answer = KnockAnswer { nonce, member: self.configured.clone() };
+            Datagram::DiscoveryPing(nonce) if self.discovery.admit(nonce) => {
+                let answer = DiscoveryAnswer { nonce, member: self.configured.clone() };
                 return wire::encode_answer(&answer).map(Some);
             }
-            Datagram::Knock(_) => Ok(()),
+            Datagram::DiscoveryPing(_) => Ok(()),
             Datagram::Answer(answer) => self.handle_answer(answer),
             Datagram::Swim(header, updates) => self.handle_swim(*header, updates, bytes),
         };
-        if self.effects.known.len() != self.knocks.members() {
+        if self.effects.known.len() != self.discovery.members() {
             self.search(0);
         }
         self.flush();
         result.map(|()| None)
     }
 
-    fn handle_answer(&mut self, answer: KnockAnswer) -> Result<(), MembershipError> {
-        let KnockAnswer { nonce, member } = answer;
-        let Some((at, knocked)) = self.knocks.close(nonce, member.id) else { return Ok(()) };
+    fn handle_answer(&mut self, answer: DiscoveryAnswer) -> Result<(), MembershipError> {
+        let DiscoveryAnswer { nonce, member } = answer;
+        let Some((at, pinged)) = self.discovery.close(nonce, member.id) else { return Ok(()) };
         let now = self.effects.now;
-        let round_trip = now.saturating_sub(knocked);
+        let round_trip = now.saturating_sub(pinged);
         let me = &self.configured;
         if member.id == me.id && member != *me {
             return Err(MembershipError::SameId(at));
@@ -215,7 +216,7 @@ impl Membership {
     /// has missed a rotation, and a connection will bring it the new key.
     pub fn handle_locked_out(&mut self, at: SocketAddr) {
         // Anyone can forge this reply.
-        if !self.knocks.awaits(at) {
+        if !self.discovery.awaits(at) {
             return;
         }
         let members = self.others().into_values().map(|(member, _)| member);
@@ -244,7 +245,7 @@ impl Membership {
         let refuted = |update: &Update| {
             update.id() == me
                 && update.state() == foca::State::Suspect
-                && (me.bump, update.incarnation()) < self.announced
+                && (me.generation, update.incarnation()) < self.announced
         };
         match header.message {
             Message::Announce if header.dst.is_anyone() => {
@@ -274,10 +275,10 @@ impl Membership {
         bytes: &[u8],
     ) -> Result<(), MembershipError> {
         let me = self.foca.identity();
-        if known <= me.bump {
+        if known <= me.generation {
             return Ok(self.foca.handle_data(bytes, &mut self.effects)?);
         }
-        let renewed = MemberIdentity { bump: known.saturating_add(1), ..me.clone() };
+        let renewed = MemberIdentity { generation: known.saturating_add(1), ..me.clone() };
         self.foca.change_identity(renewed, &mut self.effects)?;
         self.effects.connected = false;
         self.foca.announce(MemberIdentity::anyone_at(from), &mut self.effects)?;
@@ -331,15 +332,15 @@ impl Membership {
 
     /// Asks who is at the seed address `to`. An answer shows up in [`Self::poll_found`], even if
     /// it comes from this node.
-    pub fn knock(&mut self, now: Duration, to: SocketAddr) {
-        self.seed_knocked = Some(self.periods);
-        self.send_knock(now, to);
+    pub fn discover(&mut self, now: Duration, to: SocketAddr) {
+        self.seed_pinged = Some(self.periods);
+        self.send_discovery_ping(now, to);
     }
 
-    fn send_knock(&mut self, now: Duration, to: SocketAddr) {
+    fn send_discovery_ping(&mut self, now: Duration, to: SocketAddr) {
         if !self.left {
-            let nonce = self.knocks.open(now, to);
-            self.outputs.push_back((to, wire::encode_knock(nonce)));
+            let nonce = self.discovery.open(now, to);
+            self.outputs.push_back((to, wire::encode_discovery_ping(nonce)));
         }
     }
 
@@ -392,7 +393,8 @@ impl Membership {
     }
 
     fn renew(&mut self, member: Member, stage: Stage) {
-        let next = MemberIdentity { member, stage, bump: self.incarnation().saturating_add(1) };
+        let next =
+            MemberIdentity { member, stage, generation: self.incarnation().saturating_add(1) };
         // This cannot fail, because valid identities always fit in a datagram.
         let _ = self.foca.change_identity(next, &mut self.effects);
         self.effects.connected = false;
@@ -426,8 +428,9 @@ impl Membership {
             return;
         };
         let held = self.foca.iter_membership_state().find(|held| held.id().member.id == id);
-        let bump = held.map_or(0, |held| held.id().bump.saturating_add(1)).max(incarnation);
-        let update = Update::down(MemberIdentity { member, bump, stage: Stage::Retired });
+        let generation =
+            held.map_or(0, |held| held.id().generation.saturating_add(1)).max(incarnation);
+        let update = Update::down(MemberIdentity { member, generation, stage: Stage::Retired });
         self.effects.now = now;
         // This cannot fail, because valid identities always fit in a datagram.
         let _ = self.foca.apply_many(std::iter::once(update), true, &mut self.effects);
@@ -481,7 +484,7 @@ impl Membership {
     /// Returns the current incarnation, which increases whenever the node renews its identity.
     #[must_use]
     pub fn incarnation(&self) -> u64 {
-        self.foca.identity().bump
+        self.foca.identity().generation
     }
 
     /// Returns `true` if no other member is alive or suspect.
@@ -582,7 +585,7 @@ impl Membership {
     /// Corrects an outgoing datagram, or returns `None` to suppress it.
     fn checked(&mut self, to: &MemberIdentity, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let Ok(header) = wire::decode_header(&mut bytes.as_slice()) else { return Some(bytes) };
-        self.announced = (header.src.bump, header.src_incarnation);
+        self.announced = (header.src.generation, header.src_incarnation);
         match header.message {
             _ if to.member.gossip.ip().is_unspecified() => None,
             Message::TurnUndead { .. } => self.undead(to, header),
@@ -601,7 +604,7 @@ impl Membership {
         }
         let mut held = self.foca.iter_membership_state().map(foca::Member::id);
         let same = held.find(|identity| identity.member.id == to.member.id);
-        let known = same.map_or(to.bump, |identity| identity.bump);
+        let known = same.map_or(to.generation, |identity| identity.generation);
         let mut completed = Vec::new();
         let header = DatagramHeader { message: Message::TurnUndead { known }, ..header };
         wire::encode_header(&header, &mut completed).ok().map(|()| completed)
@@ -631,7 +634,7 @@ impl Membership {
         let now = self.effects.now;
         self.periods += 1;
         self.reach_at = now.saturating_add(self.probe_period);
-        self.knocks.begin_period(now);
+        self.discovery.begin_period(now);
         self.revive();
         let active = self.foca.num_members();
         if active > self.active {
@@ -646,8 +649,10 @@ impl Membership {
                 return self.search(LEARN_FROM);
             }
         }
-        let has_seeds = self.seed_knocked.is_some_and(|at| self.periods - at <= KNOCK_ALONE_EVERY);
-        let every = if has_seeds && self.is_alone() { KNOCK_ALONE_EVERY } else { KNOCK_EVERY };
+        let has_seeds =
+            self.seed_pinged.is_some_and(|at| self.periods - at <= DISCOVER_ALONE_EVERY);
+        let every =
+            if has_seeds && self.is_alone() { DISCOVER_ALONE_EVERY } else { DISCOVER_EVERY };
         self.search(usize::from(self.periods.is_multiple_of(every)));
     }
 
@@ -681,7 +686,7 @@ impl Membership {
         let now = self.effects.now;
         let listed = |(id, (_, state)): (NodeId, (_, _))| (id, state, self.is_connected_to(id));
         let listed: Vec<_> = self.others().into_iter().map(listed).collect();
-        let chosen = self.knocks.choose(now, &listed, routine);
+        let chosen = self.discovery.choose(now, &listed, routine);
         if chosen.is_empty() {
             return;
         }
@@ -695,7 +700,7 @@ impl Membership {
             if at.ip().is_unspecified() {
                 continue;
             }
-            self.send_knock(now, at);
+            self.send_discovery_ping(now, at);
             if state == MemberState::Alive && unanswered >= UNANSWERED_MAX {
                 self.found.push_back(Found { member, at, round_trip: None });
             }

@@ -17,15 +17,15 @@ use crate::model::{Invalid, Member, MemberState, NodeId, Timestamp};
 /// IPv6 MTU (RFC 8200, section 5) minus the IPv6 and UDP headers.
 pub const DATAGRAM_BYTES_MAX: usize = 1187;
 
-/// The first byte of a datagram: a SWIM message, a [knock](super::knock) or its answer.
+/// The first byte of a datagram: a SWIM message, a [knock](super::discovery) or its answer.
 const FORMAT: u8 = 2;
-const KNOCK: u8 = 3;
+const DISCOVERY_PING: u8 = 3;
 const ANSWER: u8 = 4;
 /// A knock is padded to the size of the largest answer.
-const KNOCK_BYTES: usize = 200;
+const DISCOVERY_PING_BYTES: usize = 200;
 const UNDECODABLE: MembershipError = MembershipError::Malformed("truncated or undecodable");
 
-/// A node's self-reported stage. Changing it increments `bump`. The variant order is part of the
+/// A node's self-reported stage. Changing it increments `generation`. The variant order is part of the
 /// wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Stage {
@@ -38,11 +38,11 @@ pub(super) enum Stage {
     Retired,
 }
 
-/// One run of a node. For a given id, the identity with the higher `bump` is newer.
+/// One run of a node. For a given id, the identity with the higher `generation` is newer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MemberIdentity {
     pub(super) member: Member,
-    pub(super) bump: u64,
+    pub(super) generation: u64,
     pub(super) stage: Stage,
 }
 
@@ -80,26 +80,26 @@ pub(super) type Nonce = [u8; 8];
 
 /// Tells a node that knocked who is here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct KnockAnswer {
+pub(super) struct DiscoveryAnswer {
     pub(super) nonce: Nonce,
     pub(super) member: Member,
 }
 
 pub(super) enum Datagram {
     Swim(Box<DatagramHeader>, Vec<Update>),
-    Knock(Nonce),
-    Answer(KnockAnswer),
+    DiscoveryPing(Nonce),
+    Answer(DiscoveryAnswer),
 }
 
 /// Decodes and checks a datagram of any kind.
 pub(super) fn decode_any(bytes: &[u8]) -> Result<Datagram, MembershipError> {
     match bytes {
-        [KNOCK, rest @ ..] if bytes.len() == KNOCK_BYTES => {
-            Ok(Datagram::Knock(*rest.first_chunk().ok_or(UNDECODABLE)?))
+        [DISCOVERY_PING, rest @ ..] if bytes.len() == DISCOVERY_PING_BYTES => {
+            Ok(Datagram::DiscoveryPing(*rest.first_chunk().ok_or(UNDECODABLE)?))
         }
-        [KNOCK, ..] => Err(UNDECODABLE),
+        [DISCOVERY_PING, ..] => Err(UNDECODABLE),
         [ANSWER, rest @ ..] => {
-            let answer: KnockAnswer = take(&mut { rest })?;
+            let answer: DiscoveryAnswer = take(&mut { rest })?;
             check_member(&answer.member)?;
             Ok(Datagram::Answer(answer))
         }
@@ -107,14 +107,14 @@ pub(super) fn decode_any(bytes: &[u8]) -> Result<Datagram, MembershipError> {
     }
 }
 
-pub(super) fn encode_knock(nonce: Nonce) -> Vec<u8> {
-    let mut bytes = [&[KNOCK][..], &nonce].concat();
-    bytes.resize(KNOCK_BYTES, 0);
+pub(super) fn encode_discovery_ping(nonce: Nonce) -> Vec<u8> {
+    let mut bytes = [&[DISCOVERY_PING][..], &nonce].concat();
+    bytes.resize(DISCOVERY_PING_BYTES, 0);
     bytes
 }
 
-pub(super) fn encode_answer(answer: &KnockAnswer) -> Result<Vec<u8>, MembershipError> {
-    let mut bytes = Vec::new().limit(KNOCK_BYTES);
+pub(super) fn encode_answer(answer: &DiscoveryAnswer) -> Result<Vec<u8>, MembershipError> {
+    let mut bytes = Vec::new().limit(DISCOVERY_PING_BYTES);
     put(&(ANSWER, answer), &mut bytes)?;
     Ok(bytes.into_inner())
 }
@@ -146,7 +146,7 @@ impl MemberIdentity {
             http: address,
             software: String::new(),
         };
-        Self { member, bump: 0, stage: Stage::Serving }
+        Self { member, generation: 0, stage: Stage::Serving }
     }
 
     pub(super) fn is_anyone(&self) -> bool {
@@ -326,7 +326,7 @@ impl foca::Identity for MemberIdentity {
     type Addr = NodeId;
 
     fn renew(&self) -> Option<Self> {
-        Some(Self { bump: self.bump.saturating_add(1), ..self.clone() })
+        Some(Self { generation: self.generation.saturating_add(1), ..self.clone() })
     }
 
     fn addr(&self) -> NodeId {
@@ -337,7 +337,7 @@ impl foca::Identity for MemberIdentity {
     fn win_addr_conflict(&self, other: &Self) -> bool {
         let rank = |identity: &Self| {
             let m = &identity.member;
-            (identity.bump, identity.stage, m.gossip, m.peer, m.http, m.joined_at)
+            (identity.generation, identity.stage, m.gossip, m.peer, m.http, m.joined_at)
         };
         (rank(self), &self.member.name, &self.member.software)
             > (rank(other), &other.member.name, &other.member.software)

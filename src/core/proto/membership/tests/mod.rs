@@ -1,6 +1,6 @@
 //! Tests membership in virtual time over a seeded, lossy network.
 
-mod knocks;
+mod discovery;
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -87,7 +87,7 @@ impl Net {
         for _ in 0..20 {
             for port in 2..=count {
                 if net.nodes[&port].machine.is_alone() {
-                    net.knock(port, 1);
+                    net.discover(port, 1);
                 }
             }
             net.run(1);
@@ -107,10 +107,10 @@ impl Net {
         self.nodes.insert(port, Node { machine, started: self.now, island: 0 });
     }
 
-    fn knock(&mut self, from: u16, to: u16) {
+    fn ping(&mut self, from: u16, to: u16) {
         let now = self.now;
         let node = self.nodes.get_mut(&from).unwrap();
-        node.machine.knock(now.saturating_sub(node.started), address(to));
+        node.machine.discover(now.saturating_sub(node.started), address(to));
         self.drain(from);
     }
 
@@ -221,7 +221,7 @@ fn nodes_join_by_one_seed() {
     let mut net = Net::new(1, 0.0);
     for port in 1..=10 {
         net.start(port.into(), port, &[]);
-        net.knock(port, 1);
+        net.discover(port, 1);
     }
     let took = net.run_until(5, "all nodes see each other", |net| net.all_alive(10));
     assert!(took <= Duration::from_secs(3), "{took:?}");
@@ -247,7 +247,7 @@ fn a_restarted_node_comes_back_quickly_and_shows_once() {
         net.nodes.remove(&2);
         net.run(away);
         net.start(2, 2, &[]);
-        net.knock(2, 1);
+        net.discover(2, 1);
         net.run_until(3, "all see the restarted node", |net| net.all_alive(5));
         for _ in 0..40 {
             net.run(1);
@@ -262,7 +262,7 @@ fn a_node_that_moved_shows_once_under_its_new_address() {
     let mut net = Net::cluster(5, 1, 0.0);
     net.nodes.remove(&2);
     net.start(2, 20, &[]);
-    net.knock(20, 1);
+    net.discover(20, 1);
     net.run_until(3, "all see the moved node", |net| net.all_alive(5));
     net.run(30);
     for port in [1, 3, 4, 5, 20] {
@@ -279,7 +279,7 @@ fn a_restart_with_an_earlier_clock_still_replaces_the_old_identity() {
         net.nodes.remove(&2);
         net.run(away);
         net.start_at(2, 2, &[], 7);
-        net.knock(2, 1);
+        net.discover(2, 1);
         net.run_until(5, "all see the restarted node", |net| net.all_alive(5));
         let incarnation = net.nodes[&2].machine.incarnation();
         assert!(incarnation > EPOCH && incarnation < EPOCH + 1000, "{incarnation}");
@@ -453,7 +453,7 @@ fn the_syncing_state_spreads_without_causing_suspicion() {
     net.drain(4);
     net.run(5);
     net.start(7, 7, &[]);
-    net.knock(7, 1);
+    net.discover(7, 1);
     net.run_until(5, "node 7 knows", |net| {
         net.nodes[&7].machine.syncing() == BTreeSet::from([id(4)])
     });
@@ -471,7 +471,7 @@ fn a_datagram_in_another_format_is_rejected() {
 
 /// A datagram from a stranger to `machine`.
 fn from_stranger(machine: &Membership, message: Message, updates: &[Update]) -> Vec<u8> {
-    let src = MemberIdentity { member: member(9, 9), bump: 1, stage: Stage::Serving };
+    let src = MemberIdentity { member: member(9, 9), generation: 1, stage: Stage::Serving };
     let dst = machine.foca.identity().clone();
     let mut bytes = Vec::new();
     let header = DatagramHeader { src, src_incarnation: 0, dst, message };
@@ -529,7 +529,7 @@ fn a_renewed_node_keeps_probing_without_responses() {
 fn two_processes_with_one_id_are_noticed_and_do_not_flood() {
     let mut net = Net::cluster(3, 9, 0.0);
     net.start(2, 20, &[]);
-    net.knock(20, 1);
+    net.discover(20, 1);
     let before = net.sent;
     let mut noticed = false;
     for _ in 0..60 {
@@ -558,7 +558,8 @@ fn large(id: u128) -> Member {
 
 #[test]
 fn the_longest_names_fit_and_longer_ones_are_rejected() {
-    let identity = |id| MemberIdentity { member: large(id), bump: u64::MAX, stage: Stage::Serving };
+    let identity =
+        |id| MemberIdentity { member: large(id), generation: u64::MAX, stage: Stage::Serving };
     let message = Message::PingReq(identity(3), 255);
     let header = DatagramHeader { src: identity(1), src_incarnation: 9, dst: identity(2), message };
     let mut bytes = Vec::new();
@@ -587,8 +588,8 @@ fn the_longest_names_fit_and_longer_ones_are_rejected() {
 
 #[test]
 fn the_bytes_are_golden() {
-    let src = MemberIdentity { member: member(1, 1), bump: 5, stage: Stage::Serving };
-    let dst = MemberIdentity { member: member(2, 2), bump: 300, stage: Stage::Serving };
+    let src = MemberIdentity { member: member(1, 1), generation: 5, stage: Stage::Serving };
+    let dst = MemberIdentity { member: member(2, 2), generation: 300, stage: Stage::Serving };
     let header =
         DatagramHeader { src, src_incarnation: 1, dst, message: Message::TurnUndead { known: 7 } };
     let mut bytes = Vec::new();
@@ -599,7 +600,7 @@ fn the_bytes_are_golden() {
          03000a000001fbd10705302e312e3005000100000000000000000000000000000002026e32fd00401e18240a\
          060000000a00000102000a000001fbea03000a000001fbd20705302e312e30fb2c01000907"
     );
-    let identity = MemberIdentity { member: large(3), bump: 1, stage: Stage::Serving };
+    let identity = MemberIdentity { member: large(3), generation: 1, stage: Stage::Serving };
     let mut bytes = Vec::new();
     let update = Update::new(identity, 2, foca::State::Suspect);
     wire::encode_update(&update, &mut bytes).unwrap();
@@ -622,7 +623,7 @@ fn members_beyond_the_limit_are_rejected_and_known_ones_are_not() {
     let rng = StdRng::seed_from_u64(1);
     let mut machine = Membership::new(member(1, 1), 1, PERIOD, &[], rng).unwrap();
     let mut announce = |of: u128| {
-        let src = MemberIdentity { member: member(of, 2), bump: 1, stage: Stage::Serving };
+        let src = MemberIdentity { member: member(of, 2), generation: 1, stage: Stage::Serving };
         let dst = MemberIdentity::anyone_at(address(1));
         let header = DatagramHeader { src, src_incarnation: 0, dst, message: Message::Announce };
         let mut bytes = Vec::new();

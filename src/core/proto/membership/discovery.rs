@@ -20,7 +20,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(30);
 /// How many answered knocks are remembered.
 const ANSWERED_MAX: usize = 1024;
 /// The number of prompt knocks at a new member, and at one whose connection was lost.
-const EAGER_KNOCKS: u8 = 2;
+const EAGER_PINGS: u8 = 2;
 /// The limit on prompt knocks per probe period.
 const EAGER_MAX: usize = 16;
 /// The pause between knocks at a missing member is its absence divided by this, up to
@@ -32,7 +32,7 @@ const MISSING_PAUSE_MAX: Duration = Duration::from_secs(20);
 struct MemberSearch {
     /// When the member was first listed or last connected.
     since: Duration,
-    knocked_at: Option<Duration>,
+    pinged_at: Option<Duration>,
     /// How many prompt knocks are left.
     eager: u8,
     /// The number of knocks since the last answer.
@@ -45,14 +45,14 @@ impl MemberSearch {
     fn is_due(&self, now: Duration) -> bool {
         let absence = now.saturating_sub(self.since);
         let pause = (absence / ABSENCE_PER_PAUSE).min(MISSING_PAUSE_MAX);
-        self.knocked_at.is_none_or(|at| at + pause <= now)
+        self.pinged_at.is_none_or(|at| at + pause <= now)
     }
 }
 
-/// A member as [`Knocks::choose`] needs it, and whether it is connected.
-pub(super) type KnockCandidate = (NodeId, MemberState, bool);
+/// A member as [`Discovery::choose`] needs it, and whether it is connected.
+pub(super) type PingCandidate = (NodeId, MemberState, bool);
 
-pub(super) struct Knocks {
+pub(super) struct Discovery {
     searches: BTreeMap<NodeId, MemberSearch>,
     /// Where and when each unanswered knock was sent.
     open: BTreeMap<Nonce, (SocketAddr, Duration)>,
@@ -63,7 +63,7 @@ pub(super) struct Knocks {
     rng: StdRng,
 }
 
-impl Knocks {
+impl Discovery {
     pub(super) fn new(period: Duration, rng: StdRng) -> Self {
         Self {
             searches: BTreeMap::new(),
@@ -90,17 +90,17 @@ impl Knocks {
     pub(super) fn choose(
         &mut self,
         now: Duration,
-        members: &[KnockCandidate],
+        members: &[PingCandidate],
         routine: usize,
     ) -> Vec<(NodeId, u32)> {
         self.follow(now, members);
         let unconnected = self.searches.iter_mut().filter(|(_, it)| !it.is_connected);
         let mut waiting: Vec<_> = unconnected.collect();
-        waiting.sort_by_key(|(_, search)| search.knocked_at);
+        waiting.sort_by_key(|(_, search)| search.pinged_at);
         let mut routine = routine;
         let mut chosen = Vec::new();
         for (id, search) in waiting {
-            let has_paused = search.knocked_at.is_none_or(|at| at + self.period / 2 <= now);
+            let has_paused = search.pinged_at.is_none_or(|at| at + self.period / 2 <= now);
             if search.eager > 0 && self.eager_left > 0 && has_paused {
                 search.eager -= 1;
                 self.eager_left -= 1;
@@ -110,20 +110,20 @@ impl Knocks {
                 continue;
             }
             chosen.push((*id, search.unanswered));
-            search.knocked_at = Some(now);
+            search.pinged_at = Some(now);
             search.unanswered = search.unanswered.saturating_add(1);
         }
         chosen
     }
 
     /// Keeps one search per member.
-    fn follow(&mut self, now: Duration, members: &[KnockCandidate]) {
+    fn follow(&mut self, now: Duration, members: &[PingCandidate]) {
         let mut before = std::mem::take(&mut self.searches);
         for &(id, state, is_connected) in members {
             let mut search = before.remove(&id).unwrap_or(MemberSearch {
                 since: now,
-                knocked_at: None,
-                eager: EAGER_KNOCKS,
+                pinged_at: None,
+                eager: EAGER_PINGS,
                 unanswered: 0,
                 is_connected,
                 is_up: false,
@@ -131,11 +131,11 @@ impl Knocks {
             if search.is_connected {
                 search.since = now;
                 search.unanswered = 0;
-                search.eager = if state == MemberState::Stopped { 0 } else { EAGER_KNOCKS };
+                search.eager = if state == MemberState::Stopped { 0 } else { EAGER_PINGS };
             } else if !search.is_up && state.is_up() {
                 // Gossip has found it again, so the outage may be over for this node too.
                 search.since = now;
-                search.eager = EAGER_KNOCKS;
+                search.eager = EAGER_PINGS;
             }
             search.is_connected = is_connected;
             search.is_up = state.is_up();
@@ -153,11 +153,11 @@ impl Knocks {
     /// Returns where and when the knock that `id` has answered was sent, or `None` if the answer is
     /// stale or replayed.
     pub(super) fn close(&mut self, nonce: Nonce, id: NodeId) -> Option<(SocketAddr, Duration)> {
-        let knock = self.open.remove(&nonce)?;
+        let ping = self.open.remove(&nonce)?;
         if let Some(search) = self.searches.get_mut(&id) {
             search.unanswered = 0;
         }
-        Some(knock)
+        Some(ping)
     }
 
     /// Returns whether a knock at `address` is still unanswered.

@@ -7,47 +7,47 @@ fn machine(me: Member) -> Membership {
 }
 
 /// Returns the datagram with which `machine` knocks at `to`.
-fn knock(machine: &mut Membership, to: SocketAddr) -> Vec<u8> {
-    machine.knock(Duration::ZERO, to);
+fn ping(machine: &mut Membership, to: SocketAddr) -> Vec<u8> {
+    machine.discover(Duration::ZERO, to);
     let (destination, bytes) = machine.poll_output().unwrap();
     assert_eq!(destination, to);
     bytes
 }
 
-fn answer(machine: &mut Membership, knock: &[u8]) -> Vec<u8> {
-    machine.handle_datagram(Duration::ZERO, knock).unwrap().expect("an answer")
+fn answer(machine: &mut Membership, ping: &[u8]) -> Vec<u8> {
+    machine.handle_datagram(Duration::ZERO, ping).unwrap().expect("an answer")
 }
 
 #[test]
-fn the_largest_response_is_as_large_as_a_knock() {
+fn the_largest_response_is_as_large_as_a_ping() {
     let largest = Member { started_at: Timestamp::MAX, ..large(2) };
     let mut asking = lone();
-    let knock = knock(&mut asking, largest.gossip);
-    let answer = answer(&mut machine(largest.clone()), &knock);
-    assert_eq!(answer.len(), knock.len());
+    let ping = ping(&mut asking, largest.gossip);
+    let answer = answer(&mut machine(largest.clone()), &ping);
+    assert_eq!(answer.len(), ping.len());
     asking.handle_datagram(PERIOD, &answer).unwrap();
     let found = Found { at: largest.gossip, member: largest, round_trip: Some(PERIOD) };
     assert_eq!(asking.poll_found(), Some(found));
 }
 
 #[test]
-fn the_bytes_of_a_knock_and_its_response_are_golden() {
-    let knock = wire::encode_knock([9; 8]);
-    assert_eq!(hex(&knock), format!("03{}{}", "09".repeat(8), "00".repeat(191)));
+fn the_bytes_of_a_ping_and_its_response_are_golden() {
+    let ping = wire::encode_discovery_ping([9; 8]);
+    assert_eq!(hex(&ping), format!("03{}{}", "09".repeat(8), "00".repeat(191)));
     assert_eq!(
-        hex(&answer(&mut lone(), &knock)),
+        hex(&answer(&mut lone(), &ping)),
         "04090909090909090900000000000000000000000000000001026e31fd00401e18240a060000000a00000101\
          000a000001fbe903000a000001fbd10705302e312e30"
     );
 }
 
 #[test]
-fn a_knock_is_answered_once_and_only_if_it_is_padded() {
-    let knock = knock(&mut lone(), address(2));
+fn a_ping_is_answered_once_and_only_if_it_is_padded() {
+    let ping = ping(&mut lone(), address(2));
     let mut asked = machine(member(2, 2));
-    assert!(asked.handle_datagram(Duration::ZERO, &knock[..knock.len() - 1]).is_err());
-    answer(&mut asked, &knock);
-    assert_eq!(asked.handle_datagram(Duration::ZERO, &knock), Ok(None));
+    assert!(asked.handle_datagram(Duration::ZERO, &ping[..ping.len() - 1]).is_err());
+    answer(&mut asked, &ping);
+    assert_eq!(asked.handle_datagram(Duration::ZERO, &ping), Ok(None));
     assert_eq!((asked.poll_output(), asked.poll_found()), (None, None));
     assert_eq!(asked.members().len(), 1, "a knock introduces nobody");
 }
@@ -62,10 +62,10 @@ fn an_unsolicited_late_or_replayed_response_is_ignored() {
     };
     let mut asking = lone();
     let mut asked = machine(member(2, 2));
-    let [first, late] = [(); 2].map(|()| answer(&mut asked, &knock(&mut asking, address(2))));
+    let [first, late] = [(); 2].map(|()| answer(&mut asked, &ping(&mut asking, address(2))));
 
     let mut bystander = machine(member(3, 3));
-    knock(&mut bystander, address(2));
+    ping(&mut bystander, address(2));
     assert_ignored(&mut bystander, Duration::ZERO, &first);
 
     asking.handle_datagram(Duration::ZERO, &first).unwrap();
@@ -86,7 +86,7 @@ fn a_member_is_dialed_at_the_ip_address_where_it_answered() {
         let [gossip, peer, http] = [2, 3, 4].map(|port| SocketAddr::from((advertised, port)));
         let mut asked = machine(Member { gossip, peer, http, ..member(2, 2) });
         let mut asking = lone();
-        let answer = answer(&mut asked, &knock(&mut asking, at));
+        let answer = answer(&mut asked, &ping(&mut asking, at));
         asking.handle_datagram(Duration::ZERO, &answer).unwrap();
         assert_eq!(asking.poll_found().unwrap().member.peer, SocketAddr::new(at.ip(), 3));
     }

@@ -12,13 +12,13 @@ use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
 /// A member that is not expected back stays listed for this long, so that its last state is saved.
 const LAST_LISTING: Duration = Duration::from_secs(1);
 
-pub(super) struct Attendance {
+pub(super) struct MemberTracker {
     rows: BTreeMap<NodeId, KnownMember>,
     /// The monotonic time of the latest update.
     updated: Duration,
 }
 
-impl Attendance {
+impl MemberTracker {
     /// Restores the absences saved by the previous run.
     pub(super) fn new(known: &[KnownMember]) -> Self {
         let away = known.iter().filter(|row| !row.state.is_up());
@@ -104,7 +104,7 @@ mod tests {
     /// Updates a single member. Returns its state and date, or `None` once it is forgotten after
     /// 100 s.
     fn step(
-        attendance: &mut Attendance,
+        tracker: &mut MemberTracker,
         state: MemberState,
         seconds: u64,
         wall: u64,
@@ -112,32 +112,32 @@ mod tests {
         let member = crate::gossip::tests::member(2, ([10, 0, 0, 2], 1).into());
         let id = member.id;
         let now = Duration::from_secs(seconds);
-        attendance.update(vec![(member, state)], now, Timestamp::saturating(wall));
-        let forgotten = attendance.forget(Duration::from_secs(100), |_| false);
-        assert_eq!(forgotten.len() + attendance.known().len(), 1);
-        attendance.members().pop().map(|(_, state)| (state, attendance.since()[&id].micros()))
+        tracker.update(vec![(member, state)], now, Timestamp::saturating(wall));
+        let forgotten = tracker.forget(Duration::from_secs(100), |_| false);
+        assert_eq!(forgotten.len() + tracker.known().len(), 1);
+        tracker.members().pop().map(|(_, state)| (state, tracker.since()[&id].micros()))
     }
 
     #[test]
     fn only_an_unbroken_absence_counts_whatever_the_wall_clock_shows() {
-        let attendance = &mut Attendance::new(&[]);
-        assert_eq!(step(attendance, Alive, 0, 1), Some((Alive, 1)));
-        assert_eq!(step(attendance, Alive, 500, 2), Some((Alive, 1)));
-        assert_eq!(step(attendance, Down, 1000, 3), Some((Down, 3)));
-        assert_eq!(step(attendance, Down, 1099, u64::MAX), Some((Down, 3)));
-        assert_eq!(step(attendance, Alive, 1100, 4), Some((Alive, 4)));
-        assert_eq!(step(attendance, Down, 1101, 5), Some((Down, 5)));
-        assert_eq!(step(attendance, Down, 1200, 6), Some((Down, 5)));
-        assert_eq!(step(attendance, Down, 1202, 0), None);
+        let tracker = &mut MemberTracker::new(&[]);
+        assert_eq!(step(tracker, Alive, 0, 1), Some((Alive, 1)));
+        assert_eq!(step(tracker, Alive, 500, 2), Some((Alive, 1)));
+        assert_eq!(step(tracker, Down, 1000, 3), Some((Down, 3)));
+        assert_eq!(step(tracker, Down, 1099, u64::MAX), Some((Down, 3)));
+        assert_eq!(step(tracker, Alive, 1100, 4), Some((Alive, 4)));
+        assert_eq!(step(tracker, Down, 1101, 5), Some((Down, 5)));
+        assert_eq!(step(tracker, Down, 1200, 6), Some((Down, 5)));
+        assert_eq!(step(tracker, Down, 1202, 0), None);
     }
 
     #[test]
     fn an_absence_continues_after_a_restart() {
-        let attendance = &mut Attendance::new(&[]);
-        step(attendance, Stopped, 0, 1);
-        step(attendance, Stopped, 60, 2);
-        let attendance = &mut Attendance::new(&attendance.known());
-        assert_eq!(step(attendance, Down, 39, u64::MAX), Some((Stopped, 1)));
-        assert_eq!(step(attendance, Down, 41, 3), None);
+        let tracker = &mut MemberTracker::new(&[]);
+        step(tracker, Stopped, 0, 1);
+        step(tracker, Stopped, 60, 2);
+        let tracker = &mut MemberTracker::new(&tracker.known());
+        assert_eq!(step(tracker, Down, 39, u64::MAX), Some((Stopped, 1)));
+        assert_eq!(step(tracker, Down, 41, 3), None);
     }
 }
