@@ -377,7 +377,7 @@ fn run(arguments: Arguments) -> ExitCode {
     let mut stdout = BufWriter::new(io::stdout());
     let format = arguments.output;
     let mut out = Output::new(&mut stdout, format);
-    out.set_screen(output::terminal_width(), arguments.wide);
+    out.set_terminal(output::terminal_width(), arguments.wide);
     let done = dispatch(arguments, &mut out).and_then(|()| out.flush());
     // Print any partial output before the error.
     let _ = out.flush();

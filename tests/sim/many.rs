@@ -29,7 +29,7 @@ pub fn play_seeds<T: Send>(seeds: u64, play: fn(u64) -> T) -> Vec<T> {
     };
     let failures_max = number("KVS_SIM_FAILURES").unwrap_or(1);
     let has_failed = || failed.lock().expect("not poisoned").len() as u64 >= failures_max;
-    let keep_playing = || {
+    let run_seeds = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if is_over(seed - first) || has_failed() {
@@ -47,7 +47,7 @@ pub fn play_seeds<T: Send>(seeds: u64, play: fn(u64) -> T) -> Vec<T> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..number("KVS_SIM_THREADS").unwrap_or(cores as u64) {
-            scope.spawn(keep_playing);
+            scope.spawn(run_seeds);
         }
     });
     let (outcomes, failed) = (outcomes.into_inner(), failed.into_inner());

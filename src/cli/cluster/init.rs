@@ -137,7 +137,7 @@ fn make_keys(dir: &Path) -> Result {
 }
 
 /// Issues a certificate for `hosts`, unless the node has one that fits and is not due for renewal.
-fn keep_certified(dir: &Path, name: &str, hosts: &[String]) -> Result {
+fn ensure_certificate(dir: &Path, name: &str, hosts: &[String]) -> Result {
     let cert = dir.join(format!("{name}.pem"));
     let found = files::read(&cert).ok().and_then(|pem| certificate::describe(&pem).ok());
     let Some(found) = found.filter(|found| hosts.iter().all(|host| found.covers(host))) else {
@@ -165,7 +165,7 @@ fn write_host(dir: &Path, node: &NodeAt, hosts: &[String], configuration: &str) 
     let NodeAt { name, address } = node;
     let cert = dir.join(format!("{name}.pem"));
     let key = dir.join(format!("{name}-key.pem"));
-    keep_certified(dir, name, &[std::slice::from_ref(address), hosts].concat())?;
+    ensure_certificate(dir, name, &[std::slice::from_ref(address), hosts].concat())?;
     let host = dir.join("hosts").join(name);
     let keys = host.join("keys");
     files::make_dir(&keys)?;

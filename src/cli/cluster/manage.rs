@@ -510,7 +510,7 @@ mod tests {
         assert_eq!((lines.len(), lines[4][2], lines[4][3]), (5, "-", "unknown"));
         assert!(text.lines().all(|line| line.len() <= 80) && !text.contains('\u{1b}'), "{text}");
         let (text, ended) = run(Format::Text, async |out| {
-            out.set_screen(Some(40), true);
+            out.set_terminal(Some(40), true);
             members(&node.client(), out).await
         });
         assert!(ended.is_ok());

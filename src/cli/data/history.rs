@@ -254,7 +254,7 @@ mod tests {
         assert_eq!(rows[2], [GONE, time, "replaced", "-", "-", "(deleted)"]);
         assert_eq!(rows[3], [OLD, time, "replaced", "68.3", "KiB", "-", "(omitted)"]);
         let (text, _) = run(Format::Text, async |out| {
-            out.set_screen(Some(40), true);
+            out.set_terminal(Some(40), true);
             history(&node.client(), &args, out).await
         });
         let rows: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();

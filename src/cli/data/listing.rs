@@ -247,7 +247,7 @@ mod tests {
         let prefix = Prefix::parse("a").unwrap();
         let shown = |format, wide| {
             let shown = run(format, async |out| {
-                out.set_screen(None, wide);
+                out.set_terminal(None, wide);
                 ls(&node.client(), &prefix, &ConsistencyOption::default(), out).await
             });
             shown.1.unwrap();
@@ -298,7 +298,7 @@ mod tests {
         assert_eq!(lines[2], ["b", "5", "B", "-", time, "null"]);
         assert_eq!(node.requests()[0].line, "GET /scan/app?limit=1000&values=true");
         let (text, _) = run(Format::Text, async |out| {
-            out.set_screen(Some(20), true);
+            out.set_terminal(Some(20), true);
             scan(&node.client(), &args(None), out).await
         });
         let lines: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();

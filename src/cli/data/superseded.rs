@@ -562,7 +562,7 @@ mod tests {
         assert_eq!(rows[2][..2], ["a/b", "c"]);
         assert_eq!(node.requests()[0].line, "GET /superseded/a?exact=true&limit=1000");
         let (text, _) = run(Format::Text, async |out| {
-            out.set_screen(None, true);
+            out.set_terminal(None, true);
             superseded(&node.client(), args(), out).await
         });
         let wide: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();

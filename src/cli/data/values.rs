@@ -391,7 +391,7 @@ mod tests {
         let key = Key::parse(key).unwrap();
         let consistency = ConsistencyOption::default();
         run(Format::Text, async |out| {
-            out.set_screen(width, false);
+            out.set_terminal(width, false);
             get(&node.client(), &key, WaitOption::default(), &consistency, out).await
         })
     }

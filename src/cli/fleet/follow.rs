@@ -117,7 +117,7 @@ pub async fn follow(connection: &ClientOptions, args: &Follow, out: &mut Output<
         }
     }
     if !args.once {
-        return follower.keep_following(connection, out).await;
+        return follower.run(connection, out).await;
     }
     follower.update(out).await?;
     match follower.send_report().await {
@@ -132,7 +132,7 @@ pub async fn follow(connection: &ClientOptions, args: &Follow, out: &mut Output<
 }
 
 impl Follower<'_> {
-    async fn keep_following(mut self, connection: &ClientOptions, out: &mut Output<'_>) -> Result {
+    async fn run(mut self, connection: &ClientOptions, out: &mut Output<'_>) -> Result {
         // SIGTERM lets an update finish. Any other end is treated like a power cut.
         let mut stop = signal(SignalKind::terminate()).map_err(CliError::usage)?;
         let mut last_problem = None;

@@ -50,7 +50,7 @@ async fn supervise(command: &str, dir: &Path, limit: Duration) -> io::Result<Res
     let (done, is_read) = tokio::sync::oneshot::channel();
     let tail = Arc::clone(&output);
     std::thread::Builder::new().spawn(move || {
-        keep_tail(reader, &tail);
+        read_tail(reader, &tail);
         done.send(())
     })?;
 
@@ -89,7 +89,7 @@ async fn supervise(command: &str, dir: &Path, limit: Duration) -> io::Result<Res
 }
 
 /// Reads until every writer has gone.
-fn keep_tail(mut reader: PipeReader, tail: &Mutex<Vec<u8>>) {
+fn read_tail(mut reader: PipeReader, tail: &Mutex<Vec<u8>>) {
     let mut buffer = [0; 8192];
     while let Ok(length @ 1..) = reader.read(&mut buffer) {
         let mut tail = lock(tail);

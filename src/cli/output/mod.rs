@@ -60,7 +60,7 @@ impl<'a> Output<'a> {
         Self { to, format, terminal: None, wide: false }
     }
 
-    pub fn set_screen(&mut self, terminal: Option<u16>, wide: bool) {
+    pub fn set_terminal(&mut self, terminal: Option<u16>, wide: bool) {
         self.terminal = terminal;
         self.wide = wide;
     }

@@ -194,7 +194,7 @@ pub(super) struct EndpointShared {
     pub(super) own_bytes: Vec<u8>,
     /// Proves that this node belongs to the cluster.
     pub(super) key: PeerKey,
-    pub(super) room: FrameBudget,
+    pub(super) budget: FrameBudget,
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
     pub(super) rejections: RejectionLog,
@@ -211,7 +211,7 @@ pub(super) struct SameCertificate {
     /// Oldest first. Never empty.
     connections: VecDeque<Connection>,
     /// Shared so that a peer cannot get more memory by opening more connections.
-    room: FrameBudget,
+    budget: FrameBudget,
 }
 
 impl EndpointShared {
@@ -228,17 +228,19 @@ impl EndpointShared {
     ) -> AcceptedConnection {
         let id = connection.stable_id();
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let SameCertificate { connections, room } = open.entry(certificate).or_insert_with(|| {
-            SameCertificate { connections: VecDeque::new(), room: self.room.share() }
-        });
+        let SameCertificate { connections, budget } =
+            open.entry(certificate).or_insert_with(|| SameCertificate {
+                connections: VecDeque::new(),
+                budget: self.budget.share(),
+            });
         connections.push_back(connection);
         if connections.len() > CONNECTIONS_PER_CERTIFICATE_MAX
             && let Some(oldest) = connections.pop_front()
         {
             oldest.close(GRACEFUL_CLOSE, b"replaced by a newer connection from the same node");
         }
-        let room = room.clone();
-        AcceptedConnection { shared: self.clone(), certificate, id, room }
+        let budget = budget.clone();
+        AcceptedConnection { shared: self.clone(), certificate, id, budget }
     }
 }
 
@@ -247,7 +249,7 @@ pub(super) struct AcceptedConnection {
     shared: Arc<EndpointShared>,
     certificate: [u8; 32],
     id: usize,
-    pub(super) room: FrameBudget,
+    pub(super) budget: FrameBudget,
 }
 
 impl Drop for AcceptedConnection {

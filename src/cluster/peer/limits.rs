@@ -154,9 +154,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_peer_cannot_exceed_its_memory_share() {
-        let room = FrameBudget::default();
-        let greedy = room.share();
-        let modest = room.share();
+        let budget = FrameBudget::default();
+        let greedy = budget.share();
+        let modest = budget.share();
         let mut held = Vec::new();
         while let Some(permit) = greedy.take(FRAME_BYTES_MAX).now_or_never() {
             held.push(permit);
@@ -169,8 +169,8 @@ mod tests {
 
     #[tokio::test]
     async fn all_peers_together_have_one_budget_where_large_frames_leave_room_for_small_ones() {
-        let room = FrameBudget::default();
-        let peers: Vec<_> = (0..20).map(|_| room.share()).collect();
+        let budget = FrameBudget::default();
+        let peers: Vec<_> = (0..20).map(|_| budget.share()).collect();
         let take = |bytes| {
             let taken =
                 peers.iter().chain(&peers).filter_map(|peer| peer.take(bytes).now_or_never());

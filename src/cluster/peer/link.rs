@@ -24,7 +24,7 @@ pub(super) struct QuicLink {
     connection: Connection,
     peer: Member,
     protocol: u32,
-    room: FrameBudget,
+    budget: FrameBudget,
     /// `None` if this node dialed.
     accepted: Option<AcceptedConnection>,
 }
@@ -40,9 +40,10 @@ impl QuicLink {
         shared.trust().watch(&connection, &peer.name);
         tls::trust(&connection);
         let peer = peer.seen_at(connection.remote_address().ip().to_canonical());
-        let room = accepted.as_ref().map_or_else(|| shared.room.share(), |it| it.room.clone());
+        let budget =
+            accepted.as_ref().map_or_else(|| shared.budget.share(), |it| it.budget.clone());
         let protocol = tls::protocol(&connection).unwrap_or(PROTOCOLS.oldest);
-        let link = Self { shared, connection, peer, protocol, room, accepted };
+        let link = Self { shared, connection, peer, protocol, budget, accepted };
         link.count(1);
         link
     }
@@ -56,7 +57,7 @@ impl QuicLink {
         // A new write must not wait behind a session. This only fails if the stream is closed.
         let _ = writer.set_priority(i32::from(kind != StreamKind::Session));
         let counters = Counters::new(&self.shared.metrics, kind.label());
-        Stream::new(reader, writer, &counters).with_room(self.room.clone())
+        Stream::new(reader, writer, &counters).with_budget(self.budget.clone())
     }
 
     /// Reads a stream's first byte. Returns `None` if the stream was reset.

@@ -59,7 +59,7 @@ pub(super) struct Channel {
     pub(super) standing: watch::Sender<Option<Standing>>,
     requests: mpsc::UnboundedSender<PendingRequest>,
     /// Bounds all that waits to be sent, in bytes.
-    room: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
     heard: Mutex<Heard>,
 }
 
@@ -77,7 +77,7 @@ struct Heard {
 struct PendingRequest {
     request: VoterRequest,
     reply: Option<oneshot::Sender<VoterReply>>,
-    _room: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The receiving end of a [`Channel`].
@@ -97,24 +97,27 @@ impl Channel {
             name: link.peer().name.clone(),
             standing: watch::Sender::new(None),
             requests,
-            room: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
+            budget: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
             heard: Heard { round_trip: link.round_trip(), ..Heard::default() }.into(),
         };
         (channel, RequestBacklog { queue, next: VecDeque::new(), behind: BTreeMap::new() })
     }
 
     pub(super) fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.room).try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
+        Arc::clone(&self.budget).try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
     }
 
     /// Asks once. Without a reply, this waits for as long as the connection lasts.
     pub(super) async fn ask(&self, request: VoterRequest) -> VoterReply {
-        let Some(room) = self.reserve(size_of::<PendingRequest>() + request.size()) else {
+        let Some(permit) = self.reserve(size_of::<PendingRequest>() + request.size()) else {
             return VoterReply::Unable;
         };
         let (reply, replied) = oneshot::channel();
-        let _ =
-            self.requests.send(PendingRequest { request, reply: Some(reply), _room: Some(room) });
+        let _ = self.requests.send(PendingRequest {
+            request,
+            reply: Some(reply),
+            _permit: Some(permit),
+        });
         replied.await.unwrap_or(VoterReply::Unable)
     }
 
@@ -295,7 +298,7 @@ impl QuorumShared {
                 VoterRequest { config, kind: RequestKind::Accept(register, Box::new(state)) };
             bytes += request.size();
             // It goes first, because the changes that are waiting may need it as their base.
-            backlog.next.push_front(PendingRequest { request, reply: None, _room: None });
+            backlog.next.push_front(PendingRequest { request, reply: None, _permit: None });
         }
         Ok(())
     }

@@ -122,10 +122,10 @@ impl Peer {
     /// Returns `false` if the letter will never leave.
     fn enqueue(&self, message: &RpcMessage) -> bool {
         let message = wire::encode(message);
-        let Some(room) = self.channel.reserve(size_of::<Encoded>() + message.len()) else {
+        let Some(permit) = self.channel.reserve(size_of::<Encoded>() + message.len()) else {
             return false;
         };
-        self.rpcs.outbox.send((message.into(), room)).is_ok()
+        self.rpcs.outbox.send((message.into(), permit)).is_ok()
     }
 }
 
@@ -256,7 +256,7 @@ impl QuorumShared {
         mut outbox: mpsc::UnboundedReceiver<Encoded>,
     ) -> Infallible {
         let mut open: Option<Stream> = None;
-        while let Some((first, _room)) = outbox.recv().await {
+        while let Some((first, _permit)) = outbox.recv().await {
             let mut bytes = first.len();
             let mut messages = vec![first];
             while bytes < FRAME_BYTES

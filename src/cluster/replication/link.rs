@@ -21,11 +21,11 @@ use kvs_core::proto::wire::Response;
 pub(super) async fn run(shared: Arc<Shared>, connection: Arc<PeerConnection>) {
     let _ending = Ending { connection: &connection, shared: &shared };
     let mut tasks = JoinSet::new();
-    tasks.spawn(push::keep_pushing(shared.clone(), connection.clone()));
-    tasks.spawn(system::keep_telling(shared.clone(), connection.clone()));
-    tasks.spawn(schedule::keep_synced(shared.clone(), connection.clone()));
-    let (quorum, keep_quorum) = shared.quorum.connect(connection.link.clone());
-    tasks.spawn(keep_quorum);
+    tasks.spawn(push::run_push(shared.clone(), connection.clone()));
+    tasks.spawn(system::run_sender(shared.clone(), connection.clone()));
+    tasks.spawn(schedule::run_anti_entropy(shared.clone(), connection.clone()));
+    let (quorum, run_quorum) = shared.quorum.connect(connection.link.clone());
+    tasks.spawn(run_quorum);
     tokio::select! {
         biased;
         () = serve_streams(&shared, &connection, &quorum) => {}

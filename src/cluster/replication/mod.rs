@@ -340,7 +340,7 @@ impl Peers {
             }
         }
         self.up = up;
-        shared.statuses.outages().keep_only(members);
+        shared.statuses.outages().retain(members);
     }
 
     /// Marks the store as filled and starts serving, retrying on storage errors.

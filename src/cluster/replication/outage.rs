@@ -61,7 +61,7 @@ impl Outages {
     }
 
     /// Drops the outages of members that have left the list.
-    pub(super) fn keep_only(&mut self, members: &[(Member, MemberState)]) {
+    pub(super) fn retain(&mut self, members: &[(Member, MemberState)]) {
         let gone: Vec<_> = self
             .open
             .keys()

@@ -31,7 +31,7 @@ struct PartialValue {
     hash: Hash,
     bytes: Vec<u8>,
     continued_at: Instant,
-    room: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl PartialValue {
@@ -43,25 +43,25 @@ impl PartialValue {
 
 pub(crate) struct Partials {
     kept: Mutex<Vec<PartialValue>>,
-    room: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
     leaving: Mutex<Vec<Weak<LeavingValue>>>,
-    leaving_room: Arc<Semaphore>,
+    leaving_budget: Arc<Semaphore>,
 }
 
 /// A value that is being sent.
 pub(crate) struct LeavingValue {
     hash: Hash,
     pub(crate) bytes: Bytes,
-    _room: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Default for Partials {
     fn default() -> Self {
         Self {
             kept: Mutex::default(),
-            room: Arc::new(Semaphore::new(BUDGET_BYTES)),
+            budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
             leaving: Mutex::default(),
-            leaving_room: Arc::new(Semaphore::new(BUDGET_BYTES)),
+            leaving_budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
         }
     }
 }
@@ -75,8 +75,9 @@ impl Partials {
             return Some(same);
         }
         let is_large = bytes.len() > UNBUDGETED_BYTES_MAX;
-        let room = if is_large { Some(reserve(&self.leaving_room, bytes.len())?) } else { None };
-        let value = Arc::new(LeavingValue { hash, bytes, _room: room });
+        let permit =
+            if is_large { Some(reserve(&self.leaving_budget, bytes.len())?) } else { None };
+        let value = Arc::new(LeavingValue { hash, bytes, _permit: permit });
         leaving.push(Arc::downgrade(&value));
         Some(value)
     }
@@ -103,17 +104,18 @@ impl Partials {
             return Some(ArrivingValue { partials: self, value });
         }
         kept.sort_by_key(|it| Reverse(it.worth(now)));
-        let mut room = None;
-        while size > UNBUDGETED_BYTES_MAX && room.is_none() {
-            room = reserve(&self.room, size);
-            if room.is_none() {
+        let mut permit = None;
+        while size > UNBUDGETED_BYTES_MAX && permit.is_none() {
+            permit = reserve(&self.budget, size);
+            if permit.is_none() {
                 // The most advanced one stays, even if the others are all in use.
-                let at = kept.iter().rposition(|it| it.room.is_some());
+                let at = kept.iter().rposition(|it| it.permit.is_some());
                 let at = at.filter(|at| *at > 0 || kept.iter().all(|it| it.worth(now) == 0))?;
                 kept.remove(at);
             }
         }
-        let value = PartialValue { hash, bytes: Vec::with_capacity(size), continued_at: now, room };
+        let value =
+            PartialValue { hash, bytes: Vec::with_capacity(size), continued_at: now, permit };
         Some(ArrivingValue { partials: self, value })
     }
 }
@@ -151,14 +153,14 @@ impl Drop for ArrivingValue<'_> {
         }
         let PartialValue { hash, continued_at, .. } = self.value;
         let bytes = std::mem::take(&mut self.value.bytes);
-        let room = self.value.room.take();
+        let permit = self.value.permit.take();
         let mut kept = lock(&self.partials.kept);
         // Two peers may have been sending the same value.
         if kept.iter().any(|it| it.hash == hash && it.bytes.len() >= bytes.len()) {
             return;
         }
         kept.retain(|it| it.hash != hash);
-        kept.push(PartialValue { hash, bytes, continued_at, room });
+        kept.push(PartialValue { hash, bytes, continued_at, permit });
         kept.sort_by_key(|it| Reverse(it.worth(continued_at)));
         kept.truncate(KEPT_MAX);
     }

@@ -37,10 +37,7 @@ const GATHER_FOR: Duration = Duration::from_millis(4);
 const SUMMARY_PAUSE: Duration = Duration::from_millis(7);
 
 /// Keeps a push stream open until the task is aborted.
-pub(super) async fn keep_pushing(
-    shared: Arc<Shared>,
-    connection: Arc<PeerConnection>,
-) -> Infallible {
+pub(super) async fn run_push(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> Infallible {
     loop {
         let Err(error) = Pusher::run(&shared, &connection).await;
         tracing::debug!(peer = %connection.peer().name, %error, "cannot push; trying again");
@@ -90,10 +87,10 @@ impl<'a> Pusher<'a> {
         // The session begins after the feed does, so no commit is missed by both.
         connection.request_session();
         send(&mut pusher.stream, &Push::Summary(pusher.last_summary)).await?;
-        pusher.keep_sending().await
+        pusher.run_sender().await
     }
 
-    async fn keep_sending(&mut self) -> Result<Infallible, StreamError> {
+    async fn run_sender(&mut self) -> Result<Infallible, StreamError> {
         let Shared { clock, settings, .. } = self.shared;
         // Polling the fingerprint catches changes that bypass the feed, and all changes if
         // `sync.push` is off.

@@ -18,7 +18,7 @@ use super::shared::Shared;
 use kvs_core::model::member::SyncResult;
 
 /// Runs the sessions that are due, until the task is aborted.
-pub(super) async fn keep_synced(
+pub(super) async fn run_anti_entropy(
     shared: Arc<Shared>,
     connection: Arc<PeerConnection>,
 ) -> Infallible {

@@ -415,7 +415,7 @@ async fn exchange(
 ) -> Result<(Exchange, Vec<OwnedSemaphorePermit>), StreamError> {
     shared.check_timestamp(high)?;
     let mut theirs = own.context.clone();
-    let mut room = Vec::new();
+    let mut permits = Vec::new();
     if sums != own_sums {
         let mut context = own.context.shared(&sums);
         let runs: Vec<_> = own.context.difference(&sums).collect();
@@ -425,13 +425,13 @@ async fn exchange(
         while longest >= RUNS_MAX {
             let chunk = chunks.next().unwrap_or_default();
             let received = swap_runs(stream, side, chunk.to_vec()).await?;
-            room.push(reserve(&shared.runs, received.len()).ok_or(StreamError::OverBudget)?);
+            permits.push(reserve(&shared.runs, received.len()).ok_or(StreamError::OverBudget)?);
             longest = chunk.len().max(received.len());
             context.extend(received);
         }
         theirs = Arc::new(context);
     }
-    Ok((shared.store.sessions().exchange(peer, &own, theirs, high).await?, room))
+    Ok((shared.store.sessions().exchange(peer, &own, theirs, high).await?, permits))
 }
 
 /// Trades one batch of context runs with the peer. The responder sends first, right after its sums,

@@ -19,10 +19,7 @@ use kvs_core::proto::system::SystemSet;
 use kvs_core::proto::wire;
 
 /// Sends the system set to the peer until the task is aborted.
-pub(super) async fn keep_telling(
-    shared: Arc<Shared>,
-    connection: Arc<PeerConnection>,
-) -> Infallible {
+pub(super) async fn run_sender(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> Infallible {
     loop {
         let Err(error) = tell(&shared, &connection).await;
         let peer = &connection.peer().name;

@@ -36,7 +36,7 @@ pub(super) struct Transfer<'a, Out, In> {
     stream: &'a mut Stream,
     pub(super) exchange: Exchange,
     /// The memory for the peer's context.
-    _room: Vec<OwnedSemaphorePermit>,
+    _permits: Vec<OwnedSemaphorePermit>,
     /// Whether it has changed this node's records.
     summary_changed: bool,
     /// The hashes of the values that were outlined and are needed.
@@ -70,14 +70,14 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         shared: &'a Shared,
         connection: &'a PeerConnection,
         stream: &'a mut Stream,
-        (exchange, room): (Exchange, Vec<OwnedSemaphorePermit>),
+        (exchange, permits): (Exchange, Vec<OwnedSemaphorePermit>),
     ) -> Self {
         Self {
             shared,
             connection,
             stream,
             exchange,
-            _room: room,
+            _permits: permits,
             summary_changed: false,
             lacking: BTreeMap::new(),
             unmerged: Vec::new(),

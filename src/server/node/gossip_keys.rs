@@ -52,7 +52,7 @@ impl KeyRotation {
         let file = secret.gossip_key();
         let cluster_id = secret.cluster_id();
         let in_use = KeysInUse::only(file);
-        let mut keeper = Self {
+        let mut rotation = Self {
             config: config.clone(),
             store: store.clone(),
             clock: clock.clone(),
@@ -66,8 +66,8 @@ impl KeyRotation {
             problem: String::new(),
             said: watch::Sender::default(),
         };
-        keeper.turn();
-        keeper
+        rotation.turn();
+        rotation
     }
 
     pub(super) fn shown(&self) -> watch::Receiver<Arc<Keyring>> {

@@ -4,10 +4,10 @@
 //! The whole node shuts down when it receives a signal or when any part exits. If a repair gives it a
 //! new id, it shuts down and starts again in the same process.
 
-mod chores;
 mod gossip_keys;
 pub mod members;
 mod process;
+mod tasks;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -175,7 +175,7 @@ async fn serve(
     let https = https.map(|(https, renewal)| {
         certificates.push(renewal.view());
         start(&mut parts, "the HTTPS certificate watcher", |stop| {
-            https.clone().keep_renewed(renewal, metrics.clone(), stop)
+            https.clone().run_cert_reload(renewal, metrics.clone(), stop)
         });
         https
     });
@@ -216,7 +216,7 @@ async fn serve(
     } else {
         tokio::spawn(sync_without_peers(requests));
     }
-    start(&mut parts, "the backups", |stop| chores::back_up(&state, stop));
+    start(&mut parts, "the backups", |stop| tasks::back_up(&state, stop));
     let hub = state.hub.clone();
     let syncing = state.syncing.clone();
     let waits_for = state.waits_for.clone();
@@ -403,7 +403,7 @@ fn store_parts(config: &Arc<Config>, store: &Store) -> Vec<RunningPart> {
     start(&mut parts, "the scrub", |stop| store.maintenance().keep_scrubbed(stop));
     start(&mut parts, "the disk monitor", |stop| store.maintenance().watch_disk(stop));
     start(&mut parts, "the revocation cleanup", |stop| {
-        chores::forget_revocations(config.clone(), store.clone(), stop)
+        tasks::forget_revocations(config.clone(), store.clone(), stop)
     });
     parts
 }
@@ -416,7 +416,7 @@ fn watch_token_keys(
     let Some(dir) = config.auth.keys_dir.clone() else { return Ok(None) };
     let failed = |error| NodeError::Start(format!("auth.keys_dir: {error}"));
     let (sender, keys) = watch::channel(Arc::new(PublicKeys::read(&dir).map_err(failed)?));
-    start(parts, "the token key watcher", |stop| PublicKeys::keep_read(dir, sender, stop));
+    start(parts, "the token key watcher", |stop| PublicKeys::run_reload(dir, sender, stop));
     Ok(Some(keys))
 }
 
@@ -495,7 +495,7 @@ fn start_cluster(
     };
     start(parts, "the watch for duplicates", |stop| {
         let found = replication.is_duplicate.clone();
-        chores::yield_name(store.clone(), me.name.clone(), found, depart.clone(), stop)
+        tasks::yield_name(store.clone(), me.name.clone(), found, depart.clone(), stop)
     });
 
     let store = store.clone();
@@ -516,7 +516,7 @@ fn start_cluster(
     start(parts, "replication", |stop| replication.run(stop));
     start(parts, "the member table", |stop| members::persist(store, known, stop));
     start(parts, "the leave handler", |stop| {
-        chores::serve_leave(state, leave_requests, depart, stop)
+        tasks::serve_leave(state, leave_requests, depart, stop)
     });
     start(parts, "the membership log", |stop| members::log_changes(state, stop));
     Ok(endpoint)

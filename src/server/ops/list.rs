@@ -13,7 +13,7 @@ use super::error::{Error, Extra};
 use super::gather::{Naming, RangeReader, WholeRange};
 use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
 use super::strong::until_next_look;
-use super::waiting::{Look, Wake, check_wait, keep_looking};
+use super::waiting::{Look, Wake, check_wait, long_poll};
 use super::{Answered, Consistency, Ops};
 use crate::api::code::Code;
 use kvs_core::model::{Key, Prefix, Tags, json};
@@ -196,7 +196,7 @@ impl<'a> Lists<'a> {
                 Some(wait) => {
                     let scope = Scope::Below(prefix.clone());
                     let until = self.ops.clock().instant() + wait;
-                    keep_looking(self.ops, scope, until, self.ops.occupy_place(self.caller), look)
+                    long_poll(self.ops, scope, until, self.ops.occupy_place(self.caller), look)
                         .await?
                 }
                 None => look().await?.now(),

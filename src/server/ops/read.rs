@@ -6,7 +6,7 @@ use super::access::Caller;
 use super::error::{Error, FailedCondition};
 use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved};
 use super::strong::until_next_look;
-use super::waiting::{Look, Wake, check_wait, keep_looking};
+use super::waiting::{Look, Wake, check_wait, long_poll};
 use super::{Answered, Consistency, Ops};
 use crate::api::code::Code;
 use kvs_core::model::condition::Current;
@@ -133,7 +133,7 @@ impl Ops {
             Ok(Look::NotYet(answer, wake))
         };
         let until = self.clock().instant() + wait;
-        keep_looking(self, Scope::Key(read.key.clone()), until, self.occupy_place(caller), look)
+        long_poll(self, Scope::Key(read.key.clone()), until, self.occupy_place(caller), look)
             .await?
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Ops;
 use super::access::Caller;
 use super::error::Error;
-use super::waiting::{Look, Wake, keep_looking};
+use super::waiting::{Look, Wake, long_poll};
 use crate::api::code::Code;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::condition::Current;
@@ -92,7 +92,7 @@ pub(super) async fn write(
         let mut has_failed = false;
         let look = || waiting.look(std::mem::replace(&mut has_failed, true));
         let scope = Scope::Key(write.key.clone());
-        if let Some(receipt) = keep_looking(ops, scope, wait.until, stopped(&wait), look).await? {
+        if let Some(receipt) = long_poll(ops, scope, wait.until, stopped(&wait), look).await? {
             return Ok(receipt);
         }
     }
@@ -154,7 +154,7 @@ pub(super) async fn txn(
             Ok(Look::NotYet(None, Wake::after(TXN_AGAIN_EVERY)))
         };
         let scope = Scope::Below(group);
-        if let Some(done) = keep_looking(ops, scope, wait.until, stopped(&wait), look).await? {
+        if let Some(done) = long_poll(ops, scope, wait.until, stopped(&wait), look).await? {
             return Ok(done);
         }
     }
@@ -194,7 +194,7 @@ fn is_decided(conditions: &[Condition], found: Option<&Entry>) -> bool {
 }
 
 /// Removes the keys that the caller may not read from an error.
-pub(super) fn screen(mut error: QuorumError, caller: &Caller) -> QuorumError {
+pub(super) fn redact_keys(mut error: QuorumError, caller: &Caller) -> QuorumError {
     if let QuorumError::Rejected(WriteError::RegisterFull(keys)) = &mut error {
         keys.retain(|key| caller.may_read(key));
     }

@@ -9,7 +9,7 @@ use super::budget::Permit;
 use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit};
 use super::seen::Seen;
-use super::strong::{self, screen};
+use super::strong::{self, redact_keys};
 use super::waiting::check_wait;
 use super::write::{Intent, WriteOptions};
 use crate::api::code::Code;
@@ -46,7 +46,7 @@ impl Ops {
             // Remembering it would let a reader push out the uuids of writes.
             txn.uuid = None;
         }
-        let _room = self.reserve_for_txn(caller, &txn).await?;
+        let _permit = self.reserve_for_txn(caller, &txn).await?;
         check_wait(options.wait)?;
         if !is_conditional(&txn) {
             options.wait = None;
@@ -180,7 +180,7 @@ impl Ops {
         }
         // Boxed to keep the future of an ordinary transaction small.
         let done = Box::pin(strong::txn(self, &txn, caller.author.clone(), wait)).await;
-        done.map_err(|error| screen(error, caller))
+        done.map_err(|error| redact_keys(error, caller))
     }
 }
 

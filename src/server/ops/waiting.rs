@@ -75,7 +75,7 @@ impl Wake {
 ///
 /// `abort` ends the waiting with its error. It is only polled between looks, so it never cuts off a
 /// write, and it does not start unless the request has to wait.
-pub(super) async fn keep_looking<T, E, F: Future<Output = Result<Look<T>, E>>>(
+pub(super) async fn long_poll<T, E, F: Future<Output = Result<Look<T>, E>>>(
     ops: &Ops,
     scope: Scope,
     until: Instant,

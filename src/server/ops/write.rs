@@ -10,7 +10,7 @@ use super::access::Caller;
 use super::detached::run_to_completion;
 use super::error::Error;
 use super::memory::BodyPermit;
-use super::strong::{self, Consistency, screen};
+use super::strong::{self, Consistency, redact_keys};
 use super::waiting::check_wait;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::{Condition, Key, Prefix, Receipt};
@@ -110,13 +110,13 @@ impl Ops {
         if write.uuid.is_some() {
             self.pace_uuid(caller, 1, matches!(write.change, Change::Patch(_))).await?;
         }
-        let _room = self.reserve_strong(caller, vec![(&key, &write.change)]).await?;
+        let _permit = self.reserve_strong(caller, vec![(&key, &write.change)]).await?;
         let ops = Arc::clone(self);
         let author = caller.author.clone();
         let written = self.commit(caller, options, move |_, wait| async move {
             strong::write(&ops, write, author, wait).await
         });
-        written.await?.map_err(|error| match screen(error, caller) {
+        written.await?.map_err(|error| match redact_keys(error, caller) {
             QuorumError::Rejected(error) => Error::of_write(error, &key, is_hidden),
             error => error.into(),
         })

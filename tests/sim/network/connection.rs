@@ -96,7 +96,7 @@ pub(super) fn connect<A, B>(
     let connection = Arc::new(Connection { network: network.clone(), chunk_bytes, order, ends });
     let [dialer, acceptor] = [0, 1].map(|index| {
         let side = Side { connection: connection.clone(), index };
-        tokio::spawn(side.clone().keep_sending());
+        tokio::spawn(side.clone().run_sender());
         side
     });
     (SimLink { side: dialer, peer: peers.0 }, SimLink { side: acceptor, peer: peers.1 })
@@ -227,7 +227,7 @@ impl Side {
     }
 
     /// Sends what the streams write, and finally the close.
-    async fn keep_sending(self) {
+    async fn run_sender(self) {
         let near = self.near();
         while near.over.run_until_cancelled(near.may_send.notified()).await.is_some() {
             let next =

@@ -143,7 +143,7 @@ impl Endpoint {
             own: me,
             own_bytes,
             key,
-            room: FrameBudget::default(),
+            budget: FrameBudget::default(),
             rejections: RejectionLog::new("peer", clock.clone(), metrics.clone()),
             trust: Mutex::new(Trust::new(bound.tls.verifier, clock.clone())),
             clock,
@@ -215,8 +215,8 @@ impl Endpoint {
     /// dialed ones, and waits up to a second for acknowledgements.
     pub async fn run(&self, stop: CancellationToken) {
         let mut connections = JoinSet::new();
-        let mut renewing = Box::pin(self.keep_renewed());
-        let mut expiring = Box::pin(self.keep_closing_expired());
+        let mut renewing = Box::pin(self.run_cert_reload());
+        let mut expiring = Box::pin(self.run_cert_expiry());
         loop {
             tokio::select! {
                 biased;
@@ -248,7 +248,7 @@ impl Endpoint {
     }
 
     /// Reloads the certificates whenever their files change. Never returns.
-    async fn keep_renewed(&self) {
+    async fn run_cert_reload(&self) {
         let certificates = self.certificates.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(mut certificates) = certificates else { return std::future::pending().await };
         loop {
@@ -258,7 +258,7 @@ impl Endpoint {
     }
 
     /// Never returns.
-    async fn keep_closing_expired(&self) {
+    async fn run_cert_expiry(&self) {
         loop {
             self.shared.clock.tick(EXPIRY_POLL).await;
             self.shared.trust().close_expired();

@@ -74,7 +74,7 @@ pub struct Stream {
     reader: Box<dyn AsyncRead + Send + Unpin>,
     /// The size limit for incoming frames.
     pub(super) bytes_max: usize,
-    room: FrameBudget,
+    budget: FrameBudget,
     /// The header bytes received so far. Empty once `frame` is set.
     head: Vec<u8>,
     frame: Option<PartialFrame>,
@@ -99,7 +99,7 @@ impl Stream {
             broken: false,
             reader: Box::new(reader),
             bytes_max: FRAME_BYTES_MAX,
-            room: FrameBudget::default(),
+            budget: FrameBudget::default(),
             head: Vec::with_capacity(HEAD_BYTES),
             frame: None,
             bytes_sent: 0,
@@ -109,9 +109,9 @@ impl Stream {
         }
     }
 
-    /// Charges incoming frames to `room`.
-    pub(super) fn with_room(mut self, room: FrameBudget) -> Self {
-        self.room = room;
+    /// Charges incoming frames to `budget`.
+    pub(super) fn with_budget(mut self, budget: FrameBudget) -> Self {
+        self.budget = budget;
         self
     }
 
@@ -276,9 +276,9 @@ impl Stream {
             };
             // An idle stream is harmless, but a partial frame ties up memory.
             let idle = idle.unwrap_or(FRAME_SILENCE_MAX);
-            if frame.room.is_none() && frame.plain_bytes > UNBUDGETED_BYTES_MAX {
-                let room = timeout(idle, self.room.take(frame.plain_bytes)).await;
-                frame.room = Some(room.map_err(|_| FrameError::Crowded(idle))?);
+            if frame.permit.is_none() && frame.plain_bytes > UNBUDGETED_BYTES_MAX {
+                let permit = timeout(idle, self.budget.take(frame.plain_bytes)).await;
+                frame.permit = Some(permit.map_err(|_| FrameError::Crowded(idle))?);
             }
             let missing = frame.sent_bytes - frame.sent.len();
             if missing == 0 {
@@ -320,13 +320,13 @@ impl Stream {
             return Err(FrameError::Damaged(problem));
         }
         self.head.clear();
-        self.frame = Some(PartialFrame { sent_bytes, plain_bytes, sent: Vec::new(), room: None });
+        self.frame = Some(PartialFrame { sent_bytes, plain_bytes, sent: Vec::new(), permit: None });
         Ok(true)
     }
 
     /// Takes the completed frame and decompresses it if necessary.
     fn finish_frame(&mut self) -> Result<Bytes, FrameError> {
-        let Some(PartialFrame { sent_bytes, plain_bytes, sent, room }) = self.frame.take() else {
+        let Some(PartialFrame { sent_bytes, plain_bytes, sent, permit }) = self.frame.take() else {
             return Err(FrameError::Truncated);
         };
         self.count(sent_bytes + HEAD_BYTES);
@@ -336,8 +336,8 @@ impl Stream {
         } else {
             wire::unpack(&sent, plain_bytes).map_err(|error| FrameError::Damaged(error.0))?
         };
-        Ok(match room {
-            Some(room) => with_guard(plain.into(), room),
+        Ok(match permit {
+            Some(permit) => with_guard(plain.into(), permit),
             None => Bytes::from(plain),
         })
     }
@@ -356,7 +356,7 @@ struct PartialFrame {
     plain_bytes: usize,
     /// The part of the body received so far.
     sent: Vec<u8>,
-    room: Option<FramePermit>,
+    permit: Option<FramePermit>,
 }
 
 /// Enforces the idle timeout and the minimum rate for one frame.

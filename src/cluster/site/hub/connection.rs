@@ -116,9 +116,7 @@ async fn serve(
     let hubs = welcome.terms.hubs.clone();
     let tell = async {
         send(stream, &HubMessage::Welcome(welcome)).await?;
-        push_queue
-            .keep_sending(store, hub.clock(), stream, site_clock, hubs, hello.revocations)
-            .await
+        push_queue.run_sender(store, hub.clock(), stream, site_clock, hubs, hello.revocations).await
     };
     tokio::select! {
         biased;

@@ -107,7 +107,7 @@ struct Shared {
     asked_at: Mutex<Option<Instant>>,
     // These limits are the sites' own, so that they cannot hold up the members.
     readers: Arc<Semaphore>,
-    arriving_room: Arc<Semaphore>,
+    arriving_budget: Arc<Semaphore>,
     leaving: Partials,
 }
 
@@ -133,7 +133,7 @@ impl Hub {
             status_due: Notify::new(),
             asked_at: Mutex::default(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
-            arriving_room: Arc::new(Semaphore::new(ARRIVING_BYTES_MAX)),
+            arriving_budget: Arc::new(Semaphore::new(ARRIVING_BYTES_MAX)),
             leaving: Partials::default(),
         }));
         (hub.clone(), HubRunner { hub, arrivals, feed })
@@ -356,7 +356,7 @@ impl HubRunner {
             () = stop.cancelled() => {}
             never = hub.follow_feed(feed) => match never {},
             never = hub.watch_connections() => match never {},
-            never = hub.keep_status_written() => match never {},
+            never = hub.run_status_writer() => match never {},
             () = accept => {}
         }
         connections.shutdown().await;

@@ -168,7 +168,7 @@ impl PushQueue {
     }
 
     /// Sends the news to a site that has these `hubs`, and the `revocations` with this tag.
-    pub async fn keep_sending(
+    pub async fn run_sender(
         &self,
         store: &Store,
         clock: &Clock,

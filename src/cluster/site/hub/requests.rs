@@ -27,7 +27,7 @@ const VALUE_BYTES_MAX: usize = (16 << 20) + (16 << 10);
 /// Values up to this size need no reservation, so a few slow transfers cannot hold them up.
 const UNBUDGETED_BYTES_MAX: usize = 128 << 10;
 /// How often a large value looks for memory while others have taken it all.
-const ROOM_POLL: Duration = Duration::from_secs(1);
+const BUDGET_POLL: Duration = Duration::from_secs(1);
 /// The most ranges that are compared in one turn.
 const RANGES_PER_TURN: usize = 32;
 /// A site rests once it has kept a thread busy for this long.
@@ -126,7 +126,7 @@ impl Responder<'_> {
         self.has_chunks = true;
         while !self.try_append(chunk) {
             if !self.hub.site_table().make_room() {
-                sleep(ROOM_POLL).await;
+                sleep(BUDGET_POLL).await;
             }
         }
         Ok(())
@@ -138,11 +138,11 @@ impl Responder<'_> {
         let entry = site_table.of(&self.connection.site);
         if chunk.after.offset == 0 {
             entry.arriving = Arriving::default();
-            entry.arriving_room = None;
+            entry.arriving_permit = None;
             if chunk.size > UNBUDGETED_BYTES_MAX {
-                entry.arriving_room =
-                    crate::replication::reserve(&self.hub.0.arriving_room, chunk.size);
-                if entry.arriving_room.is_none() {
+                entry.arriving_permit =
+                    crate::replication::reserve(&self.hub.0.arriving_budget, chunk.size);
+                if entry.arriving_permit.is_none() {
                     return false;
                 }
             }
@@ -154,15 +154,15 @@ impl Responder<'_> {
     async fn merge_pushed(&mut self, mut offers: Vec<Offer>) -> Result<Vec<PushResult>, LinkError> {
         let hub = self.hub;
         let connection @ SiteConnection { site, share, link, .. } = self.connection;
-        let mut room = None;
+        let mut permit = None;
         if let (true, Some(offer)) = (std::mem::take(&mut self.has_chunks), offers.first_mut()) {
             let mut site_table = hub.site_table();
             offer.body = std::mem::take(&mut site_table.of(site).arriving).finish(&offer.header);
-            room = site_table.of(site).arriving_room.take();
+            permit = site_table.of(site).arriving_permit.take();
         }
         let check = || offers.iter().all(Offer::is_intact).then_some(offers);
         // Hashing a large value would block the runtime.
-        let checked = if room.is_some() { self.in_turn(|_, _| check()).await } else { check() };
+        let checked = if permit.is_some() { self.in_turn(|_, _| check()).await } else { check() };
         let offers =
             checked.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
         let address = Some(link.peer().address.ip());
@@ -177,7 +177,7 @@ impl Responder<'_> {
             .take_from_site(share.clone(), site.quota_bytes, connection.site_clock(), offers)
             .await?;
         *busy += WRITE_COST_MAX.min(hub.clock().instant() - began);
-        drop((busy, room));
+        drop((busy, permit));
         match results.iter().find(|it| {
             matches!(it, PushResult::Postponed(_) | PushResult::AtCap | PushResult::Refused)
         }) {
@@ -262,7 +262,7 @@ impl Responder<'_> {
             let value = value.map(|(hash, body)| (hash, hub.0.leaving.hold(hash, body)));
             self.release(&found).await?;
             match value {
-                Some((_, None)) => sleep(ROOM_POLL).await,
+                Some((_, None)) => sleep(BUDGET_POLL).await,
                 Some((hash, Some(value))) => {
                     for chunk in chunks::cut(hash, value.bytes.clone(), progress) {
                         rest(&mut *connection.busy.lock().await, REQUEST_COST).await;

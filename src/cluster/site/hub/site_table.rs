@@ -98,7 +98,7 @@ pub struct SiteEntry {
     pub displaced: Option<u64>,
     /// Each site has its own, so that none can resume or spoil another's value.
     pub arriving: Arriving,
-    pub arriving_room: Option<OwnedSemaphorePermit>,
+    pub arriving_permit: Option<OwnedSemaphorePermit>,
     /// `None` until it has been read.
     pub status: Option<Status>,
 }
@@ -167,10 +167,10 @@ impl SiteTable {
         let away = self
             .all
             .values_mut()
-            .filter(|it| it.connection.is_none() && it.arriving_room.is_some());
+            .filter(|it| it.connection.is_none() && it.arriving_permit.is_some());
         let Some(entry) = away.min_by_key(|it| it.arriving.progress().offset) else { return false };
         entry.arriving = Arriving::default();
-        entry.arriving_room = None;
+        entry.arriving_permit = None;
         true
     }
 }

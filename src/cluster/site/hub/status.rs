@@ -319,7 +319,7 @@ impl Hub {
         });
     }
 
-    pub(super) async fn keep_status_written(&self) -> Infallible {
+    pub(super) async fn run_status_writer(&self) -> Infallible {
         loop {
             self.0.status_due.notified().await;
             tokio::time::sleep(WRITE_AFTER).await;

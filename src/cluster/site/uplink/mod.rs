@@ -249,7 +249,7 @@ impl Site {
         }
     }
 
-    async fn keep_connected(&self) -> Infallible {
+    async fn run_dialer(&self) -> Infallible {
         let search = Search::new(self);
         let mut found = None;
         let mut downloads = Downloads::default();
@@ -287,11 +287,11 @@ async fn sync_over(
     // The feed begins before the search for unsent writes, so none is missed by both.
     let feed = connection.site.store().feed().read_from_now();
     let requests = Box::pin(try_join5(
-        push::keep_pushing(connection, feed),
+        push::run_push(connection, feed),
         push::run_backlog(connection, push::Size::Small),
         push::run_backlog(connection, push::Size::Large),
-        session::keep_synced(connection),
-        receive::keep_fetching(connection),
+        session::run_anti_entropy(connection),
+        receive::run_pull(connection),
     ));
     let mut listening = Box::pin(receive::listen(connection, message));
     let error = tokio::select! {
@@ -311,6 +311,6 @@ async fn sync_over(
 impl SiteRunner {
     /// Keeps the site connected until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(Box::pin(self.0.keep_connected())).await;
+        stop.run_until_cancelled(Box::pin(self.0.run_dialer())).await;
     }
 }

@@ -22,7 +22,7 @@ impl Session<'_> {
         let mut unclaimed = Vec::new();
         for OutboxBatch { records, gaps } in connection.site.store().blocking(read).await? {
             if !unclaimed.is_empty() {
-                let mark = connection.work().to_push.mark();
+                let mark = connection.work().to_push.watermark();
                 connection.until(|work| work.to_push.has_finished(mark)).await;
                 self.claim(unclaimed).await?;
             }

@@ -38,7 +38,7 @@ impl Size {
 }
 
 /// Pushes each new write. Those that the link cannot keep up with join the backlog.
-pub async fn keep_pushing(
+pub async fn run_push(
     connection: &Connection,
     mut feed: FeedReader,
 ) -> Result<Infallible, LinkError> {

@@ -58,7 +58,7 @@ pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infa
     }
 }
 
-pub async fn keep_fetching(connection: &Connection) -> Result<Infallible, LinkError> {
+pub async fn run_pull(connection: &Connection) -> Result<Infallible, LinkError> {
     let mut requests = Requests::new(connection);
     let mut asked = VecDeque::new();
     // Only the first value can have been begun on an earlier connection.

@@ -37,7 +37,7 @@ const PARTS_MAX: usize = 64;
 /// The pause after a comparison that pushes have asked for, since more will follow under load.
 const PAUSE: Duration = Duration::from_millis(200);
 
-pub async fn keep_synced(connection: &Connection) -> Result<Infallible, LinkError> {
+pub async fn run_anti_entropy(connection: &Connection) -> Result<Infallible, LinkError> {
     let mut rng = connection.site.clock().rng();
     let mut session = Session { connection, requests: Requests::new(connection), is_first: true };
     loop {

@@ -66,7 +66,7 @@ fn the_bytes_are_pinned() {
         hex(&encode(&Request::Bulk(Bulk::Part(Vec::new())))),
         hex(&encode(&Request::Bulk(Bulk::Fetch(vec![wanted])))),
         hex(&encode(&Response::Bulk(Bulk::Value { header: None, offset: 5 }))),
-        hex(&encode(&Response::Bulk(Bulk::Piece(Bytes::from_static(b"ab"))))),
+        hex(&encode(&Response::Bulk(Bulk::Chunk(Bytes::from_static(b"ab"))))),
     ];
     assert_eq!(pinned, GOLDEN, "this change breaks compatibility between releases");
 }

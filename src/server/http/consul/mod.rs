@@ -166,7 +166,7 @@ impl IntoResponse for ConsulError {
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         if let Some(error) = self.cause {
             headers.extend(error.retry_after().map(|seconds| (RETRY_AFTER, seconds.into())));
-            ProblemResponse::keep_behind(&mut response, *error);
+            ProblemResponse::attach_error(&mut response, *error);
         }
         response
     }

@@ -83,7 +83,7 @@ async fn answer(ops: Arc<Ops>, router: Router, forwarded: Forwarded) -> Option<(
                 // The site has waited for these writes. The header only stays to make `wait` valid.
                 request.headers_mut().insert(KVS_SEEN, HeaderValue::from_static(""));
             }
-            screen(&uri, run(router, request, &mut stream, &left).await)
+            reword_error(&uri, run(router, request, &mut stream, &left).await)
         }
         Err(error) => refusal(&uri, error),
     };
@@ -127,8 +127,8 @@ async fn run(
 }
 
 /// Rewords the errors that name members, or that the site's client would take to mean the site.
-fn screen(uri: &Uri, response: Response) -> Response {
-    let Some(code) = ProblemResponse::behind(&response).map(|error| error.code) else {
+fn reword_error(uri: &Uri, response: Response) -> Response {
+    let Some(code) = ProblemResponse::attached_error(&response).map(|error| error.code) else {
         return response;
     };
     let error = match code {

@@ -69,7 +69,7 @@ impl Observer {
     pub(super) fn finish(&self, observation: Observation, response: &mut Response) {
         let Observation { began, id, method, route, path, sender } = observation;
         let status = response.status().as_u16();
-        if let Some(error) = ProblemResponse::behind(response) {
+        if let Some(error) = ProblemResponse::attached_error(response) {
             if let Extra::Cause(cause) = &error.extra {
                 let route = route_label(route);
                 tracing::error!(?id, %method, route, status, cause, "request failed");

@@ -81,14 +81,14 @@ impl ProblemResponse {
     }
 
     /// Attaches a denial or a failure to its response, for the logs and for `forward`.
-    pub(in crate::http) fn keep_behind(response: &mut Response, error: Error) {
+    pub(in crate::http) fn attach_error(response: &mut Response, error: Error) {
         if error.code.is_denial() || error.code.info().status >= 500 {
             response.extensions_mut().insert(Arc::new(error));
         }
     }
 
-    /// Returns what [`Self::keep_behind`] has attached.
-    pub(in crate::http) fn behind(response: &Response) -> Option<&Error> {
+    /// Returns what [`Self::attach_error`] has attached.
+    pub(in crate::http) fn attached_error(response: &Response) -> Option<&Error> {
         response.extensions().get::<Arc<Error>>().map(Arc::as_ref)
     }
 }
@@ -105,7 +105,7 @@ impl IntoResponse for ProblemResponse {
         if let Some(position) = error.position {
             response = with_position(response, position);
         }
-        Self::keep_behind(&mut response, error);
+        Self::attach_error(&mut response, error);
         response
     }
 }
@@ -141,7 +141,7 @@ mod tests {
         assert!(!text(&rejection).contains("secret"));
         let response = rejection.into_response();
         assert_eq!(response.status(), 500);
-        let extra = &ProblemResponse::behind(&response).unwrap().extra;
+        let extra = &ProblemResponse::attached_error(&response).unwrap().extra;
         assert!(matches!(extra, Extra::Cause(cause) if cause == "secret path"));
     }
 

@@ -87,7 +87,7 @@ impl PublicKeys {
     }
 
     /// Polls `dir` for changes until `stop` is cancelled, logging any problems.
-    pub async fn keep_read(dir: PathBuf, keys: watch::Sender<Arc<Self>>, stop: CancellationToken) {
+    pub async fn run_reload(dir: PathBuf, keys: watch::Sender<Arc<Self>>, stop: CancellationToken) {
         let mut logged = String::new();
         while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
             let before = Arc::clone(&keys.borrow());

@@ -12,7 +12,7 @@ use crate::ops::access::Caller;
 use crate::ops::error::Error;
 use crate::ops::gather::short_hash;
 use crate::ops::memory::Reserved;
-use crate::ops::waiting::{Look, Wake, keep_looking};
+use crate::ops::waiting::{Look, Wake, long_poll};
 use crate::ops::{Consistency, Ops};
 use kvs_core::model::Key;
 use kvs_store::feed::Scope;
@@ -109,7 +109,7 @@ pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>
         Ok(Look::NotYet(None, wake))
     };
     let until = ops.clock().instant() + wait;
-    match keep_looking(ops, scope, until, ops.occupy_place(caller), look).await? {
+    match long_poll(ops, scope, until, ops.occupy_place(caller), look).await? {
         Some(changed) => Ok(changed),
         None => read().await,
     }

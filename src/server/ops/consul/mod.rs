@@ -82,7 +82,7 @@ impl<'a> Consul<'a> {
         tokio::select! {
             biased;
             never = timers::time_sessions(self.ops) => never,
-            never = timers::keep_sweeping(self.ops) => never,
+            never = timers::run_sweeper(self.ops) => never,
         }
     }
 }

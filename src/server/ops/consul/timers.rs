@@ -114,7 +114,7 @@ fn local_session(ops: &Ops, key: &Key) -> Result<Option<ConsulSessionInfo>, Stor
     Ok(entry.and_then(|entry| ConsulSessionInfo::of(key, &entry)))
 }
 
-pub(super) async fn keep_sweeping(ops: &Arc<Ops>) -> Infallible {
+pub(super) async fn run_sweeper(ops: &Arc<Ops>) -> Infallible {
     let mut changes = ops.store().feed().changes(Scope::Below(sessions()));
     loop {
         // Every node sweeps. If they begin at different times, the first leaves nothing to do.

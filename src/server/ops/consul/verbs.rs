@@ -372,7 +372,7 @@ impl<'a> Plan<'a> {
         let success = changes.into_iter().map(|(key, it)| Operation::Write(key, it)).collect();
         let txn = Txn { compare, success, failure: Vec::new(), uuid: None, content_bytes_max: 0 };
         ops.check_txn(caller, &txn)?;
-        let _room = ops.reserve_for_txn(caller, &txn).await?;
+        let _permit = ops.reserve_for_txn(caller, &txn).await?;
         let keys: Vec<_> = txn.success.iter().map(Operation::key).cloned().collect();
         let owner = Arc::clone(ops);
         let caller_copy = caller.clone();

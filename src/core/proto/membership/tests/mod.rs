@@ -107,7 +107,7 @@ impl Net {
         self.nodes.insert(port, Node { machine, started: self.now, island: 0 });
     }
 
-    fn ping(&mut self, from: u16, to: u16) {
+    fn discover(&mut self, from: u16, to: u16) {
         let now = self.now;
         let node = self.nodes.get_mut(&from).unwrap();
         node.machine.discover(now.saturating_sub(node.started), address(to));

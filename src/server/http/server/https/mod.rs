@@ -64,7 +64,7 @@ impl Https {
     }
 
     /// Reloads the certificate whenever its files change, until `stop` is cancelled.
-    pub async fn keep_renewed(
+    pub async fn run_cert_reload(
         self,
         mut renewal: Renewal<ServerConfig>,
         metrics: Arc<Metrics>,
