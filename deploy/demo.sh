@@ -412,7 +412,7 @@ farewell() {
     say "  curl $(url 3)/kv/demo/clients/kvs.py"
     say "  curl -X PUT -d hello $(url 1)/kv/greeting && curl $(url 2)/kv/greeting"
     say "  KVS_URL=$(url 1) $bin status"
-    say "Continue with the tour in deploy/docs/USE.md."
+    say "Continue with deploy/docs/TUTORIAL.md."
     say ""
     say "Stop:              deploy/local.sh down$option"
     say "Stop and delete:   deploy/local.sh wipe$option"

@@ -136,7 +136,7 @@ fn no_private_key_and_no_path_of_one_machine_is_tracked() {
 
 fn missing_from(page: &str, names: &[&str], what: &str) -> Vec<String> {
     let gone = names.iter().filter(|name| !page.contains(*name));
-    gone.map(|name| format!("deploy/docs/OPERATE.md:1: {what} `{name}` is not described")).collect()
+    gone.map(|name| format!("{what} `{name}` is not described in deploy/docs")).collect()
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn the_page_for_operators_describes_every_metric() {
     let names: Vec<_> = rows.filter_map(|line| Some(line.trim().split_once(": ")?.0)).collect();
     assert!(names.len() > 5 && names.contains(&"http_requests"), "{names:?}");
     assert_eq!(missing_from("kvs_members", &["members", "pushes"], "metric").len(), 1);
-    report(missing_from(&read("deploy/docs/OPERATE.md"), &names, "metric"));
+    report(missing_from(&read("deploy/docs/NODE.md"), &names, "metric"));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn the_page_for_operators_describes_every_limit() {
     let lines = table.lines().filter(|line| !line.starts_with(['#', '[']));
     let names: Vec<_> = lines.filter_map(|line| Some(line.split_once(" = ")?.0)).collect();
     assert!(names.contains(&"value_bytes_max"), "{names:?}");
-    report(missing_from(&read("deploy/docs/OPERATE.md"), &names, "limit"));
+    report(missing_from(&read("deploy/docs/LIMITS.md"), &names, "limit"));
 }
 
 #[test]

@@ -9,20 +9,17 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// When you add a README or a page in `deploy/docs`, list it here and add a test below. The commands in
-/// CONSUL.md need other programs, so `tests/long.sh consul` runs them, and those for Kubernetes are
-/// run by `tests/long.sh kubernetes`.
-const READMES: [&str; 12] = [
+/// The pages whose commands run here. When you add one, list it here and add a test below.
+const READMES: [&str; 11] = [
     "README.md",
     "deploy/README.md",
+    "deploy/docs/TUTORIAL.md",
+    "deploy/docs/SITES.md",
     "deploy/docs/OPERATE.md",
     "deploy/docs/RUNBOOKS.md",
     "deploy/docs/USE.md",
     "deploy/docs/FLEET.md",
-    "deploy/docs/CONSUL.md",
-    "deploy/kubernetes/README.md",
     "certs/README.md",
-    "src/README.md",
     "tests/README.md",
     "tests/bench/README.md",
 ];
@@ -105,7 +102,19 @@ fn the_commands_in_the_runbooks_work() {
 
 #[test]
 #[ignore = "slow"]
-fn the_commands_in_the_longer_tour_work() {
+fn the_commands_in_the_tutorial_work() {
+    run("deploy/docs/TUTORIAL.md");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_commands_for_sites_work() {
+    run("deploy/docs/SITES.md");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_commands_for_the_api_work() {
     run("deploy/docs/USE.md");
 }
 
@@ -225,14 +234,14 @@ fn no_readme_holds_a_command_that_nothing_runs() {
         assert!(unrun(bad).is_err(), "not noticed:\n{bad}");
     }
     assert_eq!(unrun("```sh\nkvs get a\n```\n\n```text\nkvs: no\n```\n"), Ok(()));
-    for readme in READMES {
+    for readme in &pages() {
         let found = unrun(&fs::read_to_string(readme).unwrap());
         assert_eq!(found, Ok(()), "{readme}");
     }
 }
 
-#[test]
-fn every_readme_has_a_test() {
+/// Lists every README and guide.
+fn pages() -> Vec<String> {
     fn walk(dir: &Path, found: &mut Vec<String>) {
         for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
             let (path, name) = (entry.path(), entry.file_name());
@@ -249,11 +258,26 @@ fn every_readme_has_a_test() {
     }
     let mut found = Vec::new();
     walk(Path::new("."), &mut found);
+    found
+}
+
+#[test]
+fn every_page_with_commands_has_a_test() {
+    let found = pages();
     for readme in &found {
-        assert!(READMES.contains(&readme.as_str()), "{readme} has no test here");
+        let has_commands = text(readme).blocks.iter().any(|block| block.info == RUN);
+        assert!(!has_commands || READMES.contains(&readme.as_str()), "{readme} has no test here");
     }
     for readme in &READMES {
         assert!(found.iter().any(|found| found == readme), "{readme} is gone");
+    }
+}
+
+#[test]
+fn the_index_lists_every_guide() {
+    let index = fs::read_to_string("deploy/docs/README.md").unwrap();
+    for name in pages().iter().filter_map(|page| page.strip_prefix("deploy/docs/")) {
+        assert!(name == "README.md" || index.contains(&format!("]({name})")), "{name}");
     }
 }
 
@@ -266,7 +290,7 @@ fn anchor(heading: &str) -> String {
 
 #[test]
 fn links_within_the_repository_lead_somewhere() {
-    for readme in READMES {
+    for readme in &pages() {
         let prose = text(readme).prose.join("\n");
         let links = prose.split("](").skip(1).filter_map(|rest| rest.split(')').next());
         for link in links.filter(|link| !link.contains("://")) {
@@ -288,7 +312,7 @@ fn links_within_the_repository_lead_somewhere() {
 
 #[test]
 fn commands_have_no_comments_because_zsh_would_run_them() {
-    for readme in READMES {
+    for readme in &pages() {
         let blocks = text(readme).blocks.into_iter().filter(|block| block.info.starts_with(RUN));
         for line in blocks.flat_map(|block| block.lines) {
             assert!(!line.starts_with('#') && !line.contains(" #"), "{readme}: {line}");
@@ -300,7 +324,7 @@ fn commands_have_no_comments_because_zsh_would_run_them() {
 fn the_front_page_begins_with_something_to_try() {
     let page = fs::read_to_string(READMES[0]).unwrap();
     let first: Vec<_> = page.lines().take(12).collect();
-    for command in ["deploy/demo.sh", "kvs put ", "kvs get "] {
+    for command in ["deploy/demo.sh", "tests/run.sh"] {
         assert!(first.iter().any(|line| line.starts_with(command)), "{command}: {first:?}");
     }
 }

@@ -1,4 +1,4 @@
-"""The clients in src/clients and the programs in deploy/docs/USE.md, with TLS and tokens."""
+"""The clients in src/clients and the programs in deploy/docs/CLIENTS.md, with TLS and tokens."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
-from rig import PATIENCE, Cluster, eventually
+from rig import PATIENCE, Cluster, Uplink, eventually
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
@@ -37,10 +37,11 @@ def commands(request, tmp_path_factory):
             print(why, file=skipped)
         pytest.skip(why)
     home = tmp_path_factory.mktemp(suffix)
-    block = re.search(rf"```\w+ worker\.{suffix}\n(.*?)```", (ROOT / "deploy/docs/USE.md").read_text(), re.S)
-    (home / f"worker.{suffix}").write_text(block[1])
+    guide = (ROOT / "deploy/docs/CLIENTS.md").read_text()
+    for name, program in re.findall(rf"```\w+ (\w+\.{suffix})\n(.*?)```", guide, re.S):
+        (home / name).write_text(program)
     shutil.copy(HERE / f"driver.{suffix}", home)
-    names = ["worker", "driver"]
+    names = ["till", "worker", "driver"]
     if suffix != "go":
         shutil.copy(ROOT / f"src/clients/kvs.{suffix}", home)
         runtime = sys.executable if suffix == "py" else "node"
@@ -88,8 +89,25 @@ class Program:
         return self.lines()
 
 
+def test_the_till_in_the_guide_works_on_a_site_that_is_offline(commands):
+    with Cluster("n1", "n2", tokens=True) as cluster:
+        hub, _ = cluster.start()
+        kvs = lambda *words: cluster.kvs("--url", hub.url, "--token", cluster.admin, *words)
+        kvs("put", "config/price", "3", "--json")
+        uplink = Uplink(hub)
+        terms = ["--read", "config", "--write", "shops/7", "--hub", uplink.address]
+        shop = cluster.start_site("shop", kvs("site", "add", "shop", *terms))
+        shop.reads("config/price", "3")
+        uplink.is_cut = True
+        for total in ["3", "6"]:
+            assert Program([shop], commands["till"], KVS_TOKEN="").finish() == [total]
+        assert hub.get("/kv/shops/7/takings").status == 404
+        uplink.is_cut = False
+        hub.reads("shops/7/takings", "6")
+
+
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_program_in_the_guide_outlives_its_first_node(commands, nodes, fault):
+def test_the_worker_in_the_guide_outlives_its_first_node(commands, nodes, fault):
     first, second, _ = nodes
     first.put("/kv/config/stage", "green")
     worker = Program(nodes, commands["worker"])
