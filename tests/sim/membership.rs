@@ -17,7 +17,7 @@ fn nodes(usual: u16) -> u16 {
         .expect("ports are numbered by nodes")
 }
 
-/// Without connections, each node knocks at all the others, which only a small cluster can afford.
+/// Without connections, each node pings all the others, which only a small cluster can afford.
 fn heal(net: &mut Net) {
     if net.ports().len() <= 50 { net.heal() } else { net.reconnect() }
 }

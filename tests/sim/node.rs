@@ -86,7 +86,7 @@ pub struct Up {
     pub clients: JoinSet<()>,
     /// Stops the clients.
     pub no_more: CancellationToken,
-    /// Set between a commit and the matching digest update.
+    /// Set between a commit and the matching Merkle tree update.
     between: Arc<AtomicBool>,
     writer: JoinHandle<()>,
     tasks: JoinSet<()>,
@@ -138,7 +138,7 @@ impl Up {
         !*self.syncing.borrow()
     }
 
-    /// Whether the digest must agree with the records now.
+    /// Whether the Merkle tree must agree with the records now.
     pub fn is_settled(&self) -> bool {
         !self.between.load(Ordering::Relaxed)
     }
@@ -211,7 +211,7 @@ impl Node {
         };
         self.was_started = true;
         let recomputed = store.recomputed_fingerprint().expect("the disk can be read");
-        assert_eq!(store.fingerprint(), recomputed, "VIOLATION: the digest after a restart");
+        assert_eq!(store.fingerprint(), recomputed, "VIOLATION: the Merkle tree after a restart");
         let (between, writer) = self.spawn_writer(writer, common.network.clone(), rng);
         Some((store, between, writer))
     }

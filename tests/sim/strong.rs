@@ -58,7 +58,7 @@ struct Run {
     founding: Arc<()>,
 }
 
-/// Adapts the plan of `seed`, and returns it with the slot of the keeper.
+/// Adapts the plan of `seed`, and returns it with the slot of the founder.
 fn draw_plan(seed: u64, rng: &mut StdRng, is_timely: bool) -> (Plan, usize) {
     let mut plan = Plan::draw_for_mesh(seed);
     let (founder, wrong) = (rng.random_range(0..plan.founders), rng.random_range(0..plan.nodes));
@@ -191,7 +191,7 @@ impl Run {
         }
     }
 
-    /// Asks the keeper to begin the quorum, unless it has done so or is still trying.
+    /// Asks the founder to begin the quorum, unless it has done so or is still trying.
     fn found(&mut self) {
         let up = self.world.nodes[self.founder].up.as_ref();
         if Arc::strong_count(&self.founding) > 1
@@ -252,7 +252,7 @@ impl Run {
         up.spawn(async move { stop.run_until_cancelled(change).await.unwrap_or_default() });
     }
 
-    /// Returns the roster, once all nodes have the same one.
+    /// Returns the configuration, once all nodes have the same one.
     fn common_standing(&self) -> Option<Standing> {
         let standings: Vec<_> = self.world.up().map(|up| up.store.votes().standing()).collect();
         let is_common = standings.iter().all(|it| it.config == standings[0].config);

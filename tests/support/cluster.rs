@@ -1,5 +1,5 @@
-//! A *site* provides shared certificates, a secret and settings. A *cluster* is a set of connected
-//! nodes from one site.
+//! A *testbed* provides shared certificates, a secret and settings. A *cluster* is a set of
+//! connected nodes from one testbed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub struct Testbed {
 }
 
 impl Testbed {
-    /// Creates a site for standalone nodes.
+    /// Creates a testbed for standalone nodes.
     pub fn alone() -> Self {
         let mut settings = toml::Table::new();
         set(&mut settings, "http.listen", "127.0.0.1:0");
@@ -31,7 +31,7 @@ impl Testbed {
         Self { home, settings, clustered: false, secure: false, token: None }
     }
 
-    /// Creates a site with a new CA and secret.
+    /// Creates a testbed with a new CA and secret.
     pub fn clustered() -> Self {
         let mut testbed = Self::alone();
         testbed.clustered = true;
@@ -169,7 +169,7 @@ impl Testbed {
     }
 }
 
-/// A group of running nodes from one site.
+/// A group of running nodes from one testbed.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub testbed: Testbed,

@@ -40,7 +40,7 @@ pub struct Place {
     trusted: Option<String>,
     /// The token that clients send.
     token: Option<String>,
-    /// Keeps the files until the last node of the site is dropped.
+    /// Keeps the files until the last node of the testbed is dropped.
     _home: Arc<TempDir>,
 }
 

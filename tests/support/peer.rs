@@ -226,7 +226,7 @@ fn stranger(name: &str) -> Member {
     }
 }
 
-/// Reads the site's cluster secret.
+/// Reads the testbed's cluster secret.
 pub fn secret(testbed: &Testbed) -> Secret {
     let text = fs::read_to_string(testbed.file("secret")).expect("the secret is there");
     Secret::parse(&text).expect("a secret")

@@ -222,7 +222,7 @@ impl Driver {
                 self.seeds.answered(found.at, &found.member, is_own);
             }
             if !is_own {
-                // If the queue is full, the next knock finds the member again.
+                // If the queue is full, the next discovery ping finds the member again.
                 let _ = self.io.found.try_send(found);
             }
         }

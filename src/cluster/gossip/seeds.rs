@@ -1,4 +1,4 @@
-//! Resolves the seeds, schedules knocks at them, and tracks which ones respond.
+//! Resolves the seeds, schedules discovery pings to them, and tracks which ones respond.
 //!
 //! Seeds given as IP addresses bypass the resolver. A slow DNS lookup cannot delay them, and the
 //! simulator stays deterministic.
@@ -29,7 +29,7 @@ const ATTEMPTS_MAX: u32 = 3;
 pub(super) struct Seeds {
     all: Vec<Seed>,
     own: SocketAddr,
-    /// Seed addresses at which this node has answered its own knock.
+    /// Seed addresses at which this node has answered its own ping.
     aliases: BTreeSet<SocketAddr>,
     /// The member that last answered at each address.
     members: BTreeMap<SocketAddr, NodeId>,
@@ -96,7 +96,7 @@ impl Seeds {
         }
     }
 
-    /// Waits until knocks are due and returns their addresses. They are more frequent if `eager`,
+    /// Waits until pings are due and returns their addresses. They are more frequent if `eager`,
     /// and skip the members that this node `is_connected` to. Cancel-safe.
     pub(super) async fn next(
         &mut self,
@@ -121,7 +121,7 @@ impl Seeds {
         }
     }
 
-    /// Starts the DNS lookups if they are due, and returns the addresses to knock at.
+    /// Starts the DNS lookups if they are due, and returns the addresses to ping.
     fn begin_period(
         &mut self,
         eager: bool,
@@ -135,7 +135,7 @@ impl Seeds {
             return Vec::new();
         }
         let has_failed = self.all.iter().any(|seed| seed.addresses.is_empty() && !seed.names_own);
-        // A lookup costs more than a knock, so one that has succeeded is rarely repeated.
+        // A lookup costs more than a ping, so one that has succeeded is rarely repeated.
         if is_starting || has_failed || ticks.is_multiple_of(rarely) {
             self.look_up_names();
         }
@@ -192,7 +192,7 @@ impl Seeds {
         new
     }
 
-    /// Records that `member`, which may be this node, has answered a knock at `address`.
+    /// Records that `member`, which may be this node, has answered a ping to `address`.
     pub(super) fn answered(&mut self, address: SocketAddr, member: &Member, is_own: bool) {
         for seed in self.all.iter_mut().filter(|seed| seed.addresses.contains(&address)) {
             if is_own {
@@ -201,7 +201,7 @@ impl Seeds {
                 self.aliases.insert(address);
                 continue;
             }
-            // A knock that was replayed to another member must not make that one pass for the seed.
+            // A ping that was replayed to another member must not make that one pass for the seed.
             if member.gossip == address {
                 self.members.insert(address, member.id);
             }

@@ -242,7 +242,7 @@ async fn a_seed_that_starts_later_is_found() {
     let address = reserved.local_addr();
     let mut node = start(1, &secret(1), &["no.such.host.invalid:1".into(), address.to_string()]);
     node.sees(&[(1, MemberState::Alive)]).await;
-    // Earlier knocks are still queued in the socket.
+    // Earlier discovery pings are still queued in the socket.
     let mut later = start_on(reserved, 2, &secret(1), &[]);
     let both = [(1, MemberState::Alive), (2, MemberState::Alive)];
     node.sees(&both).await;

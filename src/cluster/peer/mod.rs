@@ -39,13 +39,13 @@ pub use tls::check_files;
 /// The purpose of a stream, encoded in its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamKind {
-    /// New commits, reports and heartbeats from the side that opened the stream.
+    /// New commits, store summaries and heartbeats from the side that opened the stream.
     Push,
     /// One reconcile session, driven by the side that opened the stream.
     Session,
     /// The system set of the side that opened the stream.
     System,
-    /// Questions from the side that opened the stream, about strong keys.
+    /// Paxos requests from the side that opened the stream.
     Quorum,
     /// Requests for strong keys from the side that opened the stream, and its answers to the other's.
     Forward,

@@ -1,9 +1,9 @@
-//! Carries questions to the voters, and answers those of other nodes.
+//! Carries requests to the voters, and answers those of other nodes.
 //!
-//! Each end of a connection opens one stream, and has one frame of questions in flight on it.
-//! Questions that come up meanwhile share the next frame, and so one sync of the voter's disk. The
-//! stream also spreads the roster and each node's fitness. Otherwise it is silent while no strong key
-//! is in use.
+//! Each end of a connection opens one stream, and has one frame of requests in flight on it.
+//! Requests that come up meanwhile share the next frame, and so one sync of the voter's disk. The
+//! stream also spreads the configuration and each node's fitness. Otherwise it is silent while no
+//! strong key is in use.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -46,7 +46,7 @@ pub enum ChannelError {
     /// The peer sent an invalid message.
     #[error(transparent)]
     Malformed(#[from] WireError),
-    /// A roster could not be stored.
+    /// A configuration could not be stored.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -55,7 +55,7 @@ pub enum ChannelError {
 pub(super) struct Channel {
     pub(super) id: NodeId,
     pub(super) name: String,
-    /// The peer's standing, once it has told it and this node has learned its roster.
+    /// The peer's standing, once the peer has sent it and this node has stored its configuration.
     pub(super) standing: watch::Sender<Option<Standing>>,
     requests: mpsc::UnboundedSender<PendingRequest>,
     /// Bounds all that waits to be sent, in bytes.
@@ -83,7 +83,7 @@ struct PendingRequest {
 /// The receiving end of a [`Channel`].
 pub(super) struct RequestBacklog {
     queue: mpsc::UnboundedReceiver<PendingRequest>,
-    /// The questions for the next frame.
+    /// The requests for the next frame.
     next: VecDeque<PendingRequest>,
     /// The registers for which the peer needs a whole state.
     behind: BTreeMap<Register, ConfigId>,
@@ -187,7 +187,7 @@ impl RequestBacklog {
         self.next.iter().map(|asked| asked.request.size()).sum()
     }
 
-    /// Returns the questions for the next frame.
+    /// Returns the requests for the next frame.
     fn frame(&mut self) -> Vec<VoterRequest> {
         let mut bytes = self.bytes();
         while bytes < FRAME_BYTES
@@ -220,7 +220,7 @@ impl RequestBacklog {
 }
 
 impl QuorumShared {
-    /// Sends this node's questions and standing to a peer.
+    /// Sends this node's requests and standing to a peer.
     pub(super) async fn run_request_sender(
         &self,
         link: &dyn Link,
@@ -230,7 +230,7 @@ impl QuorumShared {
         loop {
             let Err(error) = self.send_requests(link, channel, &mut backlog).await;
             tracing::debug!(peer = %channel.name, %error, "cannot reach a voter; trying again");
-            // Their askers get `Unable`, and decide for themselves whether to ask again.
+            // The callers get `Unable`, and decide for themselves whether to ask again.
             backlog.next.clear();
             sleep(RETRY_DELAY).await;
         }
@@ -256,7 +256,7 @@ impl QuorumShared {
             self.add_whole_states(backlog).await?;
             let requests = backlog.frame();
             let is_empty = requests.is_empty();
-            // Taken after the questions, so that it is at least as new as theirs.
+            // Taken after the requests, so that it is at least as new as theirs.
             let now = self.store.votes().standing();
             let standing =
                 if summary(&now) == told { None } else { Some(((*now.config).clone(), now.ready)) };
@@ -280,7 +280,7 @@ impl QuorumShared {
             channel.note_heard(uptime, now);
             channel.note_round_trip(link);
             if replies.is_empty() && !is_empty {
-                return Err(WireError("no question was answered".to_owned()).into());
+                return Err(WireError("no request was answered".to_owned()).into());
             }
             backlog.deliver(replies);
         }
@@ -312,8 +312,8 @@ impl QuorumShared {
             let VoterRequests { standing, is_unfit, requests } = wire::decode(&frame)?;
             lock(&channel.heard).is_unfit = is_unfit;
             if let Some((config, ready)) = standing {
-                // This comes first: the questions may be for this roster, and whoever waits for the
-                // peer's standing expects to find it stored.
+                // This comes first: the requests may be for this configuration, and whoever waits
+                // for the peer's standing expects to find it stored.
                 self.store.votes().learn_config(config.clone()).await?;
                 let own = self.store.votes().standing().config;
                 let is_foreign = config.is_foreign_to(&own);

@@ -1,8 +1,9 @@
-//! Has another node do something: a voter decide a request, or a register's keeper a batch.
+//! RPCs to other nodes. Most forward a request to a voter, or a batch to its register's
+//! distinguished proposer.
 //!
-//! An errand can take as long as the quorum does, so errands have a stream of their own, where they
-//! hold up neither the votes nor each other. Each end opens one when it first needs it, and sends
-//! both its errands and its reports there.
+//! An RPC can take as long as the quorum does, so RPCs have a stream of their own, where they hold
+//! up neither the votes nor each other. Each end opens one when it first needs it, and sends both
+//! its calls and its replies there.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -25,9 +26,10 @@ use kvs_core::proto::quorum::{ConfigId, Register, RequestKind, Voter, VoterReque
 use kvs_core::proto::wire;
 use kvs_store::{Answer, Standing, StrongBatch, StrongRequest, lock};
 
-/// How many errands a node runs for one peer at a time.
+/// How many RPCs a node runs for one peer at a time.
 const RPCS_MAX: usize = 8192;
-/// A voter gives up on a request early by this share of the timeout, so that its report is in time.
+/// A voter gives up on a request early by this share of the timeout, so that its reply arrives in
+/// time.
 const MARGIN_DIVISOR: u32 = 10;
 /// A write can only be sent to one voter, which must have shown this recently that it is running.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
@@ -48,7 +50,7 @@ pub(super) enum Rpc {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum RpcReply {
-    /// The node has done nothing that could still take effect, unless the errand was a batch.
+    /// The node has done nothing that could still take effect, unless the RPC was a batch.
     Declined,
     /// For each request its answer, or `None` if it has to be made again.
     Answers(Vec<Option<Answer>>),
@@ -90,7 +92,7 @@ pub(super) struct RpcFrame {
     messages: Vec<bytes::Bytes>,
 }
 
-/// The errands that this node has sent on one connection.
+/// The RPCs that this node has sent on one connection.
 pub(super) struct PendingRpcs {
     outbox: mpsc::UnboundedSender<Encoded>,
     awaited: Mutex<BTreeMap<u64, oneshot::Sender<RpcReply>>>,
@@ -109,7 +111,7 @@ impl PendingRpcs {
     }
 }
 
-/// Forgets an errand that nobody waits for any longer.
+/// Forgets an RPC that nobody waits for any longer.
 struct Awaited<'a>(&'a PendingRpcs, u64);
 
 impl Drop for Awaited<'_> {
@@ -119,7 +121,7 @@ impl Drop for Awaited<'_> {
 }
 
 impl Peer {
-    /// Returns `false` if the letter will never leave.
+    /// Returns `false` if the message will never leave.
     fn enqueue(&self, message: &RpcMessage) -> bool {
         let message = wire::encode(message);
         let Some(permit) = self.channel.reserve(size_of::<Encoded>() + message.len()) else {
@@ -130,7 +132,7 @@ impl Peer {
 }
 
 impl QuorumShared {
-    /// Sends an errand once, and waits for the report. Returns `None` if the connection ends first.
+    /// Sends an RPC once, and waits for the reply. Returns `None` if the connection ends first.
     pub(super) async fn send(
         &self,
         to: &Peer,
@@ -182,9 +184,9 @@ impl QuorumShared {
         }
     }
 
-    /// Has the nearest voter that is willing run an errand. Returns `None` if nothing has happened, and
-    /// the roster has changed or this node has recovered. An errand that `has_effect` is only ever
-    /// accepted by one voter.
+    /// Sends an RPC to the nearest voter that is willing to run it. Returns `None` if nothing has
+    /// happened, and the configuration has changed or this node has recovered. An RPC that
+    /// `has_effect` is only ever accepted by one voter.
     pub(super) async fn relay(
         &self,
         standing: &Standing,
@@ -222,8 +224,8 @@ impl QuorumShared {
                     () = sleep_until(their_deadline) => continue,
                 }
             }
-            // A write stays with its voter. A second one would put it in another batch, and no mark
-            // would show that the two are the same.
+            // A write stays with its voter. A second one would put it in another batch, and no
+            // dedup entry would show that the two are the same.
             let reply = tokio::select! {
                 biased;
                 it = self.send(&voter, standing.config_id, rpc.clone(), their_deadline) => it,
@@ -248,7 +250,7 @@ impl QuorumShared {
         Ok(None)
     }
 
-    /// Sends this node's letters to a peer. Those on a stream that fails are lost.
+    /// Sends this node's messages to a peer. Those on a stream that fails are lost.
     pub(super) async fn run_rpc_sender(
         &self,
         link: &dyn Link,
@@ -286,7 +288,7 @@ impl QuorumShared {
         std::future::pending().await
     }
 
-    /// Runs a peer's errands, and passes on its reports.
+    /// Serves a peer's calls, and delivers its replies to the callers on this node.
     pub(super) async fn serve_rpcs(
         self: &Arc<Self>,
         peer: &Arc<Peer>,

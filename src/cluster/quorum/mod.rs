@@ -3,9 +3,9 @@
 //!
 //! - `queue` gathers a voter's requests for each register into batches.
 //! - `round` takes the batches of one register to a decision.
-//! - `channel` carries questions to the voters, and theirs to this node's store.
+//! - `channel` carries requests to the voters, and theirs to this node's store.
 //! - `forward` has another node do the work. A node that does not vote sends every request that way.
-//! - `voters` founds the quorum, changes its roster and keeps this node's vote in order.
+//! - `voters` founds the quorum, changes its configuration and keeps this node's vote in order.
 
 mod channel;
 mod forward;
@@ -146,7 +146,7 @@ pub struct QuorumLink {
 }
 
 impl QuorumLink {
-    /// Serves a stream of questions that the peer has opened.
+    /// Serves a stream of requests that the peer has opened.
     ///
     /// # Errors
     /// See [`ChannelError`].
@@ -171,7 +171,7 @@ impl QuorumLink {
         let store = &self.shared.store;
         let mut told = self.peer.channel.standing.subscribe();
         if store.votes().standing().config.exists() {
-            // Its roster is on the way. This handle keeps the sender alive.
+            // Its configuration is on the way. This handle keeps the sender alive.
             let _ = told.wait_for(Option::is_some).await;
         }
         let is_foreign = |theirs: &Option<Standing>| {
@@ -475,7 +475,7 @@ impl QuorumShared {
         config.voters.iter().filter_map(|voter| self.peer(voter.id)?.channel.clock(now)).collect()
     }
 
-    /// Waits until all connected peers have told their rosters.
+    /// Waits until all connected peers have sent their configurations.
     async fn hear_configs(&self) {
         let peers = lock(&self.peers).clone();
         for peer in peers {
@@ -531,7 +531,8 @@ impl QuorumShared {
         let deadline = self.clock.instant() + self.timeout;
         loop {
             let standing = self.founded(deadline).await?;
-            // The hash that assigns the registers is keyed by the roster, so it is only known now.
+            // The hash that assigns the registers is keyed by the configuration, so it is only
+            // known now.
             let register = register(&standing.config);
             let answer =
                 if standing.config.seat(self.id).is_some() && self.is_willing(&standing.config) {

@@ -17,7 +17,8 @@ use kvs_core::proto::quorum::{Ballot, Register};
 /// A batch takes no more requests once it has reached one of these.
 const BATCH_REQUESTS_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// After this many rounds in a row for the same guest alone, that guest had better keep the register.
+/// If one other voter has forwarded the only batch of this many rounds in a row, it should take
+/// over the register.
 const FORWARDED_ROUNDS_MAX: u8 = 4;
 
 pub(super) enum RoundInput {
@@ -53,7 +54,7 @@ struct RegisterQueue {
     /// A voter only waits for its latest batch.
     forwarded: BTreeMap<NodeId, ForwardedBatch>,
     kept: Option<Ballot>,
-    /// The guest that the last rounds were for, and their number.
+    /// The voter that forwarded the only batch of the last rounds, and the number of those rounds.
     sole_forwarder: Option<(NodeId, u8)>,
 }
 
@@ -126,8 +127,9 @@ impl RegisterQueues {
             _ => None,
         };
         if queue.sole_forwarder.take_if(|(_, rounds)| *rounds > FORWARDED_ROUNDS_MAX).is_some() {
-            // Dropping the batch declines it, so its voter proposes it and becomes the keeper.
-            debug_assert!(own.is_empty(), "only a guest may be dropped");
+            // Dropping the batch declines it, so its voter proposes it and becomes the
+            // distinguished proposer.
+            debug_assert!(own.is_empty(), "only a forwarded batch may be dropped");
             return;
         }
         queue.is_busy = true;

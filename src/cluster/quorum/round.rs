@@ -2,8 +2,8 @@
 //! carries it out.
 //!
 //! An *attempt* applies the batches to the newest state and has a majority accept the result. One
-//! that fails may still have reached a voter, and so may a forwarded copy. The register's marks make
-//! sure that a batch takes effect only once.
+//! that fails may still have reached a voter, and so may a forwarded copy. The register's dedup
+//! entries make sure that a batch takes effect only once.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -88,8 +88,8 @@ impl Round {
         let mut round =
             Self { shared, register, own, forwarded, kept, is_in_doubt: false, obstacle: None };
         let answers = round.decide(standing).await;
-        // Answers come from a chosen state, whose mark stops every other copy of the batch. A request
-        // that they leave out can therefore be made again.
+        // Answers come from a chosen state, whose dedup entry stops every other copy of the batch.
+        // A request that they leave out can therefore be made again.
         let is_in_doubt = answers.is_none() && round.is_in_doubt;
         let mut answers = answers.unwrap_or_default().into_iter();
         for ((deadline, respond), has_effect) in waiting.into_iter().zip(effects) {
@@ -132,14 +132,14 @@ impl Round {
             // A batch in doubt has to keep its number. As a new batch, it could take effect twice.
             let (batch, _) = self.own.as_ref()?;
             if !batch.is_valid_under(&standing.config) {
-                // Until then, a copy may still be proposed under the old roster.
+                // Until then, a copy may still be proposed under the old configuration.
                 sleep_until(deadline).await;
                 return None;
             }
         }
     }
 
-    /// Returns `None` if only guests were left, and they have been sent away.
+    /// Returns `None` if only forwarded batches were left, and they have been declined.
     async fn reach_consensus(&mut self, standing: &Standing) -> Option<RoundOutcome> {
         let shared = Arc::clone(&self.shared);
         let config = &*standing.config;
@@ -224,7 +224,7 @@ impl Round {
     async fn forward(&mut self, to: &Peer, standing: &Standing) -> Option<Answers> {
         debug_assert!(
             self.forwarded.is_empty(),
-            "guests would wait for an answer that never comes"
+            "forwarded batches would wait for an answer that never comes"
         );
         let (batch, deadline) = self.own.clone()?;
         // This is never taken back. Even a voter that declines the batch may have proposed it.
@@ -282,7 +282,7 @@ impl Round {
                 return step;
             }
         }
-        // Only a faulty voter gives a reply that does not fit the question.
+        // Only a faulty voter gives a reply that does not fit the request.
         ProposerStep::Lost
     }
 
@@ -297,7 +297,7 @@ impl Round {
         debug_assert!(standing.config.has_made(ballot), "promises do not outlast their epoch");
         debug_assert!(
             self.batches().all(|batch| batch.is_valid_under(&standing.config)),
-            "the register may have dropped the mark of this batch"
+            "the register may have dropped the dedup entry of this batch"
         );
         let shared = Arc::clone(&self.shared);
         let register = self.register;
@@ -335,7 +335,8 @@ impl Round {
         Some(decision)
     }
 
-    /// Publishes a chosen state and answers the guests. Returns the answers to this node's batch.
+    /// Publishes a chosen state and answers the forwarded batches. Returns the answers to this
+    /// node's batch.
     async fn finish(&mut self, decision: Decision) -> Answers {
         let Decision { proposal, mut answers, made, next_config } = decision;
         debug_assert_eq!(answers.len(), self.batches().count(), "answers are matched by position");

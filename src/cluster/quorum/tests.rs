@@ -1,4 +1,5 @@
-//! Reads the recorded messages of all releases. It is here because only the letters are private.
+//! Reads the recorded messages of all releases. It is here because only the RPC messages are
+//! private.
 
 use std::fs;
 

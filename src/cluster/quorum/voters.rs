@@ -1,5 +1,5 @@
-//! The roster: how the quorum is founded, changed and recovered, and what a voter does by itself to
-//! keep its vote.
+//! Reconfiguration: how the quorum is founded, changed and recovered, and what a voter does by
+//! itself to keep its vote.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -27,7 +27,7 @@ const STATUS_WAIT: Duration = Duration::from_secs(2);
 const STAYING_WAIT: Duration = Duration::from_secs(20);
 /// The pause before looking again at something that is about to change.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// The pause after a chore has failed.
+/// The pause after a maintenance step has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Two nodes with one name would otherwise take the vote from each other all the time.
 const REGAIN_EVERY: Duration = Duration::from_secs(60);
@@ -307,7 +307,8 @@ impl QuorumShared {
         if is_alone && !is_forced { Err(QuorumError::Unsafe(IS_ALONE)) } else { Ok(()) }
     }
 
-    /// Has each of `nodes` run an errand. `failure` says what is wrong with one that does not finish it.
+    /// Sends an RPC to each of `nodes`. `failure` says what is wrong with one that does not finish
+    /// it.
     async fn call_all(
         &self,
         nodes: &[Voter],
@@ -379,20 +380,22 @@ impl QuorumShared {
         let failure = "is not connected to a majority of the present voters";
         let reach = Rpc::Reach(old.config.voters.clone());
         self.call_all(&next.voters, &reach, 2 * STATUS_WAIT, failure).await?;
-        // The roster travels ahead of a question, so this makes sure that all of them have it.
+        // The configuration travels ahead of a request, so this makes sure that all of them have
+        // it.
         join_all(next.voters.iter().map(|voter| self.probe(voter.id, STATUS_WAIT))).await;
         let failure = "cannot fetch the strong keys from a majority of the present voters";
         self.call_all(&next.voters, &Rpc::Fetch, FETCH_WAIT, failure).await?;
         self.elect(old, next).await
     }
 
-    /// Has the voters choose `next` as the successor of the `current` roster.
+    /// Has the voters choose `next` as the successor of the `current` configuration.
     async fn elect(&self, current: &Standing, next: VoterConfig) -> Result<(), QuorumError> {
         debug_assert_eq!(next.previous, current.config.voters, "the new voters fetch from these");
         let task = Task::Elect(current.config_id, Box::new(next.clone()));
         let elected = self.perform(|_| Register::CONFIG, task).await;
         let is_over = |standing: &Standing| standing.config_id != current.config_id;
-        // The end of the epoch can fail the very request that caused it. The new roster tells.
+        // The end of the epoch can fail the very request that caused it. The new configuration
+        // shows the outcome.
         if !is_over(&self.store.votes().standing()) {
             elected?;
         }
@@ -460,7 +463,7 @@ impl QuorumShared {
         self.standing_under(&first)
     }
 
-    /// Returns this node's standing, unless another roster has replaced `config`.
+    /// Returns this node's standing, unless another configuration has replaced `config`.
     fn standing_under(&self, config: &VoterConfig) -> Result<Standing, QuorumError> {
         let standing = self.store.votes().standing();
         if *standing.config == *config { Ok(standing) } else { Err(overtaken()) }
@@ -468,10 +471,10 @@ impl QuorumShared {
 
     /// Fetches a node's votes for a founding, if it answers.
     async fn gather_votes(&self, founding: &Standing, node: NodeId) -> Result<(), QuorumError> {
-        debug_assert!(!founding.config.is_founded(), "nobody may vote under this roster");
+        debug_assert!(!founding.config.is_founded(), "nobody may vote under this configuration");
         match self.probe(node, STATUS_WAIT).await {
             Some(status) if status.config != founding.config_id => Err(overtaken()),
-            // It has stored the roster and stopped voting, so what it hands over is final.
+            // It has stored the configuration and stopped voting, so what it hands over is final.
             Some(_) => Ok(self.fetch_pages(founding, node).await?),
             None => Ok(()),
         }
@@ -496,7 +499,7 @@ impl QuorumShared {
             let maintenance = async {
                 loop {
                     if let Err(error) = self.maintain_vote(&standing, &mut may_regain_at).await {
-                        tracing::debug!(%error, "a voter's chore failed; trying again");
+                        tracing::debug!(%error, "a voter's maintenance failed; trying again");
                     }
                     sleep(RETRY_DELAY).await;
                 }
@@ -536,7 +539,7 @@ impl QuorumShared {
         };
         if seat.id != self.id {
             sleep_until(*may_regain_at).await;
-            // The new roster cancels this future, so assume success until it has failed.
+            // The new configuration cancels this future, so assume success until it has failed.
             *may_regain_at = self.clock.instant() + REGAIN_EVERY;
             let regained = self.regain(standing).await;
             return regained.inspect_err(|_| *may_regain_at = self.clock.instant());
@@ -593,8 +596,9 @@ impl QuorumShared {
         Ok(())
     }
 
-    /// Fetches from one node, once that has stored the roster and so ended the previous epoch. It must
-    /// have had all registers in the epoch `since` or later. Returns the latest in which it did.
+    /// Fetches from one node, once that has stored the configuration and so ended the previous
+    /// epoch. It must have had all registers in the epoch `since` or later. Returns the latest in
+    /// which it did.
     async fn fetch_from(
         &self,
         standing: &Standing,

@@ -1,9 +1,9 @@
 //! Decides when a node in its initial sync may start serving.
 //!
-//! Normally, one whole session with a serving member ends the wait. This module handles the case
+//! Normally, one complete session with a serving member ends the wait. This module handles the case
 //! where no member is serving yet. Once all members have the same records, the oldest starts
-//! serving and the others sync from it. A seed that does not answer may have data, so every seed has
-//! to. The node starts immediately if each is known to be an empty member, and otherwise leaves
+//! serving and the others sync from it. A seed that does not answer may have data, so every seed
+//! has to. The node starts immediately if each is known to be an empty member, and otherwise leaves
 //! `sync.bootstrap_wait` for further members to show up.
 //!
 //! Once a node knows that the cluster has data, any member may be the one that has all of it. The

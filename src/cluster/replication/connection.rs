@@ -23,7 +23,7 @@ pub(super) struct PeerConnection {
     pub(super) schedule_changed: Notify,
     /// Signals that a heartbeat is due.
     pub(super) heartbeat_due: Notify,
-    /// Signals that the report may have changed.
+    /// Signals that the summary may have changed.
     pub(super) summary_changed: Notify,
     /// Held by the running session. A pair has only one at a time.
     pub(super) session: tokio::sync::Mutex<()>,
@@ -59,7 +59,7 @@ impl PeerConnection {
         lock(&self.pacer)
     }
 
-    /// Asks for a whole session that begins after this call.
+    /// Asks for a complete session that begins after this call.
     pub(super) fn request_session(&self) {
         self.pacer().request_session();
         self.schedule_changed.notify_one();

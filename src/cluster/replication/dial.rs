@@ -16,7 +16,7 @@ use kvs_core::model::member::Found;
 use kvs_core::model::{Member, NodeId};
 use kvs_core::proto::membership::MEMBERS_MAX;
 
-/// A dial may take this long, plus [`PINGS_PER_DIAL`] times what the knock before it took.
+/// A dial may take this long, plus [`PINGS_PER_DIAL`] times what the discovery ping before it took.
 const DIAL_WAIT: Duration = Duration::from_secs(5);
 const PINGS_PER_DIAL: u32 = 10;
 /// The pause after a failed dial is the duration of the failure divided by this, up to

@@ -72,7 +72,7 @@ const IDLE_INTERVALS: u32 = 3;
 /// Why a [`SyncRequest`] failed for a peer that stopped being a member meanwhile.
 const PEER_GONE: &str = "the peer is down or has left the cluster";
 
-/// A request for a session with every reachable peer. Receives one report per peer.
+/// A request for a session with every reachable peer. Receives one result per peer.
 pub type SyncRequest = oneshot::Sender<Vec<SyncResult>>;
 
 /// The inputs and outputs of replication.
@@ -390,7 +390,8 @@ impl Peers {
         advice.serve
     }
 
-    /// Describes a member for the bootstrap rule. Gossip says who is `syncing` until they report.
+    /// Describes a member for the bootstrap rule. Gossip says who is `syncing` until they send a
+    /// summary.
     fn candidate(
         &self,
         member: &Member,

@@ -1,4 +1,4 @@
-//! Both ends of a push stream, which carries new writes, reports and heartbeats.
+//! Both ends of a push stream, which carries new writes, summaries and heartbeats.
 //!
 //! The feed serves as the send queue for this node's own writes. Only a small window of them is in
 //! flight on a slow link. A peer that falls behind misses pushes and gets a session instead, so the
@@ -32,7 +32,7 @@ const LATEST_BYTES: usize = 2 << 10;
 /// [`GATHER_FOR`], because each frame costs the peer a sync and several wake-ups.
 const GATHER_RECORDS_MIN: usize = 8;
 const GATHER_FOR: Duration = Duration::from_millis(4);
-/// Every write changes every node's report to every peer. So the pause between reports is this
+/// Every write changes every node's summary to every peer. So the pause between summaries is this
 /// times the square of the number of peers, which keeps them a small part of the traffic.
 const SUMMARY_PAUSE: Duration = Duration::from_millis(7);
 
@@ -62,7 +62,7 @@ struct Pusher<'a> {
     feed: FeedReader,
     in_flight: VecDeque<InFlight>,
     last_summary: StoreSummary,
-    /// The earliest time for the next report of a new fingerprint.
+    /// The earliest time for the next summary with a new fingerprint.
     paused_until: Instant,
 }
 
@@ -122,7 +122,7 @@ impl<'a> Pusher<'a> {
             };
             let allowance = self.connection.pacer().push_allowance();
             let records = self.collect(first, allowance).await;
-            // The report waits for a moment, so that it covers a whole burst of commits.
+            // The summary waits for a moment, so that it covers a whole burst of commits.
             summary_at = summary_at.min((clock.instant() + LAN_ROUND_TRIP).max(self.paused_until));
             self.send_records(records, allowance).await?;
         }
@@ -140,13 +140,13 @@ impl<'a> Pusher<'a> {
         self.connection.pacer().push_acknowledged(frame.bytes, took);
     }
 
-    /// Sends a report if it has changed, unless it is too soon after the last one.
+    /// Sends a summary if it has changed, unless it is too soon after the last one.
     async fn send_summary(&mut self) -> Result<(), StreamError> {
         let summary = self.shared.summary();
         let now = self.shared.clock.instant();
         let has_changed = StoreSummary { now: summary.now, ..self.last_summary } != summary;
         // The pause does not apply during the initial sync, when peers may be waiting for the
-        // report before they serve.
+        // summary before they serve.
         if !has_changed || (now < self.paused_until && !self.last_summary.syncing) {
             return Ok(());
         }
@@ -287,7 +287,8 @@ async fn load(
     } else if is_at_hand {
         (header.clone(), entry.body.clone())
     } else {
-        // Even an outline is read from the store, which withholds a write that may be restamped.
+        // Even a header without its value is read from the store, which withholds a write that may
+        // be restamped.
         let key = key.clone();
         let read = move |store: &Store| match store.sessions().header_only(&key, size_max)? {
             Some(header) => Ok(Some((header, None))),
@@ -324,7 +325,7 @@ pub(super) async fn merge_pushes(
                     shared.connections_changed.notify_one();
                     connection.schedule_changed.notify_one();
                 }
-                // One whole session with a serving peer ends the initial sync.
+                // One complete session with a serving peer ends the initial sync.
                 if shared.is_syncing() && !summary.syncing {
                     shared.request_session(from.id);
                 }

@@ -1,8 +1,8 @@
 //! Runs either side of a session over a stream.
 //!
 //! The two sides compare clocks, exchange contexts, and then reconcile their records. Each side
-//! unites the contexts only if the session was whole. The initiator reads at most one message ahead
-//! of what is durable, and the responder never reads ahead.
+//! unites the contexts only if the session was complete. The initiator reads at most one message
+//! ahead of what is durable, and the responder never reads ahead.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,7 +25,7 @@ use kvs_core::proto::secret::Side;
 use kvs_core::proto::wire::{self, HeaderOnly, RUNS_MAX, Request, Response};
 use kvs_store::{Exchange, Opening, Store};
 
-/// Initiates a session. Returns a report even if it fails.
+/// Initiates a session. Returns a result even if it fails.
 pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncResult, SessionEnd) {
     debug_assert!(connection.session.try_lock().is_err(), "the caller holds the session lock");
     let id = connection.peer().id;
@@ -106,7 +106,7 @@ fn admit(shared: &Shared, connection: &PeerConnection) -> Result<(), StreamError
     if must_wait && !shared.statuses.is_equal(id) { Err(StreamError::busy()) } else { Ok(()) }
 }
 
-/// Records a whole session, given the peer's first and last reports.
+/// Records a complete session, given the peer's first and last summaries.
 async fn complete(
     shared: &Shared,
     connection: &PeerConnection,
@@ -176,7 +176,7 @@ impl Pull<'_> {
         complete(shared, connection, start, first, last).await
     }
 
-    /// Compares records and exchanges those that differ. Returns the peer's last report.
+    /// Compares records and exchanges those that differ. Returns the peer's last summary.
     async fn compare(&mut self, transfer: &mut Outgoing<'_>) -> Result<StoreSummary, StreamError> {
         let shared = self.shared;
         loop {
@@ -193,7 +193,7 @@ impl Pull<'_> {
                     self.merge(transfer, Vec::new(), headers).await?;
                 }
                 Ok(Step::Send(Request::End { .. })) => {
-                    // The responder gives no more values once it has answered the end.
+                    // The responder sends no more values once it has answered the end.
                     transfer.fetch().await?;
                     transfer.send(Request::End { summary: shared.summary() }).await?;
                     self.handle_response(transfer).await?;
@@ -209,7 +209,7 @@ impl Pull<'_> {
                     }
                 }
                 Ok(Step::Done(summary)) => return Ok(summary),
-                // A peer whose disk is full still gives its values.
+                // A peer whose disk is full still sends its values.
                 Err(paused @ SessionError::Paused(_)) => {
                     transfer.fetch().await?;
                     return Err(paused.into());
@@ -331,13 +331,13 @@ async fn serve(
     transfer.send(Response::Ended(shared.summary())).await
 }
 
-/// Answers requests up to the last one. Returns the peer's first and last reports.
+/// Answers requests up to the last one. Returns the peer's first and last summaries.
 async fn answer_requests(
     shared: &Shared,
     connection: &PeerConnection,
     transfer: &mut Incoming<'_>,
 ) -> Result<(StoreSummary, StoreSummary), StreamError> {
-    // This is cleared if the session can no longer be whole.
+    // This is cleared if the session can no longer be complete.
     let mut first = None;
     loop {
         let (request, frame) = transfer.receive().await?;
@@ -373,7 +373,7 @@ async fn answer_requests(
     }
 }
 
-/// Merges the records or outlines that the initiator sent, and returns the response.
+/// Merges the records or headers that the initiator sent, and returns the response.
 async fn accept(
     shared: &Shared,
     transfer: &mut Incoming<'_>,

@@ -95,13 +95,13 @@ impl Shared {
         self.store.sessions().set_filled().await?;
         self.metrics.syncing.set(0);
         if self.syncing.send_if_modified(std::mem::take) {
-            // Peers in their own initial sync are waiting for this report.
+            // Peers in their own initial sync are waiting for this summary.
             self.wake_pushers();
         }
         Ok(())
     }
 
-    /// Has every push stream check whether its peer needs a new report.
+    /// Has every push stream check whether its peer needs a new summary.
     pub(super) fn wake_pushers(&self) {
         self.connections().iter().for_each(|it| it.summary_changed.notify_one());
     }

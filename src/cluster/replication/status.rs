@@ -1,4 +1,4 @@
-//! Publishes what is known about each peer: its latest report, its lag and its errors.
+//! Publishes what is known about each peer: its latest summary, its lag and its errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,7 +18,7 @@ use kvs_store::Store;
 
 /// Above this many peers, entries for those that were never dialed are evicted.
 const PEERS_MAX: usize = 2 * MEMBERS_MAX;
-/// The maximum reordering expected between reports on different streams.
+/// The maximum reordering expected between summaries on different streams.
 const SUMMARIES_APART_MAX: Duration = Duration::from_secs(60);
 
 /// The status of each peer. It outlasts the peer's connections.
@@ -53,7 +53,7 @@ impl Statuses {
         self.peers.borrow().get(&id).is_some_and(|status| status.reach == Reach::Reached)
     }
 
-    /// Whether the latest report of a peer shows this node's fingerprint.
+    /// Whether the latest summary of a peer shows this node's fingerprint.
     pub(super) fn is_equal(&self, id: NodeId) -> bool {
         let summary = self.peers.borrow().get(&id).and_then(|status| status.summary);
         summary.is_some_and(|held| held.summary.fingerprint == self.store.fingerprint())
@@ -94,12 +94,12 @@ impl Statuses {
         }
     }
 
-    /// Records why data cannot be exchanged with a peer. The next whole session clears it.
+    /// Records why data cannot be exchanged with a peer. The next complete session clears it.
     pub(super) fn set_error(&self, id: NodeId, error: &str) {
         self.change(id, |status| status.error = Some(error.to_owned()));
     }
 
-    /// Records that a peer was heard, so that its latest report is still current.
+    /// Records that a peer was heard, so that its latest summary is still current.
     pub(super) fn heard(&self, id: NodeId) {
         self.peers.send_if_modified(|peers| {
             if let Some(held) = peers.get_mut(&id).and_then(|status| status.summary.as_mut()) {
@@ -109,12 +109,12 @@ impl Statuses {
         });
     }
 
-    /// Records a report that has just arrived.
+    /// Records a summary that has just arrived.
     pub(super) fn note_summary(&self, id: NodeId, summary: StoreSummary) {
         self.change(id, |status| replace_older(&mut status.summary, summary, &self.clock));
     }
 
-    /// Records a whole session. Each side has now seen everything the other had at `began`.
+    /// Records a complete session. Each side has now seen everything the other had at `began`.
     pub(super) fn finished(&self, id: NodeId, summary: StoreSummary, began: Instant) {
         self.change_lag(id, |lag, _| lag.session(began));
         self.outages().end(id, self.clock.instant());

@@ -1,8 +1,9 @@
 //! Moves the records of an open session, in the same way for both sides.
 //!
 //! A message with many records is sent in parts, and on a slow link the parts are merged as they
-//! arrive. Large values are only outlined at first, and fetched in pieces after the small records.
-//! So a brief contact makes progress, even if it never sees a session through.
+//! arrive. For a large value, only the header is sent at first. The value is fetched in chunks
+//! after the small records. So a brief contact makes progress, even if it never sees a session
+//! through.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
@@ -22,7 +23,7 @@ use kvs_core::proto::wire::bulk::{self, Bulk, PartRecord, SessionMessage, Wanted
 use kvs_core::proto::wire::{self, FRAME_BYTES_MAX, HeaderOnly, Request, Response, WireRecord};
 use kvs_store::{Applied, Exchange};
 
-/// The size of the pieces of a large value.
+/// The size of the chunks of a large value.
 const CHUNK_BYTES: usize = 16 << 10;
 /// The limit on the parts of one message. An honest peer sends a quarter of this.
 const PARTS_BYTES_MAX: usize = 4 << 20;
@@ -39,7 +40,7 @@ pub(super) struct Transfer<'a, Out, In> {
     _permits: Vec<OwnedSemaphorePermit>,
     /// Whether it has changed this node's records.
     summary_changed: bool,
-    /// The hashes of the values that were outlined and are needed.
+    /// The hashes of the values that are needed, but of which only the header has arrived.
     lacking: BTreeMap<Key, [u8; 32]>,
     /// Records that have arrived, and when to merge them at the latest.
     unmerged: Vec<WireRecord>,
@@ -186,7 +187,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         Ok(())
     }
 
-    /// Merges the peer's records and outlines, and remembers which values are lacking.
+    /// Merges the peer's records and headers, and remembers which values are lacking.
     pub(super) async fn merge(
         &mut self,
         records: Vec<(Key, Record)>,
@@ -231,7 +232,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         self.merge_unmerged().await
     }
 
-    /// Unites the contexts after a whole session.
+    /// Unites the contexts after a complete session.
     pub(super) async fn finish(&mut self) -> Result<(), StreamError> {
         // A value that is still on its way would count as seen, and so as deleted.
         debug_assert!(self.unmerged.is_empty(), "everything that has arrived is merged");
@@ -287,7 +288,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
                 self.send_bulk(Bulk::Value { header: None, offset: 0 }).await?;
                 continue;
             };
-            // The value may have been replaced since it was outlined.
+            // The value may have been replaced since its header was sent.
             let (current, size) = value_of(&header);
             let offset = if current == hash && offset <= size as u64 { offset } else { 0 };
             let value = self.shared.partials.hold(current, body).ok_or_else(StreamError::busy)?;
@@ -302,7 +303,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
 }
 
 impl<Out, In> Drop for Transfer<'_, Out, In> {
-    /// Gives up the turn and has the news passed on, even if the session was cut.
+    /// Gives up the turn and passes the changes on to the other peers, even if the session was cut.
     fn drop(&mut self) {
         let now = self.shared.clock.instant();
         let is_slow = self.connection.pacer().is_turn_long(now);

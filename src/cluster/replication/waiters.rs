@@ -1,4 +1,4 @@
-//! The operators who are waiting for the report of a session.
+//! The operators who are waiting for the result of a session.
 //!
 //! Unlike a plain request for a session, an *order* gets an answer. It also belongs to a peer and
 //! not to a connection, so it can wait for a dial.
@@ -38,7 +38,7 @@ impl SyncWaiters {
         lock(&self.0).get(&id).map_or(0, Vec::len)
     }
 
-    /// Sends `result` to the oldest `count` orders for its peer.
+    /// Sends `result` to the oldest `count` waiters for its peer.
     pub(super) fn answer(&self, count: usize, result: &SyncResult) {
         let mut all = lock(&self.0);
         let Some(waiters) = all.get_mut(&result.id) else { return };

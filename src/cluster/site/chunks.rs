@@ -1,4 +1,4 @@
-//! Large values, which travel in pieces so that a cut loses none that have arrived.
+//! Large values, which travel in chunks so that a cut loses none that have arrived.
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ pub fn hash_of(header: &Header) -> [u8; 32] {
     }
 }
 
-/// Cuts a value into the pieces that a receiver lacks. There is always at least one.
+/// Cuts a value into the chunks that a receiver lacks. There is always at least one.
 pub fn cut(hash: [u8; 32], value: Bytes, has: Progress) -> impl Iterator<Item = Chunk> {
     let size = value.len();
     let start = if has.hash == hash { has.offset.min(size) } else { 0 };
@@ -37,7 +37,7 @@ impl Arriving {
         Progress { hash: self.hash, offset: self.bytes.len() }
     }
 
-    /// A piece that does not fit is ignored. The value is then lacking, and is sent again.
+    /// A chunk that does not fit is ignored. The value is then lacking, and is sent again.
     pub fn append(&mut self, Chunk { after, size, bytes }: &Chunk) {
         if after.offset == 0 && *size <= kvs_core::proto::wire::FRAME_BYTES_MAX {
             *self = Self { hash: after.hash, size: *size, bytes: Vec::with_capacity(*size) };

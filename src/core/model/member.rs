@@ -219,17 +219,17 @@ pub struct StoreSummary {
     pub syncing: bool,
     /// Set while the initial sync is waiting for a member that may have data.
     pub misses_member: bool,
-    /// The sender's clock at the time of the report.
+    /// The sender's clock at the time of the summary.
     pub now: Timestamp,
 }
 
-/// A peer's latest report.
+/// A peer's latest summary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceivedSummary {
     /// What the peer reported.
     pub summary: StoreSummary,
     /// The wall-clock time at which it was last known to be current, for display. A peer reports
-    /// every change, so its report stays current for as long as it is heard.
+    /// every change, so its summary stays current for as long as it is heard.
     pub at: Timestamp,
 }
 
@@ -248,7 +248,7 @@ pub enum Reach {
 /// The replication status of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// The latest report.
+    /// The latest summary.
     pub summary: Option<ReceivedSummary>,
     /// Whether data reaches the peer.
     pub reach: Reach,
@@ -331,7 +331,7 @@ pub struct SyncResult {
 }
 
 impl SyncResult {
-    /// Creates a report that contains only an error.
+    /// Creates a result that contains only an error.
     #[must_use]
     pub fn failed(id: NodeId, error: &str) -> Self {
         Self {

@@ -1,7 +1,7 @@
 //! Records and the conflict rule.
 //!
 //! A [`Record`] consists of a [`Header`] and a value. The header includes the value's length and
-//! hash, so hashing, merging and updating the digest never have to load the value itself.
+//! hash, so hashing, merging and updating the Merkle tree never have to load the value itself.
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -24,7 +24,7 @@ static HASH_CONTEXT: LazyLock<ContextKey> =
     LazyLock::new(|| hash_derive_key_context("kvs 2026-11 record hash v1"));
 
 /// The hash of a record. It breaks ties between equal versions and identifies the record in the
-/// digest.
+/// Merkle tree.
 pub type RecordHash = [u8; 32];
 
 /// A media type as the client sent it: 1 to 256 bytes of visible ASCII and inner spaces.

@@ -1,4 +1,4 @@
-//! The hashes and sums that make up a digest.
+//! The hashes and sums that make up a Merkle tree.
 //!
 //! All hashes are keyed with the cluster secret, so an outsider cannot craft keys or values that
 //! collide or unbalance the tree.
@@ -12,7 +12,7 @@ const LEVEL_BITS: u32 = 4;
 /// The maximum tree height, enough for 16^12 records.
 pub(super) const LEVEL_MAX: u8 = 12;
 
-/// A record's contribution to a digest: a keyed hash of its key and record hash.
+/// A record's contribution to a Merkle tree: a keyed hash of its key and record hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Element(pub(super) [u8; 32]);
 
@@ -49,7 +49,7 @@ impl Sum {
         }
     }
 
-    #[expect(clippy::expect_used, reason = "an overflow means that the digest is corrupt")]
+    #[expect(clippy::expect_used, reason = "an overflow means that the tree is corrupt")]
     fn recount(&mut self, op: fn(u64, u64) -> Option<u64>, change: u64) {
         self.count = op(self.count, change).expect("element count out of range");
     }
@@ -116,7 +116,7 @@ impl Sum {
     }
 }
 
-/// An aggregate that a digest maintains for each key range.
+/// An aggregate that a Merkle tree maintains for each key range.
 pub trait Total: Copy + Default + PartialEq + std::fmt::Debug {
     /// The contribution of one record.
     type Item;
@@ -187,7 +187,7 @@ pub struct ElementKey {
 }
 
 impl ElementKey {
-    /// Derives the keys from the cluster's digest key.
+    /// Derives the keys from the cluster's Merkle key.
     #[must_use]
     pub fn new(merkle_key: &[u8; 32]) -> Self {
         Self::with_level_bits(merkle_key, LEVEL_BITS)

@@ -1,4 +1,4 @@
-//! A tree over key order that provides the hash sum of any key range.
+//! A Merkle tree over key order that provides the hash sum of any key range.
 //!
 //! A key starts a block at level L if its keyed hash ends in enough zero bits. The tree's shape
 //! therefore depends only on its contents, and replicas that share the cluster secret pick the same
@@ -53,7 +53,7 @@ pub struct MerkleTree<S = Sum> {
 pub type ReadLeaf<'a, S, E> = dyn FnMut(&[u8], Option<&[u8]>) -> Result<S, E> + 'a;
 
 impl MerkleTree {
-    /// Creates an empty digest that tracks a plain [`Sum`].
+    /// Creates an empty tree that tracks a plain [`Sum`].
     #[must_use]
     pub fn new(key: ElementKey) -> Self {
         Self::empty(key)
@@ -61,13 +61,13 @@ impl MerkleTree {
 }
 
 impl<S: Total> MerkleTree<S> {
-    /// Creates an empty digest.
+    /// Creates an empty tree.
     #[must_use]
     pub fn empty(key: ElementKey) -> Self {
         Self { levels: Vec::new(), root: S::default(), key }
     }
 
-    /// Appends a record. Call this in ascending key order to build a digest from a scan.
+    /// Appends a record. Call this in ascending key order to build a tree from a scan.
     ///
     /// # Panics
     /// Panics if the key is empty or not greater than the last boundary.
@@ -137,7 +137,7 @@ impl<S: Total> MerkleTree<S> {
     /// Applies changes to distinct keys. `read_leaf` must already reflect them.
     ///
     /// # Errors
-    /// Fails if a leaf cannot be read. The digest must then be rebuilt from a scan.
+    /// Fails if a leaf cannot be read. The tree must then be rebuilt from a scan.
     ///
     /// # Panics
     /// Panics if a delta is empty, repeats a key, or contradicts the tree.
@@ -195,9 +195,9 @@ impl<S: Total> MerkleTree<S> {
     #[expect(clippy::expect_used, reason = "a stored key starts a block at each of its levels")]
     fn merge(&mut self, key: &[u8]) {
         let level = usize::from(self.key.place(key).level);
-        assert!(level <= self.levels.len(), "the removed key is not in the digest");
+        assert!(level <= self.levels.len(), "the removed key is not in the tree");
         for blocks in self.levels.iter_mut().take(level) {
-            let rest = blocks.remove(key).expect("the removed key is not in the digest");
+            let rest = blocks.remove(key).expect("the removed key is not in the tree");
             block_of(blocks, key).1.add_all(&rest);
         }
     }
@@ -232,7 +232,7 @@ impl<S: Total> MerkleTree<S> {
             let blocks = self.blocks_of_mut(level);
             *block_of(blocks, key).1 = left;
             let twin = blocks.insert(key.into(), right);
-            assert_eq!(twin, None, "the inserted key is already in the digest");
+            assert_eq!(twin, None, "the inserted key is already in the tree");
         }
         Ok(())
     }
@@ -314,8 +314,8 @@ impl<S: Total> MerkleTree<S> {
         Ok(sum)
     }
 
-    /// Splits `[from, to)` at the boundaries of `level`. The first piece starts at `from`, and an
-    /// empty range has no pieces.
+    /// Splits `[from, to)` at the boundaries of `level`. The first subrange starts at `from`, and
+    /// an empty range has no subranges.
     ///
     /// # Errors
     /// Fails if a leaf cannot be read.
@@ -400,7 +400,7 @@ impl<S: Total> MerkleTree<S> {
         }
     }
 
-    /// Compares this digest with one built from a full scan.
+    /// Compares this tree with one built from a full scan.
     ///
     /// # Panics
     /// Panics if they differ.
@@ -469,8 +469,8 @@ mod tests {
         tree
     }
 
-    /// Applies changes to the map and then to the digest, as the writer does. Removing a missing
-    /// key is a no-op.
+    /// Applies changes to the map and then to the tree, as the writer does. Removing a missing key
+    /// is a no-op.
     fn write(tree: &mut MerkleTree, held: &mut Records, group: &[(u8, Option<u8>)]) {
         let mut deltas: BTreeMap<Box<[u8]>, Delta> = BTreeMap::new();
         for (key, value) in group {
@@ -555,7 +555,7 @@ mod tests {
         }
     }
 
-    /// A digest of 60 records with at least three levels.
+    /// A tree of 60 records with at least three levels.
     fn sixty() -> MerkleTree {
         let mut tree = MerkleTree::new(element_key());
         let mut held = Records::new();
@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "already in the digest")]
+    #[should_panic(expected = "already in the tree")]
     fn inserting_a_boundary_twice_panics() {
         let mut tree = sixty();
         let key = tree.levels[0].keys().nth(1).unwrap().clone();

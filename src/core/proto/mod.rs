@@ -3,7 +3,7 @@
 //! Callers supply the time and the input, then drain the output. This lets the node, the simulator
 //! and the fuzzer run the same code.
 //!
-//! - [`merkle`] and [`element`]: the hash tree used to compare two stores.
+//! - [`merkle`] and [`element`]: the Merkle tree used to compare two stores.
 //! - [`sketch`]: compact summaries for finding the difference between large sets.
 //! - [`reconcile`]: sessions that exchange differing records.
 //! - [`wire`]: the messages between peers.
@@ -13,7 +13,7 @@
 //! - [`context`]: the set of writes that a node has seen.
 //! - [`membership`]: failure detection.
 //! - [`seal`]: the encryption of gossip datagrams.
-//! - [`quorum`]: the registers, votes and rosters behind the strong keys.
+//! - [`quorum`]: the registers, votes and configurations behind the strong keys.
 //! - [`system`]: cluster-wide metadata, such as revoked tokens.
 //! - [`secret`]: the cluster secret and the keys derived from it.
 

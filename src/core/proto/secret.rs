@@ -1,6 +1,6 @@
 //! The cluster's secret file, which contains a gossip key and a permanent secret.
 //!
-//! The cluster id, peer key and digest key derive from the permanent secret only, so the gossip key
+//! The cluster id, peer key and Merkle key derive from the permanent secret only, so the gossip key
 //! can be rotated freely.
 
 use std::fmt;

@@ -25,7 +25,7 @@ use crate::model::{
 
 /// The largest frame that a site may send.
 pub const FRAME_BYTES_MAX: usize = 64 << 10;
-/// A frame is closed once it has this much, and larger values travel in pieces of this size. A cut
+/// A frame is closed once it has this much, and larger values travel in chunks of this size. A cut
 /// loses at most one frame of each stream.
 pub const PART_BYTES: usize = 16 << 10;
 
@@ -94,7 +94,8 @@ impl Join {
         if blake3::hash(public).as_bytes().starts_with(check) { Some(join) } else { None }
     }
 
-    /// The key of the site's own digest. No other node knows it, so none can unbalance the tree.
+    /// The key of the site's own Merkle tree. No other node knows it, so none can unbalance the
+    /// tree.
     #[must_use]
     pub fn merkle_key(&self) -> [u8; 32] {
         blake3::derive_key("kvs 2026 site digest key, format 1", &self.secret)
@@ -175,7 +176,7 @@ pub struct Progress {
     pub offset: usize,
 }
 
-/// A part of a large value. The record follows its last piece.
+/// A part of a large value. The record follows its last chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk {
     /// What has to have arrived before it.

@@ -325,7 +325,7 @@ fn open_store(
             free_bytes_min: config.storage.free_bytes_min,
             boot: if sync { None } else { Some(process::boot_id(clock)) },
             recent_bytes_max,
-            // A standalone node never compares digests, so any key will do.
+            // A standalone node never compares Merkle trees, so any key will do.
             merkle_key: merkle_key.unwrap_or_default(),
             cluster,
             site: join.map(|join| join.id),

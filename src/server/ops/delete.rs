@@ -52,8 +52,8 @@ async fn delete_atomically(
     tags: Tags,
 ) -> Result<u64, Error> {
     let keys_max = ops.config().limits.range_operations_max;
-    // The writer goes through the whole range while all other writes wait. So it is given one
-    // such delete at a time, and none that the digest already shows to be in vain.
+    // The writer goes through the whole range while all other writes wait. So it is given one such
+    // delete at a time, and none that the Merkle tree already shows to be in vain.
     let turn = Arc::clone(&ops.atomic_delete).lock_owned().await;
     let tag = ops.store().range_tag(&prefix).await?;
     if ops.store().count(Scope::Below(prefix.clone())).await? > keys_max {

@@ -34,7 +34,7 @@ pub struct Line {
 }
 
 impl Target {
-    /// Describes a node, including the token of its site.
+    /// Describes a node, including the token of its testbed.
     pub fn of(node: &Node) -> Self {
         let authorization = node.client.authorization().map(str::to_owned);
         Self { address: node.http, authorization, tls: None }

@@ -36,12 +36,12 @@ pub fn warm_up_span() -> Duration {
     Duration::from_secs(number("KVS_BENCH_WARM_UP", 60))
 }
 
-/// Returns a site for standalone nodes.
+/// Returns a testbed for standalone nodes.
 pub fn alone() -> Testbed {
     Testbed::alone().guarded()
 }
 
-/// Returns a cluster's site with the default intervals, which the test helpers shorten.
+/// Returns a cluster's testbed with the default intervals, which the test helpers shorten.
 pub fn clustered() -> Testbed {
     Testbed::clustered().guarded().set("gossip.probe_period", "1s").set("sync.interval", "10s")
 }

@@ -1,7 +1,8 @@
 //! Fuzzes membership with anything an attacker who has the gossip key could send.
 //!
 //! Three state machines form an in-memory cluster. One of them also receives mutated datagrams and
-//! well-formed lies about other members, in gossip, in answers to its knocks and as connections.
+//! well-formed lies about other members, in gossip, in answers to its discovery pings and as
+//! connections.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -22,7 +23,7 @@ const QUEUE_MAX: usize = 64;
 /// Bounds the traffic that one datagram can trigger. A node may tell three members that they are
 /// down, reply and announce itself.
 const ANSWERS_MAX: usize = 16;
-/// It may also knock at this many members that it has just heard of.
+/// It may also ping this many members that it has just heard of.
 const PINGS_MAX: usize = 16;
 /// The number of members that lies are about.
 const LIED_ABOUT: u8 = 16;
@@ -112,7 +113,7 @@ struct World {
     now: Duration,
     /// The sender, receiver and payload of each datagram.
     under_way: VecDeque<(usize, usize, Vec<u8>)>,
-    /// The nonce in the latest knock of the attacked node.
+    /// The nonce in the latest discovery ping of the attacked node.
     nonce: Nonce,
     /// The datagrams sent to the attacked node.
     heard: Vec<Vec<u8>>,
@@ -137,7 +138,8 @@ impl World {
         world
     }
 
-    /// Drains the output of node `n`. Returns the numbers of knocks and of other datagrams.
+    /// Drains the output of node `n`. Returns the numbers of discovery pings and of other
+    /// datagrams.
     fn drain(&mut self, n: usize) -> (usize, usize) {
         while let Some(found) = self.nodes[n].poll_found() {
             assert!(found.member.check().is_ok(), "{found:?}");
@@ -193,7 +195,7 @@ impl World {
         }
         assert!(self.nodes[to].incarnation() >= before, "an incarnation never falls");
         let (pings, others) = self.drain(to);
-        assert!(pings <= PINGS_MAX, "{pings} knocks for one datagram");
+        assert!(pings <= PINGS_MAX, "{pings} discovery pings for one datagram");
         assert!(others <= ANSWERS_MAX, "{others} datagrams for one");
     }
 
@@ -322,7 +324,8 @@ fn lie(script: &mut Script<'_>, world: &World) -> Vec<u8> {
     datagram(&Header { src, src_incarnation, dst, message }, &updates)
 }
 
-/// Sends a knock of about the right size, answers the latest knock, or replaces the connections.
+/// Sends a discovery ping of about the right size, answers the latest discovery ping, or replaces
+/// the connections.
 fn ping_or_connect(script: &mut Script<'_>, world: &mut World) {
     match script.byte() % 3 {
         0 => {
@@ -462,7 +465,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     seeds.extend([2, 3, 4, 5].map(about));
     seeds.extend([news(1, 1), news(1, 2), news(4, 2), news(5, 0)]);
     seeds.push(after(from_1(met()).byte(9).byte(0).number(8, 5000).byte(0)));
-    // A knock and its replay, an answer from a stranger, and a connection and its loss.
+    // A discovery ping and its replay, an answer from a stranger, and a connection and its loss.
     let ping = |pen: Pen| pen.byte(7).byte(0).byte(5).byte(0);
     seeds.push(after(ping(ping(met()))));
     seeds.push(after(met().byte(7).byte(1).byte(9).byte(9).byte(1).byte(0).byte(0)));

@@ -24,7 +24,7 @@ fn key() -> Key {
     Key::parse("strong/a").expect("a key")
 }
 
-/// Returns a roster in which the node is the only voter.
+/// Returns a configuration in which the node is the only voter.
 fn config(store: &Store) -> VoterConfig {
     let me = Voter { name: "n1".to_owned(), id: store.identity().node };
     VoterConfig::default().founding(me.clone(), [1; 32], 0, Timestamp::ZERO).followed_by(vec![me])

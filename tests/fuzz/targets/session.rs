@@ -1,7 +1,7 @@
 //! Fuzzes sessions between two real stores by mutating, swapping and forging frames.
 //!
-//! Afterwards both stores must have valid records and correct digests, and an honest session must
-//! make them converge.
+//! Afterwards both stores must have valid records and correct Merkle trees, and an honest session
+//! must make them converge.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -120,11 +120,11 @@ impl Side {
         self.store.record_now(&key(number)).expect("readable").map(|record| record.header)
     }
 
-    /// Checks every record's hash and the store's digest.
+    /// Checks every record's hash and the store's Merkle tree.
     pub fn check(&self) {
         self.store.check_invariants(true);
         let recomputed = self.store.recomputed_fingerprint().expect("readable");
-        assert_eq!(self.store.fingerprint(), recomputed, "the digest agrees with the records");
+        assert_eq!(self.store.fingerprint(), recomputed, "the Merkle tree agrees with the records");
         let (mut count, mut internal) = (0, 0);
         let visit = &mut |key: &[u8], _: &[u8]| {
             let key = Key::from_bytes(key).expect("a key");
@@ -175,7 +175,7 @@ pub fn summary(records: u64) -> StoreSummary {
 /// One side of a running session.
 struct Merging {
     exchange: Exchange,
-    /// The keys whose values were outlined and have to be fetched.
+    /// The keys whose values were left out and have to be fetched.
     lacking: Vec<Key>,
 }
 

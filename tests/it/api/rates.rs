@@ -8,7 +8,7 @@ use crate::support::{Answer, Node, SOON, Testbed, ensure, eventually};
 /// More sequential requests than any machine can serve in a second.
 const MANY: usize = 10_000;
 
-/// Creates a site whose nodes trust this machine as a proxy.
+/// Creates a testbed whose nodes trust this machine as a proxy.
 fn testbed() -> Testbed {
     Testbed::alone().set("http.trusted_proxies", vec!["127.0.0.1"])
 }

@@ -19,7 +19,7 @@ pub enum Rotation {
 
 pub const ALL: [Rotation; 3] = [Rotation::Authority, Rotation::GossipKey, Rotation::SigningKey];
 
-/// Enables HTTPS and authentication on a site, and returns a token for it.
+/// Enables HTTPS and authentication on a testbed, and returns a token for it.
 pub fn guarded(testbed: Testbed) -> (Testbed, String) {
     let keys = testbed.file("keys");
     let testbed = testbed.secure().set("auth.keys_dir", keys);

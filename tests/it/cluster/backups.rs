@@ -10,7 +10,7 @@ use crate::support::node::Surroundings;
 use crate::support::skew::Skew;
 use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually};
 
-/// A site whose nodes keep their backups in one directory.
+/// A testbed whose nodes keep their backups in one directory.
 fn testbed() -> (Testbed, String) {
     let testbed = Testbed::clustered();
     let dir = testbed.file("backups");

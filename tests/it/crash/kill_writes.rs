@@ -1,4 +1,4 @@
-//! After `kill -9`, no acknowledged write is lost and the digest matches the data.
+//! After `kill -9`, no acknowledged write is lost and the Merkle tree matches the data.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,13 +34,13 @@ pub fn recomputed(data_dir: &Path, merkle_key: [u8; 32]) -> String {
     blake3::Hash::from_bytes(recomputed).to_hex().to_string()
 }
 
-/// Checks that stopped nodes have the same lasting values and correct digests.
+/// Checks that stopped nodes have the same lasting values and correct Merkle trees.
 pub async fn hold_the_same(nodes: &[Node], merkle_key: [u8; 32]) {
     let mut all = Vec::new();
     for node in nodes {
         let store = opened(&node.place.data_dir(), merkle_key);
         let recomputed = store.recomputed_fingerprint().expect("every record is whole");
-        assert_eq!(recomputed, store.fingerprint(), "the digest of {}", node.place.name);
+        assert_eq!(recomputed, store.fingerprint(), "the Merkle tree of {}", node.place.name);
         let page = store.scan(&Prefix::all(), None, usize::MAX, None).await;
         let items = page.expect("every record is whole").items;
         // A value may expire between the looks at two nodes.
@@ -87,8 +87,8 @@ async fn kill_again_and_again(testbed: &Testbed, rounds: usize) {
         load.verify(&node.client).await;
         load.resolve(&node.client).await;
         load.retry(&node.client).await;
-        // Even rounds check the digest that a start rebuilt, and odd ones a digest that has followed
-        // many writes.
+        // Even rounds check the Merkle tree that a start rebuilt, and odd ones a Merkle tree that
+        // has followed many writes.
         let fingerprint;
         if round.is_multiple_of(2) {
             fingerprint = node.client.fingerprint().await;

@@ -627,7 +627,7 @@ async fn a_session_with_a_silent_member_times_out() {
 async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
-    // This socket poses as the seed of a new node and receives its knock.
+    // This socket poses as the seed of a new node and receives its discovery ping.
     let middle = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
     let mut place = cluster.testbed.place("n3", &[]);
     let here = middle.local_addr().expect("an address").to_string();
@@ -635,7 +635,8 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let mut third = place.start().await;
     let mut buffer = [0; 2048];
     let receiving = middle.recv_from(&mut buffer);
-    let (length, pinger) = tokio::time::timeout(SOON, receiving).await.expect("a knock").unwrap();
+    let (length, pinger) =
+        tokio::time::timeout(SOON, receiving).await.expect("a discovery ping").unwrap();
     let sealed = &buffer[..length];
     let to: SocketAddr = node.gossip.expect("clustered");
     let before = node.client.metric("kvs_gossip_dropped_total", &[]).await;
@@ -651,7 +652,7 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let victim = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
     let received = [("direction", "received")];
     let mut answer = [0; 2048];
-    let answered = eventually(SOON, "the knock is answered", async || {
+    let answered = eventually(SOON, "the discovery ping is answered", async || {
         victim.send_to(sealed, to).await.expect("sent");
         victim.try_recv(&mut answer).map_err(|error| error.to_string())
     });
@@ -663,7 +664,7 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     }
     grows(node, "kvs_gossip_datagrams_total", &received, before + 49).await;
     assert!(victim.try_recv(&mut [0; 2048]).is_err(), "a replay was answered");
-    assert!(node.member(&third.id).await.is_none(), "a knock makes nobody a member");
+    assert!(node.member(&third.id).await.is_none(), "a discovery ping makes nobody a member");
     // The answer lets the new node join, wherever it comes from.
     victim.send_to(&answer[..answered], pinger).await.expect("sent");
     node.shows(&third.id, "alive").await;

@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    /// A session that is not whole covers only some keys, and does not unite the contexts.
+    /// A session that is not complete covers only some keys, and does not unite the contexts.
     pub fn sync(&mut self, a: usize, b: usize, is_whole: bool) {
         let before = [a, b].map(|node| self.nodes[node].disk.store.clone());
         for (node, other) in [(a, &before[1]), (b, &before[0])] {

@@ -39,7 +39,7 @@ macro_rules! rules {
 rules! {
     /// A promise is on the disk before it is given.
     Durable,
-    /// A keeper that skips the prepare raises the ballot's step.
+    /// A proposer that skips the prepare raises the ballot's step.
     Step,
     /// A voter accepts changes only on top of the state that they were made for.
     Base,
@@ -64,7 +64,7 @@ rules! {
     DedupRefusals,
     /// Batch numbers rise across restarts.
     Start,
-    /// A batch is void once its voter's mark may have been dropped.
+    /// A batch is void once its voter's dedup entry may have been dropped.
     Void,
     /// The register remembers the uuids of clients.
     Uuids,
@@ -103,7 +103,7 @@ rules! {
     NewId,
     /// Each epoch has one successor.
     Once,
-    /// A voter serves only the roster that it has stored.
+    /// A voter serves only the configuration that it has stored.
     Seal,
     /// Ballots of a later epoch are higher.
     Epoch,

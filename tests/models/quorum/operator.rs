@@ -83,10 +83,10 @@ impl World {
         self.publish(node, decided);
     }
 
-    /// Has a node store a roster that it has founded or had chosen.
+    /// Has a node store a configuration that it has founded or had chosen.
     pub fn enact(&mut self, node: usize, config: Rc<VoterConfig>) {
         let first = self.configs.entry(config.rank()).or_insert_with(|| config.clone()).clone();
-        self.check(first == config, "one epoch has two rosters");
+        self.check(first == config, "one epoch has two configurations");
         self.learn(node, config);
     }
 
@@ -171,7 +171,7 @@ impl World {
         self.configs.values().last().cloned().unwrap_or_default()
     }
 
-    /// Whether the newest roster can work, even `without` that node's disk.
+    /// Whether the newest configuration can work, even `without` that node's disk.
     pub fn can_work(&self, without: Option<usize>) -> bool {
         let config = self.newest_config();
         let count = |voters: &[Voter], epoch: u64| {

@@ -42,7 +42,7 @@ pub struct Round {
     is_in_doubt: bool,
     pub phase: Phase,
     tag: u64,
-    /// The vote of each voter that has granted the question, and what its copy had seen.
+    /// The vote of each voter that has granted the request, and what its copy had seen.
     replies: BTreeMap<usize, (Vote, u64)>,
 }
 
@@ -52,7 +52,7 @@ pub enum Phase {
     Pause,
     Read,
     Prepare(Ballot),
-    /// With the batches' answers, and the roster that the state names.
+    /// With the batches' answers, and the configuration that the state names.
     Accept(Decided, Vec<(Rc<Batch>, Answers)>, Option<Rc<VoterConfig>>),
 }
 
@@ -65,7 +65,7 @@ impl Queue {
 }
 
 impl Round {
-    /// Closes the open question, and sends the guests away.
+    /// Closes the pending request, and declines the forwarded batches.
     fn pause(&mut self) {
         self.forwarded.clear();
         (self.phase, self.tag) = (Phase::Pause, 0);
@@ -128,7 +128,7 @@ impl World {
         Some(Rc::new(Batch { voter, number, epoch, deadline, tries }))
     }
 
-    /// Goes on with a round that has no open question, or has waited long enough.
+    /// Goes on with a round that has no pending request, or has waited long enough.
     pub fn choose(&mut self, node: usize, register: usize) {
         let (config, vote) = (self.config(node), self.nodes[node].disk.votes[register].clone());
         let must_forward = !self.votes(node) || self.percent(self.forwarding);

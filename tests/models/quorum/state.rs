@@ -7,7 +7,7 @@ use crate::history::{Operation, Response};
 
 pub const NODES: usize = 5;
 pub const KEYS: usize = 3;
-/// The register that decides the next roster. Those below it have the keys.
+/// The register that decides the next configuration. Those below it have the keys.
 pub const CONFIG: usize = 2;
 pub const REGISTERS: usize = 3;
 /// `sync.clock_drift_max`.
@@ -219,7 +219,7 @@ pub struct Message {
     /// How far the sender's clock is off.
     pub offset: i64,
     pub register: usize,
-    /// Pairs a reply with its question.
+    /// Pairs a reply with its request.
     pub tag: u64,
     pub body: Body,
 }

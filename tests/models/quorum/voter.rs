@@ -69,7 +69,7 @@ impl World {
         let vote = &self.nodes[behind.to].disk.votes[behind.register];
         let Some(ballot) = vote.accepted.filter(|it| self.has_made(behind.to, *it)) else { return };
         let whole = Body::Accept(Proposal::new(ballot, &vote.state, &Vote::default()));
-        // It answers the open question only if it is the state in question.
+        // It answers the pending request only if it is the state in question.
         let is_asked = self.is_proposing(behind.to, behind.register, ballot);
         self.reply(
             &Message { tag: if is_asked { behind.tag } else { 0 }, ..behind.clone() },

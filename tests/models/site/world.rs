@@ -370,7 +370,7 @@ impl World {
         }
     }
 
-    /// A whole session. It unites the contexts, whatever the cap.
+    /// A complete session. It unites the contexts, whatever the cap.
     pub fn sync_members(&mut self, a: usize, b: usize) {
         if !self.reaches(a, b) {
             return;

@@ -19,7 +19,7 @@ pub const PERIOD: Duration = Duration::from_secs(1);
 pub const EPOCH: u64 = 1_800_000_000_000_000;
 /// Encryption overhead per datagram.
 const SEAL_BYTES: usize = 45;
-/// The schedule of knocks at the seeds in probe periods, as in `gossip`.
+/// The schedule of discovery pings to the seeds in probe periods, as in `gossip`.
 const SEEDS_STARTING: usize = 10;
 const SEEDS_OFTEN: usize = 2;
 const SEEDS_SLOWLY: usize = 30;
@@ -46,7 +46,7 @@ impl Node {
         self.machine.set_connected(now.checked_sub(self.started).unwrap(), connected);
     }
 
-    /// Returns the seeds to knock at in this period. A real node that isn't alone is connected.
+    /// Returns the seeds to ping in this period. A real node that isn't alone is connected.
     fn due_seeds(&self) -> Vec<u16> {
         let is_alone = self.machine.is_alone();
         if self.seeds.is_empty() || (is_alone && self.ticks < SEEDS_STARTING) {

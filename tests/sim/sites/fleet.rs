@@ -58,7 +58,7 @@ pub struct SiteUp {
     pub site: Site,
     store: Store,
     syncing: watch::Receiver<bool>,
-    /// Set between a commit and the matching digest update.
+    /// Set between a commit and the matching Merkle tree update.
     between: Arc<AtomicBool>,
     last_hub: Option<String>,
     writer: AbortOnDropHandle<()>,

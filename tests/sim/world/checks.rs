@@ -34,7 +34,7 @@ impl World {
             }
             lock(&self.audit).shows_whole(node.slot, &held);
             if up.is_settled() && up.store.fingerprint() != self.fingerprint(&held) {
-                let what = format!("the digest of node {} is wrong", node.slot);
+                let what = format!("the Merkle tree of node {} is wrong", node.slot);
                 lock(&self.audit).violated(None, &what);
             }
         }

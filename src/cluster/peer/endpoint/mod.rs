@@ -169,7 +169,7 @@ impl Endpoint {
         self.sites.gate.get_or_init(|| gate);
     }
 
-    /// Returns the door through which the HTTP server lets sites in.
+    /// Returns the listener to which the HTTP server hands the sites' tunnels.
     #[must_use]
     pub fn site_listener(&self) -> Arc<SiteListener> {
         self.sites.clone()

@@ -1,6 +1,6 @@
 //! QUIC over a WebSocket, with one binary message for each datagram.
 //!
-//! Each tunnel has a QUIC endpoint of its own, so it leads nowhere but to the sites' door.
+//! Each tunnel has a QUIC endpoint of its own, so it leads nowhere but to the sites' listener.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;

@@ -48,7 +48,7 @@ pub(super) struct InitialState {
     pub(super) round_trip: Duration,
     /// The link's count of what has arrived.
     pub(super) received: u64,
-    /// The size from which a session sends a value in pieces.
+    /// The size from which a session sends a value in chunks.
     pub(super) large_value_bytes: u64,
 }
 
@@ -66,7 +66,7 @@ pub(super) enum Liveness {
     Lost,
 }
 
-/// Whether the peer has sent its first report.
+/// Whether the peer has sent its first summary.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FirstSummary {
     Awaited,
@@ -137,10 +137,10 @@ pub(super) struct Pacer {
 
     /// How many requests for a session there have been.
     requests: u64,
-    /// The last whole session, whichever side started it.
+    /// The last complete session, whichever side started it.
     synced: Option<SessionStart>,
     paused_until: Instant,
-    /// The operators' orders that have to wait for the end of the pause.
+    /// The number of waiters that have to wait for the end of the pause.
     waiters_deferred: usize,
     /// For sessions that fail or have to wait.
     backoff: Backoff,
@@ -148,7 +148,7 @@ pub(super) struct Pacer {
     failures: u32,
 
     moving: Moving,
-    /// Whether there is much to exchange with the peer. The next whole session clears it.
+    /// Whether there is much to exchange with the peer. The next complete session clears it.
     has_backlog: bool,
     /// Whether a session has shown that the link takes large values quickly.
     is_fast: bool,
@@ -160,7 +160,7 @@ pub(super) struct Pacer {
 impl Pacer {
     pub(super) fn new(now: Instant, initial: InitialState) -> Self {
         // One side starts the first session, since two at once would cost a brief contact a round
-        // trip. Fetching is much faster than giving, so a new node goes before the dialer.
+        // trip. Fetching is much faster than sending, so a new node goes before the dialer.
         let InitialState { is_dialed, is_syncing, is_peer_syncing, .. } = initial;
         let goes_first = if is_syncing == is_peer_syncing { is_dialed } else { is_syncing };
         let head_start = LAN_ROUND_TRIP + 2 * initial.round_trip;
@@ -248,13 +248,13 @@ impl Pacer {
 
 /// When a session is due.
 impl Pacer {
-    /// Asks for a whole session that begins after this call. This never shortens a pause, so it can
-    /// be called for every missed write.
+    /// Asks for a complete session that begins after this call. This never shortens a pause, so it
+    /// can be called for every missed write.
     pub(super) fn request_session(&mut self) {
         self.requests += 1;
     }
 
-    /// `waiters` counts the operators who are waiting for the report of a session with this peer.
+    /// `waiters` counts the operators who are waiting for the result of a session with this peer.
     pub(super) fn next_session(&self, now: Instant, waiters: usize) -> NextSession {
         let is_ready = self.initial.is_dialed || self.first_summary == FirstSummary::Arrived;
         let served = self.synced.map_or(0, |start| start.requests);
@@ -284,7 +284,8 @@ impl Pacer {
         self.has_backlog = false;
     }
 
-    /// This node's own attempt at a session has ended. When it began, `waiters` were waiting.
+    /// This node's own attempt at a session has ended. When it began, there were this many
+    /// `waiters`.
     pub(super) fn attempt_ended(
         &mut self,
         now: Instant,
@@ -306,7 +307,8 @@ impl Pacer {
             SessionEnd::PeerPaused => LONG_PAUSE,
         };
         self.paused_until = now + pause;
-        // A busy session leaves its orders unanswered. If they ended the pause, there would be none.
+        // A busy session leaves its waiters unanswered. If they ended the pause, there would be
+        // none.
         self.waiters_deferred = if end == SessionEnd::Busy { waiters } else { 0 };
         self.failures = if end == SessionEnd::Failed { self.failures + 1 } else { 0 };
     }
@@ -316,7 +318,7 @@ impl Pacer {
         self.failures > 1
     }
 
-    /// Whether a whole session began within the last `period`.
+    /// Whether a complete session began within the last `period`.
     pub(super) fn has_synced_within(&self, now: Instant, period: Duration) -> bool {
         self.synced.is_some_and(|start| now < start.at + period)
     }
@@ -348,7 +350,7 @@ impl Pacer {
         }
     }
 
-    /// The session is over, whole or not. The peer is known to have received `delivered` bytes.
+    /// The session is over, complete or not. The peer is known to have received `delivered` bytes.
     pub(super) fn turn_ended(&mut self, now: Instant, delivered: u64) {
         let Moving::Since(since) = self.moving else { return };
         if delivered >= SAMPLE_BYTES_MIN {

@@ -1,4 +1,4 @@
-//! A site's connection, from its hello to the hub's farewell.
+//! A site's connection, from its hello until the hub closes it.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -24,7 +24,7 @@ use kvs_store::lock;
 const HELLO_WAIT: Duration = Duration::from_secs(20);
 /// The shortest time between two welcomes of one site.
 const WELCOME_PAUSE: Duration = Duration::from_millis(200);
-/// How long the connection stays open for the farewell. Nothing is served meanwhile.
+/// How long the connection stays open to deliver the close reason. Nothing is served meanwhile.
 const CLOSE_WAIT: Duration = Duration::from_secs(3);
 /// The shortest time between two requests that one site forwards.
 const FORWARD_PAUSE: Duration = Duration::from_millis(1);
@@ -42,7 +42,7 @@ impl Drop for Closing {
     }
 }
 
-/// Unregisters a visit however its task ends.
+/// Unregisters a connection however its task ends.
 struct Leaving<'a>(&'a Hub, Arc<SiteConnection>);
 
 impl Drop for Leaving<'_> {
@@ -74,7 +74,7 @@ pub async fn run(hub: Hub, link: SiteLink) {
     };
     tracing::debug!(site = site.name, %error, "a site's connection ended");
     let Some(reason) = hub.close_reason(&site, error) else { return };
-    // Closing would discard the farewell, so the site is left to do that.
+    // Closing would discard the close reason, so the site is left to do that.
     let part = timeout(CLOSE_WAIT, async {
         if send(&mut stream, &HubMessage::Close(reason)).await.is_ok() {
             while link.accept().await.is_ok() {

@@ -155,7 +155,7 @@ impl Directory {
         self.removed.contains_key(&site.number())
     }
 
-    /// Whether a visit that began with this record may go on.
+    /// Whether a connection that began with this record may go on.
     pub fn is_current(&self, site: &Arc<SiteRecord>) -> bool {
         self.get(&site.name) == Some(site) && !self.retired.contains_key(&site.key)
     }
@@ -305,7 +305,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Takes note of a changed record, and ends the visit that it affects.
+    /// Takes note of a changed record, and ends the connection that it affects.
     pub(super) fn update_directory(&self, key: &Key) {
         let mut directory = self.directory();
         match directory.read(self.store(), key) {

@@ -1,7 +1,8 @@
 //! A member's side: it admits sites, answers their requests and pushes new writes to them.
 //!
-//! `directory` knows which sites there are, and `status` how they are doing. A `connection` is one site's
-//! connection, with its `requests` and its `push_queue`. `site_table` has what outlasts a visit.
+//! `directory` knows which sites there are, and `status` how they are doing. Each site has a
+//! `connection`, with its `requests` and its `push_queue`. `site_table` has what outlasts a
+//! connection.
 
 mod connection;
 mod directory;
@@ -47,7 +48,7 @@ const ARRIVING_BYTES_MAX: usize = 128 << 20;
 /// The pause after reading the feed, so that a busy writer does not wake this task for each group.
 const FEED_PAUSE: Duration = Duration::from_millis(5);
 const FEED_ENTRIES_MAX: usize = 8192;
-/// How often the visits are checked.
+/// How often the connections are checked.
 const TICK: Duration = Duration::from_secs(1);
 /// How long a shutdown waits to record that the sites are away.
 const STOP_WAIT: Duration = Duration::from_millis(500);

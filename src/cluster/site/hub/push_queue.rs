@@ -1,4 +1,4 @@
-//! What a hub tells a site unasked.
+//! The writes and notices that a hub pushes to one site.
 //!
 //! Only keys are queued, and little is in flight. A site that falls behind misses pushes and gets a
 //! session instead, so the next write reaches it at once.
@@ -36,7 +36,7 @@ pub struct PushQueue {
 }
 
 #[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts about the visit")]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the connection")]
 struct State {
     queued: Queued,
     is_session_due: bool,
@@ -50,7 +50,7 @@ struct State {
     was_pushing: bool,
     /// Counts the changes that no push delivers, such as large values.
     gaps: u64,
-    /// That count when the present session began, and when the last one did, if it was whole.
+    /// That count when the present session began, and when the last one did, if it was complete.
     gaps_compared: Option<u64>,
     gaps_closed: Option<u64>,
 }
@@ -110,7 +110,7 @@ impl PushQueue {
         self.changed.notify_one();
     }
 
-    /// The site lacks something until it has had a whole session that begins after this call.
+    /// The site lacks something until it has had a complete session that begins after this call.
     pub fn note_gap(&self) {
         lock(&self.state).gaps += 1;
     }
@@ -167,7 +167,8 @@ impl PushQueue {
         self.changed.notify_one();
     }
 
-    /// Sends the news to a site that has these `hubs`, and the `revocations` with this tag.
+    /// Sends pushes and notices to a site that has these `hubs`, and the `revocations` with this
+    /// tag.
     pub async fn run_sender(
         &self,
         store: &Store,

@@ -41,7 +41,7 @@ struct Responder<'a> {
     hub: &'a Hub,
     connection: &'a SiteConnection,
     stream: Stream,
-    /// Whether the previous request was a piece.
+    /// Whether the previous request was a chunk.
     has_chunks: bool,
 }
 
@@ -132,7 +132,7 @@ impl Responder<'_> {
         Ok(())
     }
 
-    /// Returns `false` if the piece begins a value for which there is no memory.
+    /// Returns `false` if the chunk begins a value for which there is no memory.
     fn try_append(&self, chunk: &Chunk) -> bool {
         let mut site_table = self.hub.site_table();
         let entry = site_table.of(&self.connection.site);

@@ -1,4 +1,4 @@
-//! What a hub keeps in memory about the sites that have come to it.
+//! What a hub keeps in memory about the sites that have connected to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -67,7 +67,7 @@ impl SiteConnection {
         runs.split_off(runs.len().saturating_sub(RUNS_MAX))
     }
 
-    /// Fails if the visit has to end. Call this once in each [`TICK`].
+    /// Fails if the connection has to end. Call this once in each [`TICK`].
     pub fn check(&self, hub: &Hub, authorities: &[CaHash]) -> Result<(), LinkError> {
         let silence = lock(&self.silence).tick(TICK, self.link.received());
         if silence > patience(self.hello.is_metered) + 4 * self.link.round_trip() {
@@ -106,7 +106,7 @@ pub struct SiteEntry {
 #[derive(Default)]
 pub struct SiteTable {
     all: BTreeMap<SiteNumber, SiteEntry>,
-    /// The visiting sites by their prefixes.
+    /// The connected sites by their prefixes.
     by_prefix: BTreeMap<String, BTreeSet<SiteNumber>>,
     /// The sites whose status has changed since it was written.
     pub unwritten: BTreeMap<SiteNumber, Arc<SiteRecord>>,
@@ -123,7 +123,7 @@ impl SiteTable {
         self.all.values().filter_map(|entry| entry.connection.as_ref())
     }
 
-    /// The visits that hold `key`, some of them more than once.
+    /// The connections of the sites that hold `key`, some of them more than once.
     pub fn readers<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = &'a Arc<SiteConnection>> {
         let text = key.as_str();
         let folders = text.match_indices('/').map(|(at, _)| text.split_at(at).0);
@@ -133,7 +133,7 @@ impl SiteTable {
         connections.filter(|connection| connection.share.holds(key))
     }
 
-    /// Adds a visit, and returns the one that it replaces.
+    /// Adds a connection, and returns the one that it replaces.
     pub fn enter(&mut self, connection: &Arc<SiteConnection>) -> Option<Arc<SiteConnection>> {
         let old = self.of(&connection.site).connection.clone();
         if let Some(old) = &old {
@@ -146,7 +146,7 @@ impl SiteTable {
         old
     }
 
-    /// Removes a visit. Returns `false` if it has been replaced already.
+    /// Removes a connection. Returns `false` if it has been replaced already.
     pub fn leave(&mut self, connection: &Arc<SiteConnection>) -> bool {
         if self.of(&connection.site).connection.take_if(|it| Arc::ptr_eq(it, connection)).is_none()
         {

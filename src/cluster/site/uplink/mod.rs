@@ -1,9 +1,10 @@
 //! A site's side: it keeps a connection to one hub, and syncs over it.
 //!
-//! `search` finds the hub. On the `connection`, `push` sends the site's writes, `receive` receives the
-//! hub's, and `session` finds what both have missed. Each kind of traffic has a stream of its own,
-//! and they share the link equally, so a new write never waits for a backlog. The `pacer` decides
-//! whether the hub is alive, and when a session is due. Each session begins with the `outbox`.
+//! `search` finds the hub. On the `connection`, `push` sends the site's writes, `receive` merges
+//! the hub's, and `session` finds what both have missed. Each kind of traffic has a stream of its
+//! own, and they share the link equally, so a new write never waits for a backlog. The `pacer`
+//! decides whether the hub is alive, and when a session is due. Each session begins with the
+//! `outbox`.
 
 mod connection;
 mod outbox;
@@ -78,9 +79,9 @@ pub struct Uplink {
     pub address: Option<HubAddress>,
     /// When a hub was last heard.
     pub last_contact_at: Option<Timestamp>,
-    /// When the last whole session ended.
+    /// When the last complete session ended.
     pub last_sync_at: Option<Timestamp>,
-    /// Whether the last session on this connection was whole, and nothing is waiting to travel.
+    /// Whether the last session on this connection was complete, and nothing is waiting to travel.
     pub is_up_to_date: bool,
     /// Whether a hub has turned the site away because of its clock.
     pub has_wrong_clock: bool,

@@ -81,7 +81,7 @@ impl Outcome {
 #[expect(clippy::struct_excessive_bools, reason = "independent facts about the connection")]
 pub struct Pacer {
     heartbeat: Duration,
-    /// The pauses after a whole session, and after the first one that is not.
+    /// The pauses after a complete session, and after the first one that is not.
     idle: Duration,
     retry_min: Duration,
 
@@ -96,7 +96,7 @@ pub struct Pacer {
     /// That number when the latest session began, and when the latest comparison did.
     begun: u64,
     compared: u64,
-    /// That number when the last finished session began, if it was whole.
+    /// That number when the last finished session began, if it was complete.
     synced: Option<u64>,
     outcome: Outcome,
     retry: Backoff,
@@ -210,7 +210,7 @@ impl Pacer {
         self.idle
     }
 
-    /// Whether the last session was whole, and there has been no setback since.
+    /// Whether the last session was complete, and there has been no setback since.
     pub fn was_complete(&self) -> bool {
         self.synced.is_some()
     }

@@ -1,4 +1,4 @@
-//! Receives the hub's news, and fetches the large values that the site lacks.
+//! Receives the hub's pushes and notices, and fetches the large values that the site lacks.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

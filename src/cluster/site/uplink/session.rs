@@ -1,8 +1,8 @@
 //! A site's sessions, which find whatever the pushes have missed.
 //!
-//! The site sends a fingerprint for each range of its share, splits those that differ, and lists its
-//! records once few are left. The hub answers with its decision for each key that differs. A
-//! session is *whole* if nothing was postponed, and no record stayed that the hub lacks.
+//! The site sends a fingerprint for each range of its share, splits those that differ, and lists
+//! its records once few are left. The hub answers with its decision for each key that differs. A
+//! session is *complete* if nothing was postponed, and no record stayed that the hub lacks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;

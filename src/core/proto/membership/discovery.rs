@@ -1,9 +1,9 @@
 //! Finds out whom to dial, at the cost of one small datagram per attempt.
 //!
-//! A node *knocks* at the gossip address of seeds and of members that it is not connected to.
-//! Whoever is there answers to the source address, so neither has to know its own. That is safe: the
-//! answer is no larger than the knock, a repeated knock gets none, and an answer counts only if it
-//! echoes a fresh nonce.
+//! A node sends a *discovery ping* to the gossip address of seeds and of members that it is not
+//! connected to. Whoever is there answers to the source address, so neither has to know its own.
+//! That is safe: the answer is no larger than the ping, a repeated ping gets none, and an answer
+//! counts only if it echoes a fresh nonce.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -17,13 +17,13 @@ use crate::model::{MemberState, NodeId};
 
 /// How long an answer may take.
 const ANSWER_WAIT: Duration = Duration::from_secs(30);
-/// How many answered knocks are remembered.
+/// How many answered pings are remembered.
 const ANSWERED_MAX: usize = 1024;
-/// The number of prompt knocks at a new member, and at one whose connection was lost.
+/// The number of prompt pings to a new member, and to one whose connection was lost.
 const EAGER_PINGS: u8 = 2;
-/// The limit on prompt knocks per probe period.
+/// The limit on prompt pings per probe period.
 const EAGER_MAX: usize = 16;
-/// The pause between knocks at a missing member is its absence divided by this, up to
+/// The pause between pings to a missing member is its absence divided by this, up to
 /// [`MISSING_PAUSE_MAX`]. So an outage of a few minutes ends within two probe periods.
 const ABSENCE_PER_PAUSE: u32 = 120;
 const MISSING_PAUSE_MAX: Duration = Duration::from_secs(20);
@@ -33,9 +33,9 @@ struct MemberSearch {
     /// When the member was first listed or last connected.
     since: Duration,
     pinged_at: Option<Duration>,
-    /// How many prompt knocks are left.
+    /// How many prompt pings are left.
     eager: u8,
-    /// The number of knocks since the last answer.
+    /// The number of pings since the last answer.
     unanswered: u32,
     is_connected: bool,
     is_up: bool,
@@ -54,10 +54,10 @@ pub(super) type PingCandidate = (NodeId, MemberState, bool);
 
 pub(super) struct Discovery {
     searches: BTreeMap<NodeId, MemberSearch>,
-    /// Where and when each unanswered knock was sent.
+    /// Where and when each unanswered ping was sent.
     open: BTreeMap<Nonce, (SocketAddr, Duration)>,
     answered: VecDeque<Nonce>,
-    /// How many more prompt knocks this probe period allows.
+    /// How many more prompt pings this probe period allows.
     eager_left: usize,
     period: Duration,
     rng: StdRng,
@@ -85,8 +85,8 @@ impl Discovery {
         self.open.retain(|_, (_, at)| now < *at + ANSWER_WAIT);
     }
 
-    /// Returns the members to knock at now, each with its number of unanswered knocks. Those are
-    /// the ones that deserve a prompt knock, and up to `routine` others.
+    /// Returns the members to ping now, each with its number of unanswered pings. Those are the
+    /// ones that deserve a prompt ping, and up to `routine` others.
     pub(super) fn choose(
         &mut self,
         now: Duration,
@@ -143,14 +143,14 @@ impl Discovery {
         }
     }
 
-    /// Returns the nonce for a knock at `address`.
+    /// Returns the nonce for a ping to `address`.
     pub(super) fn open(&mut self, now: Duration, address: SocketAddr) -> Nonce {
         let nonce = self.rng.random();
         self.open.insert(nonce, (address, now));
         nonce
     }
 
-    /// Returns where and when the knock that `id` has answered was sent, or `None` if the answer is
+    /// Returns where and when the ping that `id` has answered was sent, or `None` if the answer is
     /// stale or replayed.
     pub(super) fn close(&mut self, nonce: Nonce, id: NodeId) -> Option<(SocketAddr, Duration)> {
         let ping = self.open.remove(&nonce)?;
@@ -160,12 +160,12 @@ impl Discovery {
         Some(ping)
     }
 
-    /// Returns whether a knock at `address` is still unanswered.
+    /// Returns whether a ping to `address` is still unanswered.
     pub(super) fn awaits(&self, address: SocketAddr) -> bool {
         self.open.values().any(|(at, _)| *at == address)
     }
 
-    /// Returns whether to answer a knock, which is only done once.
+    /// Returns whether to answer a ping, which is only done once.
     pub(super) fn admit(&mut self, nonce: Nonce) -> bool {
         if self.answered.contains(&nonce) {
             return false;

@@ -30,8 +30,8 @@ pub use self::wire::{DATAGRAM_BYTES_MAX, MembershipError};
 use crate::model::member::{Connected, Found};
 use crate::model::{Member, MemberState, NodeId};
 
-/// How many times peers may report a higher bump for this id before a duplicate process is assumed.
-/// A clock that was set back accounts for only one.
+/// How many times peers may report a higher generation for this id before a duplicate process is
+/// assumed. A clock that was set back accounts for only one.
 const OVERTAKEN_MAX: u32 = 3;
 
 /// The maximum number of members tracked, including those that are down.
@@ -39,11 +39,11 @@ pub const MEMBERS_MAX: usize = 1024;
 /// How long foca remembers a down identity. This must outlast any stale gossip that could revive
 /// it.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// The number of probe periods between routine knocks at members. A node that is alone and has
-/// seeds mostly knocks at those.
+/// The number of probe periods between routine discovery pings to members. A node that is alone and
+/// has seeds mostly pings those.
 const DISCOVER_EVERY: u64 = 2;
 const DISCOVER_ALONE_EVERY: u64 = 10;
-/// A member that others vouch for is dialed anyway after this many unanswered knocks.
+/// A member that others vouch for is dialed anyway after this many unanswered discovery pings.
 const UNANSWERED_MAX: u32 = 2;
 
 /// How many members to query per period during discovery. Each reply lists about ten members, so
@@ -83,9 +83,10 @@ pub struct Membership {
     active: usize,
     /// The period in which `active` last increased.
     learned: u64,
-    /// How many times a peer has reported a higher bump for this id.
+    /// How many times a peer has reported a higher generation for this id.
     overtaken: u32,
-    /// The bump and foca incarnation in the latest datagram sent. Older suspicions are refuted.
+    /// The generation and foca incarnation in the latest datagram sent. Older suspicions are
+    /// refuted.
     announced: (u64, u16),
     left: bool,
     /// What [`Self::leave`] announces.
@@ -267,7 +268,8 @@ impl Membership {
         }
     }
 
-    /// Handles a report from `from` that this node is down or has been seen with a higher bump.
+    /// Handles a report from `from` that this node is down or has been seen with a higher
+    /// generation.
     fn handle_turn_undead(
         &mut self,
         known: u64,
@@ -594,7 +596,7 @@ impl Membership {
         }
     }
 
-    /// Suppresses a false "you are down" message, or adds the known bump to a true one.
+    /// Suppresses a false "you are down" message, or adds the known generation to a true one.
     ///
     /// foca 2.0.0 sends this message when a suspicion times out, even if it has been refuted. That
     /// would make a healthy node renew its identity for no reason.
@@ -656,7 +658,7 @@ impl Membership {
         self.search(usize::from(self.periods.is_multiple_of(every)));
     }
 
-    /// Contacts the connected members that foca does not probe, since nobody knocks at those.
+    /// Contacts the connected members that foca does not probe, since they get no discovery pings.
     fn revive(&mut self) {
         let heard = self.heard().filter(|(_, state)| *state != MemberState::Down);
         let heard: BTreeSet<_> = heard.map(|(it, _)| (it.id, it.started_at)).collect();
@@ -681,7 +683,8 @@ impl Membership {
         }
     }
 
-    /// Knocks at the unconnected members that deserve it promptly, and at `routine` others.
+    /// Sends discovery pings to the unconnected members that deserve it promptly, and to `routine`
+    /// others.
     fn search(&mut self, routine: usize) {
         let now = self.effects.now;
         let listed = |(id, (_, state)): (NodeId, (_, _))| (id, state, self.is_connected_to(id));

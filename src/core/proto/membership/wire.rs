@@ -17,11 +17,12 @@ use crate::model::{Invalid, Member, MemberState, NodeId, Timestamp};
 /// IPv6 MTU (RFC 8200, section 5) minus the IPv6 and UDP headers.
 pub const DATAGRAM_BYTES_MAX: usize = 1187;
 
-/// The first byte of a datagram: a SWIM message, a [knock](super::discovery) or its answer.
+/// The first byte of a datagram: a SWIM message, a [discovery ping](super::discovery) or its
+/// answer.
 const FORMAT: u8 = 2;
 const DISCOVERY_PING: u8 = 3;
 const ANSWER: u8 = 4;
-/// A knock is padded to the size of the largest answer.
+/// A discovery ping is padded to the size of the largest answer.
 const DISCOVERY_PING_BYTES: usize = 200;
 const UNDECODABLE: MembershipError = MembershipError::Malformed("truncated or undecodable");
 
@@ -68,17 +69,17 @@ pub(super) enum Message {
     Announce,
     Feed,
     Gossip,
-    /// The sender considers the receiver down. `known` is the highest bump it has seen for the
-    /// receiver, which lets a node recover after its clock was set back.
+    /// The sender considers the receiver down. `known` is the highest generation it has seen for
+    /// the receiver, which lets a node recover after its clock was set back.
     TurnUndead {
         known: u64,
     },
 }
 
-/// Ties an answer to a knock.
+/// Ties an answer to a discovery ping.
 pub(super) type Nonce = [u8; 8];
 
-/// Tells a node that knocked who is here.
+/// Tells the sender of a discovery ping who is here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DiscoveryAnswer {
     pub(super) nonce: Nonce,
@@ -333,7 +334,7 @@ impl foca::Identity for MemberIdentity {
         self.member.id
     }
 
-    /// The higher bump wins. The other fields break ties consistently on all nodes.
+    /// The higher generation wins. The other fields break ties consistently on all nodes.
     fn win_addr_conflict(&self, other: &Self) -> bool {
         let rank = |identity: &Self| {
             let m = &identity.member;

@@ -1,10 +1,10 @@
-//! Who the voters are.
+//! The quorum's configuration, which says who the voters are.
 //!
-//! A voter serves only the roster that it has stored, so storing the next one ends the old epoch.
-//! The voters of the new epoch then fetch the registers before they vote.
+//! A voter serves only the configuration that it has stored, so storing the next one ends the old
+//! epoch. The voters of the new epoch then fetch the registers before they vote.
 //!
 //! A quorum begins with a *founder*. In epoch 0 nobody votes, while the founder gathers what the
-//! others know. In epoch 1 it is the only voter, and from there the roster changes as usual.
+//! others know. In epoch 1 it is the only voter, and from there the configuration changes as usual.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ use crate::model::{Key, Member, NodeId, Timestamp};
 use crate::proto::list::list;
 use crate::proto::wire;
 
-/// A hash that identifies a roster.
+/// A hash that identifies a configuration.
 pub type ConfigId = u64;
 
 /// Returns how many of `count` voters are a majority.
@@ -84,7 +84,7 @@ impl VoterConfig {
         Self { secret, floor, recovered_at: Some(now), ..Self::default() }
     }
 
-    /// Returns a roster for the next epoch.
+    /// Returns a configuration for the next epoch.
     #[must_use]
     pub fn followed_by(&self, mut voters: Vec<Voter>) -> Self {
         voters.sort_by(|a, b| a.name.cmp(&b.name));
@@ -101,7 +101,7 @@ impl VoterConfig {
         hash.as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
     }
 
-    /// Whether a node that has `current` must store this roster instead.
+    /// Whether a node that has `current` must store this configuration instead.
     #[must_use]
     pub fn replaces(&self, current: &Self) -> bool {
         let names: Vec<_> = self.voters.iter().map(|voter| voter.name.clone()).collect();

@@ -10,11 +10,12 @@ use crate::proto::list::list;
 /// A frame for a voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterRequests {
-    /// The sender's roster and [`VoterStatus::ready`], in the first frame and after each change.
+    /// The sender's configuration and [`VoterStatus::ready`], in the first frame and after each
+    /// change.
     pub standing: Option<(VoterConfig, u64)>,
     /// Whether the sender's disk or clock keeps it from deciding requests.
     pub is_unfit: bool,
-    /// The questions.
+    /// The requests.
     #[serde(deserialize_with = "list")]
     pub requests: Vec<VoterRequest>,
 }
@@ -26,15 +27,15 @@ pub struct VoterReplies {
     pub clock: Timestamp,
     /// Its steady clock, in milliseconds since it started.
     pub uptime: u64,
-    /// In the order of the questions. If the frame is full, the rest have to be asked again.
+    /// In the order of the requests. If the frame is full, the rest have to be sent again.
     #[serde(deserialize_with = "list")]
     pub replies: Vec<VoterReply>,
 }
 
-/// One question to a voter.
+/// One request to a voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterRequest {
-    /// The roster that the sender is working under.
+    /// The configuration that the sender is working under.
     pub config: ConfigId,
     /// What it wants.
     pub kind: RequestKind,
@@ -58,7 +59,7 @@ pub enum RequestKind {
     Accept(Register, Box<Proposal>),
     /// Which registers may contain keys under a prefix.
     Registers(TextPrefix),
-    /// Whether it votes. Any node answers this, under any roster, unless it is leaving.
+    /// Whether it votes. Any node answers this, under any configuration, unless it is leaving.
     Status,
     /// For its accepted states from register `from` on, unless the sender has them or newer ones.
     Fetch {
@@ -73,7 +74,8 @@ pub enum RequestKind {
 /// A voter's reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VoterReply {
-    /// It cannot answer now. It may have another roster, still be fetching, or have a disk failure.
+    /// It cannot answer now. It may have another configuration, still be fetching, or have a disk
+    /// failure.
     Unable,
     /// It has promised this higher ballot.
     Refused(Ballot),
@@ -105,7 +107,7 @@ pub struct VoteSummary {
 /// A node's part in the quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterStatus {
-    /// The roster that it has stored.
+    /// The configuration that it has stored.
     pub config: ConfigId,
     /// The latest epoch in which it had all registers, or 0.
     pub ready: u64,

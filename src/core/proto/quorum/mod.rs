@@ -5,8 +5,8 @@
 //! Any voter can do that at any time, so there is no leader and no log.
 //!
 //! A state is a [`Head`] and some [`Row`]s, and a [`Proposal`] carries only the rows that change.
-//! This module has the voter's rule ([`Vote`]), the [`Proposer`]'s choices, the [`VoterConfig`] of voters
-//! and the messages. `kvs_cluster::quorum` drives them, and `src/DESIGN.md` says why each rule is
+//! This module has the voter's rule ([`Vote`]), the [`Proposer`]'s choices, the [`VoterConfig`] and
+//! the messages. `kvs_cluster::quorum` drives them, and `src/DESIGN.md` says why each rule is
 //! needed.
 
 mod config;
@@ -33,7 +33,7 @@ const REGISTERS: u16 = 4096;
 /// The maximum size of a strong key's value.
 pub const STRONG_VALUE_BYTES_MAX: usize = 512 << 10;
 
-/// A voter's position in the roster.
+/// A voter's position in the configuration.
 pub type Seat = u8;
 
 /// A named part of a state, or `None` to remove it. Voters do not look inside.
@@ -47,7 +47,7 @@ pub struct Register(u16);
 impl Register {
     /// The lowest register.
     pub const FIRST: Self = Self(0);
-    /// The register that decides the next roster. It has no keys.
+    /// The register that decides the next configuration. It has no keys.
     pub const CONFIG: Self = Self(REGISTERS);
 
     /// Returns every register but [`Self::CONFIG`].
@@ -74,9 +74,9 @@ impl TryFrom<u16> for Register {
 /// A proposer's own promise is on its disk before it proposes, so it never uses a ballot twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
-    /// The generation of the roster that it was made under.
+    /// The generation of the configuration that it was made under.
     pub generation: u64,
-    /// The epoch of that roster.
+    /// The epoch of that configuration.
     pub epoch: u64,
     /// Rises with each prepare.
     pub round: u64,

@@ -1,9 +1,9 @@
 //! The proposer's choices: whether to forward, prepare or continue, and what the replies mean.
 //!
-//! The voter that proposed last is the register's *keeper*. It skips the prepare, and the other
-//! voters forward their batches to it. That is only a courtesy, which keeps them from outbidding
-//! each other. A voter that gets no prompt answer proposes by itself, and safety never depends on
-//! who does.
+//! The voter that proposed last is the register's *distinguished proposer*. It skips the prepare,
+//! and the other voters forward their batches to it. That is only a courtesy, which keeps them from
+//! outbidding each other. A voter that gets no prompt answer proposes by itself, and safety never
+//! depends on who does.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub struct Situation {
 /// What a proposer has to do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposerStep {
-    /// Send the batch to the keeper. Without a prompt answer, choose again.
+    /// Send the batch to the distinguished proposer. Without a prompt answer, choose again.
     Forward(Seat),
     /// Wait for a random one to four attempts' time, and choose again.
     Pause,
@@ -40,7 +40,7 @@ pub enum ProposerStep {
     Propose(Ballot, Base),
     /// The proposal has been chosen.
     Chosen(Ballot),
-    /// Another proposer is at work. Send the guests away, and choose again.
+    /// Another proposer is at work. Decline the forwarded batches, and choose again.
     Yield,
     /// No voter has all the writes that were chosen.
     Lost,
@@ -64,11 +64,11 @@ pub struct Proposer<'a> {
     kept: Option<Ballot>,
     /// The highest ballot that it knows of.
     highest: Ballot,
-    /// The keeper's ballot at the last forward, without its step.
+    /// The distinguished proposer's ballot at the last forward, without its step.
     forwarded_to: Option<Ballot>,
     refusals: u64,
     owes_pause: bool,
-    /// How many writes are known to have been chosen before the current question was asked.
+    /// How many writes are known to have been chosen before the current request was sent.
     chosen_before: u64,
     /// The ballot in question, and who has granted it.
     ballot: Ballot,
@@ -100,7 +100,7 @@ impl<'a> Proposer<'a> {
         }
     }
 
-    /// Chooses how to go on, while no question is open.
+    /// Chooses how to go on, while no request is pending.
     pub fn choose(&mut self, situation: &Situation) -> ProposerStep {
         let Situation { vote, seen, prompt, .. } = situation;
         self.highest = self.highest.max(vote.promised);
@@ -119,8 +119,8 @@ impl<'a> Proposer<'a> {
             self.ballot = Ballot { step: kept.step + 1, ..kept };
             return ProposerStep::Propose(self.ballot, Base::Own(Some(kept)));
         }
-        // Round 0 means that nobody has proposed in this epoch. The step is left out, or a keeper that
-        // is busy but does not answer would count as a new one each time.
+        // Round 0 means that nobody has proposed in this epoch. The step is left out, or a proposer
+        // that is busy but does not answer would count as a new one each time.
         let distinguished = Ballot { step: 0, ..self.highest };
         if distinguished.round > 0
             && prompt.contains(&distinguished.seat)
@@ -139,7 +139,7 @@ impl<'a> Proposer<'a> {
         ProposerStep::Prepare(self.ballot)
     }
 
-    /// Takes a voter's reply to the open question. Returns `None` while more are needed.
+    /// Takes a voter's reply to the pending request. Returns `None` while more are needed.
     pub fn hear(&mut self, from: Seat, reply: VoterReply) -> Option<ProposerStep> {
         debug_assert!(usize::from(from) < self.config.voters.len(), "only voters are counted");
         match reply {

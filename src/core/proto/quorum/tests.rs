@@ -32,7 +32,7 @@ impl Voters {
         Situation { vote, seen, prompt: prompt.to_vec(), ..Situation::default() }
     }
 
-    /// Delivers the question of `step` to some voters in turn, until the proposer has heard enough.
+    /// Delivers the request of `step` to some voters in turn, until the proposer has heard enough.
     fn ask(
         &mut self,
         proposer: &mut Proposer<'_>,

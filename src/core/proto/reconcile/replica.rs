@@ -17,9 +17,9 @@ pub enum Step<M> {
     Send(M),
     /// Merge these records.
     Apply(Vec<(Key, Record)>),
-    /// Merge these outlines.
+    /// Merge these headers.
     ApplyHeaders(Vec<HeaderOnly>),
-    /// The comparison is complete. Contains the peer's final report.
+    /// The comparison is complete. Contains the peer's final summary.
     Done(StoreSummary),
 }
 
@@ -120,8 +120,8 @@ pub struct SessionLimits {
     pub ids_max: usize,
     /// The maximum size of the records in a frame. A single record may exceed it.
     pub records_bytes_max: usize,
-    /// Values of this size or larger are only outlined. The peer may already have them, and if not,
-    /// it fetches them in pieces after the small records.
+    /// Values of this size or larger are left out, and only their headers are sent. The peer may
+    /// already have them, and if not, it fetches them in chunks after the small records.
     pub header_only_bytes_min: u64,
     /// The minimum record count for using sketches. Below it, cutting is just as cheap.
     pub sketched_min: u64,
@@ -146,8 +146,8 @@ impl SessionLimits {
         blocks_max: 1 << 12,
     };
 
-    /// Returns how much of a frame an outline counts for. It is more than its size, so that a brief
-    /// contact is not spent on outlines alone.
+    /// Returns how much of a frame a header counts for. It is more than its size, so that a brief
+    /// contact is not spent on headers alone.
     pub(super) fn header_only_bytes(&self, key_bytes: usize) -> usize {
         let value_bytes = self.header_only_bytes_min.min(Self::STANDARD.header_only_bytes_min) / 4;
         wire::record_bytes(key_bytes, value_bytes)

@@ -27,7 +27,7 @@ const JOINED_MAX: usize = 8;
 
 /// Answers the comparison requests of a session.
 ///
-/// Requests are self-contained, so create a new responder with a fresh report for each one. After
+/// Requests are self-contained, so create a new responder with a fresh summary for each one. After
 /// an error, send [`Response::Failed`] and close the stream.
 ///
 /// Finish each [`Step`] before reading the next request. This backpressure stops a peer from

@@ -17,14 +17,14 @@ pub type PartRecord = (u32, WireRecord);
 pub enum Bulk {
     /// Some of the records of the next request or response. See [`split`].
     Part(#[serde(deserialize_with = "list")] Vec<PartRecord>),
-    /// Asks for records that arrived as outlines. Each is answered, in order, by a
-    /// [`Bulk::Value`] and its pieces.
+    /// Asks for the values of records that arrived without them. Each is answered, in order, by a
+    /// [`Bulk::Value`] and its chunks.
     Fetch(#[serde(deserialize_with = "list")] Vec<WantedValue>),
     /// Announces the sender's current record for a key.
     Value {
         /// `None` if there is no record any more.
         header: Option<Header>,
-        /// Where in the value the pieces begin.
+        /// Where in the value the chunks begin.
         offset: u64,
     },
     /// The next bytes of a value.
@@ -36,7 +36,7 @@ pub enum Bulk {
 pub struct WantedValue {
     /// The record's key.
     pub key: Key,
-    /// The hash of the value that was outlined.
+    /// The hash of the value, from the header that has arrived.
     pub hash: [u8; 32],
     /// How many bytes of that value have already arrived.
     pub offset: u64,

@@ -145,7 +145,7 @@ pub enum Request {
         /// A summary of the initiator's store.
         summary: StoreSummary,
     },
-    /// Sends outlines of records that the responder lacks.
+    /// Sends the headers of records that the responder lacks.
     Offer(#[serde(deserialize_with = "list")] Vec<HeaderOnly>),
     /// Asks for a sketch of the responder's blocks.
     Sketch {
@@ -162,7 +162,8 @@ pub enum Request {
         /// A [`Sketch`](crate::proto::sketch::Sketch) of the initiator's short ids in these ranges.
         sketch: Bytes,
     },
-    /// Asks for the responder's records for these keys. Large values are returned as outlines.
+    /// Asks for the responder's records for these keys. For large values, only the header is
+    /// returned.
     WantKeys(#[serde(deserialize_with = "list")] Vec<Key>),
     /// Gets no response.
     Bulk(Bulk),

@@ -1,4 +1,4 @@
-//! Tests knocks, and how a connection overrides gossip.
+//! Tests discovery pings, and how a connection overrides gossip.
 
 use super::*;
 
@@ -6,7 +6,7 @@ fn machine(me: Member) -> Membership {
     Membership::new(me, 1, PERIOD, &[], StdRng::seed_from_u64(2)).unwrap()
 }
 
-/// Returns the datagram with which `machine` knocks at `to`.
+/// Returns the datagram with which `machine` pings `to`.
 fn ping(machine: &mut Membership, to: SocketAddr) -> Vec<u8> {
     machine.discover(Duration::ZERO, to);
     let (destination, bytes) = machine.poll_output().unwrap();
@@ -49,7 +49,7 @@ fn a_ping_is_answered_once_and_only_if_it_is_padded() {
     answer(&mut asked, &ping);
     assert_eq!(asked.handle_datagram(Duration::ZERO, &ping), Ok(None));
     assert_eq!((asked.poll_output(), asked.poll_found()), (None, None));
-    assert_eq!(asked.members().len(), 1, "a knock introduces nobody");
+    assert_eq!(asked.members().len(), 1, "a discovery ping introduces nobody");
 }
 
 #[test]

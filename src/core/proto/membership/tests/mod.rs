@@ -495,7 +495,7 @@ fn each_suspicion_is_refuted_once() {
         machine.handle_datagram(Duration::ZERO, &ping).unwrap();
         std::iter::from_fn(|| machine.poll_output()).count()
     });
-    // The first ping is also the first sign of its sender, which therefore gets a knock.
+    // The first ping is also the first sign of its sender, which therefore gets a discovery ping.
     assert_eq!(answers, [3, 1, 2, 1, 1], "a repeat only gets the ack");
 }
 

@@ -50,8 +50,8 @@ enum Phase {
 /// same store to every call, and expect these calls to block on it.
 ///
 /// Pass each response to [`Self::handle`]. After a merge, pass the keys that ended up absent to
-/// [`Self::tell_absent`]. Large values are only outlined, and each side has to fetch the ones that
-/// it lacks before the session counts as whole.
+/// [`Self::tell_absent`]. Only the headers of large values are sent, and each side has to fetch the
+/// values that it lacks before the session counts as complete.
 ///
 /// Drop the initiator after [`Step::Done`] or any error. Timeouts are the caller's responsibility.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub struct Initiator {
     /// The tasks behind the pending request, in request order. They are all of the same kind.
     asked: Vec<SessionTask>,
     to_apply: Vec<(Key, Record)>,
-    /// Received outlines that are waiting to be merged.
+    /// Received headers that are waiting to be merged.
     headers: Vec<HeaderOnly>,
     phase: Phase,
     /// Whether a request is in flight.
@@ -122,7 +122,7 @@ impl Initiator {
         !self.tasks.is_empty()
     }
 
-    /// Returns the responder's initial report, once it has arrived.
+    /// Returns the responder's initial summary, once it has arrived.
     #[must_use]
     pub fn peer(&self) -> Option<StoreSummary> {
         self.peer
@@ -155,7 +155,7 @@ impl Initiator {
                 if let Some(request) = self.next_request(replica)? {
                     request
                 } else if let Some(why) = &self.paused {
-                    // The responder is missing records, so this session must not count as whole.
+                    // The responder is missing records, so this session must not count as complete.
                     return Err(SessionError::Paused(why.clone()));
                 } else {
                     self.phase = Phase::Ending;
@@ -410,7 +410,7 @@ impl Initiator {
         let merges = !self.to_apply.is_empty() || !self.headers.is_empty();
         limits.check_invariants();
         let begins = matches!(phase, Phase::Beginning);
-        assert_eq!(peer.is_none(), begins, "the peer's report does not match the phase");
+        assert_eq!(peer.is_none(), begins, "the peer's summary does not match the phase");
         if !matches!(phase, Phase::Working) {
             let idle = tasks.is_empty() && asked.is_empty() && !merges;
             assert!(idle, "unexpected work in phase {phase:?}");
@@ -421,7 +421,7 @@ impl Initiator {
         assert!(!*waiting || !merges, "a request was sent before merging");
         assert!(asked.len() <= limits.ranges_max, "a request asks for too many ranges");
         let ends = matches!(phase, Phase::Ending | Phase::Done(_));
-        assert!(paused.is_none() || !ends, "a paused session must not end as whole");
+        assert!(paused.is_none() || !ends, "a paused session must not end as complete");
         let cuts = asked.iter().filter(|task| matches!(task, SessionTask::Cut(..))).count();
         let wants = asked.iter().filter(|task| matches!(task, SessionTask::Want { .. })).count();
         let is_alike = asked.len() <= 1 || cuts == asked.len() || wants == asked.len();
@@ -430,7 +430,7 @@ impl Initiator {
     }
 }
 
-/// Computes the short ids of the records and outlines in a response.
+/// Computes the short ids of the records and headers in a response.
 fn ids_of<R: Replica>(replica: &R, batch: &RecordBatch) -> BTreeSet<ShortId> {
     let without_values =
         batch.headers.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));

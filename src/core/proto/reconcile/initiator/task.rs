@@ -27,10 +27,10 @@ pub(super) enum SessionTask {
     Want { wanted: Wanted, mine: Vec<Key> },
     /// Fetch every record in the range that is missing locally.
     WantOthers(Range),
-    /// Send the records for `keys`, skipping the short ids in `theirs`. Large values are offered as
-    /// outlines.
+    /// Send the records for `keys`, skipping the short ids in `theirs`. For large values, only the
+    /// header is sent.
     Send { keys: Vec<Key>, theirs: BTreeSet<ShortId> },
-    /// Send outlines.
+    /// Send headers without their values.
     Offer(Vec<HeaderOnly>),
     /// Send every record in the range except those with these ids.
     SendAllBut(Range, BTreeSet<ShortId>),

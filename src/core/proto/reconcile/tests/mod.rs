@@ -45,7 +45,7 @@ struct Map {
     tree: MerkleTree,
     /// Keys, elements and sizes, sorted for range lookups.
     sorted: Vec<(Key, Element, u64)>,
-    /// The keys whose values were outlined and have to be fetched.
+    /// The keys whose values were left out and have to be fetched.
     lacking: Vec<Key>,
 }
 
@@ -98,7 +98,7 @@ impl Map {
         self.rebuild();
     }
 
-    /// Merges outlines and notes the keys whose values are missing.
+    /// Merges headers and notes the keys whose values are missing.
     fn apply_headers(&mut self, headers: Vec<HeaderOnly>) {
         let mut records = Vec::new();
         for (key, header) in headers {
@@ -323,7 +323,7 @@ fn assert_fits(records: &[WireRecord], limits: &SessionLimits) {
     let bytes: usize = records.iter().map(WireRecord::size).sum();
     assert!(records.len() <= 1 || bytes <= limits.records_bytes_max, "{bytes} bytes in a frame");
     let is_small = |record: &WireRecord| (record.body.len() as u64) < limits.header_only_bytes_min;
-    assert!(records.iter().all(is_small), "a large value was not outlined");
+    assert!(records.iter().all(is_small), "a large value was not left out");
 }
 
 fn key(n: u32) -> Key {
@@ -648,7 +648,7 @@ fn a_side_that_accepts_no_records_still_sends_its_own() {
                 some.apply(records);
                 continue;
             }
-            Ok(Step::ApplyHeaders(_)) => panic!("unexpected outlines"),
+            Ok(Step::ApplyHeaders(_)) => panic!("unexpected headers"),
             Ok(Step::Done(_)) => panic!("the responder lacks records"),
             Err(error) => break error,
         };
