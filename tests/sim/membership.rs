@@ -144,7 +144,7 @@ fn a_node_that_hears_nobody_or_that_nobody_hears_comes_back() {
         }
         let before = net.incarnations();
         net.run(60);
-        // The deaf node declares the others down, and each refutes that with a new incarnation.
+        // The deaf node declares the others down, and each refutes that with a new generation.
         // After that it is alone and causes no more churn.
         let renewed = net.incarnations().iter().zip(&before).map(|(now, then)| now - then).max();
         assert!(renewed <= Some(1), "{renewed:?} renewals");
@@ -174,7 +174,7 @@ fn rolling_partitions_heal_in_30_seconds() {
     }
 }
 
-/// See memberlist PR 345: every node remembers the others' earlier incarnations.
+/// See memberlist PR 345: every node remembers the others' earlier generations.
 #[test]
 #[ignore = "slow"]
 fn a_mass_restart_of_all_nodes_at_once() {
@@ -197,7 +197,7 @@ fn a_mass_restart_of_all_nodes_at_once() {
     }
 }
 
-/// See foca issues 19, 31 and 32: only a node's latest incarnation may be retained.
+/// See foca issues 19, 31 and 32: only a node's latest generation may be retained.
 #[test]
 fn members_do_not_grow_and_no_stale_identity_stays() {
     for seed in seeds() {
@@ -208,7 +208,7 @@ fn members_do_not_grow_and_no_stale_identity_stays() {
                 if (port + round) % 3 == 0 {
                     net.kill(port);
                     // Every other node must renew its identity, because its peers know a later
-                    // incarnation.
+                    // generation.
                     let wall = if port % 2 == 0 { EPOCH - 7 } else { net.wall() };
                     net.start_at(port, port, &[1, 2, 3], &[], wall);
                 }

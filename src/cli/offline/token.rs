@@ -141,18 +141,18 @@ fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result {
         scope: scopes.join(" "),
     };
     let token = sign_token(&claims, &key);
-    let json = json!({ "token": token, "jti": claims.jti, "expires_at": moment(claims.exp) });
+    let json = json!({ "token": token, "jti": claims.jti, "expires_at": rfc3339(claims.exp) });
     out.json_or_text(json.to_string(), &token)
 }
 
-fn moment(seconds: u64) -> String {
+fn rfc3339(seconds: u64) -> String {
     Timestamp::saturating(seconds.saturating_mul(1_000_000)).rfc3339()
 }
 
 fn show(token: &str, out: &mut Output<'_>) -> Result {
     let (claims, key) = read_token(token).map_err(CliError::usage)?;
-    let iat = moment(claims.iat);
-    let exp = moment(claims.exp);
+    let iat = rfc3339(claims.iat);
+    let exp = rfc3339(claims.exp);
     if out.is_json() {
         let shown = json!({
             "sub": claims.sub, "jti": claims.jti, "scope": claims.scope, "issued_at": iat,

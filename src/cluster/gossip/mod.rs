@@ -74,13 +74,13 @@ impl Gossip {
     /// Runs until `stop`, then announces this node's departure. Logs an error and returns early if
     /// `me` is invalid.
     pub async fn run(self, stop: CancellationToken) {
-        let incarnation = self.clock.now().micros();
+        let generation = self.clock.now().micros();
         let period = self.settings.probe_period;
         let tracker = MemberTracker::new(&self.known.borrow());
         let known: Vec<_> = self.known.borrow().iter().map(|known| known.member.clone()).collect();
         let me = self.me.clone();
         let rng = self.clock.rng();
-        let machine = match Membership::new(me, incarnation, period, &known, rng) {
+        let machine = match Membership::new(me, generation, period, &known, rng) {
             Ok(machine) => machine,
             Err(error) => {
                 tracing::error!(

@@ -1,4 +1,5 @@
-//! Keeps one connection to every member that can be reached, and moves data over it.
+//! Keeps one connection to every member that can be reached, and replicates over it. New writes are
+//! pushed at once, and anti-entropy sessions repair what the pushes have missed.
 //!
 //! Gossip says whom to dial, and [`Replication::run`] starts one task per connection. Records from
 //! peers go through the store's writer like any other write. Pushes are not passed on, so two
@@ -58,7 +59,7 @@ use kvs_runtime::config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::{Store, lock};
 pub use leave::{LeaveError, leave};
-pub(crate) use partial::Partials;
+pub(crate) use partial::TransferBuffers;
 use shared::{RUNS_HELD_MAX, Shared};
 use status::Statuses;
 use timing::{ANSWER_WAIT, PAUSE, SHORT_PAUSE, SLOW};
@@ -144,7 +145,7 @@ impl Replication {
             connected: self.connected.clone(),
             connected_published: Notify::new(),
             waiters: SyncWaiters::default(),
-            partials: Partials::default(),
+            buffers: TransferBuffers::default(),
             runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             members: self.members.clone(),
             syncing_members: self.syncing_members.clone(),

@@ -1,9 +1,9 @@
-//! The memory for large values that are on their way.
+//! The memory for large values in transit.
 //!
-//! The beginning of a value is kept when its transfer is cut, so that it resumes from whichever peer
-//! has the same value. If there is no room for all beginnings, the longest stay, so that one value
-//! after another finishes even when many peers take brief turns. A value that several peers
-//! fetch at once is held only once.
+//! When a transfer is interrupted, the partial value is kept, so that it can be resumed from
+//! whichever peer has the same value. If there is no room for all of them, the longest stay, so
+//! that one value after another finishes even when many peers take brief turns. A value that
+//! several peers fetch at once is held only once.
 
 use std::cmp::Reverse;
 use std::sync::{Arc, Mutex, Weak};
@@ -35,50 +35,50 @@ struct PartialValue {
 }
 
 impl PartialValue {
-    /// The least valuable beginning is the first to make room.
+    /// The partial value that is worth least is evicted first.
     fn worth(&self, now: Instant) -> usize {
         if now - self.continued_at < STALE_AFTER { self.bytes.len() } else { 0 }
     }
 }
 
-pub(crate) struct Partials {
+pub(crate) struct TransferBuffers {
     kept: Mutex<Vec<PartialValue>>,
     budget: Arc<Semaphore>,
-    leaving: Mutex<Vec<Weak<LeavingValue>>>,
-    leaving_budget: Arc<Semaphore>,
+    outgoing: Mutex<Vec<Weak<OutgoingValue>>>,
+    outgoing_budget: Arc<Semaphore>,
 }
 
 /// A value that is being sent.
-pub(crate) struct LeavingValue {
+pub(crate) struct OutgoingValue {
     hash: Hash,
     pub(crate) bytes: Bytes,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Default for Partials {
+impl Default for TransferBuffers {
     fn default() -> Self {
         Self {
             kept: Mutex::default(),
             budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
-            leaving: Mutex::default(),
-            leaving_budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
+            outgoing: Mutex::default(),
+            outgoing_budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
         }
     }
 }
 
-impl Partials {
+impl TransferBuffers {
     /// Holds a value while it is sent. Returns `None` if other values have taken the memory.
-    pub(crate) fn hold(&self, hash: Hash, bytes: Bytes) -> Option<Arc<LeavingValue>> {
-        let mut leaving = lock(&self.leaving);
-        leaving.retain(|value| value.strong_count() > 0);
-        if let Some(same) = leaving.iter().filter_map(Weak::upgrade).find(|it| it.hash == hash) {
+    pub(crate) fn hold(&self, hash: Hash, bytes: Bytes) -> Option<Arc<OutgoingValue>> {
+        let mut outgoing = lock(&self.outgoing);
+        outgoing.retain(|value| value.strong_count() > 0);
+        if let Some(same) = outgoing.iter().filter_map(Weak::upgrade).find(|it| it.hash == hash) {
             return Some(same);
         }
         let is_large = bytes.len() > UNBUDGETED_BYTES_MAX;
         let permit =
-            if is_large { Some(reserve(&self.leaving_budget, bytes.len())?) } else { None };
-        let value = Arc::new(LeavingValue { hash, bytes, _permit: permit });
-        leaving.push(Arc::downgrade(&value));
+            if is_large { Some(reserve(&self.outgoing_budget, bytes.len())?) } else { None };
+        let value = Arc::new(OutgoingValue { hash, bytes, _permit: permit });
+        outgoing.push(Arc::downgrade(&value));
         Some(value)
     }
 
@@ -88,20 +88,20 @@ impl Partials {
     }
 
     /// Starts or resumes receiving a value of `size` bytes at `offset`. Returns `None` if other
-    /// transfers have taken the memory or the beginning.
+    /// transfers have taken the memory or the partial value.
     pub(super) fn resume(
         &self,
         hash: Hash,
         size: usize,
         offset: usize,
         now: Instant,
-    ) -> Option<ArrivingValue<'_>> {
+    ) -> Option<IncomingValue<'_>> {
         let mut kept = lock(&self.kept);
         if offset > 0 {
             let fits = |it: &PartialValue| it.bytes.len() == offset && it.bytes.capacity() >= size;
             let at = kept.iter().position(|it| it.hash == hash && fits(it))?;
             let value = PartialValue { continued_at: now, ..kept.remove(at) };
-            return Some(ArrivingValue { partials: self, value });
+            return Some(IncomingValue { buffers: self, value });
         }
         kept.sort_by_key(|it| Reverse(it.worth(now)));
         let mut permit = None;
@@ -116,17 +116,17 @@ impl Partials {
         }
         let value =
             PartialValue { hash, bytes: Vec::with_capacity(size), continued_at: now, permit };
-        Some(ArrivingValue { partials: self, value })
+        Some(IncomingValue { buffers: self, value })
     }
 }
 
 /// A value that is being received. If it is dropped unfinished, what has arrived is kept.
-pub(super) struct ArrivingValue<'a> {
-    partials: &'a Partials,
+pub(super) struct IncomingValue<'a> {
+    buffers: &'a TransferBuffers,
     value: PartialValue,
 }
 
-impl ArrivingValue<'_> {
+impl IncomingValue<'_> {
     pub(super) fn len(&self) -> usize {
         self.value.bytes.len()
     }
@@ -141,12 +141,12 @@ impl ArrivingValue<'_> {
 
     /// Takes the bytes. Their memory stays reserved until this is dropped.
     pub(super) fn finish(&mut self) -> Bytes {
-        lock(&self.partials.kept).retain(|it| it.hash != self.value.hash);
+        lock(&self.buffers.kept).retain(|it| it.hash != self.value.hash);
         std::mem::take(&mut self.value.bytes).into()
     }
 }
 
-impl Drop for ArrivingValue<'_> {
+impl Drop for IncomingValue<'_> {
     fn drop(&mut self) {
         if self.value.bytes.is_empty() {
             return;
@@ -154,7 +154,7 @@ impl Drop for ArrivingValue<'_> {
         let PartialValue { hash, continued_at, .. } = self.value;
         let bytes = std::mem::take(&mut self.value.bytes);
         let permit = self.value.permit.take();
-        let mut kept = lock(&self.partials.kept);
+        let mut kept = lock(&self.buffers.kept);
         // Two peers may have been sending the same value.
         if kept.iter().any(|it| it.hash == hash && it.bytes.len() >= bytes.len()) {
             return;
@@ -173,9 +173,9 @@ mod tests {
 
     #[test]
     fn a_value_that_is_sent_to_many_peers_counts_once() {
-        let partials = Partials::default();
+        let buffers = TransferBuffers::default();
         let value = Bytes::from(vec![0; BUDGET_BYTES / 2]);
-        let hold = |number: u8| partials.hold([number; 32], value.clone());
+        let hold = |number: u8| buffers.hold([number; 32], value.clone());
         let sending = [0, 0, 0, 1].map(|number| hold(number).unwrap());
         assert!(hold(2).is_none());
         drop(sending);
@@ -187,14 +187,13 @@ mod tests {
         const CHUNK: usize = 1 << 20;
         // First the memory runs out, and then the number of beginnings.
         for (peers, size, chunk) in [(5, 15 * CHUNK, CHUNK), (40, 15_000, 1000)] {
-            let partials = Partials::default();
+            let buffers = TransferBuffers::default();
             let now = Clock::system().instant();
             let mut sending: Vec<u8> = (0..peers).collect();
             for _ in 0..50 {
                 sending.retain(|peer| {
                     let hash = [*peer; 32];
-                    let mut value =
-                        partials.resume(hash, size, partials.offset(&hash), now).unwrap();
+                    let mut value = buffers.resume(hash, size, buffers.offset(&hash), now).unwrap();
                     value.append(&vec![0; chunk]);
                     value.len() < size || value.finish().len() < size
                 });
@@ -205,17 +204,17 @@ mod tests {
 
     #[test]
     fn the_most_advanced_value_stays_until_it_is_stale() {
-        let partials = Partials::default();
+        let buffers = TransferBuffers::default();
         let now = Clock::system().instant();
         let quarter = BUDGET_BYTES / 4;
-        let begin = |number: u8, at| partials.resume([number; 32], quarter, 0, at);
+        let begin = |number: u8, at| buffers.resume([number; 32], quarter, 0, at);
         begin(0, now).unwrap().append(b"abc");
         begin(0, now).unwrap().append(b"a");
-        assert!(partials.resume([0; 32], quarter, 1, now).is_none());
-        let _arriving: Vec<_> = (1..=3).map(|number| begin(number, now).unwrap()).collect();
+        assert!(buffers.resume([0; 32], quarter, 1, now).is_none());
+        let _incoming: Vec<_> = (1..=3).map(|number| begin(number, now).unwrap()).collect();
         assert!(begin(4, now).is_none(), "the budget is used up");
-        assert!(partials.resume([5; 32], UNBUDGETED_BYTES_MAX, 0, now).is_some());
-        assert_eq!(partials.offset(&[0; 32]), 3);
+        assert!(buffers.resume([5; 32], UNBUDGETED_BYTES_MAX, 0, now).is_some());
+        assert_eq!(buffers.offset(&[0; 32]), 3);
         assert!(begin(4, now + STALE_AFTER).is_some());
     }
 }

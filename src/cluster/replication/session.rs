@@ -1,4 +1,4 @@
-//! Runs either side of a session over a stream.
+//! Runs either side of an anti-entropy session over a stream.
 //!
 //! The two sides compare clocks, exchange contexts, and then reconcile their records. Each side
 //! unites the contexts only if the session was complete. The initiator reads at most one message

@@ -12,7 +12,7 @@ use super::connection::PeerConnection;
 use super::connections::PeerConnections;
 use super::lock;
 use super::pacer::InitialState;
-use super::partial::Partials;
+use super::partial::TransferBuffers;
 use super::status::Statuses;
 use super::stream::StreamError;
 use super::waiters::SyncWaiters;
@@ -54,7 +54,7 @@ pub(super) struct Shared {
     /// in random order, which the simulator could not replay.
     pub(super) connected_published: Notify,
     pub(super) waiters: SyncWaiters,
-    pub(super) partials: Partials,
+    pub(super) buffers: TransferBuffers,
     /// The memory for peers' contexts. Has [`RUNS_HELD_MAX`] permits.
     pub(super) runs: Arc<Semaphore>,
     /// All members and their states, from gossip.

@@ -218,7 +218,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         let mut wanted = Vec::new();
         for (key, hash) in std::mem::take(&mut self.lacking) {
             // Several keys may have the same value, but only one can resume it.
-            let offset = if hashes.insert(hash) { self.shared.partials.offset(&hash) } else { 0 };
+            let offset = if hashes.insert(hash) { self.shared.buffers.offset(&hash) } else { 0 };
             wanted.push(WantedValue { key, hash, offset: offset as u64 });
         }
         // Finish what was begun before starting on another value.
@@ -257,9 +257,9 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         if size > FRAME_BYTES_MAX || offset > size {
             return Err(StreamError::unexpected());
         }
-        let partials = &self.shared.partials;
+        let buffers = &self.shared.buffers;
         let began = self.shared.clock.instant();
-        let mut value = partials.resume(hash, size, offset, began).ok_or_else(StreamError::busy)?;
+        let mut value = buffers.resume(hash, size, offset, began).ok_or_else(StreamError::busy)?;
         while value.len() < size {
             self.take_turn()?;
             match self.next_bulk().await? {
@@ -291,7 +291,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
             // The value may have been replaced since its header was sent.
             let (current, size) = value_of(&header);
             let offset = if current == hash && offset <= size as u64 { offset } else { 0 };
-            let value = self.shared.partials.hold(current, body).ok_or_else(StreamError::busy)?;
+            let value = self.shared.buffers.hold(current, body).ok_or_else(StreamError::busy)?;
             self.send_bulk(Bulk::Value { header: Some(header), offset }).await?;
             let rest = value.bytes.slice(usize::try_from(offset).unwrap_or_default()..);
             for chunk in rest.chunks(CHUNK_BYTES) {

@@ -26,13 +26,13 @@ pub fn cut(hash: [u8; 32], value: Bytes, has: Progress) -> impl Iterator<Item = 
 
 /// The one value that is arriving from a node. It outlasts the connection.
 #[derive(Default)]
-pub struct Arriving {
+pub struct IncomingValue {
     hash: [u8; 32],
     size: usize,
     bytes: Vec<u8>,
 }
 
-impl Arriving {
+impl IncomingValue {
     pub fn progress(&self) -> Progress {
         Progress { hash: self.hash, offset: self.bytes.len() }
     }

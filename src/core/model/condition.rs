@@ -20,7 +20,7 @@ pub enum Expected {
     /// The version with this uuid.
     Uuid(Uuid),
     /// The version with this timestamp. Never matches if the timestamp is ambiguous on this node
-    /// (see [`Current::displaced_twin`]).
+    /// (see [`Current::replaced_same_timestamp`]).
     Timestamp(Timestamp),
     /// The version with this uuid and this timestamp.
     Version {
@@ -69,7 +69,7 @@ pub struct Current<'a> {
     pub header: &'a Header,
     /// Whether this record replaced one with the same timestamp on this node. A client that read
     /// the replaced record must not be able to match this one by timestamp.
-    pub displaced_twin: bool,
+    pub replaced_same_timestamp: bool,
     /// The value. Only required if [`Condition::needs_body`] returns true.
     pub body: Option<&'a [u8]>,
 }
@@ -150,7 +150,7 @@ impl Expected {
         match self {
             Self::Uuid(uuid) => version.uuid == *uuid,
             Self::Timestamp(timestamp) => {
-                version.timestamp == *timestamp && !current.displaced_twin
+                version.timestamp == *timestamp && !current.replaced_same_timestamp
             }
             Self::Version { uuid, timestamp } => {
                 version.uuid == *uuid && version.timestamp == *timestamp
@@ -202,9 +202,9 @@ mod tests {
     /// Evaluates the condition for an absent key, a live value and a value that displaced a twin.
     fn table(condition: &Condition, body: &[u8]) -> (bool, bool, bool) {
         let header = header(body);
-        let current = |displaced_twin| {
+        let current = |replaced_same_timestamp| {
             let body = condition.needs_body().then_some(body);
-            condition.holds(Some(Current { header: &header, displaced_twin, body }))
+            condition.holds(Some(Current { header: &header, replaced_same_timestamp, body }))
         };
         (condition.holds(None), current(false), current(true))
     }

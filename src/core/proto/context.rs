@@ -1,8 +1,9 @@
 //! Causal contexts, which record the writes that a node has seen.
 //!
 //! Each write is identified by a dot. If a node has seen a write but no longer stores it, the write
-//! was removed on purpose. This keeps deleted values from coming back without retaining tombstones
-//! for absent nodes. See Almeida et al., "Delta state replicated data types" (2018).
+//! was removed on purpose, as in an observed-remove set. This keeps deleted values from coming back
+//! without retaining tombstones for absent nodes. See Almeida et al., "Delta state replicated data
+//! types" (2018).
 
 use std::ops::RangeInclusive;
 

@@ -94,8 +94,7 @@ impl Join {
         if blake3::hash(public).as_bytes().starts_with(check) { Some(join) } else { None }
     }
 
-    /// The key of the site's own Merkle tree. No other node knows it, so none can unbalance the
-    /// tree.
+    /// The key of the site's own Merkle tree. No other node knows it, so none can unbalance it.
     #[must_use]
     pub fn merkle_key(&self) -> [u8; 32] {
         blake3::derive_key("kvs 2026 site digest key, format 1", &self.secret)

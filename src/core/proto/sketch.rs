@@ -1,4 +1,5 @@
-//! Compact set summaries for finding the difference between two large sets.
+//! Rateless invertible Bloom lookup tables (IBLTs), which find the difference between two large
+//! sets.
 //!
 //! A sketch is an array of symbols, each combining the ids of some elements. Subtracting two
 //! sketches cancels the common ids. A symbol left with a single id reveals it, and removing that id

@@ -32,7 +32,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use self::schema::{AnySchema, Base64Schema, FingerprintSchema, MomentSchema};
+use self::schema::{AnySchema, Base64Schema, DateTimeSchema, FingerprintSchema};
 pub use kvs_cluster::quorum::{QuorumStatus, VoterState};
 use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncResult};
 use kvs_core::model::{Key, MemberState, Timestamp};
@@ -94,13 +94,13 @@ pub struct Envelope<'a> {
     pub timestamp: Timestamp,
     /// The node that accepted the write.
     pub origin: Uuid,
-    #[schemars(with = "MomentSchema")]
+    #[schemars(with = "DateTimeSchema")]
     pub origin_joined_at: String,
     /// The version this write replaced on its origin.
     pub parent: Option<Uuid>,
     /// `null` if the value never expires.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Option<MomentSchema>")]
+    #[schemars(with = "Option<DateTimeSchema>")]
     pub expires_at: Option<Option<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
@@ -166,7 +166,7 @@ pub struct Written<'a> {
     pub omitted: bool,
     /// Absent if the value never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "MomentSchema")]
+    #[schemars(with = "DateTimeSchema")]
     pub expires_at: Option<String>,
 }
 
@@ -334,7 +334,7 @@ pub struct RevisionBody<'a> {
     /// The version this write replaced on its origin.
     pub parent: Option<Uuid>,
     pub deleted: bool,
-    #[schemars(with = "Option<MomentSchema>")]
+    #[schemars(with = "Option<DateTimeSchema>")]
     pub expires_at: Option<String>,
     #[schemars(extend("enum" = ["current", "replaced", "superseded", "expired"]))]
     pub outcome: Cow<'a, str>,
@@ -400,7 +400,7 @@ pub struct SupersededItem<'a> {
     #[schemars(with = "Uuid")]
     pub txn: Option<Uuid>,
     /// When this node, or the site, merged the two writes.
-    #[schemars(with = "MomentSchema")]
+    #[schemars(with = "DateTimeSchema")]
     pub at: String,
     /// The site that made this report. Absent if this node made it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -506,9 +506,9 @@ pub struct MemberBody {
     pub name: String,
     pub state: MemberState,
     /// When the member entered this state, as far as this node knows.
-    #[schemars(with = "MomentSchema")]
+    #[schemars(with = "DateTimeSchema")]
     pub since: String,
-    #[schemars(with = "MomentSchema")]
+    #[schemars(with = "DateTimeSchema")]
     pub joined_at: String,
     pub gossip: String,
     pub peer: String,
@@ -517,12 +517,12 @@ pub struct MemberBody {
     /// The fingerprint the member last reported, or `null` if it has not reported yet.
     #[schemars(with = "Option<FingerprintSchema>")]
     pub fingerprint: Option<String>,
-    #[schemars(with = "Option<MomentSchema>")]
+    #[schemars(with = "Option<DateTimeSchema>")]
     pub fingerprint_at: Option<String>,
     /// The number of writes this node has acknowledged that the member has not seen, or `null` if
     /// unknown.
     pub unseen: Option<u64>,
-    #[schemars(with = "Option<MomentSchema>")]
+    #[schemars(with = "Option<DateTimeSchema>")]
     pub last_sync_at: Option<String>,
     /// How far the member's clock is ahead of this node's, or `null` if it is unreachable.
     pub clock_skew_ms: Option<i64>,
@@ -563,7 +563,7 @@ pub struct BackupBody {
     /// The backup's directory, relative to `backup.dir`.
     pub path: String,
     /// The backup contains every write acknowledged before this time.
-    #[schemars(with = "MomentSchema")]
+    #[schemars(with = "DateTimeSchema")]
     pub at: String,
     /// The number of live values.
     pub keys: u64,
@@ -589,10 +589,10 @@ pub struct RevocationsBody {
 pub struct Revocation {
     /// The token's id.
     pub jti: String,
-    #[schemars(with = "MomentSchema")]
+    #[schemars(with = "DateTimeSchema")]
     pub revoked_at: String,
     /// The entry is kept for `auth.token_lifetime_max` plus twice `sync.clock_drift_max`.
-    #[schemars(with = "MomentSchema")]
+    #[schemars(with = "DateTimeSchema")]
     pub kept_until: String,
 }
 

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::schema::MomentSchema;
+use super::schema::DateTimeSchema;
 use kvs_core::model::Key;
 
 /// What `kvs apply` has put under a prefix, and how far it has come.
@@ -29,7 +29,7 @@ pub struct AppliedManifest {
     pub label: String,
     /// As the client gave it. The audit log has the token.
     pub author: String,
-    #[schemars(with = "MomentSchema")]
+    #[schemars(with = "DateTimeSchema")]
     pub applied_at: String,
     /// Covers the names, contents and executable bits of all files.
     pub hash: String,
@@ -53,7 +53,7 @@ pub struct SiteProgress {
     pub state: String,
     /// Why it is not `running`. A site's own words need the `read` scope for its report.
     pub reason: Option<String>,
-    #[schemars(with = "Option<MomentSchema>")]
+    #[schemars(with = "Option<DateTimeSchema>")]
     pub last_contact_at: Option<String>,
 }
 

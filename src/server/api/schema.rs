@@ -16,7 +16,7 @@ const TTL: &str = "^(keep|[1-9][0-9]*(ms|s|m|h|d)?)$";
 schemas! {
     marker AnySchema = {};
     marker TrueSchema = { "type": "boolean", "enum": [true] };
-    marker MomentSchema = { "type": "string", "format": "date-time" };
+    marker DateTimeSchema = { "type": "string", "format": "date-time" };
     marker Base64Schema = { "type": "string", "contentEncoding": "base64" };
     marker FingerprintSchema = { "type": "string", "pattern": "^[0-9a-f]{64}$" };
     marker LimitSchema = { "type": "integer", "minimum": 1, "maximum": 1000 };

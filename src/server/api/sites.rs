@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::present;
-use super::schema::{MomentSchema, PublicKeySchema};
+use super::schema::{DateTimeSchema, PublicKeySchema};
 use kvs_core::model::Prefix;
 use kvs_core::model::site::HubAddress;
 
@@ -70,7 +70,7 @@ pub struct SiteStatus {
     pub state: String,
     /// The member that it is, or was last, connected to.
     pub hub: Option<String>,
-    #[schemars(with = "Option<MomentSchema>")]
+    #[schemars(with = "Option<DateTimeSchema>")]
     pub last_contact_at: Option<String>,
     /// Whether it is connected, and known to have all that its hub has for it. Other members than
     /// the hub learn of a change within about 2 s.

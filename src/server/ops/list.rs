@@ -185,7 +185,8 @@ impl<'a> Lists<'a> {
     ) -> Result<Answered<Listing<T>>, Error> {
         self.caller.check_read_prefix(prefix)?;
         self.ops.check_serving()?;
-        let by = Consistency::Local.unless(conditions.consistency, prefix.is_strong())?;
+        let by =
+            Consistency::Local.unless_overridden(conditions.consistency, prefix.is_strong())?;
         if self.caller.site().is_some() && by != Some(Consistency::Quorum) {
             // Only a quorum list is cut down to the site's scope.
             return Err(Error::bad("a site lists its own copy; add `consistency=quorum`"));
@@ -196,7 +197,7 @@ impl<'a> Lists<'a> {
                 Some(wait) => {
                     let scope = Scope::Below(prefix.clone());
                     let until = self.ops.clock().instant() + wait;
-                    long_poll(self.ops, scope, until, self.ops.occupy_place(self.caller), look)
+                    long_poll(self.ops, scope, until, self.ops.hold_wait_slot(self.caller), look)
                         .await?
                 }
                 None => look().await?.now(),

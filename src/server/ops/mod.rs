@@ -67,7 +67,7 @@ pub(crate) use kvs_cluster::peer::{Tunnel, websocket_accept};
 pub(crate) use list::{ITEMS_MAX, Listing, Lists, RangeConditions, Scan, ScanStream};
 use memory::RequestMemory;
 pub(crate) use memory::{BodyPermit, Reserved, json_body_bytes};
-pub(crate) use read::{Load, Read, ReadConditions, ReadOutcome};
+pub(crate) use read::{Read, ReadConditions, ReadOutcome, ResponseContent};
 pub(crate) use rollout::RolloutReader;
 pub(crate) use seen::Seen;
 pub(crate) use status::{MetricsFormat, NodeStatus};

@@ -18,7 +18,7 @@ pub(crate) struct Read {
     pub(crate) key: Key,
     /// By default, the quorum answers for a strong key.
     pub(crate) consistency: Option<Consistency>,
-    pub(crate) load: Load,
+    pub(crate) load: ResponseContent,
     pub(crate) conditions: ReadConditions,
     /// How long to wait until the value differs or, without `differs`, until it exists.
     pub(crate) wait: Option<Duration>,
@@ -26,14 +26,14 @@ pub(crate) struct Read {
 
 /// What the response will contain, which decides how much memory it needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Load {
+pub(crate) enum ResponseContent {
     Header,
     Bytes,
     /// The value as part of a JSON document.
     Envelope,
 }
 
-impl Load {
+impl ResponseContent {
     fn bytes(self, entry: &Entry) -> usize {
         let factor = match self {
             Self::Header => 0,
@@ -60,7 +60,8 @@ impl ReadConditions {
 
     /// Evaluates the conditions against the header of the live value.
     fn check(&self, header: Option<&Header>) -> ReadVerdict {
-        let current = header.map(|header| Current { header, displaced_twin: false, body: None });
+        let current =
+            header.map(|header| Current { header, replaced_same_timestamp: false, body: None });
         if let Some(tags) = &self.matches
             && !Condition::Match(tags.clone()).holds(current)
         {
@@ -102,16 +103,16 @@ impl Ops {
     ) -> Result<Answered<ReadOutcome>, Error> {
         caller.check_read(&read.key)?;
         self.check_serving()?;
-        let by = Consistency::Quorum.unless(read.consistency, read.key.is_strong())?;
+        let by = Consistency::Quorum.unless_overridden(read.consistency, read.key.is_strong())?;
         let answer = match check_wait(read.wait)? {
             None => self.get_now(caller, read, by).await,
             // Boxed to keep the future of an ordinary read small.
-            Some(wait) => Box::pin(self.get_news(caller, read, by, wait)).await,
+            Some(wait) => Box::pin(self.get_when_changed(caller, read, by, wait)).await,
         };
         answer.map_err(|error| Error { by, ..error })
     }
 
-    async fn get_news(
+    async fn get_when_changed(
         &self,
         caller: &Caller,
         read: &Read,
@@ -133,7 +134,7 @@ impl Ops {
             Ok(Look::NotYet(answer, wake))
         };
         let until = self.clock().instant() + wait;
-        long_poll(self, Scope::Key(read.key.clone()), until, self.occupy_place(caller), look)
+        long_poll(self, Scope::Key(read.key.clone()), until, self.hold_wait_slot(caller), look)
             .await?
     }
 
@@ -194,11 +195,11 @@ impl Ops {
         &self,
         caller: &Caller,
         key: &Key,
-        load: Load,
+        load: ResponseContent,
     ) -> Result<Option<Reserved<Entry>>, Error> {
         let Some(entry) = self.store().peek(key)? else { return Ok(None) };
         let bytes = load.bytes(&entry);
-        if load == Load::Header || (entry.body.is_some() && bytes < LARGE_BYTES_MIN) {
+        if load == ResponseContent::Header || (entry.body.is_some() && bytes < LARGE_BYTES_MIN) {
             return Ok(Some(Reserved::entry(entry, None)));
         }
         drop(entry);

@@ -35,7 +35,7 @@ pub(crate) enum Consistency {
 impl Consistency {
     /// Decides who answers a read, which is `self` unless the client has `asked` otherwise. Returns
     /// `None` for ordinary keys, which leave no choice.
-    pub(super) fn unless(
+    pub(super) fn unless_overridden(
         self,
         asked: Option<Self>,
         is_strong: bool,
@@ -186,7 +186,7 @@ fn is_past(conditions: &[Condition], found: Option<&Header>) -> bool {
 fn is_decided(conditions: &[Condition], found: Option<&Entry>) -> bool {
     let current = found.map(|Entry { header, body }| Current {
         header,
-        displaced_twin: false,
+        replaced_same_timestamp: false,
         body: body.as_deref(),
     });
     conditions.iter().all(|condition| condition.holds(current))

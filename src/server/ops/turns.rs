@@ -156,7 +156,7 @@ impl Contender<'_> {
     async fn decide_again(&self, store: &Store) -> Result<Receipt, WriteError> {
         let Write { key, conditions, uuid, .. } = &self.write;
         let refutes = |Entry { header, body }: &Entry| {
-            let current = Current { header, displaced_twin: false, body: body.as_deref() };
+            let current = Current { header, replaced_same_timestamp: false, body: body.as_deref() };
             body.is_some()
                 && header.content.size() <= CURRENT_BYTES_MAX
                 && conditions.iter().any(|it| !it.needs_body() && !it.holds(Some(current)))

@@ -127,7 +127,7 @@ pub(super) async fn long_poll<T, E, F: Future<Output = Result<Look<T>, E>>>(
 
 impl Ops {
     /// Occupies a place for a waiting read, and returns the error once it may wait no longer.
-    pub(super) async fn occupy_place(&self, caller: &Caller) -> Error {
+    pub(super) async fn hold_wait_slot(&self, caller: &Caller) -> Error {
         match self.reserve_wait(caller, 0) {
             Ok(_place) => self.abandoned(caller).await,
             Err(overloaded) => overloaded,
@@ -141,23 +141,19 @@ impl Ops {
     }
 
     /// Reserves a place for a waiting request with a body of `bytes`, or fails with `overloaded`.
-    pub(super) fn reserve_wait(
-        &self,
-        caller: &Caller,
-        bytes: usize,
-    ) -> Result<WaitingPlace, Error> {
+    pub(super) fn reserve_wait(&self, caller: &Caller, bytes: usize) -> Result<WaitSlot, Error> {
         let bytes = Some(REQUEST_BYTES + bytes);
         let mut permits = self.waits.reserve(caller.address, caller.token_id(), bytes)?;
         if let Some(site) = caller.site() {
             permits.push(self.waits.reserve_for_site(site.id)?);
         }
-        Ok(WaitingPlace::new(permits, &self.metrics().http_waiting))
+        Ok(WaitSlot::new(permits, &self.metrics().http_waiting))
     }
 
     /// Reserves a place for a watch, or fails with `overloaded`.
-    pub(super) fn reserve_watch(&self, caller: &Caller) -> Result<WaitingPlace, Error> {
+    pub(super) fn reserve_watch(&self, caller: &Caller) -> Result<WaitSlot, Error> {
         let permits = self.waits.reserve(caller.address, caller.token_id(), None)?;
-        Ok(WaitingPlace::new(permits, &self.metrics().watchers))
+        Ok(WaitSlot::new(permits, &self.metrics().watchers))
     }
 
     /// Waits until this site loses a part of the caller's scope. It is about to drop those keys, and
@@ -207,19 +203,19 @@ pub(super) fn check_wait(wait: Option<Duration>) -> Result<Option<Duration>, Err
 }
 
 /// The capacity that one waiting request or watch uses. Released on drop.
-pub(super) struct WaitingPlace {
+pub(super) struct WaitSlot {
     _permits: Vec<Permit>,
     gauge: Gauge,
 }
 
-impl WaitingPlace {
+impl WaitSlot {
     fn new(permits: Vec<Permit>, gauge: &Gauge) -> Self {
         gauge.inc();
         Self { _permits: permits, gauge: gauge.clone() }
     }
 }
 
-impl Drop for WaitingPlace {
+impl Drop for WaitSlot {
     fn drop(&mut self) {
         self.gauge.dec();
     }

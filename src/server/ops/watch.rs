@@ -15,8 +15,8 @@ use tokio::time::timeout;
 use super::access::Caller;
 use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, Reserved, SHOWN_BYTES_MAX};
-use super::waiting::WaitingPlace;
-use super::{Lists, Load, Ops, Scan, ScanStream};
+use super::waiting::WaitSlot;
+use super::{Lists, Ops, ResponseContent, Scan, ScanStream};
 use crate::api::WATCH_HEARTBEAT;
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::{Content, Header, Key, Prefix};
@@ -77,7 +77,7 @@ pub(crate) struct Watch {
     sent_early: BTreeMap<Key, RecordHash>,
     /// The position to resume from until the first event.
     pub(crate) start: FeedPosition,
-    _place: WaitingPlace,
+    _place: WaitSlot,
 }
 
 impl Ops {
@@ -202,7 +202,7 @@ impl Watch {
         let scan = Scan { prefix: prefix.clone(), after: None, limit: None, with_values };
         let scan = Lists::new(&self.ops, &self.caller).unchecked_stream(scan);
         self.stage = WatchStage::List(Box::new(scan));
-        let load = if with_values { Load::Envelope } else { Load::Header };
+        let load = if with_values { ResponseContent::Envelope } else { ResponseContent::Header };
         if let Ok(key) = Key::parse(prefix.as_str())
             && self.caller.may_read(&key)
             && let Some(found) = self.ops.load(&self.caller, &key, load).await?
@@ -283,7 +283,7 @@ impl Watch {
             drop(permit);
             // This version is gone. Waiting for the next would leave the key out at `ready`, and on
             // a busy key the next may be gone too.
-            let current = self.ops.load(&self.caller, key, Load::Envelope).await?;
+            let current = self.ops.load(&self.caller, key, ResponseContent::Envelope).await?;
             self.replay_all_that_was_read().await;
             let Some(current) = current else {
                 return Ok(self.render(at, Event::Heartbeat));

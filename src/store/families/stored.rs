@@ -44,7 +44,7 @@ pub enum Body {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// It replaced a record with the same timestamp on this node.
-    pub displaced_twin: bool,
+    pub replaced_same_timestamp: bool,
     /// Its uuid may have been chosen by a client. Always set on records from peers.
     pub named: bool,
     /// It was written by a local transaction.
@@ -80,7 +80,7 @@ pub struct Charge {
 impl Marks {
     fn bits(self) -> u8 {
         let all = [
-            self.displaced_twin,
+            self.replaced_same_timestamp,
             self.named,
             self.in_txn,
             self.superseded,
@@ -91,9 +91,17 @@ impl Marks {
     }
 
     fn of_bits(bits: u8) -> Self {
-        let [displaced_twin, named, in_txn, superseded, expired, unconfirmed] =
+        let [replaced_same_timestamp, named, in_txn, superseded, expired, unconfirmed] =
             [0, 1, 2, 3, 4, 5].map(|place: u8| bits >> place & 1 != 0);
-        Self { displaced_twin, named, in_txn, superseded, expired, unconfirmed, ..Self::default() }
+        Self {
+            replaced_same_timestamp,
+            named,
+            in_txn,
+            superseded,
+            expired,
+            unconfirmed,
+            ..Self::default()
+        }
     }
 }
 

@@ -309,7 +309,7 @@ async fn a_directory_in_use_or_from_another_cluster_is_rejected() {
 fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
     let header = Header { dot: Dot::new(3, 4), ..foreign(START, 9, Some(b"{}")).header };
     let body = layout::Body::Inline(Bytes::from_static(b"{}"));
-    let marks = Marks { displaced_twin: true, unconfirmed: true, ..Marks::default() };
+    let marks = Marks { replaced_same_timestamp: true, unconfirmed: true, ..Marks::default() };
     let plain = Stored {
         marks,
         revisions: layout::Revisions { next: 9, count: 6, slots: 8, large: 1 },

@@ -182,7 +182,7 @@ pub fn evaluate(
     }
     Ok(Evaluation::from(condition.holds(live.map(|stored| Current {
         header: &stored.header,
-        displaced_twin: stored.marks.displaced_twin,
+        replaced_same_timestamp: stored.marks.replaced_same_timestamp,
         body: stored.inline(),
     }))))
 }

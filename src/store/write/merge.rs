@@ -209,7 +209,8 @@ impl Group<'_> {
     ) {
         let mut marks = Marks { named: true, ..Marks::default() };
         if let Some(old) = current {
-            marks.displaced_twin = old.header.version.timestamp == header.version.timestamp;
+            marks.replaced_same_timestamp =
+                old.header.version.timestamp == header.version.timestamp;
             if let Some(causal) = causal {
                 self.report(key, old, Some(&header), causal);
             }

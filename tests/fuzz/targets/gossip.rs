@@ -182,7 +182,7 @@ impl World {
     }
 
     fn deliver(&mut self, from: usize, to: usize, bytes: &[u8]) {
-        let before = self.nodes[to].incarnation();
+        let before = self.nodes[to].generation();
         match self.nodes[to].handle_datagram(self.now, bytes) {
             Err(error @ MembershipError::Internal) => panic!("{error}"),
             Err(MembershipError::Oversized) => assert!(bytes.len() > DATAGRAM_BYTES_MAX),
@@ -193,7 +193,7 @@ impl World {
             }
             Ok(None) | Err(_) => {}
         }
-        assert!(self.nodes[to].incarnation() >= before, "an incarnation never falls");
+        assert!(self.nodes[to].generation() >= before, "a generation never falls");
         let (pings, others) = self.drain(to);
         assert!(pings <= PINGS_MAX, "{pings} discovery pings for one datagram");
         assert!(others <= ANSWERS_MAX, "{others} datagrams for one");
@@ -259,7 +259,7 @@ fn who(script: &mut Script<'_>, world: &World) -> Identity {
     let number = script.byte();
     let mut member = member(u16::from(number % LIED_ABOUT));
     let current =
-        world.nodes.get(usize::from(number % LIED_ABOUT)).map_or(100, Membership::incarnation);
+        world.nodes.get(usize::from(number % LIED_ABOUT)).map_or(100, Membership::generation);
     let generation = match script.byte() % 8 {
         0 => 0,
         1..=3 => current,
@@ -295,7 +295,7 @@ fn lie(script: &mut Script<'_>, world: &World) -> Vec<u8> {
     let dst = match script.byte() {
         0..200 => Identity {
             member: member(0),
-            generation: world.nodes[0].incarnation(),
+            generation: world.nodes[0].generation(),
             stage: Stage::Serving,
         },
         _ => who(script, world),
@@ -377,13 +377,13 @@ fn crowd(script: &mut Script<'_>, world: &mut World) {
         let header = Header {
             src: Identity {
                 member: member(1),
-                generation: world.nodes[1].incarnation(),
+                generation: world.nodes[1].generation(),
                 stage: Stage::Serving,
             },
             src_incarnation: 0,
             dst: Identity {
                 member: member(0),
-                generation: world.nodes[0].incarnation(),
+                generation: world.nodes[0].generation(),
                 stage: Stage::Serving,
             },
             message: Message::Gossip,

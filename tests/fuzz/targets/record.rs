@@ -89,19 +89,19 @@ pub fn laws(key: &Key, record: &Record) {
     assert!(record.header.beats(None));
     let bodies = [Body::Inline(record.body.clone()), Body::Apart([0; 8]), Body::Apart([7; 8])];
     let marks = [(true, false), (false, true), (true, true)];
-    for ((displaced_twin, named), body) in marks.into_iter().zip(bodies) {
+    for ((replaced_same_timestamp, named), body) in marks.into_iter().zip(bodies) {
         let marks = Marks {
             charge: None,
-            displaced_twin,
+            replaced_same_timestamp,
             named,
             in_txn: named,
-            superseded: displaced_twin,
+            superseded: replaced_same_timestamp,
             expired: !named,
-            unconfirmed: !displaced_twin,
+            unconfirmed: !replaced_same_timestamp,
             ends_early: named,
-            lifetime_set_at: record.header.expires_at.filter(|_| displaced_twin),
+            lifetime_set_at: record.header.expires_at.filter(|_| replaced_same_timestamp),
             written_after: named.then_some(Duration::from_secs(7)),
-            ends_after: displaced_twin.then_some(Duration::from_micros(9)),
+            ends_after: replaced_same_timestamp.then_some(Duration::from_micros(9)),
         };
         let written_at = record.header.version.timestamp;
         let touched = named.then_some(Touched { times: 3, written_at });

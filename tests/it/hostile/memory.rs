@@ -84,7 +84,7 @@ async fn guess(node: &Node, number: usize) {
 }
 
 /// Connects with a certificate from another CA.
-async fn ping(node: &Node, strangers: &Testbed) {
+async fn dial_as_stranger(node: &Node, strangers: &Testbed) {
     // With TLS 1.3 the dialer may finish before the other side has verified its certificate.
     if let Ok(peer) = Peer::dial_certified_by(strangers, "n9", node).await {
         peer.closed().await;
@@ -102,7 +102,8 @@ async fn floods_of_wrong_tokens_and_of_strangers_leave_nothing_in_memory() {
     let tokens = futures_util::stream::iter(0..10_000 * scale()).map(|number| guess(node, number));
     tokens.buffer_unordered(32).for_each(async |()| ()).await;
     let between = node.memory_now();
-    let dials = futures_util::stream::iter(0..500 * scale()).map(|_| ping(node, &strangers));
+    let dials =
+        futures_util::stream::iter(0..500 * scale()).map(|_| dial_as_stranger(node, &strangers));
     dials.buffer_unordered(16).for_each(async |()| ()).await;
     let after = node.memory_now();
     println!(

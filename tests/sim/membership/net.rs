@@ -191,9 +191,9 @@ impl Net {
         &self.nodes[&port].machine
     }
 
-    /// The incarnations of the running nodes, by port.
+    /// The generations of the running nodes, by port.
     pub fn incarnations(&self) -> Vec<u64> {
-        self.nodes.values().map(|node| node.machine.incarnation()).collect()
+        self.nodes.values().map(|node| node.machine.generation()).collect()
     }
 
     /// Partitions `some` from the other nodes.
@@ -230,7 +230,7 @@ impl Net {
 
     /// Asserts from now on that no running node is declared down or renews its identity.
     pub fn all_must_stay(&mut self) {
-        let life = |node: &Node| (node.me.id, node.machine.incarnation());
+        let life = |node: &Node| (node.me.id, node.machine.generation());
         self.healthy = self.nodes.values().map(life).collect();
         self.ports().into_iter().for_each(|port| self.audit(port));
     }
@@ -293,7 +293,7 @@ impl Net {
     fn audit(&self, port: u16) {
         let Node { machine, me, .. } = &self.nodes[&port];
         let Some(life) = self.healthy.get(&me.id) else { return };
-        assert_eq!(machine.incarnation(), *life, "the node at {port} renewed itself");
+        assert_eq!(machine.generation(), *life, "the node at {port} renewed itself");
         let mut active = 0;
         for (member, state) in machine.heard() {
             if !state.is_up() {
@@ -381,7 +381,7 @@ impl Net {
         active.map(|(member, _)| member.id).chain([me.id]).collect()
     }
 
-    /// Returns the latest incarnation of each running node, ordered by id.
+    /// Returns the latest generation of each running node, ordered by id.
     pub fn latest(&self) -> Vec<Member> {
         let latest = |node: &Node| (node.me.id, node.me.clone());
         self.nodes.values().map(latest).collect::<BTreeMap<_, _>>().into_values().collect()

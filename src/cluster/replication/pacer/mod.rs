@@ -140,7 +140,7 @@ pub(super) struct Pacer {
     /// The last complete session, whichever side started it.
     synced: Option<SessionStart>,
     paused_until: Instant,
-    /// The number of waiters that have to wait for the end of the pause.
+    /// The number of waiters that may not cut the pause short.
     waiters_deferred: usize,
     /// For sessions that fail or have to wait.
     backoff: Backoff,
@@ -284,8 +284,7 @@ impl Pacer {
         self.has_backlog = false;
     }
 
-    /// This node's own attempt at a session has ended. When it began, there were this many
-    /// `waiters`.
+    /// This node's own attempt at a session has ended. `waiters` was counted when it began.
     pub(super) fn attempt_ended(
         &mut self,
         now: Instant,

@@ -43,9 +43,9 @@ impl Drop for Closing {
 }
 
 /// Unregisters a connection however its task ends.
-struct Leaving<'a>(&'a Hub, Arc<SiteConnection>);
+struct Registration<'a>(&'a Hub, Arc<SiteConnection>);
 
-impl Drop for Leaving<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
         let Self(hub, connection) = self;
         connection.ended.cancel();
@@ -69,7 +69,7 @@ pub async fn run(hub: Hub, link: SiteLink) {
         return;
     };
     let Err(error) = match greeted {
-        Ok(leaving) => serve(&hub, &leaving.1, &mut stream, changed_at).await,
+        Ok(registration) => serve(&hub, &registration.1, &mut stream, changed_at).await,
         Err(error) => Err(error),
     };
     tracing::debug!(site = site.name, %error, "a site's connection ended");
@@ -110,9 +110,9 @@ async fn serve(
             changed_at,
         },
         seen: connection.seen(hub),
-        progress: hub.site_table().of(site).arriving.progress(),
+        progress: hub.site_table().of(site).incoming.progress(),
     };
-    push_queue.show(hub.is_cut_off(), &store.system_set().current());
+    push_queue.announce(hub.is_cut_off(), &store.system_set().current());
     let hubs = welcome.terms.hubs.clone();
     let tell = async {
         send(stream, &HubMessage::Welcome(welcome)).await?;
@@ -163,7 +163,7 @@ impl Hub {
         stream: &mut Stream,
         site: &Arc<SiteRecord>,
         changed_at: Timestamp,
-    ) -> Result<Leaving<'_>, LinkError> {
+    ) -> Result<Registration<'_>, LinkError> {
         let Release { protocols, software } = receive(stream).await?;
         let software: String =
             software.chars().filter(char::is_ascii_graphic).take(SOFTWARE_BYTES_MAX).collect();
@@ -252,7 +252,7 @@ impl Hub {
         &self,
         connection: Arc<SiteConnection>,
         software: String,
-    ) -> Result<Leaving<'_>, CloseReason> {
+    ) -> Result<Registration<'_>, CloseReason> {
         let SiteConnection { site, hello, .. } = &*connection;
         // Holding this lock keeps a removal from slipping in between the check and the entry.
         let directory = self.directory();
@@ -278,7 +278,7 @@ impl Hub {
         }
         drop((site_table, directory));
         self.note_arrival(site, (connection.id, hello), software, is_cloned);
-        Ok(Leaving(self, connection))
+        Ok(Registration(self, connection))
     }
 
     /// Tells the operator why a connection ends, if that matters. Returns what to tell the site.

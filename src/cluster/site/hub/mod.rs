@@ -1,4 +1,5 @@
-//! A member's side: it admits sites, answers their requests and pushes new writes to them.
+//! A member as the *hub* of *sites*, the untrusted nodes that replicate only some prefixes. It
+//! admits them, answers their requests and pushes new writes to them.
 //!
 //! `directory` knows which sites there are, and `status` how they are doing. Each site has a
 //! `connection`, with its `requests` and its `push_queue`. `site_table` has what outlasts a
@@ -23,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::peer::{Link, SiteGate, SitePeer, Stream};
-use crate::replication::{Partials, SyncRequest, log_panic};
+use crate::replication::{SyncRequest, TransferBuffers, log_panic};
 use crate::site::{HANDOVER_POLL, HANDOVER_WAIT};
 use directory::Directory;
 pub use directory::{SiteChange, SiteError};
@@ -44,8 +45,8 @@ const ARRIVALS_MAX: usize = 1024;
 /// How many threads read the store for sites at once. They take turns in order of arrival.
 const READERS_MAX: usize = 2;
 /// The memory for large values that are arriving. Each site sends one at a time.
-const ARRIVING_BYTES_MAX: usize = 128 << 20;
-/// The pause after reading the feed, so that a busy writer does not wake this task for each group.
+const INCOMING_BYTES_MAX: usize = 128 << 20;
+/// The pause after reading the feed, so that a busy writer does not wake this task for each commit.
 const FEED_PAUSE: Duration = Duration::from_millis(5);
 const FEED_ENTRIES_MAX: usize = 8192;
 /// How often the connections are checked.
@@ -108,8 +109,8 @@ struct Shared {
     asked_at: Mutex<Option<Instant>>,
     // These limits are the sites' own, so that they cannot hold up the members.
     readers: Arc<Semaphore>,
-    arriving_budget: Arc<Semaphore>,
-    leaving: Partials,
+    incoming_budget: Arc<Semaphore>,
+    outgoing: TransferBuffers,
 }
 
 /// Runs the tasks behind a [`Hub`].
@@ -134,8 +135,8 @@ impl Hub {
             status_due: Notify::new(),
             asked_at: Mutex::default(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
-            arriving_budget: Arc::new(Semaphore::new(ARRIVING_BYTES_MAX)),
-            leaving: Partials::default(),
+            incoming_budget: Arc::new(Semaphore::new(INCOMING_BYTES_MAX)),
+            outgoing: TransferBuffers::default(),
         }));
         (hub.clone(), HubRunner { hub, arrivals, feed })
     }
@@ -175,7 +176,7 @@ impl Hub {
     /// still serves: a site cannot know what became of a write that raced with the shutdown.
     pub async fn hand_over(self) {
         self.site_table().is_closed = true;
-        self.show_hubs();
+        self.announce_hubs();
         self.site_table()
             .connections()
             .for_each(|connection| connection.push_queue.announce_stop());
@@ -186,10 +187,10 @@ impl Hub {
     }
 
     /// Lets the sites learn of new members before the ones that they know are gone.
-    fn show_hubs(&self) {
+    fn announce_hubs(&self) {
         let connections: Vec<_> = self.site_table().connections().cloned().collect();
         for connection in connections {
-            connection.push_queue.show_hubs(self.hubs_for(&connection.site));
+            connection.push_queue.announce_hubs(self.hubs_for(&connection.site));
         }
     }
 
@@ -266,7 +267,7 @@ impl Hub {
         loop {
             if let Ok(first) = feed.next().await {
                 let rest = std::iter::from_fn(|| feed.try_next()).take(FEED_ENTRIES_MAX);
-                std::iter::once(first).chain(rest).for_each(|entry| self.follow(&entry));
+                std::iter::once(first).chain(rest).for_each(|entry| self.dispatch(&entry));
             } else {
                 self.reload_directory();
                 self.site_table()
@@ -277,7 +278,7 @@ impl Hub {
         }
     }
 
-    fn follow(&self, entry: &FeedEntry) {
+    fn dispatch(&self, entry: &FeedEntry) {
         if entry.key.is_internal() {
             self.update_directory(&entry.key);
         }
@@ -289,7 +290,7 @@ impl Hub {
                     connection.push_queue.note_gap();
                 }
                 Cause::Client | Cause::Peer => {
-                    connection.push_queue.push(entry, self.clock().instant())
+                    connection.push_queue.push(entry, self.clock().instant());
                 }
                 Cause::LetGo => connection.push_queue.request_session(),
                 _ => {}
@@ -302,7 +303,7 @@ impl Hub {
         loop {
             self.clock().tick(TICK).await;
             if members.borrow_and_update().has_changed() {
-                self.show_hubs();
+                self.announce_hubs();
             }
             if self.directory().is_stale {
                 self.reload_directory();
@@ -316,7 +317,7 @@ impl Hub {
             let is_cut_off = self.is_cut_off();
             let system = self.store().system_set().current();
             for connection in connections {
-                connection.push_queue.show(is_cut_off, &system);
+                connection.push_queue.announce(is_cut_off, &system);
                 self.note_progress(&connection);
                 if let Err(unfit) = &fit {
                     connection.end(unfit.clone().into());

@@ -151,8 +151,8 @@ impl PushQueue {
         self.changed.notify_one();
     }
 
-    /// Has the site told of these, if they have changed.
-    pub fn show(&self, is_cut_off: bool, system: &Arc<SystemSet>) {
+    /// Tells the site about these, if they have changed.
+    pub fn announce(&self, is_cut_off: bool, system: &Arc<SystemSet>) {
         let mut state = lock(&self.state);
         if state.is_cut_off != is_cut_off || !Arc::ptr_eq(&state.system, system) {
             state.is_cut_off = is_cut_off;
@@ -162,7 +162,7 @@ impl PushQueue {
     }
 
     /// Tells the site where to dial, if that has changed.
-    pub fn show_hubs(&self, hubs: Vec<HubAddress>) {
+    pub fn announce_hubs(&self, hubs: Vec<HubAddress>) {
         lock(&self.state).hubs = Some(hubs);
         self.changed.notify_one();
     }

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::Hub;
 use super::site_table::SiteConnection;
 use crate::peer::Stream;
-use crate::site::chunks::{self, Arriving};
+use crate::site::chunks::{self, IncomingValue};
 use crate::site::{AT_CAP, LinkError, receive, send};
 use kvs_core::model::site::{KeyRange, only};
 use kvs_core::model::{Key, Share, Timestamp};
@@ -137,17 +137,17 @@ impl Responder<'_> {
         let mut site_table = self.hub.site_table();
         let entry = site_table.of(&self.connection.site);
         if chunk.after.offset == 0 {
-            entry.arriving = Arriving::default();
-            entry.arriving_permit = None;
+            entry.incoming = IncomingValue::default();
+            entry.incoming_permit = None;
             if chunk.size > UNBUDGETED_BYTES_MAX {
-                entry.arriving_permit =
-                    crate::replication::reserve(&self.hub.0.arriving_budget, chunk.size);
-                if entry.arriving_permit.is_none() {
+                entry.incoming_permit =
+                    crate::replication::reserve(&self.hub.0.incoming_budget, chunk.size);
+                if entry.incoming_permit.is_none() {
                     return false;
                 }
             }
         }
-        entry.arriving.append(chunk);
+        entry.incoming.append(chunk);
         true
     }
 
@@ -157,8 +157,8 @@ impl Responder<'_> {
         let mut permit = None;
         if let (true, Some(offer)) = (std::mem::take(&mut self.has_chunks), offers.first_mut()) {
             let mut site_table = hub.site_table();
-            offer.body = std::mem::take(&mut site_table.of(site).arriving).finish(&offer.header);
-            permit = site_table.of(site).arriving_permit.take();
+            offer.body = std::mem::take(&mut site_table.of(site).incoming).finish(&offer.header);
+            permit = site_table.of(site).incoming_permit.take();
         }
         let check = || offers.iter().all(Offer::is_intact).then_some(offers);
         // Hashing a large value would block the runtime.
@@ -259,7 +259,7 @@ impl Responder<'_> {
             let value =
                 held.and_then(|(header, body)| Some((chunks::hash_of(header), body.take()?)));
             // A thousand sites may fetch one value at once, so they share a copy.
-            let value = value.map(|(hash, body)| (hash, hub.0.leaving.hold(hash, body)));
+            let value = value.map(|(hash, body)| (hash, hub.0.outgoing.hold(hash, body)));
             self.release(&found).await?;
             match value {
                 Some((_, None)) => sleep(BUDGET_POLL).await,

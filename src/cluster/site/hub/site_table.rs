@@ -13,7 +13,7 @@ use super::status::Status;
 use super::{Hub, TICK};
 use crate::pacing::Silence;
 use crate::peer::{Link, SitePeer};
-use crate::site::chunks::Arriving;
+use crate::site::chunks::IncomingValue;
 use crate::site::{LinkError, patience};
 use kvs_core::model::{CaHash, Key, Share, SiteNumber, SiteRecord};
 use kvs_core::proto::context::Run;
@@ -97,8 +97,8 @@ pub struct SiteEntry {
     /// The last process that another one has pushed out.
     pub displaced: Option<u64>,
     /// Each site has its own, so that none can resume or spoil another's value.
-    pub arriving: Arriving,
-    pub arriving_permit: Option<OwnedSemaphorePermit>,
+    pub incoming: IncomingValue,
+    pub incoming_permit: Option<OwnedSemaphorePermit>,
     /// `None` until it has been read.
     pub status: Option<Status>,
 }
@@ -167,10 +167,10 @@ impl SiteTable {
         let away = self
             .all
             .values_mut()
-            .filter(|it| it.connection.is_none() && it.arriving_permit.is_some());
-        let Some(entry) = away.min_by_key(|it| it.arriving.progress().offset) else { return false };
-        entry.arriving = Arriving::default();
-        entry.arriving_permit = None;
+            .filter(|it| it.connection.is_none() && it.incoming_permit.is_some());
+        let Some(entry) = away.min_by_key(|it| it.incoming.progress().offset) else { return false };
+        entry.incoming = IncomingValue::default();
+        entry.incoming_permit = None;
         true
     }
 }

@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 use super::Site;
 use super::pacer::{Liveness, Pacer, Setback, TICK};
 use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
-use crate::site::chunks::Arriving;
+use crate::site::chunks::IncomingValue;
 use crate::site::queue::KeyQueue;
 use crate::site::{HANDOVER_WAIT, LinkError, clocks_parted, receive, send, stopping};
 use kvs_core::model::member::SyncResult;
@@ -50,7 +50,7 @@ pub struct Downloads {
     pub ranges: BTreeMap<Bytes, (Bytes, bool)>,
     /// The keys whose values have to be fetched.
     pub lacking: KeyQueue,
-    pub arriving: Arriving,
+    pub incoming: IncomingValue,
 }
 
 #[derive(Default)]

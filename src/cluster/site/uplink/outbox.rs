@@ -22,8 +22,8 @@ impl Session<'_> {
         let mut unclaimed = Vec::new();
         for OutboxBatch { records, gaps } in connection.site.store().blocking(read).await? {
             if !unclaimed.is_empty() {
-                let mark = connection.work().to_push.watermark();
-                connection.until(|work| work.to_push.has_finished(mark)).await;
+                let watermark = connection.work().to_push.watermark();
+                connection.until(|work| work.to_push.has_finished(watermark)).await;
                 self.claim(unclaimed).await?;
             }
             unclaimed = gaps;

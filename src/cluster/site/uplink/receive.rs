@@ -62,7 +62,7 @@ pub async fn run_pull(connection: &Connection) -> Result<Infallible, LinkError> 
     let mut requests = Requests::new(connection);
     let mut asked = VecDeque::new();
     // Only the first value can have been begun on an earlier connection.
-    let mut progress = connection.work().downloads.arriving.progress();
+    let mut progress = connection.work().downloads.incoming.progress();
     loop {
         let is_ready = connection.until(|work| work.downloads.lacking.is_ready());
         tokio::select! {
@@ -76,7 +76,7 @@ pub async fn run_pull(connection: &Connection) -> Result<Infallible, LinkError> 
                 requests.send(&SiteRequest::Fetch(key, holding, has)).await?;
             }
             response = requests.receive() => match response? {
-                HubResponse::Chunk(chunk) => connection.work().downloads.arriving.append(&chunk),
+                HubResponse::Chunk(chunk) => connection.work().downloads.incoming.append(&chunk),
                 HubResponse::Fetched(difference) => {
                     let (key, dot) = asked.pop_front().ok_or_else(LinkError::unexpected)?;
                     store_fetched(connection, &key, dot, difference).await?;
@@ -93,7 +93,7 @@ async fn store_fetched(
     held: Option<Dot>,
     difference: Option<Box<Difference>>,
 ) -> Result<(), LinkError> {
-    let arrived = std::mem::take(&mut connection.work().downloads.arriving);
+    let arrived = std::mem::take(&mut connection.work().downloads.incoming);
     if let Some(mut difference) = difference {
         if let Some((header, body)) = &mut difference.held {
             *body = arrived.finish(header);

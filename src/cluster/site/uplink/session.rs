@@ -1,4 +1,4 @@
-//! A site's sessions, which find whatever the pushes have missed.
+//! A site's anti-entropy sessions, which find whatever the pushes have missed.
 //!
 //! The site sends a fingerprint for each range of its share, splits those that differ, and lists
 //! its records once few are left. The hub answers with its decision for each key that differs. A

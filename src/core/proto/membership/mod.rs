@@ -1,8 +1,8 @@
 //! Failure detection using SWIM with suspicion, as a deterministic state machine around foca.
 //!
-//! foca is given the node id as a member's address, and the identity with the highest `generation` wins.
-//! A node that restarts or moves therefore replaces its old entry immediately. A new node at an old
-//! address is a separate member.
+//! foca is given the node id as a member's address, and the identity with the highest `generation`
+//! wins. A node that restarts or moves therefore replaces its old entry immediately. A new node at
+//! an old address is a separate member. SWIM's incarnation numbers count within one generation.
 //!
 //! foca probes every member. Its verdict has one exception: a member that is heard on its connection
 //! is shown as alive, because a busy link can delay probes for longer than foca waits.
@@ -46,10 +46,10 @@ const DISCOVER_ALONE_EVERY: u64 = 10;
 /// A member that others vouch for is dialed anyway after this many unanswered discovery pings.
 const UNANSWERED_MAX: u32 = 2;
 
-/// How many members to query per period during discovery. Each reply lists about ten members, so
+/// How many members to query per period for their lists. Each reply lists about ten members, so
 /// querying one at a time would take minutes in a cluster of 200.
 const LEARN_FROM: usize = 8;
-/// How many periods discovery continues after a new member appears.
+/// How many periods the queries continue after a new member appears.
 const LEARN_PERIODS: u64 = 6;
 
 /// A node's view of the cluster's members.
@@ -97,20 +97,19 @@ impl Membership {
     /// Creates a view in which the `known` members from previous runs start as down. Invalid
     /// entries are ignored.
     ///
-    /// `incarnation` should increase with every run, for example by using the wall clock. If it
+    /// `generation` should increase with every run, for example by using the wall clock. If it
     /// doesn't, the node catches up when peers report the previous value.
     ///
     /// # Errors
     /// Fails if `me` is invalid.
     pub fn new(
         me: Member,
-        incarnation: u64,
+        generation: u64,
         probe_period: Duration,
         known: &[Member],
         mut rng: StdRng,
     ) -> Result<Self, MembershipError> {
-        let identity =
-            MemberIdentity { member: me.clone(), generation: incarnation, stage: Stage::Serving };
+        let identity = MemberIdentity { member: me.clone(), generation, stage: Stage::Serving };
         identity.check()?;
         let config = foca_config(probe_period);
         let mut effects = Effects::default();
@@ -378,7 +377,7 @@ impl Membership {
     }
 
     /// Announces whether this node is in its initial sync. The default is `false`. Each change
-    /// increments the incarnation.
+    /// increments the generation.
     pub fn set_syncing(&mut self, now: Duration, syncing: bool) {
         let stage = if syncing { Stage::Syncing } else { Stage::Serving };
         if self.left || self.foca.identity().stage == stage {
@@ -396,7 +395,7 @@ impl Membership {
 
     fn renew(&mut self, member: Member, stage: Stage) {
         let next =
-            MemberIdentity { member, stage, generation: self.incarnation().saturating_add(1) };
+            MemberIdentity { member, stage, generation: self.generation().saturating_add(1) };
         // This cannot fail, because valid identities always fit in a datagram.
         let _ = self.foca.change_identity(next, &mut self.effects);
         self.effects.connected = false;
@@ -421,8 +420,8 @@ impl Membership {
     }
 
     /// Tells all members that `id` is not expected back. For this node, [`Self::leave`] does that.
-    /// `incarnation` is what [`Self::new`] would be given now.
-    pub fn retire(&mut self, now: Duration, id: NodeId, incarnation: u64) {
+    /// `generation` is what [`Self::new`] would be given now.
+    pub fn retire(&mut self, now: Duration, id: NodeId, generation: u64) {
         if id == self.configured.id {
             self.last_stage = Stage::Retired;
         }
@@ -431,7 +430,7 @@ impl Membership {
         };
         let held = self.foca.iter_membership_state().find(|held| held.id().member.id == id);
         let generation =
-            held.map_or(0, |held| held.id().generation.saturating_add(1)).max(incarnation);
+            held.map_or(0, |held| held.id().generation.saturating_add(1)).max(generation);
         let update = Update::down(MemberIdentity { member, generation, stage: Stage::Retired });
         self.effects.now = now;
         // This cannot fail, because valid identities always fit in a datagram.
@@ -483,9 +482,9 @@ impl Membership {
         Some(due)
     }
 
-    /// Returns the current incarnation, which increases whenever the node renews its identity.
+    /// Returns the current generation, which increases whenever the node renews its identity.
     #[must_use]
-    pub fn incarnation(&self) -> u64 {
+    pub fn generation(&self) -> u64 {
         self.foca.identity().generation
     }
 

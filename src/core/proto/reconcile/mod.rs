@@ -1,4 +1,5 @@
-//! Finds the records that differ between two stores and exchanges them in both directions.
+//! Anti-entropy: finds the records that differ between two stores and exchanges them in both
+//! directions.
 //!
 //! An [`Initiator`] drives the session, and a stateless [`Responder`] answers its requests.
 //!

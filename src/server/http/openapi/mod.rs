@@ -212,7 +212,7 @@ fn describe_operation(
     }));
     let path = operation.example_path.unwrap_or(base);
     let headers: BTreeMap<_, _> = operation.example_headers.iter().copied().collect();
-    members([
+    json_object([
         ("operationId", Some(operation.id.into())),
         ("tags", Some(json!([tag(base)]))),
         ("summary", Some(operation.summary.into())),
@@ -241,7 +241,7 @@ fn request_body(body: &Payload, schemas: &mut SchemaGenerator) -> Value {
             content.insert(media_type.to_owned(), media(schema, example));
         }
     }
-    members([
+    json_object([
         ("description", description),
         ("content", Some(content.into())),
         ("required", Some(body.required.into())),
@@ -263,13 +263,14 @@ fn pattern(name: &str) -> Option<&'static str> {
 }
 
 /// Builds an object, skipping fields that are `None`.
-fn members<const N: usize>(members: [(&str, Option<Value>); N]) -> Value {
-    let present = members.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+fn json_object<const N: usize>(json_object: [(&str, Option<Value>); N]) -> Value {
+    let present =
+        json_object.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
     present.collect::<Map<_, _>>().into()
 }
 
 fn media(schema: Option<Value>, example: Option<Value>) -> Value {
-    members([("schema", schema), ("example", example)])
+    json_object([("schema", schema), ("example", example)])
 }
 
 fn responses(operation: &ApiEndpoint, schemas: &mut SchemaGenerator) -> Value {
@@ -316,7 +317,7 @@ fn response(operation: &ApiEndpoint, status: u16, schemas: &mut SchemaGenerator)
         let problem = json!({ "schema": schema_of::<Problem<'_>>(schemas), "examples": examples });
         content.insert(PROBLEM_JSON.to_owned(), problem);
     }
-    members([
+    json_object([
         ("description", Some(when.join(" ").into())),
         ("content", if content.is_empty() { None } else { Some(content.into()) }),
         ("headers", if headers.is_empty() { None } else { Some(headers.into()) }),

@@ -17,7 +17,8 @@ use crate::http::extract::{
 };
 use crate::http::respond::{self, JSON, ProblemResponse};
 use crate::ops::{
-    BodyPermit, Caller, Consistency, Error, Load, Ops, Read, ReadOutcome, Reserved, WriteOptions,
+    BodyPermit, Caller, Consistency, Error, Ops, Read, ReadOutcome, Reserved, ResponseContent,
+    WriteOptions,
 };
 use kvs_core::model::Key;
 use kvs_store::{Change, Entry, Lifetime, Write};
@@ -43,9 +44,9 @@ pub(in crate::http) async fn get(
     request: Request,
 ) -> Result<Response, ProblemResponse> {
     let load = match query.format.as_deref() {
-        None if request.method() == Method::HEAD => Load::Header,
-        None => Load::Bytes,
-        Some("envelope") => Load::Envelope,
+        None if request.method() == Method::HEAD => ResponseContent::Header,
+        None => ResponseContent::Bytes,
+        Some("envelope") => ResponseContent::Envelope,
         Some(_) => return Err(Error::bad("`format` must be `envelope` or omitted").into()),
     };
     let form = query.exact.form();
@@ -58,7 +59,7 @@ pub(in crate::http) async fn get(
             headers.remove(CONTENT_TYPE);
             respond::response(StatusCode::NOT_MODIFIED, headers, ())
         }
-        ReadOutcome::Found(found) if load == Load::Envelope => {
+        ReadOutcome::Found(found) if load == ResponseContent::Envelope => {
             envelope_response(&ops, read.key, outcome.by, found, form).await?
         }
         ReadOutcome::Found(found) => raw_response(&ops, found, load, request.headers()),
@@ -85,11 +86,16 @@ async fn envelope_response(
 }
 
 /// Responds with the value's bytes, or the part of them that `Range` asks for.
-fn raw_response(ops: &Ops, found: Reserved<Entry>, load: Load, request: &HeaderMap) -> Response {
+fn raw_response(
+    ops: &Ops,
+    found: Reserved<Entry>,
+    load: ResponseContent,
+    request: &HeaderMap,
+) -> Response {
     let header = &found.value.header;
     let mut headers = respond::value_headers(header, ops.clock().now());
     headers.insert(ACCEPT_RANGES, BYTES);
-    if load == Load::Header {
+    if load == ResponseContent::Header {
         headers.insert(CONTENT_LENGTH, header.content.size().into());
         return respond::response(StatusCode::OK, headers, ());
     }

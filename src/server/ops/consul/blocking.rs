@@ -89,8 +89,8 @@ pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>
         let current = read().await?;
         let items = &current.found.value;
         let known = known.get_or_init(|| {
-            let has_news = items.iter().any(|item| item.modify_index() > options.index);
-            if has_timestamp && !has_news { current.index } else { options.index }
+            let has_changed = items.iter().any(|item| item.modify_index() > options.index);
+            if has_timestamp && !has_changed { current.index } else { options.index }
         });
         if current.index != *known {
             return Ok(Look::Done(Some(current)));
@@ -109,7 +109,7 @@ pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>
         Ok(Look::NotYet(None, wake))
     };
     let until = ops.clock().instant() + wait;
-    match long_poll(ops, scope, until, ops.occupy_place(caller), look).await? {
+    match long_poll(ops, scope, until, ops.hold_wait_slot(caller), look).await? {
         Some(changed) => Ok(changed),
         None => read().await,
     }

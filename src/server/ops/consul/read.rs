@@ -12,7 +12,7 @@ use crate::ops::access::Caller;
 use crate::ops::error::Error;
 use crate::ops::gather::{Gathered, Naming, RangeReader};
 use crate::ops::memory::Reserved;
-use crate::ops::{Consistency, Load, Read, ReadConditions, ReadOutcome};
+use crate::ops::{Consistency, Read, ReadConditions, ReadOutcome, ResponseContent};
 use kvs_core::model::{Key, TextPrefix, Timestamp};
 use kvs_store::feed::Scope;
 
@@ -136,7 +136,7 @@ impl Consul<'_> {
         let read = Read {
             key: key.clone(),
             consistency: Some(consistency),
-            load: Load::Envelope,
+            load: ResponseContent::Envelope,
             conditions,
             wait: None,
         };

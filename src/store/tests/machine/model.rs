@@ -61,7 +61,7 @@ impl Request {
 #[expect(clippy::struct_excessive_bools, reason = "they are independent, as on the disk")]
 pub(super) struct Held {
     pub record: Record,
-    pub displaced_twin: bool,
+    pub replaced_same_timestamp: bool,
     /// The feed has announced that it expired.
     pub marked: bool,
     /// The value's name, if it is stored separately.
@@ -619,7 +619,7 @@ impl Model {
                 held.touched = self.records.get(key).map_or(0, |before| {
                     if touches(&record.header, before) { before.touched + 1 } else { 0 }
                 });
-                self.replace(key, Held { displaced_twin: twin, ..held }, Cause::Peer);
+                self.replace(key, Held { replaced_same_timestamp: twin, ..held }, Cause::Peer);
                 applied.replaced += 1;
             } else {
                 applied.kept += 1;
@@ -828,7 +828,7 @@ pub(super) fn dies_at(header: &Header) -> Option<Timestamp> {
 fn held_as(record: Record, in_txn: bool) -> Held {
     Held {
         record,
-        displaced_twin: false,
+        replaced_same_timestamp: false,
         marked: false,
         apart: None,
         touched: 0,
@@ -891,7 +891,8 @@ fn holds(condition: &Condition, live: Option<&Held>) -> bool {
         Condition::Expect(expected) => match expected {
             Expected::Uuid(expected) => uuid == Some(*expected),
             Expected::Timestamp(expected) => {
-                timestamp == Some(*expected) && live.is_some_and(|held| !held.displaced_twin)
+                timestamp == Some(*expected)
+                    && live.is_some_and(|held| !held.replaced_same_timestamp)
             }
             Expected::Version { uuid: u, timestamp: t } => {
                 uuid == Some(*u) && timestamp == Some(*t)

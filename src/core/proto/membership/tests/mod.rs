@@ -281,8 +281,8 @@ fn a_restart_with_an_earlier_clock_still_replaces_the_old_identity() {
         net.start_at(2, 2, &[], 7);
         net.discover(2, 1);
         net.run_until(5, "all see the restarted node", |net| net.all_alive(5));
-        let incarnation = net.nodes[&2].machine.incarnation();
-        assert!(incarnation > EPOCH && incarnation < EPOCH + 1000, "{incarnation}");
+        let generation = net.nodes[&2].machine.generation();
+        assert!(generation > EPOCH && generation < EPOCH + 1000, "{generation}");
         net.run(30);
         assert!(net.all_alive(5));
     }
@@ -301,7 +301,7 @@ fn repeated_datagrams_neither_revive_nor_kill() {
             net.seen(1..=3, 4, MemberState::Stopped) && net.seen(1..=3, 5, MemberState::Down)
         };
         net.run_until(20, "one has left and one is down", settled);
-        let lives = |net: &Net| [1, 2, 3].map(|port| net.nodes[&port].machine.incarnation());
+        let lives = |net: &Net| [1, 2, 3].map(|port| net.nodes[&port].machine.generation());
         let before = lives(&net);
         let old = std::mem::take(&mut net.arrived);
         for (at, (_, bytes)) in old.iter().enumerate() {
@@ -388,9 +388,9 @@ fn an_old_suspicion_ends_when_its_member_answers() {
         foca.apply_many([suspect].into_iter(), false, effects).unwrap();
         assert_eq!(net.state(port, 2), Some(MemberState::Suspect));
     }
-    let lives = net.nodes[&2].machine.incarnation();
+    let lives = net.nodes[&2].machine.generation();
     net.run_until(5, "refuted", |net| net.seen([1, 3], 2, MemberState::Alive));
-    assert_eq!(net.nodes[&2].machine.incarnation(), lives, "it does not renew itself");
+    assert_eq!(net.nodes[&2].machine.generation(), lives, "it does not renew itself");
 }
 
 #[test]
@@ -428,7 +428,7 @@ fn a_forgotten_member_stays_out_of_the_list_until_it_returns() {
 #[test]
 fn the_syncing_state_spreads_without_causing_suspicion() {
     let mut net = Net::cluster(6, 3, 0.0);
-    let lives = |net: &Net| net.nodes[&4].machine.incarnation();
+    let lives = |net: &Net| net.nodes[&4].machine.generation();
     let before = lives(&net);
     for syncing in [true, false] {
         let now = net.now;
@@ -504,12 +504,12 @@ fn a_node_that_left_ignores_gossip_that_it_is_down() {
     let mut net = Net::cluster(2, 8, 0.0);
     net.leave(1);
     let machine = &mut net.nodes.get_mut(&1).unwrap().machine;
-    let before = machine.incarnation();
+    let before = machine.generation();
     let identity = machine.foca.identity().clone();
     let end = Update::new(identity, 0, foca::State::Down);
     let news = from_stranger(machine, Message::Gossip, &[end]);
     machine.handle_datagram(net.now, &news).unwrap();
-    assert_eq!((machine.poll_output(), machine.incarnation()), (None, before));
+    assert_eq!((machine.poll_output(), machine.generation()), (None, before));
 }
 
 #[test]
@@ -517,10 +517,10 @@ fn a_renewed_node_keeps_probing_without_responses() {
     let mut net = Net::cluster(2, 8, 0.0);
     net.nodes.remove(&2);
     let machine = &mut net.nodes.get_mut(&1).unwrap().machine;
-    let before = machine.incarnation();
+    let before = machine.generation();
     let news = from_stranger(machine, Message::TurnUndead { known: 0 }, &[]);
     machine.handle_datagram(net.now, &news).unwrap();
-    assert_eq!(machine.incarnation(), before + 1);
+    assert_eq!(machine.generation(), before + 1);
     net.run_until(20, "down", |net| net.state(1, 2) == Some(MemberState::Down));
     net.run_until(20, "down", |net| net.state(1, 9) == Some(MemberState::Down));
 }
