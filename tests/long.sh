@@ -67,7 +67,7 @@
 #               two-node schedule of up to KVS_RULES_DEPTH (6) actions. Then plays the models of
 #               contexts, strong keys and sites. Each gets KVS_SIM_SEEDS (50000 to 500000) schedules.
 #   mutants [OPTION | NAME ...]
-#               Checks that the tests catch each planted bug. See tests/mutants/run.py --help.
+#               Checks that the tests catch each mutant. See tests/mutants/run.py --help.
 #   fuzz [TARGET ...]
 #               Runs libFuzzer on all or the named targets for KVS_FUZZ_SECONDS (600) each. Requires
 #               cargo-fuzz.
