@@ -101,6 +101,16 @@ fn the_design_names_only_what_exists() {
     report(stale_names(&page));
 }
 
+#[test]
+fn every_rule_of_the_design_names_a_bug_or_a_test() {
+    let is_untested = |paragraph: &&str| {
+        let labels = [" Bug: ", " Bugs: ", " Test: ", " Tests: "];
+        paragraph.starts_with("**") && !labels.iter().any(|label| paragraph.contains(label))
+    };
+    assert!(is_untested(&"**A rule.**\n> Model: `Rule::Once`."));
+    report(read("src/DESIGN.md").split("\n\n").filter(is_untested).map(str::to_owned).collect());
+}
+
 /// Finds forbidden lines in a tracked file. The patterns are concatenated so that this file does
 /// not match them.
 fn check_content(path: &str, text: &str) -> Vec<String> {

@@ -3,7 +3,8 @@
 use super::*;
 use kvs_core::model::Timestamp;
 use kvs_core::proto::quorum::{
-    Base, Head, Proposal, Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest,
+    Base, Head, Proposal, Register, RequestKind, StatePage, Voter, VoterConfig, VoterReply,
+    VoterRequest,
 };
 
 /// Makes the store the only voter of the next generation.
@@ -182,4 +183,38 @@ async fn large_reads_leave_room_for_writes_in_an_attempt() {
     tasks.extend(vec![Task::Read(Selection::Key(key(GROUPED))); 8]);
     tasks.push(Task::Write(delete(GROUPED)));
     assert!(matches!(last_answers(vec![(1, tasks)]).await[..], [.., None, Some(_)]));
+}
+
+#[tokio::test]
+async fn a_voter_takes_fetched_states_only_while_it_does_not_vote() {
+    let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
+    let (store, old) = (&opened.store, found(&opened.store).await);
+    let ballot = old.first_ballot();
+    let state = Proposal { ballot, base: None, head: Head::default(), rows: Vec::new() };
+    let page = StatePage { proposals: vec![(Register::FIRST, state)], next: None };
+    store.votes().take_page(old.id(), page.clone()).await.unwrap();
+    assert_eq!(store.votes().accepted_ballots().len(), 0);
+    let new = old.followed_by(old.voters.clone());
+    store.votes().learn_config(new.clone()).await.unwrap();
+    store.votes().take_page(new.id(), page).await.unwrap();
+    assert_eq!(store.votes().accepted_ballots().len(), 1);
+}
+
+#[tokio::test]
+async fn an_epoch_keeps_the_first_successor_that_is_proposed() {
+    let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
+    let config = Arc::new(found(&opened.store).await);
+    let voter = |n| Voter { name: format!("n{n}"), id: NodeId::from_u128(n) };
+    let [first, second] = [2, 3].map(|n| config.followed_by(vec![voter(n)]));
+    let tasks = [first.clone(), second].map(|next| Task::Elect(config.id(), Box::new(next)));
+    let attempt = StrongAttempt {
+        register: Register::CONFIG,
+        ballot: config.first_ballot(),
+        batches: vec![batch_of(&config, opened.store.identity().node, 1, tasks.into())],
+        config,
+        base: Base::Own(None),
+        time: VoterTime::at(Timestamp::saturating(START)),
+    };
+    let decision = opened.store.votes().decide(attempt).await.unwrap().unwrap();
+    assert_eq!(decision.next_config, Some(first));
 }
