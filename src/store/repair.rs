@@ -402,12 +402,12 @@ impl<'a> NewDatabase<'a> {
         for (site, usage) in &self.usage {
             last.put(Family::Meta, Usage::meta_name(*site).as_bytes(), &meta::encode(usage));
         }
-        // Writes that peers may already have must not be dated again.
+        // Writes that peers may already have must not be restamped.
         if let Some(old) = self.entry::<Totals>(source, last, meta::TOTALS)? {
-            self.totals.raise(old.high);
+            self.totals.raise(old.high_water);
             self.totals.clock = old.clock;
             self.totals.before_jump = old.before_jump;
-            self.totals.belief = old.belief;
+            self.totals.horizon = old.horizon;
             self.totals.site_actor = old.site_actor;
         }
         last.put(Family::Meta, meta::TOTALS.as_bytes(), &meta::encode(&self.totals));

@@ -24,8 +24,8 @@ use kvs_core::proto::wire::HeaderOnly;
 pub struct Opening {
     /// A copy of its context.
     pub context: Arc<CausalContext>,
-    /// See [`Clocks::high`](crate::Clocks::high).
-    pub high: Timestamp,
+    /// See [`Clocks::high_water`](crate::Clocks::high_water).
+    pub high_water: Timestamp,
     /// The actor at the time of the copy.
     actor: Option<u64>,
     /// How often storage had been reopened just before the copy.
@@ -53,7 +53,7 @@ pub struct Exchange {
     peer: NodeId,
     own: Opening,
     theirs: Arc<CausalContext>,
-    their_high: Timestamp,
+    their_high_water: Timestamp,
     /// How many live values the session has removed.
     let_go: u64,
 }
@@ -85,7 +85,7 @@ pub struct SyncSessions<'a> {
 
 impl SyncSessions<'_> {
     /// Opens a session with a peer whose clock reads `peer_clock`, or returns `None` if the clocks
-    /// disagree. On success, *high* covers every record, so all of them can be sent.
+    /// disagree. On success, the high-water mark covers every record, so all of them can be sent.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
@@ -106,7 +106,7 @@ impl SyncSessions<'_> {
         let knowledge = self.store.shared.knowledge();
         Opening {
             context: knowledge.context.clone(),
-            high: knowledge.stamps.totals.high,
+            high_water: knowledge.stamps.totals.high_water,
             actor: knowledge.stamps.last.map(|dot| dot.actor),
             reopenings,
         }
@@ -121,7 +121,7 @@ impl SyncSessions<'_> {
         peer: NodeId,
         own: &Opening,
         theirs: Arc<CausalContext>,
-        their_high: Timestamp,
+        their_high_water: Timestamp,
     ) -> Result<Exchange, ExchangeError> {
         if let Some(actor) = own.actor
             && !self.check_actor(actor, theirs.of([actor])).await?
@@ -145,7 +145,7 @@ impl SyncSessions<'_> {
             peer,
             own: own.clone(),
             theirs,
-            their_high,
+            their_high_water,
             let_go: 0,
         })
     }
@@ -349,7 +349,7 @@ impl Exchange {
     /// See [`ExchangeError`]. The session is then not whole.
     pub async fn finish(&mut self) -> Result<(), ExchangeError> {
         let own = self.own.clone();
-        let high = self.their_high;
+        let high_water = self.their_high_water;
         let news = self.theirs.without(&own.context);
         let unite = self.store.run(None, move |group| {
             // Only the writer reopens storage, so a check outside it could come too early.
@@ -357,7 +357,7 @@ impl Exchange {
                 return Ok(Err(error));
             }
             group.pending.seen.unite(&news.without(&group.context));
-            group.totals().raise(high);
+            group.totals().raise(high_water);
             Ok(Ok(()))
         });
         unite.await??;

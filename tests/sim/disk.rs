@@ -110,7 +110,7 @@ impl Disk {
         Self { memory: Memory::default(), host, state: Mutex::default() }
     }
 
-    /// Dates the commits by this clock, which a site may set to its hub's time.
+    /// Timestamps the commits by this clock, which a site may set to its hub's time.
     pub fn use_clock(&self, clock: &Clock) {
         self.state().clock = Some(clock.clone());
     }
@@ -353,7 +353,7 @@ impl Engine for Disk {
             state.failures += 1;
             state.reopen_fails = state.failures % 4;
             if applied {
-                // Date the commit now, not when it becomes visible.
+                // Timestamp the commit now, not when it becomes visible.
                 state.hidden_commit = Some(commit);
                 state.hidden.clone_from(&changes.writes);
             }

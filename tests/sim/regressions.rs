@@ -200,8 +200,8 @@ fn a_write_with_a_lower_timestamp_is_not_lost_to_a_copy_of_its_disk() {
     }
 }
 
-/// A disk is copied, the node's clock jumps a year ahead, and it restarts. Its last write is dated
-/// back to before an earlier one, which the copy has built on.
+/// A disk is copied, the node's clock jumps a year ahead, and it restarts. Its last write is
+/// backdated to before an earlier one, which the copy has built on.
 #[test]
 fn a_backdated_write_is_not_lost_to_a_copy_of_its_disk() {
     let outcome = run(Plan::draw(314_329_206_237));

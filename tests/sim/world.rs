@@ -476,7 +476,8 @@ impl World {
                 return None;
             }
             // Future-dated records may be restamped.
-            let lasts = |header: &Header| header.version.timestamp <= up.store.clocks().high();
+            let lasts =
+                |header: &Header| header.version.timestamp <= up.store.clocks().high_water();
             let version =
                 |key: &Key| Some((key.clone(), self.held_by(node, key).filter(lasts)?.version));
             let held = keys.iter().filter_map(version).collect();
@@ -584,7 +585,7 @@ impl World {
                      errors {errors:?}, high {:?}",
                     node.slot,
                     up.waits_for.borrow(),
-                    up.store.clocks().high()
+                    up.store.clocks().high_water()
                 )
             }
             None => format!("node {} is down", node.slot),

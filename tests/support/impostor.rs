@@ -115,7 +115,9 @@ async fn serve(
         let answer = match wire::decode(&frame).expect("a node sends what a session has") {
             Request::Open(now) => Some(wire::encode(&Response::Opened(now))),
             // Claim to have seen all of the node's writes, so that a lie could make it delete data.
-            Request::Sums(high, sums) => Some(wire::encode(&Response::Sums(high, sums))),
+            Request::Sums(high_water, sums) => {
+                Some(wire::encode(&Response::Sums(high_water, sums)))
+            }
             Request::Runs(_) => panic!("runs follow equal sums"),
             request => answer(request),
         };

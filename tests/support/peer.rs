@@ -182,8 +182,11 @@ impl Peer {
 }
 
 /// The first two messages of a session, with the sums of an empty context.
-pub fn opening(high: Timestamp) -> [Request; 2] {
-    [Request::Open(Clock::system().now()), Request::Sums(high, CausalContext::default().sums())]
+pub fn opening(high_water: Timestamp) -> [Request; 2] {
+    [
+        Request::Open(Clock::system().now()),
+        Request::Sums(high_water, CausalContext::default().sums()),
+    ]
 }
 
 /// Builds a push of records that replace nothing.

@@ -33,8 +33,8 @@ struct Watched {
 }
 
 impl Watched {
-    /// Continues from the time of the handshake on the steady clock. A node whose wall clock jumps
-    /// needs its connections to find that out.
+    /// Continues from the time of the handshake on the monotonic clock. A node whose wall clock
+    /// jumps needs its connections to find that out.
     fn now(&self, clock: &Clock) -> Timestamp {
         self.opened_at.plus(clock.instant() - self.opened)
     }

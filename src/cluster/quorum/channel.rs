@@ -34,7 +34,7 @@ pub(super) const ASK_AGAIN_MAX: Duration = Duration::from_millis(250);
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How soon an idle peer is told that this node has become unfit, or has recovered.
 const FITNESS_TOLD_EVERY: Duration = Duration::from_secs(1);
-/// Two steady clocks drift apart by less than one part in this many.
+/// Two monotonic clocks drift apart by less than one part in this many.
 const DRIFT_DIVISOR: u32 = 2000;
 
 /// Why a stream of the quorum ended.
@@ -65,7 +65,7 @@ pub(super) struct Channel {
 
 #[derive(Default)]
 struct Heard {
-    /// The peer's wall clock and steady clock, each with the moment at which it arrived.
+    /// The peer's wall clock and monotonic clock, each with the moment at which it arrived.
     clock: Option<(Timestamp, Instant)>,
     uptime: Option<(Duration, Instant)>,
     round_trip: Duration,

@@ -87,7 +87,7 @@ pub(super) type Encoded = (bytes::Bytes, OwnedSemaphorePermit);
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct RpcFrame {
-    /// The sender's steady clock, in milliseconds since it started.
+    /// The sender's monotonic clock, in milliseconds since it started.
     uptime: u64,
     messages: Vec<bytes::Bytes>,
 }
@@ -142,7 +142,7 @@ impl QuorumShared {
     ) -> Option<RpcReply> {
         let slack = self.timeout / MARGIN_DIVISOR + (deadline - self.clock.instant()) / 100;
         if to.channel.uptime_by(deadline, slack).is_none() {
-            // Any reply brings a reading of its steady clock.
+            // Any reply brings a reading of its monotonic clock.
             to.channel.ask(VoterRequest { config, kind: RequestKind::Status }).await;
         }
         let Some(deadline) = to.channel.uptime_by(deadline, slack) else {

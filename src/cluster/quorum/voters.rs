@@ -413,8 +413,8 @@ impl QuorumShared {
         let Self { store, clock, .. } = self;
         let now = match store.clocks().error() {
             Some(error) if !self.is_standalone => return Err(QuorumError::NoQuorum(error)),
-            Some(_) => store.clocks().high(),
-            None => store.clocks().lone_date().map_err(QuorumError::NoQuorum)?,
+            Some(_) => store.clocks().high_water(),
+            None => store.clocks().sole_voter_timestamp().map_err(QuorumError::NoQuorum)?,
         };
         let me = Voter { name: self.name.clone(), id: self.id };
         let seed = u64::from_le_bytes(clock.random());

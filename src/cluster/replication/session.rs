@@ -158,13 +158,13 @@ impl Pull<'_> {
         }
         // The peer's clock has moved on during that wait, which must not count as skew.
         let (own, own_sums) = open(shared, clock.plus(shared.clock.instant() - arrived)).await?;
-        let Response::Sums(high, sums) =
-            call(stream, &Request::Sums(own.high, own_sums.clone())).await?
+        let Response::Sums(high_water, sums) =
+            call(stream, &Request::Sums(own.high_water, own_sums.clone())).await?
         else {
             return Err(StreamError::unexpected());
         };
         let opened =
-            exchange(shared, id, (own, own_sums), (high, sums), stream, Side::Dialer).await?;
+            exchange(shared, id, (own, own_sums), (high_water, sums), stream, Side::Dialer).await?;
         shared.metrics.sync_context_bytes.inc_by(stream.bytes_sent() + stream.bytes_received());
         let mut transfer = Transfer::new(shared, connection, stream, opened);
         self.initiator = Initiator::new(shared.limits, transfer.exchange.theirs());
@@ -315,13 +315,13 @@ async fn serve(
     if !may_agree {
         return Err(shared.refuse_clocks());
     }
-    let Request::Sums(high, sums) = wire::decode(&asked?)? else {
+    let Request::Sums(high_water, sums) = wire::decode(&asked?)? else {
         return Err(StreamError::unexpected());
     };
     let (own, own_sums) = open(shared, peer_clock()).await?;
-    send(stream, &Response::Sums(own.high, own_sums.clone())).await?;
+    send(stream, &Response::Sums(own.high_water, own_sums.clone())).await?;
     let opened =
-        exchange(shared, id, (own, own_sums), (high, sums), stream, Side::Acceptor).await?;
+        exchange(shared, id, (own, own_sums), (high_water, sums), stream, Side::Acceptor).await?;
     let mut transfer = Transfer::new(shared, connection, stream, opened);
     let (first, last) = answer_requests(shared, connection, &mut transfer).await?;
     transfer.fetch().await?;
@@ -409,11 +409,11 @@ async fn exchange(
     shared: &Shared,
     peer: NodeId,
     (own, own_sums): (Opening, Sums),
-    (high, sums): (Timestamp, Sums),
+    (high_water, sums): (Timestamp, Sums),
     stream: &mut Stream,
     side: Side,
 ) -> Result<(Exchange, Vec<OwnedSemaphorePermit>), StreamError> {
-    shared.check_timestamp(high)?;
+    shared.check_timestamp(high_water)?;
     let mut theirs = own.context.clone();
     let mut permits = Vec::new();
     if sums != own_sums {
@@ -431,7 +431,7 @@ async fn exchange(
         }
         theirs = Arc::new(context);
     }
-    Ok((shared.store.sessions().exchange(peer, &own, theirs, high).await?, permits))
+    Ok((shared.store.sessions().exchange(peer, &own, theirs, high_water).await?, permits))
 }
 
 /// Trades one batch of context runs with the peer. The responder sends first, right after its sums,

@@ -23,7 +23,8 @@ pub struct NodeFigures {
     pub peers: Vec<PeerFigures>,
     /// Disk space used by the data files.
     pub used_bytes: Option<u64>,
-    /// How far *high* is ahead of the clock, or zero if that is within the tolerated drift.
+    /// How far the high-water mark is ahead of the clock, or zero if that is within the tolerated
+    /// drift.
     pub high_ahead: Duration,
     /// The number of changes in the feed and their size in bytes.
     pub feed: (u64, u64),

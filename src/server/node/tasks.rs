@@ -116,7 +116,7 @@ pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: 
     while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
         pause = FORGET_EVERY;
         // Otherwise a clock that was ahead for a while would make revoked tokens valid again.
-        let now = store.clocks().believed_time();
+        let now = store.clocks().gc_horizon();
         if let Err(error) =
             store.system_set().change(|set, _| set.forget_revocations(now, kept)).await
         {

@@ -94,7 +94,7 @@ fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Res
         entries.push((meta::SYSTEM.into(), system.map(keyless)));
         entries.extend([(meta::MEMBERS.into(), None), (meta::NAME.into(), None)]);
         let mut totals: Totals = meta::get(engine, meta::TOTALS)?.unwrap_or_default();
-        totals.belief.has_had_peer = false;
+        totals.horizon.has_had_peer = false;
         entries.push((meta::TOTALS.into(), Some(meta::encode(&totals))));
     }
     Ok(commit_meta(engine, entries)?)

@@ -3,18 +3,18 @@
 //! | file | question |
 //! |---|---|
 //! | [`trust`] | May this node exchange data, given what its clock and its peers' clocks show? |
-//! | [`dating`] | What date does a write get, and how is it corrected if the clock was wrong? |
-//! | [`belief`] | What time is certain enough to drop dead records by? |
+//! | [`hlc`] | What timestamp does a write get, and how is it corrected if the clock was wrong? |
+//! | [`horizon`] | What time is certain enough to drop dead records by? |
 //!
 //! [`group`] applies them in the writer, and [`Clocks`] for the rest of the node.
 //!
-//! Readings of the wall clock, local or a peer's, are paired with the steady clock, which cannot be
-//! set. A step of the local clock therefore shows at once, both against its own past and against
+//! Readings of the wall clock, local or a peer's, are paired with the monotonic clock, which cannot
+//! be set. A step of the local clock therefore shows at once, both against its own past and against
 //! every peer.
 
-pub mod belief;
-mod dating;
 mod group;
+mod hlc;
+pub mod horizon;
 pub mod trust;
 
 use std::collections::BTreeMap;
@@ -26,8 +26,8 @@ use tokio::time::Instant;
 
 use super::families::context::Totals;
 use super::{Settings, Shared, Store, lock};
-use belief::Belief;
-use dating::Dating;
+use hlc::SkewCheck;
+use horizon::GcHorizon;
 use kvs_core::model::{Header, Member, MemberState, NodeId, Timestamp};
 use kvs_runtime::clock::Clock;
 pub use trust::{ClockReading, ClockVote};
@@ -46,8 +46,8 @@ pub struct VoterTime {
     pub earliest: Timestamp,
     /// New lifetimes begin at this time.
     pub latest: Timestamp,
-    /// The date of new versions. It is `latest`, unless no second clock confirms that.
-    pub date: Timestamp,
+    /// The timestamp of new versions. It is `latest`, unless no second clock confirms that.
+    pub timestamp: Timestamp,
     /// A jump of the proposer's clock that has yet to last.
     pub jump: Option<Jump>,
 }
@@ -65,13 +65,13 @@ impl VoterTime {
     /// The time of a voter that has only its own clock.
     #[must_use]
     pub fn at(now: Timestamp) -> Self {
-        Self { earliest: now, latest: now, date: now, jump: None }
+        Self { earliest: now, latest: now, timestamp: now, jump: None }
     }
 
     /// Whether a value is over. A jump ends no lifetime that began before it.
     pub(crate) fn has_expired(self, header: &Header, rules: ClockRules) -> bool {
         let written_at = header.version.timestamp;
-        // A write that is dated after its own end has only kept an earlier lifetime.
+        // A write that is timestamped after its own end has only kept an earlier lifetime.
         let began_before =
             |jump: &Jump| !rules.is_far_ahead(written_at, jump.from) || !header.is_live(written_at);
         !header.is_live(self.jump.filter(began_before).map_or(self.earliest, |jump| jump.expected))
@@ -94,21 +94,21 @@ pub(super) struct ClockState {
     /// When the first session of this process asked for a vote.
     vote_began: OnceLock<Instant>,
     /// The last reading of the local clock that followed from the one before.
-    steady: Mutex<ClockReading>,
+    baseline: Mutex<ClockReading>,
 }
 
 impl ClockState {
     pub fn new(clock: &Clock, settings: &Settings, saved: &Totals) -> Self {
         let now = clock.now();
         let has_jumped = saved.clock != Timestamp::ZERO && now.since(saved.clock) > DOWNTIME_MAX;
-        let steady = saved.before_jump.unwrap_or(if has_jumped { saved.clock } else { now });
+        let baseline = saved.before_jump.unwrap_or(if has_jumped { saved.clock } else { now });
         Self {
             rules: ClockRules { drift_max: settings.clock_drift_max, earliest: settings.clock_min },
             opened_at: clock.instant(),
             clock: clock.clone(),
             peers: Mutex::default(),
             vote_began: OnceLock::new(),
-            steady: Mutex::new((steady, clock.instant())),
+            baseline: Mutex::new((baseline, clock.instant())),
         }
     }
 
@@ -116,7 +116,7 @@ impl ClockState {
         lock(&self.peers).values().map(|peer| peer.reading).collect()
     }
 
-    /// How long this process has been running by the steady clock, in whole microseconds.
+    /// How long this process has been running by the monotonic clock, in whole microseconds.
     pub fn uptime(&self) -> Duration {
         let micros = (self.clock.instant() - self.opened_at).as_micros();
         Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
@@ -147,15 +147,16 @@ impl ClockState {
             && self.readings().into_iter().any(|peer| advanced(peer, self.clock.instant()) < end)
     }
 
-    /// Returns the jump that has brought the clock to `now`, until that time is `believed`.
-    pub fn jump(&self, now: Timestamp, believed: Timestamp) -> Option<Jump> {
+    /// Returns the jump that has brought the clock to `now`, until the GC `horizon` has followed
+    /// it.
+    pub fn jump(&self, now: Timestamp, horizon: Timestamp) -> Option<Jump> {
         let instant = self.clock.instant();
-        let mut steady = lock(&self.steady);
-        let expected = advanced(*steady, instant).max(believed);
+        let mut baseline = lock(&self.baseline);
+        let expected = advanced(*baseline, instant).max(horizon);
         if self.rules.is_far_ahead(now, expected) {
-            return Some(Jump { from: steady.0, expected });
+            return Some(Jump { from: baseline.0, expected });
         }
-        *steady = (now, instant);
+        *baseline = (now, instant);
         None
     }
 
@@ -249,7 +250,7 @@ impl<'a> Clocks<'a> {
             return ClockVote::Failed;
         }
         let began = *state.vote_began.get_or_init(|| clock.instant());
-        let may_have_jumped = rules.may_have_jumped(clock.now(), self.high());
+        let may_have_jumped = rules.may_have_jumped(clock.now(), self.high_water());
         loop {
             let tally = state.tally(&members.borrow(), self.store.identity().node);
             if let Some(vote) = tally.vote(clock.instant() - began, may_have_jumped) {
@@ -266,10 +267,12 @@ impl<'a> Clocks<'a> {
         let state = self.state();
         let now = state.clock.now();
         let stamps = self.store.shared.knowledge().stamps;
-        let dating = Dating { rules: state.rules, now, uptime: state.uptime(), stamps: &stamps };
+        let skew_check =
+            SkewCheck { rules: state.rules, now, uptime: state.uptime(), stamps: &stamps };
         // The writes of a fast clock must be restamped first. Until then they would beat the pushed
-        // records, and the push would raise *high*, above which they get their new timestamps.
-        !dating.has_misdated() && state.confirms((peer, state.clock.instant()), now)
+        // records, and the push would raise the high-water mark, above which they get their new
+        // timestamps.
+        !skew_check.has_skewed_writes() && state.confirms((peer, state.clock.instant()), now)
     }
 
     /// Whether a peer's timestamp is early enough that new writes cannot run out of timestamps.
@@ -279,7 +282,7 @@ impl<'a> Clocks<'a> {
     }
 
     /// Returns the time by this node and those of the other voters' `clocks` that agree with it. One
-    /// wrong clock can then neither date a write far ahead nor cut a lifetime short.
+    /// wrong clock can then neither timestamp a write far ahead nor cut a lifetime short.
     ///
     /// # Errors
     /// Fails if they are fewer than `needed`, or if the local clock is in doubt.
@@ -302,18 +305,19 @@ impl<'a> Clocks<'a> {
         }
         let earliest = clocks.iter().copied().fold(now, Ord::min);
         let latest = clocks.iter().copied().fold(now, Ord::max);
-        let date = if clocks.is_empty() { self.lone_date()? } else { latest };
-        // With an earlier date, a new lifetime could not be told from an old one.
-        let jump = self.state().jump(now, self.believed_time()).filter(|_| date >= latest);
-        Ok(VoterTime { earliest, latest, date, jump })
+        let timestamp = if clocks.is_empty() { self.sole_voter_timestamp()? } else { latest };
+        // With an earlier timestamp, a new lifetime could not be told from an old one.
+        let jump = self.state().jump(now, self.gc_horizon()).filter(|_| timestamp >= latest);
+        Ok(VoterTime { earliest, latest, timestamp, jump })
     }
 
-    /// Judges the clock for a write that cannot be dated again, and that no other voter's clock vouches
-    /// for. Returns its date, which moves *high* no further than a local write would.
+    /// Judges the clock for a write that cannot be restamped, and that no other voter's clock
+    /// vouches for. Returns its timestamp, which moves the high-water mark no further than a local
+    /// write would.
     ///
     /// # Errors
     /// Fails if a peer contradicts the clock and none confirms it.
-    pub fn lone_date(self) -> Result<Timestamp, String> {
+    pub fn sole_voter_timestamp(self) -> Result<Timestamp, String> {
         let Shared { clock, settings, .. } = &*self.store.shared;
         let now = clock.now();
         let stamps = self.store.shared.knowledge().stamps;
@@ -330,22 +334,22 @@ impl<'a> Clocks<'a> {
                     .to_owned(),
             );
         }
-        let Belief { time, has_had_peer, .. } = stamps.totals.belief;
+        let GcHorizon { time, has_had_peer, .. } = stamps.totals.horizon;
         let may_meet_peer = settings.cluster.is_some() && has_had_peer;
-        Ok(if may_meet_peer { time.max(stamps.totals.high).min(now) } else { now })
+        Ok(if may_meet_peer { time.max(stamps.totals.high_water).min(now) } else { now })
     }
 
     /// A time that has certainly been reached, even if clocks have been ahead for less than
     /// `storage.tombstones_kept`. Use it to decide what can be forgotten for good.
     #[must_use]
-    pub fn believed_time(self) -> Timestamp {
-        self.store.shared.knowledge().stamps.totals.belief.time
+    pub fn gc_horizon(self) -> Timestamp {
+        self.store.shared.knowledge().stamps.totals.horizon.time
     }
 
     /// Whether this node has had a session with another member, which may still be running.
     #[must_use]
     pub fn has_had_peer(self) -> bool {
-        self.store.shared.knowledge().stamps.totals.belief.has_had_peer
+        self.store.shared.knowledge().stamps.totals.horizon.has_had_peer
     }
 
     /// Whether sites may take their time from this member: a peer has confirmed its clock, or it has
@@ -357,16 +361,18 @@ impl<'a> Clocks<'a> {
         !self.has_had_peer() || peer_clock.is_some_and(|it| state.confirms(it, state.clock.now()))
     }
 
-    /// The greatest timestamp this node has received from a peer or may have sent to one.
+    /// The high-water mark of the hybrid logical clock: the greatest timestamp that this node has
+    /// received from a peer or may have sent to one.
     #[must_use]
-    pub fn high(self) -> Timestamp {
-        self.store.shared.knowledge().stamps.totals.high
+    pub fn high_water(self) -> Timestamp {
+        self.store.shared.knowledge().stamps.totals.high_water
     }
 
-    /// How far [`Self::high`] is ahead of the clock, if that exceeds the drift that nodes tolerate.
+    /// How far [`Self::high_water`] is ahead of the clock, if that exceeds the drift that nodes
+    /// tolerate.
     #[must_use]
     pub fn high_ahead(self) -> Option<Duration> {
-        let ahead = self.high().since(self.store.shared.now());
+        let ahead = self.high_water().since(self.store.shared.now());
         if ahead > self.state().rules.drift_max { Some(ahead) } else { None }
     }
 }

@@ -72,15 +72,15 @@ impl ClockRules {
         outnumbered(local, peers, self.drift_max)
     }
 
-    /// The latest date that a peer's revocation keeps.
+    /// The latest timestamp that a peer's revocation keeps.
     pub fn latest_revocation(self, clock: Timestamp) -> Timestamp {
         // A clock that shows 1970 would make real revocations expire.
         if self.is_plausible(clock) { self.fastest(clock) } else { Timestamp::MAX }
     }
 
-    /// Whether `clock` may have jumped ahead since this node last exchanged data, at `high`.
-    pub fn may_have_jumped(self, clock: Timestamp, high: Timestamp) -> bool {
-        high != Timestamp::ZERO && self.is_far_ahead(clock, high)
+    /// Whether `clock` may have jumped ahead since this node last exchanged data, at `high_water`.
+    pub fn may_have_jumped(self, clock: Timestamp, high_water: Timestamp) -> bool {
+        high_water != Timestamp::ZERO && self.is_far_ahead(clock, high_water)
     }
 }
 
@@ -108,9 +108,9 @@ fn outnumbered(local: Timestamp, mut peers: Vec<Timestamp>, drift: Duration) -> 
 
 /// The first timestamp that is too late to accept from a peer while the clock shows `now`.
 ///
-/// A peer can raise *high* to just below any limit, and this node's next writes would then exceed
-/// a fixed one. This limit rises by 250,000 timestamps a second, which is faster than a cluster
-/// writes, and slow enough to stay below [`Timestamp::MAX`] for any plausible clock.
+/// A peer can raise the high-water mark to just below any limit, and this node's next writes would
+/// then exceed a fixed one. This limit rises by 250,000 timestamps a second, which is faster than a
+/// cluster writes, and slow enough to stay below [`Timestamp::MAX`] for any plausible clock.
 pub fn ceiling(now: Timestamp) -> Timestamp {
     Timestamp::YEAR_2201.plus(now.since(EARLIEST) / 4)
 }

@@ -18,7 +18,7 @@ use super::check::{Check, REPAIR};
 use super::stored::Stored;
 use super::{Group, Pending, meta, scan_while};
 use crate::StorageError;
-use crate::clocks::belief::Belief;
+use crate::clocks::horizon::GcHorizon;
 use crate::clocks::trust::ClockReading;
 use crate::engine::{Engine, Family};
 use kvs_core::model::site::SITE_ACTOR;
@@ -28,28 +28,28 @@ use kvs_runtime::clock::EARLIEST;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// See [`Clocks::high`](crate::Clocks::high).
-    pub high: Timestamp,
+    /// See [`Clocks::high_water`](crate::Clocks::high_water).
+    pub high_water: Timestamp,
     /// An upper bound on the timestamps of all records.
     pub latest: Timestamp,
     /// The greatest plausible reading of the local clock since a peer last confirmed it.
     pub clock: Timestamp,
     /// The last reading before a [jump](crate::clocks::Jump) that has yet to last.
     pub before_jump: Option<Timestamp>,
-    pub belief: Belief,
+    pub horizon: GcHorizon,
     pub dead_bytes: u64,
     /// On a site, the greatest of its actors that it has used or heard of.
     pub site_actor: u64,
 }
 
 impl Totals {
-    pub fn raise(&mut self, high: Timestamp) {
-        self.high = self.high.max(high);
+    pub fn raise(&mut self, high_water: Timestamp) {
+        self.high_water = self.high_water.max(high_water);
     }
 
     /// The latest time that this node knows of without reading its clock.
     pub fn known_time(&self) -> Timestamp {
-        self.high.max(self.latest).max(self.clock)
+        self.high_water.max(self.latest).max(self.clock)
     }
 
     pub fn add(&mut self, key: &Key, stored: &Stored) {
@@ -74,11 +74,12 @@ pub struct Stamps {
     pub peer_clock: Option<ClockReading>,
     /// When this process started, according to the first clock that a peer confirmed.
     pub confirmed_start: Option<Timestamp>,
-    /// The same according to the fastest clock that has dated an unconfirmed write.
+    /// The same according to the fastest clock that has timestamped an unconfirmed write.
     pub fastest_start: Timestamp,
-    /// The uptime at which the [`Belief`] was last brought up to date.
-    pub watched_at: Option<Duration>,
-    /// While *high* is far ahead: the greatest timestamp to take from a site, until this uptime.
+    /// The uptime at which the [`GcHorizon`] was last brought up to date.
+    pub advanced_at: Option<Duration>,
+    /// While the high-water mark is far ahead: the greatest timestamp to take from a site, until
+    /// this uptime.
     pub site_limit: Option<(Timestamp, Duration)>,
 }
 
@@ -89,8 +90,8 @@ pub struct Knowledge {
     /// The actors this data directory has written under.
     pub actors: BTreeSet<u64>,
     pub stamps: Stamps,
-    /// The totals on disk. They can lag, because raising *high* from clocks alone is not worth a
-    /// sync.
+    /// The totals on disk. They can lag, because raising the high-water mark from clocks alone is
+    /// not worth a sync.
     pub stored: Totals,
 }
 
@@ -268,8 +269,10 @@ pub fn verify_totals(check: &mut Check<'_>, actual: Totals) {
     let name = meta::TOTALS.as_bytes();
     let stored = meta::get(check.engine, meta::TOTALS);
     let Some(stored) = check.decoded(Family::Meta, name, stored, REPAIR) else { return };
-    let Totals { high, latest, dead_bytes, .. } = stored.unwrap_or_default();
-    for (field, bound, at) in [("high", high, actual.high), ("latest", latest, actual.latest)] {
+    let Totals { high_water, latest, dead_bytes, .. } = stored.unwrap_or_default();
+    for (field, bound, at) in
+        [("high", high_water, actual.high_water), ("latest", latest, actual.latest)]
+    {
         if bound < at {
             let problem = format!("`{field}` is earlier than a record written at {}", at.rfc3339());
             check.found(Family::Meta, name, &problem, REPAIR);
@@ -298,7 +301,7 @@ mod tests {
         let totals: Totals = meta::get(engine.as_ref(), meta::TOTALS).unwrap().unwrap();
         let early = Timestamp::saturating(START + 50_000_000 - 1);
         for wrong in [
-            Totals { high: early, ..totals },
+            Totals { high_water: early, ..totals },
             Totals { latest: early, ..totals },
             Totals { dead_bytes: totals.dead_bytes + 1, ..totals },
         ] {

@@ -9,7 +9,7 @@
 //! Whether a value has expired depends only on its header and the clock. The sweep marks it for the
 //! feed, the counts and range tags, and clears the mark if the clock goes back. A fast clock
 //! therefore hides values but never loses them. Dropping a record is permanent, so it goes by the
-//! time that has lasted ([`Clocks::believed_time`](crate::Clocks::believed_time)) instead.
+//! GC horizon ([`Clocks::gc_horizon`](crate::Clocks::gc_horizon)) instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,9 +116,9 @@ impl Maintenance {
     pub(crate) async fn sweep(&self) -> Result<Swept, WriteError> {
         let job = self.store.run(Some("sweep"), |group| {
             let mut swept = Swept::default();
-            group.watch_clock();
+            group.advance_horizon();
             // This must precede the marking, or values that expired by a fast clock would be revived.
-            if group.is_confirmed && !group.restamp_misdated()? {
+            if group.is_confirmed && !group.restamp_skewed()? {
                 return Ok(Swept { more: true, ..swept });
             }
             group.mark_expired(&mut swept)?;
@@ -242,7 +242,7 @@ impl Group<'_> {
 
     /// Announces an expiry, and reports the write as lost if a clock correction cut it short.
     fn announce_expiry(&mut self, key: &Key, stored: &Stored) {
-        if self.dating().was_cut_short(stored) {
+        if self.skew_check().was_cut_short(stored) {
             self.report(key, stored, None, Causal::Unknown);
         }
         self.announce(key, &stored.header, Cause::Expiry);
@@ -298,10 +298,10 @@ impl Group<'_> {
         if self.shared.clocks.error(self.clock).is_some() {
             return Ok(());
         }
-        let belief = self.totals().belief;
-        let cutoff = belief.cutoff(settings.tombstones_kept);
+        let horizon = self.totals().horizon;
+        let cutoff = horizon.cutoff(settings.tombstones_kept);
         // A value that expired more recently may still be live by a peer's clock.
-        let expired_everywhere = self.shared.clocks.rules.slowest(belief.time);
+        let expired_everywhere = self.shared.clocks.rules.slowest(horizon.time);
         let mut to = cutoff;
         let mut work = 0;
         if self.is_over_limit() || self.is_in_the_way() {
@@ -351,7 +351,7 @@ impl Group<'_> {
                 break;
             }
             if let Some(stored) = self.listed(entry)?
-                && self.dating().has_had_its_lifetime(&stored)
+                && self.skew_check().has_had_its_lifetime(&stored)
             {
                 work += self.drop_record(key, &stored, swept)?;
             }

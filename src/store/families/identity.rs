@@ -140,11 +140,11 @@ fn open_site(
             })?;
             // A repair that could not read a site's identity has made one up. A standalone node has no
             // cluster either, but it has never had a peer, and has a name or a former id.
-            let Totals { belief, .. } = meta::get(engine, meta::TOTALS)?.unwrap_or_default();
+            let Totals { horizon, .. } = meta::get(engine, meta::TOTALS)?.unwrap_or_default();
             let has = |name: &str| engine.get(Family::Meta, name.as_bytes()).map(|it| it.is_some());
             let is_made_up = has(meta::MUST_SYNC)? && !has(NAME)? && !has(FORMER_IDS)?;
             let was_site = has(meta::GRANT)?
-                || (stored.cluster.is_none() && (belief.has_had_peer || is_made_up));
+                || (stored.cluster.is_none() && (horizon.has_had_peer || is_made_up));
             if !was_site && (has_records || stored.cluster.is_some()) {
                 return Err(OpenError::IsMember);
             }

@@ -142,7 +142,7 @@ impl Store {
             // A member that has only fallen silent may be running on the other side of a cut.
             let have_left = others.iter().all(|it| it.state == MemberState::Stopped);
             if !others.is_empty() && have_left && !new.iter().any(is_other) {
-                group.totals().belief.has_had_peer = false;
+                group.totals().horizon.has_had_peer = false;
                 group.pending.stores_totals = true;
             }
             group.put_meta(MEMBERS, &new);

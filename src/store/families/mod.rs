@@ -72,7 +72,7 @@ pub struct Group<'a> {
     pub clock: Timestamp,
     /// The time by which expiry is judged. It equals `clock` unless that is implausible.
     pub now: Timestamp,
-    /// How long the process had been running then, by the steady clock.
+    /// How long the process had been running then, by the monotonic clock.
     pub uptime: Duration,
     /// Whether the most recent peer's clock confirms the local one.
     pub is_confirmed: bool,
@@ -179,7 +179,7 @@ impl<'a> Group<'a> {
         let mut stamps = knowledge.stamps;
         let now = if shared.clocks.rules.is_plausible(clock) {
             stamps.totals.clock = stamps.totals.clock.max(clock);
-            let jump = shared.clocks.jump(clock, stamps.totals.belief.time);
+            let jump = shared.clocks.jump(clock, stamps.totals.horizon.time);
             stamps.totals.before_jump = jump.map(|jump| jump.from);
             clock
         } else {

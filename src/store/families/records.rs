@@ -167,7 +167,7 @@ impl Group<'_> {
         let mut change = self.next_change(key, &header, cause);
         change.replaced = replaced.map(|old| old.header.dot);
         // To push an unconfirmed write, replication has to read it from the store, which checks it
-        // against *high*.
+        // against the high-water mark.
         if !marks.unconfirmed {
             change.is_touch = is_touch;
             change.body = pushed;

@@ -53,7 +53,8 @@ pub struct Marks {
     pub superseded: bool,
     /// The feed has announced its expiry. Reads ignore this flag and check the clock.
     pub expired: bool,
-    /// It was written before a peer confirmed the local clock, so it did not raise *high*.
+    /// It was written before a peer confirmed the local clock, so it did not raise the high-water
+    /// mark.
     pub unconfirmed: bool,
     /// Its lifetime was set while the clock was behind, so correcting the clock cuts it short.
     pub ends_early: bool,

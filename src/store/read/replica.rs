@@ -11,10 +11,10 @@ use kvs_core::model::{Header, Key, Record, Timestamp};
 use kvs_core::proto::merkle::{BlockSum, ShortId, Sum, TreePlace};
 use kvs_core::proto::reconcile::{ListedRecord, Replica};
 
-/// An unconfirmed record above the stored `high` may still be restamped, so it must not be sent.
-/// This has to be an error, because the peer would interpret a missing record as a delete.
-fn sendable(stored: Stored, high: Timestamp) -> Result<Header, StorageError> {
-    if stored.may_be_restamped(high) {
+/// An unconfirmed record above the stored `high_water` may still be restamped, so it must not be
+/// sent. This has to be an error, because the peer would interpret a missing record as a delete.
+fn sendable(stored: Stored, high_water: Timestamp) -> Result<Header, StorageError> {
+    if stored.may_be_restamped(high_water) {
         return Err(StorageError::Unconfirmed);
     }
     Ok(stored.header)
@@ -75,14 +75,14 @@ impl Replica for SyncSessions<'_> {
         to: Option<&[u8]>,
         take: &mut dyn FnMut(Key, Record) -> bool,
     ) -> Result<Option<Vec<u8>>, StorageError> {
-        let high = self.store.shared.knowledge().stored.high;
+        let high_water = self.store.shared.knowledge().stored.high_water;
         let mut rest = None;
         self.store.shared.scan_with_values(from, to, |at, bytes, values| {
             let mut stored = Stored::decode_for(at, &Bytes::copy_from_slice(bytes))?;
             let key = checked_key(at)?;
             self.store.shared.inline_small(&key, &mut stored, values)?;
             if let Body::Inline(body) = stored.body.clone()
-                && take(key, Record { header: sendable(stored, high)?, body })
+                && take(key, Record { header: sendable(stored, high_water)?, body })
             {
                 return Ok(ControlFlow::Continue(()));
             }
@@ -93,16 +93,16 @@ impl Replica for SyncSessions<'_> {
     }
 
     fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
-        let high = self.store.shared.knowledge().stored.high;
+        let high_water = self.store.shared.knowledge().stored.high_water;
         let Some((stored, body)) = self.store.shared.whole(key)? else { return Ok(None) };
-        Ok(Some(Record { header: sendable(stored, high)?, body }))
+        Ok(Some(Record { header: sendable(stored, high_water)?, body }))
     }
 
     fn header_only(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, StorageError> {
-        let high = self.store.shared.knowledge().stored.high;
+        let high_water = self.store.shared.knowledge().stored.high_water;
         let found = self.store.shared.stored(key)?;
         let large = found.filter(|s| s.header.content.size() >= bytes_min);
-        large.map(|stored| sendable(stored, high)).transpose()
+        large.map(|stored| sendable(stored, high_water)).transpose()
     }
 
     fn id(&self, key: &Key, header: &Header) -> ShortId {

@@ -102,7 +102,7 @@ impl SharedRanges<'_> {
         let Some(stored) = self.store.shared.stored(&key)? else { return Ok(None) };
         // A hub uses `release` instead, because it may have no peer to confirm its clock.
         if self.store.shared.is_site()
-            && stored.may_be_restamped(self.store.shared.knowledge().stored.high)
+            && stored.may_be_restamped(self.store.shared.knowledge().stored.high_water)
         {
             return Err(StorageError::Unconfirmed);
         }

@@ -26,7 +26,8 @@ use kvs_core::proto::site::{Difference, HeldRecord, Offer, PART_BYTES, PushResul
 
 /// The largest `limits.value_bytes_max`. Only a report, which contains a value, may be larger.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
-/// How far sites may raise a *high* that lies in the future, and how often. The clock is faster.
+/// How far sites may raise a high-water mark that lies in the future, and how often. The clock is
+/// faster.
 pub(super) const LEEWAY: Duration = Duration::from_secs(1);
 const LEEWAY_EVERY: Duration = Duration::from_secs(10);
 /// Once a commit has this much, no more values are copied for records that came without one.
@@ -56,7 +57,7 @@ impl HubSide<'_> {
         latest: Timestamp,
         site_clock: ClockReading,
     ) -> Result<(), WriteError> {
-        if latest <= self.store.shared.knowledge().stored.high {
+        if latest <= self.store.shared.knowledge().stored.high_water {
             return Ok(());
         }
         let job = self.store.run(None, move |group| {
@@ -210,8 +211,8 @@ impl Group<'_> {
         {
             return Err(StorageError::Unconfirmed);
         }
-        if self.has_misdated() {
-            self.restamp_misdated()?;
+        if self.has_skewed_writes() {
+            self.restamp_skewed()?;
             return Err(StorageError::Unconfirmed);
         }
         Ok(())
@@ -219,17 +220,18 @@ impl Group<'_> {
 
     /// The greatest timestamp that a site's record may have.
     fn latest_from_site(&mut self) -> Timestamp {
-        let high = self.totals().high;
+        let high_water = self.totals().high_water;
         let drift = self.shared.settings.clock_drift_max;
         // After the members have shared a fast clock, a site counts on from their timestamps. No site
-        // can take *high* this far by itself.
-        if high.since(self.now) > 3 * drift {
+        // can take the high-water mark this far by itself.
+        if high_water.since(self.now) > 3 * drift {
             let limit = &mut self.pending.stamps.site_limit;
             limit.take_if(|(_, until)| *until <= self.uptime);
-            let (limit, _) = limit.get_or_insert((high.plus(LEEWAY), self.uptime + LEEWAY_EVERY));
-            return high.max(*limit);
+            let (limit, _) =
+                limit.get_or_insert((high_water.plus(LEEWAY), self.uptime + LEEWAY_EVERY));
+            return high_water.max(*limit);
         }
-        high.max(self.now.plus(drift))
+        high_water.max(self.now.plus(drift))
     }
 
     fn take_offer(
@@ -256,7 +258,7 @@ impl Group<'_> {
         let is_let_go = self.has_seen(dot) && ours.is_none_or(|ours| ours.dot != dot);
         if is_let_go || !header.beats(ours) {
             // The site's write is gone for good, so the winner must never be restamped to before it.
-            if !is_let_go && header.version.timestamp > self.totals().high {
+            if !is_let_go && header.version.timestamp > self.totals().high_water {
                 self.totals().raise(header.version.timestamp);
                 self.pending.stores_totals = true;
             }

@@ -130,30 +130,30 @@ impl SiteSide<'_> {
         job.await
     }
 
-    /// Goes back to the members' `high` if the site is too far beyond it for a hub to take its
-    /// writes, and restamps those. No member can have them.
+    /// Goes back to the members' `high_water` if the site is too far beyond it for a hub to take
+    /// its writes, and restamps those. No member can have them.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn lower_high(self, mut high: Timestamp) -> Result<(), WriteError> {
+    pub async fn lower_high_water(self, mut high_water: Timestamp) -> Result<(), WriteError> {
         let job = self.store.run(None, move |group| {
-            let own = group.totals().high;
+            let own = group.totals().high_water;
             let me = group.shared.identity.node;
-            if own <= high.plus(LEEWAY) || !group.may_share() {
+            if own <= high_water.plus(LEEWAY) || !group.may_share() {
                 return Ok(());
             }
             // The hub may have pushed later records since it answered.
             group.find_keys(1, |header, _| {
                 if header.origin != me || !group.is_local(header) {
-                    high = high.max(header.version.timestamp);
+                    high_water = high_water.max(header.version.timestamp);
                 }
                 false
             })?;
-            if own > high.plus(LEEWAY) {
-                group.totals().high = high;
+            if own > high_water.plus(LEEWAY) {
+                group.totals().high_water = high_water;
                 group.pending.stores_totals = true;
                 // If some are left, the next connection finishes the job.
-                if group.restamp_misdated()? {
+                if group.restamp_skewed()? {
                     let latest = group.totals().latest;
                     group.totals().raise(latest);
                 }
@@ -303,8 +303,8 @@ impl Group<'_> {
         if !self.shared.is_site() {
             return Ok(false);
         }
-        let high = self.totals().high;
-        let is_private = |it: &Stored| it.may_be_restamped(high);
+        let high_water = self.totals().high_water;
+        let is_private = |it: &Stored| it.may_be_restamped(high_water);
         let first =
             self.find_version(key, dead, |it| !is_private(it) || it.header.parent.is_none())?;
         Ok(!first.is_some_and(|first| is_private(&first)))

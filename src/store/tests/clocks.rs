@@ -141,7 +141,7 @@ async fn a_future_dated_write_is_not_sent_until_it_is_restamped() {
         assert!(right.version.timestamp < timestamp && timestamp <= at(now));
         assert_eq!(header.version, Version { timestamp, ..wrong.version });
         assert!(header.is_live(at(now)) && !header.is_live(at(now + 10 * SECOND)));
-        assert_eq!((&body[..], opening.high), (&[7; 100][..], at(now)));
+        assert_eq!((&body[..], opening.high_water), (&[7; 100][..], at(now)));
         assert!(header.dot == wrong.dot && store.sessions().context().contains(header.dot));
         assert_eq!(store.history(&key("a"), 9, 0).await.unwrap().len(), 1, "it is one write");
         assert_eq!(store.head(&key("right")).unwrap(), Some(right));
@@ -178,7 +178,7 @@ async fn with_an_implausible_clock_writes_continue_from_the_records_and_no_sessi
 }
 
 #[tokio::test]
-async fn restamped_writes_go_back_by_the_known_error_or_else_to_just_above_high() {
+async fn restamped_writes_go_back_by_the_known_error_or_else_to_the_high_water_mark() {
     for (error, restarts) in [(2 * HOUR, false), (2 * HOUR, true), (YEAR, false), (YEAR, true)] {
         let mut rig = Rig::confirmed().await;
         rig.write(put("deleted", b"1")).await;
@@ -189,7 +189,8 @@ async fn restamped_writes_go_back_by_the_known_error_or_else_to_just_above_high(
         rig.write(delete("deleted")).await;
         rig.pass(15).await;
         let rig = rig.correct_clock(restarts);
-        // Neither of these may raise *high* before the old writes have their new timestamps.
+        // Neither of these may raise the high-water mark before the old writes have their new
+        // timestamps.
         assert!(!rig.store().clocks().accepts_push(at(rig.real)));
         rig.write(put("later", b"1")).await;
         rig.session().await;

@@ -263,8 +263,11 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
     watcher.next().await.unwrap();
     let own = store.sessions().open(store.shared.now()).await.unwrap().unwrap();
     let theirs = Arc::new(CausalContext::from_iter([Run::up_to(Dot::new(1, 9))]));
-    let mut exchange =
-        store.sessions().exchange(NodeId::from_u128(1), &own, theirs, own.high).await.unwrap();
+    let mut exchange = store
+        .sessions()
+        .exchange(NodeId::from_u128(1), &own, theirs, own.high_water)
+        .await
+        .unwrap();
 
     // No cache has the history, which nothing has read since the start.
     flip(&dir, Family::History, 10);
@@ -292,7 +295,7 @@ async fn a_full_context_forgets_no_write() {
     let runs = (0..=RUNS_STORED_MAX as u64).map(|actor| Run::up_to(Dot::new(actor, 1)));
     let theirs = Arc::new(runs.collect::<CausalContext>());
     let own = sessions.open(opened.store.shared.now()).await.unwrap().unwrap();
-    let exchange = sessions.exchange(NodeId::from_u128(1), &own, theirs.clone(), own.high);
+    let exchange = sessions.exchange(NodeId::from_u128(1), &own, theirs.clone(), own.high_water);
     exchange.await.unwrap().finish().await.unwrap();
     assert!(sessions.context() == theirs);
 }

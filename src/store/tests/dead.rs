@@ -125,7 +125,7 @@ async fn only_lifetimes_that_this_process_saw_pass_make_room_on_its_first_day() 
 }
 
 #[tokio::test]
-async fn a_time_is_believed_once_it_has_lasted_a_day_of_running() {
+async fn the_gc_horizon_follows_a_jump_after_a_day_of_running() {
     for (has_peer, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
         let (engine, clock) = (Arc::new(Memory::default()), Fixed::still(START, 1));
         let mut opened = open(&engine, &clock);
@@ -154,7 +154,7 @@ async fn a_time_is_believed_once_it_has_lasted_a_day_of_running() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_had_a_peer_never_believes_its_clock_alone() {
+async fn a_node_that_has_had_a_peer_never_trusts_its_clock_alone() {
     let (engine, clock) = (Arc::new(Memory::default()), Fixed::still(START, 1));
     let opened = open(&engine, &clock);
     opened.store.write(lasting("a", b"1", seconds(30 * 86_400))).await.unwrap();

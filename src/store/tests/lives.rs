@@ -518,7 +518,7 @@ async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
             for way in WAYS {
                 assert!(!lives(store, way).await, "{way}");
             }
-            // A write with a wrong clock must not raise `high`.
+            // A write with a wrong clock must not raise `high_water`.
             store.write(put("b", b"1")).await.unwrap();
             for _ in 0..5 {
                 store.maintenance().sweep().await.unwrap();

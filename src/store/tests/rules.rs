@@ -238,7 +238,7 @@ impl World {
             Event::Pass(seconds) => {
                 for node in &self.nodes {
                     let watch = node.store.run(None, |group| {
-                        group.watch_clock();
+                        group.advance_horizon();
                         Ok(())
                     });
                     watch.await.unwrap();
@@ -320,12 +320,12 @@ impl World {
         let at_x = x
             .store
             .sessions()
-            .exchange(y.store.identity().node, &of_x, of_y.context.clone(), of_y.high)
+            .exchange(y.store.identity().node, &of_x, of_y.context.clone(), of_y.high_water)
             .await?;
         let at_y = y
             .store
             .sessions()
-            .exchange(x.store.identity().node, &of_y, of_x.context, of_x.high)
+            .exchange(x.store.identity().node, &of_y, of_x.context, of_x.high_water)
             .await?;
         self.nodes[a].has_met_peer = true;
         self.nodes[b].has_met_peer = true;

@@ -277,9 +277,9 @@ impl<'a> RegisterAttempt<'a> {
 
     /// Rejects an unknown uuid that the register may have forgotten, or could not afford to forget.
     fn check_uuid_date(&mut self, date: Option<Timestamp>) -> Result<(), WriteError> {
-        let horizon = self.shared.clocks.rules.fastest(self.time.latest);
+        let limit = self.shared.clocks.rules.fastest(self.time.latest);
         let forgotten = &mut self.state.head.forgotten;
-        if *forgotten > horizon {
+        if *forgotten > limit {
             // The clocks were ahead. Every uuid would be turned away until they have caught up.
             *forgotten = self.time.earliest;
         }
@@ -291,7 +291,7 @@ impl<'a> RegisterAttempt<'a> {
             return Err(WriteError::UuidForgotten(Some(fresh())));
         }
         // Forgetting it would turn away every uuid up to its date.
-        if date > Some(horizon) {
+        if date > Some(limit) {
             return Err(WriteError::UuidAhead(fresh()));
         }
         Ok(())
@@ -512,7 +512,7 @@ impl<'a> RegisterAttempt<'a> {
     }
 
     fn next_timestamp(&self) -> Timestamp {
-        self.time.date.max(self.state.head.latest.next())
+        self.time.timestamp.max(self.state.head.latest.next())
     }
 
     fn stamp(&self, uuid: Option<Uuid>, origin: NodeId) -> Stamp {
@@ -523,7 +523,7 @@ impl<'a> RegisterAttempt<'a> {
             now: self.time.jump.map_or(self.time.earliest, |jump| jump.expected),
             write_time: self.time.latest,
             uptime: Duration::ZERO,
-            high: self.state.head.latest,
+            high_water: self.state.head.latest,
             rules: clocks.rules,
             may_share: true,
             is_behind: false,

@@ -117,7 +117,7 @@ impl Votes<'_> {
     /// Fails on a storage error or damaged data.
     pub async fn survey_copy(self) -> Result<(BTreeSet<Register>, Timestamp), StorageError> {
         let job = self.store.blocking(|store| {
-            let mut latest = store.clocks().high();
+            let mut latest = store.clocks().high_water();
             visit_strong(&*store.shared.engine, |_, header| {
                 latest = latest.max(header.version.timestamp);
             })?;

@@ -266,9 +266,10 @@ impl Votes<'_> {
 
 impl Group<'_> {
     fn merge_chosen(&mut self, records: Vec<(Key, Record)>, via: &Via) -> Result<(), WriteError> {
-        // Merging raises *high*, after which the writes of a fast clock would keep their dates.
-        while self.is_confirmed && self.has_misdated() {
-            if self.restamp_misdated()? {
+        // Merging raises the high-water mark, after which the writes of a fast clock would keep
+        // their timestamps.
+        while self.is_confirmed && self.has_skewed_writes() {
+            if self.restamp_skewed()? {
                 break;
             }
         }

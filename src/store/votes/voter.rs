@@ -155,7 +155,7 @@ impl Votes<'_> {
     #[must_use]
     pub fn unsettled(self) -> BTreeMap<Register, Option<Ballot>> {
         let context = self.store.sessions().context();
-        let past = self.store.clocks().believed_time().minus(IDLE_AFTER);
+        let past = self.store.clocks().gc_horizon().minus(IDLE_AFTER);
         let votes = self.state().committed();
         let mut unsettled = BTreeMap::new();
         for register in Register::for_keys() {

@@ -174,7 +174,7 @@ impl Group<'_> {
             now: self.now,
             write_time: self.write_time(),
             uptime: self.uptime,
-            high: self.pending.stamps.totals.high,
+            high_water: self.pending.stamps.totals.high_water,
             rules: self.shared.clocks.rules,
             may_share: self.may_share(),
             is_behind: self.is_clock_behind(),

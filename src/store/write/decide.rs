@@ -27,9 +27,9 @@ pub struct Stamp {
     pub now: Timestamp,
     /// The time of the write. It equals `now` unless the clock is obviously wrong.
     pub write_time: Timestamp,
-    /// How long the process has been running, by the steady clock.
+    /// How long the process has been running, by the monotonic clock.
     pub uptime: Duration,
-    pub high: Timestamp,
+    pub high_water: Timestamp,
     pub rules: ClockRules,
     /// Whether the write may be sent to peers as it is.
     pub may_share: bool,
@@ -52,7 +52,7 @@ impl Stamp {
         let Identity { node, joined_at, .. } = self.identity;
         let old = current.map(|stored| &stored.header);
         let replaced = old.map(|old| old.version.timestamp);
-        let timestamp = self.rules.date(self.write_time, replaced, self.high);
+        let timestamp = self.rules.next_timestamp(self.write_time, replaced, self.high_water);
         Header {
             version: Version { timestamp, origin_joined_at: joined_at, uuid: self.uuid },
             dot: self.dot,
@@ -65,8 +65,8 @@ impl Stamp {
     }
 
     pub fn draft(&self, header: Header, value: NewValue) -> Draft {
-        // A timestamp directly after *high* does not depend on the clock.
-        let unconfirmed = !self.may_share && header.version.timestamp > self.high.next();
+        // A timestamp directly after the high-water mark does not depend on the clock.
+        let unconfirmed = !self.may_share && header.version.timestamp > self.high_water.next();
         let written_after = if unconfirmed { Some(self.uptime) } else { None };
         Draft { header, value, marks: Marks { unconfirmed, written_after, ..self.marks } }
     }

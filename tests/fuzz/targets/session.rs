@@ -112,7 +112,7 @@ impl Side {
 
     async fn exchange(&self, own: &Opening, theirs: &Opening) -> Merging {
         let (peer, context) = (NodeId::from_u128(9), theirs.context.clone());
-        let exchange = self.store.sessions().exchange(peer, own, context, theirs.high).await;
+        let exchange = self.store.sessions().exchange(peer, own, context, theirs.high_water).await;
         Merging { exchange: exchange.expect("memory does not fail"), lacking: Vec::new() }
     }
 

@@ -243,7 +243,7 @@ async fn play(data: &[u8], secret: &'static [u8]) -> Vec<Vec<u8>> {
     }
     assert_eq!(world.protected(), before);
     assert!(
-        world.side.store.clocks().high().since(now()) < Duration::from_secs(61),
+        world.side.store.clocks().high_water().since(now()) < Duration::from_secs(61),
         "the clock was dragged"
     );
     assert!(world.hub.sites().await.is_ok());

@@ -304,9 +304,9 @@ async fn a_context_that_never_ends_takes_a_bounded_share_of_memory() {
 async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
     let mut cluster = pair().await;
     let peer = Peer::connect(&cluster.testbed, "n9", &cluster.nodes[0]).await;
-    let session = |high| {
+    let session = |high_water| {
         let (first, last) = (Dot::new(0, 1), Dot::new(u64::MAX, u64::MAX));
-        opening(high).into_iter().chain([
+        opening(high_water).into_iter().chain([
             Request::Runs(vec![
                 Run::up_to(Dot::new(0, u64::MAX)),
                 Run(last, last),

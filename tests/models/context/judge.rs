@@ -37,7 +37,8 @@ fn judge_key(world: &World, key: usize) -> Verdict {
     if left.is_some_and(|it| it.content != Content::Tombstone && has(replaced, it.dot)) {
         return Err("a replaced or deleted value is back");
     }
-    // Clocks that are wrong together keep their dates, and may take a losing value for expired.
+    // Clocks that are wrong together keep their timestamps, and may take a losing value for
+    // expired.
     let may_share_error = world.setting == Setting::ManyClocks;
     let mut losers = last.filter(|it| left != Some(*it) && !has(world.reported, it.dot));
     if losers.any(|it| it.is_live(if may_share_error { i64::MAX } else { soon })) {

@@ -40,20 +40,20 @@ enum Rule {
     /// A node reports a write of its own that loses.
     Report,
 
-    /// A write is dated after *high*.
+    /// A write is timestamped after the high-water mark.
     High,
     /// Nodes exchange data only while their clocks agree.
     Agree,
     /// A write is not sent until a peer has confirmed the clock.
     Withhold,
-    /// An unsent write that lies in the future is dated back.
+    /// An unsent write that lies in the future is backdated.
     Restamp,
-    /// So is one whose date has passed by now, if the clock's error is known.
+    /// So is one whose timestamp has passed by now, if the clock's error is known.
     KnownError,
-    /// If the error is unknown, the write gets the earliest date that it can have.
+    /// If the error is unknown, the write gets the earliest timestamp that it can have.
     Earliest,
     /// An expired value is dropped only by a time that has lasted.
-    Trial,
+    Probation,
     /// A time lasts only while a peer confirms it.
     Confirmed,
 
@@ -68,7 +68,7 @@ enum Setting {
     Plain,
     /// The first node's clock is far off, for any length of time.
     OneClock,
-    /// Any clocks are far off, even together, but for less than a trial in all.
+    /// Any clocks are far off, even together, but for less than a probation period in all.
     ManyClocks,
     /// Disks lose records or go back to a backup. A replaced value may then come back, and reports
     /// may be lost.
@@ -119,7 +119,7 @@ fn every_rule_is_needed() {
         (Rule::Restamp, Setting::OneClock),
         (Rule::KnownError, Setting::OneClock),
         (Rule::Earliest, Setting::OneClock),
-        (Rule::Trial, Setting::ManyClocks),
+        (Rule::Probation, Setting::ManyClocks),
         (Rule::Confirmed, Setting::OneClock),
         (Rule::Forget, Setting::Disks),
     ] {

@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::Setting;
-use crate::clocks::{DRIFT, TRIAL};
+use crate::clocks::{DRIFT, PROBATION};
 use crate::judge::{Verdict, judge};
 use crate::world::{Content, KEYS, NODES, World};
 
@@ -16,11 +16,11 @@ pub fn play(mut world: World, seed: u64) -> Verdict {
     let mut backups = world.nodes;
     let mut wrong_for = 0;
     for _ in 0..20 + pick(160) {
-        let elapsed = if pick(40) == 0 { TRIAL } else { 1 + pick(10) as i64 };
+        let elapsed = if pick(40) == 0 { PROBATION } else { 1 + pick(10) as i64 };
         if world.nodes.iter().any(|node| node.offset.abs() > DRIFT) {
             wrong_for += elapsed;
         }
-        if world.setting == Setting::ManyClocks && wrong_for >= TRIAL {
+        if world.setting == Setting::ManyClocks && wrong_for >= PROBATION {
             break;
         }
         world.pass(elapsed);

@@ -1,6 +1,6 @@
 //! The nodes, and the rules by which they write, merge and forget. Times are in ticks.
 
-use crate::clocks::{Belief, DRIFT};
+use crate::clocks::{DRIFT, GcHorizon};
 use crate::{Rule, Setting};
 
 pub const NODES: usize = 3;
@@ -53,12 +53,12 @@ impl Record {
 pub struct Node {
     pub held: [Option<Record>; KEYS],
     pub context: Dots,
-    pub high: i64,
-    pub belief: Belief,
+    pub high_water: i64,
+    pub horizon: GcHorizon,
     /// How far its clock is off, and the same for the last peer that confirmed it.
     pub offset: i64,
     pub peer_offset: Option<i64>,
-    /// The writes of this process. Its steady clock tells how long ago it made them.
+    /// The writes of this process. Its monotonic clock tells how long ago it made them.
     pub fresh: Dots,
     /// The writes that it has had or has been told are gone. The judge does not trust the context.
     pub known: Dots,
@@ -126,7 +126,7 @@ impl World {
             setting,
             dropped,
             time,
-            nodes: [Node { belief: Belief::new(time), ..Node::default() }; NODES],
+            nodes: [Node { horizon: GcHorizon::new(time), ..Node::default() }; NODES],
             pushes: Vec::new(),
             sessions: Vec::new(),
             writes: Vec::new(),
@@ -149,10 +149,11 @@ impl World {
         let old = self.nodes[n].held[key];
         let replaced = old.map_or(0, |old| one(old.dot));
         let ancestry = replaced | old.map_or(0, |old| old.ancestry);
-        let record = Record { dot, timestamp: self.date(n, old), origin: n, ancestry, content };
+        let record =
+            Record { dot, timestamp: self.next_timestamp(n, old), origin: n, ancestry, content };
         self.writes.push(Write { key, record, made_at: self.time, saw: self.saw(n, key) });
         if self.may_send(n, record) {
-            self.raise_high(n, record.timestamp);
+            self.raise_high_water(n, record.timestamp);
             let offset = self.nodes[n].offset;
             for to in (0..NODES).filter(|to| *to != n) {
                 self.pushes.push(Push { to, offset, key, record, replaced });
@@ -190,7 +191,7 @@ impl World {
             return;
         }
         if let Some(theirs) = theirs {
-            self.raise_high(n, theirs.timestamp);
+            self.raise_high_water(n, theirs.timestamp);
         }
         let ours = current.filter(|it| !has(their_context, it.dot) || !self.obeys(Rule::LetGo));
         let theirs = theirs.filter(|it| !has(context, it.dot) || !self.obeys(Rule::Ignore));
@@ -210,7 +211,7 @@ impl World {
     }
 
     pub fn deliver(&mut self, Push { to, offset, key, record, replaced }: Push) {
-        if !self.agrees(to, offset) || self.has_misdated(to) {
+        if !self.agrees(to, offset) || self.has_skewed_writes(to) {
             return;
         }
         self.excuse_undatable(to);
@@ -266,7 +267,7 @@ impl World {
     }
 
     fn unite(&mut self, n: usize, opening: &Node) {
-        self.raise_high(n, opening.high);
+        self.raise_high_water(n, opening.high_water);
         self.nodes[n].known |= opening.context;
         if self.obeys(Rule::Unite) {
             self.nodes[n].context |= opening.context;
@@ -275,8 +276,8 @@ impl World {
 
     /// Drops a dead record as early as a node that is short of space would.
     pub fn sweep(&mut self, n: usize, key: usize) {
-        let Node { held, belief, .. } = self.nodes[n];
-        if held[key].is_some_and(|it| !it.is_live(belief.time - DRIFT)) {
+        let Node { held, horizon, .. } = self.nodes[n];
+        if held[key].is_some_and(|it| !it.is_live(horizon.time - DRIFT)) {
             self.store(n, key, None);
         }
     }

@@ -81,7 +81,7 @@ impl Attempt {
 }
 
 impl World {
-    /// Returns the earliest and the latest clock of the voters, if the node may date a write.
+    /// Returns the earliest and the latest clock of the voters, if the node may timestamp a write.
     fn voter_time(&self, node: usize) -> Option<(i64, i64)> {
         let (config, here) = (self.config(node), &self.nodes[node]);
         let offset =

@@ -18,7 +18,7 @@ pub struct Decided {
 impl Store {
     /// Returns whether the record wins.
     pub fn merge(&mut self, record: Record) -> bool {
-        self.high = self.high.max(record.timestamp);
+        self.high_water = self.high_water.max(record.timestamp);
         let rank = |it: Record| (it.timestamp, it.dot);
         let wins = self.records[record.key].is_none_or(|own| rank(record) > rank(own));
         let is_taken = self.context.insert(record.dot) && wins;
@@ -102,7 +102,7 @@ impl World {
             if is_whole {
                 let store = &mut self.nodes[node].disk.store;
                 store.context.extend(&other.context);
-                store.high = store.high.max(other.high);
+                store.high_water = store.high_water.max(other.high_water);
             }
         }
     }

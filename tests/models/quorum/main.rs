@@ -73,7 +73,7 @@ rules! {
     /// A uuid that is no later than a forgotten one does not write.
     Forgotten,
 
-    /// A write is dated after the register's latest.
+    /// A write is timestamped after the register's latest.
     Latest,
     /// Expiry is a delete.
     Expiry,
@@ -81,7 +81,7 @@ rules! {
     Clocks,
     /// Lifetimes begin by the latest of those clocks, and end by the earliest.
     Lease,
-    /// A single voter dates nothing while its peers contradict its clock.
+    /// A single voter timestamps nothing while its peers contradict its clock.
     LoneClock,
 
     /// Only a chosen state is published.
@@ -124,7 +124,7 @@ rules! {
     Adopt,
     /// It also starts from the votes of the nodes that the founder reaches.
     Gather,
-    /// Its writes are dated after all that those nodes know of.
+    /// Its writes are timestamped after all that those nodes know of.
     Floor,
     /// Its registers are new actors.
     NewActor,

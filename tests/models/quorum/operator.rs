@@ -30,8 +30,8 @@ impl World {
             votes = Default::default();
         }
         let values = [0, 1].map(|it| self.surviving_values(founder, it, &votes[it].state));
-        let high = self.nodes[founder].disk.store.high;
-        let known = votes.iter().map(|vote| vote.state.head.latest).fold(high, i64::max);
+        let high_water = self.nodes[founder].disk.store.high_water;
+        let known = votes.iter().map(|vote| vote.state.head.latest).fold(high_water, i64::max);
         let floor = if self.obeys(Rule::Floor) { known } else { 0 };
         let generation = self.config(founder).generation + 1;
         let voters = vec![self.voter(founder)];

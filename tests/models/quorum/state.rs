@@ -152,7 +152,7 @@ pub struct Store {
     /// The dots of the records that have been replaced or are here.
     pub context: BTreeSet<Dot>,
     /// The latest timestamp that this copy or a peer has had, even if its record is gone.
-    pub high: i64,
+    pub high_water: i64,
 }
 
 #[derive(Clone, Default)]

@@ -78,7 +78,7 @@ pub struct Node {
     pub context: Context,
     /// The dot of the next write.
     next: Dot,
-    high: i64,
+    high_water: i64,
     /// A site's own scope, or what a member believes the first site's to be.
     pub scope: Scope,
     /// For the judge: the writes that a member knows of, and those that it knows to be replaced.
@@ -211,7 +211,7 @@ impl World {
             return;
         }
         // Each node's clock is a little different.
-        let time = (self.time - (n as i64 * 3) % 5).max(node.high + 1);
+        let time = (self.time - (n as i64 * 3) % 5).max(node.high_water + 1);
         let ancestry = old.map_or(0, |old| old.ancestry | one(old.id));
         let saw = (node.known | ancestry) & self.ledger.select(|it| it.key == key);
         let dot = self.draw(n);
@@ -238,7 +238,7 @@ impl World {
         if is_own && (n < MEMBERS || self.obeys(Rule::Report)) {
             self.ledger.reported |= lost & !new.map_or(0, |new| new.ancestry);
         }
-        self.nodes[n].high = self.nodes[n].high.max(new.map_or(0, |new| new.time));
+        self.nodes[n].high_water = self.nodes[n].high_water.max(new.map_or(0, |new| new.time));
         if n < MEMBERS {
             self.nodes[n].known |= ids(new);
             self.nodes[n].gone |= lost;
@@ -315,7 +315,7 @@ impl World {
         let old = self.nodes[n].held[key];
         let wins = !self.nodes[n].context.contains(record.dot) && record.beats(old);
         self.see(n, (record.dot, record.dot));
-        self.nodes[n].high = self.nodes[n].high.max(record.time);
+        self.nodes[n].high_water = self.nodes[n].high_water.max(record.time);
         if wins {
             old.into_iter().for_each(|old| self.see(n, (old.dot, old.dot)));
             self.replace(n, key, Some(record));
@@ -387,7 +387,7 @@ impl World {
                 }
             }
             them.context.0.iter().for_each(|run| self.see(n, *run));
-            self.nodes[n].high = us.high.max(them.high);
+            self.nodes[n].high_water = us.high_water.max(them.high_water);
             self.nodes[n].known |= them.known;
             self.nodes[n].gone |= them.gone;
             for site in MEMBERS..NODES {

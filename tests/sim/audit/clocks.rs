@@ -75,7 +75,8 @@ impl Audit {
         }
         let made_at = self.writes[&id(old)].at;
         let really_written = commit.now.minus(commit.at - made_at).plus(2 * BLUR);
-        // A disk that lost an earlier restamp has the old record again, beside a later *high*.
+        // A disk that lost an earlier restamp has the old record again, beside a later high-water
+        // mark.
         let held_since = self.steps(commit.slot, key).last().map_or(made_at, |step| step.at);
         let known = self.shared_time(held_since).max(self.taken(commit.slot).next());
         if new.version < old.version && new.version.timestamp > really_written.max(known) {

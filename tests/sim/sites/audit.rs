@@ -56,7 +56,7 @@ struct Fate {
     /// The greatest that was dropped before every member had it. Older values may then come back
     /// to a site.
     dropped_early: Option<Version>,
-    /// The greatest that its node has dated back.
+    /// The greatest that its node has backdated.
     lowered: Option<Version>,
     /// The greatest that a member has lost with its disk, or that two disks may have restamped.
     in_doubt: Option<Version>,
@@ -256,7 +256,7 @@ impl Audit {
         require(Some(dated) <= latest, "a record is ahead of every member's clock")
     }
 
-    /// A node may correct the date of its own write only while no other node has that.
+    /// A node may correct the timestamp of its own write only while no other node has that.
     fn check_lowered(slot: usize, fate: &mut Fate, old: &Header, new: &Header) -> Verdict {
         if old.version <= new.version {
             return Ok(());

@@ -96,7 +96,7 @@ async fn serve(
     let SiteConnection { site, hello, push_queue, site_clock, .. } = &**connection;
     let me = &hub.0.node.me;
     let store = hub.store();
-    // The site will refuse earlier terms, so their date must never be corrected.
+    // The site will refuse earlier terms, so their timestamp must never be corrected.
     store.hub().release(changed_at, connection.site_clock()).await?;
     let welcome = Welcome {
         protocol: connection.protocol,
@@ -237,9 +237,9 @@ impl Hub {
         if hello.has_hub && (self.is_cut_off() || self.site_table().of(site).connection.is_some()) {
             return Err(CloseReason::Refused("it is no better than the current hub".to_owned()));
         }
-        // No new change could overtake one that a fast clock has dated before a restore.
+        // No new change could overtake one that a fast clock has timestamped before a restore.
         let fastest = self.clock().now().plus(self.0.node.settings.clock_drift_max);
-        let latest = fastest.max(self.store().clocks().high());
+        let latest = fastest.max(self.store().clocks().high_water());
         if hello.terms_changed_at > changed_at && hello.terms_changed_at <= latest {
             self.catch_up();
             self.note_error(site, NEWER_TERMS);

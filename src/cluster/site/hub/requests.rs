@@ -92,8 +92,8 @@ impl Responder<'_> {
             }
             SiteRequest::High => {
                 // An earlier time than now would tell the site when some other key was written.
-                let high = self.hub.store().clocks().high().max(self.hub.clock().now());
-                HubResponse::High(Some(high))
+                let high_water = self.hub.store().clocks().high_water().max(self.hub.clock().now());
+                HubResponse::High(Some(high_water))
             }
         };
         send(&mut self.stream, &response).await

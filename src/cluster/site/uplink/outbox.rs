@@ -103,7 +103,7 @@ impl Session<'_> {
         let mut seen = self.ask_seen(others.clone()).await?;
         others.retain(|run| !seen.covers(*run));
         // Only an answer from after the hub has caught up shows that no member has a write.
-        let is_caught_up = !others.is_empty() && self.ask_high().await?.is_some();
+        let is_caught_up = !others.is_empty() && self.ask_high_water().await?.is_some();
         seen.unite(&self.ask_seen(others).await?);
         seen.unite(&connection.work().seen);
         let mut dropped = Vec::new();

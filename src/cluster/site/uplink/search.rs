@@ -201,7 +201,7 @@ impl<'a> Search<'a> {
         if site.clock().now().distance(welcome.now) <= site.settings().clock_drift_max {
             return welcome.now;
         }
-        welcome.now.max(site.store().clocks().high())
+        welcome.now.max(site.store().clocks().high_water())
     }
 
     /// Takes note of why a connection has ended.

@@ -100,11 +100,11 @@ impl Session<'_> {
             }
             site.state().uplink.last_sync_at = Some(now);
         } else if store.clocks().high_ahead().is_some()
-            && let Some(high) = self.ask_high().await?
+            && let Some(high_water) = self.ask_high_water().await?
         {
             // A site that has shared a fast clock with its hub can be left with later timestamps than
             // any member. All of its writes would be postponed until that time came.
-            store.site().lower_high(high).await?;
+            store.site().lower_high_water(high_water).await?;
         }
         let error = outcome.setback.map(|setback| setback.to_string());
         site.set_error(error.clone());
@@ -159,10 +159,10 @@ impl Session<'_> {
     }
 
     /// Asks how far the members' timestamps reach. A hub only tells once it has caught up.
-    pub async fn ask_high(&mut self) -> Result<Option<Timestamp>, LinkError> {
+    pub async fn ask_high_water(&mut self) -> Result<Option<Timestamp>, LinkError> {
         self.ask(&SiteRequest::High).await?;
         match self.requests.receive().await? {
-            HubResponse::High(high) => Ok(high),
+            HubResponse::High(high_water) => Ok(high_water),
             _ => Err(LinkError::unexpected()),
         }
     }

@@ -47,7 +47,8 @@ pub struct VoterConfig {
     pub seed: u64,
     /// When the generation replaced an earlier one.
     pub recovered_at: Option<Timestamp>,
-    /// All writes of the generation are dated later, and all that its founder knew of are not.
+    /// All writes of the generation are timestamped later, and all that its founder knew of are
+    /// not.
     pub floor: Timestamp,
     /// Whether a node without clustering has founded it for itself.
     pub is_standalone: bool,

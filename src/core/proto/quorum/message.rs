@@ -25,7 +25,7 @@ pub struct VoterRequests {
 pub struct VoterReplies {
     /// The voter's clock when it sent the frame.
     pub clock: Timestamp,
-    /// Its steady clock, in milliseconds since it started.
+    /// Its monotonic clock, in milliseconds since it started.
     pub uptime: u64,
     /// In the order of the requests. If the frame is full, the rest have to be sent again.
     #[serde(deserialize_with = "list")]

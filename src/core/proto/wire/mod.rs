@@ -123,7 +123,7 @@ pub struct RecordBatch {
 pub enum Request {
     /// Opens the session with the initiator's clock reading.
     Open(Timestamp),
-    /// The initiator's *high* and the sums of its context. Always the second request.
+    /// The initiator's high-water mark and the sums of its context. Always the second request.
     Sums(Timestamp, Sums),
     /// Answers [`Response::Runs`].
     Runs(#[serde(deserialize_with = "list")] Vec<Run>),

@@ -1,7 +1,7 @@
 //! What each member does on its own: it ends overdue Consul sessions, and sweeps for their keys.
 //!
-//! Every node times every session on its own steady clock. An `expires_at` would let a node with a
-//! fast clock end a lock early.
+//! Every node times every session on its own monotonic clock. An `expires_at` would let a node with
+//! a fast clock end a lock early.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

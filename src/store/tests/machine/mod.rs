@@ -285,12 +285,12 @@ impl Machine {
                     node.close()?;
                     node.open(self.bounds, Some(&self.model.rules))?;
                 }
-                // A restart may lose the part of `high` that came from clock readings alone.
-                self.model.high = self.nodes[0]
+                // A restart may lose the part of `high_water` that came from clock readings alone.
+                self.model.high_water = self.nodes[0]
                     .store()
                     .clocks()
-                    .high()
-                    .clamp(self.model.shared_to, self.model.high);
+                    .high_water()
+                    .clamp(self.model.shared_to, self.model.high_water);
                 self.count("reopened");
             }
             Step::Write { .. } | Step::Txn(_) | Step::Retry { .. } | Step::Remote(_) => {}
@@ -302,23 +302,20 @@ impl Machine {
         if self.model.is_confirmed() {
             // Do the sweep's restamping separately, to see the results before any are dropped.
             for node in &self.nodes {
-                node.store()
-                    .run(None, |group| Ok(group.restamp_misdated()?))
-                    .await
-                    .map_err(text)?;
+                node.store().run(None, |group| Ok(group.restamp_skewed()?)).await.map_err(text)?;
             }
-            self.model.restamp_misdated(&self.headers()?);
+            self.model.restamp_skewed(&self.headers()?);
         }
-        // The tests in `dead` check which time is believed.
+        // The tests in `dead` check how the GC horizon moves.
         for node in &self.nodes {
             let watch = node.store().run(None, |group| {
-                group.watch_clock();
+                group.advance_horizon();
                 Ok(())
             });
             watch.await.map_err(text)?;
         }
-        let believed = self.nodes[0].store().clocks().believed_time();
-        let [expired, revived, dropped] = self.model.sweep(believed);
+        let horizon = self.nodes[0].store().clocks().gc_horizon();
+        let [expired, revived, dropped] = self.model.sweep(horizon);
         for node in &self.nodes {
             // One sweep marks a record and the next one drops it.
             let first = node.store().maintenance().sweep().await.map_err(text)?;
@@ -357,7 +354,7 @@ impl Machine {
                 NodeId::from_u128(1),
                 &own,
                 theirs.clone(),
-                own.high,
+                own.high_water,
             );
             let mut exchange = exchange.await.map_err(text)?;
             // The peer is empty, so only the records it has seen may be removed.
@@ -613,7 +610,7 @@ async fn compare_reads(store: &Store, model: &Model) -> Result<(), String> {
         same(&format!("get {key}"), store.get(&key).await.map_err(text)?, expected)?;
         same(&format!("head {key}"), store.head(&key).map_err(text)?, header)?;
     }
-    same("high", store.clocks().high(), model.high)?;
+    same("high", store.clocks().high_water(), model.high_water)?;
     same("context", store.sessions().context(), context(model.context.iter().copied()))?;
     same("counts", store.counts(), model.counts())?;
     let page = store.scan(&Prefix::all(), None, 100, Some(1 << 30)).await.map_err(text)?;

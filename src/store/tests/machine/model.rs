@@ -135,8 +135,8 @@ pub(super) struct Model {
     pub rules: Rules,
     /// The wall clock.
     pub now: Timestamp,
-    pub high: Timestamp,
-    /// The part of `high` that comes from records, and must survive a restart.
+    pub high_water: Timestamp,
+    /// The part of `high_water` that comes from records, and must survive a restart.
     pub shared_to: Timestamp,
     /// An upper bound on the timestamps of local writes.
     latest: Timestamp,
@@ -144,7 +144,7 @@ pub(super) struct Model {
     peer_clock: Option<Timestamp>,
     /// How long the process has been running.
     uptime: Duration,
-    /// When it started by the first confirmed clock, and by the fastest that dated a write.
+    /// When it started by the first confirmed clock, and by the fastest that timestamped a write.
     confirmed_start: Option<Timestamp>,
     fastest_start: Timestamp,
     pub actor: u64,
@@ -168,7 +168,7 @@ impl Model {
         Self {
             rules,
             now,
-            high: Timestamp::ZERO,
+            high_water: Timestamp::ZERO,
             shared_to: Timestamp::ZERO,
             latest: Timestamp::ZERO,
             peer_clock: None,
@@ -189,7 +189,7 @@ impl Model {
 
     // --- time ------------------------------------------------------------------------------------
 
-    /// Advances both the wall clock and the steady clock.
+    /// Advances both the wall clock and the monotonic clock.
     pub(super) fn wait(&mut self, span: Duration) {
         self.now = self.now.plus(span);
         self.peer_clock = self.peer_clock.map(|clock| clock.plus(span));
@@ -200,19 +200,19 @@ impl Model {
         self.now.minus(self.uptime)
     }
 
-    /// Whether a fast clock may have dated some records.
-    fn has_misdated(&self) -> bool {
+    /// Whether a fast clock may have timestamped some records.
+    fn has_skewed_writes(&self) -> bool {
         self.latest > self.limit()
             || self.fastest_start.since(self.started_at()) > self.rules.clock_drift_max
     }
 
     /// Whether a record's timestamp, and whether its lifetime, came from a fast clock.
-    fn is_misdated(&self, held: &Held) -> (bool, bool) {
+    fn is_skewed(&self, held: &Held) -> (bool, bool) {
         let Header { version, expires_at, .. } = held.record.header;
         let was_ahead = |set_at, shown: Timestamp, uptime: Option<Duration>| {
             let error = shown.since(uptime.map_or(shown, |it| self.started_at().plus(it)));
             set_at > self.limit()
-                || (set_at > self.high.next() && error > self.rules.clock_drift_max)
+                || (set_at > self.high_water.next() && error > self.rules.clock_drift_max)
         };
         let set_at = held.lifetime_set_at.unwrap_or(version.timestamp);
         (
@@ -244,13 +244,13 @@ impl Model {
 
     /// Later timestamps lie in the future.
     fn limit(&self) -> Timestamp {
-        self.high.next().max(self.now.plus(self.rules.clock_drift_max))
+        self.high_water.next().max(self.now.plus(self.rules.clock_drift_max))
     }
 
     /// Records a timestamp that a peer may have seen.
     fn share(&mut self, at: Timestamp) {
         self.shared_to = self.shared_to.max(at);
-        self.high = self.high.max(at);
+        self.high_water = self.high_water.max(at);
     }
 
     fn new_dot(&mut self) -> Dot {
@@ -325,8 +325,9 @@ impl Model {
             Request::Write(write) => self.write(write, uuid, given),
             Request::Txn(txn) => self.txn(txn, uuid, given),
         };
-        // Raise `high` last, so that a transaction's writes don't bump each other's timestamps.
-        self.high = self.high.max(self.shared_to);
+        // Raise `high_water` last, so that a transaction's writes don't bump each other's
+        // timestamps.
+        self.high_water = self.high_water.max(self.shared_to);
         match outcome {
             Ok((answer, None)) => answer,
             Ok((answer, Some(places))) => {
@@ -501,10 +502,11 @@ impl Model {
         let held = self.records.get(key).map(|held| held.record.header.clone());
         let replaced = held.as_ref().map(|held| held.version.timestamp);
         let replaced = replaced.filter(|at| *at <= self.now.plus(self.rules.clock_drift_max));
-        let timestamp = self.now.max(self.high.next()).max(replaced.unwrap_or_default().next());
-        let may_share = self.is_confirmed() && !self.has_misdated();
+        let timestamp =
+            self.now.max(self.high_water.next()).max(replaced.unwrap_or_default().next());
+        let may_share = self.is_confirmed() && !self.has_skewed_writes();
         self.latest = self.latest.max(timestamp);
-        let is_shared = may_share || timestamp == self.high.next();
+        let is_shared = may_share || timestamp == self.high_water.next();
         if is_shared {
             self.shared_to = self.shared_to.max(timestamp);
         } else {
@@ -553,7 +555,7 @@ impl Model {
                 held.ends_after = before.ends_after;
                 held.lifetime_set_at = (!may_share).then_some(set_at);
             } else {
-                let is_behind = self.high.since(self.now) > self.rules.clock_drift_max;
+                let is_behind = self.high_water.since(self.now) > self.rules.clock_drift_max;
                 held.ends_early = is_behind && !self.is_confirmed();
                 held.ends_after = expires_at.map(|end| self.uptime + end.since(self.now));
             }
@@ -692,8 +694,8 @@ impl Model {
 
     /// Updates the expiry marks and drops old dead records. Returns the number of records expired,
     /// revived and dropped.
-    pub(super) fn sweep(&mut self, believed: Timestamp) -> [u64; 3] {
-        assert!(believed <= self.now);
+    pub(super) fn sweep(&mut self, horizon: Timestamp) -> [u64; 3] {
+        assert!(horizon <= self.now);
         let mut due = Vec::new();
         for (key, held) in &self.records {
             if held.marked != self.expired(&held.record.header) {
@@ -715,7 +717,7 @@ impl Model {
         }
         let expired = due.len() - revived;
 
-        let old = believed.minus(self.rules.tombstones_kept).micros() / 60_000_000 * 60_000_000;
+        let old = horizon.minus(self.rules.tombstones_kept).micros() / 60_000_000 * 60_000_000;
         let is_old =
             |held: &Held| dies_at(&held.record.header).is_some_and(|at| at.micros() <= old);
         let dropped = self.records.extract_if(.., |_, held| is_old(held)).count();
@@ -730,21 +732,21 @@ impl Model {
         }
         self.peer_clock = Some(peer_clock);
         self.confirmed_start = self.confirmed_start.or(Some(self.started_at()));
-        let restamped = self.restamp_misdated(stored);
+        let restamped = self.restamp_skewed(stored);
         self.share(self.latest);
-        self.high = self.high.max(self.now.min(peer_clock));
+        self.high_water = self.high_water.max(self.now.min(peer_clock));
         Some(restamped)
     }
 
-    /// Restamps what a fast clock has dated and returns the number of records. The new times are
-    /// copied from `stored` and only bounded here.
-    pub(super) fn restamp_misdated(&mut self, stored: &Headers) -> usize {
-        if !self.has_misdated() {
+    /// Restamps what a fast clock has timestamped and returns the number of records. The new times
+    /// are copied from `stored` and only bounded here.
+    pub(super) fn restamp_skewed(&mut self, stored: &Headers) -> usize {
+        if !self.has_skewed_writes() {
             return 0;
         }
         let written = |held: &Held| held.record.header.version.timestamp;
         let mut future = self.records.clone();
-        future.retain(|_, held| self.is_misdated(held) != (false, false));
+        future.retain(|_, held| self.is_skewed(held) != (false, false));
         for key in future.keys() {
             self.restamp(key, &stored[key]);
         }
@@ -758,12 +760,15 @@ impl Model {
         let at = new.version.timestamp;
         let limit = self.limit();
         let is_expired = self.expired(new);
-        let (has_wrong_date, has_wrong_end) = self.is_misdated(&self.records[key]);
+        let (has_wrong_timestamp, has_wrong_end) = self.is_skewed(&self.records[key]);
         let held = self.records.get_mut(key).unwrap();
         let header = &mut held.record.header;
         let written_at = header.version.timestamp;
-        let latest = if has_wrong_date { self.now } else { written_at.next() };
-        assert!(self.high < at && at <= latest.max(self.high.next()), "{key} is now dated {at}");
+        let latest = if has_wrong_timestamp { self.now } else { written_at.next() };
+        assert!(
+            self.high_water < at && at <= latest.max(self.high_water.next()),
+            "{key} is now dated {at}"
+        );
         if has_wrong_end {
             assert!(new.expires_at < header.expires_at || header.expires_at <= Some(limit));
             header.expires_at = header.expires_at.and(new.expires_at);

@@ -1,9 +1,10 @@
-//! How writes are dated, and how the dates and lifetimes from a wrong clock are recognized and
-//! corrected. Nothing in this file reads a clock or touches storage.
+//! The hybrid logical clock: how writes are timestamped, and how the timestamps and lifetimes from
+//! a wrong clock are recognized and corrected. Nothing in this file reads a clock or touches
+//! storage.
 
 use std::time::Duration;
 
-use super::belief::STEP_MIN;
+use super::horizon::STEP_MIN;
 use super::trust::ClockRules;
 use crate::families::context::Stamps;
 use crate::families::records::{Draft, NewValue};
@@ -11,47 +12,54 @@ use crate::families::stored::{Marks, Stored};
 use kvs_core::model::{Header, Timestamp, Version};
 
 impl ClockRules {
-    /// Dates a write that is made at `time`. It beats the record that it has `replaced`, and
+    /// Timestamps a write that is made at `time`. It beats the record that it has `replaced`, and
     /// everything that this node has seen and another node may have.
-    pub fn date(self, time: Timestamp, replaced: Option<Timestamp>, high: Timestamp) -> Timestamp {
-        // A timestamp further ahead is either covered by *high* or was never sent to a peer.
+    pub fn next_timestamp(
+        self,
+        time: Timestamp,
+        replaced: Option<Timestamp>,
+        high_water: Timestamp,
+    ) -> Timestamp {
+        // A timestamp further ahead is either covered by the high-water mark or was never sent to a
+        // peer.
         let replaced = replaced.filter(|at| !self.is_far_ahead(*at, time));
-        time.max(replaced.unwrap_or_default().max(high).next())
+        time.max(replaced.unwrap_or_default().max(high_water).next())
     }
 }
 
 impl Stored {
-    /// Whether its date may still be corrected. It has then never left this node, and must not.
-    pub(crate) fn may_be_restamped(&self, high: Timestamp) -> bool {
-        self.marks.unconfirmed && self.header.version.timestamp > high
+    /// Whether its timestamp may still be corrected. It has then never left this node, and must
+    /// not.
+    pub(crate) fn may_be_restamped(&self, high_water: Timestamp) -> bool {
+        self.marks.unconfirmed && self.header.version.timestamp > high_water
     }
 }
 
 /// One moment on this node, from which its writes are judged.
-pub struct Dating<'a> {
+pub struct SkewCheck<'a> {
     pub(super) rules: ClockRules,
     pub(super) now: Timestamp,
-    /// How long the process has been running, by the steady clock.
+    /// How long the process has been running, by the monotonic clock.
     pub(super) uptime: Duration,
     pub(super) stamps: &'a Stamps,
 }
 
-impl Dating<'_> {
+impl SkewCheck<'_> {
     /// A later timestamp comes from a clock that was ahead, and was never sent to a peer.
     pub fn present_until(&self) -> Timestamp {
-        self.stamps.totals.high.next().max(self.rules.fastest(self.now))
+        self.stamps.totals.high_water.next().max(self.rules.fastest(self.now))
     }
 
     /// Whether some records may have to be restamped: they lie in the future, or the clock has been
-    /// set back since it dated them.
-    pub fn has_misdated(&self) -> bool {
+    /// set back since it timestamped them.
+    pub fn has_skewed_writes(&self) -> bool {
         self.stamps.totals.latest > self.present_until()
             || self.rules.is_far_ahead(self.stamps.fastest_start.plus(self.uptime), self.now)
     }
 
     /// Whether a fast clock has set the timestamp or the lifetime of this record.
-    pub fn is_misdated(&self, header: &Header, marks: Marks) -> bool {
-        self.has_wrong_date(header, marks) || self.has_wrong_end(header, marks)
+    pub fn is_skewed(&self, header: &Header, marks: Marks) -> bool {
+        self.has_wrong_timestamp(header, marks) || self.has_wrong_end(header, marks)
     }
 
     /// When this process started, according to the present clock.
@@ -73,10 +81,10 @@ impl Dating<'_> {
     /// write. `error` is how far ahead it was, if that is known.
     fn was_ahead(&self, at: Timestamp, error: Option<Duration>) -> bool {
         at > self.present_until()
-            || (at > self.stamps.totals.high.next() && error > Some(self.rules.drift_max))
+            || (at > self.stamps.totals.high_water.next() && error > Some(self.rules.drift_max))
     }
 
-    fn has_wrong_date(&self, header: &Header, marks: Marks) -> bool {
+    fn has_wrong_timestamp(&self, header: &Header, marks: Marks) -> bool {
         let at = header.version.timestamp;
         let right = self.by_present_clock(header, marks.written_after);
         self.was_ahead(at, right.map(|right| at.since(right)))
@@ -92,16 +100,18 @@ impl Dating<'_> {
     /// Corrects whichever of a record's timestamp and lifetime was set by a fast clock.
     pub fn backdate(&self, old: &Stored) -> Draft {
         let totals = self.stamps.totals;
-        let timestamp = if self.has_wrong_date(&old.header, old.marks) {
-            // After a restart the real time is unknown, and any later guess could beat a later write.
+        let timestamp = if self.has_wrong_timestamp(&old.header, old.marks) {
+            // After a restart the real time is unknown, and any later guess could beat a later
+            // write.
             self.by_present_clock(&old.header, old.marks.written_after).unwrap_or(Timestamp::ZERO)
         } else {
             // Only the lifetime moves. The version must rise, in case a peer has the old record.
             old.header.version.timestamp.next()
         };
-        let timestamp = timestamp.max(totals.high.next());
+        let timestamp = timestamp.max(totals.high_water.next());
 
-        // The record stays unconfirmed, so that it does not raise *high* for the next one.
+        // The record stays unconfirmed, so that it does not raise the high-water mark for the next
+        // one.
         let mut marks = Marks { unconfirmed: true, ..old.marks };
         let mut expires_at = old.header.expires_at;
         if let Some(end) = &mut expires_at
@@ -129,13 +139,14 @@ impl Dating<'_> {
     }
 
     /// The uptime at which a value's lifetime ends, if this process set it.
-    fn steady_end(&self, stored: &Stored) -> Option<Duration> {
+    fn monotonic_end(&self, stored: &Stored) -> Option<Duration> {
         if self.is_fresh(&stored.header) { stored.marks.ends_after } else { None }
     }
 
-    /// Whether this process saw the value's lifetime pass. It is then dead whatever the clock shows.
+    /// Whether this process saw the value's lifetime pass. It is then dead whatever the clock
+    /// shows.
     pub fn has_had_its_lifetime(&self, stored: &Stored) -> bool {
-        self.steady_end(stored).is_some_and(|end| end <= self.uptime + STEP_MIN)
+        self.monotonic_end(stored).is_some_and(|end| end <= self.uptime + STEP_MIN)
     }
 
     /// Whether an expired local value got its lifetime from a slow clock that has been corrected.
@@ -144,7 +155,7 @@ impl Dating<'_> {
             // While the clock is still behind the write, the value has had its full lifetime.
             return !self.rules.is_far_ahead(stored.header.version.timestamp, self.now);
         }
-        let Some(end) = self.steady_end(stored) else { return false };
+        let Some(end) = self.monotonic_end(stored) else { return false };
         let Some(expires_at) = stored.header.expires_at else { return false };
         // A clock that jumps ahead after a peer has confirmed it is probably wrong now, and only
         // hides the value.
