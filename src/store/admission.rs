@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
 use super::families::meta::MODE;
-use super::write::crowding::Cooldown;
+use super::write::shedding::Cooldown;
 use super::{Change, NodeMode, Shared, Store, WriteError};
 
 /// What [`WriteAdmission`] keeps in memory. The mode is not here, because it changes with a commit.
@@ -31,10 +31,10 @@ pub struct WriteAdmission<'a> {
 }
 
 impl WriteAdmission<'_> {
-    /// Whether the store is shedding load ([`WriteError::Crowded`]). Check this before reading a
+    /// Whether the store is shedding load ([`WriteError::Overloaded`]). Check this before reading a
     /// request body to avoid wasted work.
     #[must_use]
-    pub fn is_crowded(self) -> bool {
+    pub fn is_shedding(self) -> bool {
         self.store.shared.admission.cooldown.is_active(self.store.shared.clock.instant())
     }
 
@@ -54,7 +54,7 @@ impl WriteAdmission<'_> {
     /// The mode as of the last commit.
     #[must_use]
     pub fn mode(self) -> NodeMode {
-        self.store.shared.bookkeeping().mode
+        self.store.shared.cached_meta().mode
     }
 
     /// Changes the mode durably. It applies to all later writes.
@@ -62,9 +62,9 @@ impl WriteAdmission<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn set_mode(self, mode: NodeMode) -> Result<(), WriteError> {
-        let job = self.store.run(None, move |group| {
-            group.pending.bookkeeping.mode = mode;
-            group.put_meta(MODE, &mode);
+        let job = self.store.run(None, move |batch| {
+            batch.pending.cached_meta.mode = mode;
+            batch.put_meta(MODE, &mode);
             Ok(())
         });
         job.await

@@ -407,7 +407,7 @@ pub struct Applied {
     pub lacking: Vec<Key>,
     /// Live values that were removed because the peer had let them go.
     pub let_go: u64,
-    /// Keys whose values still have to be removed, because the group was full.
+    /// Keys whose values still have to be removed, because the batch was full.
     pub postponed: Vec<Key>,
     /// Keys that stay empty because this node had already let the peer's record go.
     pub absent: Vec<Key>,

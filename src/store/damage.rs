@@ -12,7 +12,7 @@ use rangemap::RangeSet;
 use tokio_util::sync::CancellationToken;
 
 use super::engine::{Engine, Family};
-use super::families::commits::Marker;
+use super::families::commits::CommitMarker;
 use super::families::records::read_value;
 use super::families::stored::Stored;
 use super::{Entry, Maintenance, StorageError, checked_key};
@@ -130,7 +130,7 @@ pub fn visit_values(
         }
         visit(key, Entry { header: stored.header, body: Some(value) })
     })?;
-    Marker::load(engine)?;
+    CommitMarker::load(engine)?;
     Ok(damage)
 }
 

@@ -99,7 +99,7 @@ pub(super) struct DiskState {
     pub headroom: u64,
     /// Set when dead records were dropped to make room, which takes a compaction too.
     pub has_garbage: bool,
-    /// When the writer began the group that it is working on.
+    /// When the writer began the batch that it is working on.
     pub busy_since: Option<Instant>,
     metrics: Arc<Metrics>,
 }
@@ -204,7 +204,7 @@ impl Disk<'_> {
         self.store.shared.disk().obstacle()
     }
 
-    /// How long the writer has been working on its current group.
+    /// How long the writer has been working on its current batch.
     #[must_use]
     pub fn busy_for(self) -> Duration {
         let since = self.store.shared.disk().busy_since;

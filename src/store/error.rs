@@ -75,7 +75,7 @@ pub enum WriteError {
     UuidAhead(Uuid),
     /// The node is overloaded and the write was queued for too long.
     #[error("this node is overloaded with writes")]
-    Crowded,
+    Overloaded,
     /// The range has too many values to delete atomically.
     #[error("too many values to delete in one step")]
     RangeTooLarge,
@@ -112,7 +112,7 @@ impl WriteError {
                 "precondition_failed"
             }
             Self::InOperation { why, .. } => why.label(),
-            Self::Crowded => "crowded",
+            Self::Overloaded => "crowded",
             Self::NotFound => "not_found",
             Self::Patch(_) => "misfit",
             Self::OtherRequest | Self::UuidForgotten(_) | Self::UuidAhead(_) => "other_request",

@@ -56,7 +56,7 @@ pub mod layout {
     pub use super::families::meta::{GRANT, Grant, decode as decode_meta, encode as encode_meta};
     pub use super::families::records::blob_key;
     pub use super::families::stored::{
-        Body, Marks, Revisions, Stored, Touched, ValueName, decode_summary, value_name,
+        Body, LocalFlags, Revisions, Stored, Touched, ValueName, decode_summary, value_name,
     };
 }
 
@@ -83,14 +83,14 @@ use engine::Engine;
 pub use engine::{StorageError, memory, rocks};
 pub use error::WriteError;
 use families::check::Check;
-use families::context::Knowledge;
+use families::context::CausalState;
 use families::digest::SavedDigest;
 use families::feed::Window;
 pub use families::identity;
 pub use families::meta::NodeMode;
 pub use families::reports::LossReports;
 pub use families::votes::Standing;
-use families::{Bookkeeping, meta};
+use families::{CachedMeta, meta};
 use feed::{Feed, FeedState};
 pub use fitness::{Duty, Unfit};
 use identity::{Identity, OpenError};
@@ -121,8 +121,8 @@ pub use votes::{
     Answer, Decision, Made, Selection, StrongAttempt, StrongBatch, StrongRefusal, StrongRequest,
     Task, Verdict, Votes,
 };
-pub use write::crowding::Overrun;
 use write::job::Job;
+pub use write::shedding::OverloadDetector;
 pub use write::waiting::Wait;
 pub use write::writer;
 use writer::Writer;
@@ -144,8 +144,8 @@ struct Shared {
     // These mirror the disk and are updated after each commit.
     tree: RwLock<Tree>,
     saved_digest: Mutex<SavedDigest>,
-    knowledge: Mutex<Knowledge>,
-    bookkeeping: Mutex<Bookkeeping>,
+    causal_state: Mutex<CausalState>,
+    cached_meta: Mutex<CachedMeta>,
     recent: Recent,
     /// The two differ from the start of a commit until the digest shows it.
     commits_begun: AtomicU64,
@@ -210,11 +210,11 @@ impl Store {
         let (saved_digest, leaves) = SavedDigest::load(engine.as_ref(), &merkle_key)?;
         let tree = Tree::complete(engine.as_ref(), &merkle_key, leaves, &saved_digest.gaps())?;
         let window = Window::open(engine.as_ref(), &clock, settings.boot.as_deref(), 1)?;
-        let mut bookkeeping = Bookkeeping::load(engine.as_ref())?;
-        bookkeeping.marker =
-            bookkeeping.marker.vouch(settings.merkle_key, tree.digest.root().all)?;
-        let knowledge = Knowledge::load(engine.as_ref())?;
-        let clocks = ClockState::new(&clock, settings, &knowledge.stored);
+        let mut cached_meta = CachedMeta::load(engine.as_ref())?;
+        cached_meta.marker =
+            cached_meta.marker.vouch(settings.merkle_key, tree.digest.root().all)?;
+        let causal_state = CausalState::load(engine.as_ref())?;
+        let clocks = ClockState::new(&clock, settings, &causal_state.stored);
         let shared = Arc::new(Shared {
             settings: settings.clone(),
             merkle_key,
@@ -222,8 +222,8 @@ impl Store {
             former_ids: meta::get(engine.as_ref(), meta::FORMER_IDS)?.unwrap_or_default(),
             tree: tree.into(),
             saved_digest: saved_digest.into(),
-            knowledge: knowledge.into(),
-            bookkeeping: Mutex::default(),
+            causal_state: causal_state.into(),
+            cached_meta: Mutex::default(),
             recent: Recent::new(settings.recent_bytes_max, &clock),
             commits_begun: 0.into(),
             commits_published: 0.into(),
@@ -247,7 +247,7 @@ impl Store {
             clock,
             metrics,
         });
-        shared.publish_bookkeeping(&bookkeeping);
+        shared.publish_cached_meta(&cached_meta);
         shared.init_disk_state();
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS_MAX);
         let writer = Writer::new(shared.clone(), queue);
@@ -260,7 +260,7 @@ impl Store {
         self.shared.identity
     }
 
-    /// Returns a handle whose writes never fail with [`WriteError::Crowded`].
+    /// Returns a handle whose writes never fail with [`WriteError::Overloaded`].
     #[must_use]
     pub fn never_shed(self) -> Self {
         Self { may_be_shed: false, ..self }
@@ -308,19 +308,19 @@ impl Store {
             );
             let saved = lock(&self.shared.saved_digest).check_invariants(engine, &tree);
             saved.expect("the saved digest can be read");
-            let cached = self.shared.bookkeeping();
-            let stored = Bookkeeping::load(engine).expect("the meta entries can be read");
+            let cached = self.shared.cached_meta();
+            let stored = CachedMeta::load(engine).expect("the meta entries can be read");
             let marker =
                 stored.marker.vouch(self.shared.settings.merkle_key, tree.digest.root().all);
             let marker = marker.expect("the last commit left these records");
-            let Bookkeeping { due, let_go_from, .. } = cached;
-            assert_eq!(Bookkeeping { marker, let_go_from, due, ..stored }, cached);
+            let CachedMeta { due, let_go_from, .. } = cached;
+            assert_eq!(CachedMeta { marker, let_go_from, due, ..stored }, cached);
             let mut problems = Vec::new();
             let mut report = |found| problems.push(found);
             let mut check = Check::new(engine, &|_| {}, &mut report);
             families::reports::verify(&mut check).expect("the reports can be read");
             assert_eq!(problems, []);
-            let stored = Knowledge::load(engine).expect("the context can be read");
+            let stored = CausalState::load(engine).expect("the context can be read");
             assert_eq!(
                 stored.context,
                 self.sessions().context(),
@@ -445,8 +445,8 @@ impl Shared {
         self.tree.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
-        lock(&self.knowledge)
+    fn causal_state(&self) -> MutexGuard<'_, CausalState> {
+        lock(&self.causal_state)
     }
 }
 

@@ -19,12 +19,12 @@ use serde::de::DeserializeOwned;
 
 use super::damage::{self, Damage, survey};
 use super::engine::{Engine, Family, or_damage};
-use super::families::batch::Batch;
 use super::families::check::Check;
-use super::families::commits::{Marker, commit_meta};
-use super::families::context::{self, Knowledge, Totals};
+use super::families::commits::{CommitMarker, commit_meta};
+use super::families::context::{self, CausalState, Totals};
 use super::families::identity::Identity;
 use super::families::meta::{self, NodeMode};
+use super::families::overlay::Overlay;
 use super::families::stored::{Body, Revisions, Stored};
 use super::families::{expiry, history, records, reports, requests, scan_while, votes};
 use super::sites::quota::Usage;
@@ -99,7 +99,7 @@ impl fmt::Display for Repaired {
 /// # Errors
 /// Fails with [`StorageError::is_damage`] if there is, or on a storage error.
 pub fn check_commits(engine: &dyn Engine) -> Result<(), StorageError> {
-    Marker::load(engine).map(drop)
+    CommitMarker::load(engine).map(drop)
 }
 
 /// The repair that a node makes by itself. Nobody can send a node without peers what it has lost,
@@ -142,12 +142,12 @@ fn rebuild(
 ) -> Result<Repaired, StorageError> {
     let mut done = Repaired::default();
     done.old_files = engine.replace(&mut |target| {
-        let mut marker = or_damage(Marker::load(engine))?;
+        let mut marker = or_damage(CommitMarker::load(engine))?;
         done.doubt = marker.clone().err();
         let remains = if marker.is_err() { engine.remains()? } else { None };
         let source = remains.as_deref().unwrap_or(engine);
         if remains.is_some() {
-            marker = or_damage(Marker::load(source))?;
+            marker = or_damage(CommitMarker::load(source))?;
         }
         let marker = marker.ok();
         let merkle_key = marker.and_then(|marker| marker.merkle_key());
@@ -173,7 +173,7 @@ fn rebuild(
 /// A new database that is being filled.
 struct NewDatabase<'a> {
     target: &'a dyn Engine,
-    batch: Batch<'a>,
+    overlay: Overlay<'a>,
     totals: Totals,
     usage: BTreeMap<SiteNumber, Usage>,
     element_key: ElementKey,
@@ -184,11 +184,11 @@ struct NewDatabase<'a> {
 
 impl<'a> NewDatabase<'a> {
     fn new(target: &'a dyn Engine, merkle_key: [u8; 32], done: &'a mut Repaired) -> Self {
-        let batch = Batch::new(target);
+        let overlay = Overlay::new(target);
         let element_key = ElementKey::new(&merkle_key);
         Self {
             target,
-            batch,
+            overlay,
             totals: Totals::default(),
             usage: BTreeMap::new(),
             element_key,
@@ -201,7 +201,7 @@ impl<'a> NewDatabase<'a> {
     fn judge(
         &mut self,
         source: &dyn Engine,
-        marker: Marker,
+        marker: CommitMarker,
         witness: Option<u64>,
     ) -> Result<Kept, StorageError> {
         let summed: Result<(), StorageError> = marker.check(Some(&self.element_key), self.sum);
@@ -213,7 +213,7 @@ impl<'a> NewDatabase<'a> {
         }
         // Whatever could not be read was out of date, or has turned up elsewhere.
         self.done.damage = Damage::default();
-        if or_damage(Knowledge::load(source))?.is_err() {
+        if or_damage(CausalState::load(source))?.is_err() {
             self.done.dropped.insert(Family::CausalContext);
             return Ok(Kept::Records);
         }
@@ -233,7 +233,7 @@ impl<'a> NewDatabase<'a> {
     fn old_self(&mut self, source: &dyn Engine) -> Result<(), StorageError> {
         self.family(source, Family::Meta)?;
         self.family(source, Family::CausalContext)?;
-        let mut last = Batch::new(self.target);
+        let mut last = Overlay::new(self.target);
         last.delete(Family::Meta, meta::FEED_EPOCH.as_bytes());
         self.logs(source, &mut last)?;
         self.step()?;
@@ -248,7 +248,7 @@ impl<'a> NewDatabase<'a> {
         merkle_key: Option<[u8; 32]>,
     ) -> Result<(), StorageError> {
         let target = self.target;
-        let mut last = Batch::new(target);
+        let mut last = Overlay::new(target);
         self.logs(source, &mut last)?;
         self.metadata(source, &mut last)?;
         self.step()?;
@@ -257,29 +257,29 @@ impl<'a> NewDatabase<'a> {
         let cluster = old.and_then(|old| old.cluster);
         commit_meta(target, Identity::renew(old, clock, cluster).entries(target)?)?;
         if self.done.kept == Kept::CausalContext {
-            for run in Knowledge::load(source)?.context.runs() {
-                context::put_run(&mut self.batch, run);
+            for run in CausalState::load(source)?.context.runs() {
+                context::put_run(&mut self.overlay, run);
             }
         }
         if let Some(key) = merkle_key {
-            Marker::load(target)?.vouch(key, self.sum)?.advance(&mut self.batch);
+            CommitMarker::load(target)?.vouch(key, self.sum)?.advance(&mut self.overlay);
         }
         self.step()
     }
 
     fn family(&mut self, source: &dyn Engine, family: Family) -> Result<(), StorageError> {
         scan_while(source, family, &[], None, |key, value| {
-            self.batch.put(family, key, value);
+            self.overlay.put(family, key, value);
             self.step_if_full().map(|()| true)
         })
     }
 
     fn step(&mut self) -> Result<(), StorageError> {
-        std::mem::replace(&mut self.batch, Batch::new(self.target)).commit()
+        std::mem::replace(&mut self.overlay, Overlay::new(self.target)).commit()
     }
 
     fn step_if_full(&mut self) -> Result<(), StorageError> {
-        if self.batch.bytes < STEP_BYTES { Ok(()) } else { self.step() }
+        if self.overlay.bytes < STEP_BYTES { Ok(()) } else { self.step() }
     }
 
     /// Copies every record that can be read, looking in the engine's remains for the others.
@@ -321,7 +321,7 @@ impl<'a> NewDatabase<'a> {
         value: Bytes,
     ) -> Result<(), StorageError> {
         // Only a record from a peer may be missing from the context.
-        stored.marks.named = true;
+        stored.flags.named = true;
         // After lost commits, a slot may hold a revision from before the key was last dropped.
         stored.revisions.large = stored.revisions.count;
         if or_damage(self.history(source, key, stored.revisions))?.is_err() {
@@ -330,7 +330,7 @@ impl<'a> NewDatabase<'a> {
         }
         self.put(Family::Records, key.as_bytes(), key, &stored, value);
         if let Some((family, at)) = stored.index() {
-            self.batch.put(family, &expiry::expiry_key(at, key), &[]);
+            self.overlay.put(family, &expiry::expiry_key(at, key), &[]);
         }
         self.totals.add(key, &stored);
         if let Some(site) = stored.payer() {
@@ -359,15 +359,15 @@ impl<'a> NewDatabase<'a> {
 
     /// Stores a record or revision of `key` in the entry `at`, together with its value.
     fn put(&mut self, family: Family, at: &[u8], key: &Key, stored: &Stored, value: Bytes) {
-        self.batch.set(family, at.to_vec(), Some(stored.encode()));
+        self.overlay.set(family, at.to_vec(), Some(stored.encode()));
         if let Body::Apart(name) = &stored.body {
-            self.batch.set(Family::Values, records::blob_key(key, name), Some(value));
+            self.overlay.set(Family::Values, records::blob_key(key, name), Some(value));
         }
     }
 
     /// Copies the reports and the remembered requests. Their extents go to `last`.
-    fn logs(&mut self, source: &dyn Engine, last: &mut Batch<'_>) -> Result<(), StorageError> {
-        let (log, is_complete) = reports::copy(source, &mut self.batch)?;
+    fn logs(&mut self, source: &dyn Engine, last: &mut Overlay<'_>) -> Result<(), StorageError> {
+        let (log, is_complete) = reports::copy(source, &mut self.overlay)?;
         last.put(Family::Meta, meta::REPORTS.as_bytes(), &meta::encode(&log));
         if !is_complete {
             self.done.dropped.insert(Family::Superseded);
@@ -385,7 +385,11 @@ impl<'a> NewDatabase<'a> {
     }
 
     /// Copies the metadata that does not depend on the context.
-    fn metadata(&mut self, source: &dyn Engine, last: &mut Batch<'_>) -> Result<(), StorageError> {
+    fn metadata(
+        &mut self,
+        source: &dyn Engine,
+        last: &mut Overlay<'_>,
+    ) -> Result<(), StorageError> {
         // Without the identity, there is no telling which cluster the roster is from.
         if self.entry::<Identity>(source, last, meta::IDENTITY)?.is_some() {
             self.entry::<VoterConfig>(source, last, votes::CONFIG)?;
@@ -419,7 +423,7 @@ impl<'a> NewDatabase<'a> {
     fn entry<T: Serialize + DeserializeOwned>(
         &mut self,
         source: &dyn Engine,
-        last: &mut Batch<'_>,
+        last: &mut Overlay<'_>,
         name: &str,
     ) -> Result<Option<T>, StorageError> {
         let Ok(found) = or_damage(meta::get::<T>(source, name))? else {
@@ -433,7 +437,7 @@ impl<'a> NewDatabase<'a> {
     }
 }
 
-fn copy_meta(source: &dyn Engine, to: &mut Batch<'_>, name: &str) -> Result<(), StorageError> {
+fn copy_meta(source: &dyn Engine, to: &mut Overlay<'_>, name: &str) -> Result<(), StorageError> {
     let name = name.as_bytes();
     to.set(Family::Meta, name.to_vec(), source.get(Family::Meta, name)?);
     Ok(())

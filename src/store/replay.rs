@@ -1,7 +1,7 @@
 //! Tells a retry from a new request, for local and strong keys alike.
 //!
 //! A client may name its request with a uuid. The response is then remembered, in
-//! `families::requests` or in the key's register, and [`screen`] hands it to a retry.
+//! `families::requests` or in the key's register, and [`check_retry`] hands it to a retry.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -52,8 +52,8 @@ impl RequestId {
     }
 }
 
-/// What to do with a request that has passed [`screen`].
-pub enum Screened<T> {
+/// What to do with a request that has passed [`check_retry`].
+pub enum RetryCheck<T> {
     /// Decide it.
     New,
     /// Change nothing, and repeat this response.
@@ -64,11 +64,11 @@ pub enum Screened<T> {
 ///
 /// `first` is what is remembered under its uuid: the first `N` bytes of a fingerprint, and a
 /// response. `admit` fails if a new request cannot be taken now.
-pub fn screen<T, const N: usize>(
+pub fn check_retry<T, const N: usize>(
     id: Option<&RequestId>,
     first: Option<([u8; N], T)>,
     admit: impl FnOnce() -> Result<(), WriteError>,
-) -> Result<Screened<T>, WriteError> {
+) -> Result<RetryCheck<T>, WriteError> {
     // A retry changes nothing, so it succeeds even while new writes are rejected.
     if let Some(id) = id
         && let Some((fingerprint, response)) = first
@@ -76,14 +76,14 @@ pub fn screen<T, const N: usize>(
         if !id.fingerprint.starts_with(&fingerprint) {
             return Err(WriteError::OtherRequest);
         }
-        return Ok(Screened::Retry(response));
+        return Ok(RetryCheck::Retry(response));
     }
     admit()?;
     // The new version would have the uuid of the old one, so a second swap of that would succeed.
     if id.is_some_and(|id| id.expects_itself) {
         return Err(WriteError::OtherRequest);
     }
-    Ok(Screened::New)
+    Ok(RetryCheck::New)
 }
 
 /// Returns what makes them the same operations in a retry.

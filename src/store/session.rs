@@ -94,7 +94,7 @@ impl SyncSessions<'_> {
         while self.store.shared.clocks.confirms(reading, self.store.shared.clock.now()) {
             // Read this first, so that a reopening before the context is copied ends the session too.
             let reopenings = self.store.shared.reopenings.load(Ordering::SeqCst);
-            let is_open = self.store.run(None, move |group| Ok(group.confirm_clock(reading)?));
+            let is_open = self.store.run(None, move |batch| Ok(batch.confirm_clock(reading)?));
             if is_open.await? {
                 return Ok(Some(self.opening(reopenings)));
             }
@@ -103,11 +103,11 @@ impl SyncSessions<'_> {
     }
 
     fn opening(self, reopenings: u64) -> Opening {
-        let knowledge = self.store.shared.knowledge();
+        let causal_state = self.store.shared.causal_state();
         Opening {
-            context: knowledge.context.clone(),
-            high_water: knowledge.stamps.totals.high_water,
-            actor: knowledge.stamps.last.map(|dot| dot.actor),
+            context: causal_state.context.clone(),
+            high_water: causal_state.stamps.totals.high_water,
+            actor: causal_state.stamps.last.map(|dot| dot.actor),
             reopenings,
         }
     }
@@ -153,8 +153,8 @@ impl SyncSessions<'_> {
     /// Returns whether this process can keep `actor`. If a peer has `seen` more writes than this
     /// process made, the machine was resumed from a snapshot.
     async fn check_actor(self, actor: u64, seen: CausalContext) -> Result<bool, WriteError> {
-        let job = self.store.run(None, move |group| {
-            let stamps = &mut group.pending.stamps;
+        let job = self.store.run(None, move |batch| {
+            let stamps = &mut batch.pending.stamps;
             let Some(last) = stamps.last.filter(|last| last.actor == actor) else {
                 return Ok(false);
             };
@@ -164,7 +164,7 @@ impl SyncSessions<'_> {
             }
             let sure = stamps.sure.filter(|sure| sure.actor == actor);
             let unsure = Run(sure.map_or(Dot::new(actor, 1), Dot::next), last);
-            group.restamp_unsure(unsure.into())?;
+            batch.restamp_unsure(unsure.into())?;
             Ok(false)
         });
         job.await
@@ -219,7 +219,7 @@ impl SyncSessions<'_> {
         let headers = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
         let via = Via::Push { replaced };
         self.store
-            .run(Some("merge"), move |group| group.merge(records, headers, &via))
+            .run(Some("merge"), move |batch| batch.merge(records, headers, &via))
             .await?
             .require_all()
     }
@@ -227,13 +227,13 @@ impl SyncSessions<'_> {
     /// The writes this node has seen. Records that it still stores may not be listed yet.
     #[must_use]
     pub fn context(self) -> Arc<CausalContext> {
-        self.store.shared.knowledge().context.clone()
+        self.store.shared.causal_state().context.clone()
     }
 
     /// All writes that this process has made.
     #[must_use]
     pub fn writes_so_far(self) -> Option<Run> {
-        self.store.shared.knowledge().stamps.last.map(Run::up_to)
+        self.store.shared.causal_state().stamps.last.map(Run::up_to)
     }
 
     /// Whether the node has ever served its cluster from this data directory.
@@ -273,7 +273,7 @@ impl SyncSessions<'_> {
 
     /// This node's writes in `context`.
     fn written(self, context: &CausalContext) -> CausalContext {
-        let actors = &self.store.shared.knowledge().actors;
+        let actors = &self.store.shared.causal_state().actors;
         // Every push is confirmed with a few runs, and must not cost more with each start.
         if context.len() < actors.len() {
             return context.runs().filter(|run| actors.contains(&run.0.actor)).collect();
@@ -336,7 +336,7 @@ impl Exchange {
     ) -> Result<Applied, ExchangeError> {
         let via = Via::Session { seen: self.theirs() };
         let applied =
-            self.store.run(Some("merge"), move |group| group.merge(records, headers, &via)).await?;
+            self.store.run(Some("merge"), move |batch| batch.merge(records, headers, &via)).await?;
         self.let_go += applied.let_go;
         self.check()?;
         Ok(applied.require_all()?)
@@ -351,13 +351,13 @@ impl Exchange {
         let own = self.own.clone();
         let high_water = self.their_high_water;
         let news = self.theirs.without(&own.context);
-        let unite = self.store.run(None, move |group| {
+        let unite = self.store.run(None, move |batch| {
             // Only the writer reopens storage, so a check outside it could come too early.
-            if let Err(error) = own.check(group.shared) {
+            if let Err(error) = own.check(batch.shared) {
                 return Ok(Err(error));
             }
-            group.pending.seen.unite(&news.without(&group.context));
-            group.totals().raise(high_water);
+            batch.pending.seen.unite(&news.without(&batch.context));
+            batch.totals().raise(high_water);
             Ok(Ok(()))
         });
         unite.await??;

@@ -302,7 +302,7 @@ impl Disk {
     /// Whether a sweep has marked the value of a key as expired.
     pub fn is_marked(&self, key: &Key) -> bool {
         let raw = self.memory.get(Family::Records, key.as_bytes()).expect("memory does not fail");
-        raw.is_some_and(|raw| Stored::decode_for(&[], &raw).expect("an entry").marks.expired)
+        raw.is_some_and(|raw| Stored::decode_for(&[], &raw).expect("an entry").flags.expired)
     }
 
     pub fn count(&self, family: Family) -> usize {

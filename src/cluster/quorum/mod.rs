@@ -324,7 +324,7 @@ impl Quorum {
         }
         let _place = if txn.compares_values() {
             let place = tokio::time::timeout(self.0.timeout, self.0.snapshots.acquire());
-            Some(place.await.map_err(|_| WriteError::Crowded)?)
+            Some(place.await.map_err(|_| WriteError::Overloaded)?)
         } else {
             None
         };

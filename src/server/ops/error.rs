@@ -257,7 +257,7 @@ impl From<WriteError> for Error {
                  client's clock, or use `fresh_uuid`",
             )
             .with(Extra::FreshUuid(fresh)),
-            WriteError::Crowded => Self::TOO_MANY_WRITES,
+            WriteError::Overloaded => Self::TOO_MANY_WRITES,
             WriteError::ReadOnly => Self::new(
                 Code::ReadOnly,
                 "this node is in read_only mode; write to another node, or run `kvs mode normal`",

@@ -43,7 +43,7 @@ impl Ops {
     /// Fails if a write is certain to be rejected. Call this before reading its body, so that a
     /// client without the right cannot use the node's memory. The write itself checks again.
     pub(crate) fn admit(&self, caller: &Caller, intent: Intent<'_>) -> Result<(), Error> {
-        if self.store().admission().is_crowded() && !self.in_flight.begin(caller).is_within_share {
+        if self.store().admission().is_shedding() && !self.in_flight.begin(caller).is_within_share {
             self.metrics().store_crowded.inc();
             return Err(Error::TOO_MANY_WRITES);
         }

@@ -8,7 +8,7 @@ use super::horizon::STEP_MIN;
 use super::trust::ClockRules;
 use crate::families::context::Stamps;
 use crate::families::records::{Draft, NewValue};
-use crate::families::stored::{Marks, Stored};
+use crate::families::stored::{LocalFlags, Stored};
 use kvs_core::model::{Header, Timestamp, Version};
 
 impl ClockRules {
@@ -31,7 +31,7 @@ impl Stored {
     /// Whether its timestamp may still be corrected. It has then never left this node, and must
     /// not.
     pub(crate) fn may_be_restamped(&self, high_water: Timestamp) -> bool {
-        self.marks.unconfirmed && self.header.version.timestamp > high_water
+        self.flags.unconfirmed && self.header.version.timestamp > high_water
     }
 }
 
@@ -58,8 +58,8 @@ impl SkewCheck<'_> {
     }
 
     /// Whether a fast clock has set the timestamp or the lifetime of this record.
-    pub fn is_skewed(&self, header: &Header, marks: Marks) -> bool {
-        self.has_wrong_timestamp(header, marks) || self.has_wrong_end(header, marks)
+    pub fn is_skewed(&self, header: &Header, flags: LocalFlags) -> bool {
+        self.has_wrong_timestamp(header, flags) || self.has_wrong_end(header, flags)
     }
 
     /// When this process started, according to the present clock.
@@ -67,12 +67,12 @@ impl SkewCheck<'_> {
         self.now.minus(self.uptime)
     }
 
-    /// Whether this process made the write. Only then do the uptimes in its marks mean anything.
+    /// Whether this process made the write. Only then do the uptimes in its flags mean anything.
     fn is_fresh(&self, write: &Header) -> bool {
         self.stamps.last.is_some_and(|last| last.actor == write.dot.actor)
     }
 
-    /// Converts an uptime from the marks of `write` to the present clock, if this process made it.
+    /// Converts an uptime from the flags of `write` to the present clock, if this process made it.
     fn by_present_clock(&self, write: &Header, uptime: Option<Duration>) -> Option<Timestamp> {
         if self.is_fresh(write) { Some(self.started_at().plus(uptime?)) } else { None }
     }
@@ -84,26 +84,26 @@ impl SkewCheck<'_> {
             || (at > self.stamps.totals.high_water.next() && error > Some(self.rules.drift_max))
     }
 
-    fn has_wrong_timestamp(&self, header: &Header, marks: Marks) -> bool {
+    fn has_wrong_timestamp(&self, header: &Header, flags: LocalFlags) -> bool {
         let at = header.version.timestamp;
-        let right = self.by_present_clock(header, marks.written_after);
+        let right = self.by_present_clock(header, flags.written_after);
         self.was_ahead(at, right.map(|right| at.since(right)))
     }
 
-    fn has_wrong_end(&self, header: &Header, marks: Marks) -> bool {
+    fn has_wrong_end(&self, header: &Header, flags: LocalFlags) -> bool {
         let Some(end) = header.expires_at else { return false };
-        let set_at = marks.lifetime_set_at.unwrap_or(header.version.timestamp);
-        let right = self.by_present_clock(header, marks.ends_after);
+        let set_at = flags.lifetime_set_at.unwrap_or(header.version.timestamp);
+        let right = self.by_present_clock(header, flags.ends_after);
         self.was_ahead(set_at, right.map(|right| end.since(right)))
     }
 
     /// Corrects whichever of a record's timestamp and lifetime was set by a fast clock.
     pub fn backdate(&self, old: &Stored) -> Draft {
         let totals = self.stamps.totals;
-        let timestamp = if self.has_wrong_timestamp(&old.header, old.marks) {
+        let timestamp = if self.has_wrong_timestamp(&old.header, old.flags) {
             // After a restart the real time is unknown, and any later guess could beat a later
             // write.
-            self.by_present_clock(&old.header, old.marks.written_after).unwrap_or(Timestamp::ZERO)
+            self.by_present_clock(&old.header, old.flags.written_after).unwrap_or(Timestamp::ZERO)
         } else {
             // Only the lifetime moves. The version must rise, in case a peer has the old record.
             old.header.version.timestamp.next()
@@ -112,21 +112,21 @@ impl SkewCheck<'_> {
 
         // The record stays unconfirmed, so that it does not raise the high-water mark for the next
         // one.
-        let mut marks = Marks { unconfirmed: true, ..old.marks };
+        let mut flags = LocalFlags { unconfirmed: true, ..old.flags };
         let mut expires_at = old.header.expires_at;
         if let Some(end) = &mut expires_at
-            && self.has_wrong_end(&old.header, old.marks)
+            && self.has_wrong_end(&old.header, old.flags)
         {
-            let left = match self.by_present_clock(&old.header, marks.ends_after) {
+            let left = match self.by_present_clock(&old.header, flags.ends_after) {
                 Some(right) => right.since(self.now),
                 None => end.since(totals.known_time()),
             };
             // An expired value must also look expired to a peer whose clock is slightly behind.
             *end = if left.is_zero() { timestamp.min(self.now) } else { self.now.plus(left) };
-            marks.lifetime_set_at = None;
+            flags.lifetime_set_at = None;
         }
-        marks.expired = expires_at.is_some_and(|end| end <= self.now);
-        marks.ends_early &= !marks.expired;
+        flags.expired = expires_at.is_some_and(|end| end <= self.now);
+        flags.ends_early &= !flags.expired;
 
         // Keep the dot and the origin. A copy of this disk may restamp the same write much later,
         // and peers must still recognize it as one they have replaced or deleted.
@@ -135,12 +135,12 @@ impl SkewCheck<'_> {
             expires_at,
             ..old.header.clone()
         };
-        Draft { header, value: NewValue::Restamped, marks }
+        Draft { header, value: NewValue::Restamped, flags }
     }
 
     /// The uptime at which a value's lifetime ends, if this process set it.
     fn monotonic_end(&self, stored: &Stored) -> Option<Duration> {
-        if self.is_fresh(&stored.header) { stored.marks.ends_after } else { None }
+        if self.is_fresh(&stored.header) { stored.flags.ends_after } else { None }
     }
 
     /// Whether this process saw the value's lifetime pass. It is then dead whatever the clock
@@ -151,7 +151,7 @@ impl SkewCheck<'_> {
 
     /// Whether an expired local value got its lifetime from a slow clock that has been corrected.
     pub fn was_cut_short(&self, stored: &Stored) -> bool {
-        if stored.marks.ends_early {
+        if stored.flags.ends_early {
             // While the clock is still behind the write, the value has had its full lifetime.
             return !self.rules.is_far_ahead(stored.header.version.timestamp, self.now);
         }

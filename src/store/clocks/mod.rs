@@ -6,13 +6,13 @@
 //! | [`hlc`] | What timestamp does a write get, and how is it corrected if the clock was wrong? |
 //! | [`horizon`] | What time is certain enough to drop dead records by? |
 //!
-//! [`group`] applies them in the writer, and [`Clocks`] for the rest of the node.
+//! [`batch`] applies them in the writer, and [`Clocks`] for the rest of the node.
 //!
 //! Readings of the wall clock, local or a peer's, are paired with the monotonic clock, which cannot
 //! be set. A step of the local clock therefore shows at once, both against its own past and against
 //! every peer.
 
-mod group;
+mod batch;
 mod hlc;
 pub mod horizon;
 pub mod trust;
@@ -188,7 +188,7 @@ impl Shared {
         if self.clocks.rules.is_plausible(clock) {
             return clock;
         }
-        self.knowledge().stamps.totals.known_time()
+        self.causal_state().stamps.totals.known_time()
     }
 }
 
@@ -266,7 +266,7 @@ impl<'a> Clocks<'a> {
     pub fn accepts_push(self, peer: Timestamp) -> bool {
         let state = self.state();
         let now = state.clock.now();
-        let stamps = self.store.shared.knowledge().stamps;
+        let stamps = self.store.shared.causal_state().stamps;
         let skew_check =
             SkewCheck { rules: state.rules, now, uptime: state.uptime(), stamps: &stamps };
         // The writes of a fast clock must be restamped first. Until then they would beat the pushed
@@ -320,7 +320,7 @@ impl<'a> Clocks<'a> {
     pub fn sole_voter_timestamp(self) -> Result<Timestamp, String> {
         let Shared { clock, settings, .. } = &*self.store.shared;
         let now = clock.now();
-        let stamps = self.store.shared.knowledge().stamps;
+        let stamps = self.store.shared.causal_state().stamps;
         // The last peer that confirmed the clock counts even if it is gone.
         let mut readings = self.state().readings();
         readings.extend(stamps.peer_clock);
@@ -343,13 +343,13 @@ impl<'a> Clocks<'a> {
     /// `storage.tombstones_kept`. Use it to decide what can be forgotten for good.
     #[must_use]
     pub fn gc_horizon(self) -> Timestamp {
-        self.store.shared.knowledge().stamps.totals.horizon.time
+        self.store.shared.causal_state().stamps.totals.horizon.time
     }
 
     /// Whether this node has had a session with another member, which may still be running.
     #[must_use]
     pub fn has_had_peer(self) -> bool {
-        self.store.shared.knowledge().stamps.totals.horizon.has_had_peer
+        self.store.shared.causal_state().stamps.totals.horizon.has_had_peer
     }
 
     /// Whether sites may take their time from this member: a peer has confirmed its clock, or it has
@@ -357,7 +357,7 @@ impl<'a> Clocks<'a> {
     #[must_use]
     pub fn is_reference(self) -> bool {
         let state = self.state();
-        let peer_clock = self.store.shared.knowledge().stamps.peer_clock;
+        let peer_clock = self.store.shared.causal_state().stamps.peer_clock;
         !self.has_had_peer() || peer_clock.is_some_and(|it| state.confirms(it, state.clock.now()))
     }
 
@@ -365,7 +365,7 @@ impl<'a> Clocks<'a> {
     /// received from a peer or may have sent to one.
     #[must_use]
     pub fn high_water(self) -> Timestamp {
-        self.store.shared.knowledge().stamps.totals.high_water
+        self.store.shared.causal_state().stamps.totals.high_water
     }
 
     /// How far [`Self::high_water`] is ahead of the clock, if that exceeds the drift that nodes

@@ -13,9 +13,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::batch::Batch;
+use super::overlay::Overlay;
 use super::stored::Stored;
-use super::{Group, codec, meta, scan_while};
+use super::{WriteBatch, codec, meta, scan_while};
 use crate::StorageError;
 use crate::engine::{Engine, Family, LAST_COMMIT};
 use crate::read::digest::Summand;
@@ -25,7 +25,7 @@ const PREFIX: u8 = b'#';
 
 /// The marker of the latest commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Marker {
+pub struct CommitMarker {
     /// Zero before the first commit.
     pub number: u64,
     /// `None` if the records have not been summed yet.
@@ -48,7 +48,7 @@ fn key_id(key: &ElementKey) -> ShortId {
     key.element(&[], &[0; 32]).short()
 }
 
-impl Marker {
+impl CommitMarker {
     /// Reads the marker, and fails if there is a gap in the chain.
     pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let mut found: Option<Self> = None;
@@ -112,26 +112,26 @@ impl Marker {
         Ok(Self { records: Some(RecordSum { key, sum }), ..self })
     }
 
-    /// Makes `batch` the next commit in the chain.
-    pub fn advance(&mut self, batch: &mut Batch<'_>) {
-        batch.delete(Family::Meta, &marker_key(self.number));
+    /// Makes `overlay` the next commit in the chain.
+    pub fn advance(&mut self, overlay: &mut Overlay<'_>) {
+        overlay.delete(Family::Meta, &marker_key(self.number));
         self.number += 1;
-        batch.put(Family::Meta, &marker_key(self.number), &codec::encode(&self.records));
-        batch.put(LAST_COMMIT.0, LAST_COMMIT.1, &self.number.to_be_bytes());
+        overlay.put(Family::Meta, &marker_key(self.number), &codec::encode(&self.records));
+        overlay.put(LAST_COMMIT.0, LAST_COMMIT.1, &self.number.to_be_bytes());
     }
 }
 
 /// Commits meta `entries` directly. Use this only while no writer is running.
 pub fn commit_meta(engine: &dyn Engine, entries: meta::MetaChanges) -> Result<(), StorageError> {
-    let mut batch = Batch::new(engine);
+    let mut overlay = Overlay::new(engine);
     for (name, value) in entries {
-        batch.set(Family::Meta, name.as_bytes().to_vec(), value.map(Into::into));
+        overlay.set(Family::Meta, name.as_bytes().to_vec(), value.map(Into::into));
     }
-    Marker::load(engine)?.advance(&mut batch);
-    batch.commit()
+    CommitMarker::load(engine)?.advance(&mut overlay);
+    overlay.commit()
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// Works out how the digest changes, and writes the marker.
     pub(super) fn finish_commit(&mut self) {
         let merkle_key = &self.shared.merkle_key;
@@ -142,7 +142,7 @@ impl Group<'_> {
             };
             let old = slot.before.as_deref().map(summand);
             let new = slot.now.as_deref().map(summand);
-            if let Some(RecordSum { sum, .. }) = &mut self.pending.bookkeeping.marker.records {
+            if let Some(RecordSum { sum, .. }) = &mut self.pending.cached_meta.marker.records {
                 if let Some(old) = &old {
                     sum.remove(&old.element);
                 }
@@ -150,11 +150,11 @@ impl Group<'_> {
                     sum.add(&new.element);
                 }
             }
-            // A record that was added and removed within the group never reaches the digest.
+            // A record that was added and removed within the batch never reaches the digest.
             if old.is_some() || new.is_some() {
                 self.pending.deltas.push(Delta { key: key.as_bytes().into(), old, new });
             }
         }
-        self.pending.bookkeeping.marker.advance(&mut self.batch);
+        self.pending.cached_meta.marker.advance(&mut self.overlay);
     }
 }

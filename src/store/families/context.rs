@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::batch::Batch;
 use super::check::{Check, REPAIR};
+use super::overlay::Overlay;
 use super::stored::Stored;
-use super::{Group, Pending, meta, scan_while};
+use super::{Pending, WriteBatch, meta, scan_while};
 use crate::StorageError;
 use crate::clocks::horizon::GcHorizon;
 use crate::clocks::trust::ClockReading;
@@ -54,7 +54,7 @@ impl Totals {
 
     pub fn add(&mut self, key: &Key, stored: &Stored) {
         let timestamp = stored.header.version.timestamp;
-        if !stored.marks.unconfirmed {
+        if !stored.flags.unconfirmed {
             self.raise(timestamp);
         }
         self.latest = self.latest.max(timestamp);
@@ -85,7 +85,7 @@ pub struct Stamps {
 
 /// The in-memory copy of this family, as of the last commit.
 #[derive(Debug, Default)]
-pub struct Knowledge {
+pub struct CausalState {
     pub context: Arc<CausalContext>,
     /// The actors this data directory has written under.
     pub actors: BTreeSet<u64>,
@@ -95,7 +95,7 @@ pub struct Knowledge {
     pub stored: Totals,
 }
 
-impl Knowledge {
+impl CausalState {
     pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let totals = meta::get(engine, meta::TOTALS)?.unwrap_or_default();
         let stamps = Stamps { totals, ..Stamps::default() };
@@ -136,8 +136,8 @@ fn dot_from(actor: [u8; 8], counter: [u8; 8]) -> Dot {
     Dot::new(u64::from_be_bytes(actor), u64::from_be_bytes(counter))
 }
 
-pub fn put_run(batch: &mut Batch<'_>, Run(first, last): Run) {
-    batch.put(
+pub fn put_run(overlay: &mut Overlay<'_>, Run(first, last): Run) {
+    overlay.put(
         Family::CausalContext,
         dot_bytes(first).as_flattened(),
         dot_bytes(last).as_flattened(),
@@ -155,7 +155,7 @@ impl Pending {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     pub fn totals(&mut self) -> &mut Totals {
         &mut self.pending.stamps.totals
     }
@@ -190,7 +190,7 @@ impl Group<'_> {
             "a dot was skipped or used twice"
         );
         if dot.counter.get() == 1 && !self.has_seen(dot) {
-            self.batch.put(Family::CausalContext, &dot.actor.to_be_bytes(), &[]);
+            self.overlay.put(Family::CausalContext, &dot.actor.to_be_bytes(), &[]);
             self.pending.new_actors.push(dot.actor);
             if self.shared.is_site() {
                 self.raise_site_actor(dot.actor);
@@ -226,16 +226,16 @@ impl Group<'_> {
         let mut stale: BTreeSet<Dot> = old.runs().map(|Run(first, _)| first).collect();
         for run in runs.runs() {
             stale.remove(&run.0);
-            put_run(&mut self.batch, run);
+            put_run(&mut self.overlay, run);
         }
         for first in stale {
-            self.batch.delete(Family::CausalContext, dot_bytes(first).as_flattened());
+            self.overlay.delete(Family::CausalContext, dot_bytes(first).as_flattened());
         }
         let totals = *self.totals();
         self.put_meta(meta::TOTALS, &totals);
     }
 
-    /// Returns the runs that this group changes, as they were and as they will be.
+    /// Returns the runs that this batch changes, as they were and as they will be.
     fn changed_runs(&self) -> (CausalContext, CausalContext) {
         let mut old = self.context.touching(&self.pending.seen);
         old.unite(&self.context.touching(&self.pending.forgotten));
@@ -247,7 +247,7 @@ impl Group<'_> {
 
 /// Checks that the context is readable, and keeps it for [`verify_record`].
 pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
-    check.context = Some(Knowledge::load_context(check.engine)?.context);
+    check.context = Some(CausalState::load_context(check.engine)?.context);
     Ok(())
 }
 
@@ -257,7 +257,7 @@ pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
     let Some(context) = &check.context else { return };
     // A site's context has only its unsent writes.
     let is_members = SiteNumber::of_node(stored.header.origin).is_none();
-    if is_members && !stored.marks.named && !context.contains(stored.header.dot) {
+    if is_members && !stored.flags.named && !context.contains(stored.header.dot) {
         let problem = "this local write is missing from the context";
         check.found(Family::CausalContext, key.as_bytes(), problem, REPAIR);
     }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::check::{Check, REPAIR};
 use super::codec::{self, DECODE_BYTES_MAX};
-use super::{Group, scan_while};
+use super::{WriteBatch, scan_while};
 use crate::engine::{Engine, Family};
 use crate::read::digest::{KeyBounds, RangeSums, Tree, read_leaves};
 use crate::{Maintenance, Shared, StorageError, WriteError, lock};
@@ -81,7 +81,7 @@ pub struct SavedDigest {
     cursor: Boundary,
 }
 
-/// A group's changes to [`SavedDigest`].
+/// A batch's changes to [`SavedDigest`].
 #[derive(Default)]
 pub struct SpanChanges {
     added: Spans,
@@ -198,8 +198,8 @@ fn decode(
     Some((span, leaves))
 }
 
-impl Group<'_> {
-    /// Saves the next missing spans as they were before this group.
+impl WriteBatch<'_> {
+    /// Saves the next missing spans as they were before this batch.
     pub fn save_spans(&mut self) {
         self.drop_unusable_spans();
         let tree = self.shared.tree();
@@ -230,7 +230,7 @@ impl Group<'_> {
             }
             let mut value = codec::encode(&stored);
             value.extend(checksum(&key, start, &value));
-            self.batch.put(Family::Digest, start, &value);
+            self.overlay.put(Family::Digest, start, &value);
             let end = leaves.peek().map(|(end, _)| Box::from(*end));
             let records = stored.iter().map(|(all, ..)| all.count).sum();
             added.insert(start.into(), Span { end, records });
@@ -238,7 +238,7 @@ impl Group<'_> {
         saved.cursor = leaves.next().map(|(start, _)| start.into()).unwrap_or_default();
     }
 
-    /// Deletes the spans around the changed records, including any that this group saved.
+    /// Deletes the spans around the changed records, including any that this batch saved.
     pub(super) fn finish_digest(&mut self) {
         if self.pending.records.is_empty() {
             return;
@@ -255,14 +255,14 @@ impl Group<'_> {
         changes.removed.dedup();
         for start in &changes.removed {
             changes.added.remove(start);
-            self.batch.delete(Family::Digest, start);
+            self.overlay.delete(Family::Digest, start);
         }
     }
 
     fn drop_unusable_spans(&mut self) {
         if !std::mem::replace(&mut self.pending.spans.drops_unusable, true) {
             for start in &lock(&self.shared.saved_digest).unusable {
-                self.batch.delete(Family::Digest, start);
+                self.overlay.delete(Family::Digest, start);
             }
         }
     }
@@ -292,8 +292,8 @@ impl Maintenance {
     }
 
     async fn save_digest(&self) -> Result<(), WriteError> {
-        let job = self.store.run(None, |group| {
-            group.save_spans();
+        let job = self.store.run(None, |batch| {
+            batch.save_spans();
             Ok(())
         });
         job.await
@@ -376,12 +376,12 @@ mod tests {
             let [removes, saves, is_live]: [bool; 3] = rng.random();
             lock(&store.shared.saved_digest).cursor = [rng.random_range(b'0'..b'3')].into();
             if removes {
-                let remove = store.run(None, move |group| {
-                    if let Some(stored) = group.current(&key)? {
-                        group.remove(&key, &stored);
+                let remove = store.run(None, move |batch| {
+                    if let Some(stored) = batch.current(&key)? {
+                        batch.remove(&key, &stored);
                     }
                     if saves {
-                        group.save_spans();
+                        batch.save_spans();
                     }
                     Ok(())
                 });

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::check::Check;
 use super::feed::Cause;
 use super::stored::Stored;
-use super::{Group, scan_while};
+use super::{WriteBatch, scan_while};
 use crate::engine::Family;
 use crate::{Causal, Maintenance, Shared, StorageError, WriteError};
 use kvs_core::model::{Content, Key, Timestamp};
@@ -53,13 +53,13 @@ impl Stored {
         if self.header.content == Content::Tombstone {
             return Some((Family::Tombstones, self.header.version.timestamp));
         }
-        let family = if self.marks.expired { Family::Expired } else { Family::Expiry };
+        let family = if self.flags.expired { Family::Expired } else { Family::Expiry };
         Some((family, self.header.expires_at?))
     }
 
     /// Whether the value has expired but the sweep has not marked it yet.
     pub(crate) fn is_due(&self, now: Timestamp) -> bool {
-        !self.marks.expired && self.header.expires_at.is_some_and(|at| at <= now)
+        !self.flags.expired && self.header.expires_at.is_some_and(|at| at <= now)
     }
 }
 
@@ -73,7 +73,7 @@ pub struct Due {
     tombstones: Timestamp,
     /// An upper bound for the expiry times of marked values, if known.
     marked_to: Option<Timestamp>,
-    /// Where [`Group::drop_outlived`] continues in the `expired` index.
+    /// Where [`WriteBatch::drop_outlived`] continues in the `expired` index.
     outlived: Timestamp,
 }
 
@@ -114,15 +114,15 @@ impl Maintenance {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub(crate) async fn sweep(&self) -> Result<Swept, WriteError> {
-        let job = self.store.run(Some("sweep"), |group| {
+        let job = self.store.run(Some("sweep"), |batch| {
             let mut swept = Swept::default();
-            group.advance_horizon();
+            batch.advance_horizon();
             // This must precede the marking, or values that expired by a fast clock would be revived.
-            if group.is_confirmed && !group.restamp_skewed()? {
+            if batch.is_confirmed && !batch.restamp_skewed()? {
                 return Ok(Swept { more: true, ..swept });
             }
-            group.mark_expired(&mut swept)?;
-            group.drop_dead(&mut swept)?;
+            batch.mark_expired(&mut swept)?;
+            batch.drop_dead(&mut swept)?;
             Ok(swept)
         });
         job.await
@@ -136,7 +136,7 @@ impl Maintenance {
             while let Some(from) = next {
                 let step = self
                     .store
-                    .run(Some("sweep"), move |group| Ok(group.drop_histories(family, &from)?));
+                    .run(Some("sweep"), move |batch| Ok(batch.drop_histories(family, &from)?));
                 let (keys, rest) = step.await?;
                 dropped += keys;
                 next = rest;
@@ -156,7 +156,7 @@ impl Maintenance {
                         let wait = self
                             .store
                             .shared
-                            .bookkeeping()
+                            .cached_meta()
                             .due
                             .expiry
                             .since(self.store.shared.now());
@@ -184,18 +184,18 @@ impl Shared {
     /// Whether any expiry marks may be out of date.
     pub fn is_due(&self) -> bool {
         let now = self.now();
-        let next_expiry = self.bookkeeping().due.expiry;
+        let next_expiry = self.cached_meta().due.expiry;
         next_expiry <= now || self.may_revive(now)
     }
 
     /// Whether a value that is marked as expired may be live at `now`.
     pub fn may_revive(&self, now: Timestamp) -> bool {
-        self.bookkeeping().due.marked_to.is_none_or(|to| to > now)
+        self.cached_meta().due.marked_to.is_none_or(|to| to > now)
     }
 
     /// Counts expired values that are not marked yet, up to [`DUE_COUNTED_MAX`].
     pub fn count_due(&self) -> Result<u64, StorageError> {
-        let from = self.bookkeeping().due.expiry;
+        let from = self.cached_meta().due.expiry;
         let due = self.read_index(Family::Expiry, from, self.now(), DUE_COUNTED_MAX)?;
         Ok(due.iter().filter(|(_, key, _)| !key.is_internal()).count() as u64)
     }
@@ -222,13 +222,13 @@ impl Shared {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     pub(super) fn update_indexes(&mut self, key: &Key, old: Option<&Stored>, new: Option<&Stored>) {
         if let Some((family, at)) = old.and_then(Stored::index) {
-            self.batch.delete(family, &expiry_key(at, key));
+            self.overlay.delete(family, &expiry_key(at, key));
         }
         if let Some((family, at)) = new.and_then(Stored::index) {
-            self.batch.put(family, &expiry_key(at, key), &[]);
+            self.overlay.put(family, &expiry_key(at, key), &[]);
         }
     }
 
@@ -249,7 +249,7 @@ impl Group<'_> {
     }
 
     fn due(&mut self) -> &mut Due {
-        &mut self.pending.bookkeeping.due
+        &mut self.pending.cached_meta.due
     }
 
     /// Sets and clears expiry marks to match the clock.
@@ -269,12 +269,12 @@ impl Group<'_> {
             let Some(mut stored) = self.listed(entry)?.map(Arc::unwrap_or_clone) else { continue };
             if *family == Family::Expiry {
                 self.announce_expiry(key, &stored);
-                stored.marks.ends_early = false;
+                stored.flags.ends_early = false;
                 swept.expired += 1;
             } else {
                 self.announce(key, &stored.header, Cause::Revival);
             }
-            stored.marks.expired = *family == Family::Expiry;
+            stored.flags.expired = *family == Family::Expiry;
             self.set_record(key, Some(stored));
         }
         self.due().expiry = next.unwrap_or(soon);
@@ -375,7 +375,7 @@ impl Group<'_> {
             self.shared.disk().has_garbage = true;
         }
         // `remove` reads revisions that may have large values, and an error there would fail the
-        // whole group. One bad disk block must not stop values from ever being marked.
+        // whole batch. One bad disk block must not stop values from ever being marked.
         if stored.revisions.large > 0 {
             self.find_version(key, stored, |_| false)?;
         }
@@ -418,7 +418,7 @@ impl Group<'_> {
     ) -> Result<Option<Arc<Stored>>, StorageError> {
         match self.current(key) {
             Ok(Some(stored)) if stored.index() == Some((*family, *at)) => return Ok(Some(stored)),
-            Ok(_) => self.batch.delete(*family, &expiry_key(*at, key)),
+            Ok(_) => self.overlay.delete(*family, &expiry_key(*at, key)),
             // One damaged record must not block the sweep.
             Err(error) if error.is_damage() => {
                 tracing::error!(%error, "cannot sweep a record; run `kvs verify`");
@@ -479,7 +479,7 @@ mod tests {
             plant(&engine, family, &expiry_key(at.next(), &key(name)), Some(b""), &expected);
         }
         let mut marked = stored(&engine, "expires");
-        marked.marks.expired = true;
+        marked.flags.expired = true;
         let expected = [
             ("expiry", "expires"),
             ("expired", "expires"),

@@ -15,7 +15,7 @@ use super::codec::{FORMAT, Reader, put_number, put_slice};
 use super::commits::commit_meta;
 use super::log::{self, Log};
 use super::stored::Stored;
-use super::{Group, Pending, header, meta};
+use super::{Pending, WriteBatch, header, meta};
 use crate::engine::{Engine, Family};
 use crate::{Shared, StorageError};
 use kvs_core::model::{Content, Dot, Header, Key};
@@ -255,7 +255,7 @@ impl Window {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// Adds a change to the feed.
     pub fn announce(&mut self, key: &Key, header: &Header, cause: Cause) {
         self.pending.feed.push(self.next_change(key, header, cause));
@@ -266,7 +266,7 @@ impl Group<'_> {
         FeedEntry::new(position, key.clone(), header.clone(), cause)
     }
 
-    /// Writes the group's changes and drops older blocks that exceed the size limit.
+    /// Writes the batch's changes and drops older blocks that exceed the size limit.
     pub(super) fn finish_feed(&mut self) {
         let Pending { feed, feed_blocks, feed_log: log, .. } = &mut self.pending;
         // The newest block always stays, because the next position is recovered from it.
@@ -276,7 +276,7 @@ impl Group<'_> {
         for entries in feed.chunks(BLOCK_ENTRIES_MAX) {
             let block = encode(entries);
             feed_blocks.push(FeedBlock { first: log.next, size: block.len() as u64 });
-            log.append(&mut self.batch, Family::Feed, entries.len() as u64, &block);
+            log.append(&mut self.overlay, Family::Feed, entries.len() as u64, &block);
         }
         let window = self.shared.feed.window();
         let successors = window.blocks.iter().chain(&*feed_blocks).skip(1);
@@ -284,7 +284,7 @@ impl Group<'_> {
             if log.bytes <= self.shared.settings.feed_bytes_max {
                 break;
             }
-            log.pop(&mut self.batch, Family::Feed, next.first - block.first, block.size);
+            log.pop(&mut self.overlay, Family::Feed, next.first - block.first, block.size);
         }
     }
 }
@@ -356,7 +356,7 @@ fn verify_last_change(check: &mut Check<'_>, entry: &FeedEntry) -> Result<(), St
         Some(Ok(stored)) if stored.header != *header || *cause == Cause::LetGo => {
             "does not match the record"
         }
-        Some(Ok(stored)) if stored.marks.expired != (*cause == Cause::Expiry) => {
+        Some(Ok(stored)) if stored.flags.expired != (*cause == Cause::Expiry) => {
             "does not match the record's expiry mark"
         }
         // The records pass reports records that cannot be decoded.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::Group;
+use super::WriteBatch;
 use super::check::{Check, HARMLESS};
 use super::stored::{Revisions, Stored};
 use crate::engine::{Engine, Family};
@@ -27,7 +27,7 @@ fn revision_key(key: &Key, ring: Revisions, number: u64) -> Vec<u8> {
     [key.as_bytes(), &[0, slot(ring, number)]].concat()
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// Adds `old`, encoded as `raw`, to the history and trims the history to its configured depth.
     /// Returns the new value for [`Stored::revisions`].
     pub(super) fn push_revision(&mut self, key: &Key, old: &Stored, raw: Bytes) -> Revisions {
@@ -40,7 +40,7 @@ impl Group<'_> {
         if ring.count == depth {
             self.forget_oldest(key, &mut ring);
         }
-        self.batch.set(Family::History, revision_key(key, ring, ring.next), Some(raw));
+        self.overlay.set(Family::History, revision_key(key, ring, ring.next), Some(raw));
         ring.next += 1;
         ring.count += 1;
         if old.inline().is_none() {
@@ -58,7 +58,7 @@ impl Group<'_> {
     pub fn drop_revisions(&mut self, key: &Key, ring: &mut Revisions, last: u64) {
         for number in ring.numbers().take_while(|number| *number <= last) {
             self.forget_oldest(key, ring);
-            self.batch.delete(Family::History, &revision_key(key, *ring, number));
+            self.overlay.delete(Family::History, &revision_key(key, *ring, number));
         }
     }
 
@@ -74,13 +74,13 @@ impl Group<'_> {
             if ring.count > slots {
                 self.forget_oldest(key, &mut ring);
             } else {
-                kept.push((number, self.batch.get_or_fail(Family::History, &at)));
+                kept.push((number, self.overlay.get_or_fail(Family::History, &at)));
             }
-            self.batch.delete(Family::History, &at);
+            self.overlay.delete(Family::History, &at);
         }
         ring.slots = slots;
         for (number, raw) in kept {
-            self.batch.set(Family::History, revision_key(key, ring, number), raw);
+            self.overlay.set(Family::History, revision_key(key, ring, number), raw);
         }
         ring
     }
@@ -91,7 +91,7 @@ impl Group<'_> {
         let number = ring.numbers().start;
         if ring.large > 0
             && let Some(raw) =
-                self.batch.get_or_fail(Family::History, &revision_key(key, *ring, number))
+                self.overlay.get_or_fail(Family::History, &revision_key(key, *ring, number))
         {
             match Stored::decode_for(key.as_bytes(), &raw) {
                 Ok(stored) => self.drop_value(key, &stored),
@@ -116,7 +116,7 @@ impl Group<'_> {
         }
         for number in current.revisions.numbers().rev() {
             if let Some(raw) =
-                self.batch.get(Family::History, &revision_key(key, current.revisions, number))?
+                self.overlay.get(Family::History, &revision_key(key, current.revisions, number))?
                 && let Ok(stored) = Stored::decode_for(key.as_bytes(), &raw)
                 && matches(&stored)
             {
@@ -207,7 +207,7 @@ impl Shared {
             body: if with_value { self.value(key, stored)? } else { None },
             touched: stored.touched.map_or(0, |touched| touched.times),
             outcome: match (stored.header.expires_at, successor) {
-                _ if stored.marks.superseded => Outcome::Superseded,
+                _ if stored.flags.superseded => Outcome::Superseded,
                 (Some(at), _) if at <= ended => Outcome::Expired,
                 (_, Some(_)) => Outcome::Replaced,
                 (_, None) => Outcome::Current,

@@ -10,8 +10,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::batch::Batch;
 use super::check::Check;
+use super::overlay::Overlay;
 use super::scan_while;
 use crate::StorageError;
 use crate::engine::{Engine, Family};
@@ -55,24 +55,24 @@ impl Log {
     }
 
     /// Appends an entry that contains `items` items.
-    pub fn append(&mut self, batch: &mut Batch<'_>, family: Family, items: u64, value: &[u8]) {
-        self.attach(batch, family, &entry_key(self.next), value);
+    pub fn append(&mut self, overlay: &mut Overlay<'_>, family: Family, items: u64, value: &[u8]) {
+        self.attach(overlay, family, &entry_key(self.next), value);
         self.next += items;
     }
 
     /// Removes the oldest entry, which contains `items` items in a value of `size` bytes.
-    pub fn pop(&mut self, batch: &mut Batch<'_>, family: Family, items: u64, size: u64) {
-        self.detach(batch, family, &entry_key(self.first), size);
+    pub fn pop(&mut self, overlay: &mut Overlay<'_>, family: Family, items: u64, size: u64) {
+        self.detach(overlay, family, &entry_key(self.first), size);
         self.first += items;
     }
 
-    pub fn attach(&mut self, batch: &mut Batch<'_>, family: Family, key: &[u8], value: &[u8]) {
-        batch.put(family, key, value);
+    pub fn attach(&mut self, overlay: &mut Overlay<'_>, family: Family, key: &[u8], value: &[u8]) {
+        overlay.put(family, key, value);
         self.bytes += (key.len() + value.len()) as u64;
     }
 
-    pub fn detach(&mut self, batch: &mut Batch<'_>, family: Family, key: &[u8], size: u64) {
-        batch.delete(family, key);
+    pub fn detach(&mut self, overlay: &mut Overlay<'_>, family: Family, key: &[u8], size: u64) {
+        overlay.delete(family, key);
         self.bytes = self.bytes.saturating_sub(size.saturating_add(key.len() as u64));
     }
 }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::Group;
+use super::WriteBatch;
 use super::check::{Check, REPAIR};
 pub use super::codec::encode;
 use super::codec::{self, DECODE_BYTES_MAX};
@@ -105,13 +105,16 @@ pub fn get<T: DeserializeOwned>(
     engine.get(Family::Meta, name.as_bytes())?.map(|bytes| decode(name, &bytes)).transpose()
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     pub fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, StorageError> {
-        self.batch.get(Family::Meta, name.as_bytes())?.map(|bytes| decode(name, &bytes)).transpose()
+        self.overlay
+            .get(Family::Meta, name.as_bytes())?
+            .map(|bytes| decode(name, &bytes))
+            .transpose()
     }
 
     pub fn put_meta(&mut self, name: &str, value: &impl Serialize) {
-        self.batch.put(Family::Meta, name.as_bytes(), &encode(value));
+        self.overlay.put(Family::Meta, name.as_bytes(), &encode(value));
     }
 }
 
@@ -121,8 +124,8 @@ impl Store {
         name: &'static str,
         value: Vec<u8>,
     ) -> Result<(), WriteError> {
-        self.run(None, move |group| {
-            group.batch.put(Family::Meta, name.as_bytes(), &value);
+        self.run(None, move |batch| {
+            batch.overlay.put(Family::Meta, name.as_bytes(), &value);
             Ok(())
         })
         .await
@@ -135,17 +138,17 @@ impl Store {
     /// Fails on shutdown or a storage error.
     pub async fn put_members(&self, members: &[KnownMember]) -> Result<(), WriteError> {
         let new = members.to_vec();
-        let job = self.run(None, move |group| {
-            let old: Vec<KnownMember> = group.meta(MEMBERS).unwrap_or_default().unwrap_or_default();
-            let is_other = |it: &KnownMember| it.member.id != group.shared.identity.node;
+        let job = self.run(None, move |batch| {
+            let old: Vec<KnownMember> = batch.meta(MEMBERS).unwrap_or_default().unwrap_or_default();
+            let is_other = |it: &KnownMember| it.member.id != batch.shared.identity.node;
             let others: Vec<_> = old.into_iter().filter(is_other).collect();
             // A member that has only fallen silent may be running on the other side of a cut.
             let have_left = others.iter().all(|it| it.state == MemberState::Stopped);
             if !others.is_empty() && have_left && !new.iter().any(is_other) {
-                group.totals().horizon.has_had_peer = false;
-                group.pending.stores_totals = true;
+                batch.totals().horizon.has_had_peer = false;
+                batch.pending.stores_totals = true;
             }
-            group.put_meta(MEMBERS, &new);
+            batch.put_meta(MEMBERS, &new);
             Ok(())
         });
         job.await

@@ -15,10 +15,9 @@
 //! | [`votes`] | the roster of voters, and this node's votes |
 //! | [`meta`] | single values, including the node's [`identity`] |
 //!
-//! Requests, reports and the feed are all built on [`log`]. Every write goes through a [`Group`],
-//! to which each family adds its own methods.
+//! Requests, reports and the feed are all built on [`log`]. Every write goes through a
+//! [`WriteBatch`], to which each family adds its own methods.
 
-pub mod batch;
 pub mod check;
 mod codec;
 pub mod commits;
@@ -31,6 +30,7 @@ pub mod history;
 pub mod identity;
 pub mod log;
 pub mod meta;
+pub mod overlay;
 pub mod records;
 pub mod reports;
 pub mod requests;
@@ -46,8 +46,7 @@ use super::audit::{AuditedWrite, Author};
 use super::engine::{Engine, Family};
 use super::read::digest::Summand;
 use super::{Causal, Shared, StorageError, lock};
-use batch::Batch;
-use commits::Marker;
+use commits::CommitMarker;
 use context::Stamps;
 use expiry::Due;
 use feed::{FeedBlock, FeedEntry};
@@ -57,18 +56,19 @@ use kvs_core::proto::merkle::Delta;
 use kvs_core::proto::quorum::{Register, Vote};
 use log::Log;
 use meta::NodeMode;
+use overlay::Overlay;
 use records::RecordSlot;
 
 /// A sequence of jobs that commit atomically. Each job sees the changes of earlier ones.
 ///
 /// A job reads and decides first, which can fail, and writes afterwards. Methods that write return
-/// no errors: if storage fails during one, the whole group fails at its commit. A rejected job
+/// no errors: if storage fails during one, the whole batch fails at its commit. A rejected job
 /// therefore changes nothing, and a half-finished write never reaches the disk.
-pub struct Group<'a> {
+pub struct WriteBatch<'a> {
     pub shared: &'a Shared,
-    pub batch: Batch<'a>,
+    pub overlay: Overlay<'a>,
     pub pending: Pending,
-    /// What the clock showed when the group started.
+    /// What the clock showed when the batch started.
     pub clock: Timestamp,
     /// The time by which expiry is judged. It equals `clock` unless that is implausible.
     pub now: Timestamp,
@@ -83,16 +83,16 @@ pub struct Group<'a> {
     audited: Vec<AuditedWrite>,
 }
 
-/// A group's changes to in-memory state. The writer publishes them after the commit.
+/// A batch's changes to in-memory state. The writer publishes them after the commit.
 #[derive(Default)]
 pub struct Pending {
-    /// Every record the group has read. The commit keeps only those it changed.
+    /// Every record the batch has read. The commit keeps only those it changed.
     pub records: BTreeMap<Key, RecordSlot>,
     /// Keeps the changed records out of the cache.
     pub skips_cache: bool,
-    pub bookkeeping: Bookkeeping,
+    pub cached_meta: CachedMeta,
     pub stamps: Stamps,
-    /// Set if the group has changed it.
+    /// Set if the batch has changed it.
     pub standing: Option<votes::Standing>,
     /// The votes that it has changed or dropped.
     pub votes: BTreeMap<Register, Option<Vote>>,
@@ -117,10 +117,10 @@ pub struct Pending {
     pub let_go: u64,
 }
 
-/// Small values that are cached in memory. Each group works on a copy.
+/// Small values that are cached in memory. Each batch works on a copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bookkeeping {
-    pub marker: Marker,
+pub struct CachedMeta {
+    pub marker: CommitMarker,
     pub requests: Log,
     pub reports: Log,
     /// No earlier report is of the kind `let_go`. Not stored.
@@ -130,10 +130,10 @@ pub struct Bookkeeping {
     pub due: Due,
 }
 
-impl Bookkeeping {
+impl CachedMeta {
     pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         Ok(Self {
-            marker: Marker::load(engine)?,
+            marker: CommitMarker::load(engine)?,
             requests: meta::get(engine, meta::REQUESTS)?.unwrap_or_default(),
             reports: meta::get(engine, meta::REPORTS)?.unwrap_or_default(),
             let_go_from: 0,
@@ -144,12 +144,12 @@ impl Bookkeeping {
 }
 
 impl Shared {
-    pub fn bookkeeping(&self) -> Bookkeeping {
-        *lock(&self.bookkeeping)
+    pub fn cached_meta(&self) -> CachedMeta {
+        *lock(&self.cached_meta)
     }
 
-    pub fn publish_bookkeeping(&self, new: &Bookkeeping) {
-        let old = std::mem::replace(&mut *lock(&self.bookkeeping), *new);
+    pub fn publish_cached_meta(&self, new: &CachedMeta) {
+        let old = std::mem::replace(&mut *lock(&self.cached_meta), *new);
         if new.due.expiry < old.due.expiry {
             self.due_earlier.notify_one();
         }
@@ -164,19 +164,19 @@ pub enum CommitError {
     Nothing(StorageError),
     /// The outcome is unknown until storage is reopened.
     Unknown(StorageError),
-    /// The process ran out of file descriptors. Reopening storage frees some; the group was written
+    /// The process ran out of file descriptors. Reopening storage frees some; the batch was written
     /// if the feed then contains position `at`.
     NoDescriptor { error: StorageError, at: u64 },
 }
 
-impl<'a> Group<'a> {
+impl<'a> WriteBatch<'a> {
     pub fn new(shared: &'a Shared) -> Self {
         let clock = shared.clock.now();
         let uptime = shared.clocks.uptime();
-        let bookkeeping = shared.bookkeeping();
+        let cached_meta = shared.cached_meta();
         let feed_log = shared.feed.window().log;
-        let knowledge = shared.knowledge();
-        let mut stamps = knowledge.stamps;
+        let causal_state = shared.causal_state();
+        let mut stamps = causal_state.stamps;
         let now = if shared.clocks.rules.is_plausible(clock) {
             stamps.totals.clock = stamps.totals.clock.max(clock);
             let jump = shared.clocks.jump(clock, stamps.totals.horizon.time);
@@ -187,13 +187,13 @@ impl<'a> Group<'a> {
         };
         Self {
             shared,
-            batch: Batch::new(shared.engine.as_ref()),
-            pending: Pending { bookkeeping, stamps, feed_log, ..Pending::default() },
+            overlay: Overlay::new(shared.engine.as_ref()),
+            pending: Pending { cached_meta, stamps, feed_log, ..Pending::default() },
             clock,
             now,
             uptime,
             is_confirmed: stamps.peer_clock.is_some_and(|peer| shared.clocks.confirms(peer, clock)),
-            context: knowledge.context.clone(),
+            context: causal_state.context.clone(),
             author: None,
             audited: Vec::new(),
         }
@@ -216,15 +216,15 @@ impl<'a> Group<'a> {
     }
 
     pub fn has_changes(&self) -> bool {
-        self.batch.has_changes() || self.pending.stores_context()
+        self.overlay.has_changes() || self.pending.stores_context()
     }
 
-    /// Makes the group's changes durable.
+    /// Makes the batch's changes durable.
     pub fn commit(mut self) -> Result<Pending, CommitError> {
         // This writes records, so it comes before everything that is derived from them.
         self.finish_shared_reports();
-        let old = self.shared.bookkeeping();
-        let new = self.pending.bookkeeping;
+        let old = self.shared.cached_meta();
+        let new = self.pending.cached_meta;
         if new.requests != old.requests {
             self.put_meta(meta::REQUESTS, &new.requests);
         }
@@ -235,19 +235,19 @@ impl<'a> Group<'a> {
         self.finish_digest();
         self.finish_context();
         self.finish_feed();
-        if let Some(error) = self.batch.failure {
+        if let Some(error) = self.overlay.failure {
             return Err(CommitError::Nothing(error));
         }
         // Before the commit, or a kill in between would leave a stored write without its line.
         if let Some(log) = &self.shared.audit {
             log.append(&self.audited);
         }
-        if self.batch.has_changes() {
+        if self.overlay.has_changes() {
             self.finish_commit();
             // Readers can see the changes before the engine returns, so warn them first.
             self.shared.commits_begun.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
             self.shared.recent.begin_change(self.pending.records.keys());
-            self.batch.commit().map_err(|error| match (&error, self.pending.feed.first()) {
+            self.overlay.commit().map_err(|error| match (&error, self.pending.feed.first()) {
                 (StorageError::NoDescriptor(_), Some(first)) => {
                     CommitError::NoDescriptor { error, at: first.position }
                 }

@@ -14,11 +14,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::check::{Check, HARMLESS, REPAIR};
-use super::commits::Marker;
+use super::commits::CommitMarker;
 use super::context::{self, Totals};
 use super::feed::Cause;
-use super::stored::{Body, Marks, Stored, Touched, ValueName, matches_content, value_name};
-use super::{Group, expiry, history, scan_while};
+use super::stored::{Body, LocalFlags, Stored, Touched, ValueName, matches_content, value_name};
+use super::{WriteBatch, expiry, history, scan_while};
 use crate::engine::{Engine, Family};
 use crate::{StorageError, checked_key, missing_value};
 use kvs_core::model::{Content, Header, Key};
@@ -30,7 +30,7 @@ pub fn blob_key(key: &Key, name: &ValueName) -> Vec<u8> {
     [key.as_bytes(), &[0], name].concat()
 }
 
-/// A key's record at the start of a group and now.
+/// A key's record at the start of a batch and now.
 pub struct RecordSlot {
     pub before: Option<Arc<Stored>>,
     pub now: Option<Arc<Stored>>,
@@ -44,7 +44,7 @@ pub struct RecordSlot {
 pub struct Draft {
     pub header: Header,
     pub value: NewValue,
-    pub marks: Marks,
+    pub flags: LocalFlags,
 }
 
 pub enum NewValue {
@@ -56,7 +56,7 @@ pub enum NewValue {
     Restamped,
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// Returns the record of `key`, live or dead. A key must be read before it is written.
     pub fn current(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, StorageError> {
         if let Some(slot) = self.pending.records.get(key) {
@@ -66,7 +66,7 @@ impl Group<'_> {
             Some(raw) => Some(raw),
             None => self.shared.engine.get(Family::Records, key.as_bytes())?,
         };
-        self.batch.bytes += raw.as_ref().map_or(0, Bytes::len);
+        self.overlay.bytes += raw.as_ref().map_or(0, Bytes::len);
         let now = match &raw {
             Some(raw) => Some(Arc::new(Stored::decode_for(key.as_bytes(), raw)?)),
             None => None,
@@ -88,7 +88,7 @@ impl Group<'_> {
         let slot = self.slot(key);
         if !slot.is_written && !std::mem::replace(&mut slot.is_expected, true) {
             let expected = (Family::Records, key.as_bytes().to_vec(), slot.raw.clone());
-            self.batch.changes.expected.push(expected);
+            self.overlay.changes.expected.push(expected);
         }
     }
 
@@ -100,8 +100,8 @@ impl Group<'_> {
         match &stored.body {
             Body::Inline(value) => Ok(value.clone()),
             Body::Apart(name) => {
-                let value = self.batch.get(Family::Values, &blob_key(key, name))?;
-                self.batch.bytes += value.as_ref().map_or(0, Bytes::len);
+                let value = self.overlay.get(Family::Values, &blob_key(key, name))?;
+                self.overlay.bytes += value.as_ref().map_or(0, Bytes::len);
                 value.ok_or_else(|| missing_value(key))
             }
         }
@@ -111,7 +111,7 @@ impl Group<'_> {
     pub fn put_local(&mut self, key: &Key, draft: Draft, kind: &'static str) {
         self.audit(kind, key, draft.header.version);
         self.use_dot(draft.header.dot);
-        if let Some(uptime) = draft.marks.written_after {
+        if let Some(uptime) = draft.flags.written_after {
             let fastest = &mut self.pending.stamps.fastest_start;
             *fastest = draft.header.version.timestamp.minus(uptime).max(*fastest);
         }
@@ -119,7 +119,7 @@ impl Group<'_> {
     }
 
     /// Replaces the record of `key` and announces the change.
-    pub fn put(&mut self, key: &Key, Draft { header, value, marks }: Draft, cause: Cause) {
+    pub fn put(&mut self, key: &Key, Draft { header, value, flags }: Draft, cause: Cause) {
         let old = self.slot(key).now.clone();
         if let Some(old) = &old {
             self.announce_missed_expiry(key, old);
@@ -137,7 +137,7 @@ impl Group<'_> {
         let pushed = at_hand
             .filter(|_| {
                 cause == Cause::Client
-                    && !marks.unconfirmed
+                    && !flags.unconfirmed
                     && self.shared.settings.is_small(&header)
             })
             .map(Bytes::copy_from_slice);
@@ -168,12 +168,12 @@ impl Group<'_> {
         change.replaced = replaced.map(|old| old.header.dot);
         // To push an unconfirmed write, replication has to read it from the store, which checks it
         // against the high-water mark.
-        if !marks.unconfirmed {
+        if !flags.unconfirmed {
             change.is_touch = is_touch;
             change.body = pushed;
         }
         self.pending.feed.push(change);
-        self.set_record(key, Some(Stored { header, marks, revisions, touched, body }));
+        self.set_record(key, Some(Stored { header, flags, revisions, touched, body }));
     }
 
     /// Removes the current record with its value and history, leaving no tombstone.
@@ -186,19 +186,19 @@ impl Group<'_> {
 
     /// Marks a record that is about to be replaced, so that the history shows it as superseded.
     pub(super) fn mark_superseded(&mut self, key: &Key, current: &Stored) {
-        let marks = Marks { superseded: true, ..current.marks };
-        self.slot(key).raw = Some(Stored { marks, ..current.clone() }.encode());
+        let flags = LocalFlags { superseded: true, ..current.flags };
+        self.slot(key).raw = Some(Stored { flags, ..current.clone() }.encode());
     }
 
     /// Writes or deletes the entry itself, and updates everything derived from it.
     pub(super) fn set_record(&mut self, key: &Key, mut new: Option<Stored>) {
         let old = self.slot(key).now.take();
         if let Err(error) = self.charge(key, old.as_deref(), new.as_mut()) {
-            self.batch.fail(error);
+            self.overlay.fail(error);
         }
         let raw = new.as_ref().map(Stored::encode);
         let new = new.map(Arc::new);
-        self.batch.set(Family::Records, key.as_bytes().to_vec(), raw.clone());
+        self.overlay.set(Family::Records, key.as_bytes().to_vec(), raw.clone());
         let slot = self.slot(key);
         slot.raw = raw;
         slot.is_written = true;
@@ -225,17 +225,17 @@ impl Group<'_> {
         // A machine resumed from a snapshot can receive a record twice, and the first copy may
         // still be in the history.
         if self.slot(key).now.is_some()
-            && self.batch.get_or_fail(Family::Values, &blob_key(key, &name)).is_some()
+            && self.overlay.get_or_fail(Family::Values, &blob_key(key, &name)).is_some()
         {
             name = self.shared.clock.random();
         }
-        self.batch.set(Family::Values, blob_key(key, &name), Some(value));
+        self.overlay.set(Family::Values, blob_key(key, &name), Some(value));
         Body::Apart(name)
     }
 
     pub(super) fn drop_value(&mut self, key: &Key, stored: &Stored) {
         if let Body::Apart(name) = &stored.body {
-            self.batch.delete(Family::Values, &blob_key(key, name));
+            self.overlay.delete(Family::Values, &blob_key(key, name));
         }
     }
 
@@ -244,17 +244,17 @@ impl Group<'_> {
         for slot in self.pending.records.values() {
             let Some(stored) = &slot.now else { continue };
             let is_same = |old: &Stored| {
-                let marks = Marks { charge: old.marks.charge, ..stored.marks };
-                (&old.header, old.marks) == (&stored.header, marks)
+                let flags = LocalFlags { charge: old.flags.charge, ..stored.flags };
+                (&old.header, old.flags) == (&stored.header, flags)
             };
             assert!(
                 !self.pending.feed.is_empty() || slot.before.as_deref().is_some_and(is_same),
                 "a record changed without a feed entry"
             );
-            // This comes last because a sweep in the same group cannot see new index entries and
+            // This comes last because a sweep in the same batch cannot see new index entries and
             // may have moved past them.
             if let Some((family, at)) = stored.index() {
-                self.pending.bookkeeping.due.add(family, at);
+                self.pending.cached_meta.due.add(family, at);
             }
         }
     }
@@ -325,7 +325,7 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     }
     context::verify_totals(check, totals);
     let key = check.merkle_key.as_ref();
-    if let Err(error) = Marker::load(check.engine).and_then(|marker| marker.check(key, sum)) {
+    if let Err(error) = CommitMarker::load(check.engine).and_then(|marker| marker.check(key, sum)) {
         check.found(Family::Records, b"", &error.to_string(), REPAIR);
     }
     Ok(())

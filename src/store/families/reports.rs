@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::batch::Batch;
 use super::check::{Check, HARMLESS};
 use super::codec::{self, DECODE_BYTES_MAX};
 use super::feed::{Cause, FeedPosition};
 use super::log::{self, KEY_BYTES, Log};
+use super::overlay::Overlay;
 use super::stored::{Stored, matches_content};
-use super::{Bookkeeping, Group, meta, scan_while};
+use super::{CachedMeta, WriteBatch, meta, scan_while};
 use crate::LostWrite;
 use crate::engine::{Engine, Family, or_damage};
 use crate::{
@@ -74,7 +74,7 @@ fn disk_bytes(entry_size: u64, value_size: Option<u64>) -> u64 {
     KEY_BYTES + entry_size + value_size.map_or(0, |size| KEY_BYTES + size)
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// Reports the current record of `key` as lost. The caller must then replace or remove it.
     pub fn report(&mut self, key: &Key, lost: &Stored, winner: Option<&Header>, causal: Causal) {
         if key.is_internal() {
@@ -87,13 +87,13 @@ impl Group<'_> {
                 tracing::error!(%error, "reporting a superseded write without its value");
                 Bytes::new()
             }
-            Err(error) => return self.batch.fail(error),
+            Err(error) => return self.overlay.fail(error),
         };
         let report = StoredReport {
             key: key.clone(),
             at: self.now,
             causal,
-            in_txn: lost.marks.in_txn,
+            in_txn: lost.flags.in_txn,
             lost: lost.header.clone(),
             winner: winner.cloned(),
             has_value: !value.is_empty(),
@@ -102,11 +102,11 @@ impl Group<'_> {
         if !self.make_room(disk_bytes(raw.len() as u64, report.value_size()), causal) {
             return;
         }
-        let log = &mut self.pending.bookkeeping.reports;
+        let log = &mut self.pending.cached_meta.reports;
         let number = log.next;
-        log.append(&mut self.batch, FAMILY, 1, &raw);
+        log.append(&mut self.overlay, FAMILY, 1, &raw);
         if report.has_value {
-            log.attach(&mut self.batch, FAMILY, &value_key(number), &value);
+            log.attach(&mut self.overlay, FAMILY, &value_key(number), &value);
         }
         let StoredReport { at, in_txn, lost: header, winner, .. } = report;
         let record = Record { header, body: value };
@@ -120,7 +120,7 @@ impl Group<'_> {
     /// Removes a report about the write `uuid`, and its value. Returns `false` if it is already gone.
     pub fn dismiss(&mut self, number: u64, uuid: Uuid) -> Result<bool, StorageError> {
         let at = log::entry_key(number);
-        let Some(raw) = self.batch.get(FAMILY, &at)?.filter(|raw| !raw.is_empty()) else {
+        let Some(raw) = self.overlay.get(FAMILY, &at)?.filter(|raw| !raw.is_empty()) else {
             return Ok(false);
         };
         let report = StoredReport::decode(&raw)?;
@@ -128,12 +128,12 @@ impl Group<'_> {
             return Ok(false);
         }
         self.share_report(number, uuid, None);
-        let log = &mut self.pending.bookkeeping.reports;
+        let log = &mut self.pending.cached_meta.reports;
         if let Some(size) = report.value_size() {
-            log.detach(&mut self.batch, FAMILY, &value_key(number), size);
+            log.detach(&mut self.overlay, FAMILY, &value_key(number), size);
         }
-        log.detach(&mut self.batch, FAMILY, &at, raw.len() as u64);
-        log.attach(&mut self.batch, FAMILY, &at, &[]);
+        log.detach(&mut self.overlay, FAMILY, &at, raw.len() as u64);
+        log.attach(&mut self.overlay, FAMILY, &at, &[]);
         self.audit("dismiss", &report.key, report.lost.version);
         Ok(true)
     }
@@ -142,12 +142,12 @@ impl Group<'_> {
     /// and a `new` one never displaces the report of a lost write: `false` is returned instead.
     fn make_room(&mut self, needed: u64, new: Causal) -> bool {
         for _ in 0..log::POPPED_MAX {
-            let log = self.pending.bookkeeping.reports;
+            let log = self.pending.cached_meta.reports;
             if log.len() == 0 || log.bytes + needed <= self.shared.settings.superseded_bytes_max {
                 break;
             }
             let number = self.oldest_let_go().unwrap_or(log.first);
-            let raw = self.batch.get_or_fail(FAMILY, &log::entry_key(number)).unwrap_or_default();
+            let raw = self.overlay.get_or_fail(FAMILY, &log::entry_key(number)).unwrap_or_default();
             let value_size = match StoredReport::of_entry(&raw).transpose() {
                 Some(Ok(old)) if new == Causal::LetGo && old.causal != new => return false,
                 Some(Ok(old)) => {
@@ -162,42 +162,42 @@ impl Group<'_> {
                 None => None,
             };
             let first = if number == log.first { self.report_from(number + 1) } else { log.first };
-            let log = &mut self.pending.bookkeeping.reports;
+            let log = &mut self.pending.cached_meta.reports;
             if let Some(value_size) = value_size {
-                log.detach(&mut self.batch, FAMILY, &value_key(number), value_size);
+                log.detach(&mut self.overlay, FAMILY, &value_key(number), value_size);
             }
-            log.detach(&mut self.batch, FAMILY, &log::entry_key(number), raw.len() as u64);
+            log.detach(&mut self.overlay, FAMILY, &log::entry_key(number), raw.len() as u64);
             log.first = first;
         }
         true
     }
 
     fn oldest_let_go(&mut self) -> Option<u64> {
-        let Bookkeeping { reports: log, let_go_from, .. } = self.pending.bookkeeping;
+        let CachedMeta { reports: log, let_go_from, .. } = self.pending.cached_meta;
         let mut number = self.report_from(let_go_from.max(log.first));
         while number < log.next {
-            let raw = self.batch.get_or_fail(FAMILY, &log::entry_key(number))?;
+            let raw = self.overlay.get_or_fail(FAMILY, &log::entry_key(number))?;
             if StoredReport::decode(&raw).is_ok_and(|report| report.causal == Causal::LetGo) {
                 break;
             }
             number = self.report_from(number + 1);
         }
-        self.pending.bookkeeping.let_go_from = number;
+        self.pending.cached_meta.let_go_from = number;
         if number < log.next { Some(number) } else { None }
     }
 
     /// The number of the first entry from `number` on, or the next number if there is none.
     fn report_from(&mut self, mut number: u64) -> u64 {
-        let end = self.pending.bookkeeping.reports.next;
-        let committed_end = self.shared.bookkeeping().reports.next;
-        while number < end && self.batch.get_or_fail(FAMILY, &log::entry_key(number)).is_none() {
+        let end = self.pending.cached_meta.reports.next;
+        let committed_end = self.shared.cached_meta().reports.next;
+        while number < end && self.overlay.get_or_fail(FAMILY, &log::entry_key(number)).is_none() {
             // A gap can be long, so jump over the part that is on disk.
             let mut next = committed_end.max(number + 1);
             let read = log::read(self.shared.engine.as_ref(), FAMILY, number + 1, |found, _| {
                 next = found;
                 Ok(false)
             });
-            read.unwrap_or_else(|error| self.batch.fail(error));
+            read.unwrap_or_else(|error| self.overlay.fail(error));
             number = next;
         }
         number
@@ -236,7 +236,7 @@ impl LossReports<'_> {
     /// Counts the stored reports. If storage fails, the count may include removed ones.
     pub async fn count(self) -> u64 {
         let all = self.store.blocking(|store| store.shared.find_reports(|_| true)).await;
-        all.map_or_else(|_| self.store.shared.bookkeeping().reports.len(), |all| all.len() as u64)
+        all.map_or_else(|_| self.store.shared.cached_meta().reports.len(), |all| all.len() as u64)
     }
 
     /// Removes the report of the lost write `uuid` to `key`. Returns how many were removed.
@@ -247,10 +247,10 @@ impl LossReports<'_> {
         let matches =
             move |report: &StoredReport| report.key == key && report.lost.version.uuid == uuid;
         let numbers = self.store.blocking(move |store| store.shared.find_reports(matches)).await?;
-        let job = self.store.run(Some("dismiss"), move |group| {
+        let job = self.store.run(Some("dismiss"), move |batch| {
             numbers
                 .into_iter()
-                .try_fold(0, |sum, number| Ok(sum + u64::from(group.dismiss(number, uuid)?)))
+                .try_fold(0, |sum, number| Ok(sum + u64::from(batch.dismiss(number, uuid)?)))
         });
         job.await
     }
@@ -267,7 +267,7 @@ impl LossReports<'_> {
         content_bytes_max: usize,
     ) -> Result<SupersededPage, StorageError> {
         let epoch = self.store.feed().position().epoch;
-        let Log { first, next, .. } = self.store.shared.bookkeeping().reports;
+        let Log { first, next, .. } = self.store.shared.cached_meta().reports;
         // Numbers from another epoch may have been reused.
         let valid = since.filter(|since| since.epoch == epoch && since.position < next);
         let mut position = valid.map_or(0, |at| at.position);
@@ -351,7 +351,7 @@ impl Shared {
         log::read(
             self.engine.as_ref(),
             FAMILY,
-            self.bookkeeping().reports.first,
+            self.cached_meta().reports.first,
             |number, raw| {
                 if StoredReport::decode(raw).is_ok_and(|report| matches(&report)) {
                     numbers.push(number);
@@ -408,7 +408,7 @@ impl Shared {
 
 /// Copies the reports to another database, where a damaged one counts as dropped. Returns the new
 /// log, and whether it has them all.
-pub fn copy(from: &dyn Engine, to: &mut Batch<'_>) -> Result<(Log, bool), StorageError> {
+pub fn copy(from: &dyn Engine, to: &mut Overlay<'_>) -> Result<(Log, bool), StorageError> {
     let Ok(old) = or_damage(meta::get::<Log>(from, meta::REPORTS))? else {
         return Ok((Log::default(), false));
     };

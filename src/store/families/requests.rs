@@ -9,10 +9,10 @@ use uuid::Uuid;
 
 use super::check::Check;
 use super::stored::Stored;
-use super::{Group, codec, log, meta, scan_while};
+use super::{WriteBatch, codec, log, meta, scan_while};
 use crate::ask::charge;
 use crate::engine::Family;
-use crate::replay::{self, RequestId, Screened};
+use crate::replay::{self, RequestId, RetryCheck};
 use crate::{CURRENT_BYTES_MAX, Change, OperationResult, StorageError, Txn, TxnDone, WriteError};
 use kvs_core::model::{Content, Key, Receipt};
 
@@ -39,19 +39,19 @@ fn decode(raw: &[u8]) -> Result<([u8; 32], Remembered), StorageError> {
     codec::decode::<_, RESPONSE_BYTES_MAX>("a remembered request", raw)
 }
 
-impl Group<'_> {
-    /// Calls [`replay::screen`] for a write to `key` or, without a key, for a transaction.
-    pub fn screen<'c>(
+impl WriteBatch<'_> {
+    /// Calls [`replay::check_retry`] for a write to `key` or, without a key, for a transaction.
+    pub fn check_retry<'c>(
         &mut self,
         id: Option<&RequestId>,
         key: Option<&Key>,
         changes: impl IntoIterator<Item = &'c Change>,
-    ) -> Result<Screened<Remembered>, WriteError> {
+    ) -> Result<RetryCheck<Remembered>, WriteError> {
         let first = match id {
             Some(id) => self.recall(id, key)?,
             None => None,
         };
-        replay::screen(id, first, || self.admit(changes))
+        replay::check_retry(id, first, || self.admit(changes))
     }
 
     /// Whether any request with this uuid has written `key` or, without a key, run as a transaction.
@@ -65,7 +65,7 @@ impl Group<'_> {
         key: Option<&Key>,
     ) -> Result<Option<([u8; 32], Remembered)>, StorageError> {
         let at = request_key(id.uuid, key.map(Key::as_bytes).unwrap_or_default());
-        self.batch.get(Family::Requests, &at)?.map(|raw| decode(&raw)).transpose()
+        self.overlay.get(Family::Requests, &at)?.map(|raw| decode(&raw)).transpose()
     }
 
     /// Completes the original `response` for a retry of a write to `key`.
@@ -148,24 +148,24 @@ impl Group<'_> {
         id: &RequestId,
         responses: impl IntoIterator<Item = (&'k [u8], Remembered)>,
     ) {
-        let batch = &mut self.batch;
-        let log = &mut self.pending.bookkeeping.requests;
+        let overlay = &mut self.overlay;
+        let log = &mut self.pending.cached_meta.requests;
         let before = *log;
         for (key, response) in responses {
             let at = request_key(id.uuid, key);
-            log.append(batch, Family::Requests, 1, &at);
-            log.attach(batch, Family::Requests, &at, &codec::encode(&(id.fingerprint, response)));
+            log.append(overlay, Family::Requests, 1, &at);
+            log.attach(overlay, Family::Requests, &at, &codec::encode(&(id.fingerprint, response)));
         }
         while log.bytes > self.shared.settings.idempotency_bytes_max
             && log.first < before.next
             && (log.bytes > before.bytes || log.first - before.first < log::POPPED_MAX)
         {
-            let at = batch.get_or_fail(Family::Requests, &log::entry_key(log.first));
+            let at = overlay.get_or_fail(Family::Requests, &log::entry_key(log.first));
             let at = at.unwrap_or_default();
-            if let Some(response) = batch.get_or_fail(Family::Requests, &at) {
-                log.detach(batch, Family::Requests, &at, response.len() as u64);
+            if let Some(response) = overlay.get_or_fail(Family::Requests, &at) {
+                log.detach(overlay, Family::Requests, &at, response.len() as u64);
             }
-            log.pop(batch, Family::Requests, 1, at.len() as u64);
+            log.pop(overlay, Family::Requests, 1, at.len() as u64);
         }
     }
 }

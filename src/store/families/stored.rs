@@ -1,4 +1,4 @@
-//! The stored form of a record, used by both `records` and `history`: its header, local marks, and
+//! The stored form of a record, used by both `records` and `history`: its header, local flags, and
 //! the value or its location.
 
 use std::ops::Range;
@@ -42,7 +42,7 @@ pub enum Body {
 /// Local flags on a record. They are neither hashed nor replicated.
 #[expect(clippy::struct_excessive_bools, reason = "independent flags, stored as bits")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Marks {
+pub struct LocalFlags {
     /// It replaced a record with the same timestamp on this node.
     pub replaced_same_timestamp: bool,
     /// Its uuid may have been chosen by a client. Always set on records from peers.
@@ -78,7 +78,7 @@ pub struct Charge {
     pub history_bytes: u64,
 }
 
-impl Marks {
+impl LocalFlags {
     fn bits(self) -> u8 {
         let all = [
             self.replaced_same_timestamp,
@@ -88,7 +88,7 @@ impl Marks {
             self.expired,
             self.unconfirmed,
         ];
-        (0..).zip(all).map(|(place, mark)| u8::from(mark) << place).sum()
+        (0..).zip(all).map(|(place, flag)| u8::from(flag) << place).sum()
     }
 
     fn of_bits(bits: u8) -> Self {
@@ -136,7 +136,7 @@ pub struct Stored {
     /// The replicated header.
     pub header: Header,
     /// Local flags.
-    pub marks: Marks,
+    pub flags: LocalFlags,
     /// The key's earlier revisions. If this record is itself a revision, `next` is its number.
     pub revisions: Revisions,
     /// Set if the value's lifetime has been changed by a touch.
@@ -145,10 +145,10 @@ pub struct Stored {
     pub body: Body,
 }
 
-/// These flags share a byte with the marks.
+/// These share a byte with the local flags.
 const TOUCHED: u8 = 1 << 6;
 const APART: u8 = 1 << 7;
-/// These flags share a byte with the format, because the marks' byte is full.
+/// These share a byte with the format, because the other byte is full.
 const CHARGED: u8 = 1 << 3;
 const WRITTEN_AFTER: u8 = 1 << 4;
 const ENDS_AFTER: u8 = 1 << 5;
@@ -158,12 +158,12 @@ const LIFETIME_SET_AT: u8 = 1 << 7;
 const METADATA_BYTES: usize = 120;
 
 impl Stored {
-    /// Creates a record with no marks or history.
+    /// Creates a record with no flags or history.
     #[must_use]
     pub fn new(header: Header, body: Body) -> Self {
         Self {
             header,
-            marks: Marks::default(),
+            flags: LocalFlags::default(),
             revisions: Revisions::default(),
             touched: None,
             body,
@@ -177,29 +177,29 @@ impl Stored {
             Body::Inline(value) => (0, value),
             Body::Apart(name) => (APART, name),
         };
-        let flags = self.marks.bits() | apart | self.touched.map_or(0, |_| TOUCHED);
+        let bits = self.flags.bits() | apart | self.touched.map_or(0, |_| TOUCHED);
         let format = FORMAT
-            + CHARGED * u8::from(self.marks.charge.is_some())
-            + WRITTEN_AFTER * u8::from(self.marks.written_after.is_some())
-            + ENDS_AFTER * u8::from(self.marks.ends_after.is_some())
-            + ENDS_EARLY * u8::from(self.marks.ends_early)
-            + LIFETIME_SET_AT * u8::from(self.marks.lifetime_set_at.is_some());
+            + CHARGED * u8::from(self.flags.charge.is_some())
+            + WRITTEN_AFTER * u8::from(self.flags.written_after.is_some())
+            + ENDS_AFTER * u8::from(self.flags.ends_after.is_some())
+            + ENDS_EARLY * u8::from(self.flags.ends_early)
+            + LIFETIME_SET_AT * u8::from(self.flags.lifetime_set_at.is_some());
         let Revisions { next, count, slots, large } = self.revisions;
         let mut bytes = Vec::with_capacity(METADATA_BYTES + body.len());
-        bytes.extend_from_slice(&[format, flags, count, slots, large]);
+        bytes.extend_from_slice(&[format, bits, count, slots, large]);
         put_number(&mut bytes, next);
         header::encode(&mut bytes, &self.header, None);
         if let Some(Touched { times, written_at }) = self.touched {
             put_number(&mut bytes, times);
             put_timestamp(&mut bytes, written_at);
         }
-        if let Some(at) = self.marks.lifetime_set_at {
+        if let Some(at) = self.flags.lifetime_set_at {
             put_timestamp(&mut bytes, at);
         }
-        for uptime in [self.marks.written_after, self.marks.ends_after].into_iter().flatten() {
+        for uptime in [self.flags.written_after, self.flags.ends_after].into_iter().flatten() {
             put_number(&mut bytes, Timestamp::ZERO.plus(uptime).micros());
         }
-        if let Some(Charge { payer, history_bytes }) = self.marks.charge {
+        if let Some(Charge { payer, history_bytes }) = self.flags.charge {
             put_number(&mut bytes, payer.get());
             put_number(&mut bytes, history_bytes);
         }
@@ -237,7 +237,7 @@ impl Stored {
     /// The timestamp of the write that set the value's lifetime, as far as restamping needs it.
     #[must_use]
     pub fn lifetime_set_at(&self) -> Timestamp {
-        self.marks.lifetime_set_at.unwrap_or(self.header.version.timestamp)
+        self.flags.lifetime_set_at.unwrap_or(self.header.version.timestamp)
     }
 
     /// Whether there is a value to read at `now`.
@@ -249,7 +249,7 @@ impl Stored {
     /// Whether it is a tombstone, or marked as expired.
     #[must_use]
     pub fn is_dead(&self) -> bool {
-        self.marks.expired || self.header.content == Content::Tombstone
+        self.flags.expired || self.header.content == Content::Tombstone
     }
 
     /// The size that counts towards `storage.dead_bytes_max`.
@@ -264,37 +264,38 @@ const COUNTED_MAX: u64 = 1 << 62;
 
 /// Reads the metadata only. An inline value is left empty for [`Stored::decode_for`] to fill in.
 fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
-    let [format, flags, count, slots, large] = from.array()?;
+    let [format, bits, count, slots, large] = from.array()?;
     if format & !(CHARGED | WRITTEN_AFTER | ENDS_AFTER | ENDS_EARLY | LIFETIME_SET_AT) != FORMAT {
         return None;
     }
     let revisions = Revisions { next: from.number()?, count, slots, large };
     let header = header::decode(from, None)?;
     let mut touched = None;
-    if flags & TOUCHED != 0 {
+    if bits & TOUCHED != 0 {
         let times = from.number().filter(|times| *times < COUNTED_MAX)?;
         touched = Some(Touched { times, written_at: from.timestamp()? });
     }
-    let mut marks = Marks { ends_early: format & ENDS_EARLY != 0, ..Marks::of_bits(flags) };
+    let mut flags =
+        LocalFlags { ends_early: format & ENDS_EARLY != 0, ..LocalFlags::of_bits(bits) };
     if format & LIFETIME_SET_AT != 0 {
-        marks.lifetime_set_at = Some(from.timestamp()?);
+        flags.lifetime_set_at = Some(from.timestamp()?);
     }
     if format & WRITTEN_AFTER != 0 {
-        marks.written_after = Some(read_uptime(from)?);
+        flags.written_after = Some(read_uptime(from)?);
     }
     if format & ENDS_AFTER != 0 {
-        marks.ends_after = Some(read_uptime(from)?);
+        flags.ends_after = Some(read_uptime(from)?);
     }
     if format & CHARGED != 0 {
         let payer = SiteNumber::new(from.number()?)?;
-        marks.charge = Some(Charge { payer, history_bytes: from.number()? });
+        flags.charge = Some(Charge { payer, history_bytes: from.number()? });
     }
     let body =
-        if flags & APART == 0 { Body::Inline(Bytes::new()) } else { Body::Apart(from.array()?) };
+        if bits & APART == 0 { Body::Inline(Bytes::new()) } else { Body::Apart(from.array()?) };
     if !revisions.is_valid() {
         return None;
     }
-    Some(Stored { header, marks, revisions, touched, body })
+    Some(Stored { header, flags, revisions, touched, body })
 }
 
 fn read_uptime(from: &mut Reader<'_>) -> Option<Duration> {
@@ -316,7 +317,7 @@ pub struct Summary {
     /// See [`Stored::is_dead`].
     pub is_dead: bool,
     /// Local flags.
-    pub marks: Marks,
+    pub flags: LocalFlags,
 }
 
 /// Decodes an entry of `records` without its value.
@@ -325,7 +326,7 @@ pub struct Summary {
 /// Returns [`StorageError::Damaged`] if the bytes are malformed.
 pub fn decode_summary(key: &[u8], bytes: &[u8]) -> Result<Summary, StorageError> {
     let (stored, _) = decode_metadata(key, bytes)?;
-    Ok(Summary { is_dead: stored.is_dead(), marks: stored.marks, header: stored.header })
+    Ok(Summary { is_dead: stored.is_dead(), flags: stored.flags, header: stored.header })
 }
 
 /// Whether `value` has the size and hash given in `content`.

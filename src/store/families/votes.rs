@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::check::{Check, REPAIR};
 use super::meta::{self, MetaChanges};
-use super::{Group, scan_while};
+use super::{WriteBatch, scan_while};
 use crate::engine::{Engine, Family};
 use crate::{Shared, StorageError};
 use kvs_core::model::NodeId;
@@ -136,7 +136,7 @@ impl Shared {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     pub fn standing(&self) -> Standing {
         self.pending.standing.clone().unwrap_or_else(|| self.shared.votes.standing())
     }
@@ -144,7 +144,7 @@ impl Group<'_> {
     pub fn store_standing(&mut self, standing: Standing) {
         self.put_meta(CONFIG, &*standing.config);
         self.put_meta(READY, &standing.ready);
-        self.batch.changes.must_sync = true;
+        self.overlay.changes.must_sync = true;
         self.pending.standing = Some(standing);
     }
 
@@ -158,7 +158,7 @@ impl Group<'_> {
     pub fn store_vote(&mut self, register: Register, vote: Vote) {
         self.put_meta(&vote_name(register), &vote);
         self.pending.votes.insert(register, Some(vote));
-        self.batch.changes.must_sync = true;
+        self.overlay.changes.must_sync = true;
     }
 
     pub fn voted_registers(&self) -> BTreeSet<Register> {
@@ -176,7 +176,7 @@ impl Group<'_> {
         if self.pending.votes.contains_key(&register) {
             let prefix = row_name(register, "");
             for (_, name, value) in
-                self.batch.changes.writes.iter().filter(|it| it.0 == Family::Meta)
+                self.overlay.changes.writes.iter().filter(|it| it.0 == Family::Meta)
             {
                 let Some(name) = name.strip_prefix(prefix.as_bytes()) else { continue };
                 let name = String::from_utf8_lossy(name).into_owned();
@@ -188,26 +188,26 @@ impl Group<'_> {
         }
         let rows = rows.into_iter().map(|(name, value)| (name, Some(value))).collect();
         let state = Proposal { ballot, base: None, head, rows };
-        self.batch.bytes += state.size();
+        self.overlay.bytes += state.size();
         Ok(Some(state))
     }
 
     fn store_rows(&mut self, register: Register, rows: &[Row]) {
         for (name, value) in rows {
-            self.batch.set(Family::Meta, row_name(register, name).into_bytes(), value.clone());
+            self.overlay.set(Family::Meta, row_name(register, name).into_bytes(), value.clone());
         }
     }
 
     fn drop_rows(&mut self, register: Register) -> Result<(), StorageError> {
         for (name, _) in self.accepted(register)?.map(|state| state.rows).unwrap_or_default() {
-            self.batch.delete(Family::Meta, row_name(register, &name).as_bytes());
+            self.overlay.delete(Family::Meta, row_name(register, &name).as_bytes());
         }
         Ok(())
     }
 
     pub fn drop_vote(&mut self, register: Register) -> Result<(), StorageError> {
         self.drop_rows(register)?;
-        self.batch.delete(Family::Meta, vote_name(register).as_bytes());
+        self.overlay.delete(Family::Meta, vote_name(register).as_bytes());
         self.pending.votes.insert(register, None);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! A cache of recently read and written records, in encoded form.
 //!
-//! The cache is never stale. The writer evicts a group's keys before it commits and inserts the new
+//! The cache is never stale. The writer evicts a batch's keys before it commits and inserts the new
 //! records after it publishes. Reads in between are not cached, since they might return the old
 //! record.
 

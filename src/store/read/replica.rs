@@ -75,7 +75,7 @@ impl Replica for SyncSessions<'_> {
         to: Option<&[u8]>,
         take: &mut dyn FnMut(Key, Record) -> bool,
     ) -> Result<Option<Vec<u8>>, StorageError> {
-        let high_water = self.store.shared.knowledge().stored.high_water;
+        let high_water = self.store.shared.causal_state().stored.high_water;
         let mut rest = None;
         self.store.shared.scan_with_values(from, to, |at, bytes, values| {
             let mut stored = Stored::decode_for(at, &Bytes::copy_from_slice(bytes))?;
@@ -93,13 +93,13 @@ impl Replica for SyncSessions<'_> {
     }
 
     fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
-        let high_water = self.store.shared.knowledge().stored.high_water;
+        let high_water = self.store.shared.causal_state().stored.high_water;
         let Some((stored, body)) = self.store.shared.whole(key)? else { return Ok(None) };
         Ok(Some(Record { header: sendable(stored, high_water)?, body }))
     }
 
     fn header_only(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, StorageError> {
-        let high_water = self.store.shared.knowledge().stored.high_water;
+        let high_water = self.store.shared.causal_state().stored.high_water;
         let found = self.store.shared.stored(key)?;
         let large = found.filter(|s| s.header.content.size() >= bytes_min);
         large.map(|stored| sendable(stored, high_water)).transpose()

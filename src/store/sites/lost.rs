@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::families::stored::Stored;
 use crate::{Causal, Entry, HubSide, StorageError, Superseded};
 use kvs_core::model::site::{SITES, UNDONE, below};
@@ -56,7 +56,7 @@ fn parse_key(key: &Key) -> Option<(u64, Uuid)> {
     Some((number.parse().ok()?, uuid.parse().ok()?))
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// On a site, has the record for the report `number` written, or deleted if `lost` is `None`.
     pub fn share_report(&mut self, number: u64, uuid: Uuid, lost: Option<&LostWrite>) {
         let Some(site) = self.shared.settings.site else { return };

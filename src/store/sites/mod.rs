@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use super::engine::Engine;
 use super::families::records::NewValue;
 use super::families::stored::Stored;
-use super::families::{Group, meta};
+use super::families::{WriteBatch, meta};
 use super::read::digest::visit_headers;
 use super::{Settings, StorageError, Store, WriteError, lock};
 use kvs_core::model::site::KeyRange;
@@ -82,9 +82,9 @@ impl HubSide<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn put_internal(self, values: Vec<(Key, Option<Bytes>)>) -> Result<(), WriteError> {
-        let job = self.store.run(None, move |group| {
+        let job = self.store.run(None, move |batch| {
             for (key, value) in values {
-                group.put_internal(&key, value);
+                batch.put_internal(&key, value);
             }
             Ok(())
         });
@@ -102,7 +102,7 @@ impl SharedRanges<'_> {
         let Some(stored) = self.store.shared.stored(&key)? else { return Ok(None) };
         // A hub uses `release` instead, because it may have no peer to confirm its clock.
         if self.store.shared.is_site()
-            && stored.may_be_restamped(self.store.shared.knowledge().stored.high_water)
+            && stored.may_be_restamped(self.store.shared.causal_state().stored.high_water)
         {
             return Err(StorageError::Unconfirmed);
         }
@@ -140,11 +140,11 @@ impl SharedRanges<'_> {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     fn put_internal(&mut self, key: &Key, value: Option<Bytes>) {
         let current = match self.current(key) {
             Ok(current) => current,
-            Err(error) => return self.batch.fail(error),
+            Err(error) => return self.overlay.fail(error),
         };
         let (kind, content) = match &value {
             Some(value) => ("put", Content::value(ContentType::octet_stream(), value)),

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::quota::charge_for;
 use crate::clocks::ClockReading;
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::families::feed::Cause;
 use crate::families::records::has_value;
 use crate::families::stored::Stored;
@@ -37,8 +37,8 @@ const FLOOR_RUNS: usize = 17;
 
 /// The limit on the runs of one site. It shrinks before all sites together can fill the context.
 fn cap(settings: &Settings, context: &CausalContext) -> usize {
-    let is_crowded = context.len() > RUNS_STORED_MAX / 4 * 3;
-    if is_crowded { settings.site_runs_max.min(FLOOR_RUNS) } else { settings.site_runs_max }
+    let is_nearly_full = context.len() > RUNS_STORED_MAX / 4 * 3;
+    if is_nearly_full { settings.site_runs_max.min(FLOOR_RUNS) } else { settings.site_runs_max }
 }
 
 /// Claims stop at half the cap, so that the gaps between waiting writes cannot block new ones.
@@ -57,17 +57,17 @@ impl HubSide<'_> {
         latest: Timestamp,
         site_clock: ClockReading,
     ) -> Result<(), WriteError> {
-        if latest <= self.store.shared.knowledge().stored.high_water {
+        if latest <= self.store.shared.causal_state().stored.high_water {
             return Ok(());
         }
-        let job = self.store.run(None, move |group| {
-            group.check_site_clock(site_clock)?;
-            let all = group.totals().latest;
+        let job = self.store.run(None, move |batch| {
+            batch.check_site_clock(site_clock)?;
+            let all = batch.totals().latest;
             if latest > all {
                 return Err(StorageError::Unconfirmed.into());
             }
-            group.totals().raise(all);
-            group.pending.stores_totals = true;
+            batch.totals().raise(all);
+            batch.pending.stores_totals = true;
             Ok(())
         });
         job.await
@@ -85,13 +85,13 @@ impl HubSide<'_> {
         site_clock: ClockReading,
         offers: Vec<Offer>,
     ) -> Result<Vec<PushResult>, WriteError> {
-        let job = self.store.run(Some("merge"), move |group| {
-            if group.shared.admission.is_leaving() {
+        let job = self.store.run(Some("merge"), move |batch| {
+            if batch.shared.admission.is_leaving() {
                 return Err(WriteError::ShuttingDown);
             }
-            group.check_site_clock(site_clock)?;
-            let latest = group.latest_from_site();
-            let take = |offer| Ok(group.take_offer(&share, quota_bytes, latest, offer)?);
+            batch.check_site_clock(site_clock)?;
+            let latest = batch.latest_from_site();
+            let take = |offer| Ok(batch.take_offer(&share, quota_bytes, latest, offer)?);
             offers.into_iter().map(take).collect()
         });
         job.await
@@ -108,11 +108,11 @@ impl HubSide<'_> {
         if news.is_empty() {
             return Ok(());
         }
-        let job = self.store.run(None, move |group| {
-            let cap = cap_for_claims(&group.shared.settings, &group.context);
+        let job = self.store.run(None, move |batch| {
+            let cap = cap_for_claims(&batch.shared.settings, &batch.context);
             for run in news.runs() {
-                if group.fits(run, cap) {
-                    group.pending.seen.extend([run]);
+                if batch.fits(run, cap) {
+                    batch.pending.seen.extend([run]);
                 }
             }
             Ok(())
@@ -189,7 +189,7 @@ impl HubSide<'_> {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// Whether this member can take a write without exceeding the cap on the runs of its site.
     pub fn has_room_for(&self, dot: Dot) -> bool {
         self.fits(Run(dot, dot), cap(&self.shared.settings, &self.context))
@@ -198,7 +198,7 @@ impl Group<'_> {
     fn fits(&self, run: Run, cap: usize) -> bool {
         let Some(site) = SiteNumber::of_actor(run.0.actor) else { return true };
         let parts = [&*self.context, &self.pending.seen];
-        // Runs that this group joins only make room for the next group.
+        // Runs that this batch joins only make room for the next batch.
         parts.iter().any(|part| part.touches(run))
             || parts.iter().flat_map(|part| part.runs_of(site)).take(cap).count() < cap
     }
@@ -279,7 +279,7 @@ impl Group<'_> {
         }
         // One small frame could otherwise have a large value copied hundreds of times.
         let needs_copy = body.is_none() && !ours.is_some_and(|it| header.is_touch_of(it));
-        if needs_copy && self.batch.bytes > COPIED_BYTES_MAX {
+        if needs_copy && self.overlay.bytes > COPIED_BYTES_MAX {
             return Ok(PushResult::Lacking);
         }
         let Some(value) = self.value_for(&key, current.as_deref(), &header, body)? else {

@@ -10,15 +10,15 @@ use super::on_hub::LEEWAY;
 use crate::families::feed::Cause;
 use crate::families::meta::Grant;
 use crate::families::stored::Stored;
-use crate::families::{Group, meta};
+use crate::families::{WriteBatch, meta};
 use crate::read::digest::visit_headers;
 use crate::{Causal, Shared, SiteSide, StorageError, WriteError, lock};
 use kvs_core::model::{Content, Key, Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{Difference, Removal, Terms};
 
-/// Reports copy values, so a job leaves the rest to the next one once its group is this large.
-const GROUP_BYTES_MAX: usize = 8 << 20;
+/// Reports copy values, so a job leaves the rest to the next one once its batch is this large.
+const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// What is left to do after a site has applied its hub's decisions.
 #[derive(Debug, Default)]
@@ -64,10 +64,10 @@ impl SiteSide<'_> {
         if self.scope() == Some(self.served_scope()) {
             return Ok(());
         }
-        let job = self.store.run(None, |group| {
-            let mut grant: Grant = group.meta(meta::GRANT)?.unwrap_or_default();
+        let job = self.store.run(None, |batch| {
+            let mut grant: Grant = batch.meta(meta::GRANT)?.unwrap_or_default();
             grant.served = grant.terms.scope.clone();
-            group.put_meta(meta::GRANT, &grant);
+            batch.put_meta(meta::GRANT, &grant);
             Ok(grant.served)
         });
         self.store.shared.sites.served.send_replace(job.await?.into());
@@ -77,7 +77,7 @@ impl SiteSide<'_> {
     /// Whether this data directory has written under `actor`.
     #[must_use]
     pub fn has_written_as(self, actor: u64) -> bool {
-        self.store.shared.knowledge().actors.contains(&actor)
+        self.store.shared.causal_state().actors.contains(&actor)
     }
 
     /// The terms that a hub last gave for the join string with this hash.
@@ -100,13 +100,13 @@ impl SiteSide<'_> {
         seen: CausalContext,
     ) -> Result<(), WriteError> {
         let scope = Arc::new(terms.scope.clone());
-        let store = self.store.run(None, move |group| {
-            let old: Grant = group.meta(meta::GRANT)?.unwrap_or_default();
+        let store = self.store.run(None, move |batch| {
+            let old: Grant = batch.meta(meta::GRANT)?.unwrap_or_default();
             let served = terms.scope.within(&old.served);
             let new = Grant { join, terms, served };
             if new != old {
-                group.announce_waiting(&old.terms.scope, &new.terms.scope, &seen)?;
-                group.put_meta(meta::GRANT, &new);
+                batch.announce_waiting(&old.terms.scope, &new.terms.scope, &seen)?;
+                batch.put_meta(meta::GRANT, &new);
             }
             Ok(new.served)
         });
@@ -122,9 +122,9 @@ impl SiteSide<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn lose_hub(self) -> Result<(), WriteError> {
-        let job = self.store.run(None, |group| {
-            group.pending.stamps.peer_clock = None;
-            group.is_confirmed = false;
+        let job = self.store.run(None, |batch| {
+            batch.pending.stamps.peer_clock = None;
+            batch.is_confirmed = false;
             Ok(())
         });
         job.await
@@ -136,26 +136,26 @@ impl SiteSide<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn lower_high_water(self, mut high_water: Timestamp) -> Result<(), WriteError> {
-        let job = self.store.run(None, move |group| {
-            let own = group.totals().high_water;
-            let me = group.shared.identity.node;
-            if own <= high_water.plus(LEEWAY) || !group.may_share() {
+        let job = self.store.run(None, move |batch| {
+            let own = batch.totals().high_water;
+            let me = batch.shared.identity.node;
+            if own <= high_water.plus(LEEWAY) || !batch.may_share() {
                 return Ok(());
             }
             // The hub may have pushed later records since it answered.
-            group.find_keys(1, |header, _| {
-                if header.origin != me || !group.is_local(header) {
+            batch.find_keys(1, |header, _| {
+                if header.origin != me || !batch.is_local(header) {
                     high_water = high_water.max(header.version.timestamp);
                 }
                 false
             })?;
             if own > high_water.plus(LEEWAY) {
-                group.totals().high_water = high_water;
-                group.pending.stores_totals = true;
+                batch.totals().high_water = high_water;
+                batch.pending.stores_totals = true;
                 // If some are left, the next connection finishes the job.
-                if group.restamp_skewed()? {
-                    let latest = group.totals().latest;
-                    group.totals().raise(latest);
+                if batch.restamp_skewed()? {
+                    let latest = batch.totals().latest;
+                    batch.totals().raise(latest);
                 }
             }
             Ok(())
@@ -176,14 +176,14 @@ impl SiteSide<'_> {
         let mut followed = Followed::default();
         while rest.len() > 0 {
             let share = share.clone();
-            let step = self.store.run(Some("merge"), move |group| {
-                if !group.may_share() {
+            let step = self.store.run(Some("merge"), move |batch| {
+                if !batch.may_share() {
                     return Err(StorageError::Unconfirmed.into());
                 }
-                while group.batch.bytes < GROUP_BYTES_MAX
+                while batch.overlay.bytes < BATCH_BYTES_MAX
                     && let Some(difference) = rest.next()
                 {
-                    group.follow(&share, difference, &mut followed)?;
+                    batch.follow(&share, difference, &mut followed)?;
                 }
                 Ok((rest, followed))
             });
@@ -193,7 +193,7 @@ impl SiteSide<'_> {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// Tells watchers of the values that a change of scope hides or shows again. Writes that the hub
     /// has not `seen` stay on the disk meanwhile, so nothing else would.
     fn announce_waiting(

@@ -4,7 +4,7 @@
 //! dots that it has no record for, and the hub counts those as seen. Each of its actors is greater
 //! than the last, so one claim, a *floor*, can merge all of its past into a single run.
 
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::{SiteSide, StorageError, WriteError};
 use kvs_core::model::site::{ALL_KEYS, KeyRange};
 use kvs_core::model::{Dot, Key, Share, SiteNumber};
@@ -24,7 +24,7 @@ impl SiteSide<'_> {
     /// Whether this is a site, and no hub has acknowledged this write of its own.
     #[must_use]
     pub fn is_unsent(self, dot: Dot) -> bool {
-        self.store.shared.is_site() && self.store.shared.knowledge().context.contains(dot)
+        self.store.shared.is_site() && self.store.shared.causal_state().context.contains(dot)
     }
 
     /// Counts the writes that [`Self::is_unsent`] is true of.
@@ -74,7 +74,7 @@ impl SiteSide<'_> {
 
     /// The site's dots up to the last one that it may have used.
     fn floor(self, share: &Share) -> CausalContext {
-        let stamps = self.store.shared.knowledge().stamps;
+        let stamps = self.store.shared.causal_state().stamps;
         let last = stamps.last.unwrap_or(Dot::new(stamps.totals.site_actor, u64::MAX));
         let Run(first, _) = share.number().into();
         if share.owns(last.actor) { Run(first, last).into() } else { CausalContext::default() }
@@ -85,8 +85,8 @@ impl SiteSide<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn mark_sent(self, writes: CausalContext) -> Result<(), WriteError> {
-        let job = self.store.run(None, move |group| {
-            group.pending.forgotten.unite(&writes.intersection(&group.context));
+        let job = self.store.run(None, move |batch| {
+            batch.pending.forgotten.unite(&writes.intersection(&batch.context));
             Ok(())
         });
         job.await
@@ -102,12 +102,12 @@ impl SiteSide<'_> {
         if SiteNumber::is_last_actor(latest.actor) {
             return Ok(false);
         }
-        let job = self.store.run(None, move |group| {
-            group.raise_site_actor(latest.actor);
-            if let Some(last) = group.pending.stamps.last.filter(|last| *last < latest) {
-                let mut unsent = group.context.of([last.actor]);
-                unsent.unite(&group.pending.seen);
-                group.restamp_unsure(unsent.intersection(&seen))?;
+        let job = self.store.run(None, move |batch| {
+            batch.raise_site_actor(latest.actor);
+            if let Some(last) = batch.pending.stamps.last.filter(|last| *last < latest) {
+                let mut unsent = batch.context.of([last.actor]);
+                unsent.unite(&batch.pending.seen);
+                batch.restamp_unsure(unsent.intersection(&seen))?;
             }
             Ok(true)
         });
@@ -115,7 +115,7 @@ impl SiteSide<'_> {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// Makes sure that the site's next actor is greater than this one of its actors.
     pub fn raise_site_actor(&mut self, actor: u64) {
         let known = self.totals().site_actor;

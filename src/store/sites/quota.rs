@@ -11,7 +11,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::families::stored::{Charge, Stored};
-use crate::families::{Group, meta};
+use crate::families::{WriteBatch, meta};
 use crate::{HubSide, StorageError, lock};
 use kvs_core::model::{Content, Header, Key, SiteNumber, SiteRecord};
 use kvs_core::proto::wire::record_bytes;
@@ -53,7 +53,7 @@ impl Usage {
     pub(crate) fn change(&mut self, key: &Key, stored: &Stored, change: fn(u64, u64) -> u64) {
         let bytes = if stored.is_dead() { &mut self.dead } else { &mut self.live };
         *bytes = change(*bytes, charge_for(key, &stored.header));
-        self.history = change(self.history, stored.marks.charge.map_or(0, |it| it.history_bytes));
+        self.history = change(self.history, stored.flags.charge.map_or(0, |it| it.history_bytes));
     }
 
     /// Whether four fifths of the room for new writes are taken.
@@ -94,7 +94,7 @@ impl Usage {
 impl Stored {
     /// The site that pays for this record, if any.
     pub(crate) fn payer(&self) -> Option<SiteNumber> {
-        self.marks.charge.map(|charge| charge.payer)
+        self.flags.charge.map(|charge| charge.payer)
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) fn charge_for(key: &Key, header: &Header) -> u64 {
     record_bytes(key.as_bytes().len(), header.content.size()) as u64
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     pub(super) fn usage(&mut self, site: SiteNumber) -> Result<Usage, StorageError> {
         Ok(self.meta(&Usage::meta_name(site))?.unwrap_or_default())
     }
@@ -125,7 +125,7 @@ impl Group<'_> {
             return Ok(());
         };
         let history_bytes = self.fit_history(key, new, payer)?;
-        new.marks.charge = Some(Charge { payer, history_bytes });
+        new.flags.charge = Some(Charge { payer, history_bytes });
         self.change_usage(key, new, u64::saturating_add)
     }
 

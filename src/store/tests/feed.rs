@@ -103,7 +103,7 @@ async fn a_reader_that_fell_behind_the_ring_reads_the_disk() {
 }
 
 #[tokio::test]
-async fn one_group_of_many_changes_is_read_piece_by_piece() {
+async fn one_batch_of_many_changes_is_read_piece_by_piece() {
     let origin = open(&(Arc::new(Memory::default()) as Arc<dyn Engine>), 1 << 20, None);
     let mut records = Vec::new();
     for n in 0..700 {

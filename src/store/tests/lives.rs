@@ -183,7 +183,7 @@ async fn a_retried_request_is_applied_once_and_gets_the_same_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn duplicate_requests_in_one_group_are_applied_once() {
+async fn duplicate_requests_in_one_batch_are_applied_once() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let counter = json::Text::new(Bytes::from_static(b"0")).unwrap();
@@ -215,7 +215,7 @@ async fn remembers(store: &Store, n: u64) -> bool {
 fn check_requests(store: &Store) {
     let (_, found) = verified(store.shared.engine.as_ref());
     assert_eq!(found, []);
-    assert!(store.shared.bookkeeping().requests.bytes <= settings().idempotency_bytes_max);
+    assert!(store.shared.cached_meta().requests.bytes <= settings().idempotency_bytes_max);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -223,7 +223,7 @@ async fn the_oldest_requests_are_forgotten_first_whatever_the_clock_shows() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         let mut last = 0;
-        while store.shared.bookkeeping().requests.first < 300 {
+        while store.shared.cached_meta().requests.first < 300 {
             last += 1;
             // Jump back and forth by years.
             clock.set(START + (last % 7) * YEAR);
@@ -231,7 +231,7 @@ async fn the_oldest_requests_are_forgotten_first_whatever_the_clock_shows() {
             assert!(last < 10_000, "no bound");
         }
         check_requests(store);
-        let first = store.shared.bookkeeping().requests.first;
+        let first = store.shared.cached_meta().requests.first;
         assert!(last > 1000 && first < 310, "{first} to {last}");
         for n in first..=last {
             assert!(remembers(store, n).await, "{n} of {first} to {last}");
@@ -246,7 +246,7 @@ async fn the_oldest_requests_are_forgotten_first_whatever_the_clock_shows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_in_one_group_make_room_for_each_other() {
+async fn requests_in_one_batch_make_room_for_each_other() {
     let dir = tempfile::tempdir().unwrap();
     for engine in [Arc::new(Memory::default()) as Arc<dyn Engine>, rocks(dir.path())] {
         // Freeze time so that a busy machine doesn't trigger load shedding.
@@ -259,7 +259,7 @@ async fn requests_in_one_group_make_room_for_each_other() {
         for one in all.collect::<Vec<_>>() {
             soon(one).await.unwrap();
         }
-        assert!(store.shared.bookkeeping().requests.first > 1);
+        assert!(store.shared.cached_meta().requests.first > 1);
         check_requests(store);
         opened.close();
     }
@@ -295,7 +295,7 @@ async fn a_retried_transaction_shows_what_it_read_as_long_as_that_is_kept() {
             ..txn(vec![], vec![gets("large"), gets("small"), gets("none")], vec![])
         };
         let first = store.txn(ask(1)).await.unwrap();
-        let (alone, mut all) = (store.shared.bookkeeping().requests.bytes, 1);
+        let (alone, mut all) = (store.shared.cached_meta().requests.bytes, 1);
         assert!(alone < 2000, "{alone} bytes for an answer of 60 kB");
         while all < 30 {
             all += 1;
@@ -469,13 +469,13 @@ async fn requests_expiry_marks_and_history_survive_a_restart() {
     clock.set(START + 50 * SECOND);
     opened.store.maintenance().sweep().await.unwrap();
     let (requests, fingerprint) =
-        (opened.store.shared.bookkeeping().requests, opened.store.fingerprint());
+        (opened.store.shared.cached_meta().requests, opened.store.fingerprint());
     assert!(requests.bytes > 0);
     opened.close();
     let opened = open();
     let store = &opened.store;
     assert_eq!(store.fingerprint(), fingerprint);
-    assert_eq!(store.shared.bookkeeping().requests, requests);
+    assert_eq!(store.shared.cached_meta().requests, requests);
     assert_eq!(store.write(named(put("a", &[1; 100]), 5)).await.unwrap(), first);
     assert!(value(store, "b").await.is_none() && value(store, "c").await.is_none());
     assert_eq!(store.maintenance().sweep().await.unwrap().expired, 0, "both are marked already");

@@ -25,7 +25,7 @@ use super::engine::Family;
 use super::engine::memory::Memory;
 use super::engine::rocks::Rocks;
 use super::families::expiry::Swept;
-use super::families::stored::{Marks, Stored, Touched};
+use super::families::stored::{LocalFlags, Stored, Touched};
 pub(super) use super::testing::{Racing, expecting, header_of, key, plain, put, write_header};
 use super::*;
 use kvs_core::model::{
@@ -309,9 +309,10 @@ async fn a_directory_in_use_or_from_another_cluster_is_rejected() {
 fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
     let header = Header { dot: Dot::new(3, 4), ..foreign(START, 9, Some(b"{}")).header };
     let body = layout::Body::Inline(Bytes::from_static(b"{}"));
-    let marks = Marks { replaced_same_timestamp: true, unconfirmed: true, ..Marks::default() };
+    let flags =
+        LocalFlags { replaced_same_timestamp: true, unconfirmed: true, ..LocalFlags::default() };
     let plain = Stored {
-        marks,
+        flags,
         revisions: layout::Revisions { next: 9, count: 6, slots: 8, large: 1 },
         ..Stored::new(header, body)
     };
@@ -322,8 +323,9 @@ fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
     assert_eq!(pinned.to_hex().as_str(), PINNED, "give `DATABASE_DIR` the next number");
     let lifetime_set_at = Some(Timestamp::saturating(START - 9));
     let [written_after, ends_after] = [7, 9].map(|seconds| Some(Duration::from_secs(seconds)));
-    let marks = Marks { ends_early: true, lifetime_set_at, written_after, ends_after, ..marks };
-    let kept = Stored { marks, ..touched.clone() };
+    let flags =
+        LocalFlags { ends_early: true, lifetime_set_at, written_after, ends_after, ..flags };
+    let kept = Stored { flags, ..touched.clone() };
     for (stored, value_bytes) in [(plain, 2), (touched, 2), (renamed, 0), (kept, 2)] {
         let bytes = stored.encode();
         assert_eq!(Stored::decode_for(b"a", &bytes).unwrap(), stored);

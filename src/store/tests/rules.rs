@@ -237,8 +237,8 @@ impl World {
             }
             Event::Pass(seconds) => {
                 for node in &self.nodes {
-                    let watch = node.store.run(None, |group| {
-                        group.advance_horizon();
+                    let watch = node.store.run(None, |batch| {
+                        batch.advance_horizon();
                         Ok(())
                     });
                     watch.await.unwrap();
@@ -635,8 +635,8 @@ async fn a_record_that_cannot_be_read_ends_the_session() {
     let node = &world.nodes[0];
     node.store.write(put("large", &[7; 5000])).await.unwrap();
     let at = layout::blob_key(&key("large"), &layout::value_name(&node.header("large").unwrap()));
-    let delete = node.store.run(None, move |group| {
-        group.batch.delete(Family::Values, &at);
+    let delete = node.store.run(None, move |batch| {
+        batch.overlay.delete(Family::Values, &at);
         Ok(())
     });
     delete.await.unwrap();

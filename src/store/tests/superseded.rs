@@ -219,9 +219,9 @@ async fn copies_of_deleted_values_make_room_before_the_report_of_a_lost_write() 
     store.write(put("deleted", &[7; 100])).await.unwrap();
     // So many that even a trace of each would fill the list.
     for _ in 0..20 {
-        let delete = store.run(None, |group| {
-            let stored = group.current(&key("deleted"))?.unwrap();
-            (0..100).for_each(|_| group.report(&key("deleted"), &stored, None, Causal::LetGo));
+        let delete = store.run(None, |batch| {
+            let stored = batch.current(&key("deleted"))?.unwrap();
+            (0..100).for_each(|_| batch.report(&key("deleted"), &stored, None, Causal::LetGo));
             Ok(())
         });
         delete.await.unwrap();

@@ -12,8 +12,8 @@ use crate::ask::charge;
 use crate::clocks::VoterTime;
 use crate::families::identity::Identity;
 use crate::families::records::NewValue;
-use crate::families::stored::{Body, Marks, Stored};
-use crate::replay::{self, RequestId, Screened};
+use crate::families::stored::{Body, LocalFlags, Stored};
+use crate::replay::{self, RequestId, RetryCheck};
 use crate::write::decide::{self, Evaluation, InspectionLimit, Stamp};
 use crate::{
     CURRENT_BYTES_MAX, Change, Entry, Operation, OperationResult, Shared, StorageError, Txn,
@@ -246,13 +246,13 @@ impl<'a> RegisterAttempt<'a> {
             None => None,
         };
         let date = id.as_ref().and_then(RequestId::date);
-        let screened = replay::screen(id.as_ref(), first, || {
+        let checked = replay::check_retry(id.as_ref(), first, || {
             if id.is_some() {
                 self.check_uuid_date(date)?;
             }
             if request.is_admitted { Ok(()) } else { Err(WriteError::ReadOnly) }
         });
-        if let Screened::Retry(verdict) = screened? {
+        if let RetryCheck::Retry(verdict) = checked? {
             return Ok(self.refill(&request.task, verdict)?);
         }
         let mut verdict = decide(self).or_else(Verdict::of_error)?;
@@ -530,7 +530,7 @@ impl<'a> RegisterAttempt<'a> {
             identity: Identity { node: origin, ..*identity },
             dot: Dot::new(self.config.actor(self.register), count + 1),
             uuid: uuid.unwrap_or_else(|| clock.uuid()),
-            marks: Marks::default(),
+            flags: LocalFlags::default(),
         }
     }
 

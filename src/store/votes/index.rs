@@ -137,15 +137,15 @@ impl Votes<'_> {
             return Ok(BTreeMap::new());
         }
         // Only the writer can tell that no stray is about to be committed.
-        let job = self.store.run(None, move |group| {
-            let config = group.standing().config;
+        let job = self.store.run(None, move |batch| {
+            let config = batch.standing().config;
             let mut strays = BTreeMap::new();
             for key in suspects {
-                match group.current(&key)? {
+                match batch.current(&key)? {
                     Some(it) if is_stray(&config, &key, &it.header) => {
                         strays.insert(key, it.header.version.timestamp);
                     }
-                    _ => drop(lock(&group.shared.votes.keys.0).suspects.remove(&key)),
+                    _ => drop(lock(&batch.shared.votes.keys.0).suspects.remove(&key)),
                 }
             }
             Ok(strays)

@@ -117,21 +117,21 @@ impl VoteState {
         self.keys.insert(key, header);
     }
 
-    /// Shows the changes of a group that has been committed.
-    pub fn publish(&self, engine: &dyn Engine, group: &mut Pending) -> Result<(), StorageError> {
+    /// Shows the changes of a batch that has been committed.
+    pub fn publish(&self, engine: &dyn Engine, batch: &mut Pending) -> Result<(), StorageError> {
         // The votes are on disk, so they have to be shown even if the index cannot be built.
-        let indexed = match &group.standing {
+        let indexed = match &batch.standing {
             Some(standing) => self.keys.follow(engine, &standing.config),
             None => Ok(()),
         };
         let mut votes = self.committed();
-        for (register, vote) in std::mem::take(&mut group.votes) {
+        for (register, vote) in std::mem::take(&mut batch.votes) {
             match vote {
                 Some(vote) => votes.all.insert(register, vote),
                 None => votes.all.remove(&register),
             };
         }
-        if let Some(standing) = group.standing.take() {
+        if let Some(standing) = batch.standing.take() {
             if standing.config.seed != votes.standing.config.seed {
                 votes.lost.clear();
             }
@@ -139,7 +139,7 @@ impl VoteState {
             self.standing_changed.notify_waiters();
         }
         drop(votes);
-        for (key, slot) in &group.records {
+        for (key, slot) in &batch.records {
             if key.is_strong() && !has_value(slot.now.as_deref()) {
                 self.keys.remove(key);
             }

@@ -11,7 +11,7 @@ use super::index::is_stray;
 use super::request::{Answer, Selection, StrongBatch, Task, Verdict};
 use super::state::RegisterState;
 use crate::clocks::VoterTime;
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::families::feed::Cause;
 use crate::write::merge::Via;
 use crate::{Causal, Change, StorageError, Store, WriteError};
@@ -162,7 +162,7 @@ impl Votes<'_> {
         }
         let job = self
             .store
-            .run(Some("publish"), move |group| group.publish(register, ballot, head, made));
+            .run(Some("publish"), move |batch| batch.publish(register, ballot, head, made));
         job.await
     }
 
@@ -172,7 +172,7 @@ impl Votes<'_> {
     /// Fails if it is leaving, read-only or short of disk space.
     pub fn admit(self, task: &Task) -> Result<(), WriteError> {
         let changes = task.changes().into_iter().map(|(_, change)| change);
-        self.store.shared.admit(self.store.shared.bookkeeping().mode, changes)
+        self.store.shared.admit(self.store.shared.cached_meta().mode, changes)
     }
 
     /// Merges records that another voter has published, so that the client who wrote them finds them
@@ -194,7 +194,7 @@ impl Votes<'_> {
             return Ok(());
         }
         let via = Via::Push { replaced: Vec::new() };
-        self.store.run(Some("merge"), move |group| group.merge_chosen(records, &via)).await
+        self.store.run(Some("merge"), move |batch| batch.merge_chosen(records, &via)).await
     }
 
     /// Adds the writes of an answered `task` to the audit log.
@@ -211,9 +211,9 @@ impl Votes<'_> {
             (Task::Txn(txn), Verdict::Ran(done)) => lines.extend(txn.written(done)),
             _ => return Ok(()),
         }
-        let job = self.store.run(None, move |group| {
+        let job = self.store.run(None, move |batch| {
             for (kind, key) in &lines {
-                group.audit(kind, key, version);
+                batch.audit(kind, key, version);
             }
             Ok(())
         });
@@ -233,29 +233,29 @@ impl Votes<'_> {
         register: Register,
         time: VoterTime,
     ) -> Result<(), WriteError> {
-        let job = self.store.run(Some("publish"), move |group| {
-            let founding = group.standing().config;
+        let job = self.store.run(Some("publish"), move |batch| {
+            let founding = batch.standing().config;
             if founding.seed != config.seed || founding.is_founded() {
                 return Ok(());
             }
             if register == Register::CONFIG {
-                return Ok(group.drop_vote(register)?);
+                return Ok(batch.drop_vote(register)?);
             }
             let ballot = founding.first_ballot();
             let empty = Proposal { ballot, base: None, head: Head::default(), rows: Vec::new() };
-            let accepted = group.accepted(register)?.unwrap_or(empty);
-            let mut state = RegisterState::whole(group.shared, register, accepted);
-            let values = group.surviving_values(register, &state)?;
+            let accepted = batch.accepted(register)?.unwrap_or(empty);
+            let mut state = RegisterState::whole(batch.shared, register, accepted);
+            let values = batch.surviving_values(register, &state)?;
             state.clear();
-            let mut attempt = RegisterAttempt::new(group.shared, &config, register, state, time)?;
+            let mut attempt = RegisterAttempt::new(batch.shared, &config, register, state, time)?;
             for (key, value) in values {
                 attempt.restate(&key, None, value.as_ref());
             }
             let proposal = attempt.state.propose(ballot);
-            group.drop_vote(register)?;
-            group.adopt(register, &proposal)?;
+            batch.drop_vote(register)?;
+            batch.adopt(register, &proposal)?;
             // A full disk must not stop a recovery. The voters publish what is left.
-            match group.publish(register, ballot, proposal.head, attempt.made) {
+            match batch.publish(register, ballot, proposal.head, attempt.made) {
                 Err(WriteError::StorageFull(_)) => Ok(()),
                 published => published.map(drop),
             }
@@ -264,7 +264,7 @@ impl Votes<'_> {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     fn merge_chosen(&mut self, records: Vec<(Key, Record)>, via: &Via) -> Result<(), WriteError> {
         // Merging raises the high-water mark, after which the writes of a fast clock would keep
         // their timestamps.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Votes;
 use super::state::RegisterState;
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::families::votes::{START, Standing};
 use crate::{StorageError, Store, WriteError};
 use kvs_core::proto::quorum::{
@@ -48,7 +48,7 @@ impl Votes<'_> {
         if !config.replaces(&self.standing().config) {
             return Ok(());
         }
-        self.store.run(None, move |group| Ok(group.learn_config(config)?)).await
+        self.store.run(None, move |batch| Ok(batch.learn_config(config)?)).await
     }
 
     /// Stores the first roster of a generation that this node founds, unless another generation has
@@ -63,9 +63,9 @@ impl Votes<'_> {
     ) -> Result<(), WriteError> {
         let generation = |it: &VoterConfig| (it.exists(), it.lineage, it.generation);
         let before = generation(before);
-        let job = self.store.run(None, move |group| {
-            if generation(&group.standing().config) == before {
-                group.store_config(config)?;
+        let job = self.store.run(None, move |batch| {
+            if generation(&batch.standing().config) == before {
+                batch.store_config(config)?;
             }
             Ok(())
         });
@@ -77,12 +77,12 @@ impl Votes<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn count_start(self) -> Result<u64, WriteError> {
-        let job = self.store.run(None, |group| {
+        let job = self.store.run(None, |batch| {
             // The clock helps if the disk has been set back.
-            let start = group.meta::<u64>(START)?.unwrap_or_default().saturating_add(1);
-            let start = start.max(group.now.micros() / 1_000_000);
-            group.put_meta(START, &start);
-            group.batch.changes.must_sync = true;
+            let start = batch.meta::<u64>(START)?.unwrap_or_default().saturating_add(1);
+            let start = start.max(batch.now.micros() / 1_000_000);
+            batch.put_meta(START, &start);
+            batch.overlay.changes.must_sync = true;
             Ok(start)
         });
         job.await
@@ -111,12 +111,12 @@ impl Votes<'_> {
             return looked_up.into_iter().filter_map(|(_, reply)| reply).collect();
         }
         let count = looked_up.len();
-        let voted = self.store.run(None, move |group| {
+        let voted = self.store.run(None, move |batch| {
             let mut replies = Vec::new();
             let mut bytes = 0;
             for (request, reply) in looked_up {
                 let reply =
-                    reply.unwrap_or_else(|| group.vote(&request).unwrap_or(VoterReply::Unable));
+                    reply.unwrap_or_else(|| batch.vote(&request).unwrap_or(VoterReply::Unable));
                 bytes += reply.size();
                 replies.push(reply);
                 if bytes >= REPLIES_BYTES_MAX {
@@ -140,7 +140,7 @@ impl Votes<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn accepted(self, register: Register) -> Result<Option<Proposal>, WriteError> {
-        self.store.run(None, move |group| Ok(group.accepted(register)?)).await
+        self.store.run(None, move |batch| Ok(batch.accepted(register)?)).await
     }
 
     /// Returns the ballot that this node has accepted for each register.
@@ -201,10 +201,10 @@ impl Votes<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn take_page(self, config: ConfigId, page: StatePage) -> Result<(), WriteError> {
-        let job = self.store.run(None, move |group| {
-            if group.may_fetch(config) {
+        let job = self.store.run(None, move |batch| {
+            if batch.may_fetch(config) {
                 for (register, state) in &page.proposals {
-                    group.adopt(*register, state)?;
+                    batch.adopt(*register, state)?;
                 }
             }
             Ok(())
@@ -217,10 +217,10 @@ impl Votes<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn start_voting(self, config: ConfigId) -> Result<(), WriteError> {
-        let job = self.store.run(None, move |group| {
-            if group.may_fetch(config) {
-                let standing = group.standing();
-                group.store_standing(Standing { ready: standing.config.epoch, ..standing });
+        let job = self.store.run(None, move |batch| {
+            if batch.may_fetch(config) {
+                let standing = batch.standing();
+                batch.store_standing(Standing { ready: standing.config.epoch, ..standing });
             }
             Ok(())
         });
@@ -229,7 +229,7 @@ impl Votes<'_> {
 
     /// Returns how many of a register's writes this node's copy has seen, at least.
     fn seen(self, config: &VoterConfig, register: Register) -> u64 {
-        self.store.shared.knowledge().context.last(config.actor(register))
+        self.store.shared.causal_state().context.last(config.actor(register))
     }
 
     /// Answers a question that needs no commit, and so does not have to wait for the writer.
@@ -244,7 +244,7 @@ impl Votes<'_> {
             }
             RequestKind::Registers(prefix) => {
                 // A context from after the votes were read could hide a write that a list must show.
-                let context = self.store.shared.knowledge().context.clone();
+                let context = self.store.shared.causal_state().context.clone();
                 let votes = self.state().committed();
                 if !votes.serves(request.config, me) {
                     return Some(VoterReply::Unable);
@@ -265,7 +265,7 @@ impl Votes<'_> {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     fn vote(&mut self, request: &VoterRequest) -> Result<VoterReply, StorageError> {
         let standing = self.standing();
         let Standing { config, config_id, ready } = &standing;
@@ -356,7 +356,7 @@ impl Group<'_> {
             ready = 0;
             for register in self.voted_registers() {
                 // Half of the votes must not be committed.
-                self.drop_vote(register).inspect_err(|error| self.batch.fail(error.clone()))?;
+                self.drop_vote(register).inspect_err(|error| self.overlay.fail(error.clone()))?;
             }
         }
         self.store_standing(Standing::new(config, ready));

@@ -1,4 +1,4 @@
-//! Executes client writes and transactions in a group: read the records, [`decide`], then store the
+//! Executes client writes and transactions in a batch: read the records, [`decide`], then store the
 //! result. All checks come before the first write, so a rejected request changes nothing.
 
 use std::collections::BTreeMap;
@@ -9,16 +9,16 @@ use uuid::Uuid;
 
 use super::decide::{self, Evaluation, InspectionLimit, Stamp};
 use crate::ask::charge;
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::families::records::{Draft, NewValue};
-use crate::families::stored::{Body, Marks, Stored};
-use crate::replay::{RequestId, Screened};
+use crate::families::stored::{Body, LocalFlags, Stored};
+use crate::replay::{RequestId, RetryCheck};
 use crate::{
     Change, Entry, Operation, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
 };
 use kvs_core::model::{Condition, Content, Key, Receipt};
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// Executes a write. Returns `None` if its precomputed comparisons are stale.
     pub(super) fn write(
         &mut self,
@@ -27,7 +27,7 @@ impl Group<'_> {
         budget: &mut InspectionLimit<'_>,
     ) -> Result<Option<Receipt>, WriteError> {
         let Write { key, change, conditions, .. } = write;
-        if let Screened::Retry(response) = self.screen(id, Some(key), [change])? {
+        if let RetryCheck::Retry(response) = self.check_retry(id, Some(key), [change])? {
             return self.replay_write(response, key).map(Some);
         }
         if let Some(id) = id {
@@ -58,7 +58,7 @@ impl Group<'_> {
         id: Option<&RequestId>,
         budget: &mut InspectionLimit<'_>,
     ) -> Result<Option<TxnDone>, WriteError> {
-        if let Screened::Retry(response) = self.screen(id, None, txn.changes())? {
+        if let RetryCheck::Retry(response) = self.check_retry(id, None, txn.changes())? {
             return self.replay_txn(response, txn).map(Some);
         }
         let mut failed = Vec::new();
@@ -160,12 +160,12 @@ impl Group<'_> {
         Ok(Some(Entry { header, body }))
     }
 
-    /// Calls `Shared::admit` with the mode as of this group.
+    /// Calls `Shared::admit` with the mode as of this batch.
     pub fn admit<'c>(
         &self,
         changes: impl IntoIterator<Item = &'c Change>,
     ) -> Result<(), WriteError> {
-        self.shared.admit(self.pending.bookkeeping.mode, changes)
+        self.shared.admit(self.pending.cached_meta.mode, changes)
     }
 
     /// Returns the stamp for the next local write, generating a uuid if the client supplied none.
@@ -181,7 +181,7 @@ impl Group<'_> {
             identity: self.shared.identity,
             uuid: uuid.unwrap_or_else(|| self.shared.clock.uuid()),
             dot: self.next_dot(),
-            marks: Marks { named: uuid.is_some(), in_txn, ..Marks::default() },
+            flags: LocalFlags { named: uuid.is_some(), in_txn, ..LocalFlags::default() },
         }
     }
 
@@ -233,7 +233,7 @@ impl Group<'_> {
     fn reject_generated_uuid(&mut self, key: &Key, id: &RequestId) -> Result<(), WriteError> {
         let Some(current) = self.current(key)? else { return Ok(()) };
         let clashes =
-            |stored: &Stored| stored.header.version.uuid == id.uuid && !stored.marks.named;
+            |stored: &Stored| stored.header.version.uuid == id.uuid && !stored.flags.named;
         // Generated uuids are version 7 and contain the time of the write, so most client uuids
         // need no history search.
         let may_be_older = id.date().is_some_and(|date| date <= current.header.version.timestamp);

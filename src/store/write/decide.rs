@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::clocks::trust::ClockRules;
 use crate::families::identity::Identity;
 use crate::families::records::{Draft, NewValue};
-use crate::families::stored::{Marks, Stored};
+use crate::families::stored::{LocalFlags, Stored};
 use crate::{Change, Entry, Lifetime, PatchChange, Write, WriteError};
 use kvs_core::model::condition::Current;
 use kvs_core::model::patch::{Allowance, Patch, PatchError};
@@ -38,7 +38,7 @@ pub struct Stamp {
     pub identity: Identity,
     pub dot: Dot,
     pub uuid: Uuid,
-    pub marks: Marks,
+    pub flags: LocalFlags,
 }
 
 impl Stamp {
@@ -68,7 +68,7 @@ impl Stamp {
         // A timestamp directly after the high-water mark does not depend on the clock.
         let unconfirmed = !self.may_share && header.version.timestamp > self.high_water.next();
         let written_after = if unconfirmed { Some(self.uptime) } else { None };
-        Draft { header, value, marks: Marks { unconfirmed, written_after, ..self.marks } }
+        Draft { header, value, flags: LocalFlags { unconfirmed, written_after, ..self.flags } }
     }
 }
 
@@ -182,7 +182,7 @@ pub fn evaluate(
     }
     Ok(Evaluation::from(condition.holds(live.map(|stored| Current {
         header: &stored.header,
-        replaced_same_timestamp: stored.marks.replaced_same_timestamp,
+        replaced_same_timestamp: stored.flags.replaced_same_timestamp,
         body: stored.inline(),
     }))))
 }
@@ -219,16 +219,16 @@ pub fn apply(
     let mut draft = stamp.draft(stamp.header(current, content, expires_at), value);
     match (lifetime, live) {
         (Lifetime::For(span), _) => {
-            draft.marks.ends_early = stamp.is_behind;
-            draft.marks.ends_after = Some(stamp.uptime.saturating_add(span));
+            draft.flags.ends_early = stamp.is_behind;
+            draft.flags.ends_after = Some(stamp.uptime.saturating_add(span));
         }
         (Lifetime::Keep, Some(live)) if expires_at.is_some() => {
-            draft.marks.ends_early = live.marks.ends_early;
+            draft.flags.ends_early = live.flags.ends_early;
             if !stamp.may_share {
-                draft.marks.lifetime_set_at = Some(live.lifetime_set_at());
+                draft.flags.lifetime_set_at = Some(live.lifetime_set_at());
             }
             if live.header.dot.actor == stamp.dot.actor {
-                draft.marks.ends_after = live.marks.ends_after;
+                draft.flags.ends_after = live.flags.ends_after;
             }
         }
         _ => {}

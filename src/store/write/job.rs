@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::decide::{Comparison, InspectionLimit};
 use crate::audit::Author;
-use crate::families::{CommitError, Group};
+use crate::families::{CommitError, WriteBatch};
 use crate::replay::RequestId;
 use crate::{Store, Txn, TxnDone, Write, WriteError};
 use kvs_core::model::{Condition, Key, Receipt};
@@ -18,8 +18,9 @@ pub type ResultSender<T> = oneshot::Sender<Result<T, WriteError>>;
 type Count<'a> = dyn FnMut(&'static str, &'static str) + 'a;
 /// Sends a job's result. The writer calls it after the commit, with the error if that failed.
 pub type HeldResponse = Box<dyn FnOnce(Option<&CommitError>, &mut Count<'_>) + Send>;
-/// Receives either the group to work in or the reason why the job is rejected.
-type JobWork = Box<dyn FnOnce(Result<&mut Group<'_>, WriteError>) -> Option<HeldResponse> + Send>;
+/// Receives either the batch to work in or the reason why the job is rejected.
+type JobWork =
+    Box<dyn FnOnce(Result<&mut WriteBatch<'_>, WriteError>) -> Option<HeldResponse> + Send>;
 
 #[expect(clippy::large_enum_variant, reason = "boxing would cost an allocation per write")]
 pub enum Job {
@@ -62,18 +63,18 @@ pub struct Ticket {
 
 impl ClientRequest {
     /// Executes the request and returns whether it was accepted.
-    pub fn execute(self, group: &mut Group<'_>, responses: &mut Vec<HeldResponse>) -> bool {
-        group.author = self.author;
-        let limit = group.shared.settings.compared_bytes_max;
+    pub fn execute(self, batch: &mut WriteBatch<'_>, responses: &mut Vec<HeldResponse>) -> bool {
+        batch.author = self.author;
+        let limit = batch.shared.settings.compared_bytes_max;
         let budget = &mut InspectionLimit::new(limit, self.comparisons.as_deref());
         let (is_accepted, response) = match self.action {
             Action::Write(write, reply) => {
-                let result = group.write(&write, self.id.as_ref(), budget);
+                let result = batch.write(&write, self.id.as_ref(), budget);
                 let kind = if write.conditions.is_empty() { "write" } else { "swap" };
                 (matches!(result, Ok(Some(_))), respond(Some(kind), reply, result))
             }
             Action::Txn(txn, reply) => {
-                let result = group.txn(&txn, self.id.as_ref(), budget);
+                let result = batch.txn(&txn, self.id.as_ref(), budget);
                 (matches!(result, Ok(Some(_))), respond(Some("txn"), reply, result))
             }
         };
@@ -118,7 +119,7 @@ fn respond<T: Send + 'static>(
 ) -> HeldResponse {
     Box::new(move |failure, count| {
         // A failed commit overrides rejections too, since they may depend on an earlier write in
-        // the group.
+        // the batch.
         let result = match failure {
             None => result,
             Some(CommitError::Nothing(error)) => Err(WriteError::Failed(error.clone())),
@@ -139,14 +140,14 @@ impl Store {
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         kind: Option<&'static str>,
-        work: impl FnOnce(&mut Group<'_>) -> Result<T, WriteError> + Send + 'static,
+        work: impl FnOnce(&mut WriteBatch<'_>) -> Result<T, WriteError> + Send + 'static,
     ) -> Result<T, WriteError> {
         let (reply, response) = oneshot::channel();
         let author = self.author.clone();
-        let job = Job::Run(Box::new(move |group| match group {
-            Ok(group) => {
-                group.author = author;
-                Some(respond(kind, reply, work(group)))
+        let job = Job::Run(Box::new(move |batch| match batch {
+            Ok(batch) => {
+                batch.author = author;
+                Some(respond(kind, reply, work(batch)))
             }
             Err(why) => {
                 let _ = reply.send(Err(why));

@@ -11,17 +11,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::families::feed::Cause;
 use crate::families::records::{Draft, NewValue, has_value};
-use crate::families::stored::{Marks, Stored};
+use crate::families::stored::{LocalFlags, Stored};
 use crate::{Applied, Causal, Shared, StorageError, WriteError};
 use kvs_core::model::ancestry::Causality;
 use kvs_core::model::{Content, Dot, Header, Key, Record, SiteNumber};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::wire::HeaderOnly;
 
-/// Removed values are copied into reports. Once a group is this large, it leaves further removals
+/// Removed values are copied into reports. Once a batch is this large, it leaves further removals
 /// to the next one.
 const LET_GO_BYTES_MAX: usize = 8 << 20;
 /// Larger batches from a session would only push more useful records out of the cache.
@@ -43,7 +43,7 @@ pub enum Via {
 
 /// The outcome for one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reception {
+enum MergeOutcome {
     /// The peer's record was stored.
     Taken,
     /// A session has to bring the peer's record. It came without its value, or its site is at the cap.
@@ -54,7 +54,7 @@ enum Reception {
     Empty,
     /// A live value was removed without a replacement.
     LetGo,
-    /// A live value has to be removed, but the group is full.
+    /// A live value has to be removed, but the batch is full.
     Postponed,
     /// Disk space is low, and the change would not free any.
     Refused,
@@ -63,7 +63,7 @@ enum Reception {
 /// A peer's header, and its value if that was sent too.
 type Sent = (Header, Option<Bytes>);
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     pub fn merge(
         &mut self,
         records: Vec<(Key, Record)>,
@@ -82,11 +82,13 @@ impl Group<'_> {
         let mut applied = Applied::default();
         for (key, sent) in records.chain(headers) {
             let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
-            let reception = match (via, write) {
-                (Via::Push { .. }, Some((dot, _))) if !self.has_room_for(dot) => Reception::Lacking,
+            let outcome = match (via, write) {
+                (Via::Push { .. }, Some((dot, _))) if !self.has_room_for(dot) => {
+                    MergeOutcome::Lacking
+                }
                 _ => self.merge_key(&key, sent, via, is_low)?,
             };
-            let is_merged = matches!(reception, Reception::Taken | Reception::Kept);
+            let is_merged = matches!(outcome, MergeOutcome::Taken | MergeOutcome::Kept);
             // A write that counted as seen without being merged would look deleted to the peers.
             if is_merged && let Some((dot, timestamp)) = write {
                 self.totals().raise(timestamp);
@@ -97,19 +99,21 @@ impl Group<'_> {
                     self.see(dot);
                 }
             }
-            let ends_empty =
-                matches!(reception, Reception::Empty | Reception::LetGo | Reception::Postponed);
+            let ends_empty = matches!(
+                outcome,
+                MergeOutcome::Empty | MergeOutcome::LetGo | MergeOutcome::Postponed
+            );
             if ends_empty && write.is_some() {
                 applied.absent.push(key.clone());
             }
-            match reception {
-                Reception::Taken => applied.replaced += 1,
-                Reception::Refused => applied.refused += 1,
-                Reception::Kept => applied.kept += 1,
-                Reception::LetGo => applied.let_go += 1,
-                Reception::Lacking => applied.lacking.push(key),
-                Reception::Postponed => applied.postponed.push(key),
-                Reception::Empty => {}
+            match outcome {
+                MergeOutcome::Taken => applied.replaced += 1,
+                MergeOutcome::Refused => applied.refused += 1,
+                MergeOutcome::Kept => applied.kept += 1,
+                MergeOutcome::LetGo => applied.let_go += 1,
+                MergeOutcome::Lacking => applied.lacking.push(key),
+                MergeOutcome::Postponed => applied.postponed.push(key),
+                MergeOutcome::Empty => {}
             }
         }
         // Without its successor, a replaced write would look deleted too.
@@ -129,12 +133,12 @@ impl Group<'_> {
         sent: Option<Sent>,
         via: &Via,
         is_low: bool,
-    ) -> Result<Reception, StorageError> {
+    ) -> Result<MergeOutcome, StorageError> {
         let current = self.current(key)?;
         let ours = current.as_ref().map(|current| &current.header);
         let theirs = sent.as_ref().map(|(header, _)| header);
         if ours == theirs {
-            return Ok(Reception::Kept);
+            return Ok(MergeOutcome::Kept);
         }
         // A resumed snapshot or a restamped copy can use one dot twice. The versions then decide.
         let is_twin = ours.map(|ours| ours.dot) == theirs.map(|theirs| theirs.dot);
@@ -143,46 +147,46 @@ impl Group<'_> {
         let sent = sent.filter(|(theirs, _)| is_twin || !self.has_seen(theirs.dot));
         if let Some(sent) = sent.filter(|(theirs, _)| theirs.beats(ours)) {
             if is_low && !(has_value(current.as_deref()) && sent.0.content == Content::Tombstone) {
-                return Ok(Reception::Refused);
+                return Ok(MergeOutcome::Refused);
             }
             return Ok(self.take(key, current.as_deref(), sent, via));
         }
         if ours.is_some() {
-            return Ok(Reception::Kept);
+            return Ok(MergeOutcome::Kept);
         }
-        let Some(current) = current else { return Ok(Reception::Empty) };
+        let Some(current) = current else { return Ok(MergeOutcome::Empty) };
         if !current.is_live(self.now) {
             self.remove(key, &current);
-            return Ok(Reception::Empty);
+            return Ok(MergeOutcome::Empty);
         }
         if key.is_strong() {
             // Its tombstone may have left the register at once, and the register has the truth.
             self.announce(key, &current.header, Cause::LetGo);
             self.remove(key, &current);
-            return Ok(Reception::LetGo);
+            return Ok(MergeOutcome::LetGo);
         }
         if is_low {
             // The report would need a copy of the value.
-            return Ok(Reception::Refused);
+            return Ok(MergeOutcome::Refused);
         }
-        if self.batch.bytes > LET_GO_BYTES_MAX {
-            return Ok(Reception::Postponed);
+        if self.overlay.bytes > LET_GO_BYTES_MAX {
+            return Ok(MergeOutcome::Postponed);
         }
         let causal = if self.is_local(&current.header) { Causal::Unknown } else { Causal::LetGo };
         self.report(key, &current, None, causal);
         self.announce(key, &current.header, Cause::LetGo);
         self.remove(key, &current);
         self.pending.let_go += 1;
-        Ok(Reception::LetGo)
+        Ok(MergeOutcome::LetGo)
     }
 
     /// Replaces `current` with the peer's record.
-    fn take(&mut self, key: &Key, current: Option<&Stored>, sent: Sent, via: &Via) -> Reception {
+    fn take(&mut self, key: &Key, current: Option<&Stored>, sent: Sent, via: &Via) -> MergeOutcome {
         let (header, body) = sent;
         let value = match body {
             _ if current.is_some_and(|old| header.is_touch_of(&old.header)) => NewValue::Touched,
             Some(body) => NewValue::Bytes(body),
-            None => return Reception::Lacking,
+            None => return MergeOutcome::Lacking,
         };
         let causal = match current {
             Some(old) if !key.is_strong() => {
@@ -195,7 +199,7 @@ impl Group<'_> {
         // Only a client's writes are pushed.
         let cause = if matches!(via, Via::Quorum) { Cause::Client } else { Cause::Peer };
         self.replace(key, current, (header, value), causal, cause);
-        Reception::Taken
+        MergeOutcome::Taken
     }
 
     /// Stores another node's record. With `causal`, the `current` one is reported as lost.
@@ -207,15 +211,15 @@ impl Group<'_> {
         causal: Option<Causal>,
         cause: Cause,
     ) {
-        let mut marks = Marks { named: true, ..Marks::default() };
+        let mut flags = LocalFlags { named: true, ..LocalFlags::default() };
         if let Some(old) = current {
-            marks.replaced_same_timestamp =
+            flags.replaced_same_timestamp =
                 old.header.version.timestamp == header.version.timestamp;
             if let Some(causal) = causal {
                 self.report(key, old, Some(&header), causal);
             }
         }
-        self.put(key, Draft { header, value, marks }, cause);
+        self.put(key, Draft { header, value, flags }, cause);
     }
 
     /// Whether this node has to report it if the write is lost.

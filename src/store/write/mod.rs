@@ -1,11 +1,11 @@
 //! The write path.
 //!
-//! [`Store::write`] sends a [`job`] to the single [`writer`], which collects jobs into a group and
+//! [`Store::write`] sends a [`job`] to the single [`writer`], which collects jobs into a batch and
 //! commits them together. For each request, [`client`] reads the current record, calls the pure
 //! function in [`decide`], and stores the result. Records from peers go through [`merge`] instead;
 //! [`range`] and [`restamp`] write many keys at once. Strong keys are left to `store::votes`.
 //!
-//! [`waiting`] parks requests until their conditions hold, [`crowding`] sheds load, and
+//! [`waiting`] parks requests until their conditions hold, [`shedding`] sheds load, and
 //! [`recovery`] reopens storage after a failure.
 //!
 //! Comparing or patching large JSON values would stall the writer, so this file does that work
@@ -13,7 +13,6 @@
 //! A [`read_only`] transaction never makes a write wait for that work.
 
 mod client;
-pub mod crowding;
 pub mod decide;
 pub mod job;
 pub mod merge;
@@ -21,6 +20,7 @@ pub mod range;
 mod read_only;
 mod recovery;
 mod restamp;
+pub mod shedding;
 pub mod waiting;
 pub mod writer;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::families::records::NewValue;
 use crate::families::stored::Stored;
 use crate::feed::Scope;
@@ -31,13 +31,13 @@ impl Store {
         tags: Tags,
         limit: usize,
     ) -> Result<u64, WriteError> {
-        self.run(Some("delete_range"), move |group| {
-            group.admit([&Change::Delete])?;
-            let element_key = group.shared.tree().element_key();
+        self.run(Some("delete_range"), move |batch| {
+            batch.admit([&Change::Delete])?;
+            let element_key = batch.shared.tree().element_key();
             let mut sum = Sum::default();
             let mut live = Vec::new();
-            for key in candidates(group, &prefix, limit)? {
-                if let Some(stored) = group.live(&key)? {
+            for key in candidates(batch, &prefix, limit)? {
+                if let Some(stored) = batch.live(&key)? {
                     sum.add(&element_key.element(key.as_bytes(), &stored.header.hash()));
                     live.push((key, stored));
                 }
@@ -49,7 +49,7 @@ impl Store {
                 return Err(WriteError::PreconditionFailed { current: None });
             }
             live.retain(|(key, _)| !key.is_strong());
-            Ok(delete_all(group, &live))
+            Ok(delete_all(batch, &live))
         })
         .await
     }
@@ -81,15 +81,15 @@ impl Store {
                 !key.is_strong() && (version.timestamp <= start || ahead.contains(&version.uuid))
             });
             if !old.is_empty() {
-                let step = self.run(Some("delete_range"), |group| {
-                    group.admit([&Change::Delete])?;
+                let step = self.run(Some("delete_range"), |batch| {
+                    batch.admit([&Change::Delete])?;
                     let mut unchanged = Vec::new();
                     for (key, old) in old {
                         let live =
-                            group.live(&key)?.filter(|it| it.header.version.uuid == old.uuid);
+                            batch.live(&key)?.filter(|it| it.header.version.uuid == old.uuid);
                         unchanged.extend(live.map(|stored| (key, stored)));
                     }
-                    Ok(delete_all(group, &unchanged))
+                    Ok(delete_all(batch, &unchanged))
                 });
                 deleted += step.await?;
             }
@@ -111,37 +111,37 @@ impl Store {
 }
 
 /// Writes tombstones that share one uuid, like the writes of a transaction.
-fn delete_all(group: &mut Group<'_>, live: &[(Key, Arc<Stored>)]) -> u64 {
-    let mut stamp = group.stamp(None, true);
+fn delete_all(batch: &mut WriteBatch<'_>, live: &[(Key, Arc<Stored>)]) -> u64 {
+    let mut stamp = batch.stamp(None, true);
     for (key, stored) in live {
         let header = stamp.header(Some(stored), Content::Tombstone, None);
-        group.put_local(key, stamp.draft(header, NewValue::Bytes(Bytes::new())), "delete");
+        batch.put_local(key, stamp.draft(header, NewValue::Bytes(Bytes::new())), "delete");
         stamp.dot = stamp.dot.next();
     }
     live.len() as u64
 }
 
-/// Returns the keys under `prefix` that may be live, on disk or in this group. Stops once more than
+/// Returns the keys under `prefix` that may be live, on disk or in this batch. Stops once more than
 /// `limit` are certain to be.
 fn candidates(
-    group: &Group<'_>,
+    batch: &WriteBatch<'_>,
     prefix: &Prefix,
     limit: usize,
 ) -> Result<BTreeSet<Key>, StorageError> {
-    let in_group = &group.pending.records;
+    let in_batch = &batch.pending.records;
     let mut found = BTreeSet::new();
-    group.shared.visit_live(
+    batch.shared.visit_live(
         prefix.end().as_deref(),
         &prefix.first(),
-        group.now,
+        batch.now,
         |key, stored| {
             if !stored.is_dead() {
                 found.insert(key);
             }
-            let is_enough = found.len() > limit + in_group.len();
+            let is_enough = found.len() > limit + in_batch.len();
             if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         },
     )?;
-    found.extend(in_group.keys().filter(|key| prefix.covers(key) && !key.is_internal()).cloned());
+    found.extend(in_batch.keys().filter(|key| prefix.covers(key) && !key.is_internal()).cloned());
     Ok(found)
 }

@@ -8,7 +8,7 @@ use super::decide::{self, Evaluation, InspectionLimit};
 use super::job::Action;
 use super::waiting::Waiter;
 use crate::ask::charge;
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::families::stored::{Body, Stored};
 use crate::{Entry, Operation, OperationResult, Store, Txn, TxnDone, WriteError};
 use kvs_core::model::{Condition, Key};
@@ -27,7 +27,7 @@ impl Store {
         loop {
             let comparisons = Some(self.compare(queue, on_values.to_vec()).await?);
             let action = |reply| Action::Txn(txn.clone(), reply);
-            // Its time in that queue is no sign of a crowded writer.
+            // Its time in that queue is no sign of an overloaded writer.
             let now = self.shared.clock.instant();
             let submitted = self.submit_once(action, None, comparisons, waiter.as_mut(), now);
             if let Some(done) = submitted.await? {
@@ -39,7 +39,7 @@ impl Store {
         }
         let _permit = queue.acquire().await;
         let asked = txn.clone();
-        let snapshot = self.run(None, move |group| group.snapshot(&asked)).await?;
+        let snapshot = self.run(None, move |batch| batch.snapshot(&asked)).await?;
         self.blocking(move |store| store.run_on(&txn, &snapshot)).await
     }
 
@@ -78,7 +78,7 @@ impl Store {
     }
 }
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     fn snapshot(&mut self, txn: &Txn) -> Result<Snapshot, WriteError> {
         let mut snapshot = Snapshot::new();
         for key in txn.keys() {

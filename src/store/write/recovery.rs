@@ -15,11 +15,11 @@ use tokio::time::Instant;
 
 use super::writer::Writer;
 use crate::engine::Family;
-use crate::families::context::Knowledge;
+use crate::families::context::CausalState;
 use crate::families::digest::SavedDigest;
 use crate::families::feed::Window;
 use crate::families::identity::Identity;
-use crate::families::{Bookkeeping, CommitError, meta};
+use crate::families::{CachedMeta, CommitError, meta};
 use crate::read::digest::Tree;
 use crate::repair::{Kept, heal};
 use crate::{StorageError, WriteError, lock};
@@ -97,7 +97,7 @@ impl Writer {
     fn first_attempt(&mut self, why: &mut StorageError) -> Option<Instant> {
         log_failure(why);
         let now = self.shared.clock.instant();
-        let commit = self.shared.bookkeeping().marker.number;
+        let commit = self.shared.cached_meta().marker.number;
         let is_stable = |(at, then)| now - at >= STABLE_AFTER || commit >= then + STABLE_COMMITS;
         if self.recovered_at.is_none_or(is_stable) {
             self.recovery_pause = Duration::ZERO;
@@ -120,7 +120,7 @@ impl Writer {
         let now = self.shared.clock.instant();
         let Some(failure) = failure else {
             tracing::info!("storage is open again; accepting writes");
-            self.recovered_at = Some((now, self.shared.bookkeeping().marker.number));
+            self.recovered_at = Some((now, self.shared.cached_meta().marker.number));
             return None;
         };
         if failure.is_damage() || is_full(&failure) != is_full(why) {
@@ -166,18 +166,18 @@ impl Writer {
         let begin_min = shared.feed.window().log.next + 1;
         let window =
             Window::open(engine, &shared.clock, shared.settings.boot.as_deref(), begin_min)?;
-        let mut bookkeeping = Bookkeeping::load(engine)?;
+        let mut cached_meta = CachedMeta::load(engine)?;
         let sum = tree.digest.root().all;
-        bookkeeping.marker = bookkeeping.marker.vouch(shared.settings.merkle_key, sum)?;
-        shared.publish_bookkeeping(&bookkeeping);
+        cached_meta.marker = cached_meta.marker.vouch(shared.settings.merkle_key, sum)?;
+        shared.publish_cached_meta(&cached_meta);
         shared.votes.reload(engine)?;
-        let knowledge = Knowledge::load(engine)?;
+        let causal_state = CausalState::load(engine)?;
         let published = std::mem::replace(&mut *shared.feed.window(), window).latest();
         // Without a broadcast, readers would not notice these changes until the next write.
         let recovered = shared.read_feed(published, BROADCAST_MAX)?;
         *shared.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
         // The digest must never be older than the context, so it goes first.
-        *shared.knowledge() = knowledge;
+        *shared.causal_state() = causal_state;
         self.count_records();
         shared.feed.broadcast(recovered.unwrap_or_default());
         Ok(())

@@ -4,15 +4,15 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::families::records::NewValue;
-use crate::families::stored::{Marks, Stored};
+use crate::families::stored::{LocalFlags, Stored};
 use crate::read::digest::visit_headers;
 use crate::{StorageError, checked_key};
 use kvs_core::model::{Header, Key};
 use kvs_core::proto::context::CausalContext;
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     /// Switches to a new actor and forgets the `unsure` dots, which may each have been used twice.
     /// The records keep their versions, so the outcome of merges does not change.
     pub fn restamp_unsure(&mut self, mut unsure: CausalContext) -> Result<(), StorageError> {
@@ -22,8 +22,8 @@ impl Group<'_> {
         }
         let Self { now, uptime, shared, .. } = *self;
         let mut kept = CausalContext::default();
-        let is_wrong = |header: &Header, marks: Marks| {
-            let age = match marks.written_after {
+        let is_wrong = |header: &Header, flags: LocalFlags| {
+            let age = match flags.written_after {
                 // A site may have started without a clock.
                 Some(written) if shared.is_site() => uptime.saturating_sub(written),
                 _ => now.since(header.version.timestamp),
@@ -49,7 +49,7 @@ impl Group<'_> {
     /// Writes the matching records again under new dots, and returns their number.
     fn give_new_dots(
         &mut self,
-        is_wrong: impl FnMut(&Header, Marks) -> bool,
+        is_wrong: impl FnMut(&Header, LocalFlags) -> bool,
     ) -> Result<usize, StorageError> {
         let keys = self.find_keys(usize::MAX, is_wrong)?;
         for key in &keys {
@@ -63,7 +63,7 @@ impl Group<'_> {
     /// Stores the current record of `key` again under this node's next dot, and forgets its old one.
     pub fn renumber(&mut self, key: &Key, old: &Stored) {
         let mut stamp = self.stamp(Some(old.header.version.uuid), false);
-        stamp.marks = Marks { expired: false, ..old.marks };
+        stamp.flags = LocalFlags { expired: false, ..old.flags };
         let header = Header { dot: stamp.dot, origin: stamp.identity.node, ..old.header.clone() };
         self.put_local(key, stamp.draft(header, NewValue::Restamped), "restamp");
         self.pending.forgotten.insert(old.header.dot);
@@ -73,19 +73,19 @@ impl Group<'_> {
     pub fn find_keys(
         &self,
         limit: usize,
-        mut is_wrong: impl FnMut(&Header, Marks) -> bool,
+        mut is_wrong: impl FnMut(&Header, LocalFlags) -> bool,
     ) -> Result<BTreeSet<Key>, StorageError> {
-        let in_group = &self.pending.records;
+        let in_batch = &self.pending.records;
         let mut keys = BTreeSet::new();
         visit_headers(self.shared.engine.as_ref(), &[], None, |key, summary| {
-            if is_wrong(&summary.header, summary.marks) {
-                keys.extend(checked_key(key).ok().filter(|key| !in_group.contains_key(key)));
+            if is_wrong(&summary.header, summary.flags) {
+                keys.extend(checked_key(key).ok().filter(|key| !in_batch.contains_key(key)));
             }
             if keys.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
-        // The scan does not see this group's writes.
-        for (key, slot) in in_group {
-            if slot.now.as_ref().is_some_and(|stored| is_wrong(&stored.header, stored.marks)) {
+        // The scan does not see this batch's writes.
+        for (key, slot) in in_batch {
+            if slot.now.as_ref().is_some_and(|stored| is_wrong(&stored.header, stored.flags)) {
                 keys.insert(key.clone());
             }
         }

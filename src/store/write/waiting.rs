@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::decide::{Comparison, Evaluation, InspectionLimit};
 use super::job::{Action, ClientRequest, HeldResponse, Job, Ticket};
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::replay::hash_of;
 use crate::{CURRENT_BYTES_MAX, Store, WriteError};
 use kvs_core::model::{Condition, Expected, Key};
@@ -127,7 +127,7 @@ impl Parked {
     }
 
     /// Runs or parks `job`, then runs any requests that it unblocked.
-    pub fn run(&mut self, group: &mut Group<'_>, job: Job, responses: &mut Vec<HeldResponse>) {
+    pub fn run(&mut self, batch: &mut WriteBatch<'_>, job: Job, responses: &mut Vec<HeldResponse>) {
         let mut classes = BTreeSet::new();
         if std::mem::take(&mut self.is_stale) {
             classes.extend(self.by_class.keys());
@@ -138,35 +138,35 @@ impl Parked {
             // Requests waiting for a value to expire go first, even if the sweep is late.
             for key in request.keys() {
                 if let Some(waiting) = self.classes_by_key.get(key)
-                    && matches!(group.current(key), Ok(Some(stored)) if stored.is_due(group.now))
+                    && matches!(batch.current(key), Ok(Some(stored)) if stored.is_due(batch.now))
                 {
                     classes.extend(waiting);
                 }
             }
         }
-        self.wake(group, &classes, responses);
-        let before = group.pending.feed.len();
+        self.wake(batch, &classes, responses);
+        let before = batch.pending.feed.len();
         match job {
-            Job::Run(work) => responses.extend(work(Ok(group))),
+            Job::Run(work) => responses.extend(work(Ok(batch))),
             Job::EndWait { ticket, cancel } => match self.take(ticket) {
                 Some(request) if cancel => request.reject(WriteError::ShuttingDown),
-                Some(request) => self.execute(group, request, responses),
+                Some(request) => self.execute(batch, request, responses),
                 None => {}
             },
             Job::Request(mut request) => match request.ticket.take() {
-                None => self.execute(group, request, responses),
+                None => self.execute(batch, request, responses),
                 Some(_) if request.is_abandoned() => {}
-                Some(ticket) => match judge_new(group, &request, &ticket) {
+                Some(ticket) => match judge_new(batch, &request, &ticket) {
                     Ok(WaitVerdict::Wait) => self.park(request, ticket),
                     // Executing it now could fail a patch's `test` that it should wait for.
                     Ok(WaitVerdict::Compare) => responses.push(request.compare_again()),
                     // Executing it runs into the same error and reports it.
-                    Ok(WaitVerdict::Decide) | Err(_) => self.execute(group, request, responses),
+                    Ok(WaitVerdict::Decide) | Err(_) => self.execute(batch, request, responses),
                 },
             },
         }
         if !self.requests.is_empty() {
-            self.wake(group, &self.affected(group, before), responses);
+            self.wake(batch, &self.affected(batch, before), responses);
         }
     }
 
@@ -186,14 +186,14 @@ impl Parked {
     /// Executes a request and, if it is accepted, any parked retries of it.
     fn execute(
         &mut self,
-        group: &mut Group<'_>,
+        batch: &mut WriteBatch<'_>,
         request: ClientRequest,
         responses: &mut Vec<HeldResponse>,
     ) {
         let retries = request.id.and_then(|id| self.by_uuid.get(&id.uuid)).cloned();
-        if request.execute(group, responses) {
+        if request.execute(batch, responses) {
             for retry in retries.into_iter().flatten().filter_map(|ticket| self.take(ticket)) {
-                retry.execute(group, responses);
+                retry.execute(batch, responses);
             }
         }
     }
@@ -201,7 +201,7 @@ impl Parked {
     /// Executes the ready requests in `classes`, oldest first, and any that those unblock in turn.
     fn wake(
         &mut self,
-        group: &mut Group<'_>,
+        batch: &mut WriteBatch<'_>,
         classes: &BTreeSet<ClassId>,
         responses: &mut Vec<HeldResponse>,
     ) {
@@ -209,7 +209,7 @@ impl Parked {
         let mut due: BTreeSet<_> = classes.iter().filter_map(|class| self.oldest(class)).collect();
         while let Some((number, class)) = due.pop_first() {
             let verdict = match self.requests.get(&number) {
-                Some((_, ticket)) => judge(group, ticket, None, &mut bytes_left),
+                Some((_, ticket)) => judge(batch, ticket, None, &mut bytes_left),
                 // It was a retry of one that has just been executed, so its class moves on.
                 None => Ok(WaitVerdict::Decide),
             };
@@ -223,9 +223,9 @@ impl Parked {
                         // The values have changed, and are small enough for the writer to compare.
                         request.comparisons = None;
                         let keys = request.keys().len();
-                        let before = group.pending.feed.len();
-                        self.execute(group, request, responses);
-                        let affected = self.affected(group, before);
+                        let before = batch.pending.feed.len();
+                        self.execute(batch, request, responses);
+                        let affected = self.affected(batch, before);
                         let cost = KEY_BYTES * keys + CONDITION_BYTES * affected.len();
                         bytes_left = bytes_left.saturating_sub(cost);
                         due.extend(affected.iter().filter_map(|class| self.oldest(class)));
@@ -241,9 +241,9 @@ impl Parked {
         Some((*self.by_class.get(class)?.first()?, *class))
     }
 
-    /// Returns the classes affected by the group's changes, starting at index `from`.
-    fn affected(&self, group: &Group<'_>, from: usize) -> BTreeSet<ClassId> {
-        let changes = group.pending.feed.iter().skip(from);
+    /// Returns the classes affected by the batch's changes, starting at index `from`.
+    fn affected(&self, batch: &WriteBatch<'_>, from: usize) -> BTreeSet<ClassId> {
+        let changes = batch.pending.feed.iter().skip(from);
         changes.filter_map(|it| self.classes_by_key.get(&it.key)).flatten().copied().collect()
     }
 
@@ -284,33 +284,33 @@ fn remove<K: Hash + Eq, V: Ord>(index: &mut HashMap<K, BTreeSet<V>>, key: &K, va
 
 /// Like [`judge`], but a retry or a request that the node would reject anyway does not wait.
 fn judge_new(
-    group: &mut Group<'_>,
+    batch: &mut WriteBatch<'_>,
     request: &ClientRequest,
     ticket: &Ticket,
 ) -> Result<WaitVerdict, WriteError> {
     let key = match &request.action {
-        Action::Write(write, _) => group.admit([&write.change]).map(|()| Some(&write.key))?,
-        Action::Txn(txn, _) => group.admit(txn.changes()).map(|()| None)?,
+        Action::Write(write, _) => batch.admit([&write.change]).map(|()| Some(&write.key))?,
+        Action::Txn(txn, _) => batch.admit(txn.changes()).map(|()| None)?,
     };
     // Its values have been compared already, and the rest is bounded by the size of one request.
     let mut bytes_left = usize::MAX;
     match &request.id {
-        Some(id) if group.remembers(id, key)? => Ok(WaitVerdict::Decide),
-        _ => judge(group, ticket, request.comparisons.as_deref(), &mut bytes_left),
+        Some(id) if batch.remembers(id, key)? => Ok(WaitVerdict::Decide),
+        _ => judge(batch, ticket, request.comparisons.as_deref(), &mut bytes_left),
     }
 }
 
 /// Evaluates a ticket's conditions against the current records, as far as `bytes_left` allows.
 fn judge(
-    group: &mut Group<'_>,
+    batch: &mut WriteBatch<'_>,
     ticket: &Ticket,
     comparisons: Option<&[Comparison]>,
     bytes_left: &mut usize,
 ) -> Result<WaitVerdict, WriteError> {
-    let mut budget = InspectionLimit::new(group.shared.settings.compared_bytes_max, comparisons);
+    let mut budget = InspectionLimit::new(batch.shared.settings.compared_bytes_max, comparisons);
     let mut verdict = WaitVerdict::Decide;
     for (key, condition) in &ticket.conditions {
-        let current = group.current(key)?;
+        let current = batch.current(key)?;
         let header = current.as_ref().map(|stored| &stored.header);
         let inspected = match header {
             Some(header) if budget.needs_value(condition) => header.content.size(),
@@ -321,7 +321,7 @@ fn judge(
             return Ok(WaitVerdict::Compare);
         }
         budget.patch_bytes = *bytes_left - cost;
-        let holds = group.evaluate(key, condition, &mut budget);
+        let holds = batch.evaluate(key, condition, &mut budget);
         *bytes_left = budget.patch_bytes;
         match holds? {
             Evaluation::Holds => {}

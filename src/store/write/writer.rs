@@ -1,4 +1,4 @@
-//! The single writer. It collects jobs into a group, runs them in order, commits the group with one
+//! The single writer. It collects jobs into a batch, runs them in order, commits the batch with one
 //! sync, and then publishes it.
 //!
 //! All clients and peers share one queue, so writes to the same key are serialized instead of
@@ -15,25 +15,25 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::crowding::Crowding;
 use super::job::{HeldResponse, Job};
+use super::shedding::WriteShedder;
 use super::waiting::Parked;
 use crate::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
 use crate::engine::Engine;
-use crate::families::{CommitError, Group, Pending};
+use crate::families::{CommitError, Pending, WriteBatch};
 use crate::read::digest::{Summand, Tree};
 use crate::{Obstacle, Shared, StorageError, WriteError, lock};
 use kvs_core::proto::merkle::Delta;
 
-/// A group stops taking jobs once it has read and written this many bytes.
-const GROUP_BYTES_MAX: usize = 1 << 20;
-const GROUP_JOBS_MAX: usize = 1024;
-/// Under overload, a group also stops taking jobs after this long, to keep latency down.
-const GROUP_TIME_MAX: Duration = Duration::from_millis(10);
+/// A batch stops taking jobs once it has read and written this many bytes.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+const BATCH_JOBS_MAX: usize = 1024;
+/// Under overload, a batch also stops taking jobs after this long, to keep latency down.
+const BATCH_TIME_MAX: Duration = Duration::from_millis(10);
 /// How long a shutdown may spend on saving the digest.
 const SAVE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// A point at which [`Writer::run`] can pause a group.
+/// A point at which [`Writer::run`] can pause a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
     /// The first job has arrived, but nothing has been decided.
@@ -53,9 +53,9 @@ pub struct Writer {
     pub(super) recovery_pause: Duration,
     /// When the last recovery ended, and the number of the last commit then.
     pub(super) recovered_at: Option<(Instant, u64)>,
-    /// Responses that are waiting for the current group's commit.
+    /// Responses that are waiting for the current batch's commit.
     responses: Vec<HeldResponse>,
-    crowding: Crowding,
+    shedder: WriteShedder,
     /// Counters by kind and outcome, cached because registry lookups are slow.
     counters: BTreeMap<[&'static str; 2], Counter>,
     /// The gauges for live and dead records.
@@ -75,7 +75,7 @@ impl Writer {
             recovery_pause: Duration::ZERO,
             recovered_at: None,
             responses: Vec::new(),
-            crowding: Crowding::default(),
+            shedder: WriteShedder::default(),
             counters: BTreeMap::new(),
             bytes_since_check: 0,
             disk_checked_at: None,
@@ -101,7 +101,7 @@ impl Writer {
         }
     }
 
-    /// Runs jobs as an async task, for the single-threaded simulator. `pause` can delay a group at
+    /// Runs jobs as an async task, for the single-threaded simulator. `pause` can delay a batch at
     /// each [`Moment`] to imitate a slow disk or a busy machine.
     pub async fn run(mut self, mut pause: impl AsyncFnMut(Moment)) {
         while let Some(first) = self.queue.recv().await {
@@ -125,8 +125,8 @@ impl Writer {
     fn save_digest(&mut self) {
         let until = self.shared.clock.instant() + SAVE_TIME_MAX;
         while self.shared.should_save_digest(0) && self.shared.clock.instant() < until {
-            let committed = self.commit(Job::Run(Box::new(|group| {
-                group.ok()?.save_spans();
+            let committed = self.commit(Job::Run(Box::new(|batch| {
+                batch.ok()?.save_spans();
                 None
             })));
             if committed.is_err() || self.publish(committed).is_err() {
@@ -136,54 +136,56 @@ impl Writer {
         }
     }
 
-    /// Runs `first` and the jobs queued behind it as one group, and commits it.
+    /// Runs `first` and the jobs queued behind it as one batch, and commits it.
     fn commit(&mut self, first: Job) -> Result<Pending, CommitError> {
-        debug_assert!(self.responses.is_empty(), "the last group has not been published");
+        debug_assert!(self.responses.is_empty(), "the last batch has not been published");
         let shared = Arc::clone(&self.shared);
         let Shared { metrics, clock, .. } = &*shared;
         if let Err(error) = self.check_disk().and_then(|()| shared.engine.check_writable()) {
             self.parked.reject(first, WriteError::Failed(error.clone()));
             return Err(CommitError::Unknown(error));
         }
-        let mut group = Group::new(&shared);
+        let mut batch = WriteBatch::new(&shared);
         let mut next = Some(first);
         let mut taken = 0;
         let now = clock.instant();
-        // Later jobs go into the next group. Taking them too would delay this one, and leave the
-        // other threads with nothing to do during the sync. A crowd is drained instead, so that
-        // only jobs the writer had no time for count as a backlog.
+        // Later jobs go into the next batch. Taking them too would delay this one, and leave the
+        // other threads with nothing to do during the sync. A long queue is drained instead, so
+        // that only jobs the writer had no time for count as a backlog.
         let waiting = 1 + self.queue.len();
-        let jobs_max = if self.crowding.is_crowd(waiting, now) { GROUP_JOBS_MAX } else { waiting };
+        let jobs_max =
+            if self.shedder.has_backlog(waiting, now) { BATCH_JOBS_MAX } else { waiting };
         while let Some(job) = next {
             let arrived_at = match &job {
                 Job::Request(request) => request.arrived_at,
                 Job::EndWait { .. } | Job::Run(_) => None,
             };
-            if self.crowding.rejects(arrived_at, now) {
+            if self.shedder.rejects(arrived_at, now) {
                 metrics.store_crowded.inc();
-                self.parked.reject(job, WriteError::Crowded);
+                self.parked.reject(job, WriteError::Overloaded);
             } else {
                 taken += 1;
-                self.parked.run(&mut group, job, &mut self.responses);
+                self.parked.run(&mut batch, job, &mut self.responses);
             }
-            let has_time = !self.crowding.is_lasting(now) || clock.instant() - now < GROUP_TIME_MAX;
-            let has_room = group.batch.bytes < GROUP_BYTES_MAX && taken < jobs_max;
-            let is_open = has_room && has_time && group.batch.failure.is_none();
+            let has_time =
+                !self.shedder.is_sustained(now) || clock.instant() - now < BATCH_TIME_MAX;
+            let has_room = batch.overlay.bytes < BATCH_BYTES_MAX && taken < jobs_max;
+            let is_open = has_room && has_time && batch.overlay.failure.is_none();
             next = if is_open { self.queue.try_recv().ok() } else { None };
         }
         let left = self.queue.len();
-        self.bytes_since_check += group.batch.bytes;
+        self.bytes_since_check += batch.overlay.bytes;
         metrics.store_parked.set(i64::try_from(self.parked.len()).unwrap_or(i64::MAX));
         let size = u32::try_from(self.responses.len()).unwrap_or(u32::MAX);
         metrics.store_group_writes.observe(f64::from(size));
         let began = clock.instant();
-        let has_changes = group.has_changes();
-        let result = group.commit();
+        let has_changes = batch.has_changes();
+        let result = batch.commit();
         let ended = clock.instant();
         if has_changes {
             metrics.store_commit_seconds.observe((ended - began).as_secs_f64());
         }
-        if self.crowding.end_group((taken, left), now, ended) {
+        if self.shedder.end_batch((taken, left), now, ended) {
             shared.admission.cooldown.begin(ended);
         }
         result
@@ -204,8 +206,8 @@ impl Writer {
     /// Updates in-memory state and sends the responses. After an error, storage must be reopened.
     fn publish(&mut self, committed: Result<Pending, CommitError>) -> Result<(), StorageError> {
         self.shared.disk().busy_since = None;
-        let mut group = match committed.map_err(|error| self.resolve(error)) {
-            Ok(group) => group,
+        let mut batch = match committed.map_err(|error| self.resolve(error)) {
+            Ok(batch) => batch,
             Err(failure) => {
                 self.respond(Some(&failure));
                 self.parked.is_stale = true;
@@ -218,26 +220,26 @@ impl Writer {
             }
         };
         let shared = Arc::clone(&self.shared);
-        shared.publish_bookkeeping(&group.bookkeeping);
-        let indexed = shared.votes.publish(shared.engine.as_ref(), &mut group);
-        for causal in &group.reported {
+        shared.publish_cached_meta(&batch.cached_meta);
+        let indexed = shared.votes.publish(shared.engine.as_ref(), &mut batch);
+        for causal in &batch.reported {
             shared.metrics.superseded.get_or_create(&[("causal", causal.name())]).inc();
         }
-        shared.metrics.store_collected.inc_by(group.collected);
-        shared.metrics.let_go.inc_by(group.let_go);
-        let entries = group.records.iter_mut().map(|(key, slot)| (key.clone(), slot.raw.take()));
-        shared.recent.end_change(entries.take_while(|_| !group.skips_cache));
+        shared.metrics.store_collected.inc_by(batch.collected);
+        shared.metrics.let_go.inc_by(batch.let_go);
+        let entries = batch.records.iter_mut().map(|(key, slot)| (key.clone(), slot.raw.take()));
+        shared.recent.end_change(entries.take_while(|_| !batch.skips_cache));
         // Readers of the digest block from here on, so it is safe to respond before updating it.
         let mut tree = shared.tree.write().unwrap_or_else(PoisonError::into_inner);
         // This must happen under the lock: a session must never see sums that are older than its
         // copy of the context.
-        shared.knowledge().publish(&group);
+        shared.causal_state().publish(&batch);
         shared.commits_published.store(shared.commits_begun.load(SeqCst), SeqCst);
-        shared.feed.window().publish(&group);
-        lock(&shared.saved_digest).publish(&mut group.spans);
-        shared.feed.broadcast(group.feed);
+        shared.feed.window().publish(&batch);
+        lock(&shared.saved_digest).publish(&mut batch.spans);
+        shared.feed.broadcast(batch.feed);
         self.respond(None);
-        let updated = update_digest(&mut tree, shared.engine.as_ref(), &group.deltas);
+        let updated = update_digest(&mut tree, shared.engine.as_ref(), &batch.deltas);
         drop(tree);
         self.parked.is_stale |= updated.is_err();
         self.count_records();

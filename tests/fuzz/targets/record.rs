@@ -8,7 +8,7 @@ use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
 use kvs_core::proto::wire::{self, WireRecord};
-use kvs_store::layout::{self, Body, Marks, Stored, Touched};
+use kvs_store::layout::{self, Body, LocalFlags, Stored, Touched};
 use uuid::Uuid;
 
 use super::memory::peak;
@@ -88,9 +88,9 @@ pub fn laws(key: &Key, record: &Record) {
     assert!(!record.header.beats(Some(&record.header)));
     assert!(record.header.beats(None));
     let bodies = [Body::Inline(record.body.clone()), Body::Apart([0; 8]), Body::Apart([7; 8])];
-    let marks = [(true, false), (false, true), (true, true)];
-    for ((replaced_same_timestamp, named), body) in marks.into_iter().zip(bodies) {
-        let marks = Marks {
+    let flags = [(true, false), (false, true), (true, true)];
+    for ((replaced_same_timestamp, named), body) in flags.into_iter().zip(bodies) {
+        let flags = LocalFlags {
             charge: None,
             replaced_same_timestamp,
             named,
@@ -106,7 +106,7 @@ pub fn laws(key: &Key, record: &Record) {
         let written_at = record.header.version.timestamp;
         let touched = named.then_some(Touched { times: 3, written_at });
         let plain = Stored::new(record.header.clone(), body);
-        let stored = Stored { marks, revisions: REVISIONS, touched, ..plain };
+        let stored = Stored { flags, revisions: REVISIONS, touched, ..plain };
         let bytes = stored.encode();
         let decoded = Stored::decode_for(key.as_bytes(), &bytes).expect("just encoded");
         assert_eq!(decoded, stored);

@@ -81,7 +81,7 @@ impl Audit {
             self.note_early_end(commit, key, old);
         }
         if old.as_ref() == new {
-            // Only its marks changed.
+            // Only its flags changed.
             return;
         }
         let text = format!("node {slot} stores {}", new.map_or("nothing".to_owned(), described));

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::api::code::Code;
 use crate::ops::Error;
 use kvs_runtime::clock::Clock;
-use kvs_store::{Overrun, lock};
+use kvs_store::{OverloadDetector, lock};
 
 /// Turns longer than this indicate overload.
 const TURN_MAX: Duration = Duration::from_millis(10);
@@ -44,7 +44,7 @@ pub(super) struct LoadShedder {
 #[derive(Default)]
 struct SchedulerTurns {
     measured_at: Option<Instant>,
-    overrun: Overrun,
+    overload: OverloadDetector,
 }
 
 impl LoadShedder {
@@ -81,10 +81,10 @@ impl LoadShedder {
             let served = self.requests.load(Ordering::Relaxed) - before;
             let now = clock.instant();
             let is_high = now - began > TURN_MAX && served >= REQUESTS_MIN;
-            turns.overrun.note(is_high, now);
-            let is_shedding = is_high && turns.overrun.is_lasting(now);
+            turns.overload.note(is_high, now);
+            let is_shedding = is_high && turns.overload.is_sustained(now);
             if is_shedding {
-                turns.overrun.note_rejection(now);
+                turns.overload.note_rejection(now);
             }
             self.is_shedding.store(is_shedding, Ordering::Relaxed);
             lock(&self.senders).clear();

@@ -302,14 +302,14 @@ impl Machine {
         if self.model.is_confirmed() {
             // Do the sweep's restamping separately, to see the results before any are dropped.
             for node in &self.nodes {
-                node.store().run(None, |group| Ok(group.restamp_skewed()?)).await.map_err(text)?;
+                node.store().run(None, |batch| Ok(batch.restamp_skewed()?)).await.map_err(text)?;
             }
             self.model.restamp_skewed(&self.headers()?);
         }
         // The tests in `dead` check how the GC horizon moves.
         for node in &self.nodes {
-            let watch = node.store().run(None, |group| {
-                group.advance_horizon();
+            let watch = node.store().run(None, |batch| {
+                batch.advance_horizon();
                 Ok(())
             });
             watch.await.map_err(text)?;
@@ -363,7 +363,7 @@ impl Machine {
             exchange.finish().await.map_err(text)?;
         }
         // The model does not know the size of a report, so it learns whether one did not fit.
-        let log = self.nodes[0].store().shared.bookkeeping().reports;
+        let log = self.nodes[0].store().shared.cached_meta().reports;
         let is_full =
             self.bounds.reports == REPORTS_BYTES[2] && log.next == self.model.lost.len() as u64 + 1;
         self.model.let_go(&key, is_full);
@@ -381,7 +381,7 @@ impl Machine {
     }
 
     fn learn_actor(&mut self) {
-        let last = self.nodes[0].store().shared.knowledge().stamps.last;
+        let last = self.nodes[0].store().shared.causal_state().stamps.last;
         self.model.actor = last.map_or(0, |dot| dot.actor);
     }
 
@@ -711,7 +711,7 @@ fn compare_requests(store: &Store, model: &Model, bytes_max: u64) -> Result<(), 
     if bytes > bytes_max {
         return Err(format!("{bytes} bytes of requests, {bytes_max} at most"));
     }
-    same("total size", store.shared.bookkeeping().requests.bytes, bytes)?;
+    same("total size", store.shared.cached_meta().requests.bytes, bytes)?;
     // Each request has a response and an index entry.
     same("request entries", found.len(), 2 * model.remembered_count())
 }

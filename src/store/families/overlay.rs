@@ -1,4 +1,4 @@
-//! The raw gets, puts and deletes of a group. They stay in memory until the group commits.
+//! The raw gets, puts and deletes of a batch. They stay in memory until the batch commits.
 
 use std::collections::BTreeMap;
 
@@ -7,26 +7,26 @@ use bytes::Bytes;
 use crate::StorageError;
 use crate::engine::{Changes, Engine, Family};
 
-pub struct Batch<'a> {
+pub struct Overlay<'a> {
     engine: &'a dyn Engine,
     pub changes: Changes,
-    /// The result of the first `indexed` writes. Most groups never read from their batch, so
+    /// The result of the first `indexed` writes. Most batches never read from their overlay, so
     /// [`Self::get`] builds this on demand.
     index: BTreeMap<(Family, Vec<u8>), Option<Bytes>>,
     indexed: usize,
     /// Approximate number of bytes read and written so far.
     pub bytes: usize,
-    /// The first error during a write. Once this is set, the batch must not be committed.
+    /// The first error during a write. Once this is set, the overlay must not be committed.
     pub failure: Option<StorageError>,
 }
 
-impl<'a> Batch<'a> {
+impl<'a> Overlay<'a> {
     pub fn new(engine: &'a dyn Engine) -> Self {
         let (changes, index) = Default::default();
         Self { engine, changes, index, indexed: 0, bytes: 0, failure: None }
     }
 
-    /// Reads an entry, taking the batch's own changes into account.
+    /// Reads an entry, taking the overlay's own changes into account.
     pub fn get(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         for (family, key, value) in self.changes.writes.iter().skip(self.indexed).cloned() {
             self.index.insert((family, key), value);
@@ -38,7 +38,7 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Reads an entry in the middle of a write. An error fails the batch and returns `None`.
+    /// Reads an entry in the middle of a write. An error fails the overlay and returns `None`.
     pub fn get_or_fail(&mut self, family: Family, key: &[u8]) -> Option<Bytes> {
         self.get(family, key).map_err(|error| self.fail(error)).ok()?
     }

@@ -13,11 +13,11 @@ use tokio::time::Instant;
 const BURST_MAX: Duration = Duration::from_millis(500);
 /// After a rejection, bursts are not tolerated for this long.
 const GUARD: Duration = Duration::from_secs(1);
-/// The writer is behind if a group leaves this many jobs queued, or takes this many and runs longer
+/// The writer is behind if a batch leaves this many jobs queued, or takes this many and runs longer
 /// than [`LONG`].
-const CROWD_MIN: usize = 256;
+const BACKLOG_MIN: usize = 256;
 const LONG: Duration = Duration::from_millis(25);
-/// The longest acceptable queueing time under overload. The last group's duration applies if it is
+/// The longest acceptable queueing time under overload. The last batch's duration applies if it is
 /// longer, because a slow disk delays everyone regardless of load.
 const WAIT_MAX: Duration = Duration::from_millis(5);
 /// After shedding load, new writes are rejected up front for this long. Otherwise the node would
@@ -26,12 +26,12 @@ const COOLDOWN: Duration = Duration::from_millis(60);
 
 /// Distinguishes sustained overload from a burst.
 #[derive(Debug, Default)]
-pub struct Overrun {
+pub struct OverloadDetector {
     since: Option<Instant>,
     rejected_at: Option<Instant>,
 }
 
-impl Overrun {
+impl OverloadDetector {
     /// Records whether the load is too high at `now`.
     pub fn note(&mut self, is_too_much: bool, now: Instant) {
         self.since = if is_too_much { self.since.or(Some(now)) } else { None };
@@ -44,7 +44,7 @@ impl Overrun {
 
     /// Whether the overload is sustained.
     #[must_use]
-    pub fn is_lasting(&self, now: Instant) -> bool {
+    pub fn is_sustained(&self, now: Instant) -> bool {
         self.since.is_some_and(|since| now - since > BURST_MAX)
             || self.rejected_at.is_some_and(|at| now - at < GUARD)
     }
@@ -52,47 +52,47 @@ impl Overrun {
 
 /// Tracks whether the writer is keeping up.
 #[derive(Debug, Default)]
-pub(super) struct Crowding {
-    overrun: Overrun,
-    /// How long the last group took.
+pub(super) struct WriteShedder {
+    overload: OverloadDetector,
+    /// How long the last batch took.
     took: Duration,
-    /// Whether the current group has rejected a job.
+    /// Whether the current batch has rejected a job.
     has_rejected: bool,
 }
 
-impl Crowding {
-    pub(super) fn is_lasting(&self, now: Instant) -> bool {
-        self.overrun.is_lasting(now)
+impl WriteShedder {
+    pub(super) fn is_sustained(&self, now: Instant) -> bool {
+        self.overload.is_sustained(now)
     }
 
     /// Whether the writer may be falling behind, with `waiting` jobs in its queue.
-    pub(super) fn is_crowd(&self, waiting: usize, now: Instant) -> bool {
-        waiting >= CROWD_MIN / 2 || self.is_lasting(now)
+    pub(super) fn has_backlog(&self, waiting: usize, now: Instant) -> bool {
+        waiting >= BACKLOG_MIN / 2 || self.is_sustained(now)
     }
 
     /// Whether to reject a request that has been queued since `arrived_at`. Jobs without a time are
     /// never rejected.
     pub(super) fn rejects(&mut self, arrived_at: Option<Instant>, now: Instant) -> bool {
         let wait_max = WAIT_MAX.max(self.took);
-        if !self.is_lasting(now) || arrived_at.is_none_or(|arrived| now - arrived <= wait_max) {
+        if !self.is_sustained(now) || arrived_at.is_none_or(|arrived| now - arrived <= wait_max) {
             return false;
         }
-        self.overrun.note_rejection(now);
+        self.overload.note_rejection(now);
         self.has_rejected = true;
         true
     }
 
-    /// Records how many jobs a group took and how many it left queued. Returns whether to start a
+    /// Records how many jobs a batch took and how many it left queued. Returns whether to start a
     /// [`Cooldown`].
-    pub(super) fn end_group(
+    pub(super) fn end_batch(
         &mut self,
         (taken, left): (usize, usize),
         began: Instant,
         now: Instant,
     ) -> bool {
         self.took = now - began;
-        let is_long = taken >= CROWD_MIN && self.took > LONG;
-        self.overrun.note(left >= CROWD_MIN || is_long, now);
+        let is_long = taken >= BACKLOG_MIN && self.took > LONG;
+        self.overload.note(left >= BACKLOG_MIN || is_long, now);
         std::mem::take(&mut self.has_rejected)
     }
 }
@@ -126,33 +126,30 @@ mod tests {
     use super::*;
     use kvs_runtime::clock::Clock;
 
-    /// Simulates a 100 ms group, then returns whether a write queued for `waited` ms is rejected.
-    fn group(crowding: &mut Crowding, now: &mut Instant, left: usize, waited: u64) -> bool {
+    /// Simulates a 100 ms batch, then returns whether a write queued for `waited` ms is rejected.
+    fn batch(shedder: &mut WriteShedder, now: &mut Instant, left: usize, waited: u64) -> bool {
         let began = *now;
         *now += Duration::from_millis(100);
-        crowding.end_group((1, left), began, *now);
-        crowding.rejects(Some(*now - Duration::from_millis(waited)), *now)
+        shedder.end_batch((1, left), began, *now);
+        shedder.rejects(Some(*now - Duration::from_millis(waited)), *now)
     }
 
     #[test]
     fn only_writes_that_have_waited_are_rejected_and_only_while_the_queue_stays() {
-        let mut crowding = Crowding::default();
+        let mut shedder = WriteShedder::default();
         let mut now = Clock::system().instant();
-        let crowd = CROWD_MIN;
-        let few = CROWD_MIN - 1;
-        assert!((0..6).all(|_| !group(&mut crowding, &mut now, crowd, 900)), "a burst may wait");
-        assert!(
-            (0..20).all(|_| !group(&mut crowding, &mut now, few, 900)),
-            "a short queue is fine"
-        );
-        assert!((0..6).all(|_| !group(&mut crowding, &mut now, crowd, 900)));
-        assert!(!group(&mut crowding, &mut now, crowd, 100), "waiting for one group is fine");
-        assert!(group(&mut crowding, &mut now, crowd, 101));
-        assert!(!crowding.rejects(None, now), "a peer's records are never rejected");
+        let backlog = BACKLOG_MIN;
+        let few = BACKLOG_MIN - 1;
+        assert!((0..6).all(|_| !batch(&mut shedder, &mut now, backlog, 900)), "a burst may wait");
+        assert!((0..20).all(|_| !batch(&mut shedder, &mut now, few, 900)), "a short queue is fine");
+        assert!((0..6).all(|_| !batch(&mut shedder, &mut now, backlog, 900)));
+        assert!(!batch(&mut shedder, &mut now, backlog, 100), "waiting for one batch is fine");
+        assert!(batch(&mut shedder, &mut now, backlog, 101));
+        assert!(!shedder.rejects(None, now), "a peer's records are never rejected");
         // The guard period applies even though the queue is empty.
-        assert!(group(&mut crowding, &mut now, 0, 900));
+        assert!(batch(&mut shedder, &mut now, 0, 900));
         now += GUARD;
-        assert!(!group(&mut crowding, &mut now, 0, 900));
+        assert!(!batch(&mut shedder, &mut now, 0, 900));
     }
 
     #[test]
@@ -166,15 +163,15 @@ mod tests {
     }
 
     #[test]
-    fn groups_that_take_a_crowd_at_once_are_too_long() {
-        let mut crowding = Crowding::default();
+    fn batches_that_drain_a_backlog_are_too_long() {
+        let mut shedder = WriteShedder::default();
         let first = Clock::system().instant();
         let mut end = |taken, ms| {
             let began = first + Duration::from_millis(ms);
-            crowding.end_group((taken, 0), began, began + LONG * 2);
-            crowding.is_lasting(began + LONG * 2)
+            shedder.end_batch((taken, 0), began, began + LONG * 2);
+            shedder.is_sustained(began + LONG * 2)
         };
-        assert!(!end(CROWD_MIN, 0) && !end(CROWD_MIN, 400));
-        assert!(end(CROWD_MIN, 600) && !end(CROWD_MIN - 1, 700));
+        assert!(!end(BACKLOG_MIN, 0) && !end(BACKLOG_MIN, 400));
+        assert!(end(BACKLOG_MIN, 600) && !end(BACKLOG_MIN - 1, 700));
     }
 }

@@ -4,14 +4,14 @@ use super::hlc::SkewCheck;
 use super::horizon::probation;
 use super::trust::ClockReading;
 use crate::StorageError;
-use crate::families::Group;
+use crate::families::WriteBatch;
 use crate::families::feed::Cause;
 use kvs_core::model::Timestamp;
 
 /// The most records to correct in one transaction.
 const RESTAMPED_MAX: usize = 32_768;
 
-impl Group<'_> {
+impl WriteBatch<'_> {
     pub fn skew_check(&self) -> SkewCheck<'_> {
         SkewCheck {
             rules: self.shared.clocks.rules,
@@ -31,7 +31,8 @@ impl Group<'_> {
         self.is_confirmed && !self.has_skewed_writes()
     }
 
-    /// The time of a new write. While the clock is implausible, writes count on from the latest one.
+    /// The time of a new write. While the clock is implausible, writes count on from the latest
+    /// one.
     pub fn write_time(&self) -> Timestamp {
         if self.shared.clocks.rules.is_plausible(self.clock) { self.now } else { self.now.next() }
     }
@@ -70,7 +71,7 @@ impl Group<'_> {
         let slower_clock = self.now.min(reading.0);
         self.totals().raise(latest.max(slower_clock));
         // Otherwise a restart could restamp a record that a peer already has.
-        self.pending.stores_totals |= latest > self.shared.knowledge().stored.high_water;
+        self.pending.stores_totals |= latest > self.shared.causal_state().stored.high_water;
         Ok(true)
     }
 
@@ -85,8 +86,8 @@ impl Group<'_> {
         let limit = self.skew_check().present_until();
         if self.has_skewed_writes() {
             let mut latest = Timestamp::ZERO;
-            let keys = self.find_keys(RESTAMPED_MAX, |header, marks| {
-                let is_wrong = self.skew_check().is_skewed(header, marks);
+            let keys = self.find_keys(RESTAMPED_MAX, |header, flags| {
+                let is_wrong = self.skew_check().is_skewed(header, flags);
                 if !is_wrong {
                     latest = latest.max(header.version.timestamp);
                 }
@@ -96,7 +97,7 @@ impl Group<'_> {
                 let Some(old) = self.current(key)? else { continue };
                 let draft = self.skew_check().backdate(&old);
                 latest = latest.max(draft.header.version.timestamp);
-                let cause = if draft.marks.expired { Cause::Expiry } else { Cause::Client };
+                let cause = if draft.flags.expired { Cause::Expiry } else { Cause::Client };
                 self.audit("restamp", key, draft.header.version);
                 self.put(key, draft, cause);
             }
@@ -126,8 +127,9 @@ impl Group<'_> {
         let elapsed = self.uptime.saturating_sub(advanced_at);
         totals.horizon.advance(elapsed, self.clock, self.is_confirmed, probation);
 
-        // Every write saves it too. A stale copy only delays things, unless the clock has gone back.
-        let stored = self.shared.knowledge().stored.horizon;
+        // Every write saves it too. A stale copy only delays things, unless the clock has gone
+        // back.
+        let stored = self.shared.causal_state().stored.horizon;
         let is_refuted = stored.is_refuted_by(self.clock);
         let is_stale = totals.horizon.has_outgrown(&stored, probation);
         self.pending.stores_totals |= is_refuted || (is_stale && totals.dead_bytes > 0);
