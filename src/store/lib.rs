@@ -89,7 +89,7 @@ use families::feed::Window;
 pub use families::identity;
 pub use families::meta::NodeMode;
 pub use families::reports::LossReports;
-pub use families::votes::Standing;
+pub use families::votes::QuorumView;
 use families::{CachedMeta, meta};
 use feed::{Feed, FeedState};
 pub use fitness::{Duty, Unfit};
@@ -118,8 +118,8 @@ pub use system::StoredSystemSet;
 use system::SystemState;
 use votes::VoteState;
 pub use votes::{
-    Answer, Decision, Made, Selection, StrongAttempt, StrongBatch, StrongRefusal, StrongRequest,
-    Task, Verdict, Votes,
+    Answer, Decision, NewRecords, Selection, StrongAttempt, StrongBatch, StrongRefusal,
+    StrongRequest, Task, Verdict, Votes,
 };
 use write::job::Job;
 pub use write::shedding::OverloadDetector;

@@ -390,7 +390,7 @@ impl<'a> NewDatabase<'a> {
         source: &dyn Engine,
         last: &mut Overlay<'_>,
     ) -> Result<(), StorageError> {
-        // Without the identity, there is no telling which cluster the roster is from.
+        // Without the identity, there is no telling which cluster the configuration is from.
         if self.entry::<Identity>(source, last, meta::IDENTITY)?.is_some() {
             self.entry::<VoterConfig>(source, last, votes::CONFIG)?;
         }

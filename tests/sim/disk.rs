@@ -142,7 +142,7 @@ impl Disk {
             }
         }
         if has_strong && records.is_empty() {
-            // These can only be about strays, which a recovery has left behind.
+            // These can only be about orphans, which a recovery has left behind.
             reports = 0;
         }
         let now = state.clock.as_ref().map_or_else(|| self.host.clock.now(), Clock::now);

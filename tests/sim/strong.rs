@@ -2,8 +2,8 @@
 //! recoveries.
 //!
 //! Clients on every node use a few keys that share a register. Afterwards each key's history must
-//! be linearizable, all voters must vote, and every node's copy must equal the registers. Replay a
-//! seed with `KVS_SIM_SEED=N cargo test --test sim strong::one_seed`.
+//! be linearizable, all voters must vote, and every node's replica must equal the registers. Replay
+//! a seed with `KVS_SIM_SEED=N cargo test --test sim strong::one_seed`.
 
 mod checker;
 mod clients;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use kvs_core::model::{Content, Key};
 use kvs_core::proto::quorum::Voter;
 use kvs_runtime::clock::Clock;
-use kvs_store::Standing;
+use kvs_store::QuorumView;
 use kvs_store::repair::repair;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -149,9 +149,9 @@ impl Run {
     }
 
     fn violated(&self, key: Option<&Key>, what: &str) -> ! {
-        let standings = self.world.up().map(|up| (up.identity.node, up.store.votes().standing()));
-        let standings: Vec<_> = standings.map(|standing| format!("{standing:?}")).collect();
-        let what = format!("{what}\n{}\n{}", standings.join("\n"), self.world.describe());
+        let views = self.world.up().map(|up| (up.identity.node, up.store.votes().view()));
+        let views: Vec<_> = views.map(|view| format!("{view:?}")).collect();
+        let what = format!("{what}\n{}\n{}", views.join("\n"), self.world.describe());
         lock(&self.world.audit).violated(key, &what)
     }
 
@@ -195,7 +195,7 @@ impl Run {
     fn found(&mut self) {
         let up = self.world.nodes[self.founder].up.as_ref();
         if Arc::strong_count(&self.founding) > 1
-            || up.is_none_or(|up| up.store.votes().standing().config.exists())
+            || up.is_none_or(|up| up.store.votes().view().config.exists())
         {
             return;
         }
@@ -253,17 +253,17 @@ impl Run {
     }
 
     /// Returns the configuration, once all nodes have the same one.
-    fn common_standing(&self) -> Option<Standing> {
-        let standings: Vec<_> = self.world.up().map(|up| up.store.votes().standing()).collect();
-        let is_common = standings.iter().all(|it| it.config == standings[0].config);
-        standings.into_iter().next().filter(|_| is_common)
+    fn common_view(&self) -> Option<QuorumView> {
+        let views: Vec<_> = self.world.up().map(|up| up.store.votes().view()).collect();
+        let is_common = views.iter().all(|it| it.config == views[0].config);
+        views.into_iter().next().filter(|_| is_common)
     }
 
     /// Whether the disks that are left cannot make a majority.
-    fn is_lost(&self, Standing { config, .. }: &Standing) -> bool {
+    fn is_lost(&self, QuorumView { config, .. }: &QuorumView) -> bool {
         let ready = |voter: &Voter| {
             let up = self.world.up().find(|up| up.identity.node == voter.id)?;
-            Some(up.store.votes().standing().ready)
+            Some(up.store.votes().view().ready)
         };
         let left: Vec<_> = config.voters.iter().filter_map(ready).collect();
         let sources = config.previous.iter().filter_map(ready);
@@ -283,21 +283,21 @@ impl Run {
             sleep(5 * STEP).await;
             self.world.check_panics();
             self.found();
-            let standing = self.common_standing().filter(|it| it.config.exists());
+            let view = self.common_view().filter(|it| it.config.exists());
             let votes = |voter: &Voter| {
                 let is_it = |up: &&Up| up.identity.node == voter.id;
                 self.world
                     .up()
                     .find(is_it)
-                    .is_some_and(|up| up.store.votes().standing().votes(up.identity.node))
+                    .is_some_and(|up| up.store.votes().view().votes(up.identity.node))
             };
-            if standing.as_ref().is_some_and(|it| it.config.voters.iter().all(votes)) {
+            if view.as_ref().is_some_and(|it| it.config.voters.iter().all(votes)) {
                 continue;
             }
             if Instant::now() > deadline {
                 self.violated(None, "not all voters vote");
             }
-            if standing.is_some_and(|it| self.is_lost(&it)) {
+            if view.is_some_and(|it| self.is_lost(&it)) {
                 self.recover().await;
             }
             healthy_since = Instant::now();
@@ -306,7 +306,7 @@ impl Run {
 
     async fn recover(&mut self) {
         let losses = ["emptied", "set back", "commits lost"];
-        let is_founded = self.common_standing().is_some_and(|it| it.config.is_founded());
+        let is_founded = self.common_view().is_some_and(|it| it.config.is_founded());
         if is_founded && !losses.iter().any(|kind| self.world.faults.contains_key(kind)) {
             self.violated(None, "the quorum is lost, although no disk is");
         }
@@ -317,7 +317,7 @@ impl Run {
         self.book().count("recoveries", recovered.is_ok());
     }
 
-    /// Reads every key. All copies must then come to agree with the registers.
+    /// Reads every key. All replicas must then come to agree with the registers.
     async fn check_copies(&mut self) {
         // Outlast every lifetime.
         sleep(2 * clients::LIFETIME_MAX).await;

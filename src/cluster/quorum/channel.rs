@@ -20,7 +20,7 @@ use kvs_core::proto::quorum::{
     ConfigId, Register, RequestKind, VoterReplies, VoterReply, VoterRequest, VoterRequests,
 };
 use kvs_core::proto::wire::{self, WireError};
-use kvs_store::{Standing, WriteError, lock};
+use kvs_store::{QuorumView, WriteError, lock};
 
 /// The memory for what waits to be sent to one node. Beyond that, it counts as unable to answer.
 const BACKLOG_BYTES_MAX: usize = 32 << 20;
@@ -55,8 +55,8 @@ pub enum ChannelError {
 pub(super) struct Channel {
     pub(super) id: NodeId,
     pub(super) name: String,
-    /// The peer's standing, once the peer has sent it and this node has stored its configuration.
-    pub(super) standing: watch::Sender<Option<Standing>>,
+    /// The peer's view, once the peer has sent it and this node has stored its configuration.
+    pub(super) view: watch::Sender<Option<QuorumView>>,
     requests: mpsc::UnboundedSender<PendingRequest>,
     /// Bounds all that waits to be sent, in bytes.
     budget: Arc<Semaphore>,
@@ -95,7 +95,7 @@ impl Channel {
         let channel = Self {
             id: link.peer().id,
             name: link.peer().name.clone(),
-            standing: watch::Sender::new(None),
+            view: watch::Sender::new(None),
             requests,
             budget: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
             heard: Heard { round_trip: link.round_trip(), ..Heard::default() }.into(),
@@ -220,7 +220,7 @@ impl RequestBacklog {
 }
 
 impl QuorumShared {
-    /// Sends this node's requests and standing to a peer.
+    /// Sends this node's requests and view to a peer.
     pub(super) async fn run_request_sender(
         &self,
         link: &dyn Link,
@@ -245,31 +245,29 @@ impl QuorumShared {
         let mut stream = link.open(StreamKind::Quorum).await?;
         let mut told = None;
         let mut was_unfit = false;
-        let summary = |standing: &Standing| Some((standing.config_id, standing.ready));
+        let summary = |view: &QuorumView| Some((view.config_id, view.ready));
         loop {
             tokio::select! {
                 biased;
                 () = backlog.ready() => {}
-                _ = self.store.votes().await_standing(|standing| summary(standing) != told) => {}
+                _ = self.store.votes().await_view(|view| summary(view) != told) => {}
                 () = self.clock.tick(FITNESS_TOLD_EVERY) => {}
             }
             self.add_whole_states(backlog).await?;
             let requests = backlog.frame();
             let is_empty = requests.is_empty();
             // Taken after the requests, so that it is at least as new as theirs.
-            let now = self.store.votes().standing();
-            let standing =
+            let now = self.store.votes().view();
+            let view =
                 if summary(&now) == told { None } else { Some(((*now.config).clone(), now.ready)) };
             told = summary(&now);
             let is_unfit = self.fitness().is_err();
-            if std::mem::replace(&mut was_unfit, is_unfit) == is_unfit
-                && is_empty
-                && standing.is_none()
+            if std::mem::replace(&mut was_unfit, is_unfit) == is_unfit && is_empty && view.is_none()
             {
                 continue;
             }
             channel.note_asked(self.clock.instant());
-            stream.send(&wire::encode(&VoterRequests { standing, is_unfit, requests })).await?;
+            stream.send(&wire::encode(&VoterRequests { view, is_unfit, requests })).await?;
 
             let Some(frame) = stream.receive().await? else {
                 return Err(PeerError::Unreachable("the peer closed the stream".to_owned()).into());
@@ -309,16 +307,16 @@ impl QuorumShared {
         stream: &mut Stream,
     ) -> Result<(), ChannelError> {
         while let Some(frame) = stream.receive().await? {
-            let VoterRequests { standing, is_unfit, requests } = wire::decode(&frame)?;
+            let VoterRequests { view, is_unfit, requests } = wire::decode(&frame)?;
             lock(&channel.heard).is_unfit = is_unfit;
-            if let Some((config, ready)) = standing {
+            if let Some((config, ready)) = view {
                 // This comes first: the requests may be for this configuration, and whoever waits
-                // for the peer's standing expects to find it stored.
+                // for the peer's view expects to find it stored.
                 self.store.votes().learn_config(config.clone()).await?;
-                let own = self.store.votes().standing().config;
+                let own = self.store.votes().view().config;
                 let is_foreign = config.is_foreign_to(&own);
                 let is_newcomer = own.is_standalone && !config.is_standalone && config.is_founded();
-                channel.standing.send_replace(Some(Standing::new(config, ready)));
+                channel.view.send_replace(Some(QuorumView::new(config, ready)));
                 if is_foreign {
                     let advice = self.explain_foreign(channel);
                     tracing::warn!("{advice}");

@@ -24,7 +24,7 @@ use crate::peer::{Link, Stream, StreamKind, printable};
 use kvs_core::model::{NodeId, TextPrefix};
 use kvs_core::proto::quorum::{ConfigId, Register, RequestKind, Voter, VoterRequest};
 use kvs_core::proto::wire;
-use kvs_store::{Answer, Standing, StrongBatch, StrongRequest, lock};
+use kvs_store::{Answer, QuorumView, StrongBatch, StrongRequest, lock};
 
 /// How many RPCs a node runs for one peer at a time.
 const RPCS_MAX: usize = 8192;
@@ -159,25 +159,19 @@ impl QuorumShared {
     }
 
     /// Returns the connected voter that is likely to answer first.
-    pub(super) fn nearest_voter(&self, standing: &Standing, but: &[NodeId]) -> Option<Arc<Peer>> {
+    pub(super) fn nearest_voter(&self, view: &QuorumView, but: &[NodeId]) -> Option<Arc<Peer>> {
         let now = self.clock.instant();
-        let voters = standing.config.voters.iter().filter(|voter| !but.contains(&voter.id));
+        let voters = view.config.voters.iter().filter(|voter| !but.contains(&voter.id));
         voters
             .filter_map(|voter| self.peer(voter.id))
             .min_by_key(|peer| (peer.channel.is_unfit(), peer.channel.delay(now)))
     }
 
     /// Returns once another voter is likely to answer before `voter`. It checks after each `pause`.
-    async fn await_nearer(
-        &self,
-        voter: &Peer,
-        standing: &Standing,
-        but: &[NodeId],
-        pause: Duration,
-    ) {
+    async fn await_nearer(&self, voter: &Peer, view: &QuorumView, but: &[NodeId], pause: Duration) {
         loop {
             sleep(pause).await;
-            let nearest = self.nearest_voter(standing, but);
+            let nearest = self.nearest_voter(view, but);
             if nearest.is_some_and(|nearest| nearest.channel.id != voter.channel.id) {
                 return;
             }
@@ -189,7 +183,7 @@ impl QuorumShared {
     /// `has_effect` is only ever accepted by one voter.
     pub(super) async fn relay(
         &self,
-        standing: &Standing,
+        view: &QuorumView,
         rpc: &Rpc,
         has_effect: bool,
         deadline: Instant,
@@ -198,14 +192,12 @@ impl QuorumShared {
         let their_deadline = deadline - self.timeout / MARGIN_DIVISOR;
         let mut declined = Vec::new();
         let mut pause = ASK_AGAIN_MIN;
-        let mut patience = self.patience(&standing.config);
-        while self.store.votes().standing().config_id == standing.config_id
-            && !self.may_propose(standing)
-        {
+        let mut patience = self.patience(&view.config);
+        while self.store.votes().view().config_id == view.config_id && !self.may_propose(view) {
             if self.is_too_late(their_deadline) {
                 return Err(self.no_quorum());
             }
-            let Some(voter) = self.nearest_voter(standing, &declined) else {
+            let Some(voter) = self.nearest_voter(view, &declined) else {
                 declined.clear();
                 sleep(pause).await;
                 pause = ASK_AGAIN_MAX.min(2 * pause);
@@ -216,11 +208,11 @@ impl QuorumShared {
             patience = self.timeout.min(2 * patience);
 
             if has_effect && !voter.channel.was_heard_within(HEARD_WITHIN, self.clock.instant()) {
-                let status = VoterRequest { config: standing.config_id, kind: RequestKind::Status };
+                let status = VoterRequest { config: view.config_id, kind: RequestKind::Status };
                 tokio::select! {
                     biased;
                     _ = voter.channel.ask(status) => {}
-                    () = self.await_nearer(&voter, standing, &declined, wait) => continue,
+                    () = self.await_nearer(&voter, view, &declined, wait) => continue,
                     () = sleep_until(their_deadline) => continue,
                 }
             }
@@ -228,8 +220,8 @@ impl QuorumShared {
             // dedup entry would show that the two are the same.
             let reply = tokio::select! {
                 biased;
-                it = self.send(&voter, standing.config_id, rpc.clone(), their_deadline) => it,
-                () = self.await_nearer(&voter, standing, &declined, wait), if !has_effect => continue,
+                it = self.send(&voter, view.config_id, rpc.clone(), their_deadline) => it,
+                () = self.await_nearer(&voter, view, &declined, wait), if !has_effect => continue,
                 () = sleep_until(deadline) => None,
             };
             match reply {
@@ -329,15 +321,14 @@ impl QuorumShared {
     }
 
     pub(super) async fn run_rpc(&self, config: ConfigId, rpc: Rpc, deadline: Instant) -> RpcReply {
-        let standing = self.store.votes().standing();
-        let has_config = standing.config_id == config;
-        let may_propose = has_config && self.may_propose(&standing);
+        let view = self.store.votes().view();
+        let has_config = view.config_id == config;
+        let may_propose = has_config && self.may_propose(&view);
         // Another voter may be better connected.
-        let may_decide =
-            may_propose && self.voters_in_reach(&standing.config) >= standing.config.needed();
+        let may_decide = may_propose && self.voters_in_reach(&view.config) >= view.config.needed();
         match rpc {
             Rpc::Request(register, request) if may_decide => {
-                match self.decide_here(&standing, register, &request, deadline).await {
+                match self.decide_here(&view, register, &request, deadline).await {
                     Ok(Some(answer)) => RpcReply::Answers(vec![Some(answer)]),
                     Ok(None) => RpcReply::Declined,
                     Err(error) => error.into(),
@@ -348,7 +339,7 @@ impl QuorumShared {
                 answers.map_or(RpcReply::Declined, RpcReply::Answers)
             }
             Rpc::Registers(prefix) if may_decide => {
-                match timeout_at(deadline, self.ask_for_registers(&standing, &prefix)).await {
+                match timeout_at(deadline, self.ask_for_registers(&view, &prefix)).await {
                     Ok(Some(registers)) => RpcReply::Registers(registers),
                     Ok(None) => RpcReply::Declined,
                     Err(_) => self.no_quorum().into(),
@@ -361,12 +352,10 @@ impl QuorumShared {
                     RpcReply::Declined
                 }
             }
-            Rpc::Fetch if has_config => {
-                match timeout(FETCH_WAIT, self.fetch_ahead(&standing)).await {
-                    Ok(Ok(())) => RpcReply::Done,
-                    _ => RpcReply::Declined,
-                }
-            }
+            Rpc::Fetch if has_config => match timeout(FETCH_WAIT, self.fetch_ahead(&view)).await {
+                Ok(Ok(())) => RpcReply::Done,
+                _ => RpcReply::Declined,
+            },
             _ => RpcReply::Declined,
         }
     }

@@ -39,7 +39,7 @@ use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::audit::Author;
 use kvs_store::{
-    Answer, Duty, Entry, Selection, Standing, Store, StrongBatch, StrongRequest, Task, Txn,
+    Answer, Duty, Entry, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task, Txn,
     TxnDone, Unfit, Verdict, Write, WriteError, lock,
 };
 pub use queue::QuorumRunner;
@@ -163,21 +163,19 @@ impl QuorumLink {
     }
 
     /// Runs `exchange`, which takes data from the peer, for as long as the peer is not known to belong
-    /// to another quorum. Each would replace the other's strong keys in the copies.
+    /// to another quorum. Each would replace the other's strong keys in the replicas.
     ///
     /// # Errors
     /// Returns the explanation for an operator.
     pub async fn unless_foreign<T>(&self, exchange: impl Future<Output = T>) -> Result<T, String> {
         let store = &self.shared.store;
-        let mut told = self.peer.channel.standing.subscribe();
-        if store.votes().standing().config.exists() {
+        let mut told = self.peer.channel.view.subscribe();
+        if store.votes().view().config.exists() {
             // Its configuration is on the way. This handle keeps the sender alive.
             let _ = told.wait_for(Option::is_some).await;
         }
-        let is_foreign = |theirs: &Option<Standing>| {
-            theirs
-                .as_ref()
-                .is_some_and(|it| it.config.is_foreign_to(&store.votes().standing().config))
+        let is_foreign = |theirs: &Option<QuorumView>| {
+            theirs.as_ref().is_some_and(|it| it.config.is_foreign_to(&store.votes().view().config))
         };
         let foreign = async { drop(told.wait_for(is_foreign).await) };
         tokio::select! {
@@ -255,8 +253,8 @@ impl Quorum {
         Ok(self.0.counted("read", read)?.pop().map(|(_, entry)| entry))
     }
 
-    /// Writes a strong key, and returns once a majority has stored the write and this node's copy
-    /// shows it. Dropping the future cancels it only if it has not been proposed yet.
+    /// Writes a strong key, and returns once a majority has stored the write and this node's
+    /// replica shows it. Dropping the future cancels it only if it has not been proposed yet.
     ///
     /// # Errors
     /// See [`QuorumError`].
@@ -397,8 +395,8 @@ impl QuorumShared {
 
     fn explain_foreign(&self, peer: &Channel) -> String {
         let is_newcomer = |config: &VoterConfig| config.is_standalone || config.voters.is_empty();
-        let theirs = peer.standing.borrow().as_ref().is_some_and(|it| is_newcomer(&it.config));
-        let newcomer = match (is_newcomer(&self.store.votes().standing().config), theirs) {
+        let theirs = peer.view.borrow().as_ref().is_some_and(|it| is_newcomer(&it.config));
+        let newcomer = match (is_newcomer(&self.store.votes().view().config), theirs) {
             (true, false) => &self.name,
             (false, true) => &peer.name,
             _ => "the newcomer",
@@ -451,7 +449,7 @@ impl QuorumShared {
     async fn unless_hanging<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let steps_aside = || {
             self.fitness() == Err(Unfit::Hanging)
-                && !self.is_willing(&self.store.votes().standing().config)
+                && !self.is_willing(&self.store.votes().view().config)
         };
         tokio::select! {
             biased;
@@ -460,8 +458,8 @@ impl QuorumShared {
         }
     }
 
-    fn may_propose(&self, standing: &Standing) -> bool {
-        standing.votes(self.id) && self.is_willing(&standing.config)
+    fn may_propose(&self, view: &QuorumView) -> bool {
+        view.votes(self.id) && self.is_willing(&view.config)
     }
 
     /// Counts the voters that this node is connected to, itself included.
@@ -479,23 +477,23 @@ impl QuorumShared {
     async fn hear_configs(&self) {
         let peers = lock(&self.peers).clone();
         for peer in peers {
-            let _ = peer.channel.standing.subscribe().wait_for(Option::is_some).await;
+            let _ = peer.channel.view.subscribe().wait_for(Option::is_some).await;
         }
     }
 
     /// Waits until the quorum has been founded, unless nobody is known to be founding it.
-    async fn founded(&self, deadline: Instant) -> Result<Standing, QuorumError> {
+    async fn founded(&self, deadline: Instant) -> Result<QuorumView, QuorumError> {
         if let Err(Unfit::Foreign(why)) = self.fitness() {
             return Err(QuorumError::NoQuorum(why));
         }
-        if !self.is_standalone && self.store.votes().standing().config.voters.is_empty() {
+        if !self.is_standalone && self.store.votes().view().config.voters.is_empty() {
             // A node that has just joined may not have been told of the quorum yet.
             let _ = timeout_at(deadline, self.hear_configs()).await;
-            if self.store.votes().standing().config.voters.is_empty() {
+            if self.store.votes().view().config.voters.is_empty() {
                 return Err(QuorumError::Disabled);
             }
         }
-        let founded = self.store.votes().await_standing(|standing| standing.config.is_founded());
+        let founded = self.store.votes().await_view(|view| view.config.is_founded());
         timeout_at(deadline, founded).await.map_err(|_| self.no_quorum())
     }
 
@@ -530,49 +528,47 @@ impl QuorumShared {
     ) -> Result<Answer, QuorumError> {
         let deadline = self.clock.instant() + self.timeout;
         loop {
-            let standing = self.founded(deadline).await?;
+            let view = self.founded(deadline).await?;
             // The hash that assigns the registers is keyed by the configuration, so it is only
             // known now.
-            let register = register(&standing.config);
-            let answer =
-                if standing.config.seat(self.id).is_some() && self.is_willing(&standing.config) {
-                    self.decide_here(&standing, register, request, deadline).await?
-                } else {
-                    let rpc = Rpc::Request(register, Box::new(request.clone()));
-                    match self.relay(&standing, &rpc, request.task.has_effect(), deadline).await? {
-                        Some(RpcReply::Answers(mut answers)) => {
-                            Some(answers.pop().flatten().ok_or(QuorumError::OutcomeUnknown)?)
-                        }
-                        Some(_) => return Err(QuorumError::OutcomeUnknown),
-                        None => None,
+            let register = register(&view.config);
+            let answer = if view.config.seat(self.id).is_some() && self.is_willing(&view.config) {
+                self.decide_here(&view, register, request, deadline).await?
+            } else {
+                let rpc = Rpc::Request(register, Box::new(request.clone()));
+                match self.relay(&view, &rpc, request.task.has_effect(), deadline).await? {
+                    Some(RpcReply::Answers(mut answers)) => {
+                        Some(answers.pop().flatten().ok_or(QuorumError::OutcomeUnknown)?)
                     }
-                };
+                    Some(_) => return Err(QuorumError::OutcomeUnknown),
+                    None => None,
+                }
+            };
             if let Some(answer) = answer {
-                self.update_copy(&answer).await;
+                self.update_replica(&answer).await;
                 return Ok(answer);
             }
         }
     }
 
-    /// Waits until this node's copy shows what a request has written. If that fails, replication
+    /// Waits until this node's replica shows what a request has written. If that fails, replication
     /// brings it.
-    async fn update_copy(&self, answer: &Answer) {
+    async fn update_replica(&self, answer: &Answer) {
         self.unless_hanging(self.store.votes().take_published(answer.records.clone())).await;
     }
 
     /// Decides a request as a voter. Returns `None` if it has had no effect, and has to be made again.
     async fn decide_here(
         &self,
-        standing: &Standing,
+        view: &QuorumView,
         register: Register,
         request: &StrongRequest,
         deadline: Instant,
     ) -> Result<Option<Answer>, QuorumError> {
         if let Task::Read(selection) = &request.task
-            && standing.votes(self.id)
+            && view.votes(self.id)
         {
-            let read =
-                timeout_at(deadline, self.read_without_promise(standing, register, selection));
+            let read = timeout_at(deadline, self.read_without_promise(view, register, selection));
             if let Some(values) = read.await.map_err(|_| self.no_quorum())? {
                 return Ok(Some(Verdict::Values(values).into()));
             }
@@ -604,15 +600,15 @@ impl QuorumShared {
     /// takes an attempt to tell.
     async fn read_without_promise(
         &self,
-        standing: &Standing,
+        view: &QuorumView,
         register: Register,
         selection: &Selection,
     ) -> Option<Vec<(Key, Record)>> {
-        let config = &standing.config;
+        let config = &view.config;
         let (vote, seen) = self.store.votes().vote(config, register);
         let values = self.store.votes().read(register, vote, selection).await.ok()??;
         let mut showings = vec![vote.show(seen)];
-        for reply in self.ask_others(standing, RequestKind::Read(register)).await? {
+        for reply in self.ask_others(view, RequestKind::Read(register)).await? {
             let VoterReply::Shown(summary, _) = reply else { return None };
             showings.push(summary);
         }
@@ -623,17 +619,17 @@ impl QuorumShared {
     }
 
     /// Returns the replies of as many other voters as make a majority with this one, or `None` if its
-    /// standing has changed.
-    async fn ask_others(&self, standing: &Standing, kind: RequestKind) -> Option<Vec<VoterReply>> {
-        debug_assert!(standing.votes(self.id), "this node counts towards the majority");
-        let request = VoterRequest { config: standing.config_id, kind };
-        let others = standing.config.voters.iter().filter(|voter| voter.id != self.id);
+    /// view has changed.
+    async fn ask_others(&self, view: &QuorumView, kind: RequestKind) -> Option<Vec<VoterReply>> {
+        debug_assert!(view.votes(self.id), "this node counts towards the majority");
+        let request = VoterRequest { config: view.config_id, kind };
+        let others = view.config.voters.iter().filter(|voter| voter.id != self.id);
         let calls: FuturesUnordered<_> =
             others.map(|voter| self.call(voter.id, &request)).collect();
         tokio::select! {
             biased;
-            _ = self.store.votes().await_standing(|now| now != standing) => None,
-            replies = calls.take(standing.config.needed() - 1).collect() => Some(replies),
+            _ = self.store.votes().await_view(|now| now != view) => None,
+            replies = calls.take(view.config.needed() - 1).collect() => Some(replies),
         }
     }
 
@@ -641,16 +637,16 @@ impl QuorumShared {
     async fn find_registers(&self, prefix: &TextPrefix) -> Result<Vec<Register>, QuorumError> {
         let deadline = self.clock.instant() + self.timeout;
         loop {
-            let standing = self.founded(deadline).await?;
+            let view = self.founded(deadline).await?;
             if let Some(group) = prefix.group() {
-                return Ok(vec![standing.config.register_named(group)]);
+                return Ok(vec![view.config.register_named(group)]);
             }
-            let found = if standing.votes(self.id) {
-                let asked = timeout_at(deadline, self.ask_for_registers(&standing, prefix));
+            let found = if view.votes(self.id) {
+                let asked = timeout_at(deadline, self.ask_for_registers(&view, prefix));
                 asked.await.map_err(|_| self.no_quorum())?
             } else {
                 let rpc = Rpc::Registers(prefix.clone());
-                match self.relay(&standing, &rpc, false, deadline).await? {
+                match self.relay(&view, &rpc, false, deadline).await? {
                     Some(RpcReply::Registers(registers)) => Some(registers),
                     _ => None,
                 }
@@ -662,16 +658,15 @@ impl QuorumShared {
     }
 
     /// For each acknowledged write, one voter of any majority has either published it or knows that it
-    /// has not. Returns `None` if this node's standing has changed.
+    /// has not. Returns `None` if this node's view has changed.
     async fn ask_for_registers(
         &self,
-        standing: &Standing,
+        view: &QuorumView,
         prefix: &TextPrefix,
     ) -> Option<Vec<Register>> {
         let kind = RequestKind::Registers(prefix.clone());
-        let own =
-            self.ask(self.id, VoterRequest { config: standing.config_id, kind: kind.clone() });
-        let (own, others) = tokio::join!(own, self.ask_others(standing, kind));
+        let own = self.ask(self.id, VoterRequest { config: view.config_id, kind: kind.clone() });
+        let (own, others) = tokio::join!(own, self.ask_others(view, kind));
         let mut registers = BTreeSet::new();
         for reply in others?.into_iter().chain([own]) {
             let VoterReply::Registers(named) = reply else { return None };
@@ -688,7 +683,7 @@ impl QuorumShared {
 
     /// Explains why the voters did not answer in time.
     fn no_quorum(&self) -> QuorumError {
-        let config = self.store.votes().standing().config;
+        let config = self.store.votes().view().config;
         let names: Vec<_> = config.voters.iter().map(|voter| voter.name.as_str()).collect();
         let names = names.join(", ");
         let lost = config.voters.iter().filter(|voter| self.has_new_id(voter)).count();

@@ -22,7 +22,7 @@ use kvs_core::proto::quorum::{
     VoterRequest,
 };
 use kvs_store::{
-    Answer, Decision, Standing, StrongAttempt, StrongBatch, StrongRequest, VoterTime, WriteError,
+    Answer, Decision, QuorumView, StrongAttempt, StrongBatch, StrongRequest, VoterTime, WriteError,
 };
 
 /// The bounds on the estimate of an attempt's time.
@@ -78,16 +78,16 @@ impl Round {
         forwarded: Vec<ForwardedBatch>,
         kept: Option<Ballot>,
     ) -> Option<Ballot> {
-        let standing = shared.store.votes().standing();
+        let view = shared.store.votes().view();
         let (requests, waiting): (Vec<_>, Vec<_>) =
             own.into_iter().map(|it| (it.request, (it.deadline, it.respond))).unzip();
         let effects: Vec<_> = requests.iter().map(|it| it.task.has_effect()).collect();
         let deadline = waiting.iter().map(|(deadline, _)| *deadline).min();
-        let batch = shared.batch(&standing, requests).await;
+        let batch = shared.batch(&view, requests).await;
         let own = batch.map(Arc::new).zip(deadline);
         let mut round =
             Self { shared, register, own, forwarded, kept, is_in_doubt: false, obstacle: None };
-        let answers = round.decide(standing).await;
+        let answers = round.decide(view).await;
         // Answers come from a chosen state, whose dedup entry stops every other copy of the batch.
         // A request that they leave out can therefore be made again.
         let is_in_doubt = answers.is_none() && round.is_in_doubt;
@@ -106,32 +106,32 @@ impl Round {
     }
 
     /// Returns the answers to this node's batch, or `None` if it has to give up.
-    async fn decide(&mut self, mut standing: Standing) -> Option<Answers> {
+    async fn decide(&mut self, mut view: QuorumView) -> Option<Answers> {
         let shared = Arc::clone(&self.shared);
         let forwarded_deadline = self.forwarded.iter().map(|pending| pending.deadline).max();
         let deadline = self.own.as_ref().map(|(_, deadline)| *deadline).or(forwarded_deadline)?;
         loop {
-            let was_willing = shared.is_willing(&standing.config);
+            let was_willing = shared.is_willing(&view.config);
             let outcome = tokio::select! {
                 biased;
                 // Nothing may be proposed after the deadline, so that comes first.
                 () = sleep_until(deadline) => return None,
-                outcome = self.reach_consensus(&standing) => outcome,
-                _ = shared.store.votes().await_standing(|now| *now != standing) => None,
-                () = shared.await_fitness(|| shared.is_willing(&standing.config) != was_willing) => None,
+                outcome = self.reach_consensus(&view) => outcome,
+                _ = shared.store.votes().await_view(|now| *now != view) => None,
+                () = shared.await_fitness(|| shared.is_willing(&view.config) != was_willing) => None,
             };
             match outcome {
                 Some(RoundOutcome::Chosen(decision)) => return Some(self.finish(*decision).await),
                 Some(RoundOutcome::Answered(answers)) => return Some(answers),
                 None => self.forwarded.clear(),
             }
-            standing = shared.store.votes().standing();
+            view = shared.store.votes().view();
             if !self.is_in_doubt {
                 return None;
             }
             // A batch in doubt has to keep its number. As a new batch, it could take effect twice.
             let (batch, _) = self.own.as_ref()?;
-            if !batch.is_valid_under(&standing.config) {
+            if !batch.is_valid_under(&view.config) {
                 // Until then, a copy may still be proposed under the old configuration.
                 sleep_until(deadline).await;
                 return None;
@@ -140,12 +140,12 @@ impl Round {
     }
 
     /// Returns `None` if only forwarded batches were left, and they have been declined.
-    async fn reach_consensus(&mut self, standing: &Standing) -> Option<RoundOutcome> {
+    async fn reach_consensus(&mut self, view: &QuorumView) -> Option<RoundOutcome> {
         let shared = Arc::clone(&self.shared);
-        let config = &*standing.config;
+        let config = &*view.config;
         let seat = match config.seat(shared.id) {
-            Some(seat) if shared.may_propose(standing) => seat,
-            _ => return self.hand_over(standing).await,
+            Some(seat) if shared.may_propose(view) => seat,
+            _ => return self.hand_over(view).await,
         };
         // Taking `kept` makes sure that no step is used twice, even if this future is dropped.
         let mut proposer = Proposer::new(config, seat, self.kept.take());
@@ -163,7 +163,7 @@ impl Round {
                 ProposerStep::Forward(distinguished) => {
                     let distinguished = config.voters.get(usize::from(distinguished))?;
                     let Some(distinguished) = shared.peer(distinguished.id) else { continue };
-                    match self.forward(&distinguished, standing).await {
+                    match self.forward(&distinguished, view).await {
                         Some(answers) => return Some(RoundOutcome::Answered(answers)),
                         None => None,
                     }
@@ -177,13 +177,13 @@ impl Round {
                 ProposerStep::Prepare(ballot) => {
                     let known = shared.store.votes().vote(config, self.register).0.accepted;
                     let kind = RequestKind::Prepare { register: self.register, ballot, known };
-                    let step = self.ask(standing, kind, &mut proposer).await;
+                    let step = self.ask(view, kind, &mut proposer).await;
                     // The promises have brought fresh readings of the voters' clocks.
                     time = shared.voter_time(config, self.register);
                     Some(step)
                 }
                 ProposerStep::Propose(ballot, base) => {
-                    match self.attempt(standing, (ballot, base), &time, &mut proposer).await {
+                    match self.attempt(view, (ballot, base), &time, &mut proposer).await {
                         Some(decision) => return Some(RoundOutcome::Chosen(Box::new(decision))),
                         None => Some(ProposerStep::Yield),
                     }
@@ -221,7 +221,7 @@ impl Round {
     }
 
     /// Sends this node's batch to another voter. Returns `None` without prompt answers.
-    async fn forward(&mut self, to: &Peer, standing: &Standing) -> Option<Answers> {
+    async fn forward(&mut self, to: &Peer, view: &QuorumView) -> Option<Answers> {
         debug_assert!(
             self.forwarded.is_empty(),
             "forwarded batches would wait for an answer that never comes"
@@ -231,26 +231,26 @@ impl Round {
         self.is_in_doubt = true;
         self.shared.count_attempt("forwarded");
         let rpc = Rpc::Batch(self.register, batch);
-        let reply = self.shared.send(to, standing.config_id, rpc, deadline);
-        match timeout(self.shared.patience(&standing.config), reply).await {
+        let reply = self.shared.send(to, view.config_id, rpc, deadline);
+        match timeout(self.shared.patience(&view.config), reply).await {
             Ok(Some(RpcReply::Answers(answers))) => Some(answers),
             _ => None,
         }
     }
 
     /// Has other voters decide the batch of a node that cannot vote at present.
-    async fn hand_over(&mut self, standing: &Standing) -> Option<RoundOutcome> {
+    async fn hand_over(&mut self, view: &QuorumView) -> Option<RoundOutcome> {
         self.forwarded.clear();
         self.own.as_ref()?;
         let mut tried = Vec::new();
         loop {
-            let Some(voter) = self.shared.nearest_voter(standing, &tried) else {
+            let Some(voter) = self.shared.nearest_voter(view, &tried) else {
                 tried.clear();
                 sleep(10 * ASK_AGAIN_MIN).await;
                 continue;
             };
             tried.push(voter.channel.id);
-            if let Some(answers) = self.forward(&voter, standing).await {
+            if let Some(answers) = self.forward(&voter, view).await {
                 return Some(RoundOutcome::Answered(answers));
             }
         }
@@ -259,13 +259,13 @@ impl Round {
     /// Asks all voters, until the proposer has heard enough.
     async fn ask(
         &mut self,
-        standing: &Standing,
+        view: &QuorumView,
         kind: RequestKind,
         proposer: &mut Proposer<'_>,
     ) -> ProposerStep {
         let shared = &*self.shared;
-        let request = &VoterRequest { config: standing.config_id, kind };
-        let calls = standing
+        let request = &VoterRequest { config: view.config_id, kind };
+        let calls = view
             .config
             .seats()
             .map(|(seat, voter)| shared.call(voter.id, request).map(move |reply| (seat, reply)));
@@ -289,21 +289,21 @@ impl Round {
     /// Returns the decision if it has been chosen.
     async fn attempt(
         &mut self,
-        standing: &Standing,
+        view: &QuorumView,
         (ballot, base): (Ballot, Base),
         time: &Result<VoterTime, String>,
         proposer: &mut Proposer<'_>,
     ) -> Option<Decision> {
-        debug_assert!(standing.config.has_made(ballot), "promises do not outlast their epoch");
+        debug_assert!(view.config.has_made(ballot), "promises do not outlast their epoch");
         debug_assert!(
-            self.batches().all(|batch| batch.is_valid_under(&standing.config)),
+            self.batches().all(|batch| batch.is_valid_under(&view.config)),
             "the register may have dropped the dedup entry of this batch"
         );
         let shared = Arc::clone(&self.shared);
         let register = self.register;
         let decided = match time.clone() {
             Ok(time) => {
-                let config = standing.config.clone();
+                let config = view.config.clone();
                 let batches = self.batches().cloned().collect();
                 let what = StrongAttempt { config, register, ballot, base, batches, time };
                 shared.store.votes().decide(what).await.map_err(|error| error.to_string())
@@ -325,7 +325,7 @@ impl Round {
         self.is_in_doubt = true;
         let began = shared.clock.instant();
         let kind = RequestKind::Accept(register, Box::new(decision.proposal.clone()));
-        let ProposerStep::Chosen(chosen) = self.ask(standing, kind, proposer).await else {
+        let ProposerStep::Chosen(chosen) = self.ask(view, kind, proposer).await else {
             return None;
         };
         debug_assert_eq!(chosen, decision.proposal.ballot);
@@ -350,7 +350,7 @@ impl Round {
             self.shared.unless_hanging(publish).await.unwrap_or(Ok(false))
         };
         if !matches!(published, Ok(true)) {
-            // No copy may have a record that its publisher lacks.
+            // No replica may have a record that its publisher lacks.
             answers.iter_mut().flatten().flatten().for_each(|answer| answer.records.clear());
         }
         // The state has been chosen all the same, and the voters will publish it.
@@ -375,12 +375,8 @@ enum RoundOutcome {
 
 impl QuorumShared {
     /// Numbers the requests as this node's next batch. Returns `None` if it cannot make one.
-    async fn batch(
-        &self,
-        standing: &Standing,
-        requests: Vec<StrongRequest>,
-    ) -> Option<StrongBatch> {
-        let config = &standing.config;
+    async fn batch(&self, view: &QuorumView, requests: Vec<StrongRequest>) -> Option<StrongBatch> {
+        let config = &view.config;
         if requests.is_empty() || !config.is_founded() || config.seat(self.id).is_none() {
             return None;
         }

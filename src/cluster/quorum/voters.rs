@@ -19,7 +19,7 @@ use kvs_core::model::NodeId;
 use kvs_core::proto::quorum::{
     Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, VoterStatus, majority_of,
 };
-use kvs_store::{Duty, Standing, Task, VoterTime, WriteError, lock};
+use kvs_store::{Duty, QuorumView, Task, VoterTime, WriteError, lock};
 
 /// A node that takes longer to say whether it votes counts as absent.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
@@ -31,8 +31,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Two nodes with one name would otherwise take the vote from each other all the time.
 const REGAIN_EVERY: Duration = Duration::from_secs(60);
-/// How many strays a voter corrects in one interval.
-const STRAYS_MAX: usize = 1024;
+/// How many orphans a voter corrects in one interval.
+const ORPHANS_MAX: usize = 1024;
 
 const IS_ALONE: &str = "this node sees no other member, so a working quorum may be just out of its \
                         reach, and would be deposed; connect it, or add --force if all others are \
@@ -92,7 +92,7 @@ impl Quorum {
     /// # Errors
     /// Fails if there are no voters.
     pub async fn status(&self) -> Result<QuorumStatus, QuorumError> {
-        let Standing { config, config_id, .. } = self.0.store.votes().standing();
+        let QuorumView { config, config_id, .. } = self.0.store.votes().view();
         if config.voters.is_empty() {
             return Err(QuorumError::Disabled);
         }
@@ -124,15 +124,15 @@ impl Quorum {
 
     /// Returns whether strong keys are in use and would lose their majority without this node.
     pub async fn depends_on_this_node(&self) -> bool {
-        let standing = self.0.store.votes().standing();
+        let view = self.0.store.votes().view();
         let ballots = self.0.store.votes().accepted_ballots();
         let is_in_use = ballots.keys().any(|register| *register != Register::CONFIG);
-        if !is_in_use || !standing.votes(self.0.id) {
+        if !is_in_use || !view.votes(self.0.id) {
             return false;
         }
         let Ok(mut others) = self.status().await else { return false };
         others.voters.retain(|voter| voter.name != self.0.name);
-        others.voting() < standing.config.needed()
+        others.voting() < view.config.needed()
     }
 
     /// Returns whether a connected node, which need not be a voter, confirms that it is not leaving.
@@ -143,16 +143,16 @@ impl Quorum {
     /// Updates the gauges from what the voters have last told. This sends nothing.
     pub fn update_metrics(&self) {
         let QuorumShared { store, metrics, .. } = &*self.0;
-        let standing = store.votes().standing();
+        let view = store.votes().view();
         let votes = |voter: &&Voter| {
             let Some(peer) = self.0.peer(voter.id) else {
-                return voter.id == self.0.id && standing.votes(voter.id);
+                return voter.id == self.0.id && view.votes(voter.id);
             };
-            let told = peer.channel.standing.borrow();
-            told.as_ref().is_some_and(|it| it.config_id == standing.config_id && it.votes(voter.id))
+            let told = peer.channel.view.borrow();
+            told.as_ref().is_some_and(|it| it.config_id == view.config_id && it.votes(voter.id))
         };
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        let all = &standing.config.voters;
+        let all = &view.config.voters;
         metrics.quorum_voters.set(gauge(all.len()));
         metrics
             .quorum_voters_voting
@@ -166,14 +166,14 @@ impl Quorum {
     /// # Errors
     /// Fails without a change unless each of them reaches a majority of the old and the new voters.
     pub async fn set_voters(&self, names: &[String]) -> Result<QuorumStatus, QuorumError> {
-        let standing = self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
+        let view = self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
         let voters = self.0.identify(names).await?;
-        self.0.change_voters(&standing, voters).await?;
+        self.0.change_voters(&view, voters).await?;
         self.await_votes().await
     }
 
-    /// Begins a quorum with the named voters. The strong keys start from this node's copy, once `sync`
-    /// has updated that. Does nothing if they are the voters already.
+    /// Begins a quorum with the named voters. The strong keys start from this node's replica, once
+    /// `sync` has updated that. Does nothing if they are the voters already.
     ///
     /// # Errors
     /// Fails if a connected node knows of voters or, unless `is_forced`, if none is connected.
@@ -187,15 +187,15 @@ impl Quorum {
             // It founds its quorum by itself, and may have just started.
             self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
         }
-        let is_founded = self.0.store.votes().standing().config.is_founded();
+        let is_founded = self.0.store.votes().view().config.is_founded();
         let voters = if is_founded { Vec::new() } else { self.0.identify(names).await? };
         let _ = timeout(self.0.timeout, self.0.hear_configs()).await;
-        let standing = self.0.store.votes().standing();
-        if !is_founded && !standing.config.is_founded() {
+        let view = self.0.store.votes().view();
+        if !is_founded && !view.config.is_founded() {
             self.0.check_company(is_forced)?;
-            return self.found(&standing, voters, sync).await;
+            return self.found(&view, voters, sync).await;
         }
-        let VoterConfig { voters, is_standalone, .. } = &*standing.config;
+        let VoterConfig { voters, is_standalone, .. } = &*view.config;
         let is_same =
             voters.len() == names.len() && voters.iter().all(|it| names.contains(&it.name));
         match (is_same, is_standalone) {
@@ -216,15 +216,12 @@ impl Quorum {
         is_forced: bool,
         sync: impl Fn() -> F,
     ) -> Result<QuorumStatus, QuorumError> {
-        if !self.0.store.votes().standing().config.exists() {
+        if !self.0.store.votes().view().config.exists() {
             return Err(QuorumError::Disabled);
         }
         self.0.check_company(is_forced)?;
-        let standing = self.0.store.votes().standing();
-        if !is_forced
-            && standing.config.is_founded()
-            && self.0.settle(Register::CONFIG).await.is_ok()
-        {
+        let view = self.0.store.votes().view();
+        if !is_forced && view.config.is_founded() && self.0.settle(Register::CONFIG).await.is_ok() {
             return Err(QuorumError::Unsafe(IS_WORKING));
         }
         let voters = self.0.identify(names).await?;
@@ -236,17 +233,17 @@ impl Quorum {
                 return Err(QuorumError::Unsafe(IS_ALONE));
             }
         }
-        self.found(&standing, voters, sync).await
+        self.found(&view, voters, sync).await
     }
 
     async fn found<F: Future<Output = Result<(), String>>>(
         &self,
-        before: &Standing,
+        before: &QuorumView,
         voters: Vec<Voter>,
         sync: impl Fn() -> F,
     ) -> Result<QuorumStatus, QuorumError> {
-        let standing = self.0.found(before, sync).await?;
-        self.0.change_voters(&standing, voters).await.map_err(|error| match error {
+        let view = self.0.found(before, sync).await?;
+        self.0.change_voters(&view, voters).await.map_err(|error| match error {
             QuorumError::NoQuorum(why) => QuorumError::NoQuorum(format!(
                 "the quorum has begun with this node as its only voter, but {why}; finish with `kvs \
                  quorum set`"
@@ -316,7 +313,7 @@ impl QuorumShared {
         within: Duration,
         failure: &str,
     ) -> Result<(), QuorumError> {
-        let config = self.store.votes().standing().config_id;
+        let config = self.store.votes().view().config_id;
         let deadline = self.clock.instant() + within;
         let runs = nodes.iter().map(|node| async move {
             let reply = match self.peer(node.id) {
@@ -372,7 +369,7 @@ impl QuorumShared {
 
     /// Ends the epoch only once each new voter has shown that it can fetch the registers. It then has
     /// little left to fetch while strong requests wait.
-    async fn change_voters(&self, old: &Standing, voters: Vec<Voter>) -> Result<(), QuorumError> {
+    async fn change_voters(&self, old: &QuorumView, voters: Vec<Voter>) -> Result<(), QuorumError> {
         let next = old.config.followed_by(voters);
         if next.voters == old.config.voters {
             return Ok(());
@@ -389,17 +386,17 @@ impl QuorumShared {
     }
 
     /// Has the voters choose `next` as the successor of the `current` configuration.
-    async fn elect(&self, current: &Standing, next: VoterConfig) -> Result<(), QuorumError> {
+    async fn elect(&self, current: &QuorumView, next: VoterConfig) -> Result<(), QuorumError> {
         debug_assert_eq!(next.previous, current.config.voters, "the new voters fetch from these");
         let task = Task::Elect(current.config_id, Box::new(next.clone()));
         let elected = self.perform(|_| Register::CONFIG, task).await;
-        let is_over = |standing: &Standing| standing.config_id != current.config_id;
+        let is_over = |view: &QuorumView| view.config_id != current.config_id;
         // The end of the epoch can fail the very request that caused it. The new configuration
         // shows the outcome.
-        if !is_over(&self.store.votes().standing()) {
+        if !is_over(&self.store.votes().view()) {
             elected?;
         }
-        let learned = timeout(self.timeout, self.store.votes().await_standing(is_over)).await;
+        let learned = timeout(self.timeout, self.store.votes().await_view(is_over)).await;
         let chosen = learned.map_err(|_| QuorumError::OutcomeUnknown)?.config;
         if chosen.voters == next.voters { Ok(()) } else { Err(overtaken()) }
     }
@@ -407,9 +404,9 @@ impl QuorumShared {
     /// Begins a generation with this node as its only voter.
     async fn found<F: Future<Output = Result<(), String>>>(
         &self,
-        before: &Standing,
+        before: &QuorumView,
         sync: impl Fn() -> F,
-    ) -> Result<Standing, QuorumError> {
+    ) -> Result<QuorumView, QuorumError> {
         let Self { store, clock, .. } = self;
         let now = match store.clocks().error() {
             Some(error) if !self.is_standalone => return Err(QuorumError::NoQuorum(error)),
@@ -420,7 +417,7 @@ impl QuorumShared {
         let seed = u64::from_le_bytes(clock.random());
         let peers = lock(&self.peers).clone();
         for peer in &peers {
-            let told = peer.channel.standing.borrow().clone();
+            let told = peer.channel.view.borrow().clone();
             if told.is_some_and(|told| told.config.is_foreign_to(&before.config)) {
                 return Err(QuorumError::NoQuorum(self.explain_foreign(&peer.channel)));
             }
@@ -437,15 +434,15 @@ impl QuorumShared {
         }
 
         store.votes().begin_founding(&before.config, founding.clone()).await?;
-        let standing = self.standing_under(&founding)?;
+        let view = self.view_under(&founding)?;
 
         let gathered =
-            try_join_all(peers.iter().map(|peer| self.gather_votes(&standing, peer.channel.id)));
+            try_join_all(peers.iter().map(|peer| self.gather_votes(&view, peer.channel.id)));
         timeout(FETCH_WAIT, gathered).await.map_err(|_| self.no_quorum())??;
         sync().await.map_err(QuorumError::NoQuorum)?;
 
         let (mut registers, latest) =
-            store.votes().survey_copy().await.map_err(WriteError::Failed)?;
+            store.votes().survey_replica().await.map_err(WriteError::Failed)?;
         registers.extend(store.votes().accepted_ballots().into_keys());
         let first = Arc::new(VoterConfig {
             floor: latest.max(before.config.floor),
@@ -457,20 +454,20 @@ impl QuorumShared {
             .map(|register| store.votes().restart_register(Arc::clone(&first), register, time))
             .buffer_unordered(REGISTERS_AT_ONCE);
         restarts.try_collect::<()>().await?;
-        self.standing_under(&founding)?;
+        self.view_under(&founding)?;
         // This node votes from here on, so every register must have been restarted by now.
         store.votes().learn_config(VoterConfig::clone(&first)).await?;
-        self.standing_under(&first)
+        self.view_under(&first)
     }
 
-    /// Returns this node's standing, unless another configuration has replaced `config`.
-    fn standing_under(&self, config: &VoterConfig) -> Result<Standing, QuorumError> {
-        let standing = self.store.votes().standing();
-        if *standing.config == *config { Ok(standing) } else { Err(overtaken()) }
+    /// Returns this node's view, unless another configuration has replaced `config`.
+    fn view_under(&self, config: &VoterConfig) -> Result<QuorumView, QuorumError> {
+        let view = self.store.votes().view();
+        if *view.config == *config { Ok(view) } else { Err(overtaken()) }
     }
 
     /// Fetches a node's votes for a founding, if it answers.
-    async fn gather_votes(&self, founding: &Standing, node: NodeId) -> Result<(), QuorumError> {
+    async fn gather_votes(&self, founding: &QuorumView, node: NodeId) -> Result<(), QuorumError> {
         debug_assert!(!founding.config.is_founded(), "nobody may vote under this configuration");
         match self.probe(node, STATUS_WAIT).await {
             Some(status) if status.config != founding.config_id => Err(overtaken()),
@@ -480,25 +477,23 @@ impl QuorumShared {
         }
     }
 
-    /// Does whatever this node's standing calls for, and starts over whenever that changes.
+    /// Does whatever this node's view calls for, and starts over whenever that changes.
     pub(super) async fn run_voter(&self) -> Infallible {
         // A former member keeps the voters of its cluster.
         let has_voters = |config: &VoterConfig| config.exists() && !config.voters.is_empty();
-        while self.is_standalone && !has_voters(&self.store.votes().standing().config) {
-            if let Err(error) =
-                self.found(&self.store.votes().standing(), || async { Ok(()) }).await
-            {
+        while self.is_standalone && !has_voters(&self.store.votes().view().config) {
+            if let Err(error) = self.found(&self.store.votes().view(), || async { Ok(()) }).await {
                 tracing::debug!(%error, "cannot found the quorum; trying again");
                 sleep(RETRY_DELAY).await;
             }
         }
         let mut may_regain_at = self.clock.instant();
         loop {
-            let standing = self.store.votes().standing();
-            self.log_standing(&standing);
+            let view = self.store.votes().view();
+            self.log_view(&view);
             let maintenance = async {
                 loop {
-                    if let Err(error) = self.maintain_vote(&standing, &mut may_regain_at).await {
+                    if let Err(error) = self.maintain_vote(&view, &mut may_regain_at).await {
                         tracing::debug!(%error, "a voter's maintenance failed; trying again");
                     }
                     sleep(RETRY_DELAY).await;
@@ -506,10 +501,10 @@ impl QuorumShared {
             };
             let next = tokio::select! {
                 biased;
-                next = self.store.votes().await_standing(|now| *now != standing) => next,
+                next = self.store.votes().await_view(|now| *now != view) => next,
                 never = maintenance => never,
             };
-            if standing.votes(self.id) && next.config.seed != standing.config.seed {
+            if view.votes(self.id) && next.config.seed != view.config.seed {
                 tracing::warn!(
                     "`kvs quorum recover` has replaced the voters; strong writes that it did not \
                      reach are lost"
@@ -518,21 +513,21 @@ impl QuorumShared {
         }
     }
 
-    fn log_standing(&self, standing: &Standing) {
-        let VoterConfig { generation, epoch, voters, .. } = &*standing.config;
-        if standing.config.is_founded() {
+    fn log_view(&self, view: &QuorumView) {
+        let VoterConfig { generation, epoch, voters, .. } = &*view.config;
+        if view.config.is_founded() {
             let names: Vec<_> = voters.iter().map(|voter| voter.name.as_str()).collect();
-            let votes = standing.votes(self.id);
+            let votes = view.votes(self.id);
             tracing::info!(generation, epoch, votes, "the voters are {}", names.join(", "));
         }
     }
 
     async fn maintain_vote(
         &self,
-        standing: &Standing,
+        view: &QuorumView,
         may_regain_at: &mut Instant,
     ) -> Result<(), QuorumError> {
-        let config = &standing.config;
+        let config = &view.config;
         let seat = match config.voters.iter().find(|voter| voter.name == self.name) {
             Some(seat) if config.is_founded() => seat,
             _ => return std::future::pending().await,
@@ -541,45 +536,40 @@ impl QuorumShared {
             sleep_until(*may_regain_at).await;
             // The new configuration cancels this future, so assume success until it has failed.
             *may_regain_at = self.clock.instant() + REGAIN_EVERY;
-            let regained = self.regain(standing).await;
+            let regained = self.regain(view).await;
             return regained.inspect_err(|_| *may_regain_at = self.clock.instant());
         }
-        if standing.votes(self.id) {
-            self.run_settler().await
-        } else {
-            Ok(self.fetch(standing).await?)
-        }
+        if view.votes(self.id) { self.run_settler().await } else { Ok(self.fetch(view).await?) }
     }
 
     /// Takes the place of the voter that had this node's name before its disk was lost.
-    async fn regain(&self, standing: &Standing) -> Result<(), QuorumError> {
-        let mut voters = standing.config.voters.clone();
+    async fn regain(&self, view: &QuorumView) -> Result<(), QuorumError> {
+        let mut voters = view.config.voters.clone();
         for voter in voters.iter_mut().filter(|voter| voter.name == self.name) {
             voter.id = self.id;
         }
-        self.elect(standing, standing.config.followed_by(voters)).await
+        self.elect(view, view.config.followed_by(voters)).await
     }
 
     /// Fetches from a majority of the present voters, unless this node is one that votes.
-    pub(super) async fn fetch_ahead(&self, standing: &Standing) -> Result<(), WriteError> {
-        if standing.votes(self.id) {
+    pub(super) async fn fetch_ahead(&self, view: &QuorumView) -> Result<(), WriteError> {
+        if view.votes(self.id) {
             return Ok(());
         }
-        let sources = standing.config.voters.iter();
-        let fetches =
-            sources.map(|source| self.fetch_from(standing, source, standing.config.epoch));
-        let fetches = fetches.collect::<FuturesUnordered<_>>().take(standing.config.needed());
+        let sources = view.config.voters.iter();
+        let fetches = sources.map(|source| self.fetch_from(view, source, view.config.epoch));
+        let fetches = fetches.collect::<FuturesUnordered<_>>().take(view.config.needed());
         fetches.map_ok(drop).try_collect().await
     }
 
     /// Fetches the registers, and starts to vote. Every chosen state is at a majority of the previous
     /// voters, and at each voter that has already fetched.
-    async fn fetch(&self, standing: &Standing) -> Result<(), WriteError> {
-        let config = &standing.config;
+    async fn fetch(&self, view: &QuorumView) -> Result<(), WriteError> {
+        let config = &view.config;
         debug_assert!(config.is_founded() && config.seat(self.id).is_some());
         let newcomers = config.voters.iter().filter(|voter| !config.previous.contains(voter));
         let fetch = |source, since| {
-            self.fetch_from(standing, source, since).map_ok(move |ready| (source, ready))
+            self.fetch_from(view, source, since).map_ok(move |ready| (source, ready))
         };
         let mut fetches = FuturesUnordered::new();
         fetches.extend(config.previous.iter().map(|source| fetch(source, config.epoch - 1)));
@@ -588,7 +578,7 @@ impl QuorumShared {
         while let Some((source, ready)) = fetches.try_next().await? {
             finished += 1;
             if ready == config.epoch || 2 * finished > config.previous.len() {
-                return self.store.votes().start_voting(standing.config_id).await;
+                return self.store.votes().start_voting(view.config_id).await;
             }
             // It may yet fetch from previous voters that are gone before this node reaches them.
             fetches.push(fetch(source, config.epoch));
@@ -601,11 +591,11 @@ impl QuorumShared {
     /// which it did.
     async fn fetch_from(
         &self,
-        standing: &Standing,
+        view: &QuorumView,
         source: &Voter,
         since: u64,
     ) -> Result<u64, WriteError> {
-        let Standing { config, config_id, .. } = standing;
+        let QuorumView { config, config_id, .. } = view;
         let request = VoterRequest { config: *config_id, kind: RequestKind::Status };
         let ready = loop {
             if let VoterReply::Status(status) = self.call(source.id, &request).await
@@ -616,12 +606,12 @@ impl QuorumShared {
             }
             sleep(2 * LOOK_AGAIN).await;
         };
-        self.fetch_pages(standing, source.id).await?;
+        self.fetch_pages(view, source.id).await?;
         Ok(ready)
     }
 
-    async fn fetch_pages(&self, standing: &Standing, source: NodeId) -> Result<(), WriteError> {
-        let config = standing.config_id;
+    async fn fetch_pages(&self, view: &QuorumView, source: NodeId) -> Result<(), WriteError> {
+        let config = view.config_id;
         let mut next = Some(Register::FIRST);
         while let Some(from) = next {
             let known =
@@ -635,11 +625,11 @@ impl QuorumShared {
         Ok(())
     }
 
-    /// Brings this node's votes and its copy into line with the registers: after a proposer has died,
-    /// after this node has missed writes, and after a node has brought strays.
+    /// Brings this node's votes and its replica into line with the registers: after a proposer has
+    /// died, after this node has missed writes, and after a node has brought orphans.
     async fn run_settler(&self) -> Result<(), QuorumError> {
         let mut unsettled_before = BTreeMap::new();
-        let mut strays_before = BTreeMap::new();
+        let mut orphans_before = BTreeMap::new();
         loop {
             self.clock.tick(self.interval).await;
             if self.store.check_fitness(Duty::Serve, *self.syncing.borrow()).is_err() {
@@ -649,14 +639,14 @@ impl QuorumShared {
             if self.store.votes().has_accepted_config().map_err(WriteError::Failed)? {
                 unsettled.insert(Register::CONFIG, None);
             }
-            let strays = self.store.votes().strays(STRAYS_MAX).await?;
+            let orphans = self.store.votes().orphans(ORPHANS_MAX).await?;
             // Whatever has changed since the last look is being taken care of.
             unsettled_before.retain(|register, ballot| unsettled.get(register) == Some(ballot));
-            strays_before.retain(|key, timestamp| strays.get(key) == Some(timestamp));
-            let config = self.store.votes().standing().config;
+            orphans_before.retain(|key, timestamp| orphans.get(key) == Some(timestamp));
+            let config = self.store.votes().view().config;
             let mut tasks: Vec<_> =
                 unsettled_before.into_keys().map(|it| (it, Task::Settle)).collect();
-            for (key, timestamp) in strays_before {
+            for (key, timestamp) in orphans_before {
                 tasks.push((config.register(&key), Task::Correct(key, timestamp)));
             }
             // One register that fails must not hold up the others.
@@ -668,7 +658,7 @@ impl QuorumShared {
                 })
                 .await;
             unsettled_before = unsettled;
-            strays_before = strays;
+            orphans_before = orphans;
         }
     }
 

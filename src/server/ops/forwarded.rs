@@ -150,7 +150,7 @@ impl Ops {
     }
 
     /// Reserves room for a site's strong writes until they are done. Deletes and touches always pass.
-    /// The count is rough, since it comes from this node's copy.
+    /// The count is rough, since it comes from this node's replica.
     pub(super) async fn reserve_strong(
         &self,
         caller: &Caller,

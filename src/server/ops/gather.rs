@@ -1,4 +1,4 @@
-//! Reading all keys under a prefix at once, from this node's copy or from the quorum.
+//! Reading all keys under a prefix at once, from this node's replica or from the quorum.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry::Vacant;

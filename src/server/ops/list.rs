@@ -134,7 +134,7 @@ impl<'a> Lists<'a> {
         self.read_range(&scan.prefix, scan.with_values, conditions, read).await
     }
 
-    /// Returns a scan of this node's copy. The caller's rights must have been checked.
+    /// Returns a scan of this node's replica. The caller's rights must have been checked.
     pub(super) fn unchecked_stream(self, scan: Scan) -> ScanStream {
         ScanStream {
             ops: Arc::clone(self.ops),

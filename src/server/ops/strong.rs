@@ -167,7 +167,7 @@ async fn stopped(wait: &Wait) -> QuorumError {
 }
 
 /// Returns when a request that waits for a strong key has to read it again, even if this node's
-/// copy does not change. The copy may miss a write, and it expires values by another clock.
+/// replica does not change. The replica may miss a write, and it expires values by another clock.
 pub(super) fn until_next_look(ops: &Ops, current: Option<&Header>) -> Duration {
     let interval = ops.config().sync.interval;
     match current.and_then(|header| header.expires_at) {

@@ -190,7 +190,8 @@ impl Identity {
             // Feed positions from the original node are not valid here.
             entries.push((FEED_EPOCH.into(), None));
         }
-        // No other node knows the roster of a node that is on its own, or new to its cluster.
+        // No other node knows the configuration of a node that is on its own, or new to its
+        // cluster.
         let is_unknown = self.cluster.is_none() || self.cluster != stored.cluster;
         let has_keys = is_unknown && has_strong_values(engine)?;
         // A standalone node that grows into a cluster stays its voter.

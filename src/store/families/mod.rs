@@ -12,7 +12,7 @@
 //! | [`feed`] | recent changes, in commit order |
 //! | [`digest`] | saved parts of the digest, for a quick start |
 //! | [`commits`] | the marker that shows that no commit is missing |
-//! | [`votes`] | the roster of voters, and this node's votes |
+//! | [`votes`] | the configuration of voters, and this node's votes |
 //! | [`meta`] | single values, including the node's [`identity`] |
 //!
 //! Requests, reports and the feed are all built on [`log`]. Every write goes through a
@@ -93,7 +93,7 @@ pub struct Pending {
     pub cached_meta: CachedMeta,
     pub stamps: Stamps,
     /// Set if the batch has changed it.
-    pub standing: Option<votes::Standing>,
+    pub view: Option<votes::QuorumView>,
     /// The votes that it has changed or dropped.
     pub votes: BTreeMap<Register, Option<Vote>>,
     /// Forces the totals to disk even if the context is unchanged.

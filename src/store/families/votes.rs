@@ -1,8 +1,9 @@
-//! This node's part in the quorum: the roster and, on a voter, the votes. All are in the meta family.
+//! This node's part in the quorum: the configuration and, on a voter, the votes. All are in the
+//! meta family.
 //!
 //! | key | value |
 //! |---|---|
-//! | `roster` | the newest roster that this node knows |
+//! | `roster` | the newest configuration that this node knows |
 //! | `start` | a number that rises with each process that has proposed |
 //! | `vote/ready` | the latest epoch in which it had all registers |
 //! | `vote/ballots/` register | its [`Vote`] |
@@ -33,30 +34,30 @@ const ROWS: &str = "vote/rows/";
 
 pub type Rows = BTreeMap<String, Bytes>;
 
-/// The roster that this node has stored, and whether it can vote under it.
+/// The configuration that this node has stored, and whether it can vote under it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
-    /// The roster, which has no voters until this node has learned of a quorum.
+pub struct QuorumView {
+    /// The configuration, which has no voters until this node has learned of a quorum.
     pub config: Arc<VoterConfig>,
-    /// The roster's hash.
+    /// The configuration's hash.
     pub config_id: ConfigId,
     /// The latest epoch in which this node had all registers, or 0.
     pub ready: u64,
 }
 
-impl Standing {
+impl QuorumView {
     pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let config = meta::get(engine, CONFIG)?.unwrap_or_default();
         Ok(Self::new(config, meta::get(engine, READY)?.unwrap_or_default()))
     }
 
-    /// Pairs a roster with the epoch that a node is `ready` for.
+    /// Pairs a configuration with the epoch that a node is `ready` for.
     #[must_use]
     pub fn new(config: VoterConfig, ready: u64) -> Self {
         Self { config_id: config.id(), config: Arc::new(config), ready }
     }
 
-    /// Whether the node with this standing, which has the id `me`, votes.
+    /// Whether the node with this view, which has the id `me`, votes.
     #[must_use]
     pub fn votes(&self, me: NodeId) -> bool {
         let Self { config, ready, .. } = self;
@@ -137,15 +138,15 @@ impl Shared {
 }
 
 impl WriteBatch<'_> {
-    pub fn standing(&self) -> Standing {
-        self.pending.standing.clone().unwrap_or_else(|| self.shared.votes.standing())
+    pub fn view(&self) -> QuorumView {
+        self.pending.view.clone().unwrap_or_else(|| self.shared.votes.view())
     }
 
-    pub fn store_standing(&mut self, standing: Standing) {
-        self.put_meta(CONFIG, &*standing.config);
-        self.put_meta(READY, &standing.ready);
+    pub fn store_view(&mut self, view: QuorumView) {
+        self.put_meta(CONFIG, &*view.config);
+        self.put_meta(READY, &view.ready);
         self.overlay.changes.must_sync = true;
-        self.pending.standing = Some(standing);
+        self.pending.view = Some(view);
     }
 
     pub fn load_vote(&self, register: Register) -> Vote {
@@ -233,7 +234,7 @@ impl WriteBatch<'_> {
     }
 }
 
-/// Checks that the roster and the votes can be read, and that each row belongs to a vote.
+/// Checks that the configuration and the votes can be read, and that each row belongs to a vote.
 pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<VoterConfig>(CONFIG);
     check.meta::<u64>(START);

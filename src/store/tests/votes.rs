@@ -10,7 +10,7 @@ use kvs_core::proto::quorum::{
 /// Makes the store the only voter of the next generation.
 async fn found(store: &Store) -> VoterConfig {
     let (me, old) =
-        (Voter { name: "n1".to_owned(), id: store.identity().node }, store.votes().standing());
+        (Voter { name: "n1".to_owned(), id: store.identity().node }, store.votes().view());
     let founding = old.config.founding(me, [1; 32], old.config.seed + 1, Timestamp::ZERO);
     let first = founding.followed_by(founding.voters.clone());
     store.votes().learn_config(founding).await.unwrap();
@@ -133,7 +133,7 @@ async fn batch_numbers_rise_across_a_restart_within_one_second() {
 }
 
 #[test]
-fn a_batch_stays_void_when_its_voter_returns_without_a_mark() {
+fn a_batch_stays_void_when_its_voter_returns_without_a_dedup_entry() {
     let [a, b] = [1, 2].map(|n| Voter { name: format!("n{n}"), id: NodeId::from_u128(n) });
     let first = VoterConfig::default().followed_by(vec![a.clone()]);
     let late = batch(&first, a.id, 1, put("strong/k", b"1"));

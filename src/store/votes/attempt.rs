@@ -7,7 +7,7 @@ use bytes::Bytes;
 use uuid::{Builder, Uuid};
 
 use super::request::{Answer, StrongBatch, StrongRequest, Task, Verdict};
-use super::state::{Mark, RegisterState, RememberedVerdict, size};
+use super::state::{DedupEntry, RegisterState, RememberedVerdict, size};
 use crate::ask::charge;
 use crate::clocks::VoterTime;
 use crate::families::identity::Identity;
@@ -35,17 +35,18 @@ const REFUSED_BYTES_MAX: usize = 64;
 const LARGEST_NAMED: usize = 5;
 /// How much JSON one request's patches may scan. Its register waits meanwhile.
 const PATCH_WORK_BYTES: usize = 64 << 20;
-/// A batch leaves further writes to the next one once its mark has this size. The last of them can
-/// add a whole value, and a state with the marks of ten voters has to fit in a frame.
-const MARK_BYTES_MAX: usize = 128 << 10;
+/// A batch leaves further writes to the next one once its dedup entry has this size. The last of
+/// them can add a whole value, and a state with the dedup entries of ten voters has to fit in a
+/// frame.
+const DEDUP_BYTES_MAX: usize = 128 << 10;
 /// An attempt leaves further reads, or writes, to the next one once their answers have this size.
 const ATTEMPT_BYTES_MAX: usize = 2 << 20;
 
 /// The records that an attempt has made, including those that it has already replaced again.
 #[derive(Debug, Default)]
-pub struct Made {
+pub struct NewRecords {
     pub(super) records: Vec<(Key, Record)>,
-    /// The indexes of those that replace a stray.
+    /// The indexes of those that replace an orphan.
     pub(super) corrections: Vec<usize>,
 }
 
@@ -56,7 +57,7 @@ pub(super) struct RegisterAttempt<'a> {
     register: Register,
     time: VoterTime,
     pub(super) state: RegisterState<'a>,
-    pub(super) made: Made,
+    pub(super) made: NewRecords,
     read_bytes: usize,
     written_bytes: usize,
 }
@@ -90,8 +91,9 @@ fn slim(verdict: &Verdict) -> Verdict {
     verdict
 }
 
-/// Returns what a [`Mark`] keeps of an answer. What has left no trace can simply be decided again.
-fn kept_in_mark(task: &Task, answer: &Answer) -> Option<(Verdict, Option<Version>)> {
+/// Returns what a [`DedupEntry`] keeps of an answer. What has left no trace can simply be decided
+/// again.
+fn kept_for_dedup(task: &Task, answer: &Answer) -> Option<(Verdict, Option<Version>)> {
     let is_kept = match answer.verdict {
         Verdict::Written(_) | Verdict::Ran(_) => true,
         Verdict::Refused(..) => task.has_uuid() && answer.verdict.is_final(),
@@ -111,7 +113,7 @@ impl<'a> RegisterAttempt<'a> {
         state.head.latest = state.head.latest.max(config.floor);
         state.head.forgotten = state.head.forgotten.max(config.recovered_at.unwrap_or_default());
         state.check_head()?;
-        let made = Made::default();
+        let made = NewRecords::default();
         Ok(Self { shared, config, register, time, state, made, read_bytes: 0, written_bytes: 0 })
     }
 
@@ -159,35 +161,36 @@ impl<'a> RegisterAttempt<'a> {
     /// can give it one once this attempt is chosen.
     pub(super) fn run(&mut self, batch: &StrongBatch) -> Result<Vec<Option<Answer>>, StorageError> {
         let has_writes = batch.requests.iter().any(|request| request.task.is_write());
-        let mark = if has_writes { self.state.mark(batch.voter)? } else { None };
+        let dedup = if has_writes { self.state.dedup(batch.voter)? } else { None };
         let mut answers = vec![None; batch.requests.len()];
-        if let Some(mark) = mark.filter(|mark| mark.number >= batch.number) {
+        if let Some(dedup) = dedup.filter(|dedup| dedup.number >= batch.number) {
             // After a later batch, nobody is waiting for these answers.
-            let results = if mark.number == batch.number { mark.results } else { Vec::new() };
+            let results = if dedup.number == batch.number { dedup.results } else { Vec::new() };
             for (answer, result) in answers.iter_mut().zip(results) {
                 *answer = result.map(|(verdict, version)| Answer { version, ..verdict.into() });
             }
             return Ok(answers);
         }
         let mut results = Vec::new();
-        let mut mark_bytes = 0;
+        let mut dedup_bytes = 0;
         for (answer, request) in answers.iter_mut().zip(&batch.requests) {
             let has_room = if request.task.is_write() {
-                self.written_bytes < ATTEMPT_BYTES_MAX && mark_bytes < MARK_BYTES_MAX
+                self.written_bytes < ATTEMPT_BYTES_MAX && dedup_bytes < DEDUP_BYTES_MAX
             } else {
                 self.read_bytes < ATTEMPT_BYTES_MAX
             };
             if has_room {
                 *answer = Some(self.answer(request)?);
             }
-            let result = answer.as_ref().and_then(|it| kept_in_mark(&request.task, it));
-            mark_bytes += result.as_ref().map_or(0, |(verdict, _)| verdict.size());
+            let result = answer.as_ref().and_then(|it| kept_for_dedup(&request.task, it));
+            dedup_bytes += result.as_ref().map_or(0, |(verdict, _)| verdict.size());
             results.push(result);
         }
         if has_writes {
-            // Even a batch that was refused leaves its mark, or a slower copy could still succeed.
-            let mark = Mark { number: batch.number, results };
-            self.state.set_mark(batch.voter, &mark);
+            // Even a batch that was refused leaves its dedup entry, or a slower copy could still
+            // succeed.
+            let dedup = DedupEntry { number: batch.number, results };
+            self.state.set_dedup(batch.voter, &dedup);
         }
         Ok(answers)
     }
@@ -218,7 +221,7 @@ impl<'a> RegisterAttempt<'a> {
                 return self.once(request, id, None, |it| it.txn(request, txn));
             }
             Task::Settle => {}
-            Task::Correct(key, stray) => self.correct(key, *stray)?,
+            Task::Correct(key, orphan) => self.correct(key, *orphan)?,
             Task::Elect(current, next) => {
                 let chosen = self.state.next_config()?;
                 let is_decided = chosen.is_some_and(|chosen| chosen.epoch > self.config.epoch);
@@ -340,11 +343,11 @@ impl<'a> RegisterAttempt<'a> {
         Ok(value.map(|it| it.body))
     }
 
-    fn correct(&mut self, key: &Key, stray: Timestamp) -> Result<(), WriteError> {
+    fn correct(&mut self, key: &Key, orphan: Timestamp) -> Result<(), WriteError> {
         let value = self.load(key, None)?;
-        // A later version replaces the stray without any help.
-        if value.as_ref().is_none_or(|it| it.header.version.timestamp <= stray) {
-            self.state.head.latest = self.state.head.latest.max(stray);
+        // A later version replaces the orphan without any help.
+        if value.as_ref().is_none_or(|it| it.header.version.timestamp <= orphan) {
+            self.state.head.latest = self.state.head.latest.max(orphan);
             self.state.check_head()?;
             self.made.corrections.push(self.made.records.len());
             self.restate(key, value.as_ref(), value.as_ref());

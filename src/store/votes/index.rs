@@ -1,4 +1,4 @@
-//! An in-memory index of the strong keys that have a value in this node's copy.
+//! An in-memory index of the strong keys that have a value in this node's replica.
 //!
 //! A key is added before its value is committed and removed after its delete is, so the index may
 //! list too much but never too little.
@@ -22,13 +22,13 @@ struct Index {
     config: Arc<VoterConfig>,
     by_name: BTreeMap<Box<str>, Register>,
     by_register: BTreeMap<Register, BTreeSet<Key>>,
-    /// The keys whose records may be [strays](is_stray).
+    /// The keys whose records may be [orphans](is_orphan).
     suspects: BTreeSet<Key>,
 }
 
-/// Whether a record comes from outside the current generation, and could make the copies differ from
-/// the register. A node that was away during a recovery brings such records.
-pub fn is_stray(config: &VoterConfig, key: &Key, header: &Header) -> bool {
+/// Whether a record comes from outside the current generation, and could make the replicas differ
+/// from the register. A node that was away during a recovery brings such records.
+pub fn is_orphan(config: &VoterConfig, key: &Key, header: &Header) -> bool {
     config.is_founded()
         && header.dot.actor != config.actor(config.register(key))
         && (header.content != Content::Tombstone || header.version.timestamp > config.floor)
@@ -41,7 +41,7 @@ impl Index {
             self.by_name.insert(key.as_str().into(), register);
             self.by_register.entry(register).or_default().insert(key.clone());
         }
-        if is_stray(&self.config, key, header) {
+        if is_orphan(&self.config, key, header) {
             self.suspects.insert(key.clone());
         } else {
             self.suspects.remove(key);
@@ -110,12 +110,12 @@ impl StrongKeys {
 }
 
 impl Votes<'_> {
-    /// Returns the registers that have a key in this node's copy, and a timestamp that no record of
-    /// this node or its peers is known to exceed.
+    /// Returns the registers that have a key in this node's replica, and a timestamp that no record
+    /// of this node or its peers is known to exceed.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub async fn survey_copy(self) -> Result<(BTreeSet<Register>, Timestamp), StorageError> {
+    pub async fn survey_replica(self) -> Result<(BTreeSet<Register>, Timestamp), StorageError> {
         let job = self.store.blocking(|store| {
             let mut latest = store.clocks().high_water();
             visit_strong(&*store.shared.engine, |_, header| {
@@ -126,29 +126,29 @@ impl Votes<'_> {
         job.await
     }
 
-    /// Returns up to `count` strays in this node's copy, with their timestamps.
+    /// Returns up to `count` orphans in this node's replica, with their timestamps.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub async fn strays(self, count: usize) -> Result<BTreeMap<Key, Timestamp>, WriteError> {
+    pub async fn orphans(self, count: usize) -> Result<BTreeMap<Key, Timestamp>, WriteError> {
         let suspects: Vec<_> =
             lock(&self.store.shared.votes.keys.0).suspects.iter().take(count).cloned().collect();
         if suspects.is_empty() {
             return Ok(BTreeMap::new());
         }
-        // Only the writer can tell that no stray is about to be committed.
+        // Only the writer can tell that no orphan is about to be committed.
         let job = self.store.run(None, move |batch| {
-            let config = batch.standing().config;
-            let mut strays = BTreeMap::new();
+            let config = batch.view().config;
+            let mut orphans = BTreeMap::new();
             for key in suspects {
                 match batch.current(&key)? {
-                    Some(it) if is_stray(&config, &key, &it.header) => {
-                        strays.insert(key, it.header.version.timestamp);
+                    Some(it) if is_orphan(&config, &key, &it.header) => {
+                        orphans.insert(key, it.header.version.timestamp);
                     }
                     _ => drop(lock(&batch.shared.votes.keys.0).suspects.remove(&key)),
                 }
             }
-            Ok(strays)
+            Ok(orphans)
         });
         job.await
     }

@@ -2,7 +2,7 @@
 //!
 //! As a [`voter`], this node keeps promises and accepted states. To [`propose`], it makes an
 //! [`attempt`] to apply each [`request`] to a register's [`state`], and publishes the result to its
-//! copy, of which it keeps an [`index`]. See `families::votes` for how votes are stored.
+//! replica, of which it keeps an [`index`]. See `families::votes` for how votes are stored.
 
 mod attempt;
 mod index;
@@ -19,16 +19,17 @@ use tokio::sync::Notify;
 use super::engine::Engine;
 use super::families::Pending;
 use super::families::records::has_value;
-use super::families::votes::{Standing, read_votes};
+use super::families::votes::{QuorumView, read_votes};
 use super::{StorageError, Store, lock};
-pub use attempt::Made;
+pub use attempt::NewRecords;
 use index::StrongKeys;
 use kvs_core::model::{Header, Key, NodeId};
 use kvs_core::proto::quorum::{ConfigId, Register, Vote};
 pub use propose::{Decision, StrongAttempt};
 pub use request::{Answer, Selection, StrongBatch, StrongRefusal, StrongRequest, Task, Verdict};
 
-/// The quorum's view of the store: the roster, this node's votes and its copy of the strong keys.
+/// The quorum's view of the store: the configuration, this node's votes and its replica of the
+/// strong keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Votes<'a> {
     pub(super) store: &'a Store,
@@ -42,7 +43,7 @@ impl<'a> Votes<'a> {
 
 /// Everything but the rows, as of the last commit. Reads are answered from here.
 struct CommittedVotes {
-    standing: Standing,
+    view: QuorumView,
     all: BTreeMap<Register, Vote>,
     /// The registers that lack writes which were chosen. Not stored.
     lost: BTreeSet<Register>,
@@ -51,7 +52,7 @@ struct CommittedVotes {
 impl CommittedVotes {
     fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         Ok(Self {
-            standing: Standing::load(engine)?,
+            view: QuorumView::load(engine)?,
             all: read_votes(engine)?,
             lost: BTreeSet::new(),
         })
@@ -62,14 +63,14 @@ impl CommittedVotes {
     }
 
     fn serves(&self, config: ConfigId, me: NodeId) -> bool {
-        self.standing.config_id == config && self.standing.votes(me)
+        self.view.config_id == config && self.view.votes(me)
     }
 }
 
 /// What [`Votes`] keeps in memory.
 pub(super) struct VoteState {
     committed: Mutex<CommittedVotes>,
-    standing_changed: Notify,
+    view_changed: Notify,
     keys: StrongKeys,
     /// See [`Votes::note_foreign`].
     foreign: OnceLock<String>,
@@ -78,10 +79,10 @@ pub(super) struct VoteState {
 impl VoteState {
     pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let committed = CommittedVotes::load(engine)?;
-        let keys = StrongKeys::load(engine, &committed.standing.config)?;
+        let keys = StrongKeys::load(engine, &committed.view.config)?;
         Ok(Self {
             committed: committed.into(),
-            standing_changed: Notify::new(),
+            view_changed: Notify::new(),
             keys,
             foreign: OnceLock::new(),
         })
@@ -89,9 +90,9 @@ impl VoteState {
 
     pub fn reload(&self, engine: &dyn Engine) -> Result<(), StorageError> {
         let committed = CommittedVotes::load(engine)?;
-        self.keys.follow(engine, &committed.standing.config)?;
+        self.keys.follow(engine, &committed.view.config)?;
         *self.committed() = committed;
-        self.standing_changed.notify_waiters();
+        self.view_changed.notify_waiters();
         Ok(())
     }
 
@@ -99,8 +100,8 @@ impl VoteState {
         lock(&self.committed)
     }
 
-    pub fn standing(&self) -> Standing {
-        self.committed().standing.clone()
+    pub fn view(&self) -> QuorumView {
+        self.committed().view.clone()
     }
 
     pub fn get(&self, register: Register) -> Vote {
@@ -120,8 +121,8 @@ impl VoteState {
     /// Shows the changes of a batch that has been committed.
     pub fn publish(&self, engine: &dyn Engine, batch: &mut Pending) -> Result<(), StorageError> {
         // The votes are on disk, so they have to be shown even if the index cannot be built.
-        let indexed = match &batch.standing {
-            Some(standing) => self.keys.follow(engine, &standing.config),
+        let indexed = match &batch.view {
+            Some(view) => self.keys.follow(engine, &view.config),
             None => Ok(()),
         };
         let mut votes = self.committed();
@@ -131,12 +132,12 @@ impl VoteState {
                 None => votes.all.remove(&register),
             };
         }
-        if let Some(standing) = batch.standing.take() {
-            if standing.config.seed != votes.standing.config.seed {
+        if let Some(view) = batch.view.take() {
+            if view.config.seed != votes.view.config.seed {
                 votes.lost.clear();
             }
-            votes.standing = standing;
-            self.standing_changed.notify_waiters();
+            votes.view = view;
+            self.view_changed.notify_waiters();
         }
         drop(votes);
         for (key, slot) in &batch.records {

@@ -1,13 +1,13 @@
 //! The store's part in a strong request. [`Votes::decide`] applies batches to a register's
 //! state. Once a majority has accepted the result, [`Votes::publish`] merges it into this node's
-//! copy, and replication takes it from there.
+//! replica, and replication takes it from there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Votes;
-use super::attempt::{Made, RegisterAttempt};
-use super::index::is_stray;
+use super::attempt::{NewRecords, RegisterAttempt};
+use super::index::is_orphan;
 use super::request::{Answer, Selection, StrongBatch, Task, Verdict};
 use super::state::RegisterState;
 use crate::clocks::VoterTime;
@@ -30,15 +30,15 @@ pub struct Decision {
     /// For each batch, the answers to its requests. One without an answer has to be made again.
     pub answers: Vec<Vec<Option<Answer>>>,
     /// What to publish.
-    pub made: Made,
-    /// The roster that the state names.
+    pub made: NewRecords,
+    /// The configuration that the state names.
     pub next_config: Option<VoterConfig>,
 }
 
 /// What an attempt is made of.
 #[derive(Debug)]
 pub struct StrongAttempt {
-    /// The roster that it is made under.
+    /// The configuration that it is made under.
     pub config: Arc<VoterConfig>,
     /// The register.
     pub register: Register,
@@ -46,7 +46,7 @@ pub struct StrongAttempt {
     pub ballot: Ballot,
     /// The state to build on.
     pub base: Base,
-    /// The batches, which must be valid under the roster.
+    /// The batches, which must be valid under the configuration.
     pub batches: Vec<Arc<StrongBatch>>,
     /// The present.
     pub time: VoterTime,
@@ -92,7 +92,7 @@ impl Votes<'_> {
         let mut attempt = RegisterAttempt::new(&self.store.shared, &config, register, state, time)?;
         let mut decide = || {
             if base_ballot.is_some_and(|base| !config.has_made(base)) {
-                attempt.state.drop_marks(&config)?;
+                attempt.state.drop_dedup_entries(&config)?;
             }
             attempt.sweep()?;
             let answers =
@@ -133,20 +133,20 @@ impl Votes<'_> {
         self.store.blocking(move |store| read(store, &selection)).await
     }
 
-    /// Whether this node has accepted a roster that it has not stored.
+    /// Whether this node has accepted a configuration that it has not stored.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
     pub fn has_accepted_config(self) -> Result<bool, StorageError> {
-        let config = self.standing().config;
+        let config = self.view().config;
         let (vote, _) = self.vote(&config, Register::CONFIG);
         let state =
             RegisterState::own(&self.store.shared, Register::CONFIG, vote.accepted, vote.head);
         Ok(state.next_config()?.is_some_and(|next| next.epoch > config.epoch))
     }
 
-    /// Brings this node's copy up to the state with `ballot` and `head`, which has been chosen. A
-    /// late call revives nothing. Returns `false` if that has to be left to a later proposer.
+    /// Brings this node's replica up to the state with `ballot` and `head`, which has been chosen.
+    /// A late call revives nothing. Returns `false` if that has to be left to a later proposer.
     ///
     /// # Errors
     /// Fails on shutdown, low disk space or a storage error.
@@ -155,7 +155,7 @@ impl Votes<'_> {
         register: Register,
         ballot: Ballot,
         head: Head,
-        made: Made,
+        made: NewRecords,
     ) -> Result<bool, WriteError> {
         if head.writes().is_none_or(|writes| self.store.sessions().context().covers(writes)) {
             return Ok(true);
@@ -176,7 +176,7 @@ impl Votes<'_> {
     }
 
     /// Merges records that another voter has published, so that the client who wrote them finds them
-    /// in this node's copy.
+    /// in this node's replica.
     ///
     /// # Errors
     /// Fails on shutdown, low disk space or a storage error.
@@ -222,8 +222,8 @@ impl Votes<'_> {
 
     /// Starts a register of the generation that this node is founding. `config` is that of epoch 1.
     ///
-    /// The register gets the newest that this node's vote and copy have for each key. All values are
-    /// written again, because a node that is away may have other writes under the old dots.
+    /// The register gets the newest that this node's vote and replica have for each key. All values
+    /// are written again, because a node that is away may have other writes under the old dots.
     ///
     /// # Errors
     /// Fails on shutdown, low disk space or a storage error.
@@ -234,7 +234,7 @@ impl Votes<'_> {
         time: VoterTime,
     ) -> Result<(), WriteError> {
         let job = self.store.run(Some("publish"), move |batch| {
-            let founding = batch.standing().config;
+            let founding = batch.view().config;
             if founding.seed != config.seed || founding.is_founded() {
                 return Ok(());
             }
@@ -266,8 +266,8 @@ impl Votes<'_> {
 
 impl WriteBatch<'_> {
     fn merge_chosen(&mut self, records: Vec<(Key, Record)>, via: &Via) -> Result<(), WriteError> {
-        // Merging raises the high-water mark, after which the writes of a fast clock would keep
-        // their timestamps.
+        // Merging raises the high-water dedup entry, after which the writes of a fast clock would
+        // keep their timestamps.
         while self.is_confirmed && self.has_skewed_writes() {
             if self.restamp_skewed()? {
                 break;
@@ -281,12 +281,12 @@ impl WriteBatch<'_> {
         register: Register,
         ballot: Ballot,
         head: Head,
-        made: Made,
+        made: NewRecords,
     ) -> Result<bool, WriteError> {
         let unseen = CausalContext::from_iter(head.writes()).without(&self.context);
         let news = made.records.iter().filter(|(_, it)| !self.has_seen(it.header.dot)).count();
-        // A copy that has missed earlier writes needs the whole state. With the changes alone, it
-        // could later take a value that they have deleted.
+        // A replica that has missed earlier writes needs the whole state. With the changes alone,
+        // it could later take a value that they have deleted.
         let mut whole = None;
         if unseen.without(&self.pending.seen).count() > news as u64 {
             // Another state may have given the same dots to other writes.
@@ -295,10 +295,10 @@ impl WriteBatch<'_> {
                 return Ok(false);
             }
         }
-        let config = self.standing().config;
+        let config = self.view().config;
         for (key, record) in made.corrections.iter().filter_map(|at| made.records.get(*at)) {
             if let Some(old) = self.live(key)?
-                && is_stray(&config, key, &old.header)
+                && is_orphan(&config, key, &old.header)
                 && old.header.content != record.header.content
             {
                 self.report(key, &old, None, Causal::LetGo);
@@ -329,14 +329,14 @@ impl WriteBatch<'_> {
         Ok(true)
     }
 
-    /// Merges the copy's values with those of an accepted `state`, which may not have been chosen.
-    /// `None` stands for a value of the copy that the state has deleted.
+    /// Merges the replica's values with those of an accepted `state`, which may not have been
+    /// chosen. `None` stands for a value of the replica that the state has deleted.
     fn surviving_values(
         &mut self,
         register: Register,
         state: &RegisterState<'_>,
     ) -> Result<BTreeMap<Key, Option<Record>>, StorageError> {
-        // If the copy has seen as many writes, it is at least as far along.
+        // If the replica has seen as many writes, it is at least as far along.
         let is_ahead = state.head.writes().is_some_and(|writes| !self.context.covers(writes));
         let voted = if is_ahead { state.values("")? } else { Vec::new() };
         let mut voted: BTreeMap<_, _> = voted.into_iter().collect();
@@ -348,7 +348,7 @@ impl WriteBatch<'_> {
             let is_later =
                 copied.as_ref().is_some_and(|it| it.header.version.timestamp > state.head.latest);
             let voted = voted.remove(&key);
-            // A write that the copy has seen is still there, or has been replaced.
+            // A write that the replica has seen is still there, or has been replaced.
             let is_seen = voted.as_ref().is_some_and(|it| self.context.contains(it.header.dot));
             if is_ahead && !is_later && !is_seen {
                 values.insert(key, voted);

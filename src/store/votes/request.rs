@@ -35,9 +35,10 @@ pub enum Task {
     Txn(Txn),
     /// Nothing. The attempt finishes what a dead proposer has left, and brings all voters up to date.
     Settle,
-    /// Makes the copies show what the register has, although one has a stray with this timestamp.
+    /// Makes the replicas show what the register has, although one has an orphan with this
+    /// timestamp.
     Correct(Key, Timestamp),
-    /// Proposes a successor to the roster with this id, unless one has been chosen already.
+    /// Proposes a successor to the configuration with this id, unless one has been chosen already.
     Elect(ConfigId, Box<VoterConfig>),
 }
 
@@ -64,7 +65,7 @@ pub struct StrongBatch {
     pub voter: NodeId,
     /// The [start](crate::Votes::count_start) of its process, and a counter.
     pub number: (u64, u64),
-    /// The seed and epoch of its roster at the time.
+    /// The seed and epoch of its configuration at the time.
     pub made_in: (u64, u64),
     /// The requests.
     pub requests: Vec<StrongRequest>,
@@ -77,7 +78,7 @@ pub struct Answer {
     pub verdict: Verdict,
     /// The version that the request has written, unless it was a retry.
     pub version: Option<Version>,
-    /// The records that it has written, for a node whose copy may not have them yet.
+    /// The records that it has written, for a node whose replica may not have them yet.
     pub records: Vec<(Key, Record)>,
 }
 

@@ -3,9 +3,9 @@
 //! | row | value |
 //! |---|---|
 //! | `k` key | its [`Record`]. A deleted key has no row, so nothing ever has to be collected |
-//! | `m` voter | the [`Mark`] of its last batch |
+//! | `m` voter | the [`DedupEntry`] of its last batch |
 //! | `u` uuid, hash of the key | a [`RememberedVerdict`] response |
-//! | `r` | the next roster, only in the register that decides it |
+//! | `r` | the next configuration, only in the register that decides it |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use kvs_core::proto::quorum::{Ballot, Head, Proposal, Register, VoterConfig};
 use kvs_core::proto::wire::{self, record_bytes};
 
 const VALUE: &str = "k";
-const MARK: &str = "m";
+const DEDUP: &str = "m";
 const UUID: &str = "u";
 const NEXT_CONFIG: &str = "r";
 
@@ -39,7 +39,7 @@ const AHEAD_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 /// A voter's last batch, and the results of those requests in it that have left a trace.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Mark {
+pub(super) struct DedupEntry {
     pub(super) number: (u64, u64),
     pub(super) results: Vec<Option<(Verdict, Option<Version>)>>,
 }
@@ -69,10 +69,10 @@ fn value_name(key: &Key) -> String {
     format!("{VALUE}{}", key.as_str())
 }
 
-fn mark_name(voter: NodeId) -> String {
+fn dedup_name(voter: NodeId) -> String {
     // The other half of an id is its date.
     let random = voter.as_bytes().last_chunk().copied().map_or(0, u64::from_be_bytes);
-    format!("{MARK}{random:x}")
+    format!("{DEDUP}{random:x}")
 }
 
 /// `key` is `None` for a transaction.
@@ -221,19 +221,19 @@ impl<'a> RegisterState<'a> {
         self.head = Head { last: None, bytes: 0, ends: None, ..self.head };
     }
 
-    pub(super) fn mark(&self, voter: NodeId) -> Result<Option<Mark>, StorageError> {
-        self.get(&mark_name(voter))
+    pub(super) fn dedup(&self, voter: NodeId) -> Result<Option<DedupEntry>, StorageError> {
+        self.get(&dedup_name(voter))
     }
 
-    pub(super) fn set_mark(&mut self, voter: NodeId, mark: &Mark) {
-        self.set(mark_name(voter), mark);
+    pub(super) fn set_dedup(&mut self, voter: NodeId, dedup: &DedupEntry) {
+        self.set(dedup_name(voter), dedup);
     }
 
-    /// Drops the marks of the nodes whose batches are no longer valid.
-    pub(super) fn drop_marks(&mut self, config: &VoterConfig) -> Result<(), StorageError> {
+    /// Drops the dedup entries of the nodes whose batches are no longer valid.
+    pub(super) fn drop_dedup_entries(&mut self, config: &VoterConfig) -> Result<(), StorageError> {
         let voters = config.voters.iter().chain(&config.previous);
-        let kept: Vec<_> = voters.map(|voter| mark_name(voter.id)).collect();
-        let stale = self.starting(MARK)?.into_keys().filter(|name| !kept.contains(name));
+        let kept: Vec<_> = voters.map(|voter| dedup_name(voter.id)).collect();
+        let stale = self.starting(DEDUP)?.into_keys().filter(|name| !kept.contains(name));
         self.changed.extend(stale.map(|name| (name, None)));
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! This node as a voter: it answers questions, follows the roster and fetches the registers.
+//! This node as a voter: it answers requests, follows the configuration and fetches the registers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Votes;
 use super::state::RegisterState;
 use crate::families::WriteBatch;
-use crate::families::votes::{START, Standing};
+use crate::families::votes::{QuorumView, START};
 use crate::{StorageError, Store, WriteError};
 use kvs_core::proto::quorum::{
     Ballot, ConfigId, Proposal, Register, RequestKind, StatePage, Vote, VoterConfig, VoterReply,
@@ -21,20 +21,20 @@ const IDLE_AFTER: Duration = Duration::from_secs(60);
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 impl Votes<'_> {
-    /// The standing as of the last commit.
+    /// The view as of the last commit.
     #[must_use]
-    pub fn standing(self) -> Standing {
-        self.state().standing()
+    pub fn view(self) -> QuorumView {
+        self.state().view()
     }
 
-    /// Waits until the standing satisfies `is_awaited`, and returns it. Cancel safe.
-    pub async fn await_standing(self, is_awaited: impl Fn(&Standing) -> bool) -> Standing {
+    /// Waits until the view satisfies `is_awaited`, and returns it. Cancel safe.
+    pub async fn await_view(self, is_awaited: impl Fn(&QuorumView) -> bool) -> QuorumView {
         loop {
             // Subscribe before reading, or a change in between would wake nobody.
-            let changed = self.state().standing_changed.notified();
-            let standing = self.standing();
-            if is_awaited(&standing) {
-                return standing;
+            let changed = self.state().view_changed.notified();
+            let view = self.view();
+            if is_awaited(&view) {
+                return view;
             }
             changed.await;
         }
@@ -45,14 +45,14 @@ impl Votes<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn learn_config(self, config: VoterConfig) -> Result<(), WriteError> {
-        if !config.replaces(&self.standing().config) {
+        if !config.replaces(&self.view().config) {
             return Ok(());
         }
         self.store.run(None, move |batch| Ok(batch.learn_config(config)?)).await
     }
 
-    /// Stores the first roster of a generation that this node founds, unless another generation has
-    /// replaced the one in `before`.
+    /// Stores the first configuration of a generation that this node founds, unless another
+    /// generation has replaced the one in `before`.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
@@ -64,7 +64,7 @@ impl Votes<'_> {
         let generation = |it: &VoterConfig| (it.exists(), it.lineage, it.generation);
         let before = generation(before);
         let job = self.store.run(None, move |batch| {
-            if generation(&batch.standing().config) == before {
+            if generation(&batch.view().config) == before {
                 batch.store_config(config)?;
             }
             Ok(())
@@ -88,7 +88,7 @@ impl Votes<'_> {
         job.await
     }
 
-    /// Answers questions as a voter, once the votes are durable. If the replies would not fit in a
+    /// Answers requests as a voter, once the votes are durable. If the replies would not fit in a
     /// frame, it answers only the first ones.
     pub async fn answer(self, requests: Vec<VoterRequest>) -> Vec<VoterReply> {
         let has_list = requests.iter().any(|it| matches!(it.kind, RequestKind::Registers(_)));
@@ -128,7 +128,7 @@ impl Votes<'_> {
         voted.await.unwrap_or_else(|_| vec![VoterReply::Unable; count])
     }
 
-    /// Returns this node's vote, and how many of the register's writes its copy had seen before.
+    /// Returns this node's vote, and how many of the register's writes its replica had seen before.
     #[must_use]
     pub fn vote(self, config: &VoterConfig, register: Register) -> (Vote, u64) {
         let seen = self.seen(config, register);
@@ -150,8 +150,9 @@ impl Votes<'_> {
         votes.all.iter().filter_map(|(register, vote)| Some((*register, vote.accepted?))).collect()
     }
 
-    /// Returns the registers whose vote and copy do not have the same writes, with their ballots. A
-    /// register is only swept by an attempt, so this includes idle ones that have something to drop.
+    /// Returns the registers whose vote and replica do not have the same writes, with their
+    /// ballots. A register is only swept by an attempt, so this includes idle ones that have
+    /// something to drop.
     #[must_use]
     pub fn unsettled(self) -> BTreeMap<Register, Option<Ballot>> {
         let context = self.store.sessions().context();
@@ -161,7 +162,7 @@ impl Votes<'_> {
         for register in Register::for_keys() {
             let Vote { accepted, head, .. } = votes.get(register);
             let is_ahead = head.writes().is_some_and(|writes| !context.covers(writes));
-            let is_behind = head.count() < context.last(votes.standing.config.actor(register));
+            let is_behind = head.count() < context.last(votes.view.config.actor(register));
             let has_garbage = head.ends.is_some_and(|ends| ends <= past)
                 || RegisterState::is_forgetting_due(&head, past);
             if is_ahead || is_behind || has_garbage || votes.lost.contains(&register) {
@@ -196,7 +197,7 @@ impl Votes<'_> {
     }
 
     /// Takes over the states of a page that are newer than this node's. A voter that is already
-    /// serving the roster ignores them, since a page could go back on a promise.
+    /// serving the configuration ignores them, since a page could go back on a promise.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
@@ -219,25 +220,25 @@ impl Votes<'_> {
     pub async fn start_voting(self, config: ConfigId) -> Result<(), WriteError> {
         let job = self.store.run(None, move |batch| {
             if batch.may_fetch(config) {
-                let standing = batch.standing();
-                batch.store_standing(Standing { ready: standing.config.epoch, ..standing });
+                let view = batch.view();
+                batch.store_view(QuorumView { ready: view.config.epoch, ..view });
             }
             Ok(())
         });
         job.await
     }
 
-    /// Returns how many of a register's writes this node's copy has seen, at least.
+    /// Returns how many of a register's writes this node's replica has seen, at least.
     fn seen(self, config: &VoterConfig, register: Register) -> u64 {
         self.store.shared.causal_state().context.last(config.actor(register))
     }
 
-    /// Answers a question that needs no commit, and so does not have to wait for the writer.
+    /// Answers a request that needs no commit, and so does not have to wait for the writer.
     fn look_up(self, request: &VoterRequest) -> Option<VoterReply> {
         let me = self.store.shared.identity.node;
         match &request.kind {
             RequestKind::Read(register) => {
-                let seen = self.seen(&self.standing().config, *register);
+                let seen = self.seen(&self.view().config, *register);
                 let votes = self.state().committed();
                 let shown = VoterReply::Shown(votes.get(*register).show(seen), None);
                 Some(if votes.serves(request.config, me) { shown } else { VoterReply::Unable })
@@ -256,7 +257,7 @@ impl Votes<'_> {
                     }
                 }
                 drop(votes);
-                // A write that was published before the context was read is in the copy now.
+                // A write that was published before the context was read is in the replica now.
                 registers.extend(self.state().keys.registers(prefix));
                 Some(VoterReply::Registers(registers.into_iter().collect()))
             }
@@ -267,8 +268,8 @@ impl Votes<'_> {
 
 impl WriteBatch<'_> {
     fn vote(&mut self, request: &VoterRequest) -> Result<VoterReply, StorageError> {
-        let standing = self.standing();
-        let Standing { config, config_id, ready } = &standing;
+        let view = self.view();
+        let QuorumView { config, config_id, ready } = &view;
         if request.kind == RequestKind::Status {
             // Nobody may count on a node that is leaving, although it votes until it stops.
             if self.shared.admission.is_leaving() {
@@ -286,7 +287,7 @@ impl WriteBatch<'_> {
         }
         match &request.kind {
             RequestKind::Fetch { from, known } => self.page(*from, known).map(VoterReply::Page),
-            _ if !standing.votes(self.shared.identity.node) => Ok(VoterReply::Unable),
+            _ if !view.votes(self.shared.identity.node) => Ok(VoterReply::Unable),
             RequestKind::Prepare { register, ballot, known } if config.has_made(*ballot) => {
                 let mut vote = self.load_vote(*register);
                 if !vote.promise(*ballot) {
@@ -334,11 +335,11 @@ impl WriteBatch<'_> {
     }
 
     fn learn_config(&mut self, config: VoterConfig) -> Result<(), StorageError> {
-        if config.replaces(&self.standing().config) { self.store_config(config) } else { Ok(()) }
+        if config.replaces(&self.view().config) { self.store_config(config) } else { Ok(()) }
     }
 
     fn store_config(&mut self, config: VoterConfig) -> Result<(), StorageError> {
-        let Standing { config: old, mut ready, .. } = self.standing();
+        let QuorumView { config: old, mut ready, .. } = self.view();
         let me = self.shared.identity.node;
         let is_same_generation = config.seed == old.seed;
         let keeps_votes = if config.epoch == 0 {
@@ -359,13 +360,13 @@ impl WriteBatch<'_> {
                 self.drop_vote(register).inspect_err(|error| self.overlay.fail(error.clone()))?;
             }
         }
-        self.store_standing(Standing::new(config, ready));
+        self.store_view(QuorumView::new(config, ready));
         Ok(())
     }
 
-    /// Whether this node has the given roster, but does not vote under it.
+    /// Whether this node has the given configuration, but does not vote under it.
     fn may_fetch(&self, config: ConfigId) -> bool {
-        let standing = self.standing();
-        standing.config_id == config && !standing.votes(self.shared.identity.node)
+        let view = self.view();
+        view.config_id == config && !view.votes(self.shared.identity.node)
     }
 }

@@ -68,8 +68,8 @@ pub fn run(data: &[u8]) {
             if let Ok(batch) = wire::decode(bytes) {
                 propose(store, Base::Own(None), batch).await;
             }
-        } else if let Ok(VoterRequests { standing, requests, .. }) = wire::decode(bytes) {
-            if let Some((config, _)) = standing {
+        } else if let Ok(VoterRequests { view, requests, .. }) = wire::decode(bytes) {
+            if let Some((config, _)) = view {
                 store.votes().learn_config(config).await.expect("a good disk");
             }
             let count = requests.len();
@@ -95,7 +95,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ];
         let requests = kinds.map(|kind| VoterRequest { config: config.id(), kind }).into();
         let frame =
-            wire::encode(&VoterRequests { standing: Some((config, 1)), is_unfit: false, requests });
+            wire::encode(&VoterRequests { view: Some((config, 1)), is_unfit: false, requests });
         let seeds = [
             (REQUESTS, frame),
             (STATE, wire::encode(&proposal)),

@@ -152,11 +152,11 @@ impl World {
                     attempt.state.rows.insert(Name::NextConfig, Row::VoterConfig(next));
                 }
             }
-            Task::Correct(stray) => {
-                let value = attempt.state.value(stray.key);
-                if value.is_none_or(|value| value.timestamp <= stray.timestamp) {
-                    attempt.state.head.latest = attempt.state.head.latest.max(stray.timestamp);
-                    attempt.write(value.unwrap_or(Record { value: None, ends: None, ..stray }));
+            Task::Correct(orphan) => {
+                let value = attempt.state.value(orphan.key);
+                if value.is_none_or(|value| value.timestamp <= orphan.timestamp) {
+                    attempt.state.head.latest = attempt.state.head.latest.max(orphan.timestamp);
+                    attempt.write(value.unwrap_or(Record { value: None, ends: None, ..orphan }));
                 }
             }
         }

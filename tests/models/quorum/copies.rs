@@ -1,4 +1,4 @@
-//! How chosen states reach the copies, and how the copies merge.
+//! How chosen states reach the replicas, and how the replicas merge.
 
 use crate::Rule;
 use crate::state::{Ballot, Body, DRIFT, Head, KEYS, NODES, Record, SKEW, Store};
@@ -43,7 +43,7 @@ impl World {
         10 * generation + register as u64
     }
 
-    /// Returns the count of the register's latest write that the node's copy has seen.
+    /// Returns the count of the register's latest write that the node's replica has seen.
     pub fn seen(&self, node: usize, register: usize) -> u64 {
         let actor = self.actor(node, register);
         let context = &self.nodes[node].disk.store.context;
@@ -109,8 +109,9 @@ impl World {
 
     /// Drops a tombstone, or a value that has expired by every good clock.
     ///
-    /// Dead records are kept for far longer than a correction takes, so this assumes that no stray is
-    /// dropped. One that had replaced a value would leave the copies without it until its next write.
+    /// Dead records are kept for far longer than a correction takes, so this assumes that no orphan
+    /// is dropped. One that had replaced a value would leave the replicas without it until its next
+    /// write.
     pub fn collect(&mut self, node: usize, key: usize) {
         let actor = 10 * self.newest_config().generation;
         if self.nodes[node].disk.store.records[key].is_some_and(|it| it.dot.0 < actor) {

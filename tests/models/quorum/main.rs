@@ -49,7 +49,7 @@ rules! {
     Agree,
     /// That ballot must be of the present epoch.
     Fresh,
-    /// A state that lacks writes which a copy has seen is neither read nor built on.
+    /// A state that lacks writes which a replica has seen is neither read nor built on.
     CopiesCheck,
 
     /// A node that does not vote sends a write to one voter, once.
@@ -88,16 +88,16 @@ rules! {
     Chosen,
     /// A whole state is published only from a vote with exactly the chosen ballot.
     SameBallot,
-    /// A copy that has missed writes takes the whole state.
+    /// A replica that has missed writes takes the whole state.
     Whole,
     /// If it no longer can, it does not take the changes either.
     Gapless,
     /// With the whole state, it drops the values that the state lacks.
     Prune,
-    /// A voter whose vote and copy differ makes an empty attempt.
+    /// A voter whose vote and replica differ makes an empty attempt.
     Settle,
-    /// A register overwrites what an earlier generation has left in the copies.
-    Strays,
+    /// A register overwrites what an earlier generation has left in the replicas.
+    Orphans,
 
     /// A node that may have lost a vote takes a new id.
     NewId,
@@ -120,7 +120,7 @@ rules! {
 
     /// A quorum begins only on request.
     Asked,
-    /// A new generation starts from the copies.
+    /// A new generation starts from the replicas.
     Adopt,
     /// It also starts from the votes of the nodes that the founder reaches.
     Gather,

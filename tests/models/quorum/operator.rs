@@ -48,7 +48,7 @@ impl World {
         }
     }
 
-    /// Returns the newest record of each key in the copy and the `voted` state.
+    /// Returns the newest record of each key in the replica and the `voted` state.
     fn surviving_values(&self, node: usize, register: usize, voted: &State) -> Vec<Record> {
         let store = &self.nodes[node].disk.store;
         let is_ahead = !store.covers(self.actor(node, register), voted.head.count);
@@ -133,9 +133,9 @@ impl World {
                 || state.head.count < self.seen(node, register)
                 || state.next_config().is_some_and(|next| next.epoch > config.epoch);
             let mut values = (0..KEYS).filter_map(|key| disk.store.records[key]);
-            let is_stray = |it: &Record| register_of(it.key) == register && it.dot.0 < actor;
+            let is_orphan = |it: &Record| register_of(it.key) == register && it.dot.0 < actor;
             let correct =
-                values.find(is_stray).filter(|_| self.obeys(Rule::Strays)).map(Task::Correct);
+                values.find(is_orphan).filter(|_| self.obeys(Rule::Orphans)).map(Task::Correct);
             let settle = (is_unsettled && self.obeys(Rule::Settle)).then_some(Task::Settle);
             self.begin(node, register, correct.or(settle));
         }

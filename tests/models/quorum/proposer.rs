@@ -42,7 +42,7 @@ pub struct Round {
     is_in_doubt: bool,
     pub phase: Phase,
     tag: u64,
-    /// The vote of each voter that has granted the request, and what its copy had seen.
+    /// The vote of each voter that has granted the request, and what its replica had seen.
     replies: BTreeMap<usize, (Vote, u64)>,
 }
 

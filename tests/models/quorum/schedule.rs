@@ -320,7 +320,7 @@ impl World {
         (0..2 * NODES).for_each(|node| self.sync(node % NODES, (node + 1) % NODES, true));
     }
 
-    /// All voters must vote, and every copy must equal the registers.
+    /// All voters must vote, and every replica must equal the registers.
     fn check_health(&mut self) {
         let voters = self.newest_config().voters.clone();
         self.check(voters.iter().all(|(node, _)| self.votes(*node)), "a voter does not vote again");
@@ -334,7 +334,7 @@ impl World {
             let Some(read) = self.response(at) else {
                 return self.check(false, "a healthy quorum does not answer");
             };
-            // A copy may drop a value that has a lifetime before the register does.
+            // A replica may drop a value that has a lifetime before the register does.
             let has_lifetime = |version| {
                 self.published.values().any(|it| it.version == version && it.ends.is_some())
             };

@@ -18,7 +18,7 @@ pub const ALL: [(&str, Script); 11] = [
     ("only a vote is left of a write", recover_from_a_vote),
     ("only a copy is left of a write", recover_from_a_copy),
     ("a voter returns after a recovery", return_after_a_recovery),
-    ("a copy returns after a recovery", return_with_a_stray),
+    ("a copy returns after a recovery", return_with_an_orphan),
     ("the founder has dropped the latest tombstone", recover_after_a_collection),
 ];
 
@@ -185,7 +185,7 @@ fn return_after_a_recovery(world: &mut World) {
     world.act(2, Get, &[0, 2], &[0, 2]);
 }
 
-fn return_with_a_stray(world: &mut World) {
+fn return_with_an_orphan(world: &mut World) {
     world.begin_quorum(&[0, 1, 2]);
     world.act(1, Put(1000), &[0, 1], &[0, 1]);
     world.publish_alone(1);

@@ -145,13 +145,13 @@ pub struct Vote {
     pub state: Rc<State>,
 }
 
-/// A node's copy of the strong keys.
+/// A node's replica of the strong keys.
 #[derive(Clone, Default)]
 pub struct Store {
     pub records: [Option<Record>; KEYS],
     /// The dots of the records that have been replaced or are here.
     pub context: BTreeSet<Dot>,
-    /// The latest timestamp that this copy or a peer has had, even if its record is gone.
+    /// The latest timestamp that this replica or a peer has had, even if its record is gone.
     pub high_water: i64,
 }
 
@@ -193,7 +193,7 @@ pub enum Body {
     Read,
     Prepare(Ballot),
     Accept(Rc<Proposal>),
-    /// The voter's vote, and how many of the register's writes its copy has seen.
+    /// The voter's vote, and how many of the register's writes its replica has seen.
     Shown(Vote, u64),
     Accepted,
     Refused(Ballot),

@@ -170,7 +170,7 @@ pub struct Client {
 impl Client {
     pub async fn run(mut self, no_more: CancellationToken) {
         while !no_more.is_cancelled() {
-            if !self.store.votes().standing().config.is_founded() {
+            if !self.store.votes().view().config.is_founded() {
                 sleep(Duration::from_millis(20)).await;
                 continue;
             }
@@ -213,7 +213,7 @@ impl Client {
 
     fn current_generation(&self) -> u64 {
         // Two recoveries can have the same number, but not the same seed.
-        self.store.votes().standing().config.seed
+        self.store.votes().view().config.seed
     }
 
     fn request(&self, generation: u64, key: Key, operation: Operation) -> Request {

@@ -84,7 +84,7 @@ impl Cluster {
     /// Returns how many writes a voter's vote for a key has.
     fn voted(&self, slot: usize, name: &str) -> u64 {
         let store = &self.node(slot).store;
-        let config = store.votes().standing().config;
+        let config = store.votes().view().config;
         store.votes().vote(&config, config.register(&key(name))).0.head.count()
     }
 }
@@ -134,12 +134,12 @@ fn a_far_client_keeps_its_lock_among_busy_near_ones() {
 fn nodes_that_reach_one_old_voter_do_not_become_the_voters() {
     with_quorum(3, calm(), async |cluster| {
         cluster.put(0, "strong/a", 1).await.expect("all are up");
-        let before = cluster.node(0).store.votes().standing();
+        let before = cluster.node(0).store.votes().view();
         cluster.cut(|a, b| a == 3 && b != 0);
         sleep(30 * SECOND).await;
         let refused = cluster.node(0).quorum.set_voters(&names([3])).await.expect_err("cut off");
         assert!(refused.to_string().contains("n3 is not connected to a majority"), "{refused}");
-        assert_eq!(cluster.node(0).store.votes().standing(), before);
+        assert_eq!(cluster.node(0).store.votes().view(), before);
         cluster.put(3, "strong/a", 1).await.expect("one voter is enough to ask");
     });
 }
@@ -217,7 +217,7 @@ fn a_voter_that_has_missed_a_write_fetches_it_before_it_votes_alone() {
         let (Up { quorum, store, .. }, alone) = (cluster.node(2), names([2]));
         let change = async { quorum.set_voters(&alone).await.expect("all are up") };
         tokio::join!(change, async {
-            store.votes().await_standing(|it| it.config.voters.len() == 1).await;
+            store.votes().await_view(|it| it.config.voters.len() == 1).await;
             assert_eq!(cluster.voted(2, "strong/n"), 0, "it has caught up before the change");
         });
         let kept = quorum.read(&key("strong/n")).await.expect("no write is lost");
@@ -264,7 +264,7 @@ fn a_recovery_keeps_a_write_that_is_only_in_a_survivors_vote() {
 #[test]
 fn a_full_register_names_its_large_keys_and_still_takes_a_lock() {
     with_quorum(3, calm(), async |cluster| {
-        let config = cluster.node(0).store.votes().standing().config;
+        let config = cluster.node(0).store.votes().view().config;
         let register = config.register(&key("strong/b/lock"));
         let all = (0..).map(|n| format!("strong/a/{n}"));
         let aimed: Vec<_> =
@@ -293,7 +293,7 @@ fn an_idle_register_drops_its_expired_values_and_its_uuids() {
         cluster.write(0, write).await.expect("it is free");
         sleep(800 * SECOND).await;
         let votes = cluster.node(0).store.votes();
-        let config = votes.standing().config;
+        let config = votes.view().config;
         let head = votes.vote(&config, config.register(&key(LOCK))).0.head;
         assert_eq!((head.bytes, head.remembered), (0, 0));
     });

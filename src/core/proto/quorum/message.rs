@@ -12,7 +12,7 @@ use crate::proto::list::list;
 pub struct VoterRequests {
     /// The sender's configuration and [`VoterStatus::ready`], in the first frame and after each
     /// change.
-    pub standing: Option<(VoterConfig, u64)>,
+    pub view: Option<(VoterConfig, u64)>,
     /// Whether the sender's disk or clock keeps it from deciding requests.
     pub is_unfit: bool,
     /// The requests.
@@ -100,7 +100,8 @@ pub struct VoteSummary {
     pub accepted: Option<Ballot>,
     /// The number of writes in that state.
     pub count: u64,
-    /// The number of the latest write that its copy has seen. Only chosen writes reach a copy.
+    /// The number of the latest write that its replica has seen. Only chosen writes reach a
+    /// replica.
     pub seen: u64,
 }
 

@@ -21,7 +21,7 @@ fn config() -> VoterConfig {
 #[derive(Default)]
 struct Voters {
     votes: [Vote; 3],
-    /// How many writes each one's copy has seen.
+    /// How many writes each one's replica has seen.
     seen: [u64; 3],
 }
 

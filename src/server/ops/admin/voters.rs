@@ -42,7 +42,7 @@ impl Admin {
                     // This waits until the dead peers are known to be down.
                     sync().await.map_err(QuorumError::NoQuorum)?;
                 }
-                let founds = recover || init && !ops.store().votes().standing().config.is_founded();
+                let founds = recover || init && !ops.store().votes().view().config.is_founded();
                 if founds && !force && admin.is_in_minority() {
                     return Err(QuorumError::Unsafe(IS_IN_MINORITY));
                 }
@@ -77,8 +77,8 @@ impl Admin {
         up.len() > 1 && down.difference(&up).count() >= up.len()
     }
 
-    /// A recovery overwrites the copies of all peers, so it must first have what they have. A peer
-    /// that has just died fails its sync until gossip marks it as down.
+    /// A recovery overwrites the replicas of all peers, so it must first have what they have. A
+    /// peer that has just died fails its sync until gossip marks it as down.
     async fn sync_for_recovery(&self) -> Result<(), String> {
         let deadline = self.ops.clock().instant() + RECOVERY_SYNC_WAIT;
         loop {

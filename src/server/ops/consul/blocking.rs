@@ -29,7 +29,7 @@ const FOLLOWED_MAX: usize = 16;
 
 #[derive(Clone, Copy)]
 pub(crate) struct ReadOptions {
-    /// Whether this node's copy of the strong keys will do.
+    /// Whether this node's replica of the strong keys will do.
     pub(crate) is_stale: bool,
     /// The index that the client already has, or 0 to respond at once.
     pub(crate) index: u64,

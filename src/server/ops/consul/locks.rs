@@ -70,7 +70,7 @@ impl<'a> Locks<'a> {
             let Some(entry) = read_strong(self.ops, key).await? else { return Ok(Done(None)) };
             let item = Item::of(key.clone(), entry);
             let Some(holder) = item.holder else { return Ok(Done(Some(item))) };
-            // This node's copy may lack a new session, which would then seem to have ended.
+            // This node's replica may lack a new session, which would then seem to have ended.
             match self.sessions.read(holder, Consistency::Quorum).await? {
                 Some(info) if info.is_live() => return Ok(Done(Some(item))),
                 // The note comes first, so that nobody sees the key free without its delay.

@@ -74,7 +74,7 @@ impl Consul<'_> {
     ) -> Result<Indexed<Item>, Error> {
         let current = self.look(caller, query, consistency, options).await?;
         if self.ops.is_site() {
-            // A site has no copy of the sessions, so it cannot tell who has ended.
+            // A site has no replica of the sessions, so it cannot tell who has ended.
             return Ok(current);
         }
         let orphans = self.locks().orphans(&current.found.value, consistency).await?;

@@ -127,7 +127,7 @@ pub(super) async fn run_sweeper(ops: &Arc<Ops>) -> Infallible {
     }
 }
 
-/// Frees the keys in this node's copy whose holder has ended.
+/// Frees the keys in this node's replica whose holder has ended.
 async fn sweep(ops: &Arc<Ops>) -> Result<(), Error> {
     let began = ops.clock().instant();
     let keep_held = |held: &mut Vec<Item>, key, entry| {
