@@ -166,7 +166,7 @@ fn end_of_damage(engine: &dyn Engine, last: &[u8]) -> Vec<u8> {
 impl Maintenance {
     /// Slowly reads all data at the start and then once a week, until `stop` is cancelled. Damage
     /// is then found while the peers still have their copies, not when a client needs the value.
-    pub async fn keep_scrubbed(self, stop: CancellationToken) {
+    pub async fn run_scrubber(self, stop: CancellationToken) {
         let work = async {
             loop {
                 for family in Family::ALL {

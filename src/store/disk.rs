@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::engine::Family;
 use super::families::meta;
 use super::{Maintenance, Shared, StorageError, Store, WriteError, lock};
-use kvs_runtime::telemetry::{EngineFigures, Metrics};
+use kvs_runtime::telemetry::{EngineStats, Metrics};
 
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The writer also checks the disk after writing this much.
@@ -246,8 +246,8 @@ impl Disk<'_> {
 
     /// Statistics from the storage engine.
     #[must_use]
-    pub fn engine_figures(self) -> Option<EngineFigures> {
-        self.store.shared.engine.figures()
+    pub fn engine_stats(self) -> Option<EngineStats> {
+        self.store.shared.engine.stats()
     }
 }
 

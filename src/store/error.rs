@@ -2,8 +2,8 @@
 
 use uuid::Uuid;
 
-use super::ask::{CURRENT_BYTES_MAX, Entry};
 use super::engine::StorageError;
+use super::types::{CURRENT_BYTES_MAX, Entry};
 use kvs_core::model::patch::PatchError;
 use kvs_core::model::{Header, Key};
 

@@ -2,7 +2,7 @@
 //!
 //! Reads go straight to the [`engine`] (`read`). Every change, whether from a client, a peer or
 //! expiry, goes through a single writer (`write`) and becomes visible only once it is durable.
-//! `families` defines what is stored, one file per kind of data, and `ask` has the request and
+//! `families` defines what is stored, one file per kind of data, and `types` has the request and
 //! response types. `damage` and [`repair`] deal with a disk that has lost data.
 //!
 //! [`Store`] itself has what clients ask for: reads, writes and transactions. Everything else has a
@@ -21,7 +21,6 @@
 //! | [`Maintenance`] | background tasks |
 
 mod admission;
-mod ask;
 pub mod audit;
 pub mod backup;
 mod clocks;
@@ -41,6 +40,7 @@ mod session;
 mod settings;
 mod sites;
 mod system;
+mod types;
 pub mod verify;
 mod votes;
 mod write;
@@ -68,11 +68,6 @@ use tokio_util::sync::CancellationToken;
 
 use admission::AdmissionState;
 pub use admission::WriteAdmission;
-pub use ask::{
-    Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
-    OperationResult, Outcome, Page, PatchChange, Revision, Superseded, SupersededPage, Txn,
-    TxnDone, Write,
-};
 use audit::{AuditLog, Author};
 use clocks::ClockState;
 pub use clocks::{ClockReading, ClockVote, Clocks, VoterTime};
@@ -84,9 +79,9 @@ pub use engine::{StorageError, memory, rocks};
 pub use error::WriteError;
 use families::check::Check;
 use families::context::CausalState;
-use families::digest::SavedDigest;
 use families::feed::Window;
 pub use families::identity;
+use families::merkle::SavedTree;
 pub use families::meta::NodeMode;
 pub use families::reports::LossReports;
 pub use families::votes::QuorumView;
@@ -101,21 +96,26 @@ use kvs_runtime::telemetry::Metrics;
 pub use maintenance::Maintenance;
 pub use pinned::Pinned;
 pub use read::children::{ChildEntry, ChildPlace};
-use read::digest::Tree;
 use read::large::LargeReads;
+use read::merkle::Tree;
 use read::recent::Recent;
 pub use read::site_reports::{SiteReport, SiteReports};
 use session::SyncState;
-pub use session::{Exchange, ExchangeError, Opening, SyncSessions};
+pub use session::{ContextSnapshot, Exchange, ExchangeError, SyncSessions};
 pub use settings::Settings;
 use sites::SitesState;
 pub use sites::lost::LostWrite;
-pub use sites::on_site::Followed;
+pub use sites::on_site::FollowResult;
 pub use sites::outbox::OutboxBatch;
 pub use sites::quota::{OverQuota, Usage};
 pub use sites::{HubSide, SharedRanges, SiteSide};
 pub use system::StoredSystemSet;
 use system::SystemState;
+pub use types::{
+    Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
+    OperationResult, Outcome, Page, PatchChange, Revision, Superseded, SupersededPage, Txn,
+    TxnDone, Write,
+};
 use votes::VoteState;
 pub use votes::{
     Answer, Decision, NewRecords, Selection, StrongAttempt, StrongBatch, StrongRefusal,
@@ -143,11 +143,11 @@ struct Shared {
 
     // These mirror the disk and are updated after each commit.
     tree: RwLock<Tree>,
-    saved_digest: Mutex<SavedDigest>,
+    saved_tree: Mutex<SavedTree>,
     causal_state: Mutex<CausalState>,
     cached_meta: Mutex<CachedMeta>,
     recent: Recent,
-    /// The two differ from the start of a commit until the digest shows it.
+    /// The two differ from the start of a commit until the Merkle tree shows it.
     commits_begun: AtomicU64,
     commits_published: AtomicU64,
     /// The number of reopenings. Each one ends all sessions.
@@ -165,7 +165,7 @@ struct Shared {
     votes: VoteState,
 
     /// Cancelled once a repair has given the data a new id.
-    outlived: CancellationToken,
+    id_changed: CancellationToken,
     /// Wakes the sweep when a new value expires sooner than any it knew about.
     due_earlier: Notify,
 
@@ -194,8 +194,8 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens the store, reading the records that the saved digest does not cover. The caller must
-    /// run the returned writer, or writes will never complete.
+    /// Opens the store, reading the records that the saved Merkle tree does not cover. The caller
+    /// must run the returned writer, or writes will never complete.
     ///
     /// # Errors
     /// Fails if the data needs a [`repair`] or belongs to a different cluster.
@@ -207,12 +207,12 @@ impl Store {
     ) -> Result<(Self, Writer), OpenError> {
         let identity = identity::open(engine.as_ref(), &clock, settings)?;
         let merkle_key = ElementKey::new(&settings.merkle_key);
-        let (saved_digest, leaves) = SavedDigest::load(engine.as_ref(), &merkle_key)?;
-        let tree = Tree::complete(engine.as_ref(), &merkle_key, leaves, &saved_digest.gaps())?;
+        let (saved_tree, leaves) = SavedTree::load(engine.as_ref(), &merkle_key)?;
+        let tree = Tree::complete(engine.as_ref(), &merkle_key, leaves, &saved_tree.gaps())?;
         let window = Window::open(engine.as_ref(), &clock, settings.boot.as_deref(), 1)?;
         let mut cached_meta = CachedMeta::load(engine.as_ref())?;
         cached_meta.marker =
-            cached_meta.marker.vouch(settings.merkle_key, tree.digest.root().all)?;
+            cached_meta.marker.vouch(settings.merkle_key, tree.merkle.root().all)?;
         let causal_state = CausalState::load(engine.as_ref())?;
         let clocks = ClockState::new(&clock, settings, &causal_state.stored);
         let shared = Arc::new(Shared {
@@ -221,7 +221,7 @@ impl Store {
             identity,
             former_ids: meta::get(engine.as_ref(), meta::FORMER_IDS)?.unwrap_or_default(),
             tree: tree.into(),
-            saved_digest: saved_digest.into(),
+            saved_tree: saved_tree.into(),
             causal_state: causal_state.into(),
             cached_meta: Mutex::default(),
             recent: Recent::new(settings.recent_bytes_max, &clock),
@@ -237,7 +237,7 @@ impl Store {
             sync: SyncState::load(engine.as_ref())?,
             system: SystemState::load(engine.as_ref())?,
             votes: VoteState::load(engine.as_ref())?,
-            outlived: CancellationToken::new(),
+            id_changed: CancellationToken::new(),
             due_earlier: Notify::new(),
             backups: Mutex::default(),
             comparisons: Semaphore::new(write::COMPARISONS_MAX),
@@ -268,14 +268,14 @@ impl Store {
 
     /// Waits until a repair has given the data a new id. This store then stays closed, and the node
     /// has to open a new one.
-    pub fn outlived(&self) -> impl Future<Output = ()> + use<> {
-        self.shared.outlived.clone().cancelled_owned()
+    pub fn id_changed(&self) -> impl Future<Output = ()> + use<> {
+        self.shared.id_changed.clone().cancelled_owned()
     }
 
     /// The fingerprint of the whole store.
     #[must_use]
     pub fn fingerprint(&self) -> [u8; 32] {
-        self.shared.tree().digest.root().all.fingerprint()
+        self.shared.tree().merkle.root().all.fingerprint()
     }
 
     /// Counts the records. Up to 10,000 expired values that the sweep has not reached yet are
@@ -288,30 +288,30 @@ impl Store {
         Counts { keys: keys - due, tombstones: tombstones + due }
     }
 
-    /// Checks the digest for consistency, for tests and the simulator. If `settled` is set, also
-    /// compares all in-memory state with the disk; no write may be in progress.
+    /// Checks the Merkle tree for consistency, for tests and the simulator. If `settled` is set,
+    /// also compares all in-memory state with the disk; no write may be in progress.
     ///
     /// # Panics
     /// Panics if an invariant is violated or storage cannot be read.
     #[expect(clippy::expect_used, reason = "the caller knows that the store can be read")]
     pub fn check_invariants(&self, settled: bool) {
         let tree = self.shared.tree();
-        tree.digest.check_invariants();
+        tree.merkle.check_invariants();
         if settled {
             let engine = self.shared.engine.as_ref();
             let scanned = Tree::build(engine, &tree.element_key()).expect("the store can be read");
-            tree.digest.check_against(&scanned.digest);
+            tree.merkle.check_against(&scanned.merkle);
             assert_eq!(tree.counts, scanned.counts, "the counts do not match the records");
             assert_eq!(
                 Window::load(engine).expect("the feed can be read"),
                 *self.shared.feed.window()
             );
-            let saved = lock(&self.shared.saved_digest).check_invariants(engine, &tree);
+            let saved = lock(&self.shared.saved_tree).check_invariants(engine, &tree);
             saved.expect("the saved digest can be read");
             let cached = self.shared.cached_meta();
             let stored = CachedMeta::load(engine).expect("the meta entries can be read");
             let marker =
-                stored.marker.vouch(self.shared.settings.merkle_key, tree.digest.root().all);
+                stored.marker.vouch(self.shared.settings.merkle_key, tree.merkle.root().all);
             let marker = marker.expect("the last commit left these records");
             let CachedMeta { due, let_go_from, .. } = cached;
             assert_eq!(CachedMeta { marker, let_go_from, due, ..stored }, cached);
@@ -337,7 +337,7 @@ impl Store {
     pub fn recomputed_fingerprint(&self) -> Result<[u8; 32], StorageError> {
         let key = self.shared.tree().element_key();
         let tree = Tree::build(self.shared.engine.as_ref(), &key)?;
-        Ok(tree.digest.root().all.fingerprint())
+        Ok(tree.merkle.root().all.fingerprint())
     }
 
     /// Runs `work` on a blocking thread, or inline on a single-threaded runtime such as the

@@ -23,7 +23,7 @@ impl Maintenance {
     /// A delete alone frees nothing: the value moves to the key's history, and the engine keeps even
     /// removed entries until later writes cause a compaction. A node that rejects writes for lack of
     /// space would therefore never recover. The sweep drops the dead records themselves.
-    pub async fn keep_reclaimed(self, stop: CancellationToken) {
+    pub async fn run_reclaimer(self, stop: CancellationToken) {
         let work = async {
             let mut reclaimed = None;
             let mut pause = CHECK_EVERY;

@@ -1,13 +1,13 @@
 //! The one remedy for damage: copy everything that can be read into a new database.
 //!
-//! The indexes and the digest are derived again. The feed is dropped, and so is any history, report
-//! or remembered request that cannot be read. What else is [`Kept`] depends on what can be proved,
-//! not on which file was damaged:
+//! The indexes and the Merkle tree are derived again. The feed is dropped, and so is any history,
+//! report or remembered request that cannot be read. What else is [`Kept`] depends on what can be
+//! proved, not on which file was damaged:
 //!
 //! - The context stays only if the records that were copied, with their values, add up to the sum in
 //!   the last commit. Without it, the node's peers send it what it lacks, instead of deleting their
 //!   own copies. That can bring back a value that only this node knew to be deleted or replaced.
-//! - The id and the votes stay only if, in addition, the witness confirms that commit as the last.
+//! - The id and the votes stay only if, in addition, the watermark confirms that commit as the last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -109,7 +109,7 @@ pub fn check_commits(engine: &dyn Engine) -> Result<(), StorageError> {
 /// Like [`repair`]. Also fails with [`StorageError::is_damage`] if the repair is left to a person.
 pub fn heal(engine: &dyn Engine, clock: &Clock, has_peers: bool) -> Result<Kept, StorageError> {
     let least = if has_peers { Kept::Records } else { Kept::Everything };
-    let done = rebuild(engine, clock, engine.witness(), least)?;
+    let done = rebuild(engine, clock, engine.watermark(), least)?;
     let outcome = match done.kept {
         Kept::Everything => "rebuilt the database with all its records",
         Kept::CausalContext => {
@@ -125,7 +125,7 @@ pub fn heal(engine: &dyn Engine, clock: &Clock, has_peers: bool) -> Result<Kept,
 }
 
 /// The repair that a person orders. It never keeps the id, because the whole directory may have been
-/// rolled back, together with its witness.
+/// rolled back, together with its watermark.
 ///
 /// # Errors
 /// Fails on a full disk or a storage error other than damage, and changes nothing then.
@@ -137,16 +137,16 @@ pub fn repair(engine: &dyn Engine, clock: &Clock) -> Result<Repaired, StorageErr
 fn rebuild(
     engine: &dyn Engine,
     clock: &Clock,
-    witness: Option<u64>,
+    watermark: Option<u64>,
     least: Kept,
 ) -> Result<Repaired, StorageError> {
     let mut done = Repaired::default();
     done.old_files = engine.replace(&mut |target| {
         let mut marker = or_damage(CommitMarker::load(engine))?;
         done.doubt = marker.clone().err();
-        let remains = if marker.is_err() { engine.remains()? } else { None };
-        let source = remains.as_deref().unwrap_or(engine);
-        if remains.is_some() {
+        let salvaged = if marker.is_err() { engine.salvaged()? } else { None };
+        let source = salvaged.as_deref().unwrap_or(engine);
+        if salvaged.is_some() {
             marker = or_damage(CommitMarker::load(source))?;
         }
         let marker = marker.ok();
@@ -156,7 +156,7 @@ fn rebuild(
         if merkle_key.is_some()
             && let Some(marker) = marker
         {
-            copy.done.kept = copy.judge(source, marker, witness)?;
+            copy.done.kept = copy.judge(source, marker, watermark)?;
         }
         if copy.done.kept < least {
             let loss = copy.done.losses().next();
@@ -202,7 +202,7 @@ impl<'a> NewDatabase<'a> {
         &mut self,
         source: &dyn Engine,
         marker: CommitMarker,
-        witness: Option<u64>,
+        watermark: Option<u64>,
     ) -> Result<Kept, StorageError> {
         let summed: Result<(), StorageError> = marker.check(Some(&self.element_key), self.sum);
         if let Err(why) = summed {
@@ -222,7 +222,7 @@ impl<'a> NewDatabase<'a> {
             let read = verify(&mut Check::new(source, &|_| {}, &mut |_| is_sound = false));
             is_sound &= or_damage(read)?.is_ok();
         }
-        if is_sound && witness == Some(marker.number) {
+        if is_sound && watermark == Some(marker.number) {
             self.done.doubt = None;
             return Ok(Kept::Everything);
         }
@@ -282,25 +282,25 @@ impl<'a> NewDatabase<'a> {
         if self.overlay.bytes < STEP_BYTES { Ok(()) } else { self.step() }
     }
 
-    /// Copies every record that can be read, looking in the engine's remains for the others.
+    /// Copies every record that can be read, and tries to salvage the others.
     fn records(&mut self, source: &dyn Engine) -> Result<(), StorageError> {
         let mut damage = Damage::default();
         survey(source, damage::all_keys(), &mut damage, &mut |key, stored, value| {
             self.record(source, &key, stored, value)
         })?;
         if !damage.is_empty()
-            && let Some(remains) = source.remains()?
+            && let Some(salvaged) = source.salvaged()?
         {
             self.step()?;
             let mut ranges = damage.ranges.clone();
             ranges.extend(damage.values.iter().map(|key| damage::only(key.as_bytes())));
             let mut again = Damage::default();
             for range in ranges {
-                survey(remains.as_ref(), range, &mut again, &mut |key, stored, value| {
+                survey(salvaged.as_ref(), range, &mut again, &mut |key, stored, value| {
                     if self.target.get(Family::Records, key.as_bytes())?.is_some() {
                         return Ok(());
                     }
-                    self.record(remains.as_ref(), &key, stored, value)
+                    self.record(salvaged.as_ref(), &key, stored, value)
                 })?;
             }
             self.step()?;

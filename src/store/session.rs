@@ -21,7 +21,7 @@ use kvs_core::proto::wire::HeaderOnly;
 
 /// The state that each side sends before comparing records.
 #[derive(Clone, Debug)]
-pub struct Opening {
+pub struct ContextSnapshot {
     /// A copy of its context.
     pub context: Arc<CausalContext>,
     /// See [`Clocks::high_water`](crate::Clocks::high_water).
@@ -51,7 +51,7 @@ pub enum ExchangeError {
 pub struct Exchange {
     store: Store,
     peer: NodeId,
-    own: Opening,
+    own: ContextSnapshot,
     theirs: Arc<CausalContext>,
     their_high_water: Timestamp,
     /// How many live values the session has removed.
@@ -61,7 +61,7 @@ pub struct Exchange {
 /// What [`SyncSessions`] keeps in memory.
 pub(super) struct SyncState {
     /// Which of this node's writes each peer is known to have seen.
-    witnesses: Mutex<BTreeMap<NodeId, CausalContext>>,
+    seen_by_peer: Mutex<BTreeMap<NodeId, CausalContext>>,
     is_filled: AtomicBool,
     must_sync: AtomicBool,
 }
@@ -70,7 +70,7 @@ impl SyncState {
     pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let has_served = meta::get::<()>(engine, meta::FILLED)?.is_some();
         Ok(Self {
-            witnesses: Mutex::default(),
+            seen_by_peer: Mutex::default(),
             is_filled: has_served.into(),
             must_sync: meta::get::<()>(engine, meta::MUST_SYNC)?.is_some().into(),
         })
@@ -89,7 +89,7 @@ impl SyncSessions<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn open(self, peer_clock: Timestamp) -> Result<Option<Opening>, WriteError> {
+    pub async fn open(self, peer_clock: Timestamp) -> Result<Option<ContextSnapshot>, WriteError> {
         let reading = (peer_clock, self.store.shared.clock.instant());
         while self.store.shared.clocks.confirms(reading, self.store.shared.clock.now()) {
             // Read this first, so that a reopening before the context is copied ends the session too.
@@ -102,9 +102,9 @@ impl SyncSessions<'_> {
         Ok(None)
     }
 
-    fn opening(self, reopenings: u64) -> Opening {
+    fn opening(self, reopenings: u64) -> ContextSnapshot {
         let causal_state = self.store.shared.causal_state();
-        Opening {
+        ContextSnapshot {
             context: causal_state.context.clone(),
             high_water: causal_state.stamps.totals.high_water,
             actor: causal_state.stamps.last.map(|dot| dot.actor),
@@ -119,7 +119,7 @@ impl SyncSessions<'_> {
     pub async fn exchange(
         self,
         peer: NodeId,
-        own: &Opening,
+        own: &ContextSnapshot,
         theirs: Arc<CausalContext>,
         their_high_water: Timestamp,
     ) -> Result<Exchange, ExchangeError> {
@@ -130,16 +130,16 @@ impl SyncSessions<'_> {
         }
         let written = self.written(&own.context);
         let seen = self.written(&theirs);
-        let mut witnesses = lock(&self.store.shared.sync.witnesses);
-        if witnesses.len() > MEMBERS_MAX {
-            witnesses.pop_first();
+        let mut seen_by_peer = lock(&self.store.shared.sync.seen_by_peer);
+        if seen_by_peer.len() > MEMBERS_MAX {
+            seen_by_peer.pop_first();
         }
         // The peer's disk may have been rolled back, so trust only its context and the pushes it
         // confirmed after we copied ours.
-        let known = witnesses.entry(peer).or_default();
+        let known = seen_by_peer.entry(peer).or_default();
         known.remove(&written);
         known.unite(&seen);
-        drop(witnesses);
+        drop(seen_by_peer);
         Ok(Exchange {
             store: self.store.clone(),
             peer,
@@ -173,8 +173,8 @@ impl SyncSessions<'_> {
     /// Records that `peer` has seen these writes.
     pub fn note_seen(self, peer: NodeId, seen: &CausalContext) {
         let seen = &self.written(seen);
-        if let Some(witnessed) = lock(&self.store.shared.sync.witnesses).get_mut(&peer) {
-            witnessed.unite(seen);
+        if let Some(known) = lock(&self.store.shared.sync.seen_by_peer).get_mut(&peer) {
+            known.unite(seen);
         }
     }
 
@@ -183,15 +183,15 @@ impl SyncSessions<'_> {
     #[must_use]
     pub fn unseen(self, peer: NodeId) -> Option<u64> {
         let written = self.written(&self.context());
-        Some(written.without(lock(&self.store.shared.sync.witnesses).get(&peer)?).count())
+        Some(written.without(lock(&self.store.shared.sync.seen_by_peer).get(&peer)?).count())
     }
 
     /// Counts the local writes that none of `peers` has seen. Returns `None` if that cannot be
     /// known until a session has taken place.
     pub fn unreplicated(self, peers: impl IntoIterator<Item = NodeId>) -> Option<u64> {
         let mut written = self.written(&self.context());
-        let witnesses = lock(&self.store.shared.sync.witnesses);
-        let seen: Vec<_> = peers.into_iter().map(|peer| witnesses.get(&peer)).collect();
+        let seen_by_peer = lock(&self.store.shared.sync.seen_by_peer);
+        let seen: Vec<_> = peers.into_iter().map(|peer| seen_by_peer.get(&peer)).collect();
         seen.iter().flatten().for_each(|seen| written.remove(seen));
         let is_known = seen.is_empty() || seen.iter().any(Option::is_some);
         Some(written.count()).filter(|count| is_known || *count == 0)
@@ -282,7 +282,7 @@ impl SyncSessions<'_> {
     }
 }
 
-impl Opening {
+impl ContextSnapshot {
     fn check(&self, shared: &Shared) -> Result<(), ExchangeError> {
         let is_current = shared.reopenings.load(Ordering::SeqCst) == self.reopenings;
         if is_current { Ok(()) } else { Err(ExchangeError::Reopened) }

@@ -12,7 +12,7 @@ use kvs_core::proto::context::SITE_RUNS_MAX;
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Values of at least this size are stored separately from their headers, so that neither
-    /// compactions nor the digest have to go through them.
+    /// compactions nor the Merkle tree have to go through them.
     pub blob_threshold_bytes: usize,
     /// Nodes whose clocks differ by more than this do not exchange data.
     pub clock_drift_max: Duration,
@@ -34,9 +34,9 @@ pub struct Settings {
     pub boot: Option<String>,
     /// The size of the record cache.
     pub recent_bytes_max: usize,
-    /// The secret digest key shared by the cluster.
+    /// The secret Merkle key shared by the cluster.
     pub merkle_key: [u8; 32],
-    /// Parts of the digest are saved while a start would have to read more records than this.
+    /// Parts of the Merkle tree are saved while a start would have to read more records than this.
     pub unsaved_records_max: u64,
     /// The cluster that the data must belong to, if any.
     pub cluster: Option<Uuid>,

@@ -8,7 +8,7 @@ use super::engine::{Engine, Family};
 use super::families::check::Check;
 pub use super::families::check::{Disagreement, REPAIR, Verified};
 use super::families::identity::{Identity, OpenError};
-use super::families::{context, digest, expiry, feed, meta, records, reports, requests, votes};
+use super::families::{context, expiry, feed, merkle, meta, records, reports, requests, votes};
 use kvs_core::proto::merkle::ElementKey;
 
 type Pass = fn(&mut Check<'_>) -> Result<(), StorageError>;
@@ -24,7 +24,7 @@ const PASSES: [(Family, Pass); 11] = [
     (Family::Tombstones, |check| expiry::verify(check, Family::Tombstones)),
     (Family::Requests, requests::verify),
     (Family::Feed, feed::verify),
-    (Family::Digest, digest::verify),
+    (Family::Merkle, merkle::verify),
     (Family::Superseded, reports::verify),
 ];
 
@@ -33,7 +33,7 @@ const PASSES: [(Family, Pass); 11] = [
 pub struct ClusterKeys {
     /// The cluster's id.
     pub cluster: Uuid,
-    /// The key for its digests.
+    /// The key for its Merkle trees.
     pub merkle_key: [u8; 32],
 }
 

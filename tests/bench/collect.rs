@@ -119,7 +119,7 @@ async fn collection(dead: u64) {
     let began = Instant::now();
     let puts = tokio::spawn(putting(store.clone(), stop.clone()));
     let end = CancellationToken::new();
-    let sweeping = tokio::spawn(store.maintenance().keep_swept(end.clone()));
+    let sweeping = tokio::spawn(store.maintenance().run_gc(end.clone()));
     while store.counts().tombstones > 0 {
         assert!(began.elapsed() < Duration::from_secs(300), "the collection does not finish");
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -231,7 +231,7 @@ impl Node {
         let Views { quorum, syncing, waits_for, members, full, peers, sync } =
             parts.spawn(common, &stop, &mut tasks);
         if let Some(mirror) = self.mirror.clone() {
-            tasks.spawn(store.maintenance().keep_watched(stop.clone()));
+            tasks.spawn(store.maintenance().run_watch_dispatcher(stop.clone()));
             let (store, stop) = (store.clone(), stop.clone());
             tasks.spawn(async move {
                 stop.run_until_cancelled(mirror.follow(store)).await;
@@ -272,7 +272,7 @@ impl Node {
             ..Handles::standalone(up.store.clone(), up.quorum.clone(), config, metrics, clock, me)
         };
         if self.mirror.is_none() {
-            up.spawn(up.store.maintenance().keep_watched(up.stop.clone()));
+            up.spawn(up.store.maintenance().run_watch_dispatcher(up.stop.clone()));
         }
         let ended = up.stop.child_token();
         let ops = Ops::new(handles, ended.clone());
@@ -506,8 +506,8 @@ impl Parts<'_> {
             assert!(is_duplicate.await.is_none(), "VIOLATION: a restart was refused")
         });
         tasks.spawn(gossip.run(stop.clone()));
-        tasks.spawn(store.maintenance().keep_swept(stop.clone()));
-        tasks.spawn(store.maintenance().keep_digest_saved(stop.clone()));
+        tasks.spawn(store.maintenance().run_gc(stop.clone()));
+        tasks.spawn(store.maintenance().run_tree_saver(stop.clone()));
         tasks.spawn(members::persist(store.clone(), to_store, stop.clone()));
         tasks.spawn(replication.run(stop.clone()));
         let full = Arc::default();

@@ -22,7 +22,7 @@ use super::limits::SITE_HANDSHAKES_MAX;
 use kvs_core::model::Timestamp;
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
 use kvs_runtime::certificate::files::{CertifiedFiles, provider, read_certificates, unusable};
-use kvs_runtime::certificate::renewal::{DoorFiles, Loaded, Renewal};
+use kvs_runtime::certificate::renewal::{ListenerFiles, Loaded, Renewal};
 use kvs_runtime::certificate::{self, CertificateError, FileFindings};
 use kvs_runtime::clock::{Clock, unix_time};
 use kvs_runtime::config;
@@ -73,7 +73,7 @@ pub(super) fn open(
     clock: &Clock,
 ) -> Result<(Tls, Renewal<Tls>), CertificateError> {
     let files = Files::new(settings, name)?;
-    let watched = DoorFiles {
+    let watched = ListenerFiles {
         door: "peer",
         cert: files.own.cert.to_owned(),
         others: vec![files.own.key.to_owned(), files.ca.to_owned()],

@@ -23,7 +23,7 @@ use kvs_core::proto::context::{Run, Sums};
 use kvs_core::proto::reconcile::{Initiator, Responder, SessionError, Step};
 use kvs_core::proto::secret::Side;
 use kvs_core::proto::wire::{self, HeaderOnly, RUNS_MAX, Request, Response};
-use kvs_store::{Exchange, Opening, Store};
+use kvs_store::{ContextSnapshot, Exchange, Store};
 
 /// Initiates a session. Returns a result even if it fails.
 pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncResult, SessionEnd) {
@@ -394,7 +394,7 @@ async fn accept(
 }
 
 /// Checks the peer's `clock` and takes a snapshot of the local context.
-async fn open(shared: &Shared, clock: Timestamp) -> Result<(Opening, Sums), StreamError> {
+async fn open(shared: &Shared, clock: Timestamp) -> Result<(ContextSnapshot, Sums), StreamError> {
     let opened = shared.store.sessions().open(clock).await;
     let Some(own) = opened.map_err(|error| merge_error(&shared.store, error.into()))? else {
         return Err(shared.refuse_clocks());
@@ -408,7 +408,7 @@ async fn open(shared: &Shared, clock: Timestamp) -> Result<(Opening, Sums), Stre
 async fn exchange(
     shared: &Shared,
     peer: NodeId,
-    (own, own_sums): (Opening, Sums),
+    (own, own_sums): (ContextSnapshot, Sums),
     (high_water, sums): (Timestamp, Sums),
     stream: &mut Stream,
     side: Side,

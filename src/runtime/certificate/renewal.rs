@@ -21,7 +21,7 @@ const INVALID_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The certificate files of one listener.
 #[derive(Clone, Debug)]
-pub struct DoorFiles {
+pub struct ListenerFiles {
     /// `http` or `peer`. Appears as `door` in metrics, logs and the API.
     pub door: &'static str,
     /// The certificate chain.
@@ -48,7 +48,7 @@ type Loader<T> = Arc<dyn Fn() -> Result<Loaded<T>, CertificateError> + Send + Sy
 
 /// Watches one listener's certificate files.
 pub struct Renewal<T> {
-    files: DoorFiles,
+    files: ListenerFiles,
     load: Loader<T>,
     clock: Clock,
     /// The validity period of the current certificate.
@@ -58,20 +58,20 @@ pub struct Renewal<T> {
     /// Hash of the files at the last poll.
     seen: [u8; 32],
     warned_at: Option<Instant>,
-    view: DoorView,
+    view: CertificateView,
     status: watch::Sender<CertificateLife>,
 }
 
 /// A handle for inspecting and reloading a listener's certificate.
 #[derive(Clone, Debug)]
-pub struct DoorView {
+pub struct CertificateView {
     /// The current certificate's expiry and the last reload error, if any.
     pub life: watch::Receiver<CertificateLife>,
     /// Notify this to reload the files immediately.
     pub reload: Arc<Notify>,
 }
 
-impl DoorFiles {
+impl ListenerFiles {
     /// A hash that changes when one of the files does.
     fn hash(&self) -> [u8; 32] {
         let mut hash = blake3::Hasher::new();
@@ -90,7 +90,7 @@ impl<T: Send + 'static> Renewal<T> {
     /// # Errors
     /// Fails if `load` does.
     pub fn open(
-        files: DoorFiles,
+        files: ListenerFiles,
         clock: &Clock,
         load: impl Fn() -> Result<Loaded<T>, CertificateError> + Send + Sync + 'static,
     ) -> Result<(T, Self), CertificateError> {
@@ -100,7 +100,7 @@ impl<T: Send + 'static> Renewal<T> {
         let expires_at = validity.1.rfc3339();
         let life = CertificateLife { door, expires_at, authorities, error: None };
         let (status, life) = watch::channel(life);
-        let view = DoorView { life, reload: Arc::default() };
+        let view = CertificateView { life, reload: Arc::default() };
         let renewal = Self {
             files,
             load: Arc::new(load),
@@ -117,7 +117,7 @@ impl<T: Send + 'static> Renewal<T> {
 
     /// Returns a view that follows every renewal.
     #[must_use]
-    pub fn view(&self) -> DoorView {
+    pub fn view(&self) -> CertificateView {
         self.view.clone()
     }
 
@@ -203,7 +203,7 @@ impl<T: Send + 'static> Renewal<T> {
             return;
         }
         self.warned_at = Some(now);
-        let DoorFiles { cert, harm, name, .. } = &self.files;
+        let ListenerFiles { cert, harm, name, .. } = &self.files;
         let file = cert.display();
         let fix = format!("create a new one with `kvs cert node {name}`; no restart is needed");
         let until = until.rfc3339();
@@ -273,7 +273,8 @@ mod tests {
             let key = path("n1-key.pem");
             let name = "n1".to_owned();
             let others = vec![key.clone()];
-            let files = DoorFiles { door: DOOR, cert: cert.clone(), others, harm: "no harm", name };
+            let files =
+                ListenerFiles { door: DOOR, cert: cert.clone(), others, harm: "no harm", name };
             let load = move || {
                 let files = CertifiedFiles { cert: &cert, key: &key, name: "n1" };
                 let chain = files.chain()?;
@@ -298,7 +299,7 @@ mod tests {
         let files = Files::new();
         let metrics = Metrics::new();
         let mut certificates = files.open();
-        let DoorView { life, reload } = certificates.view();
+        let CertificateView { life, reload } = certificates.view();
         let refused = || metrics.certificate_files_refused.get_or_create(&[("door", DOOR)]).get();
         assert!(!renewed(&mut certificates, &metrics).await, "nothing has changed");
         let before = life.borrow().clone();

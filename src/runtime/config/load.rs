@@ -8,7 +8,7 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::faults::depends_on;
+use super::validate::depends_on;
 use super::{Config, ConfigError, KeyInForce, address};
 use kvs_core::model::duration;
 

@@ -7,8 +7,8 @@
 #![expect(missing_docs, reason = "default.toml documents every table and key")]
 
 mod address;
-mod faults;
 mod load;
+mod validate;
 pub mod web;
 
 use std::collections::BTreeMap;

@@ -2,8 +2,8 @@
 //!
 //! Each node has its own [`Metrics`], so tests can run several nodes in one process.
 
-mod figures;
 pub mod log;
+mod stats;
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-pub use figures::{EngineFigures, NodeFigures, PeerFigures, SiteFigures};
 pub use log::{LogFormat, start as start_logging};
+pub use stats::{EngineStats, NodeStats, PeerStats, SiteStats};
 
 /// A single label name and value.
 pub type OneLabel = [(&'static str, &'static str); 1];
@@ -171,7 +171,7 @@ fn seconds() -> Histogram {
 }
 
 impl Metrics {
-    /// Encodes the metrics as OpenMetrics 1.0, without [`NodeFigures`].
+    /// Encodes the metrics as OpenMetrics 1.0, without [`NodeStats`].
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = String::new();
@@ -182,17 +182,17 @@ impl Metrics {
 
     /// Encodes all metrics in the Prometheus 0.0.4 text format.
     #[must_use]
-    pub fn plain_with(&self, figures: &NodeFigures) -> String {
-        of_open_metrics(&self.text_with(figures))
+    pub fn plain_with(&self, stats: &NodeStats) -> String {
+        of_open_metrics(&self.text_with(stats))
     }
 
     /// Encodes all metrics as OpenMetrics 1.0.
     #[must_use]
-    pub fn text_with(&self, figures: &NodeFigures) -> String {
+    pub fn text_with(&self, stats: &NodeStats) -> String {
         let mut text = String::new();
         // Writing to a `String` cannot fail.
         let _ = encode_registry(&mut text, &self.registry);
-        let _ = encode(&mut text, &figures.registry());
+        let _ = encode(&mut text, &stats.registry());
         text
     }
 }
@@ -237,13 +237,12 @@ mod tests {
     #[test]
     fn unreplicated_writes_are_shown_only_while_they_are_known() {
         let metrics = Metrics::new();
-        let text =
-            metrics.text_with(&NodeFigures { unreplicated: Some(7), ..NodeFigures::default() });
+        let text = metrics.text_with(&NodeStats { unreplicated: Some(7), ..NodeStats::default() });
         assert!(text.contains("\nkvs_unreplicated_writes 7.0\n"), "{text}");
         assert!(text.starts_with("# HELP kvs_http_connections "), "{text}");
         assert_eq!(text.matches("# EOF\n").count(), 1);
         assert!(text.ends_with("# EOF\n"));
-        let text = metrics.text_with(&NodeFigures::default());
+        let text = metrics.text_with(&NodeStats::default());
         assert!(!text.contains("kvs_unreplicated_writes"), "{text}");
     }
 }

@@ -163,7 +163,7 @@ async fn serve(
     let data_dir = pin_data_dir(&config.node.data_dir)?;
     let (store, writer) =
         open_store(config, data_dir, data_files_max, &clock, &metrics, sockets.as_ref(), join)?;
-    let outlived = store.outlived();
+    let id_changed = store.id_changed();
     let spare = listener.try_clone()?;
     let listener = TcpListener::from_std(listener)?;
     let http_address = listener.local_addr()?;
@@ -235,7 +235,7 @@ async fn serve(
         () = signals.stop(&reload) => Ok(End::Stop),
         Some(departure) = departure.recv() => departure.map(|()| End::Stop),
         // On any other end, this closes the spare, so that new connections are refused at once.
-        spare = outlived.map(|()| spare) => Ok(End::Restart(spare)),
+        spare = id_changed.map(|()| spare) => Ok(End::Restart(spare)),
         _ = &mut writer => Err(NodeError::Ended(WRITER)),
         name = first_ended(&mut parts) => Err(NodeError::Ended(name)),
     };
@@ -394,13 +394,13 @@ fn describe(
 /// Starts the store's background tasks.
 fn store_parts(config: &Arc<Config>, store: &Store) -> Vec<RunningPart> {
     let mut parts = Vec::new();
-    start(&mut parts, "the audit log", |stop| store.maintenance().keep_audited(stop));
-    start(&mut parts, "the sweep", |stop| store.maintenance().keep_swept(stop));
-    start(&mut parts, "the digest saver", |stop| store.maintenance().keep_digest_saved(stop));
+    start(&mut parts, "the audit log", |stop| store.maintenance().run_audit_log(stop));
+    start(&mut parts, "the sweep", |stop| store.maintenance().run_gc(stop));
+    start(&mut parts, "the digest saver", |stop| store.maintenance().run_tree_saver(stop));
     start(&mut parts, "the conflict log", |stop| store.maintenance().log_lost_writes(stop));
-    start(&mut parts, "the watchers", |stop| store.maintenance().keep_watched(stop));
-    start(&mut parts, "the space reclaimer", |stop| store.maintenance().keep_reclaimed(stop));
-    start(&mut parts, "the scrub", |stop| store.maintenance().keep_scrubbed(stop));
+    start(&mut parts, "the watchers", |stop| store.maintenance().run_watch_dispatcher(stop));
+    start(&mut parts, "the space reclaimer", |stop| store.maintenance().run_reclaimer(stop));
+    start(&mut parts, "the scrub", |stop| store.maintenance().run_scrubber(stop));
     start(&mut parts, "the disk monitor", |stop| store.maintenance().watch_disk(stop));
     start(&mut parts, "the revocation cleanup", |stop| {
         tasks::forget_revocations(config.clone(), store.clone(), stop)

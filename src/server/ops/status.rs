@@ -19,7 +19,7 @@ use kvs_cluster::site::{Site, Uplink};
 use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
-use kvs_runtime::telemetry::{NodeFigures, PeerFigures, SiteFigures};
+use kvs_runtime::telemetry::{NodeStats, PeerStats, SiteStats};
 use kvs_store::{Duty, NodeMode, Obstacle, StorageRoom, Unfit};
 
 #[derive(Clone, Copy)]
@@ -95,18 +95,18 @@ impl<'a> NodeStatus<'a> {
     ) -> Result<String, Error> {
         caller.check_metrics()?;
         self.ops.node.quorum.update_metrics();
-        let figures = self.figures().await;
+        let stats = self.stats().await;
         Ok(match format {
-            MetricsFormat::Prometheus => self.ops.metrics().plain_with(&figures),
-            MetricsFormat::OpenMetrics => self.ops.metrics().text_with(&figures),
+            MetricsFormat::Prometheus => self.ops.metrics().plain_with(&stats),
+            MetricsFormat::OpenMetrics => self.ops.metrics().text_with(&stats),
         })
     }
 
     /// Returns `None` unless this is a member that can read its storage.
-    async fn site_figures(self) -> Option<SiteFigures> {
+    async fn site_stats(self) -> Option<SiteStats> {
         let hub = self.ops.node.hub.as_ref()?;
         let views = hub.sites().await.ok()?;
-        Some(SiteFigures {
+        Some(SiteStats {
             all: views.len() as u64,
             connected: hub.counts().1 as u64,
             failing: views.iter().filter(|view| view.error.is_some()).count() as u64,
@@ -117,8 +117,8 @@ impl<'a> NodeStatus<'a> {
     }
 
     /// Gathers the metrics that are computed on demand.
-    async fn figures(self) -> NodeFigures {
-        let engine = self.ops.store().blocking(|store| store.disk().engine_figures()).await;
+    async fn stats(self) -> NodeStats {
+        let engine = self.ops.store().blocking(|store| store.disk().engine_stats()).await;
         // A date in the future would silence alerts about the backup's age.
         let made_at =
             self.ops.node.backups.borrow().made_at.filter(|at| *at <= self.ops.clock().now());
@@ -126,17 +126,17 @@ impl<'a> NodeStatus<'a> {
         if self.ops.is_site() {
             self.ops.metrics().clock_skewed.set(clock_error(&self.ops.node).is_some().into());
         }
-        let sites = self.site_figures().await;
+        let sites = self.site_stats().await;
         let cluster = status(&self.ops.node).await;
         // Without this, a node that is cut off from all the others would look healthy.
         let any_down = cluster.members.iter().any(|member| member.state == MemberState::Down);
         let others = cluster.members.into_iter().filter(|it| it.id != self.ops.node_id().uuid());
-        NodeFigures {
+        NodeStats {
             version: crate::VERSION,
             is_ready: self.ready().is_ok(),
             unreplicated: cluster.unreplicated,
             has_converged: if any_down { Some(false) } else { cluster.converged },
-            peers: others.map(|member| peer_figures(&self.ops.node, member)).collect(),
+            peers: others.map(|member| peer_stats(&self.ops.node, member)).collect(),
             used_bytes: cluster.node.storage.used_bytes,
             high_ahead: Duration::from_millis(cluster.node.high_ahead_ms.unwrap_or_default()),
             feed: self.ops.store().feed().size(),
@@ -337,10 +337,10 @@ impl Handles {
     }
 }
 
-fn peer_figures(node: &Handles, member: api::MemberBody) -> PeerFigures {
+fn peer_stats(node: &Handles, member: api::MemberBody) -> PeerStats {
     let id = NodeId::from_u128(member.id.as_u128());
     let status = node.peers.borrow().get(&id).cloned().unwrap_or_default();
-    PeerFigures {
+    PeerStats {
         id: member.id.to_string(),
         name: member.name,
         is_up: member.state == MemberState::Alive && status.reach == Reach::Reached,

@@ -131,7 +131,7 @@ impl AuditFiles {
     fn resume(&mut self) -> io::Result<NewestFile> {
         fs::create_dir_all(self.dir())?;
         if let Some((first, path)) = self.list()?.pop() {
-            let next = first.saturating_add(keep_whole_lines(&path)?);
+            let next = first.saturating_add(drop_partial_line(&path)?);
             if next >= self.next {
                 self.next = next;
                 return NewestFile::open(path);
@@ -179,7 +179,7 @@ impl AuditFiles {
 }
 
 /// Cuts off the half line that a crash may have left, and returns the number of whole ones.
-fn keep_whole_lines(path: &Path) -> io::Result<u64> {
+fn drop_partial_line(path: &Path) -> io::Result<u64> {
     let mut file = BufReader::new(File::options().read(true).write(true).open(path)?);
     let mut line = Vec::new();
     let mut lines = 0;

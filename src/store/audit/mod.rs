@@ -115,7 +115,7 @@ impl Store {
 
 impl Maintenance {
     /// Flushes the audit log regularly, and once more when `stop` is cancelled.
-    pub async fn keep_audited(self, stop: CancellationToken) {
+    pub async fn run_audit_log(self, stop: CancellationToken) {
         if !self.store.is_audited() {
             return stop.cancelled().await;
         }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use kvs_runtime::telemetry::EngineFigures;
+use kvs_runtime::telemetry::EngineStats;
 
 /// A separate key space, stored as a column family in RocksDB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,8 +36,8 @@ pub enum Family {
     Feed,
     /// Reports of superseded writes, and their values.
     Superseded,
-    /// Saved parts of the digest, by their first key.
-    Digest,
+    /// Saved parts of the Merkle tree, by their first key.
+    Merkle,
     /// The node's identity, member list and other metadata.
     Meta,
 }
@@ -55,7 +55,7 @@ impl Family {
         Self::Requests,
         Self::Feed,
         Self::Superseded,
-        Self::Digest,
+        Self::Merkle,
         Self::Meta,
     ];
 
@@ -73,7 +73,7 @@ impl Family {
             Self::Requests => "requests",
             Self::Feed => "feed",
             Self::Superseded => "superseded",
-            Self::Digest => "digest",
+            Self::Merkle => "digest",
             Self::Meta => "meta",
         }
     }
@@ -286,7 +286,7 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// The last commit that was made, according to a source that damage to the data does not affect.
-    fn witness(&self) -> Option<u64> {
+    fn watermark(&self) -> Option<u64> {
         None
     }
 
@@ -304,7 +304,7 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a full disk or a storage error.
-    fn remains(&self) -> Result<Option<Box<dyn Engine>>, StorageError> {
+    fn salvaged(&self) -> Result<Option<Box<dyn Engine>>, StorageError> {
         Ok(None)
     }
 
@@ -346,7 +346,7 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// Engine statistics, if available.
-    fn figures(&self) -> Option<EngineFigures> {
+    fn stats(&self) -> Option<EngineStats> {
         None
     }
 }

@@ -18,7 +18,7 @@ use super::stored::Stored;
 use super::{WriteBatch, codec, meta, scan_while};
 use crate::StorageError;
 use crate::engine::{Engine, Family, LAST_COMMIT};
-use crate::read::digest::Summand;
+use crate::read::merkle::Summand;
 use kvs_core::proto::merkle::{Delta, ElementKey, ShortId, Sum};
 
 const PREFIX: u8 = b'#';
@@ -34,8 +34,8 @@ pub struct CommitMarker {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordSum {
-    /// The digest key, which changes when a node joins its first cluster. A repair needs it, and may
-    /// not have the cluster's secret.
+    /// The Merkle key, which changes when a node joins its first cluster. A repair needs it, and
+    /// may not have the cluster's secret.
     key: [u8; 32],
     sum: Sum,
 }
@@ -78,7 +78,7 @@ impl CommitMarker {
         Ok(found.unwrap_or_default())
     }
 
-    /// The digest key that the records were summed with, if they have been.
+    /// The Merkle key that the records were summed with, if they have been.
     pub fn merkle_key(&self) -> Option<[u8; 32]> {
         self.records.map(|left| left.key)
     }
@@ -132,7 +132,7 @@ pub fn commit_meta(engine: &dyn Engine, entries: meta::MetaChanges) -> Result<()
 }
 
 impl WriteBatch<'_> {
-    /// Works out how the digest changes, and writes the marker.
+    /// Works out how the Merkle tree changes, and writes the marker.
     pub(super) fn finish_commit(&mut self) {
         let merkle_key = &self.shared.merkle_key;
         for (key, slot) in &self.pending.records {
@@ -150,7 +150,7 @@ impl WriteBatch<'_> {
                     sum.add(&new.element);
                 }
             }
-            // A record that was added and removed within the batch never reaches the digest.
+            // A record that was added and removed within the batch never reaches the Merkle tree.
             if old.is_some() || new.is_some() {
                 self.pending.deltas.push(Delta { key: key.as_bytes().into(), old, new });
             }

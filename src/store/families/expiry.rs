@@ -146,7 +146,7 @@ impl Maintenance {
     }
 
     /// Sweeps whenever something is due, until `stop` is cancelled.
-    pub async fn keep_swept(self, stop: CancellationToken) {
+    pub async fn run_gc(self, stop: CancellationToken) {
         let sweeps = async {
             tokio::time::sleep(PAUSE).await;
             loop {

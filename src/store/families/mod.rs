@@ -10,7 +10,7 @@
 //! | [`requests`] | responses kept for retries |
 //! | [`reports`] | writes that lost a merge |
 //! | [`feed`] | recent changes, in commit order |
-//! | [`digest`] | saved parts of the digest, for a quick start |
+//! | [`merkle`] | saved parts of the Merkle tree, for a quick start |
 //! | [`commits`] | the marker that shows that no commit is missing |
 //! | [`votes`] | the configuration of voters, and this node's votes |
 //! | [`meta`] | single values, including the node's [`identity`] |
@@ -22,13 +22,13 @@ pub mod check;
 mod codec;
 pub mod commits;
 pub mod context;
-pub mod digest;
 pub mod expiry;
 pub mod feed;
 mod header;
 pub mod history;
 pub mod identity;
 pub mod log;
+pub mod merkle;
 pub mod meta;
 pub mod overlay;
 pub mod records;
@@ -44,7 +44,7 @@ use std::time::Duration;
 
 use super::audit::{AuditedWrite, Author};
 use super::engine::{Engine, Family};
-use super::read::digest::Summand;
+use super::read::merkle::Summand;
 use super::{Causal, Shared, StorageError, lock};
 use commits::CommitMarker;
 use context::Stamps;
@@ -108,8 +108,8 @@ pub struct Pending {
     pub feed: Vec<FeedEntry>,
     feed_blocks: Vec<FeedBlock>,
     feed_log: Log,
-    pub spans: digest::SpanChanges,
-    /// The changes to the digest, in key order.
+    pub spans: merkle::SpanChanges,
+    /// The changes to the Merkle tree, in key order.
     pub deltas: Vec<Delta<Summand>>,
     // The remaining fields only feed metrics.
     pub reported: Vec<Causal>,
@@ -232,7 +232,7 @@ impl<'a> WriteBatch<'a> {
             self.put_meta(meta::REPORTS, &new.reports);
         }
         self.finish_records();
-        self.finish_digest();
+        self.finish_spans();
         self.finish_context();
         self.finish_feed();
         if let Some(error) = self.overlay.failure {

@@ -78,7 +78,7 @@ impl WriteBatch<'_> {
     /// Reports the current record of `key` as lost. The caller must then replace or remove it.
     pub fn report(&mut self, key: &Key, lost: &Stored, winner: Option<&Header>, causal: Causal) {
         if key.is_internal() {
-            return self.keep_undone_settings(key, lost, winner);
+            return self.save_undone_settings(key, lost, winner);
         }
         let value = match self.value(key, lost) {
             Ok(value) => value,

@@ -10,9 +10,9 @@ use uuid::Uuid;
 use super::check::Check;
 use super::stored::Stored;
 use super::{WriteBatch, codec, log, meta, scan_while};
-use crate::ask::charge;
 use crate::engine::Family;
 use crate::replay::{self, RequestId, RetryCheck};
+use crate::types::charge;
 use crate::{CURRENT_BYTES_MAX, Change, OperationResult, StorageError, Txn, TxnDone, WriteError};
 use kvs_core::model::{Content, Key, Receipt};
 

@@ -310,7 +310,7 @@ fn decode_metadata(key: &[u8], bytes: &[u8]) -> Result<(Stored, usize), StorageE
     Ok((stored, bytes.len() - from.0.len()))
 }
 
-/// A record without its value, as needed for digests, counts and listings.
+/// A record without its value, as needed for Merkle trees, counts and listings.
 pub struct Summary {
     /// The replicated header.
     pub header: Header,

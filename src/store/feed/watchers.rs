@@ -226,7 +226,7 @@ impl Feed<'_> {
 
 impl Maintenance {
     /// Runs the dispatcher until `stop` is cancelled.
-    pub async fn keep_watched(self, stop: CancellationToken) {
+    pub async fn run_watch_dispatcher(self, stop: CancellationToken) {
         let watchers = &self.store.shared.feed.watchers;
         let mut reader = FeedReader::after(&self.store, lock(watchers).dispatched);
         while let Some(next) = stop.run_until_cancelled(reader.next()).await {

@@ -1,11 +1,11 @@
-//! The read path: single keys here, and ranges in [`scan`] and [`children`]. The [`digest`] and
+//! The read path: single keys here, and ranges in [`scan`] and [`children`]. The [`merkle`] and
 //! the cache of [`recent`] records live in memory.
 //!
 //! Reads go straight to the engine and never wait for the writer.
 
 pub(super) mod children;
-pub(super) mod digest;
 pub(super) mod large;
+pub(super) mod merkle;
 pub(super) mod recent;
 mod replica;
 mod scan;

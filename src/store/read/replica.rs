@@ -1,10 +1,10 @@
-//! What a sync session reads: the digest, and the records that may be sent.
+//! What a sync session reads: the Merkle tree, and the records that may be sent.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::digest::{self};
+use super::merkle::{self};
 use crate::families::stored::{Body, Stored};
 use crate::{StorageError, SyncSessions, checked_key};
 use kvs_core::model::{Header, Key, Record, Timestamp};
@@ -24,19 +24,19 @@ impl Replica for SyncSessions<'_> {
     type Error = StorageError;
 
     fn root(&self) -> Sum {
-        self.store.shared.tree().digest.root().all
+        self.store.shared.tree().merkle.root().all
     }
 
     fn place(&self, key: &[u8]) -> TreePlace {
-        self.store.shared.tree().digest.place(key)
+        self.store.shared.tree().merkle.place(key)
     }
 
     fn height(&self) -> u8 {
-        self.store.shared.tree().digest.height()
+        self.store.shared.tree().merkle.height()
     }
 
     fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
-        self.store.shared.tree().digest.boundaries(level, from, to, most)
+        self.store.shared.tree().merkle.boundaries(level, from, to, most)
     }
 
     fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, StorageError> {
@@ -50,8 +50,8 @@ impl Replica for SyncSessions<'_> {
         to: Option<&[u8]>,
     ) -> Result<Vec<BlockSum>, StorageError> {
         let tree = self.store.shared.tree();
-        let subranges = tree.digest.subranges(level, from, to, &mut |from, to| {
-            digest::leaf_sums(self.store.shared.engine.as_ref(), &tree.key, from, to)
+        let subranges = tree.merkle.subranges(level, from, to, &mut |from, to| {
+            merkle::leaf_sums(self.store.shared.engine.as_ref(), &tree.key, from, to)
         })?;
         Ok(subranges.into_iter().map(|(start, sums)| (start, sums.all)).collect())
     }
@@ -63,7 +63,7 @@ impl Replica for SyncSessions<'_> {
         visit: &mut dyn FnMut(ListedRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
         let element_key = self.store.shared.tree().element_key();
-        digest::visit_headers(self.store.shared.engine.as_ref(), from, to, |key, summary| {
+        merkle::visit_headers(self.store.shared.engine.as_ref(), from, to, |key, summary| {
             let id: ShortId = element_key.element(key, &summary.header.hash()).short();
             visit(ListedRecord { key, id, bytes: summary.header.content.size() })
         })
@@ -107,6 +107,6 @@ impl Replica for SyncSessions<'_> {
 
     fn id(&self, key: &Key, header: &Header) -> ShortId {
         let tree = self.store.shared.tree();
-        tree.digest.element(key.as_bytes(), &header.hash()).short()
+        tree.merkle.element(key.as_bytes(), &header.hash()).short()
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::digest::{self, RangeSums};
+use super::merkle::{self, RangeSums};
 use crate::families::stored::{Body, Stored};
 use crate::feed::Scope;
 use crate::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
@@ -15,7 +15,7 @@ use kvs_core::model::{Header, Key, Prefix, Timestamp};
 use kvs_core::proto::merkle::Sum;
 use kvs_core::proto::wire;
 
-/// After this many dead records in a row, a scan asks the digest where to continue.
+/// After this many dead records in a row, a scan asks the Merkle tree where to continue.
 const DEAD_RUN_MAX: usize = 128;
 
 impl Shared {
@@ -38,13 +38,14 @@ impl Shared {
     /// it has left the first one. `with_values` makes all small values inline.
     fn visit_live_skipping(
         &self,
-        (from, end): digest::KeyBounds<'_>,
+        (from, end): merkle::KeyBounds<'_>,
         now: Timestamp,
         may_skip: bool,
         with_values: bool,
         mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<bool, StorageError> {
-        // The digest counts a value as dead until the sweep notices that the clock has gone back.
+        // The Merkle tree counts a value as dead until the sweep notices that the clock has gone
+        // back.
         let may_skip = may_skip && !self.may_revive(now);
         let scope = self.sites.scope();
         let mut has_skipped = false;
@@ -78,13 +79,13 @@ impl Shared {
             })?;
             if let Some(mut key) = stopped_at {
                 if key.starts_with(b".kvs/") {
-                    key = digest::AFTER_INTERNAL.to_vec();
+                    key = merkle::AFTER_INTERNAL.to_vec();
                 }
                 if end.is_some_and(|end| end <= key.as_slice()) {
                     break;
                 }
                 let tree = self.tree();
-                let found = tree.digest.seek(&key, end, |sums| sums.live.count > 0);
+                let found = tree.merkle.seek(&key, end, |sums| sums.live.count > 0);
                 next = found.map(<[u8]>::to_vec);
                 has_skipped = true;
             }
@@ -156,10 +157,10 @@ impl Store {
     }
 
     /// Returns a tag that changes exactly when the live values under `prefix` change. Get the tag
-    /// before reading the values. Only a few digest leaves are read from disk.
+    /// before reading the values. Only a few Merkle leaves are read from disk.
     ///
     /// Returns `None` while storage is not writable, because expired values cannot be removed from
-    /// the digest then.
+    /// the Merkle tree then.
     ///
     /// # Errors
     /// Fails on a storage error or a corrupt record.
@@ -178,7 +179,7 @@ impl Store {
         {
             sums.live.add(&self.shared.merkle_key.element(&wire::encode(&scope), &[0; 32]));
         }
-        Ok(Some(digest::tag_of(&sums.live)))
+        Ok(Some(merkle::tag_of(&sums.live)))
     }
 
     /// Returns what [`Self::range_tag`] gives for a range with exactly these live values.
@@ -187,10 +188,10 @@ impl Store {
         for (key, header) in values {
             sum.add(&self.shared.merkle_key.element(key.as_bytes(), &header.hash()));
         }
-        digest::tag_of(&sum)
+        merkle::tag_of(&sum)
     }
 
-    /// Waits until the digest reflects every visible write and every expiry so far.
+    /// Waits until the Merkle tree reflects every visible write and every expiry so far.
     async fn settle(&self) -> Result<(), WriteError> {
         // The empty job is a barrier: once it completes, all earlier commits have been published.
         self.run(None, |_| Ok(())).await?;
@@ -205,7 +206,7 @@ impl Store {
     pub(crate) fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
         let tree = self.shared.tree();
         let engine = self.shared.engine.as_ref();
-        tree.digest.sum(from, to, &mut |from, to| digest::leaf_sums(engine, &tree.key, from, to))
+        tree.merkle.sum(from, to, &mut |from, to| merkle::leaf_sums(engine, &tree.key, from, to))
     }
 
     /// Sums the range of a prefix. The empty one leaves out the internal keys.

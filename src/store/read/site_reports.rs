@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 
 use uuid::Uuid;
 
-use super::digest::visit_headers;
+use super::merkle::visit_headers;
 use crate::feed::FeedPosition;
 use crate::{CURRENT_BYTES_MAX, LostWrite, StorageError, Store, Superseded};
 use kvs_core::model::Key;

@@ -68,7 +68,7 @@ impl WriteBatch<'_> {
 
     /// Keeps a site's settings that have lost to a concurrent change, so that every member can show
     /// them. Does nothing for other keys. A removal needs no report, because it cannot lose.
-    pub fn keep_undone_settings(&mut self, key: &Key, lost: &Stored, winner: Option<&Header>) {
+    pub fn save_undone_settings(&mut self, key: &Key, lost: &Stored, winner: Option<&Header>) {
         if let Some((SITES, name)) = key.as_str().rsplit_once('/')
             && lost.is_live(self.now)
             && winner.is_some_and(|winner| winner.is_live(self.now))

@@ -23,7 +23,7 @@ use super::engine::Engine;
 use super::families::records::NewValue;
 use super::families::stored::Stored;
 use super::families::{WriteBatch, meta};
-use super::read::digest::visit_headers;
+use super::read::merkle::visit_headers;
 use super::{Settings, StorageError, Store, WriteError, lock};
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Content, ContentType, Header, Key, SiteNumber, SiteScope};

@@ -17,7 +17,7 @@ use crate::families::WriteBatch;
 use crate::families::feed::Cause;
 use crate::families::records::has_value;
 use crate::families::stored::Stored;
-use crate::read::digest::try_scan;
+use crate::read::merkle::try_scan;
 use crate::{HubSide, Settings, StorageError, WriteError, checked_key};
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Content, Dot, Header, Share, SiteNumber, Timestamp};
@@ -101,7 +101,7 @@ impl HubSide<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn believe(self, share: &Share, mut claim: Vec<Run>) -> Result<(), WriteError> {
+    pub async fn accept_claim(self, share: &Share, mut claim: Vec<Run>) -> Result<(), WriteError> {
         // Otherwise a thief could make the members let go of any write.
         claim.retain(|Run(first, last)| share.owns(first.actor) && share.owns(last.actor));
         let news = CausalContext::from_iter(claim).without(&self.store.sessions().context());

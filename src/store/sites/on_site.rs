@@ -11,7 +11,7 @@ use crate::families::feed::Cause;
 use crate::families::meta::Grant;
 use crate::families::stored::Stored;
 use crate::families::{WriteBatch, meta};
-use crate::read::digest::visit_headers;
+use crate::read::merkle::visit_headers;
 use crate::{Causal, Shared, SiteSide, StorageError, WriteError, lock};
 use kvs_core::model::{Content, Key, Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
@@ -22,7 +22,7 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// What is left to do after a site has applied its hub's decisions.
 #[derive(Debug, Default)]
-pub struct Followed {
+pub struct FollowResult {
     /// The keys whose values have to be fetched.
     pub lacking: Vec<Key>,
     /// The keys where the site's own record is newer than the hub's.
@@ -171,9 +171,9 @@ impl SiteSide<'_> {
         self,
         share: &Arc<Share>,
         differences: Vec<Difference>,
-    ) -> Result<Followed, WriteError> {
+    ) -> Result<FollowResult, WriteError> {
         let mut rest = differences.into_iter();
-        let mut followed = Followed::default();
+        let mut followed = FollowResult::default();
         while rest.len() > 0 {
             let share = share.clone();
             let step = self.store.run(Some("merge"), move |batch| {
@@ -225,7 +225,7 @@ impl WriteBatch<'_> {
         &mut self,
         share: &Share,
         Difference { key, goes, held }: Difference,
-        followed: &mut Followed,
+        followed: &mut FollowResult,
     ) -> Result<(), StorageError> {
         let current = self.current(&key)?;
         let ours = current.as_ref().map(|current| &current.header);

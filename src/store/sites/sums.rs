@@ -1,16 +1,16 @@
 //! The sums that a site and its hub compare.
 //!
-//! A site must not learn the key of the members' digest, so these *public* sums use a key that is no
-//! secret. There is no second tree for them. They are computed on demand along the node's own
-//! digest, and cached under its sums. Equal sums mean equal records, so the cache is never stale,
-//! and a write costs nothing until a site asks.
+//! A site must not learn the key of the members' Merkle tree, so these *public* sums use a key that
+//! is no secret. There is no second tree for them. They are computed on demand along the node's own
+//! Merkle tree, and cached under its sums. Equal sums mean equal records, so the cache is never
+//! stale, and a write costs nothing until a site asks.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quick_cache::sync::Cache;
 
-use crate::read::digest::visit_headers;
+use crate::read::merkle::visit_headers;
 use crate::{SharedRanges, StorageError};
 use kvs_core::model::site::KeyRange;
 use kvs_core::proto::merkle::{ElementKey, Sum};
@@ -85,8 +85,8 @@ impl SharedRanges<'_> {
         Ok((own, public))
     }
 
-    /// Divides a range into blocks of this node's digest. A member must not show these to a site,
-    /// which could then choose keys that unbalance the tree. May block.
+    /// Divides a range into blocks of this node's Merkle tree. A member must not show these to a
+    /// site, which could then choose keys that unbalance the tree. May block.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.

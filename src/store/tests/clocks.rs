@@ -1,6 +1,6 @@
 //! Tests how writes are timestamped when clocks are fast, slow or implausible.
 
-use super::lives::{SECOND, YEAR, lasting, seconds, value};
+use super::expiry::{SECOND, YEAR, lasting, seconds, value};
 use super::*;
 use crate::verify::tests::verified;
 use kvs_core::model::Prefix;

@@ -106,7 +106,7 @@ async fn a_record_that_is_missing_or_stale_is_noticed() {
     }
 }
 
-/// Stores 3,000 records in one table, and the digest in another.
+/// Stores 3,000 records in one table, and the Merkle tree in another.
 async fn filled(dir: &Path) -> Settings {
     let settings = Settings { unsaved_records_max: 0, ..settings() };
     let opened = Opened::with(rocks(dir), &Fixed::new(START, 1), &settings);
@@ -202,7 +202,7 @@ async fn a_repair_keeps_what_it_can_prove() {
     type Case = (&'static str, fn(&Path), Kept);
     let cases: [Case; 6] = [
         ("nothing else", |_| {}, Kept::Everything),
-        ("the digest", |dir| flip(dir, Family::Digest, 10), Kept::Everything),
+        ("the digest", |dir| flip(dir, Family::Merkle, 10), Kept::Everything),
         ("no witness", |dir| remove(dir, ".witness"), Kept::CausalContext),
         ("no values", |dir| remove(dir, ".blob"), Kept::Records),
         ("old records", |dir| lose_tables(dir, &[Family::Records]), Kept::Records),
@@ -257,7 +257,7 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
     let opened = Opened::with(rocks(&dir), &Fixed::new(START, 2), &settings);
     let store = &opened.store;
     let stop = tokio_util::sync::CancellationToken::new();
-    tokio::spawn(store.maintenance().keep_watched(stop.clone()));
+    tokio::spawn(store.maintenance().run_watch_dispatcher(stop.clone()));
     let mut watcher = store.feed().watch(Prefix::all(), None);
     store.write(put("before", b"v")).await.unwrap();
     watcher.next().await.unwrap();

@@ -1,6 +1,6 @@
 //! Tests that dead records are dropped by age and by size, including on a standalone node.
 
-use super::lives::{SECOND, YEAR, entries, lasting, seconds};
+use super::expiry::{SECOND, YEAR, entries, lasting, seconds};
 use super::*;
 use crate::verify::tests::verified;
 

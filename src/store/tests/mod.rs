@@ -3,9 +3,9 @@
 mod clocks;
 mod damage;
 mod dead;
+mod expiry;
 mod feed;
-mod lives;
-mod machine;
+mod model_based;
 mod ranges;
 mod rules;
 mod superseded;

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::damage::Recording;
-use super::lives::{lasting, seconds};
+use super::expiry::{lasting, seconds};
 use super::*;
 use crate::{ChildEntry, ChildPlace};
 use kvs_core::model::Prefix;
@@ -150,7 +150,7 @@ async fn reads_skip_long_runs_of_dead_records_and_miss_no_live_one() {
     let visited = engine.visited.load(Ordering::Relaxed);
     assert!(visited < KEYS / 2, "two reads visited {visited} entries");
 
-    // The values are live again, although no sweep has told the digest yet.
+    // The values are live again, although no sweep has told the Merkle tree yet.
     clock.set(START);
     assert_eq!(shown(store, &prefix).await.len() as u64, KEYS);
     opened.close();

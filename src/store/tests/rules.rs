@@ -223,7 +223,7 @@ impl World {
                 self.sessions.retain(|session| !session.ends.contains(&n));
                 let node = &mut self.nodes[n];
                 node.store = start(&node.engine, &node.clock, &self.settings);
-                // Let the old writer save its digest while it is still accurate.
+                // Let the old writer save its Merkle tree while it is still accurate.
                 tokio::task::yield_now().await;
                 true
             }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::engine::Family;
-use crate::tests::lives::entries;
+use crate::tests::expiry::entries;
 
 const SECOND: u64 = 1_000_000;
 

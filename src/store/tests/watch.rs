@@ -13,7 +13,7 @@ fn open(engine: &Arc<dyn Engine>, feed_bytes_max: u64) -> (Opened, DropGuard) {
     let settings = Settings { feed_bytes_max, ..settings() };
     let opened = Opened::with(engine.clone(), &Fixed::new(START, seed), &settings);
     let stop = CancellationToken::new();
-    tokio::spawn(opened.store.maintenance().keep_watched(stop.clone()));
+    tokio::spawn(opened.store.maintenance().run_watch_dispatcher(stop.clone()));
     (opened, stop.drop_guard())
 }
 

@@ -8,12 +8,12 @@ use uuid::{Builder, Uuid};
 
 use super::request::{Answer, StrongBatch, StrongRequest, Task, Verdict};
 use super::state::{DedupEntry, RegisterState, RememberedVerdict, size};
-use crate::ask::charge;
 use crate::clocks::VoterTime;
 use crate::families::identity::Identity;
 use crate::families::records::NewValue;
 use crate::families::stored::{Body, LocalFlags, Stored};
 use crate::replay::{self, RequestId, RetryCheck};
+use crate::types::charge;
 use crate::write::decide::{self, Evaluation, InspectionLimit, Stamp};
 use crate::{
     CURRENT_BYTES_MAX, Change, Entry, Operation, OperationResult, Shared, StorageError, Txn,

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use super::Votes;
 use crate::engine::Engine;
-use crate::read::digest::visit_headers;
+use crate::read::merkle::visit_headers;
 use crate::{StorageError, WriteError, lock};
 use kvs_core::model::{Content, Header, Key, Prefix, TextPrefix, Timestamp};
 use kvs_core::proto::quorum::{Register, VoterConfig};

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::decide::{self, Evaluation, InspectionLimit, Stamp};
-use crate::ask::charge;
 use crate::families::WriteBatch;
 use crate::families::records::{Draft, NewValue};
 use crate::families::stored::{Body, LocalFlags, Stored};
 use crate::replay::{RequestId, RetryCheck};
+use crate::types::charge;
 use crate::{
     Change, Entry, Operation, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
 };

@@ -29,9 +29,9 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
-use super::ask::PATCH_WORK_BYTES;
 use super::families::stored::{Body, Stored};
 use super::replay::RequestId;
+use super::types::PATCH_WORK_BYTES;
 use super::{Change, Operation, PatchChange, StorageError, Store, Txn, TxnDone, Write, WriteError};
 use decide::{Comparison, Evaluation, InspectionLimit};
 use job::{Action, ClientRequest, Job, ResultSender, writer_failed};

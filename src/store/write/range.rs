@@ -10,7 +10,7 @@ use crate::families::WriteBatch;
 use crate::families::records::NewValue;
 use crate::families::stored::Stored;
 use crate::feed::Scope;
-use crate::read::digest::tag_of;
+use crate::read::merkle::tag_of;
 use crate::{Change, StorageError, Store, WriteError};
 use kvs_core::model::{Content, Key, Prefix, Tags, Version};
 use kvs_core::proto::merkle::Sum;

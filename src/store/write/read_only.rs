@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::decide::{self, Evaluation, InspectionLimit};
 use super::job::Action;
 use super::waiting::Waiter;
-use crate::ask::charge;
 use crate::families::WriteBatch;
 use crate::families::stored::{Body, Stored};
+use crate::types::charge;
 use crate::{Entry, Operation, OperationResult, Store, Txn, TxnDone, WriteError};
 use kvs_core::model::{Condition, Key};
 

@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use super::writer::Writer;
 use crate::engine::Family;
 use crate::families::context::CausalState;
-use crate::families::digest::SavedDigest;
 use crate::families::feed::Window;
 use crate::families::identity::Identity;
+use crate::families::merkle::SavedTree;
 use crate::families::{CachedMeta, CommitError, meta};
-use crate::read::digest::Tree;
+use crate::read::merkle::Tree;
 use crate::repair::{Kept, heal};
 use crate::{StorageError, WriteError, lock};
 
@@ -161,13 +161,13 @@ impl Writer {
         }
         let key = &shared.merkle_key;
         let tree = Tree::build(engine, key)?;
-        *lock(&shared.saved_digest) = SavedDigest::load(engine, key)?.0;
+        *lock(&shared.saved_tree) = SavedTree::load(engine, key)?.0;
         // If the feed was dropped, skipping a position tells its readers that they missed something.
         let begin_min = shared.feed.window().log.next + 1;
         let window =
             Window::open(engine, &shared.clock, shared.settings.boot.as_deref(), begin_min)?;
         let mut cached_meta = CachedMeta::load(engine)?;
-        let sum = tree.digest.root().all;
+        let sum = tree.merkle.root().all;
         cached_meta.marker = cached_meta.marker.vouch(shared.settings.merkle_key, sum)?;
         shared.publish_cached_meta(&cached_meta);
         shared.votes.reload(engine)?;
@@ -176,7 +176,7 @@ impl Writer {
         // Without a broadcast, readers would not notice these changes until the next write.
         let recovered = shared.read_feed(published, BROADCAST_MAX)?;
         *shared.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
-        // The digest must never be older than the context, so it goes first.
+        // The Merkle tree must never be older than the context, so it goes first.
         *shared.causal_state() = causal_state;
         self.count_records();
         shared.feed.broadcast(recovered.unwrap_or_default());
@@ -189,7 +189,7 @@ impl Writer {
         match heal(shared.engine.as_ref(), &shared.clock, shared.settings.cluster.is_some()) {
             Ok(Kept::Everything) => None,
             Ok(Kept::CausalContext | Kept::Records) => {
-                shared.outlived.cancel();
+                shared.id_changed.cancel();
                 Some(UNTIL_STOPPED)
             }
             Err(error) if error.is_damage() => {
@@ -204,7 +204,7 @@ impl Writer {
                 if matches!(shared.engine.get(Family::Meta, b""), Err(StorageError::Reopening)) =>
             {
                 tracing::error!(%error, "cannot switch to the repaired database");
-                shared.outlived.cancel();
+                shared.id_changed.cancel();
                 Some(UNTIL_STOPPED)
             }
             Err(error) => {
@@ -265,7 +265,7 @@ mod tests {
         }
 
         fn has_digest(&self) -> bool {
-            self.get(Family::Digest, b"").unwrap().is_some()
+            self.get(Family::Merkle, b"").unwrap().is_some()
         }
 
         fn times_opened(&self) -> u32 {

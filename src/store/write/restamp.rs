@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use crate::families::WriteBatch;
 use crate::families::records::NewValue;
 use crate::families::stored::{LocalFlags, Stored};
-use crate::read::digest::visit_headers;
+use crate::read::merkle::visit_headers;
 use crate::{StorageError, checked_key};
 use kvs_core::model::{Header, Key};
 use kvs_core::proto::context::CausalContext;

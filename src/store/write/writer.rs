@@ -2,7 +2,7 @@
 //! sync, and then publishes it.
 //!
 //! All clients and peers share one queue, so writes to the same key are serialized instead of
-//! conflicting and retrying. The digest, the feed and the responses all wait for the commit:
+//! conflicting and retrying. The Merkle tree, the feed and the responses all wait for the commit:
 //! nothing is visible before it is durable.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use super::waiting::Parked;
 use crate::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
 use crate::engine::Engine;
 use crate::families::{CommitError, Pending, WriteBatch};
-use crate::read::digest::{Summand, Tree};
+use crate::read::merkle::{Summand, Tree};
 use crate::{Obstacle, Shared, StorageError, WriteError, lock};
 use kvs_core::proto::merkle::Delta;
 
@@ -30,7 +30,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_JOBS_MAX: usize = 1024;
 /// Under overload, a batch also stops taking jobs after this long, to keep latency down.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(10);
-/// How long a shutdown may spend on saving the digest.
+/// How long a shutdown may spend on saving the Merkle tree.
 const SAVE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A point at which [`Writer::run`] can pause a batch.
@@ -40,7 +40,7 @@ pub enum Moment {
     BeforeCommit,
     /// The commit has finished or failed, but nothing has been published.
     AfterCommit,
-    /// The digest is updated and the responses are sent.
+    /// The Merkle tree is updated and the responses are sent.
     Published,
 }
 
@@ -93,7 +93,7 @@ impl Writer {
                 self.recover_blocking(error);
             }
         }
-        self.save_digest();
+        self.save_tree();
         if let Err(error) = self.shared.engine.flush()
             && !matches!(error, StorageError::Reopening)
         {
@@ -114,17 +114,17 @@ impl Writer {
             }
             pause(Moment::Published).await;
         }
-        self.save_digest();
+        self.save_tree();
     }
 
     fn begin(&self) {
         self.shared.disk().busy_since = Some(self.shared.clock.instant());
     }
 
-    /// Saves the rest of the digest, as far as time allows, to speed up the next start.
-    fn save_digest(&mut self) {
+    /// Saves the rest of the Merkle tree, as far as time allows, to speed up the next start.
+    fn save_tree(&mut self) {
         let until = self.shared.clock.instant() + SAVE_TIME_MAX;
-        while self.shared.should_save_digest(0) && self.shared.clock.instant() < until {
+        while self.shared.should_save_tree(0) && self.shared.clock.instant() < until {
             let committed = self.commit(Job::Run(Box::new(|batch| {
                 batch.ok()?.save_spans();
                 None
@@ -229,14 +229,15 @@ impl Writer {
         shared.metrics.let_go.inc_by(batch.let_go);
         let entries = batch.records.iter_mut().map(|(key, slot)| (key.clone(), slot.raw.take()));
         shared.recent.end_change(entries.take_while(|_| !batch.skips_cache));
-        // Readers of the digest block from here on, so it is safe to respond before updating it.
+        // Readers of the Merkle tree block from here on, so it is safe to respond before updating
+        // it.
         let mut tree = shared.tree.write().unwrap_or_else(PoisonError::into_inner);
         // This must happen under the lock: a session must never see sums that are older than its
         // copy of the context.
         shared.causal_state().publish(&batch);
         shared.commits_published.store(shared.commits_begun.load(SeqCst), SeqCst);
         shared.feed.window().publish(&batch);
-        lock(&shared.saved_digest).publish(&mut batch.spans);
+        lock(&shared.saved_tree).publish(&mut batch.spans);
         shared.feed.broadcast(batch.feed);
         self.respond(None);
         let updated = update_digest(&mut tree, shared.engine.as_ref(), &batch.deltas);

@@ -24,7 +24,7 @@ use kvs_runtime::telemetry::Metrics;
 use kvs_store::engine::{Engine, Family};
 use kvs_store::layout::{self, Body, Stored};
 use kvs_store::memory::Memory;
-use kvs_store::{Applied, Exchange, Opening, Settings, Store};
+use kvs_store::{Applied, ContextSnapshot, Exchange, Settings, Store};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::ops::ControlFlow;
@@ -105,12 +105,12 @@ impl Side {
         self.store.sessions().apply(records).await.expect("memory does not fail");
     }
 
-    async fn open(&self) -> Opening {
+    async fn open(&self) -> ContextSnapshot {
         let opening = self.store.sessions().open(still()).await;
         opening.expect("memory does not fail").expect("the clocks agree")
     }
 
-    async fn exchange(&self, own: &Opening, theirs: &Opening) -> Merging {
+    async fn exchange(&self, own: &ContextSnapshot, theirs: &ContextSnapshot) -> Merging {
         let (peer, context) = (NodeId::from_u128(9), theirs.context.clone());
         let exchange = self.store.sessions().exchange(peer, own, context, theirs.high_water).await;
         Merging { exchange: exchange.expect("memory does not fail"), lacking: Vec::new() }

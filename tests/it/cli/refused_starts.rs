@@ -231,13 +231,13 @@ async fn a_path_that_is_no_directory_or_a_damaged_directory() {
     let middle = bad.len() / 2;
     bad[middle..].iter_mut().for_each(|byte| *byte ^= 0xff);
     fs::write(&manifest, bad).expect("damaged");
-    // With its witness, the node could prove that nothing is lost, and would repair itself.
+    // With its watermark, the node could prove that nothing is lost, and would repair itself.
     let mut files = fs::read_dir(&db).expect("a directory").map(|it| it.expect("a file").path());
-    let witness = files.find(|it| it.extension().is_some_and(|kind| kind == "witness"));
-    let (witness, hidden) = (witness.expect("a witness"), db.with_file_name("hidden"));
-    fs::rename(&witness, &hidden).expect("removed");
+    let watermark = files.find(|it| it.extension().is_some_and(|kind| kind == "witness"));
+    let (watermark, hidden) = (watermark.expect("a witness"), db.with_file_name("hidden"));
+    fs::rename(&watermark, &hidden).expect("removed");
     node.place.start_in_vain().failed(2, &["node.data_dir", "damaged", "kvs repair"]);
-    fs::write(&manifest, good).and_then(|()| fs::rename(hidden, witness)).expect("mended");
+    fs::write(&manifest, good).and_then(|()| fs::rename(hidden, watermark)).expect("mended");
     still_holds_its_value(node).await;
 }
 

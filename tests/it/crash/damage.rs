@@ -173,7 +173,7 @@ async fn a_refused_start_leaves_the_files_that_a_repair_needs() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_voter_without_its_log_and_its_witness_is_damaged() {
+async fn a_voter_without_its_log_and_its_watermark_is_damaged() {
     let mut cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].sees_all_vote().await;

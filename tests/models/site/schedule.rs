@@ -68,7 +68,7 @@ pub fn play(setting: Setting, dropped: Option<Rule>, seed: u64) -> Verdict {
                 let other = world.ledger.writes[pick(id + 1)].record.dot;
                 world.take(member, THIEF, key, Record { dot: [own, other][pick(2)], ..record });
                 let runs = [(own, own), (other, other), (other.min(own), other.max(own))];
-                world.believe(member, THIEF, runs[pick(3)]);
+                world.accept_claim(member, THIEF, runs[pick(3)]);
             }
             31 => {
                 let any = [Away, DiskLoss, Restore, SetBack, Cloned][pick(5)];

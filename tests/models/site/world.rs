@@ -253,7 +253,7 @@ impl World {
     pub fn deliver(&mut self, Message { from, to, body, .. }: Message) {
         match body {
             Body::Acknowledged(run) => self.nodes[to].context.remove(run),
-            Body::Claim(run) => self.believe(to, from, run),
+            Body::Claim(run) => self.accept_claim(to, from, run),
             Body::Push { key, record, .. } if from >= MEMBERS => self.take(to, from, key, record),
             Body::Push { key, record, replaced } if to < MEMBERS => {
                 let mut dots = replaced.into_iter().chain([record.dot]);
@@ -363,7 +363,7 @@ impl World {
     }
 
     /// A hub receives one run of a claim.
-    pub fn believe(&mut self, hub: usize, site: usize, run: Run) {
+    pub fn accept_claim(&mut self, hub: usize, site: usize, run: Run) {
         if self.admits(hub, site, run) {
             self.see(hub, run);
             self.send(hub, site, Body::Acknowledged(run));

@@ -222,8 +222,8 @@ impl Fleet {
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(runner.run(ended.clone()));
-        tasks.spawn(store.maintenance().keep_swept(ended.clone()));
-        tasks.spawn(store.maintenance().keep_digest_saved(ended.clone()));
+        tasks.spawn(store.maintenance().run_gc(ended.clone()));
+        tasks.spawn(store.maintenance().run_tree_saver(ended.clone()));
         let (_ended, writer) = (ended.drop_guard(), AbortOnDropHandle::new(writer));
         let up = SiteUp { _ended, site, store, syncing, between, last_hub: None, writer, tasks };
         self.sites.insert(slot, up);

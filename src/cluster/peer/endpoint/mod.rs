@@ -30,7 +30,7 @@ use crate::peer::site::{AnsweringSocket, SITE_CONNECTIONS_MAX, SiteListener, is_
 use kvs_core::model::member::Connected;
 use kvs_core::model::{CaHash, Member};
 use kvs_core::proto::secret::{PeerKey, Side};
-use kvs_runtime::certificate::renewal::{DoorView, Renewal};
+use kvs_runtime::certificate::renewal::{CertificateView, Renewal};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config;
 use kvs_runtime::net;
@@ -70,7 +70,7 @@ impl Bound {
     /// Returns a handle to inspect and reload the certificates, or `None` if they didn't come from
     /// files.
     #[must_use]
-    pub fn certificates(&self) -> Option<DoorView> {
+    pub fn certificates(&self) -> Option<CertificateView> {
         self.certificates.as_ref().map(Renewal::view)
     }
 

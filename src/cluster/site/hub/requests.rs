@@ -82,7 +82,7 @@ impl Responder<'_> {
                 runs.retain(|run| context.covers(*run));
                 HubResponse::Seen(runs)
             }
-            SiteRequest::Claim(runs) => HubResponse::Seen(self.believe(runs).await?),
+            SiteRequest::Claim(runs) => HubResponse::Seen(self.accept_claim(runs).await?),
             SiteRequest::Finish { now, ending } => {
                 let floor = finish(self.hub, self.connection, now, ending)?;
                 HubResponse::Finished(self.hub.clock().now(), floor)
@@ -194,11 +194,11 @@ impl Responder<'_> {
         Ok(results)
     }
 
-    async fn believe(&mut self, mut claim: Vec<Run>) -> Result<Vec<Run>, LinkError> {
+    async fn accept_claim(&mut self, mut claim: Vec<Run>) -> Result<Vec<Run>, LinkError> {
         claim.truncate(SITE_RUNS_MAX);
         let mut busy = self.connection.busy.lock().await;
         *busy += REQUEST_COST * u32::try_from(claim.len()).unwrap_or_default();
-        self.hub.store().hub().believe(&self.connection.share, claim).await?;
+        self.hub.store().hub().accept_claim(&self.connection.share, claim).await?;
         Ok(self.connection.seen(self.hub))
     }
 

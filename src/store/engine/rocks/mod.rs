@@ -6,10 +6,10 @@
 mod compact;
 mod dir;
 mod open;
-mod remains;
 mod replace;
+mod salvage;
 mod tail;
-mod witness;
+mod watermark;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -30,12 +30,12 @@ use crate::engine::{
 use crate::identity::OpenError;
 use crate::lock;
 use crate::pinned::{Pinned, unpin};
-use kvs_runtime::telemetry::EngineFigures;
+use kvs_runtime::telemetry::EngineStats;
 pub use open::RocksSettings;
-use remains::Remains;
 use replace::DatabasePlace;
+use salvage::Salvaged;
 use tail::Tail;
-use witness::Witness;
+use watermark::Watermark;
 
 /// The database's subdirectory in a data directory or backup. The number is the disk format
 /// version, which keeps kvs from opening a format it doesn't support.
@@ -76,7 +76,7 @@ struct OpenedDirectory {
     pinned: Pinned,
     /// RocksDB does not lock a read-only database, so we lock the directory ourselves.
     _lock: File,
-    witness: Witness,
+    watermark: Watermark,
 }
 
 impl OpenedDirectory {
@@ -84,12 +84,12 @@ impl OpenedDirectory {
     fn lock(dir: &Path) -> Result<Self, StorageError> {
         let pinned = std::fs::create_dir_all(dir).and_then(|()| Pinned::open(dir));
         let pinned = pinned.map_err(dir::failed(dir))?;
-        Ok(Self { _lock: dir::lock(&pinned)?, witness: Witness::read(&pinned)?, pinned })
+        Ok(Self { _lock: dir::lock(&pinned)?, watermark: Watermark::read(&pinned)?, pinned })
     }
 
-    /// Tells the witness that `commit` is durable.
+    /// Tells the watermark that `commit` is durable.
     fn confirm(&mut self, commit: u64) {
-        self.witness.advance(&self.pinned, commit);
+        self.watermark.advance(&self.pinned, commit);
     }
 }
 
@@ -221,19 +221,19 @@ impl Rocks {
     /// Fails if the database is missing, in use or unreadable.
     pub fn open_backup(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
         let rocks = Self::existing(dir, settings)?;
-        lock(&rocks.directory).witness = Witness::OF_BACKUP;
+        lock(&rocks.directory).watermark = Watermark::OF_BACKUP;
         rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
         Ok(rocks)
     }
 
     /// Like [`Self::open_with`], for a verified copy of a backup's files.
     pub(crate) fn open_restored(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
-        Witness::read(dir)?.begin(dir)?;
+        Watermark::read(dir)?.begin(dir)?;
         Self::open_with(dir, settings)
     }
 
     /// Like [`Self::open_unchanged`], but for a repair. Damage only shows when it is read. If the
-    /// database cannot be opened at all, every read fails, and only [`Engine::remains`] is of use.
+    /// database cannot be opened at all, every read fails, and only [`Engine::salvaged`] is of use.
     ///
     /// # Errors
     /// Fails if the database is missing, in use or inaccessible.
@@ -256,7 +256,7 @@ impl Rocks {
         scratch: &Path,
         settings: RocksSettings,
     ) -> Result<Box<dyn Engine>, StorageError> {
-        Ok(Box::new(Remains::gather(&Self::existing(dir, settings)?, scratch.to_owned())?))
+        Ok(Box::new(Salvaged::gather(&Self::existing(dir, settings)?, scratch.to_owned())?))
     }
 
     fn existing(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
@@ -536,11 +536,11 @@ impl Engine for Rocks {
         lock(&self.damage).clone()
     }
 
-    fn witness(&self) -> Option<u64> {
+    fn watermark(&self) -> Option<u64> {
         match self.database().as_deref() {
             // It was checked when it was opened, and has made all later commits itself.
             Ok(open @ Database::Writable(_)) => open.last_commit().ok(),
-            _ => lock(&self.directory).witness.commit(),
+            _ => lock(&self.directory).watermark.commit(),
         }
     }
 
@@ -548,8 +548,8 @@ impl Engine for Rocks {
         self.swap_in(fill)
     }
 
-    fn remains(&self) -> Result<Option<Box<dyn Engine>>, StorageError> {
-        Ok(Some(Box::new(Remains::gather(self, self.place.beside(".scratch"))?)))
+    fn salvaged(&self) -> Result<Option<Box<dyn Engine>>, StorageError> {
+        Ok(Some(Box::new(Salvaged::gather(self, self.place.beside(".scratch"))?)))
     }
 
     fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {
@@ -590,8 +590,8 @@ impl Engine for Rocks {
         self.compact_all(is_cancelled)
     }
 
-    fn figures(&self) -> Option<EngineFigures> {
-        self.database().ok().map(|database| self.figures_of(&database))
+    fn stats(&self) -> Option<EngineStats> {
+        self.database().ok().map(|database| self.stats_of(&database))
     }
 }
 

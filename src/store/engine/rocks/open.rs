@@ -16,7 +16,7 @@ use super::{Database, OpenedDirectory, Rocks, dir};
 use crate::engine::{Family, StorageError};
 use crate::lock;
 use crate::pinned::unpin;
-use kvs_runtime::telemetry::EngineFigures;
+use kvs_runtime::telemetry::EngineStats;
 
 /// A put fills three memtables: those of the records, the history and the feed.
 const BUSY_FAMILIES: usize = 3;
@@ -124,7 +124,7 @@ impl Rocks {
     pub(super) fn open_writable(&self, create: bool) -> Result<Database, StorageError> {
         let dir = self.dir();
         if create && !dir::has_database(&dir) {
-            lock(&self.directory).witness.begin(&dir)?;
+            lock(&self.directory).watermark.begin(&dir)?;
         }
         let database = self.tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
@@ -185,7 +185,7 @@ impl Rocks {
     /// Fails if `database` lacks commits that it once had.
     fn complete(&self, database: Database) -> Result<Database, StorageError> {
         let commit = database.last_commit()?;
-        lock(&self.directory).witness.check(commit)?;
+        lock(&self.directory).watermark.check(commit)?;
         Ok(database)
     }
 
@@ -215,12 +215,12 @@ impl Rocks {
         options
     }
 
-    pub(super) fn figures_of(&self, database: &Database) -> EngineFigures {
+    pub(super) fn stats_of(&self, database: &Database) -> EngineStats {
         let sum = |name: &PropName| {
             Family::ALL.iter().map(|family: &Family| database.property(*family, name)).sum()
         };
         let counted = |ticker| self.statistics.get_ticker_count(ticker);
-        EngineFigures {
+        EngineStats {
             cache_hits: counted(Ticker::BlockCacheHit),
             cache_misses: counted(Ticker::BlockCacheMiss),
             cache_bytes: self.cache.get_usage() as u64,

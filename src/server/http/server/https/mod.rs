@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::activity::ConnectionActivity;
 use super::socket::{STOP_GRACE, Transport, Wire};
 use kvs_runtime::certificate::files::{CertifiedFiles, provider, unusable};
-use kvs_runtime::certificate::renewal::{DoorFiles, Loaded, Renewal};
+use kvs_runtime::certificate::renewal::{ListenerFiles, Loaded, Renewal};
 use kvs_runtime::certificate::{CertificateError, FileFindings};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
@@ -51,7 +51,7 @@ impl Https {
         let tls = &config.http.tls;
         let name = config.node.name.clone();
         let Some((cert, key)) = tls.cert.clone().zip(tls.key.clone()) else { return Ok(None) };
-        let files = DoorFiles {
+        let files = ListenerFiles {
             door: "http",
             cert: cert.clone(),
             others: vec![key.clone()],

@@ -1,4 +1,4 @@
-//! Saved parts of the digest, so that a start does not have to read every record.
+//! Saved parts of the Merkle tree, so that a start does not have to read every record.
 //!
 //! | key | value |
 //! |---|---|
@@ -18,7 +18,7 @@ use super::check::{Check, REPAIR};
 use super::codec::{self, DECODE_BYTES_MAX};
 use super::{WriteBatch, scan_while};
 use crate::engine::{Engine, Family};
-use crate::read::digest::{KeyBounds, RangeSums, Tree, read_leaves};
+use crate::read::merkle::{KeyBounds, RangeSums, Tree, read_leaves};
 use crate::{Maintenance, Shared, StorageError, WriteError, lock};
 use kvs_core::proto::merkle::{BlockSum, ElementKey, ShortId, Sum};
 
@@ -70,18 +70,18 @@ fn around<'a>(spans: &'a Spans, key: &'a [u8]) -> impl Iterator<Item = (&'a Boun
 
 /// An in-memory index of this family, as of the last commit.
 #[derive(Default)]
-pub struct SavedDigest {
+pub struct SavedTree {
     spans: Spans,
     /// The number of records in all spans.
     records: u64,
-    /// Entries that are damaged or were saved under another digest key. That key could come back,
+    /// Entries that are damaged or were saved under another Merkle key. That key could come back,
     /// so they must not survive a change.
     unusable: Vec<Boundary>,
     /// Where the next step continues, so that busy ranges cannot starve the others.
     cursor: Boundary,
 }
 
-/// A batch's changes to [`SavedDigest`].
+/// A batch's changes to [`SavedTree`].
 #[derive(Default)]
 pub struct SpanChanges {
     added: Spans,
@@ -89,7 +89,7 @@ pub struct SpanChanges {
     drops_unusable: bool,
 }
 
-impl SavedDigest {
+impl SavedTree {
     /// Returns the index and all saved leaves.
     pub fn load(
         engine: &dyn Engine,
@@ -98,7 +98,7 @@ impl SavedDigest {
         let mut saved = Self::default();
         let mut spans = Vec::new();
         let mut all = Vec::new();
-        scan_while(engine, Family::Digest, &[], None, |start, value| {
+        scan_while(engine, Family::Merkle, &[], None, |start, value| {
             if let Some((span, leaves)) = decode(key, start, value) {
                 saved.records += span.records;
                 spans.push((start.into(), span));
@@ -166,7 +166,7 @@ impl SavedDigest {
         assert_eq!((&stored.spans, stored.records), (&self.spans, self.records));
         assert!(leaves.is_sorted_by(|a, b| a.0 < b.0), "saved spans overlap");
         for (start, sums) in &leaves {
-            let actual = tree.digest.leaves(start).next();
+            let actual = tree.merkle.leaves(start).next();
             assert_eq!(actual, Some((&**start, sums)), "a saved leaf is stale");
         }
         Ok(())
@@ -203,14 +203,14 @@ impl WriteBatch<'_> {
     pub fn save_spans(&mut self) {
         self.drop_unusable_spans();
         let tree = self.shared.tree();
-        let mut saved = lock(&self.shared.saved_digest);
+        let mut saved = lock(&self.shared.saved_tree);
         let key = tree.element_key();
         let added = &mut self.pending.spans.added;
         // A second step could wrap around and overlap the first.
         if !added.is_empty() {
             return;
         }
-        let mut leaves = tree.digest.leaves(&saved.cursor).peekable();
+        let mut leaves = tree.merkle.leaves(&saved.cursor).peekable();
         for _ in 0..VISITED_MAX {
             if added.len() >= SAVED_MAX {
                 break;
@@ -230,7 +230,7 @@ impl WriteBatch<'_> {
             }
             let mut value = codec::encode(&stored);
             value.extend(checksum(&key, start, &value));
-            self.overlay.put(Family::Digest, start, &value);
+            self.overlay.put(Family::Merkle, start, &value);
             let end = leaves.peek().map(|(end, _)| Box::from(*end));
             let records = stored.iter().map(|(all, ..)| all.count).sum();
             added.insert(start.into(), Span { end, records });
@@ -239,12 +239,12 @@ impl WriteBatch<'_> {
     }
 
     /// Deletes the spans around the changed records, including any that this batch saved.
-    pub(super) fn finish_digest(&mut self) {
+    pub(super) fn finish_spans(&mut self) {
         if self.pending.records.is_empty() {
             return;
         }
         self.drop_unusable_spans();
-        let saved = lock(&self.shared.saved_digest);
+        let saved = lock(&self.shared.saved_tree);
         let changes = &mut self.pending.spans;
         for key in self.pending.records.keys() {
             for spans in [&saved.spans, &changes.added] {
@@ -255,14 +255,14 @@ impl WriteBatch<'_> {
         changes.removed.dedup();
         for start in &changes.removed {
             changes.added.remove(start);
-            self.overlay.delete(Family::Digest, start);
+            self.overlay.delete(Family::Merkle, start);
         }
     }
 
     fn drop_unusable_spans(&mut self) {
         if !std::mem::replace(&mut self.pending.spans.drops_unusable, true) {
-            for start in &lock(&self.shared.saved_digest).unusable {
-                self.overlay.delete(Family::Digest, start);
+            for start in &lock(&self.shared.saved_tree).unusable {
+                self.overlay.delete(Family::Merkle, start);
             }
         }
     }
@@ -270,9 +270,9 @@ impl WriteBatch<'_> {
 
 impl Shared {
     /// Whether a start would read more than `limit` records, and storage can accept spans.
-    pub fn should_save_digest(&self, limit: u64) -> bool {
-        let records = self.tree().digest.root().all.count;
-        let unsaved = records.saturating_sub(lock(&self.saved_digest).records);
+    pub fn should_save_tree(&self, limit: u64) -> bool {
+        let records = self.tree().merkle.root().all.count;
+        let unsaved = records.saturating_sub(lock(&self.saved_tree).records);
         records > self.settings.unsaved_records_max
             && unsaved > limit
             && self.disk().obstacle().is_none()
@@ -280,18 +280,17 @@ impl Shared {
 }
 
 impl Maintenance {
-    /// Saves part of the digest whenever a start would be slow, until `stop` is cancelled.
-    pub async fn keep_digest_saved(self, stop: CancellationToken) {
+    /// Saves part of the Merkle tree whenever a start would be slow, until `stop` is cancelled.
+    pub async fn run_tree_saver(self, stop: CancellationToken) {
         while stop.run_until_cancelled(self.store.shared.clock.tick(SAVE_EVERY)).await.is_some() {
-            if self.store.shared.should_save_digest(self.store.shared.settings.unsaved_records_max)
-            {
+            if self.store.shared.should_save_tree(self.store.shared.settings.unsaved_records_max) {
                 // The writer reports storage failures.
-                stop.run_until_cancelled(self.save_digest()).await;
+                stop.run_until_cancelled(self.save_tree()).await;
             }
         }
     }
 
-    async fn save_digest(&self) -> Result<(), WriteError> {
+    async fn save_tree(&self) -> Result<(), WriteError> {
         let job = self.store.run(None, |batch| {
             batch.save_spans();
             Ok(())
@@ -303,11 +302,11 @@ impl Maintenance {
 /// Checks every span that a start would use against the records.
 pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     let Some(key) = check.merkle_key.clone() else { return Ok(()) };
-    check.each(Family::Digest, &[], None, |check, start, value| {
+    check.each(Family::Merkle, &[], None, |check, start, value| {
         let Some((span, leaves)) = decode(&key, start, value) else { return Ok(()) };
         // The records pass reports records that cannot be read.
         if let Ok(false) = span.matches(check.engine, &key, start, &leaves) {
-            check.found(Family::Digest, start, "the saved sums do not match the records", REPAIR);
+            check.found(Family::Merkle, start, "the saved sums do not match the records", REPAIR);
         }
         Ok(())
     })
@@ -330,7 +329,7 @@ mod tests {
 
     const KEYS: u64 = 300;
 
-    /// Fills a store and stops it, which saves the whole digest.
+    /// Fills a store and stops it, which saves the whole Merkle tree.
     async fn fill(engine: Arc<dyn Engine>, clock: &Arc<Fixed>) {
         let opened =
             Opened::with(engine, clock, &Settings { unsaved_records_max: 0, ..settings() });
@@ -344,7 +343,7 @@ mod tests {
         let clock = Clock::from_source(clock.clone());
         let (store, _) = Store::open(engine, clock, Metrics::new(), &settings()).unwrap();
         store.check_invariants(true);
-        lock(&store.shared.saved_digest).records
+        lock(&store.shared.saved_tree).records
     }
 
     #[tokio::test]
@@ -356,7 +355,7 @@ mod tests {
         let opened = Opened::new(engine.clone(), &clock);
         opened.store.write(put("150", b"y")).await.unwrap();
         assert!((KEYS / 2..KEYS).contains(&restart(engine.clone(), &clock)));
-        opened.store.maintenance().save_digest().await.unwrap();
+        opened.store.maintenance().save_tree().await.unwrap();
         assert_eq!(restart(engine.clone(), &clock), KEYS);
         assert_eq!(verified(engine.as_ref()).1, []);
         opened.close();
@@ -374,7 +373,7 @@ mod tests {
         for round in 1..100 {
             let key = keys[rng.random_range(0..keys.len())].clone();
             let [removes, saves, is_live]: [bool; 3] = rng.random();
-            lock(&store.shared.saved_digest).cursor = [rng.random_range(b'0'..b'3')].into();
+            lock(&store.shared.saved_tree).cursor = [rng.random_range(b'0'..b'3')].into();
             if removes {
                 let remove = store.run(None, move |batch| {
                     if let Some(stored) = batch.current(&key)? {
@@ -387,7 +386,7 @@ mod tests {
                 });
                 remove.await.unwrap();
             } else {
-                store.maintenance().save_digest().await.unwrap();
+                store.maintenance().save_tree().await.unwrap();
                 let record = foreign(START + round, 1, is_live.then_some(b"y"));
                 store.sessions().apply(vec![(key, record)]).await.unwrap();
             }
@@ -423,7 +422,7 @@ mod tests {
     async fn damaged_spans_are_ignored_and_verify_finds_stale_ones() {
         let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
         fill(engine.clone(), &clock).await;
-        let first = engine.get(Family::Digest, b"").unwrap().unwrap();
+        let first = engine.get(Family::Merkle, b"").unwrap().unwrap();
         for at in 0..first.len() {
             let mut damaged = first.to_vec();
             damaged[at] ^= 1;

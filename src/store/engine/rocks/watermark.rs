@@ -1,9 +1,10 @@
-//! A small file that records the number of the database's last durable commit.
+//! The commit watermark: a small `.witness` file that records the number of the database's last
+//! durable commit.
 //!
 //! RocksDB cannot tell a truncated or missing log from the end of a crash, and it accepts an older
-//! manifest. It would then start without the latest commits and report nothing. The witness is only
-//! advanced to commits that are durable, so a database that is behind it has lost some. It is
-//! created before the database, so one without a witness may have lost some too.
+//! manifest. It would then start without the latest commits and report nothing. The watermark is
+//! only advanced to commits that are durable, so a database that is behind it has lost some. It is
+//! created before the database, so one without a watermark may have lost some too.
 //!
 //! Each process uses a new file name, so that copying an old directory over this one does not
 //! overwrite it.
@@ -18,14 +19,14 @@ use super::{StorageError, dir};
 const SUFFIX: &str = ".witness";
 
 /// The latest commit that the database is known to have reached.
-pub(super) struct Witness {
+pub(super) struct Watermark {
     /// `None` if the file is missing or damaged.
     commit: Option<u64>,
     /// Created on first use, so that a read-only database modifies nothing.
     file: Option<File>,
 }
 
-impl Witness {
+impl Watermark {
     /// A backup has no file, so that it cannot pass for the node that it was taken from.
     pub const OF_BACKUP: Self = Self { commit: Some(0), file: None };
 
@@ -47,7 +48,7 @@ impl Witness {
         Ok(Self { commit, file: None })
     }
 
-    /// Creates the witness of a new database, unless there is one.
+    /// Creates the watermark of a new database, unless there is one.
     pub fn begin(&mut self, dir: &Path) -> Result<(), StorageError> {
         if self.commit.is_none() {
             create(dir, 0).map_err(dir::failed(dir))?;
@@ -69,7 +70,7 @@ impl Witness {
         }))
     }
 
-    /// Records that everything up to `commit` is durable. A witness that lags is still right, so
+    /// Records that everything up to `commit` is durable. A watermark that lags is still right, so
     /// this syncs only a new file, and ignores errors.
     pub fn advance(&mut self, dir: &Path, commit: u64) {
         if Some(commit) <= self.commit {

@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 
 /// A snapshot of the node's state.
 #[derive(Clone, Debug, Default)]
-pub struct NodeFigures {
+pub struct NodeStats {
     /// The version of this build.
     pub version: &'static str,
     /// The number of local writes that no other member has seen, if known.
@@ -20,7 +20,7 @@ pub struct NodeFigures {
     /// Whether no member is down and all alive ones have the same data, if known.
     pub has_converged: Option<bool>,
     /// The other members.
-    pub peers: Vec<PeerFigures>,
+    pub peers: Vec<PeerStats>,
     /// Disk space used by the data files.
     pub used_bytes: Option<u64>,
     /// How far the high-water mark is ahead of the clock, or zero if that is within the tolerated
@@ -33,16 +33,16 @@ pub struct NodeFigures {
     /// Whether the scheduled backup has failed or hangs.
     pub is_backup_overdue: bool,
     /// Storage engine statistics, if available.
-    pub engine: Option<EngineFigures>,
+    pub engine: Option<EngineStats>,
     /// On a member, the totals over the cluster's sites.
-    pub sites: Option<SiteFigures>,
+    pub sites: Option<SiteStats>,
     /// On a site, whether it is connected.
     pub has_hub: Option<bool>,
 }
 
 /// Totals over all sites. There can be thousands, so none has a series of its own.
 #[derive(Clone, Copy, Debug)]
-pub struct SiteFigures {
+pub struct SiteStats {
     /// The number of sites.
     pub all: u64,
     /// Those that are connected to this member.
@@ -57,7 +57,7 @@ pub struct SiteFigures {
 
 /// A snapshot of one peer's state.
 #[derive(Clone, Debug, Default)]
-pub struct PeerFigures {
+pub struct PeerStats {
     /// The value of the `member` label.
     pub id: String,
     /// The value of the `name` label.
@@ -74,7 +74,7 @@ pub struct PeerFigures {
 
 /// Storage engine statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EngineFigures {
+pub struct EngineStats {
     /// Block reads served from the cache.
     pub cache_hits: u64,
     /// Block reads that missed the cache.
@@ -102,7 +102,7 @@ fn number(value: u64) -> f64 {
     value as f64
 }
 
-impl NodeFigures {
+impl NodeStats {
     pub(super) fn registry(&self) -> Registry {
         let mut registry = Registry::default();
         process(&mut registry);
@@ -143,7 +143,7 @@ impl NodeFigures {
             let help = "1 while the scheduled backup fails or hangs";
             gauge(registry, "backup_overdue", help, f64::from(self.is_backup_overdue));
         }
-        if let Some(SiteFigures { all, connected, failing, near_quota, lost_writes }) = self.sites {
+        if let Some(SiteStats { all, connected, failing, near_quota, lost_writes }) = self.sites {
             gauge(registry, "sites", "Sites in the cluster", number(all));
             gauge(registry, "sites_connected", "Sites connected to this member", number(connected));
             let help = "Sites in the cluster that have an error; being away is not one";
@@ -157,7 +157,7 @@ impl NodeFigures {
             let help = "1 while this site is connected to a hub";
             gauge(registry, "hub_connected", help, f64::from(has_hub));
         }
-        let mut per_peer = |name: &str, help: &str, value: fn(&PeerFigures) -> Option<f64>| {
+        let mut per_peer = |name: &str, help: &str, value: fn(&PeerStats) -> Option<f64>| {
             let family: Family<[(&str, String); 2], Gauge<f64, AtomicU64>> = Family::default();
             for peer in &self.peers {
                 if let Some(value) = value(peer) {
@@ -180,7 +180,7 @@ impl NodeFigures {
     }
 }
 
-impl EngineFigures {
+impl EngineStats {
     fn register(&self, registry: &mut Registry) {
         let reads = "Block cache lookups, by whether the block was found";
         let cache: Family<[(&'static str, &'static str); 1], Counter> = Family::default();

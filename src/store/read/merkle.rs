@@ -1,4 +1,4 @@
-//! The store's in-memory digest.
+//! The store's in-memory Merkle tree.
 //!
 //! The writer updates it after every commit. At startup, it is put together from the leaves saved
 //! in the `digest` family and a scan of the remaining records.
@@ -23,7 +23,7 @@ pub(super) const AFTER_INTERNAL: &[u8] = b".kvs0";
 const CLIENT_RANGES: [KeyBounds<'static>; 3] =
     [(b"", Some(b".kvs")), (b".kvs\0", Some(b".kvs/")), (AFTER_INTERNAL, None)];
 
-/// The digest sums for a key range.
+/// The Merkle sums for a key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RangeSums {
     /// Covers all records. Peers compare this sum.
@@ -74,9 +74,9 @@ impl Total for RangeSums {
     }
 }
 
-/// The digest and the record counts.
+/// The Merkle tree and the record counts.
 pub struct Tree {
-    pub digest: MerkleTree<RangeSums>,
+    pub merkle: MerkleTree<RangeSums>,
     /// Excludes the internal keys.
     pub counts: Counts,
     pub(super) key: ElementKey,
@@ -108,7 +108,7 @@ pub fn try_scan(
 }
 
 impl Tree {
-    /// Builds the digest with a parallel scan of all records. No writes may be in progress.
+    /// Builds the Merkle tree with a parallel scan of all records. No writes may be in progress.
     pub fn build(engine: &dyn Engine, key: &ElementKey) -> Result<Self, StorageError> {
         Self::complete(engine, key, Vec::new(), &[(&[], None)])
     }
@@ -144,14 +144,14 @@ impl Tree {
             leaves.extend(part.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
         }
         leaves.sort_by(|a, b| a.0.cmp(&b.0));
-        let mut digest = MerkleTree::empty(key.clone());
+        let mut merkle = MerkleTree::empty(key.clone());
         for (start, sums) in leaves {
-            digest.append_block(&start, &sums);
+            merkle.append_block(&start, &sums);
         }
-        let mut tree = Self { digest, counts: Counts::default(), key: key.clone() };
+        let mut tree = Self { merkle, counts: Counts::default(), key: key.clone() };
         // Counts that are a little too high are no reason to refuse a start.
         let RangeSums { all, live } =
-            tree.client_sums(engine).unwrap_or_else(|_| tree.digest.root());
+            tree.client_sums(engine).unwrap_or_else(|_| tree.merkle.root());
         tree.counts = Counts { keys: live.count, tombstones: all.count - live.count };
         Ok(tree)
     }
@@ -162,14 +162,14 @@ impl Tree {
         for (from, to) in CLIENT_RANGES {
             sums.add_all(
                 &self
-                    .digest
+                    .merkle
                     .sum(from, to, &mut |from, to| leaf_sums(engine, &self.key, from, to))?,
             );
         }
         Ok(sums)
     }
 
-    /// The secret key used to hash the digest's elements.
+    /// The secret key used to hash the Merkle tree's elements.
     pub fn element_key(&self) -> ElementKey {
         self.key.clone()
     }
@@ -181,7 +181,7 @@ impl Tree {
         engine: &dyn Engine,
         deltas: &[Delta<Summand>],
     ) -> Result<(), StorageError> {
-        self.digest.apply(deltas, &mut |from, to| leaf_sums(engine, &self.key, from, to))
+        self.merkle.apply(deltas, &mut |from, to| leaf_sums(engine, &self.key, from, to))
     }
 }
 

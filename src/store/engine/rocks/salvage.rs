@@ -32,8 +32,8 @@ const BLOB_HEADER_BYTES: u64 = 32;
 const BLOB_KEY_BYTES_MAX: u64 = 2048;
 const BLOB_BYTES_MAX: usize = 32 << 20;
 
-/// A read-only view of the remains.
-pub(super) struct Remains {
+/// A read-only view of what could be salvaged.
+pub(super) struct Salvaged {
     database: Database,
     /// By the [`fingerprint`] of the key. The two families that have blobs never use the same key.
     blobs: BTreeMap<[u8; 12], Blob>,
@@ -45,7 +45,7 @@ pub(super) struct Remains {
 
 /// The place of a compressed value.
 struct Blob {
-    /// An index into [`Remains::blob_files`].
+    /// An index into [`Salvaged::blob_files`].
     file: usize,
     offset: u64,
     bytes: usize,
@@ -61,7 +61,7 @@ impl Drop for Scratch {
     }
 }
 
-impl Remains {
+impl Salvaged {
     /// Works in the directory `scratch`, which may be on another disk.
     pub fn gather(rocks: &Rocks, scratch: PathBuf) -> Result<Self, StorageError> {
         let pinned = rocks.dir();
@@ -128,8 +128,8 @@ impl Remains {
     }
 }
 
-/// Splits a log after each record that spans blocks. Once RocksDB has skipped a damaged one of those,
-/// it gives up at the next one in the same file.
+/// Splits a log after each record that spans blocks. Once RocksDB has skipped a damaged one of
+/// those, it gives up at the next one in the same file.
 fn pieces(log: &[u8]) -> Vec<&[u8]> {
     let mut pieces = Vec::new();
     let mut start = 0;
@@ -179,7 +179,7 @@ fn index_blobs(path: &Path, file: usize, blobs: &mut BTreeMap<[u8; 12], Blob>) -
     }
 }
 
-impl Engine for Remains {
+impl Engine for Salvaged {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         match self.database.get(family, key, &ReadOptions::default()) {
             Ok(None) | Err(_) if family == Family::Values => Ok(self.blob(key)),
