@@ -307,7 +307,7 @@ impl Store {
                 *self.shared.feed.window()
             );
             let saved = lock(&self.shared.saved_tree).check_invariants(engine, &tree);
-            saved.expect("the saved digest can be read");
+            saved.expect("the saved tree can be read");
             let cached = self.shared.cached_meta();
             let stored = CachedMeta::load(engine).expect("the meta entries can be read");
             let marker =

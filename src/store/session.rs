@@ -307,7 +307,7 @@ impl Exchange {
 
     /// Whether this session has removed live values.
     #[must_use]
-    pub fn has_let_go(&self) -> bool {
+    pub fn has_discarded(&self) -> bool {
         self.let_go > 0
     }
 
@@ -346,7 +346,7 @@ impl Exchange {
     /// peer's records merged.
     ///
     /// # Errors
-    /// See [`ExchangeError`]. The session is then not whole.
+    /// See [`ExchangeError`]. The session is then incomplete.
     pub async fn finish(&mut self) -> Result<(), ExchangeError> {
         let own = self.own.clone();
         let high_water = self.their_high_water;

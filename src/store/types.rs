@@ -405,11 +405,11 @@ pub struct Applied {
     /// Keys whose winning record arrived without a value that this node needs, or would exceed the
     /// cap on a site's runs.
     pub lacking: Vec<Key>,
-    /// Live values that were removed because the peer had let them go.
+    /// Live values that were removed because the peer had seen and discarded them.
     pub let_go: u64,
     /// Keys whose values still have to be removed, because the batch was full.
     pub postponed: Vec<Key>,
-    /// Keys that stay empty because this node had already let the peer's record go.
+    /// Keys that stay empty because this node had already discarded the peer's record.
     pub absent: Vec<Key>,
     /// Changes that were skipped because disk space is low.
     pub refused: u64,

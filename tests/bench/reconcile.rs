@@ -134,7 +134,7 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
             }
             Step::Done(_) => break,
             Step::Send(request) => request,
-            Step::ApplyHeaders(_) => unreachable!("values are small, and nothing was let go"),
+            Step::ApplyHeaders(_) => unreachable!("values are small, and nothing was discarded"),
         };
         let moves =
             matches!(request, Request::WantKeys(_) | Request::Records(_) | Request::End { .. });

@@ -17,7 +17,7 @@
 //! - History (`history`) is ordered newest first, has no gaps, respects the depth limit and gives
 //!   each revision's outcome.
 //! - Superseded writes (`superseded`): a node reports exactly the local writes that lost to a
-//!   concurrent one and the live values it let go, once each and in the same commit.
+//!   concurrent one and the live values it discarded, once each and in the same commit.
 //! - Clocks (`clocks`): a node whose clock agrees with no other accepts nothing. A single wrong
 //!   clock cannot spread its timestamps, and no number of them drops a record early unless they
 //!   stay wrong for `tombstones_kept`. A restamped write is no later than when it was made, and a

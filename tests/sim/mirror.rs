@@ -86,7 +86,7 @@ impl Mirror {
         assert_eq!(change.at.epoch, before.epoch, "a watcher is told of a new epoch");
         assert_eq!(change.at.position, before.position + 1, "a watcher misses no change");
         (copy.position, copy.changes) = (Some(change.at), copy.changes + 1);
-        let is_dead = matches!(entry.cause, Cause::Expiry | Cause::LetGo)
+        let is_dead = matches!(entry.cause, Cause::Expiry | Cause::ObservedRemove)
             || entry.header.content == Content::Tombstone;
         match entry.cause {
             Cause::Superseded { .. } => {}

@@ -180,7 +180,7 @@ impl Driver {
     fn handle(&mut self, received: &Received) {
         let Received { bytes: sealed, from, at } = received;
         self.count("received", sealed.len());
-        if *sealed == probe::QUESTION {
+        if *sealed == probe::REQUEST {
             // If this fails, the site asks again.
             let _ = self.io.socket.send(*from, *at, &probe::WRONG_PORT);
             let why = "a site is dialing the gossip port; give it the port of peer.listen";

@@ -311,7 +311,7 @@ impl<Out, In> Drop for Transfer<'_, Out, In> {
         // Merged records are not pushed, so the others would fetch them over the slow link too.
         if is_slow
             && self.shared.settings.push
-            && (self.summary_changed || self.exchange.has_let_go())
+            && (self.summary_changed || self.exchange.has_discarded())
         {
             let id = self.connection.peer().id;
             let connections = self.shared.connections();

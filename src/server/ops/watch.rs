@@ -304,7 +304,7 @@ impl Watch {
                 Event::Superseded(Box::new(self.lost_write(*report, key, header).await))
             }
             (Cause::Expiry, _) => Event::Expire(key, header),
-            (Cause::LetGo, _) | (_, Content::Tombstone) => Event::Delete(key, header),
+            (Cause::ObservedRemove, _) | (_, Content::Tombstone) => Event::Delete(key, header),
             _ if !self.options.with_values => Event::BarePut(key, header),
             _ => {
                 let mut body = entry.body.clone();

@@ -37,7 +37,7 @@ pub enum Cause {
     /// It is visible again, because the clock was set back or a site's scope has grown.
     Revival,
     /// It was removed while live, because a peer no longer has it or it has left a site's scope.
-    LetGo,
+    ObservedRemove,
     /// It lost a merge to the next change in the feed. The header belongs to the lost write.
     Superseded {
         /// The number of the report.
@@ -116,7 +116,7 @@ fn encode(entries: &[FeedEntry]) -> Vec<u8> {
             Cause::Peer => block.push(1),
             Cause::Expiry => block.push(2),
             Cause::Revival => block.push(3),
-            Cause::LetGo => block.push(4),
+            Cause::ObservedRemove => block.push(4),
             Cause::Superseded { report } => {
                 block.push(5);
                 put_number(&mut block, report);
@@ -147,7 +147,7 @@ fn decode_entries(first: u64, block: &[u8]) -> Option<Vec<FeedEntry>> {
             [1] => Cause::Peer,
             [2] => Cause::Expiry,
             [3] => Cause::Revival,
-            [4] => Cause::LetGo,
+            [4] => Cause::ObservedRemove,
             [5] => Cause::Superseded { report: from.number()? },
             _ => return None,
         };
@@ -351,9 +351,9 @@ fn verify_last_change(check: &mut Check<'_>, entry: &FeedEntry) -> Result<(), St
     let problem = match raw.map(|raw| Stored::decode_for(key.as_bytes(), &raw)) {
         // Dead records are dropped without a feed entry.
         None if header.content == Content::Tombstone => return Ok(()),
-        None if matches!(cause, Cause::Expiry | Cause::LetGo) => return Ok(()),
+        None if matches!(cause, Cause::Expiry | Cause::ObservedRemove) => return Ok(()),
         None => "refers to a missing record",
-        Some(Ok(stored)) if stored.header != *header || *cause == Cause::LetGo => {
+        Some(Ok(stored)) if stored.header != *header || *cause == Cause::ObservedRemove => {
             "does not match the record"
         }
         Some(Ok(stored)) if stored.flags.expired != (*cause == Cause::Expiry) => {
@@ -375,8 +375,8 @@ mod tests {
     #[test]
     fn blocks_round_trip_and_damaged_ones_cause_no_panic() {
         use crate::tests::{START, foreign, key};
-        use Cause::{Client, Expiry, LetGo, Peer, Revival, Superseded};
-        let causes = [Client, Peer, Expiry, Revival, LetGo, Superseded { report: 300 }];
+        use Cause::{Client, Expiry, ObservedRemove, Peer, Revival, Superseded};
+        let causes = [Client, Peer, Expiry, Revival, ObservedRemove, Superseded { report: 300 }];
         // The third and fourth keys share half a character.
         let keys = ["a/b", "a", "ä", "ö", "ö", "z"];
         let mut entries = Vec::new();

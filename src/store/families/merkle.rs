@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_crash_after_any_commit_leaves_the_digest_that_a_scan_gives() {
+    async fn a_crash_after_any_commit_leaves_the_tree_that_a_scan_gives() {
         let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
         fill(engine.clone(), &clock).await;
         let (opened, mut rng) = (Opened::new(engine.clone(), &clock), StdRng::seed_from_u64(1));

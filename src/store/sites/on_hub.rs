@@ -102,7 +102,7 @@ impl HubSide<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn accept_claim(self, share: &Share, mut claim: Vec<Run>) -> Result<(), WriteError> {
-        // Otherwise a thief could make the members let go of any write.
+        // Otherwise a thief could make the members discard any write.
         claim.retain(|Run(first, last)| share.owns(first.actor) && share.owns(last.actor));
         let news = CausalContext::from_iter(claim).without(&self.store.sessions().context());
         if news.is_empty() {
@@ -142,8 +142,8 @@ impl HubSide<'_> {
         value_bytes_max: usize,
     ) -> Result<(Vec<Difference>, Option<Bytes>), StorageError> {
         let reopenings = self.store.shared.reopenings.load(Ordering::SeqCst);
-        // The context is read first. A write that arrived between the two reads would otherwise look
-        // as if it had been let go.
+        // The context is read first. A write that arrived between the two reads would otherwise
+        // look as if it had been discarded.
         let context = self.store.sessions().context();
         let goes = |theirs: &HeldRecord, held: Option<&Header>| {
             // A restamped write keeps its dot, and the versions then decide.
@@ -255,10 +255,10 @@ impl WriteBatch<'_> {
         let current = self.current(&key)?;
         let ours = current.as_ref().map(|current| &current.header);
         let dot = header.dot;
-        let is_let_go = self.has_seen(dot) && ours.is_none_or(|ours| ours.dot != dot);
-        if is_let_go || !header.beats(ours) {
+        let is_discarded = self.has_seen(dot) && ours.is_none_or(|ours| ours.dot != dot);
+        if is_discarded || !header.beats(ours) {
             // The site's write is gone for good, so the winner must never be restamped to before it.
-            if !is_let_go && header.version.timestamp > self.totals().high_water {
+            if !is_discarded && header.version.timestamp > self.totals().high_water {
                 self.totals().raise(header.version.timestamp);
                 self.pending.stores_totals = true;
             }

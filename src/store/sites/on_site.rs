@@ -1,7 +1,7 @@
 //! How a site follows its hub.
 //!
-//! The site lets nothing go by itself, since a tombstone is its only way to tell of a delete. A record
-//! goes when a newer one arrives, when the hub names it, or when it leaves the scope.
+//! The site discards nothing by itself, since a tombstone is its only way to tell of a delete. A
+//! record goes when a newer one arrives, when the hub names it, or when it leaves the scope.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -204,7 +204,9 @@ impl WriteBatch<'_> {
     ) -> Result<(), StorageError> {
         let Shared { engine, identity, .. } = self.shared;
         let [old, new] = [old, new].map(|scope| Share::new(identity.node, scope.clone()).ranges);
-        for (ranges, except, cause) in [(&old, &new, Cause::LetGo), (&new, &old, Cause::Revival)] {
+        for (ranges, except, cause) in
+            [(&old, &new, Cause::ObservedRemove), (&new, &old, Cause::Revival)]
+        {
             for range in ranges.iter().flat_map(|range| except.gaps(range)) {
                 visit_headers(engine.as_ref(), &range.start, Some(&range.end), |key, it| {
                     let is_waiting = self.is_local(&it.header) && !seen.contains(it.header.dot);
@@ -283,7 +285,7 @@ impl WriteBatch<'_> {
                 self.report(&key, current, None, causal);
             }
             if is_live {
-                self.announce(&key, &current.header, Cause::LetGo);
+                self.announce(&key, &current.header, Cause::ObservedRemove);
             }
             self.remove(&key, current);
             // If the site claimed it, a hub that is behind would take the key for deleted.

@@ -84,7 +84,7 @@ enum Message {
 struct Session {
     ends: [usize; 2],
     sides: [Option<Exchange>; 2],
-    /// The keys whose values were outlined and have to be fetched.
+    /// The keys whose values were left out and have to be fetched.
     lacking: [Vec<Key>; 2],
     initiator: Initiator,
     under_way: Option<Message>,

@@ -320,7 +320,7 @@ impl WriteBatch<'_> {
                 && old.header.version.timestamp <= head.latest
             {
                 if old.is_live(self.now) {
-                    self.announce(&key, &old.header, Cause::LetGo);
+                    self.announce(&key, &old.header, Cause::ObservedRemove);
                 }
                 self.remove(&key, &old);
             }

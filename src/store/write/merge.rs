@@ -1,8 +1,8 @@
 //! Merges a peer's records with the local ones.
 //!
-//! If a node has seen a write and no longer has it, it let that write go on purpose. Each key
-//! therefore takes two steps. First, the local record is discarded if the peer has let it go. Then
-//! the peer's record is merged by version, unless this node has let it go.
+//! If a node has seen a write and no longer has it, it discarded that write on purpose. Each key
+//! therefore takes two steps. First, the local record is removed if the peer has seen and discarded
+//! it. Then the peer's record is merged by version, unless this node has seen and discarded it.
 //!
 //! A local write that loses to a write made without knowledge of it is reported as superseded.
 //! A strong write never is, because the voters have put it in order.
@@ -53,7 +53,7 @@ enum MergeOutcome {
     /// The key has no record now, and had no live value before.
     Empty,
     /// A live value was removed without a replacement.
-    LetGo,
+    Removed,
     /// A live value has to be removed, but the batch is full.
     Postponed,
     /// Disk space is low, and the change would not free any.
@@ -101,7 +101,7 @@ impl WriteBatch<'_> {
             }
             let ends_empty = matches!(
                 outcome,
-                MergeOutcome::Empty | MergeOutcome::LetGo | MergeOutcome::Postponed
+                MergeOutcome::Empty | MergeOutcome::Removed | MergeOutcome::Postponed
             );
             if ends_empty && write.is_some() {
                 applied.absent.push(key.clone());
@@ -110,7 +110,7 @@ impl WriteBatch<'_> {
                 MergeOutcome::Taken => applied.replaced += 1,
                 MergeOutcome::Refused => applied.refused += 1,
                 MergeOutcome::Kept => applied.kept += 1,
-                MergeOutcome::LetGo => applied.let_go += 1,
+                MergeOutcome::Removed => applied.let_go += 1,
                 MergeOutcome::Lacking => applied.lacking.push(key),
                 MergeOutcome::Postponed => applied.postponed.push(key),
                 MergeOutcome::Empty => {}
@@ -161,9 +161,9 @@ impl WriteBatch<'_> {
         }
         if key.is_strong() {
             // Its tombstone may have left the register at once, and the register has the truth.
-            self.announce(key, &current.header, Cause::LetGo);
+            self.announce(key, &current.header, Cause::ObservedRemove);
             self.remove(key, &current);
-            return Ok(MergeOutcome::LetGo);
+            return Ok(MergeOutcome::Removed);
         }
         if is_low {
             // The report would need a copy of the value.
@@ -174,10 +174,10 @@ impl WriteBatch<'_> {
         }
         let causal = if self.is_local(&current.header) { Causal::Unknown } else { Causal::LetGo };
         self.report(key, &current, None, causal);
-        self.announce(key, &current.header, Cause::LetGo);
+        self.announce(key, &current.header, Cause::ObservedRemove);
         self.remove(key, &current);
         self.pending.let_go += 1;
-        Ok(MergeOutcome::LetGo)
+        Ok(MergeOutcome::Removed)
     }
 
     /// Replaces `current` with the peer's record.

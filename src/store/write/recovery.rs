@@ -264,7 +264,7 @@ mod tests {
             found
         }
 
-        fn has_digest(&self) -> bool {
+        fn has_tree(&self) -> bool {
             self.get(Family::Merkle, b"").unwrap().is_some()
         }
 
@@ -370,7 +370,7 @@ mod tests {
             store.check_invariants(true);
             drop((store, feed));
             writer.await.unwrap();
-            assert!(engine.has_digest(), "the digest is saved after recovery");
+            assert!(engine.has_tree(), "the tree is saved after recovery");
         }
     }
 
@@ -439,14 +439,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_store_that_cannot_be_opened_lets_the_node_stop_and_leaves_no_digest() {
+    async fn a_store_that_cannot_be_opened_lets_the_node_stop_and_leaves_no_saved_tree() {
         let (engine, store, writer) = open();
         put(&store, "before").await.unwrap();
         engine.set(&[Fault::Commit { applied: true }, Fault::Reopen { full: false }]);
         put(&store, "unknown").await.unwrap_err();
         drop(store);
         writer.await.unwrap();
-        assert!(!engine.has_digest(), "the digest may be incomplete");
+        assert!(!engine.has_tree(), "the tree may be incomplete");
     }
 
     #[tokio::test]

@@ -240,7 +240,7 @@ impl Writer {
         lock(&shared.saved_tree).publish(&mut batch.spans);
         shared.feed.broadcast(batch.feed);
         self.respond(None);
-        let updated = update_digest(&mut tree, shared.engine.as_ref(), &batch.deltas);
+        let updated = update_tree(&mut tree, shared.engine.as_ref(), &batch.deltas);
         drop(tree);
         self.parked.is_stale |= updated.is_err();
         self.count_records();
@@ -269,7 +269,7 @@ impl Writer {
     }
 }
 
-fn update_digest(
+fn update_tree(
     tree: &mut Tree,
     engine: &dyn Engine,
     deltas: &[Delta<Summand>],

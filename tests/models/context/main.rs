@@ -25,10 +25,10 @@ const SEARCH_MAX: u64 = 100_000;
 enum Rule {
     /// The dot of a record that is replaced or removed enters the context.
     Remember,
-    /// A node does not take a record that it has let go.
+    /// A node does not take a record that it has seen and discarded.
     Ignore,
-    /// It removes a record that its peer has let go.
-    LetGo,
+    /// It removes a record that its peer has seen and discarded.
+    ObservedRemove,
     /// A push names the dot that its write replaced.
     Replaced,
     /// A session uses the contexts as they were before it read any record.
@@ -107,7 +107,7 @@ fn every_rule_is_needed() {
     for (rule, setting) in [
         (Rule::Remember, Setting::Plain),
         (Rule::Ignore, Setting::Plain),
-        (Rule::LetGo, Setting::Plain),
+        (Rule::ObservedRemove, Setting::Plain),
         (Rule::Replaced, Setting::Plain),
         (Rule::CopyFirst, Setting::Plain),
         (Rule::Unite, Setting::Plain),

@@ -193,7 +193,8 @@ impl World {
         if let Some(theirs) = theirs {
             self.raise_high_water(n, theirs.timestamp);
         }
-        let ours = current.filter(|it| !has(their_context, it.dot) || !self.obeys(Rule::LetGo));
+        let ours =
+            current.filter(|it| !has(their_context, it.dot) || !self.obeys(Rule::ObservedRemove));
         let theirs = theirs.filter(|it| !has(context, it.dot) || !self.obeys(Rule::Ignore));
         let winner = ours.into_iter().chain(theirs).max_by_key(|it| it.version());
         if winner == current {

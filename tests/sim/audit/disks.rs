@@ -97,7 +97,7 @@ impl Audit {
             }
             if let Some(old) = &old {
                 if falls {
-                    self.check_let_go(commit, key, old);
+                    self.check_observed_remove(commit, key, old);
                 }
                 self.note_loss(commit, key, old, new);
             }
@@ -179,7 +179,7 @@ impl Audit {
 
     /// Checks a record that was removed without a replacement. It must have been dead long enough,
     /// or some node must have dropped it or a tombstone that beats it.
-    fn check_let_go(&mut self, commit: &Commit, key: &Key, old: &Header) {
+    fn check_observed_remove(&mut self, commit: &Commit, key: &Key, old: &Header) {
         if !self.is_dropped(key, old.version) {
             if self.is_droppable(commit, old) {
                 self.dropped.insert(key.clone(), old.version);

@@ -20,7 +20,7 @@ use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::{Instant, sleep_until};
 
 use kvs_core::model::HubAddress;
-use kvs_core::proto::probe::{HUB, QUESTION, WRONG_PORT};
+use kvs_core::proto::probe::{HUB, REQUEST, WRONG_PORT};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::net;
 
@@ -130,7 +130,7 @@ impl Prober {
                 }
             }
             // tokio would refuse to send on a socket that it has not polled yet.
-            match socket.as_ref().map(|socket| SockRef::from(socket).send(&QUESTION)) {
+            match socket.as_ref().map(|socket| SockRef::from(socket).send(&REQUEST)) {
                 Some(Err(e)) if e.kind() == ErrorKind::ConnectionRefused => {
                     self.cause = explain(&e);
                 }
@@ -190,7 +190,7 @@ impl AsyncUdpSocket for AnsweringSocket {
     ) -> Poll<io::Result<usize>> {
         let count = ready!(self.0.poll_recv(cx, buffers, metas))?;
         for (buffer, meta) in buffers.iter().zip(metas).take(count) {
-            if meta.len >= QUESTION.len() && buffer.starts_with(&QUESTION) {
+            if meta.len >= REQUEST.len() && buffer.starts_with(&REQUEST) {
                 meta.len = 0;
                 // If this fails, the site asks again.
                 let _ = self.0.try_send(&Transmit {

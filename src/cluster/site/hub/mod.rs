@@ -286,13 +286,15 @@ impl Hub {
             match entry.cause {
                 // A record of its own that comes through another hub may be from a copy of the site.
                 Cause::Client if connection.share.owns(entry.header.dot.actor) => {}
-                Cause::Client | Cause::Peer | Cause::LetGo if !self.0.node.settings.push => {
+                Cause::Client | Cause::Peer | Cause::ObservedRemove
+                    if !self.0.node.settings.push =>
+                {
                     connection.push_queue.note_gap();
                 }
                 Cause::Client | Cause::Peer => {
                     connection.push_queue.push(entry, self.clock().instant());
                 }
-                Cause::LetGo => connection.push_queue.request_session(),
+                Cause::ObservedRemove => connection.push_queue.request_session(),
                 _ => {}
             }
         }

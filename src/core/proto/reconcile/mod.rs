@@ -14,7 +14,7 @@
 //!
 //! Instead of sending a record that the responder has already seen, the initiator asks what the
 //! responder has for that key. It also reports keys that end up absent locally. This is how each
-//! side learns what the other has let go.
+//! side learns what the other has seen and discarded.
 //!
 //! An interrupted session is never resumed, but the records it merged are kept. Every record goes
 //! through the normal merge, so concurrent writes can only cause redundant transfers.

@@ -800,7 +800,7 @@ impl Model {
             } else if !is_full {
                 self.lose(key, Causal::LetGo, None);
             }
-            self.feed.push((key.clone(), header.clone(), Cause::LetGo));
+            self.feed.push((key.clone(), header.clone(), Cause::ObservedRemove));
         }
         self.records.remove(key);
         self.history.remove(key);

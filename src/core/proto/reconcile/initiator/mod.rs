@@ -386,8 +386,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Queues a notice that these keys are absent locally, because this node has already let go of
-    /// the records that the responder sent.
+    /// Queues a notice that these keys are absent locally, because this node has already seen and
+    /// discarded the records that the responder sent.
     pub fn tell_absent(&mut self, keys: &[Key]) {
         for keys in keys.chunks(self.limits.ids_max) {
             self.tasks.push(SessionTask::Send { keys: keys.to_vec(), theirs: BTreeSet::new() });

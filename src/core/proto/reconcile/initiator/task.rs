@@ -249,7 +249,7 @@ impl Initiator {
                 continue;
             }
             if self.seen.contains(header.dot) && !self.twins.contains(&header.dot) {
-                // The responder has probably let this write go. But the key may have changed
+                // The responder has probably discarded this write. But the key may have changed
                 // locally since the comparison, so ask about it explicitly.
                 seen.push((key, header.dot));
                 continue;

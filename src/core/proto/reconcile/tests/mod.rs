@@ -210,7 +210,7 @@ struct Traffic {
     tally: SessionTally,
 }
 
-/// Assumes that the responder has let nothing go. `store::tests::rules` covers the other case.
+/// Assumes that the responder has discarded nothing. `store::tests::rules` covers the other case.
 fn initiator_with(limits: SessionLimits) -> Initiator {
     Initiator::new(limits, Arc::default())
 }
