@@ -35,7 +35,7 @@ impl Stored {
     }
 }
 
-/// One moment on this node, from which its writes are judged.
+/// Finds and corrects the *skewed* writes of this node: those that a wrong clock has timestamped.
 pub struct SkewCheck<'a> {
     pub(super) rules: ClockRules,
     pub(super) now: Timestamp,

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::merkle::{self};
+use super::merkle;
 use crate::families::stored::{Body, Stored};
 use crate::{StorageError, SyncSessions, checked_key};
 use kvs_core::model::{Header, Key, Record, Timestamp};

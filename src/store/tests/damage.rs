@@ -202,8 +202,8 @@ async fn a_repair_keeps_what_it_can_prove() {
     type Case = (&'static str, fn(&Path), Kept);
     let cases: [Case; 6] = [
         ("nothing else", |_| {}, Kept::Everything),
-        ("the Merkle tree", |dir| flip(dir, Family::Merkle, 10), Kept::Everything),
-        ("no witness", |dir| remove(dir, ".witness"), Kept::CausalContext),
+        ("the saved tree", |dir| flip(dir, Family::Merkle, 10), Kept::Everything),
+        ("no watermark", |dir| remove(dir, ".witness"), Kept::CausalContext),
         ("no values", |dir| remove(dir, ".blob"), Kept::Records),
         ("old records", |dir| lose_tables(dir, &[Family::Records]), Kept::Records),
         (

@@ -266,7 +266,7 @@ impl Votes<'_> {
 
 impl WriteBatch<'_> {
     fn merge_chosen(&mut self, records: Vec<(Key, Record)>, via: &Via) -> Result<(), WriteError> {
-        // Merging raises the high-water dedup entry, after which the writes of a fast clock would
+        // Merging raises the high-water mark, after which the writes of a fast clock would
         // keep their timestamps.
         while self.is_confirmed && self.has_skewed_writes() {
             if self.restamp_skewed()? {
