@@ -64,7 +64,7 @@ impl WriteAdmission<'_> {
     pub async fn set_mode(self, mode: NodeMode) -> Result<(), WriteError> {
         let job = self.store.run(None, move |batch| {
             batch.pending.cached_meta.mode = mode;
-            batch.put_meta(MODE, &mode);
+            batch.overlay.put_meta(MODE, &mode);
             Ok(())
         });
         job.await

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use super::engine::Engine;
 use super::families::meta;
-use super::write::merge::Via;
+use super::write::merge::{Via, merge};
 use super::{Applied, Shared, StorageError, Store, WriteError, lock};
 use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
@@ -219,7 +219,7 @@ impl SyncSessions<'_> {
         let headers = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
         let via = Via::Push { replaced };
         self.store
-            .run(Some("merge"), move |batch| batch.merge(records, headers, &via))
+            .run(Some("merge"), move |batch| merge(batch, records, headers, &via))
             .await?
             .require_all()
     }
@@ -335,8 +335,10 @@ impl Exchange {
         headers: Vec<HeaderOnly>,
     ) -> Result<Applied, ExchangeError> {
         let via = Via::Session { seen: self.theirs() };
-        let applied =
-            self.store.run(Some("merge"), move |batch| batch.merge(records, headers, &via)).await?;
+        let applied = self
+            .store
+            .run(Some("merge"), move |batch| merge(batch, records, headers, &via))
+            .await?;
         self.let_go += applied.let_go;
         self.check()?;
         Ok(applied.require_all()?)

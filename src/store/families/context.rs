@@ -232,7 +232,7 @@ impl WriteBatch<'_> {
             self.overlay.delete(Family::CausalContext, dot_bytes(first).as_flattened());
         }
         let totals = *self.totals();
-        self.put_meta(meta::TOTALS, &totals);
+        self.overlay.put_meta(meta::TOTALS, &totals);
     }
 
     /// Returns the runs that this batch changes, as they were and as they will be.

@@ -18,8 +18,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::check::Check;
 use super::feed::Cause;
+use super::overlay::Overlay;
 use super::stored::Stored;
-use super::{WriteBatch, scan_while};
+use super::{WriteBatch, history, scan_while};
 use crate::engine::Family;
 use crate::{Causal, Maintenance, Shared, StorageError, WriteError};
 use kvs_core::model::{Content, Key, Timestamp};
@@ -73,7 +74,7 @@ pub struct Due {
     tombstones: Timestamp,
     /// An upper bound for the expiry times of marked values, if known.
     marked_to: Option<Timestamp>,
-    /// Where [`WriteBatch::drop_outlived`] continues in the `expired` index.
+    /// Where [`drop_outlived`] continues in the `expired` index.
     outlived: Timestamp,
 }
 
@@ -121,8 +122,8 @@ impl Maintenance {
             if batch.is_confirmed && !batch.restamp_skewed()? {
                 return Ok(Swept { more: true, ..swept });
             }
-            batch.mark_expired(&mut swept)?;
-            batch.drop_dead(&mut swept)?;
+            mark_expired(batch, &mut swept)?;
+            drop_dead(batch, &mut swept)?;
             Ok(swept)
         });
         job.await
@@ -136,7 +137,7 @@ impl Maintenance {
             while let Some(from) = next {
                 let step = self
                     .store
-                    .run(Some("sweep"), move |batch| Ok(batch.drop_histories(family, &from)?));
+                    .run(Some("sweep"), move |batch| Ok(drop_histories(batch, family, &from)?));
                 let (keys, rest) = step.await?;
                 dropped += keys;
                 next = rest;
@@ -223,15 +224,6 @@ impl Shared {
 }
 
 impl WriteBatch<'_> {
-    pub(super) fn update_indexes(&mut self, key: &Key, old: Option<&Stored>, new: Option<&Stored>) {
-        if let Some((family, at)) = old.and_then(Stored::index) {
-            self.overlay.delete(family, &expiry_key(at, key));
-        }
-        if let Some((family, at)) = new.and_then(Stored::index) {
-            self.overlay.put(family, &expiry_key(at, key), &[]);
-        }
-    }
-
     /// Announces the expiry of a value that is being replaced before the sweep reached it, so that
     /// watchers still see both events.
     pub(super) fn announce_missed_expiry(&mut self, key: &Key, stored: &Stored) {
@@ -251,181 +243,196 @@ impl WriteBatch<'_> {
     fn due(&mut self) -> &mut Due {
         &mut self.pending.cached_meta.due
     }
+}
 
-    /// Sets and clears expiry marks to match the clock.
-    fn mark_expired(&mut self, swept: &mut Swept) -> Result<(), StorageError> {
-        let shared = self.shared;
-        let now = self.now;
-        let from = self.due().expiry;
-        let soon = now.plus(SWEEP_EVERY);
-        let mut expired = shared.read_index(Family::Expiry, from, soon, SWEEP_MAX + 1)?;
-        let count = expired.partition_point(|(at, ..)| *at <= now).min(SWEEP_MAX);
-        let next = expired.split_off(count).first().map(|(at, ..)| *at);
-        let marked_to = self.due().marked_to.take().unwrap_or(Timestamp::MAX);
-        let mut revived = shared.read_index(Family::Expired, now.next(), marked_to, SWEEP_MAX)?;
-        // `next()` saturates at the maximum timestamp.
-        revived.retain(|(at, ..)| *at > now);
-        for entry @ (_, key, family) in expired.iter().chain(&revived) {
-            let Some(mut stored) = self.listed(entry)?.map(Arc::unwrap_or_clone) else { continue };
-            if *family == Family::Expiry {
-                self.announce_expiry(key, &stored);
-                stored.flags.ends_early = false;
-                swept.expired += 1;
-            } else {
-                self.announce(key, &stored.header, Cause::Revival);
-            }
-            stored.flags.expired = *family == Family::Expiry;
-            self.set_record(key, Some(stored));
+/// Sets and clears expiry marks to match the clock.
+fn mark_expired(batch: &mut WriteBatch<'_>, swept: &mut Swept) -> Result<(), StorageError> {
+    let shared = batch.shared;
+    let now = batch.now;
+    let from = batch.due().expiry;
+    let soon = now.plus(SWEEP_EVERY);
+    let mut expired = shared.read_index(Family::Expiry, from, soon, SWEEP_MAX + 1)?;
+    let count = expired.partition_point(|(at, ..)| *at <= now).min(SWEEP_MAX);
+    let next = expired.split_off(count).first().map(|(at, ..)| *at);
+    let marked_to = batch.due().marked_to.take().unwrap_or(Timestamp::MAX);
+    let mut revived = shared.read_index(Family::Expired, now.next(), marked_to, SWEEP_MAX)?;
+    // `next()` saturates at the maximum timestamp.
+    revived.retain(|(at, ..)| *at > now);
+    for entry @ (_, key, family) in expired.iter().chain(&revived) {
+        let Some(mut stored) = listed(batch, entry)?.map(Arc::unwrap_or_clone) else { continue };
+        if *family == Family::Expiry {
+            batch.announce_expiry(key, &stored);
+            stored.flags.ends_early = false;
+            swept.expired += 1;
+        } else {
+            batch.announce(key, &stored.header, Cause::Revival);
         }
-        self.due().expiry = next.unwrap_or(soon);
-        self.due().marked_to = if revived.len() < SWEEP_MAX { Some(now) } else { None };
-        swept.more = revived.len() == SWEEP_MAX || next.is_some_and(|at| at <= now);
-        Ok(())
+        stored.flags.expired = *family == Family::Expiry;
+        batch.set_record(key, Some(stored));
     }
+    batch.due().expiry = next.unwrap_or(soon);
+    batch.due().marked_to = if revived.len() < SWEEP_MAX { Some(now) } else { None };
+    swept.more = revived.len() == SWEEP_MAX || next.is_some_and(|at| at <= now);
+    Ok(())
+}
 
-    fn is_over_limit(&self) -> bool {
-        self.pending.stamps.totals.dead_bytes > self.shared.settings.dead_bytes_max
+fn is_over_limit(batch: &WriteBatch<'_>) -> bool {
+    batch.pending.stamps.totals.dead_bytes > batch.shared.settings.dead_bytes_max
+}
+
+/// Whether dead records have to make room, so that live ones are not refused.
+fn is_in_the_way(batch: &WriteBatch<'_>) -> bool {
+    batch.pending.stamps.totals.dead_bytes > batch.shared.disk().headroom
+}
+
+/// Drops the oldest dead records if they are old enough or use too much space.
+fn drop_dead(batch: &mut WriteBatch<'_>, swept: &mut Swept) -> Result<(), StorageError> {
+    let settings = &batch.shared.settings;
+    if batch.shared.clocks.error(batch.clock).is_some() {
+        return Ok(());
     }
-
-    /// Whether dead records have to make room, so that live ones are not refused.
-    fn is_in_the_way(&self) -> bool {
-        self.pending.stamps.totals.dead_bytes > self.shared.disk().headroom
+    let horizon = batch.totals().horizon;
+    let cutoff = horizon.cutoff(settings.tombstones_kept);
+    // A value that expired more recently may still be live by a peer's clock.
+    let expired_everywhere = batch.shared.clocks.rules.slowest(horizon.time);
+    let mut to = cutoff;
+    let mut work = 0;
+    if is_over_limit(batch) || is_in_the_way(batch) {
+        to = Timestamp::MAX;
+        work = drop_outlived(batch, expired_everywhere.next(), swept)?;
     }
-
-    /// Drops the oldest dead records if they are old enough or use too much space.
-    fn drop_dead(&mut self, swept: &mut Swept) -> Result<(), StorageError> {
-        let settings = &self.shared.settings;
-        if self.shared.clocks.error(self.clock).is_some() {
-            return Ok(());
+    let mut dead = Vec::new();
+    let mut due = *batch.due();
+    for (family, to) in [(Family::Tombstones, to), (Family::Expired, to.min(expired_everywhere))] {
+        let start = due.start(family);
+        let found = batch.shared.read_index(family, *start, to, SWEEP_MAX + 1)?;
+        *start = found.last().map_or(to.next().max(*start), |(at, ..)| *at);
+        dead.extend(found);
+    }
+    dead.sort_unstable();
+    for entry @ (at, key, family) in &dead {
+        // Give the peers a moment to receive a tombstone.
+        let makes_room = is_in_the_way(batch) && batch.now.since(*at) >= settings.clock_drift_max;
+        let should_drop = *at <= cutoff || is_over_limit(batch) || makes_room;
+        if !should_drop || work >= SWEEP_MAX {
+            swept.more |= should_drop;
+            due.add(*family, *at);
+        } else if let Some(stored) = listed(batch, entry)? {
+            work += drop_record(batch, key, &stored, swept)?;
         }
-        let horizon = self.totals().horizon;
-        let cutoff = horizon.cutoff(settings.tombstones_kept);
-        // A value that expired more recently may still be live by a peer's clock.
-        let expired_everywhere = self.shared.clocks.rules.slowest(horizon.time);
-        let mut to = cutoff;
-        let mut work = 0;
-        if self.is_over_limit() || self.is_in_the_way() {
-            to = Timestamp::MAX;
-            work = self.drop_outlived(expired_everywhere.next(), swept)?;
+    }
+    *batch.due() = Due { outlived: batch.due().outlived, ..due };
+    Ok(())
+}
+
+/// Makes room with the values that expired at `from` or later, as far as this process saw their
+/// lifetime pass. The others are left to their origin. Returns the work done.
+fn drop_outlived(
+    batch: &mut WriteBatch<'_>,
+    from: Timestamp,
+    swept: &mut Swept,
+) -> Result<usize, StorageError> {
+    let rules = batch.shared.clocks.rules;
+    let to = if is_in_the_way(batch) { batch.now } else { rules.slowest(batch.now) };
+    let from = from.max(batch.due().outlived);
+    let found = batch.shared.read_index(Family::Expired, from, to, SWEEP_MAX)?;
+    swept.more |= found.len() == SWEEP_MAX;
+    let mut work = 0;
+    for entry @ (at, key, _) in &found {
+        if work >= SWEEP_MAX || !(is_over_limit(batch) || is_in_the_way(batch)) {
+            batch.due().outlived = *at;
+            swept.more |= work >= SWEEP_MAX;
+            break;
         }
-        let mut dead = Vec::new();
-        let mut due = *self.due();
-        for (family, to) in
-            [(Family::Tombstones, to), (Family::Expired, to.min(expired_everywhere))]
+        if let Some(stored) = listed(batch, entry)?
+            && batch.skew_check().has_had_its_lifetime(&stored)
         {
-            let start = due.start(family);
-            let found = self.shared.read_index(family, *start, to, SWEEP_MAX + 1)?;
-            *start = found.last().map_or(to.next().max(*start), |(at, ..)| *at);
-            dead.extend(found);
+            work += drop_record(batch, key, &stored, swept)?;
         }
-        dead.sort_unstable();
-        for entry @ (at, key, family) in &dead {
-            // Give the peers a moment to receive a tombstone.
-            let makes_room =
-                self.is_in_the_way() && self.now.since(*at) >= settings.clock_drift_max;
-            let should_drop = *at <= cutoff || self.is_over_limit() || makes_room;
-            if !should_drop || work >= SWEEP_MAX {
-                swept.more |= should_drop;
-                due.add(*family, *at);
-            } else if let Some(stored) = self.listed(entry)? {
-                work += self.drop_record(key, &stored, swept)?;
-            }
-        }
-        *self.due() = Due { outlived: self.due().outlived, ..due };
-        Ok(())
+        // A transaction gives many values the same end, so more of them may follow.
+        batch.due().outlived = if work > 0 { *at } else { at.next() };
     }
+    Ok(work)
+}
 
-    /// Makes room with the values that expired at `from` or later, as far as this process saw their
-    /// lifetime pass. The others are left to their origin. Returns the work done.
-    fn drop_outlived(&mut self, from: Timestamp, swept: &mut Swept) -> Result<usize, StorageError> {
-        let rules = self.shared.clocks.rules;
-        let to = if self.is_in_the_way() { self.now } else { rules.slowest(self.now) };
-        let from = from.max(self.due().outlived);
-        let found = self.shared.read_index(Family::Expired, from, to, SWEEP_MAX)?;
-        swept.more |= found.len() == SWEEP_MAX;
-        let mut work = 0;
-        for entry @ (at, key, _) in &found {
-            if work >= SWEEP_MAX || !(self.is_over_limit() || self.is_in_the_way()) {
-                self.due().outlived = *at;
-                swept.more |= work >= SWEEP_MAX;
-                break;
-            }
-            if let Some(stored) = self.listed(entry)?
-                && self.skew_check().has_had_its_lifetime(&stored)
-            {
-                work += self.drop_record(key, &stored, swept)?;
-            }
-            // A transaction gives many values the same end, so more of them may follow.
-            self.due().outlived = if work > 0 { *at } else { at.next() };
-        }
-        Ok(work)
+/// Drops a dead record, and returns how many entries that removed.
+fn drop_record(
+    batch: &mut WriteBatch<'_>,
+    key: &Key,
+    stored: &Stored,
+    swept: &mut Swept,
+) -> Result<usize, StorageError> {
+    if batch.keeps_dead(key, stored)? {
+        return Ok(0);
     }
-
-    /// Drops a dead record, and returns how many entries that removed.
-    fn drop_record(
-        &mut self,
-        key: &Key,
-        stored: &Stored,
-        swept: &mut Swept,
-    ) -> Result<usize, StorageError> {
-        if self.keeps_dead(key, stored)? {
-            return Ok(0);
-        }
-        if self.is_in_the_way() {
-            self.shared.disk().has_garbage = true;
-        }
-        // `remove` reads revisions that may have large values, and an error there would fail the
-        // whole batch. One bad disk block must not stop values from ever being marked.
-        if stored.revisions.large > 0 {
-            self.find_version(key, stored, |_| false)?;
-        }
-        self.remove(key, stored);
-        swept.dropped += 1;
-        self.pending.collected += 1;
-        Ok(1 + usize::from(stored.revisions.count))
+    if is_in_the_way(batch) {
+        batch.shared.disk().has_garbage = true;
     }
-
-    /// Drops the histories of the next records in an index. Returns how many there were and where
-    /// to continue.
-    fn drop_histories(
-        &mut self,
-        family: Family,
-        from: &[u8],
-    ) -> Result<(u64, Option<Vec<u8>>), StorageError> {
-        let mut entries = Vec::new();
-        scan_while(self.shared.engine.as_ref(), family, from, None, |entry, _| {
-            entries.push(entry.to_vec());
-            Ok(entries.len() <= SWEEP_MAX)
-        })?;
-        let next = if entries.len() > SWEEP_MAX { entries.pop() } else { None };
-        let mut dropped = 0;
-        for (at, key) in entries.iter().filter_map(|entry| split_key(entry)) {
-            let Ok(key) = Key::from_bytes(key) else { continue };
-            let stored = self.listed(&(at, key.clone(), family))?;
-            if let Some(stored) = stored.filter(|stored| stored.revisions.count > 0) {
-                let revisions = self.drop_history(&key, &stored);
-                self.set_record(&key, Some(Stored { revisions, ..Arc::unwrap_or_clone(stored) }));
-                dropped += 1;
-            }
-        }
-        Ok((dropped, next))
+    // `remove` reads revisions that may have large values, and an error there would fail the
+    // whole batch. One bad disk block must not stop values from ever being marked.
+    if stored.revisions.large > 0 {
+        history::find_version(&mut batch.overlay, key, stored, |_| false)?;
     }
+    batch.remove(key, stored);
+    swept.dropped += 1;
+    batch.pending.collected += 1;
+    Ok(1 + usize::from(stored.revisions.count))
+}
 
-    /// Returns the record that an index entry points to, or deletes the entry if it is stale.
-    fn listed(
-        &mut self,
-        (at, key, family): &IndexEntry,
-    ) -> Result<Option<Arc<Stored>>, StorageError> {
-        match self.current(key) {
-            Ok(Some(stored)) if stored.index() == Some((*family, *at)) => return Ok(Some(stored)),
-            Ok(_) => self.overlay.delete(*family, &expiry_key(*at, key)),
-            // One damaged record must not block the sweep.
-            Err(error) if error.is_damage() => {
-                tracing::error!(%error, "cannot sweep a record; run `kvs verify`");
-            }
-            Err(error) => return Err(error),
+/// Drops the histories of the next records in an index. Returns how many there were and where
+/// to continue.
+fn drop_histories(
+    batch: &mut WriteBatch<'_>,
+    family: Family,
+    from: &[u8],
+) -> Result<(u64, Option<Vec<u8>>), StorageError> {
+    let mut entries = Vec::new();
+    scan_while(batch.shared.engine.as_ref(), family, from, None, |entry, _| {
+        entries.push(entry.to_vec());
+        Ok(entries.len() <= SWEEP_MAX)
+    })?;
+    let next = if entries.len() > SWEEP_MAX { entries.pop() } else { None };
+    let mut dropped = 0;
+    for (at, key) in entries.iter().filter_map(|entry| split_key(entry)) {
+        let Ok(key) = Key::from_bytes(key) else { continue };
+        let stored = listed(batch, &(at, key.clone(), family))?;
+        if let Some(stored) = stored.filter(|stored| stored.revisions.count > 0) {
+            let revisions = history::drop_history(&mut batch.overlay, &key, &stored);
+            batch.set_record(&key, Some(Stored { revisions, ..Arc::unwrap_or_clone(stored) }));
+            dropped += 1;
         }
-        Ok(None)
+    }
+    Ok((dropped, next))
+}
+
+/// Returns the record that an index entry points to, or deletes the entry if it is stale.
+fn listed(
+    batch: &mut WriteBatch<'_>,
+    (at, key, family): &IndexEntry,
+) -> Result<Option<Arc<Stored>>, StorageError> {
+    match batch.current(key) {
+        Ok(Some(stored)) if stored.index() == Some((*family, *at)) => return Ok(Some(stored)),
+        Ok(_) => batch.overlay.delete(*family, &expiry_key(*at, key)),
+        // One damaged record must not block the sweep.
+        Err(error) if error.is_damage() => {
+            tracing::error!(%error, "cannot sweep a record; run `kvs verify`");
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(None)
+}
+
+pub(super) fn update_indexes(
+    overlay: &mut Overlay<'_>,
+    key: &Key,
+    old: Option<&Stored>,
+    new: Option<&Stored>,
+) {
+    if let Some((family, at)) = old.and_then(Stored::index) {
+        overlay.delete(family, &expiry_key(at, key));
+    }
+    if let Some((family, at)) = new.and_then(Stored::index) {
+        overlay.put(family, &expiry_key(at, key), &[]);
     }
 }
 

@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::WriteBatch;
 use super::check::{Check, HARMLESS};
+use super::overlay::Overlay;
+use super::records;
 use super::stored::{Revisions, Stored};
 use crate::engine::{Engine, Family};
 use crate::{Outcome, Revision, Shared, StorageError, Store};
@@ -27,104 +28,107 @@ fn revision_key(key: &Key, ring: Revisions, number: u64) -> Vec<u8> {
     [key.as_bytes(), &[0, slot(ring, number)]].concat()
 }
 
-impl WriteBatch<'_> {
-    /// Adds `old`, encoded as `raw`, to the history and trims the history to its configured depth.
-    /// Returns the new value for [`Stored::revisions`].
-    pub(super) fn push_revision(&mut self, key: &Key, old: &Stored, raw: Bytes) -> Revisions {
-        let depth = u8::try_from(self.shared.settings.history_depth).unwrap_or(u8::MAX);
-        let mut ring = self.resize_history(key, old.revisions, depth);
-        if depth == 0 {
-            self.drop_value(key, old);
-            return ring;
-        }
-        if ring.count == depth {
-            self.forget_oldest(key, &mut ring);
-        }
-        self.overlay.set(Family::History, revision_key(key, ring, ring.next), Some(raw));
-        ring.next += 1;
-        ring.count += 1;
-        if old.inline().is_none() {
-            ring.large = ring.count;
-        }
-        ring
+/// Adds `old`, encoded as `raw`, to the history and trims the history to `depth`.
+/// Returns the new value for [`Stored::revisions`].
+pub(super) fn push_revision(
+    overlay: &mut Overlay<'_>,
+    key: &Key,
+    old: &Stored,
+    raw: Bytes,
+    depth: u32,
+) -> Revisions {
+    let depth = u8::try_from(depth).unwrap_or(u8::MAX);
+    let mut ring = resize_history(overlay, key, old.revisions, depth);
+    if depth == 0 {
+        records::drop_value(overlay, key, old);
+        return ring;
     }
-
-    /// Drops all earlier revisions. Returns the new value for [`Stored::revisions`].
-    pub(super) fn drop_history(&mut self, key: &Key, current: &Stored) -> Revisions {
-        self.resize_history(key, current.revisions, 0)
+    if ring.count == depth {
+        forget_oldest(overlay, key, &mut ring);
     }
+    overlay.set(Family::History, revision_key(key, ring, ring.next), Some(raw));
+    ring.next += 1;
+    ring.count += 1;
+    if old.inline().is_none() {
+        ring.large = ring.count;
+    }
+    ring
+}
 
-    /// Drops the revisions up to and including the number `last`.
-    pub fn drop_revisions(&mut self, key: &Key, ring: &mut Revisions, last: u64) {
-        for number in ring.numbers().take_while(|number| *number <= last) {
-            self.forget_oldest(key, ring);
-            self.overlay.delete(Family::History, &revision_key(key, *ring, number));
+/// Drops all earlier revisions. Returns the new value for [`Stored::revisions`].
+pub(super) fn drop_history(overlay: &mut Overlay<'_>, key: &Key, current: &Stored) -> Revisions {
+    resize_history(overlay, key, current.revisions, 0)
+}
+
+/// Drops the revisions up to and including the number `last`.
+pub fn drop_revisions(overlay: &mut Overlay<'_>, key: &Key, ring: &mut Revisions, last: u64) {
+    for number in ring.numbers().take_while(|number| *number <= last) {
+        forget_oldest(overlay, key, ring);
+        overlay.delete(Family::History, &revision_key(key, *ring, number));
+    }
+}
+
+/// Moves the newest revisions to a ring of the given size, and drops those that don't fit.
+fn resize_history(overlay: &mut Overlay<'_>, key: &Key, old: Revisions, slots: u8) -> Revisions {
+    if old.slots == slots {
+        return old;
+    }
+    let mut ring = old;
+    let mut kept = Vec::new();
+    for number in old.numbers() {
+        let at = revision_key(key, old, number);
+        if ring.count > slots {
+            forget_oldest(overlay, key, &mut ring);
+        } else {
+            kept.push((number, overlay.get_or_fail(Family::History, &at)));
+        }
+        overlay.delete(Family::History, &at);
+    }
+    ring.slots = slots;
+    for (number, raw) in kept {
+        overlay.set(Family::History, revision_key(key, ring, number), raw);
+    }
+    ring
+}
+
+/// Takes the oldest revision out of `ring` and drops its large value, if it has one. The caller
+/// must overwrite or delete the slot.
+fn forget_oldest(overlay: &mut Overlay<'_>, key: &Key, ring: &mut Revisions) {
+    let number = ring.numbers().start;
+    if ring.large > 0
+        && let Some(raw) = overlay.get_or_fail(Family::History, &revision_key(key, *ring, number))
+    {
+        match Stored::decode_for(key.as_bytes(), &raw) {
+            Ok(stored) => records::drop_value(overlay, key, &stored),
+            // Leaking a large value is better than making the key unwritable.
+            Err(error) => tracing::error!(%error, number, "dropping a damaged revision"),
         }
     }
+    ring.large = ring.large.saturating_sub(1);
+    ring.count -= 1;
+}
 
-    /// Moves the newest revisions to a ring of the given size, and drops those that don't fit.
-    fn resize_history(&mut self, key: &Key, old: Revisions, slots: u8) -> Revisions {
-        if old.slots == slots {
-            return old;
-        }
-        let mut ring = old;
-        let mut kept = Vec::new();
-        for number in old.numbers() {
-            let at = revision_key(key, old, number);
-            if ring.count > slots {
-                self.forget_oldest(key, &mut ring);
-            } else {
-                kept.push((number, self.overlay.get_or_fail(Family::History, &at)));
-            }
-            self.overlay.delete(Family::History, &at);
-        }
-        ring.slots = slots;
-        for (number, raw) in kept {
-            self.overlay.set(Family::History, revision_key(key, ring, number), raw);
-        }
-        ring
+/// Returns the newest matching version of `key`, starting with `current`. Skips damaged
+/// revisions.
+pub fn find_version(
+    overlay: &mut Overlay<'_>,
+    key: &Key,
+    current: &Stored,
+    mut matches: impl FnMut(&Stored) -> bool,
+) -> Result<Option<Stored>, StorageError> {
+    if matches(current) {
+        return Ok(Some(current.clone()));
     }
-
-    /// Takes the oldest revision out of `ring` and drops its large value, if it has one. The caller
-    /// must overwrite or delete the slot.
-    fn forget_oldest(&mut self, key: &Key, ring: &mut Revisions) {
-        let number = ring.numbers().start;
-        if ring.large > 0
-            && let Some(raw) =
-                self.overlay.get_or_fail(Family::History, &revision_key(key, *ring, number))
+    for number in current.revisions.numbers().rev() {
+        if let Some(raw) =
+            overlay.get(Family::History, &revision_key(key, current.revisions, number))?
+            && let Ok(stored) = Stored::decode_for(key.as_bytes(), &raw)
+            && matches(&stored)
         {
-            match Stored::decode_for(key.as_bytes(), &raw) {
-                Ok(stored) => self.drop_value(key, &stored),
-                // Leaking a large value is better than making the key unwritable.
-                Err(error) => tracing::error!(%error, number, "dropping a damaged revision"),
-            }
+            return Ok(Some(stored));
         }
-        ring.large = ring.large.saturating_sub(1);
-        ring.count -= 1;
     }
-
-    /// Returns the newest matching version of `key`, starting with `current`. Skips damaged
-    /// revisions.
-    pub fn find_version(
-        &mut self,
-        key: &Key,
-        current: &Stored,
-        mut matches: impl FnMut(&Stored) -> bool,
-    ) -> Result<Option<Stored>, StorageError> {
-        if matches(current) {
-            return Ok(Some(current.clone()));
-        }
-        for number in current.revisions.numbers().rev() {
-            if let Some(raw) =
-                self.overlay.get(Family::History, &revision_key(key, current.revisions, number))?
-                && let Ok(stored) = Stored::decode_for(key.as_bytes(), &raw)
-                && matches(&stored)
-            {
-                return Ok(Some(stored));
-            }
-        }
-        Ok(None)
-    }
+    Ok(None)
 }
 
 impl Store {

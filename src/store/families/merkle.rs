@@ -16,10 +16,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::check::{Check, REPAIR};
 use super::codec::{self, DECODE_BYTES_MAX};
-use super::{WriteBatch, scan_while};
+use super::overlay::Overlay;
+use super::records::RecordSlot;
+use super::scan_while;
 use crate::engine::{Engine, Family};
 use crate::read::merkle::{KeyBounds, RangeSums, Tree, read_leaves};
 use crate::{Maintenance, Shared, StorageError, WriteError, lock};
+use kvs_core::model::Key;
 use kvs_core::proto::merkle::{BlockSum, ElementKey, ShortId, Sum};
 
 /// About 64 records. Longer spans need less memory, but each write discards more.
@@ -198,14 +201,14 @@ fn decode(
     Some((span, leaves))
 }
 
-impl WriteBatch<'_> {
+impl SpanChanges {
     /// Saves the next missing spans as they were before this batch.
-    pub fn save_spans(&mut self) {
-        self.drop_unusable_spans();
-        let tree = self.shared.tree();
-        let mut saved = lock(&self.shared.saved_tree);
+    pub fn save_spans(&mut self, shared: &Shared, overlay: &mut Overlay<'_>) {
+        self.drop_unusable_spans(shared, overlay);
+        let tree = shared.tree();
+        let mut saved = lock(&shared.saved_tree);
         let key = tree.element_key();
-        let added = &mut self.pending.spans.added;
+        let added = &mut self.added;
         // A second step could wrap around and overlap the first.
         if !added.is_empty() {
             return;
@@ -230,7 +233,7 @@ impl WriteBatch<'_> {
             }
             let mut value = codec::encode(&stored);
             value.extend(checksum(&key, start, &value));
-            self.overlay.put(Family::Merkle, start, &value);
+            overlay.put(Family::Merkle, start, &value);
             let end = leaves.peek().map(|(end, _)| Box::from(*end));
             let records = stored.iter().map(|(all, ..)| all.count).sum();
             added.insert(start.into(), Span { end, records });
@@ -239,30 +242,34 @@ impl WriteBatch<'_> {
     }
 
     /// Deletes the spans around the changed records, including any that this batch saved.
-    pub(super) fn finish_spans(&mut self) {
-        if self.pending.records.is_empty() {
+    pub(super) fn finish_spans(
+        &mut self,
+        shared: &Shared,
+        overlay: &mut Overlay<'_>,
+        changed: &BTreeMap<Key, RecordSlot>,
+    ) {
+        if changed.is_empty() {
             return;
         }
-        self.drop_unusable_spans();
-        let saved = lock(&self.shared.saved_tree);
-        let changes = &mut self.pending.spans;
-        for key in self.pending.records.keys() {
-            for spans in [&saved.spans, &changes.added] {
+        self.drop_unusable_spans(shared, overlay);
+        let saved = lock(&shared.saved_tree);
+        for key in changed.keys() {
+            for spans in [&saved.spans, &self.added] {
                 let stale = around(spans, key.as_bytes());
-                changes.removed.extend(stale.map(|(start, _)| start.clone()));
+                self.removed.extend(stale.map(|(start, _)| start.clone()));
             }
         }
-        changes.removed.dedup();
-        for start in &changes.removed {
-            changes.added.remove(start);
-            self.overlay.delete(Family::Merkle, start);
+        self.removed.dedup();
+        for start in &self.removed {
+            self.added.remove(start);
+            overlay.delete(Family::Merkle, start);
         }
     }
 
-    fn drop_unusable_spans(&mut self) {
-        if !std::mem::replace(&mut self.pending.spans.drops_unusable, true) {
-            for start in &lock(&self.shared.saved_tree).unusable {
-                self.overlay.delete(Family::Merkle, start);
+    fn drop_unusable_spans(&mut self, shared: &Shared, overlay: &mut Overlay<'_>) {
+        if !std::mem::replace(&mut self.drops_unusable, true) {
+            for start in &lock(&shared.saved_tree).unusable {
+                overlay.delete(Family::Merkle, start);
             }
         }
     }
@@ -292,7 +299,7 @@ impl Maintenance {
 
     async fn save_tree(&self) -> Result<(), WriteError> {
         let job = self.store.run(None, |batch| {
-            batch.save_spans();
+            batch.pending.spans.save_spans(batch.shared, &mut batch.overlay);
             Ok(())
         });
         job.await
@@ -380,7 +387,7 @@ mod tests {
                         batch.remove(&key, &stored);
                     }
                     if saves {
-                        batch.save_spans();
+                        batch.pending.spans.save_spans(batch.shared, &mut batch.overlay);
                     }
                     Ok(())
                 });

@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::WriteBatch;
 use super::check::{Check, REPAIR};
 pub use super::codec::encode;
 use super::codec::{self, DECODE_BYTES_MAX};
+use super::overlay::Overlay;
 use crate::engine::{Engine, Family};
 use crate::{StorageError, Store, WriteError};
 use kvs_core::model::member::KnownMember;
@@ -105,16 +105,13 @@ pub fn get<T: DeserializeOwned>(
     engine.get(Family::Meta, name.as_bytes())?.map(|bytes| decode(name, &bytes)).transpose()
 }
 
-impl WriteBatch<'_> {
+impl Overlay<'_> {
     pub fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, StorageError> {
-        self.overlay
-            .get(Family::Meta, name.as_bytes())?
-            .map(|bytes| decode(name, &bytes))
-            .transpose()
+        self.get(Family::Meta, name.as_bytes())?.map(|bytes| decode(name, &bytes)).transpose()
     }
 
     pub fn put_meta(&mut self, name: &str, value: &impl Serialize) {
-        self.overlay.put(Family::Meta, name.as_bytes(), &encode(value));
+        self.put(Family::Meta, name.as_bytes(), &encode(value));
     }
 }
 
@@ -139,7 +136,8 @@ impl Store {
     pub async fn put_members(&self, members: &[KnownMember]) -> Result<(), WriteError> {
         let new = members.to_vec();
         let job = self.run(None, move |batch| {
-            let old: Vec<KnownMember> = batch.meta(MEMBERS).unwrap_or_default().unwrap_or_default();
+            let old: Vec<KnownMember> =
+                batch.overlay.meta(MEMBERS).unwrap_or_default().unwrap_or_default();
             let is_other = |it: &KnownMember| it.member.id != batch.shared.identity.node;
             let others: Vec<_> = old.into_iter().filter(is_other).collect();
             // A member that has only fallen silent may be running on the other side of a cut.
@@ -148,7 +146,7 @@ impl Store {
                 batch.totals().horizon.has_had_peer = false;
                 batch.pending.stores_totals = true;
             }
-            batch.put_meta(MEMBERS, &new);
+            batch.overlay.put_meta(MEMBERS, &new);
             Ok(())
         });
         job.await

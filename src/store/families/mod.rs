@@ -15,8 +15,15 @@
 //! | [`votes`] | the configuration of voters, and this node's votes |
 //! | [`meta`] | single values, including the node's [`identity`] |
 //!
-//! Requests, reports and the feed are all built on [`log`]. Every write goes through a
-//! [`WriteBatch`], to which each family adds its own methods.
+//! Requests, reports and the feed are all built on [`log`].
+//!
+//! Code that writes takes the least that it needs:
+//!
+//! - An [`Overlay`] has the raw entries, and nothing in memory. That is enough for the history, the
+//!   indexes and the quotas.
+//! - An [`Acceptor`](votes::Acceptor) also has the votes.
+//! - A [`WriteBatch`] changes records, and keeps all that is derived from them in step. Client
+//!   writes, merges and the sweep are functions that use one.
 
 pub mod check;
 mod codec;
@@ -53,7 +60,6 @@ use feed::{FeedBlock, FeedEntry};
 use kvs_core::model::{Key, Timestamp, Version};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::merkle::Delta;
-use kvs_core::proto::quorum::{Register, Vote};
 use log::Log;
 use meta::NodeMode;
 use overlay::Overlay;
@@ -92,10 +98,7 @@ pub struct Pending {
     pub skips_cache: bool,
     pub cached_meta: CachedMeta,
     pub stamps: Stamps,
-    /// Set if the batch has changed it.
-    pub view: Option<votes::QuorumView>,
-    /// The votes that it has changed or dropped.
-    pub votes: BTreeMap<Register, Option<Vote>>,
+    pub quorum: votes::VoteChanges,
     /// Forces the totals to disk even if the context is unchanged.
     pub stores_totals: bool,
     /// Dots to add to the context.
@@ -226,13 +229,13 @@ impl<'a> WriteBatch<'a> {
         let old = self.shared.cached_meta();
         let new = self.pending.cached_meta;
         if new.requests != old.requests {
-            self.put_meta(meta::REQUESTS, &new.requests);
+            self.overlay.put_meta(meta::REQUESTS, &new.requests);
         }
         if new.reports != old.reports {
-            self.put_meta(meta::REPORTS, &new.reports);
+            self.overlay.put_meta(meta::REPORTS, &new.reports);
         }
         self.finish_records();
-        self.finish_spans();
+        self.pending.spans.finish_spans(self.shared, &mut self.overlay, &self.pending.records);
         self.finish_context();
         self.finish_feed();
         if let Some(error) = self.overlay.failure {

@@ -17,9 +17,11 @@ use super::check::{Check, HARMLESS, REPAIR};
 use super::commits::CommitMarker;
 use super::context::{self, Totals};
 use super::feed::Cause;
+use super::overlay::Overlay;
 use super::stored::{Body, LocalFlags, Stored, Touched, ValueName, matches_content, value_name};
 use super::{WriteBatch, expiry, history, scan_while};
 use crate::engine::{Engine, Family};
+use crate::sites::quota;
 use crate::{StorageError, checked_key, missing_value};
 use kvs_core::model::{Content, Header, Key};
 use kvs_core::proto::merkle::Sum;
@@ -146,13 +148,16 @@ impl WriteBatch<'_> {
         let (revisions, touched, body) = match (value, old.as_deref()) {
             // Copying deleted values to the history would use up what is left of the disk.
             (NewValue::Bytes(value), Some(old)) if frees_space => {
-                self.drop_value(key, old);
-                (self.drop_history(key, old), None, Body::Inline(value))
+                drop_value(&mut self.overlay, key, old);
+                (history::drop_history(&mut self.overlay, key, old), None, Body::Inline(value))
             }
             (NewValue::Bytes(value), old) => {
                 // Pick the name first, so that it can't collide with a revision dropped below.
                 let body = self.put_value(key, &header, value);
-                let kept = old.zip(old_raw).map(|(old, raw)| self.push_revision(key, old, raw));
+                let depth = self.shared.settings.history_depth;
+                let kept = old.zip(old_raw).map(|(old, raw)| {
+                    history::push_revision(&mut self.overlay, key, old, raw, depth)
+                });
                 (kept.unwrap_or_default(), None, body)
             }
             (NewValue::Touched, Some(old)) => {
@@ -179,8 +184,8 @@ impl WriteBatch<'_> {
     /// Removes the current record with its value and history, leaving no tombstone.
     pub fn remove(&mut self, key: &Key, current: &Stored) {
         self.announce_missed_expiry(key, current);
-        self.drop_value(key, current);
-        self.drop_history(key, current);
+        drop_value(&mut self.overlay, key, current);
+        history::drop_history(&mut self.overlay, key, current);
         self.set_record(key, None);
     }
 
@@ -193,7 +198,9 @@ impl WriteBatch<'_> {
     /// Writes or deletes the entry itself, and updates everything derived from it.
     pub(super) fn set_record(&mut self, key: &Key, mut new: Option<Stored>) {
         let old = self.slot(key).now.take();
-        if let Err(error) = self.charge(key, old.as_deref(), new.as_mut()) {
+        if let Err(error) =
+            quota::charge(self.shared, &mut self.overlay, key, old.as_deref(), new.as_mut())
+        {
             self.overlay.fail(error);
         }
         let raw = new.as_ref().map(Stored::encode);
@@ -209,7 +216,7 @@ impl WriteBatch<'_> {
             self.shared.votes.index(key, &new.header);
         }
         self.update_context(key, old.as_deref(), new.as_deref());
-        self.update_indexes(key, old.as_deref(), new.as_deref());
+        expiry::update_indexes(&mut self.overlay, key, old.as_deref(), new.as_deref());
     }
 
     fn slot(&mut self, key: &Key) -> &mut RecordSlot {
@@ -233,12 +240,6 @@ impl WriteBatch<'_> {
         Body::Apart(name)
     }
 
-    pub(super) fn drop_value(&mut self, key: &Key, stored: &Stored) {
-        if let Body::Apart(name) = &stored.body {
-            self.overlay.delete(Family::Values, &blob_key(key, name));
-        }
-    }
-
     pub(super) fn finish_records(&mut self) {
         self.pending.records.retain(|_, slot| slot.is_written);
         for slot in self.pending.records.values() {
@@ -257,6 +258,12 @@ impl WriteBatch<'_> {
                 self.pending.cached_meta.due.add(family, at);
             }
         }
+    }
+}
+
+pub(super) fn drop_value(overlay: &mut Overlay<'_>, key: &Key, stored: &Stored) {
+    if let Body::Apart(name) = &stored.body {
+        overlay.delete(Family::Values, &blob_key(key, name));
     }
 }
 

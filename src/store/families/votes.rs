@@ -19,10 +19,12 @@ use bytes::Bytes;
 
 use super::check::{Check, REPAIR};
 use super::meta::{self, MetaChanges};
+use super::overlay::Overlay;
 use super::{WriteBatch, scan_while};
 use crate::engine::{Engine, Family};
 use crate::{Shared, StorageError};
 use kvs_core::model::NodeId;
+use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::quorum::{Ballot, ConfigId, Proposal, Register, Row, Vote, VoterConfig};
 
 pub const CONFIG: &str = "roster";
@@ -137,14 +139,37 @@ impl Shared {
     }
 }
 
-impl WriteBatch<'_> {
+/// A write batch's changes to the votes that are kept in memory.
+#[derive(Default)]
+pub struct VoteChanges {
+    pub view: Option<QuorumView>,
+    /// `None` drops a vote.
+    pub votes: BTreeMap<Register, Option<Vote>>,
+}
+
+/// The part of a write batch that a Paxos acceptor needs, which includes no records.
+pub struct Acceptor<'b, 'a> {
+    pub shared: &'a Shared,
+    pub context: &'b CausalContext,
+    pub overlay: &'b mut Overlay<'a>,
+    pending: &'b mut VoteChanges,
+}
+
+impl<'a> WriteBatch<'a> {
+    pub fn acceptor(&mut self) -> Acceptor<'_, 'a> {
+        let Self { shared, context, overlay, pending, .. } = self;
+        Acceptor { shared, context, overlay, pending: &mut pending.quorum }
+    }
+}
+
+impl Acceptor<'_, '_> {
     pub fn view(&self) -> QuorumView {
         self.pending.view.clone().unwrap_or_else(|| self.shared.votes.view())
     }
 
     pub fn store_view(&mut self, view: QuorumView) {
-        self.put_meta(CONFIG, &*view.config);
-        self.put_meta(READY, &view.ready);
+        self.overlay.put_meta(CONFIG, &*view.config);
+        self.overlay.put_meta(READY, &view.ready);
         self.overlay.changes.must_sync = true;
         self.pending.view = Some(view);
     }
@@ -157,7 +182,7 @@ impl WriteBatch<'_> {
     }
 
     pub fn store_vote(&mut self, register: Register, vote: Vote) {
-        self.put_meta(&vote_name(register), &vote);
+        self.overlay.put_meta(&vote_name(register), &vote);
         self.pending.votes.insert(register, Some(vote));
         self.overlay.changes.must_sync = true;
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::quota::charge_for;
+use super::quota::{self, charge_for};
 use crate::clocks::ClockReading;
 use crate::families::WriteBatch;
 use crate::families::feed::Cause;
@@ -61,7 +61,7 @@ impl HubSide<'_> {
             return Ok(());
         }
         let job = self.store.run(None, move |batch| {
-            batch.check_site_clock(site_clock)?;
+            check_site_clock(batch, site_clock)?;
             let all = batch.totals().latest;
             if latest > all {
                 return Err(StorageError::Unconfirmed.into());
@@ -89,9 +89,9 @@ impl HubSide<'_> {
             if batch.shared.admission.is_leaving() {
                 return Err(WriteError::ShuttingDown);
             }
-            batch.check_site_clock(site_clock)?;
-            let latest = batch.latest_from_site();
-            let take = |offer| Ok(batch.take_offer(&share, quota_bytes, latest, offer)?);
+            check_site_clock(batch, site_clock)?;
+            let latest = latest_from_site(batch);
+            let take = |offer| Ok(take_offer(batch, &share, quota_bytes, latest, offer)?);
             offers.into_iter().map(take).collect()
         });
         job.await
@@ -202,93 +202,96 @@ impl WriteBatch<'_> {
         parts.iter().any(|part| part.touches(run))
             || parts.iter().flat_map(|part| part.runs_of(site)).take(cap).count() < cap
     }
+}
 
-    /// Fails unless records may be exchanged with a site. Unlike a member's clock, the site's is not
-    /// remembered, so it has no say in anything else.
-    fn check_site_clock(&mut self, site_clock: ClockReading) -> Result<(), StorageError> {
-        if !self.shared.clocks.confirms(site_clock, self.clock)
-            || self.shared.clocks.is_contradicted()
-        {
-            return Err(StorageError::Unconfirmed);
-        }
-        if self.has_skewed_writes() {
-            self.restamp_skewed()?;
-            return Err(StorageError::Unconfirmed);
-        }
-        Ok(())
+/// Fails unless records may be exchanged with a site. Unlike a member's clock, the site's is not
+/// remembered, so it has no say in anything else.
+fn check_site_clock(
+    batch: &mut WriteBatch<'_>,
+    site_clock: ClockReading,
+) -> Result<(), StorageError> {
+    if !batch.shared.clocks.confirms(site_clock, batch.clock)
+        || batch.shared.clocks.is_contradicted()
+    {
+        return Err(StorageError::Unconfirmed);
     }
+    if batch.has_skewed_writes() {
+        batch.restamp_skewed()?;
+        return Err(StorageError::Unconfirmed);
+    }
+    Ok(())
+}
 
-    /// The greatest timestamp that a site's record may have.
-    fn latest_from_site(&mut self) -> Timestamp {
-        let high_water = self.totals().high_water;
-        let drift = self.shared.settings.clock_drift_max;
-        // After the members have shared a fast clock, a site counts on from their timestamps. No site
-        // can take the high-water mark this far by itself.
-        if high_water.since(self.now) > 3 * drift {
-            let limit = &mut self.pending.stamps.site_limit;
-            limit.take_if(|(_, until)| *until <= self.uptime);
-            let (limit, _) =
-                limit.get_or_insert((high_water.plus(LEEWAY), self.uptime + LEEWAY_EVERY));
-            return high_water.max(*limit);
-        }
-        high_water.max(self.now.plus(drift))
+/// The greatest timestamp that a site's record may have.
+fn latest_from_site(batch: &mut WriteBatch<'_>) -> Timestamp {
+    let high_water = batch.totals().high_water;
+    let drift = batch.shared.settings.clock_drift_max;
+    // After the members have shared a fast clock, a site counts on from their timestamps. No site
+    // can take the high-water mark this far by itself.
+    if high_water.since(batch.now) > 3 * drift {
+        let limit = &mut batch.pending.stamps.site_limit;
+        limit.take_if(|(_, until)| *until <= batch.uptime);
+        let (limit, _) =
+            limit.get_or_insert((high_water.plus(LEEWAY), batch.uptime + LEEWAY_EVERY));
+        return high_water.max(*limit);
     }
+    high_water.max(batch.now.plus(drift))
+}
 
-    fn take_offer(
-        &mut self,
-        share: &Share,
-        quota_bytes: u64,
-        latest: Timestamp,
-        Offer { key, header, body }: Offer,
-    ) -> Result<PushResult, StorageError> {
-        let is_oversized = header.content.size() > VALUE_BYTES_MAX && !key.is_internal();
-        if !share.may_push(&key, &header) || is_oversized {
-            return Ok(PushResult::Refused);
-        }
-        let postponed = |why: &str| Ok(PushResult::Postponed(why.to_owned()));
-        if header.version.timestamp > latest {
-            return postponed("they are dated in the future; check the site's clock");
-        }
-        if !self.has_room_for(header.dot) {
-            return Ok(PushResult::AtCap);
-        }
-        let current = self.current(&key)?;
-        let ours = current.as_ref().map(|current| &current.header);
-        let dot = header.dot;
-        let is_discarded = self.has_seen(dot) && ours.is_none_or(|ours| ours.dot != dot);
-        if is_discarded || !header.beats(ours) {
-            // The site's write is gone for good, so the winner must never be restamped to before it.
-            if !is_discarded && header.version.timestamp > self.totals().high_water {
-                self.totals().raise(header.version.timestamp);
-                self.pending.stores_totals = true;
-            }
-            self.see(dot);
-            return Ok(if ours == Some(&header) { PushResult::Held } else { PushResult::Outdated });
-        }
-        let is_tombstone = header.content == Content::Tombstone;
-        let is_touch = ours.is_some_and(|it| it.origin == header.origin && header.is_touch_of(it));
-        if !(is_touch || (is_tombstone && has_value(current.as_deref()))) {
-            if self.shared.require_space().is_err() {
-                return postponed("the hub's disk is full");
-            }
-            let write = (&key, current.as_deref(), header.content.size());
-            let usage = self.usage(share.number())?;
-            if let Err(why) = usage.check_writes(share.number(), quota_bytes, [write]) {
-                return postponed(&why.to_string());
-            }
-        }
-        // One small frame could otherwise have a large value copied hundreds of times.
-        let needs_copy = body.is_none() && !ours.is_some_and(|it| header.is_touch_of(it));
-        if needs_copy && self.overlay.bytes > COPIED_BYTES_MAX {
-            return Ok(PushResult::Lacking);
-        }
-        let Some(value) = self.value_for(&key, current.as_deref(), &header, body)? else {
-            return Ok(PushResult::Lacking);
-        };
-        self.audit(if is_tombstone { "delete" } else { "put" }, &key, header.version);
-        let causal = ours.and_then(|ours| self.conflict(ours, &header, false));
-        self.replace(&key, current.as_deref(), (header, value), causal, Cause::Client);
-        self.see(dot);
-        Ok(PushResult::Held)
+fn take_offer(
+    batch: &mut WriteBatch<'_>,
+    share: &Share,
+    quota_bytes: u64,
+    latest: Timestamp,
+    Offer { key, header, body }: Offer,
+) -> Result<PushResult, StorageError> {
+    let is_oversized = header.content.size() > VALUE_BYTES_MAX && !key.is_internal();
+    if !share.may_push(&key, &header) || is_oversized {
+        return Ok(PushResult::Refused);
     }
+    let postponed = |why: &str| Ok(PushResult::Postponed(why.to_owned()));
+    if header.version.timestamp > latest {
+        return postponed("they are dated in the future; check the site's clock");
+    }
+    if !batch.has_room_for(header.dot) {
+        return Ok(PushResult::AtCap);
+    }
+    let current = batch.current(&key)?;
+    let ours = current.as_ref().map(|current| &current.header);
+    let dot = header.dot;
+    let is_discarded = batch.has_seen(dot) && ours.is_none_or(|ours| ours.dot != dot);
+    if is_discarded || !header.beats(ours) {
+        // The site's write is gone for good, so the winner must never be restamped to before it.
+        if !is_discarded && header.version.timestamp > batch.totals().high_water {
+            batch.totals().raise(header.version.timestamp);
+            batch.pending.stores_totals = true;
+        }
+        batch.see(dot);
+        return Ok(if ours == Some(&header) { PushResult::Held } else { PushResult::Outdated });
+    }
+    let is_tombstone = header.content == Content::Tombstone;
+    let is_touch = ours.is_some_and(|it| it.origin == header.origin && header.is_touch_of(it));
+    if !(is_touch || (is_tombstone && has_value(current.as_deref()))) {
+        if batch.shared.require_space().is_err() {
+            return postponed("the hub's disk is full");
+        }
+        let write = (&key, current.as_deref(), header.content.size());
+        let usage = quota::usage(&mut batch.overlay, share.number())?;
+        if let Err(why) = usage.check_writes(share.number(), quota_bytes, [write]) {
+            return postponed(&why.to_string());
+        }
+    }
+    // One small frame could otherwise have a large value copied hundreds of times.
+    let needs_copy = body.is_none() && !ours.is_some_and(|it| header.is_touch_of(it));
+    if needs_copy && batch.overlay.bytes > COPIED_BYTES_MAX {
+        return Ok(PushResult::Lacking);
+    }
+    let Some(value) = batch.value_for(&key, current.as_deref(), &header, body)? else {
+        return Ok(PushResult::Lacking);
+    };
+    batch.audit(if is_tombstone { "delete" } else { "put" }, &key, header.version);
+    let causal = ours.and_then(|ours| batch.conflict(ours, &header, false));
+    batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Client);
+    batch.see(dot);
+    Ok(PushResult::Held)
 }

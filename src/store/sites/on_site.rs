@@ -10,7 +10,7 @@ use super::on_hub::LEEWAY;
 use crate::families::feed::Cause;
 use crate::families::meta::Grant;
 use crate::families::stored::Stored;
-use crate::families::{WriteBatch, meta};
+use crate::families::{WriteBatch, history, meta};
 use crate::read::merkle::visit_headers;
 use crate::{Causal, Shared, SiteSide, StorageError, WriteError, lock};
 use kvs_core::model::{Content, Key, Share, SiteScope, Timestamp};
@@ -65,9 +65,9 @@ impl SiteSide<'_> {
             return Ok(());
         }
         let job = self.store.run(None, |batch| {
-            let mut grant: Grant = batch.meta(meta::GRANT)?.unwrap_or_default();
+            let mut grant: Grant = batch.overlay.meta(meta::GRANT)?.unwrap_or_default();
             grant.served = grant.terms.scope.clone();
-            batch.put_meta(meta::GRANT, &grant);
+            batch.overlay.put_meta(meta::GRANT, &grant);
             Ok(grant.served)
         });
         self.store.shared.sites.served.send_replace(job.await?.into());
@@ -101,12 +101,12 @@ impl SiteSide<'_> {
     ) -> Result<(), WriteError> {
         let scope = Arc::new(terms.scope.clone());
         let store = self.store.run(None, move |batch| {
-            let old: Grant = batch.meta(meta::GRANT)?.unwrap_or_default();
+            let old: Grant = batch.overlay.meta(meta::GRANT)?.unwrap_or_default();
             let served = terms.scope.within(&old.served);
             let new = Grant { join, terms, served };
             if new != old {
-                batch.announce_waiting(&old.terms.scope, &new.terms.scope, &seen)?;
-                batch.put_meta(meta::GRANT, &new);
+                announce_waiting(batch, &old.terms.scope, &new.terms.scope, &seen)?;
+                batch.overlay.put_meta(meta::GRANT, &new);
             }
             Ok(new.served)
         });
@@ -183,7 +183,7 @@ impl SiteSide<'_> {
                 while batch.overlay.bytes < BATCH_BYTES_MAX
                     && let Some(difference) = rest.next()
                 {
-                    batch.follow(&share, difference, &mut followed)?;
+                    follow(batch, &share, difference, &mut followed)?;
                 }
                 Ok((rest, followed))
             });
@@ -194,111 +194,6 @@ impl SiteSide<'_> {
 }
 
 impl WriteBatch<'_> {
-    /// Tells watchers of the values that a change of scope hides or shows again. Writes that the hub
-    /// has not `seen` stay on the disk meanwhile, so nothing else would.
-    fn announce_waiting(
-        &mut self,
-        old: &SiteScope,
-        new: &SiteScope,
-        seen: &CausalContext,
-    ) -> Result<(), StorageError> {
-        let Shared { engine, identity, .. } = self.shared;
-        let [old, new] = [old, new].map(|scope| Share::new(identity.node, scope.clone()).ranges);
-        for (ranges, except, cause) in
-            [(&old, &new, Cause::ObservedRemove), (&new, &old, Cause::Revival)]
-        {
-            for range in ranges.iter().flat_map(|range| except.gaps(range)) {
-                visit_headers(engine.as_ref(), &range.start, Some(&range.end), |key, it| {
-                    let is_waiting = self.is_local(&it.header) && !seen.contains(it.header.dot);
-                    if (is_waiting || cause == Cause::Revival)
-                        && it.header.is_live(self.now)
-                        && let Ok(key) = Key::from_bytes(key)
-                    {
-                        self.announce(&key, &it.header, cause);
-                    }
-                    ControlFlow::Continue(())
-                })?;
-            }
-        }
-        Ok(())
-    }
-
-    fn follow(
-        &mut self,
-        share: &Share,
-        Difference { key, goes, held }: Difference,
-        followed: &mut FollowResult,
-    ) -> Result<(), StorageError> {
-        let current = self.current(&key)?;
-        let ours = current.as_ref().map(|current| &current.header);
-        let theirs = held.as_ref().map(|(header, _)| header);
-        if ours == theirs {
-            return Ok(());
-        }
-        let is_unsent = ours.is_some_and(|ours| self.has_seen(ours.dot));
-        // The key may have been written again since the hub decided.
-        let removal =
-            goes.filter(|(dot, _)| ours.is_some_and(|ours| ours.dot == *dot)).map(|(_, why)| why);
-        let is_beaten = theirs.is_some_and(|theirs| theirs.beats(ours));
-        if removal.is_none() && !is_beaten {
-            match ours {
-                Some(ours) if share.may_push(&key, ours) => followed.newer.push(key),
-                Some(ours) if share.owns(ours.dot.actor) => followed.waiting = Some(key),
-                _ => followed.has_stayed = true,
-            }
-            return Ok(());
-        }
-        let has_value = theirs.is_some_and(|theirs| theirs.content != Content::Tombstone);
-        if has_value && self.shared.require_space().is_err() {
-            followed.is_full = true;
-            return Ok(());
-        }
-        let is_live = ours.is_some_and(|ours| ours.is_live(self.now));
-        // This may be the last copy. For a strong key, only what the voters have counts.
-        let is_undone = removal == Some(Removal::NeverSeen) && !is_beaten && !key.is_strong();
-        let needs_new_dot = if key.is_internal() {
-            // A copy of this site may have claimed the dot of this report before anyone could read it.
-            is_live && is_unsent && theirs.is_none() && share.holds(&key)
-        } else {
-            // The site wrote this before it was removed and added again.
-            is_undone && ours.is_some_and(|ours| self.is_local(ours))
-        };
-        if needs_new_dot && let Some(current) = &current {
-            self.renumber(&key, current);
-            followed.newer.push(key);
-            return Ok(());
-        }
-        let causal = match ours.zip(theirs) {
-            _ if is_undone && is_live => Some(Causal::LetGo),
-            Some((ours, theirs)) => self.conflict(ours, theirs, is_unsent),
-            // If a hub has acknowledged the write, whoever removed it knew of it.
-            None => (is_live && is_unsent).then_some(Causal::Unknown),
-        };
-        if let Some((header, body)) = held {
-            let Some(value) = self.value_for(&key, current.as_deref(), &header, body)? else {
-                followed.lacking.push(key);
-                return Ok(());
-            };
-            self.replace(&key, current.as_deref(), (header, value), causal, Cause::Peer);
-        } else if let Some(current) = &current {
-            if let Some(causal) = causal {
-                self.report(&key, current, None, causal);
-            }
-            if is_live {
-                self.announce(&key, &current.header, Cause::ObservedRemove);
-            }
-            self.remove(&key, current);
-            // If the site claimed it, a hub that is behind would take the key for deleted.
-            if is_unsent {
-                self.pending.forgotten.insert(current.header.dot);
-            }
-        }
-        if !has_value && share.holds(&key) {
-            self.dismiss_shared(&key)?;
-        }
-        Ok(())
-    }
-
     /// Whether this is a site that has to keep a dead record until its hub has dropped it. That is
     /// so unless the history shows that no write in the record's line has ever left the site.
     pub fn keeps_dead(&mut self, key: &Key, dead: &Stored) -> Result<bool, StorageError> {
@@ -307,8 +202,114 @@ impl WriteBatch<'_> {
         }
         let high_water = self.totals().high_water;
         let is_private = |it: &Stored| it.may_be_restamped(high_water);
-        let first =
-            self.find_version(key, dead, |it| !is_private(it) || it.header.parent.is_none())?;
+        let first = history::find_version(&mut self.overlay, key, dead, |it| {
+            !is_private(it) || it.header.parent.is_none()
+        })?;
         Ok(!first.is_some_and(|first| is_private(&first)))
     }
+}
+
+/// Tells watchers of the values that a change of scope hides or shows again. Writes that the hub
+/// has not `seen` stay on the disk meanwhile, so nothing else would.
+fn announce_waiting(
+    batch: &mut WriteBatch<'_>,
+    old: &SiteScope,
+    new: &SiteScope,
+    seen: &CausalContext,
+) -> Result<(), StorageError> {
+    let Shared { engine, identity, .. } = batch.shared;
+    let [old, new] = [old, new].map(|scope| Share::new(identity.node, scope.clone()).ranges);
+    for (ranges, except, cause) in
+        [(&old, &new, Cause::ObservedRemove), (&new, &old, Cause::Revival)]
+    {
+        for range in ranges.iter().flat_map(|range| except.gaps(range)) {
+            visit_headers(engine.as_ref(), &range.start, Some(&range.end), |key, it| {
+                let is_waiting = batch.is_local(&it.header) && !seen.contains(it.header.dot);
+                if (is_waiting || cause == Cause::Revival)
+                    && it.header.is_live(batch.now)
+                    && let Ok(key) = Key::from_bytes(key)
+                {
+                    batch.announce(&key, &it.header, cause);
+                }
+                ControlFlow::Continue(())
+            })?;
+        }
+    }
+    Ok(())
+}
+
+fn follow(
+    batch: &mut WriteBatch<'_>,
+    share: &Share,
+    Difference { key, goes, held }: Difference,
+    followed: &mut FollowResult,
+) -> Result<(), StorageError> {
+    let current = batch.current(&key)?;
+    let ours = current.as_ref().map(|current| &current.header);
+    let theirs = held.as_ref().map(|(header, _)| header);
+    if ours == theirs {
+        return Ok(());
+    }
+    let is_unsent = ours.is_some_and(|ours| batch.has_seen(ours.dot));
+    // The key may have been written again since the hub decided.
+    let removal =
+        goes.filter(|(dot, _)| ours.is_some_and(|ours| ours.dot == *dot)).map(|(_, why)| why);
+    let is_beaten = theirs.is_some_and(|theirs| theirs.beats(ours));
+    if removal.is_none() && !is_beaten {
+        match ours {
+            Some(ours) if share.may_push(&key, ours) => followed.newer.push(key),
+            Some(ours) if share.owns(ours.dot.actor) => followed.waiting = Some(key),
+            _ => followed.has_stayed = true,
+        }
+        return Ok(());
+    }
+    let has_value = theirs.is_some_and(|theirs| theirs.content != Content::Tombstone);
+    if has_value && batch.shared.require_space().is_err() {
+        followed.is_full = true;
+        return Ok(());
+    }
+    let is_live = ours.is_some_and(|ours| ours.is_live(batch.now));
+    // This may be the last copy. For a strong key, only what the voters have counts.
+    let is_undone = removal == Some(Removal::NeverSeen) && !is_beaten && !key.is_strong();
+    let needs_new_dot = if key.is_internal() {
+        // A copy of this site may have claimed the dot of this report before anyone could read it.
+        is_live && is_unsent && theirs.is_none() && share.holds(&key)
+    } else {
+        // The site wrote this before it was removed and added again.
+        is_undone && ours.is_some_and(|ours| batch.is_local(ours))
+    };
+    if needs_new_dot && let Some(current) = &current {
+        batch.renumber(&key, current);
+        followed.newer.push(key);
+        return Ok(());
+    }
+    let causal = match ours.zip(theirs) {
+        _ if is_undone && is_live => Some(Causal::LetGo),
+        Some((ours, theirs)) => batch.conflict(ours, theirs, is_unsent),
+        // If a hub has acknowledged the write, whoever removed it knew of it.
+        None => (is_live && is_unsent).then_some(Causal::Unknown),
+    };
+    if let Some((header, body)) = held {
+        let Some(value) = batch.value_for(&key, current.as_deref(), &header, body)? else {
+            followed.lacking.push(key);
+            return Ok(());
+        };
+        batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Peer);
+    } else if let Some(current) = &current {
+        if let Some(causal) = causal {
+            batch.report(&key, current, None, causal);
+        }
+        if is_live {
+            batch.announce(&key, &current.header, Cause::ObservedRemove);
+        }
+        batch.remove(&key, current);
+        // If the site claimed it, a hub that is behind would take the key for deleted.
+        if is_unsent {
+            batch.pending.forgotten.insert(current.header.dot);
+        }
+    }
+    if !has_value && share.holds(&key) {
+        batch.dismiss_shared(&key)?;
+    }
+    Ok(())
 }

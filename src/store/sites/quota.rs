@@ -10,9 +10,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::families::overlay::Overlay;
 use crate::families::stored::{Charge, Stored};
-use crate::families::{WriteBatch, meta};
-use crate::{HubSide, StorageError, lock};
+use crate::families::{history, meta};
+use crate::{HubSide, Shared, StorageError, lock};
 use kvs_core::model::{Content, Header, Key, SiteNumber, SiteRecord};
 use kvs_core::proto::wire::record_bytes;
 
@@ -102,72 +103,72 @@ pub(super) fn charge_for(key: &Key, header: &Header) -> u64 {
     record_bytes(key.as_bytes().len(), header.content.size()) as u64
 }
 
-impl WriteBatch<'_> {
-    pub(super) fn usage(&mut self, site: SiteNumber) -> Result<Usage, StorageError> {
-        Ok(self.meta(&Usage::meta_name(site))?.unwrap_or_default())
+/// Updates the counts for the `new` record of `key`, and cuts its history to what fits.
+pub fn charge(
+    shared: &Shared,
+    overlay: &mut Overlay<'_>,
+    key: &Key,
+    old: Option<&Stored>,
+    new: Option<&mut Stored>,
+) -> Result<(), StorageError> {
+    if let Some(old) = old {
+        change_usage(overlay, key, old, u64::saturating_sub)?;
     }
+    let Some(new) = new.filter(|_| !shared.is_site()) else { return Ok(()) };
+    // A site can make members write for it: they expire its strong keys, and free its locks.
+    let keeps_payer = key.is_strong() || new.header.content == Content::Tombstone;
+    let previous = old.and_then(Stored::payer).filter(|_| keeps_payer);
+    let Some(payer) = SiteNumber::of_node(new.header.origin).or(previous) else {
+        return Ok(());
+    };
+    let history_bytes = fit_history(shared, overlay, key, new, payer)?;
+    new.flags.charge = Some(Charge { payer, history_bytes });
+    change_usage(overlay, key, new, u64::saturating_add)
+}
 
-    /// Updates the counts for the `new` record of `key`, and cuts its history to what fits.
-    pub fn charge(
-        &mut self,
-        key: &Key,
-        old: Option<&Stored>,
-        new: Option<&mut Stored>,
-    ) -> Result<(), StorageError> {
-        if let Some(old) = old {
-            self.change_usage(key, old, u64::saturating_sub)?;
+/// Drops the oldest revisions of `key` that exceed the quota. Returns the size of the rest.
+fn fit_history(
+    shared: &Shared,
+    overlay: &mut Overlay<'_>,
+    key: &Key,
+    current: &mut Stored,
+    payer: SiteNumber,
+) -> Result<u64, StorageError> {
+    let quota = lock(&shared.sites.quotas).get(&payer).copied().unwrap_or(u64::MAX);
+    let room = quota.saturating_sub(usage(overlay, payer)?.history);
+    let mut bytes = 0;
+    let too_old = history::find_version(overlay, key, current, |version| {
+        if version.revisions.next == current.revisions.next {
+            return false;
         }
-        let Some(new) = new.filter(|_| !self.shared.is_site()) else { return Ok(()) };
-        // A site can make members write for it: they expire its strong keys, and free its locks.
-        let keeps_payer = key.is_strong() || new.header.content == Content::Tombstone;
-        let previous = old.and_then(Stored::payer).filter(|_| keeps_payer);
-        let Some(payer) = SiteNumber::of_node(new.header.origin).or(previous) else {
-            return Ok(());
-        };
-        let history_bytes = self.fit_history(key, new, payer)?;
-        new.flags.charge = Some(Charge { payer, history_bytes });
-        self.change_usage(key, new, u64::saturating_add)
+        let with_it = bytes + charge_for(key, &version.header);
+        if with_it <= room {
+            bytes = with_it;
+        }
+        with_it > room
+    })?;
+    if let Some(revision) = too_old {
+        history::drop_revisions(overlay, key, &mut current.revisions, revision.revisions.next);
     }
+    Ok(bytes)
+}
 
-    /// Drops the oldest revisions of `key` that exceed the quota. Returns the size of the rest.
-    fn fit_history(
-        &mut self,
-        key: &Key,
-        current: &mut Stored,
-        payer: SiteNumber,
-    ) -> Result<u64, StorageError> {
-        let quota = lock(&self.shared.sites.quotas).get(&payer).copied().unwrap_or(u64::MAX);
-        let room = quota.saturating_sub(self.usage(payer)?.history);
-        let mut bytes = 0;
-        let too_old = self.find_version(key, current, |version| {
-            if version.revisions.next == current.revisions.next {
-                return false;
-            }
-            let with_it = bytes + charge_for(key, &version.header);
-            if with_it <= room {
-                bytes = with_it;
-            }
-            with_it > room
-        })?;
-        if let Some(revision) = too_old {
-            self.drop_revisions(key, &mut current.revisions, revision.revisions.next);
-        }
-        Ok(bytes)
-    }
+pub(super) fn usage(overlay: &mut Overlay<'_>, site: SiteNumber) -> Result<Usage, StorageError> {
+    Ok(overlay.meta(&Usage::meta_name(site))?.unwrap_or_default())
+}
 
-    fn change_usage(
-        &mut self,
-        key: &Key,
-        stored: &Stored,
-        change: fn(u64, u64) -> u64,
-    ) -> Result<(), StorageError> {
-        if let Some(site) = stored.payer() {
-            let mut usage = self.usage(site)?;
-            usage.change(key, stored, change);
-            self.put_meta(&Usage::meta_name(site), &usage);
-        }
-        Ok(())
+fn change_usage(
+    overlay: &mut Overlay<'_>,
+    key: &Key,
+    stored: &Stored,
+    change: fn(u64, u64) -> u64,
+) -> Result<(), StorageError> {
+    if let Some(site) = stored.payer() {
+        let mut usage = usage(overlay, site)?;
+        usage.change(key, stored, change);
+        overlay.put_meta(&Usage::meta_name(site), &usage);
     }
+    Ok(())
 }
 
 impl HubSide<'_> {

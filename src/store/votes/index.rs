@@ -138,7 +138,7 @@ impl Votes<'_> {
         }
         // Only the writer can tell that no orphan is about to be committed.
         let job = self.store.run(None, move |batch| {
-            let config = batch.view().config;
+            let config = batch.acceptor().view().config;
             let mut orphans = BTreeMap::new();
             for key in suspects {
                 match batch.current(&key)? {

@@ -121,18 +121,18 @@ impl VoteState {
     /// Shows the changes of a batch that has been committed.
     pub fn publish(&self, engine: &dyn Engine, batch: &mut Pending) -> Result<(), StorageError> {
         // The votes are on disk, so they have to be shown even if the index cannot be built.
-        let indexed = match &batch.view {
+        let indexed = match &batch.quorum.view {
             Some(view) => self.keys.follow(engine, &view.config),
             None => Ok(()),
         };
         let mut votes = self.committed();
-        for (register, vote) in std::mem::take(&mut batch.votes) {
+        for (register, vote) in std::mem::take(&mut batch.quorum.votes) {
             match vote {
                 Some(vote) => votes.all.insert(register, vote),
                 None => votes.all.remove(&register),
             };
         }
-        if let Some(view) = batch.view.take() {
+        if let Some(view) = batch.quorum.view.take() {
             if view.config.seed != votes.view.config.seed {
                 votes.lost.clear();
             }

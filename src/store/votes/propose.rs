@@ -13,7 +13,7 @@ use super::state::RegisterState;
 use crate::clocks::VoterTime;
 use crate::families::WriteBatch;
 use crate::families::feed::Cause;
-use crate::write::merge::Via;
+use crate::write::merge::{Via, merge};
 use crate::{Causal, Change, StorageError, Store, WriteError};
 use kvs_core::model::{Content, Key, Record, Timestamp};
 use kvs_core::proto::context::CausalContext;
@@ -162,7 +162,7 @@ impl Votes<'_> {
         }
         let job = self
             .store
-            .run(Some("publish"), move |batch| batch.publish(register, ballot, head, made));
+            .run(Some("publish"), move |batch| publish(batch, register, ballot, head, made));
         job.await
     }
 
@@ -194,7 +194,7 @@ impl Votes<'_> {
             return Ok(());
         }
         let via = Via::Push { replaced: Vec::new() };
-        self.store.run(Some("merge"), move |batch| batch.merge_chosen(records, &via)).await
+        self.store.run(Some("merge"), move |batch| merge_chosen(batch, records, &via)).await
     }
 
     /// Adds the writes of an answered `task` to the audit log.
@@ -234,28 +234,28 @@ impl Votes<'_> {
         time: VoterTime,
     ) -> Result<(), WriteError> {
         let job = self.store.run(Some("publish"), move |batch| {
-            let founding = batch.view().config;
+            let founding = batch.acceptor().view().config;
             if founding.seed != config.seed || founding.is_founded() {
                 return Ok(());
             }
             if register == Register::CONFIG {
-                return Ok(batch.drop_vote(register)?);
+                return Ok(batch.acceptor().drop_vote(register)?);
             }
             let ballot = founding.first_ballot();
             let empty = Proposal { ballot, base: None, head: Head::default(), rows: Vec::new() };
-            let accepted = batch.accepted(register)?.unwrap_or(empty);
+            let accepted = batch.acceptor().accepted(register)?.unwrap_or(empty);
             let mut state = RegisterState::whole(batch.shared, register, accepted);
-            let values = batch.surviving_values(register, &state)?;
+            let values = surviving_values(batch, register, &state)?;
             state.clear();
             let mut attempt = RegisterAttempt::new(batch.shared, &config, register, state, time)?;
             for (key, value) in values {
                 attempt.restate(&key, None, value.as_ref());
             }
             let proposal = attempt.state.propose(ballot);
-            batch.drop_vote(register)?;
-            batch.adopt(register, &proposal)?;
+            batch.acceptor().drop_vote(register)?;
+            batch.acceptor().adopt(register, &proposal)?;
             // A full disk must not stop a recovery. The voters publish what is left.
-            match batch.publish(register, ballot, proposal.head, attempt.made) {
+            match publish(batch, register, ballot, proposal.head, attempt.made) {
                 Err(WriteError::StorageFull(_)) => Ok(()),
                 published => published.map(drop),
             }
@@ -264,101 +264,103 @@ impl Votes<'_> {
     }
 }
 
-impl WriteBatch<'_> {
-    fn merge_chosen(&mut self, records: Vec<(Key, Record)>, via: &Via) -> Result<(), WriteError> {
-        // Merging raises the high-water mark, after which the writes of a fast clock would
-        // keep their timestamps.
-        while self.is_confirmed && self.has_skewed_writes() {
-            if self.restamp_skewed()? {
-                break;
-            }
+fn merge_chosen(
+    batch: &mut WriteBatch<'_>,
+    records: Vec<(Key, Record)>,
+    via: &Via,
+) -> Result<(), WriteError> {
+    // Merging raises the high-water mark, after which the writes of a fast clock would
+    // keep their timestamps.
+    while batch.is_confirmed && batch.has_skewed_writes() {
+        if batch.restamp_skewed()? {
+            break;
         }
-        self.merge(records, Vec::new(), via)?.require_all().map(drop)
     }
+    merge(batch, records, Vec::new(), via)?.require_all().map(drop)
+}
 
-    fn publish(
-        &mut self,
-        register: Register,
-        ballot: Ballot,
-        head: Head,
-        made: NewRecords,
-    ) -> Result<bool, WriteError> {
-        let unseen = CausalContext::from_iter(head.writes()).without(&self.context);
-        let news = made.records.iter().filter(|(_, it)| !self.has_seen(it.header.dot)).count();
-        // A replica that has missed earlier writes needs the whole state. With the changes alone,
-        // it could later take a value that they have deleted.
-        let mut whole = None;
-        if unseen.without(&self.pending.seen).count() > news as u64 {
-            // Another state may have given the same dots to other writes.
-            whole = self.accepted(register)?.filter(|it| it.ballot == ballot);
-            if whole.is_none() {
-                return Ok(false);
-            }
+fn publish(
+    batch: &mut WriteBatch<'_>,
+    register: Register,
+    ballot: Ballot,
+    head: Head,
+    made: NewRecords,
+) -> Result<bool, WriteError> {
+    let unseen = CausalContext::from_iter(head.writes()).without(&batch.context);
+    let news = made.records.iter().filter(|(_, it)| !batch.has_seen(it.header.dot)).count();
+    // A replica that has missed earlier writes needs the whole state. With the changes alone,
+    // it could later take a value that they have deleted.
+    let mut whole = None;
+    if unseen.without(&batch.pending.seen).count() > news as u64 {
+        // Another state may have given the same dots to other writes.
+        whole = batch.acceptor().accepted(register)?.filter(|it| it.ballot == ballot);
+        if whole.is_none() {
+            return Ok(false);
         }
-        let config = self.view().config;
-        for (key, record) in made.corrections.iter().filter_map(|at| made.records.get(*at)) {
-            if let Some(old) = self.live(key)?
-                && is_orphan(&config, key, &old.header)
-                && old.header.content != record.header.content
-            {
-                self.report(key, &old, None, Causal::LetGo);
-            }
-        }
-        self.merge_chosen(made.records, &Via::Quorum)?;
-        let Some(whole) = whole else { return Ok(true) };
-        let mut values = RegisterState::whole(self.shared, register, whole).values("")?;
-        let mut gone = self.shared.votes.keys.of(register);
-        for (key, _) in &values {
-            gone.remove(key);
-        }
-        values.retain(|(_, record)| !self.has_seen(record.header.dot));
-        self.merge_chosen(values, &Via::Quorum)?;
-        for key in gone {
-            if let Some(old) = self.current(&key)?
-                && old.header.content != Content::Tombstone
-                && head.last.is_some_and(|last| old.header.dot.actor == last.actor)
-                && old.header.version.timestamp <= head.latest
-            {
-                if old.is_live(self.now) {
-                    self.announce(&key, &old.header, Cause::ObservedRemove);
-                }
-                self.remove(&key, &old);
-            }
-        }
-        self.pending.seen.unite(&unseen);
-        Ok(true)
     }
+    let config = batch.acceptor().view().config;
+    for (key, record) in made.corrections.iter().filter_map(|at| made.records.get(*at)) {
+        if let Some(old) = batch.live(key)?
+            && is_orphan(&config, key, &old.header)
+            && old.header.content != record.header.content
+        {
+            batch.report(key, &old, None, Causal::LetGo);
+        }
+    }
+    merge_chosen(batch, made.records, &Via::Quorum)?;
+    let Some(whole) = whole else { return Ok(true) };
+    let mut values = RegisterState::whole(batch.shared, register, whole).values("")?;
+    let mut gone = batch.shared.votes.keys.of(register);
+    for (key, _) in &values {
+        gone.remove(key);
+    }
+    values.retain(|(_, record)| !batch.has_seen(record.header.dot));
+    merge_chosen(batch, values, &Via::Quorum)?;
+    for key in gone {
+        if let Some(old) = batch.current(&key)?
+            && old.header.content != Content::Tombstone
+            && head.last.is_some_and(|last| old.header.dot.actor == last.actor)
+            && old.header.version.timestamp <= head.latest
+        {
+            if old.is_live(batch.now) {
+                batch.announce(&key, &old.header, Cause::ObservedRemove);
+            }
+            batch.remove(&key, &old);
+        }
+    }
+    batch.pending.seen.unite(&unseen);
+    Ok(true)
+}
 
-    /// Merges the replica's values with those of an accepted `state`, which may not have been
-    /// chosen. `None` stands for a value of the replica that the state has deleted.
-    fn surviving_values(
-        &mut self,
-        register: Register,
-        state: &RegisterState<'_>,
-    ) -> Result<BTreeMap<Key, Option<Record>>, StorageError> {
-        // If the replica has seen as many writes, it is at least as far along.
-        let is_ahead = state.head.writes().is_some_and(|writes| !self.context.covers(writes));
-        let voted = if is_ahead { state.values("")? } else { Vec::new() };
-        let mut voted: BTreeMap<_, _> = voted.into_iter().collect();
-        let mut values = BTreeMap::new();
-        let mut keys = self.shared.votes.keys.of(register);
-        keys.extend(voted.keys().cloned());
-        for key in keys {
-            let copied = self.current(&key)?;
-            let is_later =
-                copied.as_ref().is_some_and(|it| it.header.version.timestamp > state.head.latest);
-            let voted = voted.remove(&key);
-            // A write that the replica has seen is still there, or has been replaced.
-            let is_seen = voted.as_ref().is_some_and(|it| self.context.contains(it.header.dot));
-            if is_ahead && !is_later && !is_seen {
-                values.insert(key, voted);
-                continue;
-            }
-            if let Some(value) = copied.filter(|it| it.header.content != Content::Tombstone) {
-                let body = self.value(&key, &value)?;
-                values.insert(key, Some(Record { header: value.header.clone(), body }));
-            }
+/// Merges the replica's values with those of an accepted `state`, which may not have been
+/// chosen. `None` stands for a value of the replica that the state has deleted.
+fn surviving_values(
+    batch: &mut WriteBatch<'_>,
+    register: Register,
+    state: &RegisterState<'_>,
+) -> Result<BTreeMap<Key, Option<Record>>, StorageError> {
+    // If the replica has seen as many writes, it is at least as far along.
+    let is_ahead = state.head.writes().is_some_and(|writes| !batch.context.covers(writes));
+    let voted = if is_ahead { state.values("")? } else { Vec::new() };
+    let mut voted: BTreeMap<_, _> = voted.into_iter().collect();
+    let mut values = BTreeMap::new();
+    let mut keys = batch.shared.votes.keys.of(register);
+    keys.extend(voted.keys().cloned());
+    for key in keys {
+        let copied = batch.current(&key)?;
+        let is_later =
+            copied.as_ref().is_some_and(|it| it.header.version.timestamp > state.head.latest);
+        let voted = voted.remove(&key);
+        // A write that the replica has seen is still there, or has been replaced.
+        let is_seen = voted.as_ref().is_some_and(|it| batch.context.contains(it.header.dot));
+        if is_ahead && !is_later && !is_seen {
+            values.insert(key, voted);
+            continue;
         }
-        Ok(values)
+        if let Some(value) = copied.filter(|it| it.header.content != Content::Tombstone) {
+            let body = batch.value(&key, &value)?;
+            values.insert(key, Some(Record { header: value.header.clone(), body }));
+        }
     }
+    Ok(values)
 }

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use super::Votes;
 use super::state::RegisterState;
-use crate::families::WriteBatch;
-use crate::families::votes::{QuorumView, START};
+use crate::families::votes::{Acceptor, QuorumView, START};
 use crate::{StorageError, Store, WriteError};
 use kvs_core::proto::quorum::{
     Ballot, ConfigId, Proposal, Register, RequestKind, StatePage, Vote, VoterConfig, VoterReply,
@@ -48,7 +47,7 @@ impl Votes<'_> {
         if !config.replaces(&self.view().config) {
             return Ok(());
         }
-        self.store.run(None, move |batch| Ok(batch.learn_config(config)?)).await
+        self.store.run(None, move |batch| Ok(batch.acceptor().learn_config(config)?)).await
     }
 
     /// Stores the first configuration of a generation that this node founds, unless another
@@ -64,8 +63,8 @@ impl Votes<'_> {
         let generation = |it: &VoterConfig| (it.exists(), it.lineage, it.generation);
         let before = generation(before);
         let job = self.store.run(None, move |batch| {
-            if generation(&batch.view().config) == before {
-                batch.store_config(config)?;
+            if generation(&batch.acceptor().view().config) == before {
+                batch.acceptor().store_config(config)?;
             }
             Ok(())
         });
@@ -79,9 +78,9 @@ impl Votes<'_> {
     pub async fn count_start(self) -> Result<u64, WriteError> {
         let job = self.store.run(None, |batch| {
             // The clock helps if the disk has been set back.
-            let start = batch.meta::<u64>(START)?.unwrap_or_default().saturating_add(1);
+            let start = batch.overlay.meta::<u64>(START)?.unwrap_or_default().saturating_add(1);
             let start = start.max(batch.now.micros() / 1_000_000);
-            batch.put_meta(START, &start);
+            batch.overlay.put_meta(START, &start);
             batch.overlay.changes.must_sync = true;
             Ok(start)
         });
@@ -115,8 +114,9 @@ impl Votes<'_> {
             let mut replies = Vec::new();
             let mut bytes = 0;
             for (request, reply) in looked_up {
-                let reply =
-                    reply.unwrap_or_else(|| batch.vote(&request).unwrap_or(VoterReply::Unable));
+                let reply = reply.unwrap_or_else(|| {
+                    batch.acceptor().vote(&request).unwrap_or(VoterReply::Unable)
+                });
                 bytes += reply.size();
                 replies.push(reply);
                 if bytes >= REPLIES_BYTES_MAX {
@@ -140,7 +140,7 @@ impl Votes<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn accepted(self, register: Register) -> Result<Option<Proposal>, WriteError> {
-        self.store.run(None, move |batch| Ok(batch.accepted(register)?)).await
+        self.store.run(None, move |batch| Ok(batch.acceptor().accepted(register)?)).await
     }
 
     /// Returns the ballot that this node has accepted for each register.
@@ -203,9 +203,9 @@ impl Votes<'_> {
     /// Fails on shutdown or a storage error.
     pub async fn take_page(self, config: ConfigId, page: StatePage) -> Result<(), WriteError> {
         let job = self.store.run(None, move |batch| {
-            if batch.may_fetch(config) {
+            if batch.acceptor().may_fetch(config) {
                 for (register, state) in &page.proposals {
-                    batch.adopt(*register, state)?;
+                    batch.acceptor().adopt(*register, state)?;
                 }
             }
             Ok(())
@@ -219,9 +219,9 @@ impl Votes<'_> {
     /// Fails on shutdown or a storage error.
     pub async fn start_voting(self, config: ConfigId) -> Result<(), WriteError> {
         let job = self.store.run(None, move |batch| {
-            if batch.may_fetch(config) {
-                let view = batch.view();
-                batch.store_view(QuorumView { ready: view.config.epoch, ..view });
+            if batch.acceptor().may_fetch(config) {
+                let view = batch.acceptor().view();
+                batch.acceptor().store_view(QuorumView { ready: view.config.epoch, ..view });
             }
             Ok(())
         });
@@ -266,7 +266,7 @@ impl Votes<'_> {
     }
 }
 
-impl WriteBatch<'_> {
+impl Acceptor<'_, '_> {
     fn vote(&mut self, request: &VoterRequest) -> Result<VoterReply, StorageError> {
         let view = self.view();
         let QuorumView { config, config_id, ready } = &view;

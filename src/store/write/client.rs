@@ -8,9 +8,9 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::decide::{self, Evaluation, InspectionLimit, Stamp};
-use crate::families::WriteBatch;
 use crate::families::records::{Draft, NewValue};
 use crate::families::stored::{Body, LocalFlags, Stored};
+use crate::families::{WriteBatch, history, requests};
 use crate::replay::{RequestId, RetryCheck};
 use crate::types::charge;
 use crate::{
@@ -19,147 +19,6 @@ use crate::{
 use kvs_core::model::{Condition, Content, Key, Receipt};
 
 impl WriteBatch<'_> {
-    /// Executes a write. Returns `None` if its precomputed comparisons are stale.
-    pub(super) fn write(
-        &mut self,
-        write: &Write,
-        id: Option<&RequestId>,
-        budget: &mut InspectionLimit<'_>,
-    ) -> Result<Option<Receipt>, WriteError> {
-        let Write { key, change, conditions, .. } = write;
-        if let RetryCheck::Retry(response) = self.check_retry(id, Some(key), [change])? {
-            return self.replay_write(response, key).map(Some);
-        }
-        if let Some(id) = id {
-            self.reject_generated_uuid(key, id)?;
-        }
-        let compares = conditions.iter().any(|condition| budget.needs_value(condition));
-        let current = self.load(key, |live| compares || change.needs_value(&live.header))?;
-        if !conditions.is_empty() {
-            self.expect_unchanged(key);
-        }
-        let stamp = self.stamp(write.uuid, false);
-        let decision = decide::decide(current.as_deref(), write, &stamp, budget);
-        let Some(draft) = self.attach_value(key, decision)? else { return Ok(None) };
-        let replaced =
-            current.as_deref().filter(|old| old.is_live(self.now)).map(|old| &old.header);
-        let receipt = Receipt::new(&draft.header, replaced, patched_value(change, &draft));
-        if let Some(id) = id {
-            self.remember_write(id, key, receipt.clone(), &draft.header.content);
-        }
-        self.put_local(key, draft, write.kind());
-        Ok(Some(receipt))
-    }
-
-    /// Executes a transaction. Returns `None` if its precomputed comparisons are stale.
-    pub(super) fn txn(
-        &mut self,
-        txn: &Txn,
-        id: Option<&RequestId>,
-        budget: &mut InspectionLimit<'_>,
-    ) -> Result<Option<TxnDone>, WriteError> {
-        if let RetryCheck::Retry(response) = self.check_retry(id, None, txn.changes())? {
-            return self.replay_txn(response, txn).map(Some);
-        }
-        let mut failed = Vec::new();
-        for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
-            match self.evaluate(key, condition, budget)? {
-                Evaluation::Holds => {}
-                Evaluation::Fails => failed.push(index),
-                Evaluation::Unknown => return Ok(None),
-            }
-        }
-
-        let operations = txn.branch(&failed);
-        let mut stamp = self.stamp(txn.uuid, true);
-        let mut bytes_left = txn.content_bytes_max;
-        let mut drafts = BTreeMap::new();
-        let mut order = Vec::new();
-        let mut results = Vec::new();
-        for (index, operation) in operations.iter().enumerate() {
-            let key = operation.key();
-            let Operation::Write(_, change) = operation else {
-                let entry = self.read_in_txn(key, drafts.get(key), &mut bytes_left)?;
-                results.push(OperationResult::Got(entry.map(Box::new)));
-                continue;
-            };
-            assert!(!drafts.contains_key(key), "{key} is written twice in one transaction");
-            if let Some(id) = id {
-                // The transaction is new, so another request has written the key with this uuid.
-                if self.remembers(id, Some(key))? {
-                    return Err(WriteError::OtherRequest);
-                }
-                self.reject_generated_uuid(key, id)?;
-            }
-            let current = self.load(key, |live| change.needs_value(&live.header))?;
-            let decision = decide::apply(current.as_deref(), change, &stamp, budget);
-            let draft = match self.attach_value(key, decision) {
-                Ok(draft) => draft,
-                Err(WriteError::NotFound) if matches!(change, Change::Delete) => {
-                    results.push(OperationResult::Deleted(false));
-                    continue;
-                }
-                Err(why @ (WriteError::PatchNeedsWork | WriteError::Failed(_))) => return Err(why),
-                Err(why) => {
-                    return Err(WriteError::InOperation {
-                        operation: index,
-                        key: key.clone(),
-                        why: Box::new(why),
-                    });
-                }
-            };
-            results.push(match change {
-                Change::Put { .. } | Change::Touch(_) => {
-                    OperationResult::Put(stamp.uuid, draft.header.version.timestamp)
-                }
-                Change::Patch(_) => {
-                    let body = patched_value(change, &draft);
-                    let size = body.as_ref().map_or(0, Bytes::len);
-                    bytes_left = bytes_left.checked_sub(size).ok_or(WriteError::ContentTooLarge)?;
-                    OperationResult::Patched(Box::new(Entry { header: draft.header.clone(), body }))
-                }
-                Change::Delete => OperationResult::Deleted(true),
-            });
-            stamp.dot = stamp.dot.next();
-            drafts.insert(key, draft);
-            order.push((key, change.kind()));
-        }
-
-        // The dots were given out in this order, and the next write counts on from the last one stored.
-        for (key, kind) in &order {
-            if let Some(draft) = drafts.remove(key) {
-                self.put_local(key, draft, kind);
-            }
-        }
-        let done = TxnDone { failed, results };
-        if let Some(id) = id {
-            self.remember_txn(id, order.iter().map(|(key, _)| *key), done.clone());
-        }
-        Ok(Some(done))
-    }
-
-    /// Reads the transaction's own `draft` for `key`, or else the live value.
-    fn read_in_txn(
-        &mut self,
-        key: &Key,
-        draft: Option<&Draft>,
-        bytes_left: &mut usize,
-    ) -> Result<Option<Entry>, WriteError> {
-        let live = self.live(key)?;
-        let header = match (draft, &live) {
-            (Some(draft), _) if draft.header.content != Content::Tombstone => draft.header.clone(),
-            (None, Some(stored)) => stored.header.clone(),
-            (Some(_), _) | (None, None) => return Ok(None),
-        };
-        // Check the size before loading the value.
-        charge(&header, bytes_left)?;
-        let body = match draft.map(|draft| &draft.value) {
-            Some(NewValue::Bytes(body)) => Some(body.clone()),
-            _ => live.map(|stored| self.value(key, &stored)).transpose()?,
-        };
-        Ok(Some(Entry { header, body }))
-    }
-
     /// Calls `Shared::admit` with the mode as of this batch.
     pub fn admit<'c>(
         &self,
@@ -184,66 +43,210 @@ impl WriteBatch<'_> {
             flags: LocalFlags { named: uuid.is_some(), in_txn, ..LocalFlags::default() },
         }
     }
+}
 
-    /// Calls [`decide::evaluate`] with the live record of `key`.
-    pub(super) fn evaluate(
-        &mut self,
-        key: &Key,
-        condition: &Condition,
-        budget: &mut InspectionLimit<'_>,
-    ) -> Result<Evaluation, WriteError> {
-        let current = self.load(key, |_| budget.needs_value(condition))?;
-        self.expect_unchanged(key);
-        decide::evaluate(current.as_deref().filter(|it| it.is_live(self.now)), condition, budget)
+/// Executes a write. Returns `None` if its precomputed comparisons are stale.
+pub(super) fn write(
+    batch: &mut WriteBatch<'_>,
+    write: &Write,
+    id: Option<&RequestId>,
+    budget: &mut InspectionLimit<'_>,
+) -> Result<Option<Receipt>, WriteError> {
+    let Write { key, change, conditions, .. } = write;
+    if let RetryCheck::Retry(response) = requests::check_retry(batch, id, Some(key), [change])? {
+        return requests::replay_write(batch, response, key).map(Some);
+    }
+    if let Some(id) = id {
+        reject_generated_uuid(batch, key, id)?;
+    }
+    let compares = conditions.iter().any(|condition| budget.needs_value(condition));
+    let current = load(batch, key, |live| compares || change.needs_value(&live.header))?;
+    if !conditions.is_empty() {
+        batch.expect_unchanged(key);
+    }
+    let stamp = batch.stamp(write.uuid, false);
+    let decision = decide::decide(current.as_deref(), write, &stamp, budget);
+    let Some(draft) = attach_value(batch, key, decision)? else { return Ok(None) };
+    let replaced = current.as_deref().filter(|old| old.is_live(batch.now)).map(|old| &old.header);
+    let receipt = Receipt::new(&draft.header, replaced, patched_value(change, &draft));
+    if let Some(id) = id {
+        requests::remember_write(batch, id, key, receipt.clone(), &draft.header.content);
+    }
+    batch.put_local(key, draft, write.kind());
+    Ok(Some(receipt))
+}
+
+/// Executes a transaction. Returns `None` if its precomputed comparisons are stale.
+pub(super) fn txn(
+    batch: &mut WriteBatch<'_>,
+    txn: &Txn,
+    id: Option<&RequestId>,
+    budget: &mut InspectionLimit<'_>,
+) -> Result<Option<TxnDone>, WriteError> {
+    if let RetryCheck::Retry(response) = requests::check_retry(batch, id, None, txn.changes())? {
+        return requests::replay_txn(batch, response, txn).map(Some);
+    }
+    let mut failed = Vec::new();
+    for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
+        match evaluate(batch, key, condition, budget)? {
+            Evaluation::Holds => {}
+            Evaluation::Fails => failed.push(index),
+            Evaluation::Unknown => return Ok(None),
+        }
     }
 
-    /// Returns the current record, with a large live value inlined if the decision needs it.
-    fn load(
-        &mut self,
-        key: &Key,
-        needs_value: impl FnOnce(&Stored) -> bool,
-    ) -> Result<Option<Arc<Stored>>, StorageError> {
-        let Some(mut stored) = self.current(key)? else { return Ok(None) };
-        if stored.header.expires_at.is_some_and(|end| self.shared.clocks.hides(end, self.now)) {
-            return Err(StorageError::Hidden);
+    let operations = txn.branch(&failed);
+    let mut stamp = batch.stamp(txn.uuid, true);
+    let mut bytes_left = txn.content_bytes_max;
+    let mut drafts = BTreeMap::new();
+    let mut order = Vec::new();
+    let mut results = Vec::new();
+    for (index, operation) in operations.iter().enumerate() {
+        let key = operation.key();
+        let Operation::Write(_, change) = operation else {
+            let entry = read_in_txn(batch, key, drafts.get(key), &mut bytes_left)?;
+            results.push(OperationResult::Got(entry.map(Box::new)));
+            continue;
+        };
+        assert!(!drafts.contains_key(key), "{key} is written twice in one transaction");
+        if let Some(id) = id {
+            // The transaction is new, so another request has written the key with this uuid.
+            if requests::remembers(&mut batch.overlay, id, Some(key))? {
+                return Err(WriteError::OtherRequest);
+            }
+            reject_generated_uuid(batch, key, id)?;
         }
-        if stored.inline().is_none() && stored.is_live(self.now) && needs_value(&stored) {
-            Arc::make_mut(&mut stored).body = Body::Inline(self.value(key, &stored)?);
-        }
-        Ok(Some(stored))
+        let current = load(batch, key, |live| change.needs_value(&live.header))?;
+        let decision = decide::apply(current.as_deref(), change, &stamp, budget);
+        let draft = match attach_value(batch, key, decision) {
+            Ok(draft) => draft,
+            Err(WriteError::NotFound) if matches!(change, Change::Delete) => {
+                results.push(OperationResult::Deleted(false));
+                continue;
+            }
+            Err(why @ (WriteError::PatchNeedsWork | WriteError::Failed(_))) => return Err(why),
+            Err(why) => {
+                return Err(WriteError::InOperation {
+                    operation: index,
+                    key: key.clone(),
+                    why: Box::new(why),
+                });
+            }
+        };
+        results.push(match change {
+            Change::Put { .. } | Change::Touch(_) => {
+                OperationResult::Put(stamp.uuid, draft.header.version.timestamp)
+            }
+            Change::Patch(_) => {
+                let body = patched_value(change, &draft);
+                let size = body.as_ref().map_or(0, Bytes::len);
+                bytes_left = bytes_left.checked_sub(size).ok_or(WriteError::ContentTooLarge)?;
+                OperationResult::Patched(Box::new(Entry { header: draft.header.clone(), body }))
+            }
+            Change::Delete => OperationResult::Deleted(true),
+        });
+        stamp.dot = stamp.dot.next();
+        drafts.insert(key, draft);
+        order.push((key, change.kind()));
     }
 
-    /// Adds the current value to a failed condition, which saves the client a read.
-    fn attach_value<T>(
-        &mut self,
-        key: &Key,
-        mut decision: Result<T, WriteError>,
-    ) -> Result<T, WriteError> {
-        if let Err(rejection) = &mut decision
-            && let Some(entry) = rejection.current_to_fill()
-            && let Some(stored) = self.current(key)?
-        {
-            entry.body = Some(self.value(key, &stored)?);
+    // The dots were given out in this order, and the next write counts on from the last one stored.
+    for (key, kind) in &order {
+        if let Some(draft) = drafts.remove(key) {
+            batch.put_local(key, draft, kind);
         }
-        decision
     }
+    let done = TxnDone { failed, results };
+    if let Some(id) = id {
+        requests::remember_txn(batch, id, order.iter().map(|(key, _)| *key), done.clone());
+    }
+    Ok(Some(done))
+}
 
-    /// Rejects a client's uuid if this node generated it for a version of `key` that it still
-    /// stores. A swap could not tell the two versions apart.
-    fn reject_generated_uuid(&mut self, key: &Key, id: &RequestId) -> Result<(), WriteError> {
-        let Some(current) = self.current(key)? else { return Ok(()) };
-        let clashes =
-            |stored: &Stored| stored.header.version.uuid == id.uuid && !stored.flags.named;
-        // Generated uuids are version 7 and contain the time of the write, so most client uuids
-        // need no history search.
-        let may_be_older = id.date().is_some_and(|date| date <= current.header.version.timestamp);
-        if clashes(&current)
-            || (may_be_older && self.find_version(key, &current, clashes)?.is_some())
-        {
-            return Err(WriteError::OtherRequest);
-        }
-        Ok(())
+/// Reads the transaction's own `draft` for `key`, or else the live value.
+fn read_in_txn(
+    batch: &mut WriteBatch<'_>,
+    key: &Key,
+    draft: Option<&Draft>,
+    bytes_left: &mut usize,
+) -> Result<Option<Entry>, WriteError> {
+    let live = batch.live(key)?;
+    let header = match (draft, &live) {
+        (Some(draft), _) if draft.header.content != Content::Tombstone => draft.header.clone(),
+        (None, Some(stored)) => stored.header.clone(),
+        (Some(_), _) | (None, None) => return Ok(None),
+    };
+    // Check the size before loading the value.
+    charge(&header, bytes_left)?;
+    let body = match draft.map(|draft| &draft.value) {
+        Some(NewValue::Bytes(body)) => Some(body.clone()),
+        _ => live.map(|stored| batch.value(key, &stored)).transpose()?,
+    };
+    Ok(Some(Entry { header, body }))
+}
+
+/// Calls [`decide::evaluate`] with the live record of `key`.
+pub(super) fn evaluate(
+    batch: &mut WriteBatch<'_>,
+    key: &Key,
+    condition: &Condition,
+    budget: &mut InspectionLimit<'_>,
+) -> Result<Evaluation, WriteError> {
+    let current = load(batch, key, |_| budget.needs_value(condition))?;
+    batch.expect_unchanged(key);
+    decide::evaluate(current.as_deref().filter(|it| it.is_live(batch.now)), condition, budget)
+}
+
+/// Returns the current record, with a large live value inlined if the decision needs it.
+fn load(
+    batch: &mut WriteBatch<'_>,
+    key: &Key,
+    needs_value: impl FnOnce(&Stored) -> bool,
+) -> Result<Option<Arc<Stored>>, StorageError> {
+    let Some(mut stored) = batch.current(key)? else { return Ok(None) };
+    if stored.header.expires_at.is_some_and(|end| batch.shared.clocks.hides(end, batch.now)) {
+        return Err(StorageError::Hidden);
     }
+    if stored.inline().is_none() && stored.is_live(batch.now) && needs_value(&stored) {
+        Arc::make_mut(&mut stored).body = Body::Inline(batch.value(key, &stored)?);
+    }
+    Ok(Some(stored))
+}
+
+/// Adds the current value to a failed condition, which saves the client a read.
+fn attach_value<T>(
+    batch: &mut WriteBatch<'_>,
+    key: &Key,
+    mut decision: Result<T, WriteError>,
+) -> Result<T, WriteError> {
+    if let Err(rejection) = &mut decision
+        && let Some(entry) = rejection.current_to_fill()
+        && let Some(stored) = batch.current(key)?
+    {
+        entry.body = Some(batch.value(key, &stored)?);
+    }
+    decision
+}
+
+/// Rejects a client's uuid if this node generated it for a version of `key` that it still
+/// stores. A swap could not tell the two versions apart.
+fn reject_generated_uuid(
+    batch: &mut WriteBatch<'_>,
+    key: &Key,
+    id: &RequestId,
+) -> Result<(), WriteError> {
+    let Some(current) = batch.current(key)? else { return Ok(()) };
+    let clashes = |stored: &Stored| stored.header.version.uuid == id.uuid && !stored.flags.named;
+    // Generated uuids are version 7 and contain the time of the write, so most client uuids
+    // need no history search.
+    let may_be_older = id.date().is_some_and(|date| date <= current.header.version.timestamp);
+    if clashes(&current)
+        || (may_be_older
+            && history::find_version(&mut batch.overlay, key, &current, clashes)?.is_some())
+    {
+        return Err(WriteError::OtherRequest);
+    }
+    Ok(())
 }
 
 fn patched_value(change: &Change, draft: &Draft) -> Option<Bytes> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::client;
 use super::decide::{Comparison, InspectionLimit};
 use crate::audit::Author;
 use crate::families::{CommitError, WriteBatch};
@@ -69,12 +70,12 @@ impl ClientRequest {
         let budget = &mut InspectionLimit::new(limit, self.comparisons.as_deref());
         let (is_accepted, response) = match self.action {
             Action::Write(write, reply) => {
-                let result = batch.write(&write, self.id.as_ref(), budget);
+                let result = client::write(batch, &write, self.id.as_ref(), budget);
                 let kind = if write.conditions.is_empty() { "write" } else { "swap" };
                 (matches!(result, Ok(Some(_))), respond(Some(kind), reply, result))
             }
             Action::Txn(txn, reply) => {
-                let result = batch.txn(&txn, self.id.as_ref(), budget);
+                let result = client::txn(batch, &txn, self.id.as_ref(), budget);
                 (matches!(result, Ok(Some(_))), respond(Some("txn"), reply, result))
             }
         };

@@ -64,144 +64,6 @@ enum MergeOutcome {
 type Sent = (Header, Option<Bytes>);
 
 impl WriteBatch<'_> {
-    pub fn merge(
-        &mut self,
-        records: Vec<(Key, Record)>,
-        headers: Vec<HeaderOnly>,
-        via: &Via,
-    ) -> Result<Applied, WriteError> {
-        // The clock may have been stepped since the session was opened.
-        if matches!(via, Via::Session { .. }) && !self.may_share() {
-            return Err(StorageError::Unconfirmed.into());
-        }
-        self.pending.skips_cache |=
-            records.len() > CACHED_MAX && matches!(via, Via::Session { .. });
-        let is_low = self.shared.require_space().is_err();
-        let records = records.into_iter().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
-        let headers = headers.into_iter().map(|(key, header)| (key, header.map(|h| (h, None))));
-        let mut applied = Applied::default();
-        for (key, sent) in records.chain(headers) {
-            let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
-            let outcome = match (via, write) {
-                (Via::Push { .. }, Some((dot, _))) if !self.has_room_for(dot) => {
-                    MergeOutcome::Lacking
-                }
-                _ => self.merge_key(&key, sent, via, is_low)?,
-            };
-            let is_merged = matches!(outcome, MergeOutcome::Taken | MergeOutcome::Kept);
-            // A write that counted as seen without being merged would look deleted to the peers.
-            if is_merged && let Some((dot, timestamp)) = write {
-                self.totals().raise(timestamp);
-                // A session delivers records in key order, which would fragment the context into
-                // millions of runs. Their dots are added when they are replaced, or with the peer's
-                // context at the end.
-                if !matches!(via, Via::Session { .. }) {
-                    self.see(dot);
-                }
-            }
-            let ends_empty = matches!(
-                outcome,
-                MergeOutcome::Empty | MergeOutcome::Removed | MergeOutcome::Postponed
-            );
-            if ends_empty && write.is_some() {
-                applied.absent.push(key.clone());
-            }
-            match outcome {
-                MergeOutcome::Taken => applied.replaced += 1,
-                MergeOutcome::Refused => applied.refused += 1,
-                MergeOutcome::Kept => applied.kept += 1,
-                MergeOutcome::Removed => applied.let_go += 1,
-                MergeOutcome::Lacking => applied.lacking.push(key),
-                MergeOutcome::Postponed => applied.postponed.push(key),
-                MergeOutcome::Empty => {}
-            }
-        }
-        // Without its successor, a replaced write would look deleted too.
-        if let Via::Push { replaced } = via
-            && applied.is_complete()
-        {
-            for dot in replaced {
-                self.see(*dot);
-            }
-        }
-        Ok(applied)
-    }
-
-    fn merge_key(
-        &mut self,
-        key: &Key,
-        sent: Option<Sent>,
-        via: &Via,
-        is_low: bool,
-    ) -> Result<MergeOutcome, StorageError> {
-        let current = self.current(key)?;
-        let ours = current.as_ref().map(|current| &current.header);
-        let theirs = sent.as_ref().map(|(header, _)| header);
-        if ours == theirs {
-            return Ok(MergeOutcome::Kept);
-        }
-        // A resumed snapshot or a restamped copy can use one dot twice. The versions then decide.
-        let is_twin = ours.map(|ours| ours.dot) == theirs.map(|theirs| theirs.dot);
-        let peer_has_seen = |dot| matches!(via, Via::Session { seen } if seen.contains(dot));
-        let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
-        let sent = sent.filter(|(theirs, _)| is_twin || !self.has_seen(theirs.dot));
-        if let Some(sent) = sent.filter(|(theirs, _)| theirs.beats(ours)) {
-            if is_low && !(has_value(current.as_deref()) && sent.0.content == Content::Tombstone) {
-                return Ok(MergeOutcome::Refused);
-            }
-            return Ok(self.take(key, current.as_deref(), sent, via));
-        }
-        if ours.is_some() {
-            return Ok(MergeOutcome::Kept);
-        }
-        let Some(current) = current else { return Ok(MergeOutcome::Empty) };
-        if !current.is_live(self.now) {
-            self.remove(key, &current);
-            return Ok(MergeOutcome::Empty);
-        }
-        if key.is_strong() {
-            // Its tombstone may have left the register at once, and the register has the truth.
-            self.announce(key, &current.header, Cause::ObservedRemove);
-            self.remove(key, &current);
-            return Ok(MergeOutcome::Removed);
-        }
-        if is_low {
-            // The report would need a copy of the value.
-            return Ok(MergeOutcome::Refused);
-        }
-        if self.overlay.bytes > LET_GO_BYTES_MAX {
-            return Ok(MergeOutcome::Postponed);
-        }
-        let causal = if self.is_local(&current.header) { Causal::Unknown } else { Causal::LetGo };
-        self.report(key, &current, None, causal);
-        self.announce(key, &current.header, Cause::ObservedRemove);
-        self.remove(key, &current);
-        self.pending.let_go += 1;
-        Ok(MergeOutcome::Removed)
-    }
-
-    /// Replaces `current` with the peer's record.
-    fn take(&mut self, key: &Key, current: Option<&Stored>, sent: Sent, via: &Via) -> MergeOutcome {
-        let (header, body) = sent;
-        let value = match body {
-            _ if current.is_some_and(|old| header.is_touch_of(&old.header)) => NewValue::Touched,
-            Some(body) => NewValue::Bytes(body),
-            None => return MergeOutcome::Lacking,
-        };
-        let causal = match current {
-            Some(old) if !key.is_strong() => {
-                let is_unseen =
-                    matches!(via, Via::Session { seen } if !seen.contains(old.header.dot));
-                self.conflict(&old.header, &header, is_unseen)
-            }
-            _ => None,
-        };
-        // Only a client's writes are pushed.
-        let cause = if matches!(via, Via::Quorum) { Cause::Client } else { Cause::Peer };
-        self.replace(key, current, (header, value), causal, cause);
-        MergeOutcome::Taken
-    }
-
     /// Stores another node's record. With `causal`, the `current` one is reported as lost.
     pub fn replace(
         &mut self,
@@ -253,4 +115,144 @@ impl WriteBatch<'_> {
         let Shared { identity, former_ids, .. } = self.shared;
         !is_by_voters && (write.origin == identity.node || former_ids.contains(&write.origin))
     }
+}
+
+pub fn merge(
+    batch: &mut WriteBatch<'_>,
+    records: Vec<(Key, Record)>,
+    headers: Vec<HeaderOnly>,
+    via: &Via,
+) -> Result<Applied, WriteError> {
+    // The clock may have been stepped since the session was opened.
+    if matches!(via, Via::Session { .. }) && !batch.may_share() {
+        return Err(StorageError::Unconfirmed.into());
+    }
+    batch.pending.skips_cache |= records.len() > CACHED_MAX && matches!(via, Via::Session { .. });
+    let is_low = batch.shared.require_space().is_err();
+    let records = records.into_iter().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
+    let headers = headers.into_iter().map(|(key, header)| (key, header.map(|h| (h, None))));
+    let mut applied = Applied::default();
+    for (key, sent) in records.chain(headers) {
+        let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
+        let outcome = match (via, write) {
+            (Via::Push { .. }, Some((dot, _))) if !batch.has_room_for(dot) => MergeOutcome::Lacking,
+            _ => merge_key(batch, &key, sent, via, is_low)?,
+        };
+        let is_merged = matches!(outcome, MergeOutcome::Taken | MergeOutcome::Kept);
+        // A write that counted as seen without being merged would look deleted to the peers.
+        if is_merged && let Some((dot, timestamp)) = write {
+            batch.totals().raise(timestamp);
+            // A session delivers records in key order, which would fragment the context into
+            // millions of runs. Their dots are added when they are replaced, or with the peer's
+            // context at the end.
+            if !matches!(via, Via::Session { .. }) {
+                batch.see(dot);
+            }
+        }
+        let ends_empty = matches!(
+            outcome,
+            MergeOutcome::Empty | MergeOutcome::Removed | MergeOutcome::Postponed
+        );
+        if ends_empty && write.is_some() {
+            applied.absent.push(key.clone());
+        }
+        match outcome {
+            MergeOutcome::Taken => applied.replaced += 1,
+            MergeOutcome::Refused => applied.refused += 1,
+            MergeOutcome::Kept => applied.kept += 1,
+            MergeOutcome::Removed => applied.let_go += 1,
+            MergeOutcome::Lacking => applied.lacking.push(key),
+            MergeOutcome::Postponed => applied.postponed.push(key),
+            MergeOutcome::Empty => {}
+        }
+    }
+    // Without its successor, a replaced write would look deleted too.
+    if let Via::Push { replaced } = via
+        && applied.is_complete()
+    {
+        for dot in replaced {
+            batch.see(*dot);
+        }
+    }
+    Ok(applied)
+}
+
+fn merge_key(
+    batch: &mut WriteBatch<'_>,
+    key: &Key,
+    sent: Option<Sent>,
+    via: &Via,
+    is_low: bool,
+) -> Result<MergeOutcome, StorageError> {
+    let current = batch.current(key)?;
+    let ours = current.as_ref().map(|current| &current.header);
+    let theirs = sent.as_ref().map(|(header, _)| header);
+    if ours == theirs {
+        return Ok(MergeOutcome::Kept);
+    }
+    // A resumed snapshot or a restamped copy can use one dot twice. The versions then decide.
+    let is_twin = ours.map(|ours| ours.dot) == theirs.map(|theirs| theirs.dot);
+    let peer_has_seen = |dot| matches!(via, Via::Session { seen } if seen.contains(dot));
+    let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
+    let sent = sent.filter(|(theirs, _)| is_twin || !batch.has_seen(theirs.dot));
+    if let Some(sent) = sent.filter(|(theirs, _)| theirs.beats(ours)) {
+        if is_low && !(has_value(current.as_deref()) && sent.0.content == Content::Tombstone) {
+            return Ok(MergeOutcome::Refused);
+        }
+        return Ok(take(batch, key, current.as_deref(), sent, via));
+    }
+    if ours.is_some() {
+        return Ok(MergeOutcome::Kept);
+    }
+    let Some(current) = current else { return Ok(MergeOutcome::Empty) };
+    if !current.is_live(batch.now) {
+        batch.remove(key, &current);
+        return Ok(MergeOutcome::Empty);
+    }
+    if key.is_strong() {
+        // Its tombstone may have left the register at once, and the register has the truth.
+        batch.announce(key, &current.header, Cause::ObservedRemove);
+        batch.remove(key, &current);
+        return Ok(MergeOutcome::Removed);
+    }
+    if is_low {
+        // The report would need a copy of the value.
+        return Ok(MergeOutcome::Refused);
+    }
+    if batch.overlay.bytes > LET_GO_BYTES_MAX {
+        return Ok(MergeOutcome::Postponed);
+    }
+    let causal = if batch.is_local(&current.header) { Causal::Unknown } else { Causal::LetGo };
+    batch.report(key, &current, None, causal);
+    batch.announce(key, &current.header, Cause::ObservedRemove);
+    batch.remove(key, &current);
+    batch.pending.let_go += 1;
+    Ok(MergeOutcome::Removed)
+}
+
+/// Replaces `current` with the peer's record.
+fn take(
+    batch: &mut WriteBatch<'_>,
+    key: &Key,
+    current: Option<&Stored>,
+    sent: Sent,
+    via: &Via,
+) -> MergeOutcome {
+    let (header, body) = sent;
+    let value = match body {
+        _ if current.is_some_and(|old| header.is_touch_of(&old.header)) => NewValue::Touched,
+        Some(body) => NewValue::Bytes(body),
+        None => return MergeOutcome::Lacking,
+    };
+    let causal = match current {
+        Some(old) if !key.is_strong() => {
+            let is_unseen = matches!(via, Via::Session { seen } if !seen.contains(old.header.dot));
+            batch.conflict(&old.header, &header, is_unseen)
+        }
+        _ => None,
+    };
+    // Only a client's writes are pushed.
+    let cause = if matches!(via, Via::Quorum) { Cause::Client } else { Cause::Peer };
+    batch.replace(key, current, (header, value), causal, cause);
+    MergeOutcome::Taken
 }

@@ -39,7 +39,7 @@ impl Store {
         }
         let _permit = queue.acquire().await;
         let asked = txn.clone();
-        let snapshot = self.run(None, move |batch| batch.snapshot(&asked)).await?;
+        let snapshot = self.run(None, move |batch| snapshot(batch, &asked)).await?;
         self.blocking(move |store| store.run_on(&txn, &snapshot)).await
     }
 
@@ -78,29 +78,27 @@ impl Store {
     }
 }
 
-impl WriteBatch<'_> {
-    fn snapshot(&mut self, txn: &Txn) -> Result<Snapshot, WriteError> {
-        let mut snapshot = Snapshot::new();
-        for key in txn.keys() {
-            snapshot.extend(self.live(key)?.map(|live| (key.clone(), live)));
-        }
-        let compared = txn.compare.iter().filter(|(_, it)| it.needs_body()).map(|(key, _)| key);
-        let parts: [(Vec<_>, _); 3] = [
-            (compared.collect(), self.shared.settings.compared_bytes_max),
-            (txn.success.iter().map(Operation::key).collect(), txn.content_bytes_max),
-            (txn.failure.iter().map(Operation::key).collect(), txn.content_bytes_max),
-        ];
-        for (keys, mut bytes_left) in parts {
-            for key in keys {
-                let Some(live) = snapshot.get_mut(key) else { continue };
-                if live.inline().is_none() {
-                    Arc::make_mut(live).body = Body::Inline(self.value(key, live)?);
-                }
-                if charge(&live.header, &mut bytes_left).is_err() {
-                    break;
-                }
+fn snapshot(batch: &mut WriteBatch<'_>, txn: &Txn) -> Result<Snapshot, WriteError> {
+    let mut snapshot = Snapshot::new();
+    for key in txn.keys() {
+        snapshot.extend(batch.live(key)?.map(|live| (key.clone(), live)));
+    }
+    let compared = txn.compare.iter().filter(|(_, it)| it.needs_body()).map(|(key, _)| key);
+    let parts: [(Vec<_>, _); 3] = [
+        (compared.collect(), batch.shared.settings.compared_bytes_max),
+        (txn.success.iter().map(Operation::key).collect(), txn.content_bytes_max),
+        (txn.failure.iter().map(Operation::key).collect(), txn.content_bytes_max),
+    ];
+    for (keys, mut bytes_left) in parts {
+        for key in keys {
+            let Some(live) = snapshot.get_mut(key) else { continue };
+            if live.inline().is_none() {
+                Arc::make_mut(live).body = Body::Inline(batch.value(key, live)?);
+            }
+            if charge(&live.header, &mut bytes_left).is_err() {
+                break;
             }
         }
-        Ok(snapshot)
     }
+    Ok(snapshot)
 }

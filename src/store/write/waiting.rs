@@ -19,9 +19,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use super::client;
 use super::decide::{Comparison, Evaluation, InspectionLimit};
 use super::job::{Action, ClientRequest, HeldResponse, Job, Ticket};
-use crate::families::WriteBatch;
+use crate::families::{WriteBatch, requests};
 use crate::replay::hash_of;
 use crate::{CURRENT_BYTES_MAX, Store, WriteError};
 use kvs_core::model::{Condition, Expected, Key};
@@ -295,7 +296,7 @@ fn judge_new(
     // Its values have been compared already, and the rest is bounded by the size of one request.
     let mut bytes_left = usize::MAX;
     match &request.id {
-        Some(id) if batch.remembers(id, key)? => Ok(WaitVerdict::Decide),
+        Some(id) if requests::remembers(&mut batch.overlay, id, key)? => Ok(WaitVerdict::Decide),
         _ => judge(batch, ticket, request.comparisons.as_deref(), &mut bytes_left),
     }
 }
@@ -321,7 +322,7 @@ fn judge(
             return Ok(WaitVerdict::Compare);
         }
         budget.patch_bytes = *bytes_left - cost;
-        let holds = batch.evaluate(key, condition, &mut budget);
+        let holds = client::evaluate(batch, key, condition, &mut budget);
         *bytes_left = budget.patch_bytes;
         match holds? {
             Evaluation::Holds => {}

@@ -126,7 +126,8 @@ impl Writer {
         let until = self.shared.clock.instant() + SAVE_TIME_MAX;
         while self.shared.should_save_tree(0) && self.shared.clock.instant() < until {
             let committed = self.commit(Job::Run(Box::new(|batch| {
-                batch.ok()?.save_spans();
+                let batch = batch.ok()?;
+                batch.pending.spans.save_spans(batch.shared, &mut batch.overlay);
                 None
             })));
             if committed.is_err() || self.publish(committed).is_err() {
