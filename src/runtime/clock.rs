@@ -180,7 +180,7 @@ pub struct Fixed {
     passed: AtomicU64,
     /// The instant at which monotonic time is frozen, if it is.
     stands: Option<Instant>,
-    rng: std::sync::Mutex<StdRng>,
+    rng: parking_lot::Mutex<StdRng>,
 }
 
 #[cfg(any(test, feature = "test-util"))]
@@ -200,7 +200,7 @@ impl Fixed {
     }
 
     fn with(now: u64, seed: u64, stands: Option<Instant>) -> Self {
-        let rng = std::sync::Mutex::new(StdRng::seed_from_u64(seed));
+        let rng = parking_lot::Mutex::new(StdRng::seed_from_u64(seed));
         Self { now: now.into(), passed: 0.into(), stands, rng }
     }
 
@@ -224,7 +224,7 @@ impl Source for Fixed {
         Timestamp::saturating(self.now.load(std::sync::atomic::Ordering::SeqCst))
     }
     fn fill(&self, bytes: &mut [u8]) {
-        self.rng.lock().expect("not poisoned").fill_bytes(bytes);
+        self.rng.lock().fill_bytes(bytes);
     }
     #[expect(clippy::disallowed_methods, reason = "the only place that reads monotonic time")]
     fn instant(&self) -> Instant {

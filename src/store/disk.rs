@@ -5,9 +5,10 @@
 //! deletes and for the engine itself.
 
 use std::fmt;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::MutexGuard;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -15,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::engine::Family;
 use super::families::meta;
-use super::{Maintenance, Shared, StorageError, Store, WriteError, lock};
+use super::{Maintenance, Shared, StorageError, Store, WriteError};
 use kvs_runtime::telemetry::{EngineStats, Metrics};
 
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -167,7 +168,7 @@ impl DiskState {
 
 impl Shared {
     pub(super) fn disk(&self) -> MutexGuard<'_, DiskState> {
-        lock(&self.disk)
+        self.disk.lock()
     }
 
     /// Fails if free space is below the configured reserve.

@@ -60,9 +60,10 @@ pub mod layout {
     };
 }
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -275,14 +276,14 @@ impl Store {
     /// The fingerprint of the whole store.
     #[must_use]
     pub fn fingerprint(&self) -> [u8; 32] {
-        self.shared.tree().merkle.root().all.fingerprint()
+        self.shared.tree.read().merkle.root().all.fingerprint()
     }
 
     /// Counts the records. Up to 10,000 expired values that the sweep has not reached yet are
     /// counted as dead, provided that storage is readable.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        let Counts { keys, tombstones } = self.shared.tree().counts;
+        let Counts { keys, tombstones } = self.shared.tree.read().counts;
         // A sweep may have run between the two reads.
         let due = self.shared.count_due().unwrap_or_default().min(keys);
         Counts { keys: keys - due, tombstones: tombstones + due }
@@ -295,7 +296,7 @@ impl Store {
     /// Panics if an invariant is violated or storage cannot be read.
     #[expect(clippy::expect_used, reason = "the caller knows that the store can be read")]
     pub fn check_invariants(&self, settled: bool) {
-        let tree = self.shared.tree();
+        let tree = self.shared.tree.read();
         tree.merkle.check_invariants();
         if settled {
             let engine = self.shared.engine.as_ref();
@@ -306,7 +307,7 @@ impl Store {
                 Window::load(engine).expect("the feed can be read"),
                 *self.shared.feed.window()
             );
-            let saved = lock(&self.shared.saved_tree).check_invariants(engine, &tree);
+            let saved = self.shared.saved_tree.lock().check_invariants(engine, &tree);
             saved.expect("the saved tree can be read");
             let cached = self.shared.cached_meta();
             let stored = CachedMeta::load(engine).expect("the meta entries can be read");
@@ -335,7 +336,7 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn recomputed_fingerprint(&self) -> Result<[u8; 32], StorageError> {
-        let key = self.shared.tree().element_key();
+        let key = self.shared.tree.read().element_key();
         let tree = Tree::build(self.shared.engine.as_ref(), &key)?;
         Ok(tree.merkle.root().all.fingerprint())
     }
@@ -440,19 +441,6 @@ impl Shared {
     fn is_site(&self) -> bool {
         self.settings.site.is_some()
     }
-
-    fn tree(&self) -> std::sync::RwLockReadGuard<'_, Tree> {
-        self.tree.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn causal_state(&self) -> MutexGuard<'_, CausalState> {
-        lock(&self.causal_state)
-    }
-}
-
-/// Locks a mutex, even if it is poisoned.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn missing_value(key: &Key) -> StorageError {

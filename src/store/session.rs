@@ -7,13 +7,15 @@
 //!    a write that is in the context but never arrived would look deleted.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+
+use parking_lot::Mutex;
 
 use super::engine::Engine;
 use super::families::meta;
 use super::write::merge::{Via, merge};
-use super::{Applied, Shared, StorageError, Store, WriteError, lock};
+use super::{Applied, Shared, StorageError, Store, WriteError};
 use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::membership::MEMBERS_MAX;
@@ -103,7 +105,7 @@ impl SyncSessions<'_> {
     }
 
     fn opening(self, reopenings: u64) -> ContextSnapshot {
-        let causal_state = self.store.shared.causal_state();
+        let causal_state = self.store.shared.causal_state.lock();
         ContextSnapshot {
             context: causal_state.context.clone(),
             high_water: causal_state.stamps.totals.high_water,
@@ -130,7 +132,7 @@ impl SyncSessions<'_> {
         }
         let written = self.written(&own.context);
         let seen = self.written(&theirs);
-        let mut seen_by_peer = lock(&self.store.shared.sync.seen_by_peer);
+        let mut seen_by_peer = self.store.shared.sync.seen_by_peer.lock();
         if seen_by_peer.len() > MEMBERS_MAX {
             seen_by_peer.pop_first();
         }
@@ -173,7 +175,7 @@ impl SyncSessions<'_> {
     /// Records that `peer` has seen these writes.
     pub fn note_seen(self, peer: NodeId, seen: &CausalContext) {
         let seen = &self.written(seen);
-        if let Some(known) = lock(&self.store.shared.sync.seen_by_peer).get_mut(&peer) {
+        if let Some(known) = self.store.shared.sync.seen_by_peer.lock().get_mut(&peer) {
             known.unite(seen);
         }
     }
@@ -183,14 +185,14 @@ impl SyncSessions<'_> {
     #[must_use]
     pub fn unseen(self, peer: NodeId) -> Option<u64> {
         let written = self.written(&self.context());
-        Some(written.without(lock(&self.store.shared.sync.seen_by_peer).get(&peer)?).count())
+        Some(written.without(self.store.shared.sync.seen_by_peer.lock().get(&peer)?).count())
     }
 
     /// Counts the local writes that none of `peers` has seen. Returns `None` if that cannot be
     /// known until a session has taken place.
     pub fn unreplicated(self, peers: impl IntoIterator<Item = NodeId>) -> Option<u64> {
         let mut written = self.written(&self.context());
-        let seen_by_peer = lock(&self.store.shared.sync.seen_by_peer);
+        let seen_by_peer = self.store.shared.sync.seen_by_peer.lock();
         let seen: Vec<_> = peers.into_iter().map(|peer| seen_by_peer.get(&peer)).collect();
         seen.iter().flatten().for_each(|seen| written.remove(seen));
         let is_known = seen.is_empty() || seen.iter().any(Option::is_some);
@@ -227,13 +229,13 @@ impl SyncSessions<'_> {
     /// The writes this node has seen. Records that it still stores may not be listed yet.
     #[must_use]
     pub fn context(self) -> Arc<CausalContext> {
-        self.store.shared.causal_state().context.clone()
+        self.store.shared.causal_state.lock().context.clone()
     }
 
     /// All writes that this process has made.
     #[must_use]
     pub fn writes_so_far(self) -> Option<Run> {
-        self.store.shared.causal_state().stamps.last.map(Run::up_to)
+        self.store.shared.causal_state.lock().stamps.last.map(Run::up_to)
     }
 
     /// Whether the node has ever served its cluster from this data directory.
@@ -273,7 +275,7 @@ impl SyncSessions<'_> {
 
     /// This node's writes in `context`.
     fn written(self, context: &CausalContext) -> CausalContext {
-        let actors = &self.store.shared.causal_state().actors;
+        let actors = &self.store.shared.causal_state.lock().actors;
         // Every push is confirmed with a few runs, and must not cost more with each start.
         if context.len() < actors.len() {
             return context.runs().filter(|run| actors.contains(&run.0.actor)).collect();

@@ -3,9 +3,9 @@
 #![allow(missing_docs, clippy::must_use_candidate, clippy::unwrap_used, reason = "test code")]
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::engine::memory::Memory;
 use crate::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
@@ -53,13 +53,13 @@ pub struct Racing {
 impl Racing {
     /// Scans still find `keys`, but each is removed just before it is read on its own.
     pub fn remove_after_scan(&self, keys: &[&str]) {
-        self.dying.lock().unwrap().extend(keys.iter().map(|key| key.as_bytes().to_vec()));
+        self.dying.lock().extend(keys.iter().map(|key| key.as_bytes().to_vec()));
     }
 }
 
 impl Engine for Racing {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        if family == Family::Records && self.dying.lock().unwrap().remove(key) {
+        if family == Family::Records && self.dying.lock().remove(key) {
             self.commit(&[(family, key.to_vec(), None)].into_iter().collect())?;
         }
         self.memory.get(family, key)

@@ -7,15 +7,15 @@ use std::io::{self, PipeReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::time::timeout;
 
 use crate::data::job::kill_descendants;
 use kvs_core::model::duration;
-use kvs_store::lock;
 
 /// Kills its process group unless it reads a line, so that a command cannot outlive the follower.
 const GUARD: &str = "trap '' HUP INT TERM; read -r _ || kill -s KILL 0";
@@ -80,7 +80,7 @@ async fn supervise(command: &str, dir: &Path, limit: Duration) -> io::Result<Res
     guard.wait()?;
     let _ = timeout(OUTPUT_WAIT, is_read).await;
     let output =
-        String::from_utf8_lossy(&lock(&output)).replace(&format!("{}/", dir.display()), "");
+        String::from_utf8_lossy(&output.lock()).replace(&format!("{}/", dir.display()), "");
     // With escapes for these, the report could exceed its limit.
     let output = output.replace(|c: char| c.is_control() && c != '\n', " ");
     let lines: Vec<_> = output.trim().lines().collect();
@@ -92,7 +92,7 @@ async fn supervise(command: &str, dir: &Path, limit: Duration) -> io::Result<Res
 fn read_tail(mut reader: PipeReader, tail: &Mutex<Vec<u8>>) {
     let mut buffer = [0; 8192];
     while let Ok(length @ 1..) = reader.read(&mut buffer) {
-        let mut tail = lock(tail);
+        let mut tail = tail.lock();
         tail.extend_from_slice(buffer.split_at(length).0);
         let surplus = tail.len().saturating_sub(OUTPUT_BYTES_MAX);
         tail.drain(..surplus);

@@ -2,7 +2,9 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::client::{Client, ClientOptions};
 use crate::error::Result;
@@ -41,7 +43,7 @@ impl Canned {
                 std::thread::spawn(move || {
                     let mut stream = stream.unwrap();
                     let Some(request) = read(&stream) else { return };
-                    kept.lock().unwrap().push(request.clone());
+                    kept.lock().push(request.clone());
                     let _ = stream.write_all(&response(&request));
                 });
             }
@@ -59,7 +61,7 @@ impl Canned {
     }
 
     pub fn requests(&self) -> Vec<Request> {
-        self.requests.lock().unwrap().clone()
+        self.requests.lock().clone()
     }
 }
 

@@ -4,9 +4,10 @@
 //! then, every step has a deadline and the peer can send only a few kilobytes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
 use rustls::AlertDescription;
 use tokio::sync::{mpsc, watch};
@@ -216,7 +217,7 @@ pub(super) struct SameCertificate {
 
 impl EndpointShared {
     pub(super) fn trust(&self) -> MutexGuard<'_, Trust> {
-        self.trust.lock().unwrap_or_else(PoisonError::into_inner)
+        self.trust.lock()
     }
 
     /// Records an accepted connection under the hash of its certificate, and closes the oldest one
@@ -227,7 +228,7 @@ impl EndpointShared {
         connection: Connection,
     ) -> AcceptedConnection {
         let id = connection.stable_id();
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let SameCertificate { connections, budget } =
             open.entry(certificate).or_insert_with(|| SameCertificate {
                 connections: VecDeque::new(),
@@ -254,7 +255,7 @@ pub(super) struct AcceptedConnection {
 
 impl Drop for AcceptedConnection {
     fn drop(&mut self) {
-        let mut open = self.shared.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.shared.open.lock();
         // `enter` may have evicted this connection already.
         if let Some(SameCertificate { connections, .. }) = open.get_mut(&self.certificate) {
             connections.retain(|connection| connection.stable_id() != self.id);

@@ -8,8 +8,9 @@
 //! load, addresses must be validated first so that spoofed packets cannot lock out a real peer.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use kvs_core::model::client_network;
@@ -110,20 +111,16 @@ impl Handshakes {
         }
     }
 
-    fn addresses(&self) -> MutexGuard<'_, Vec<IpAddr>> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns whether `address` must be validated (QUIC retry) before it gets another slot.
     pub(super) fn need_proof(&self, address: IpAddr) -> bool {
-        let (all, own) = count(&self.addresses(), client_network(address));
+        let (all, own) = count(&self.addresses.lock(), client_network(address));
         all >= self.max / 2 || own >= self.per_address_max / 2
     }
 
     /// Takes a slot, or returns `None` if a limit has been reached.
     pub(super) fn begin(&self, address: IpAddr) -> Option<Handshake> {
         let address = client_network(address);
-        let mut addresses = self.addresses();
+        let mut addresses = self.addresses.lock();
         let (all, own) = count(&addresses, address);
         if all >= self.max || own >= self.per_address_max {
             return None;
@@ -140,7 +137,7 @@ fn count(addresses: &[IpAddr], address: IpAddr) -> (usize, usize) {
 
 impl Drop for Handshake {
     fn drop(&mut self) {
-        let mut all = self.all.addresses();
+        let mut all = self.all.addresses.lock();
         let own = all.iter().position(|address| *address == self.address);
         all.swap_remove(own.unwrap_or_else(|| unreachable!("a slot is released only once")));
     }
@@ -196,6 +193,6 @@ mod tests {
         drop(first);
         assert_eq!(many([192, 0, 2, 99]).len(), HANDSHAKES_PER_ADDRESS_MAX);
         drop(others);
-        assert!(all.addresses().is_empty());
+        assert!(all.addresses.lock().is_empty());
     }
 }

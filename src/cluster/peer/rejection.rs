@@ -1,9 +1,10 @@
 //! Reasons for rejecting a peer, and the rate limit that keeps rejections from flooding the log.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, ReadError, VarInt, WriteError};
 use tokio::time::Instant;
 
@@ -181,7 +182,7 @@ impl RejectionLog {
     pub(super) fn note(&self, address: SocketAddr, rejection: &Rejection) {
         let Rejection { reason, detail } = rejection;
         self.metrics.peer_refused.get_or_create(&[("reason", reason.label())]).inc();
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.window.lock();
         let (admitted, silenced) = window.admit(self.clock.instant());
         drop(window);
         let party = self.party;

@@ -7,9 +7,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
@@ -20,7 +21,7 @@ use kvs_core::proto::quorum::{
     ConfigId, Register, RequestKind, VoterReplies, VoterReply, VoterRequest, VoterRequests,
 };
 use kvs_core::proto::wire::{self, WireError};
-use kvs_store::{QuorumView, WriteError, lock};
+use kvs_store::{QuorumView, WriteError};
 
 /// The memory for what waits to be sent to one node. Beyond that, it counts as unable to answer.
 const BACKLOG_BYTES_MAX: usize = 32 << 20;
@@ -122,49 +123,49 @@ impl Channel {
     }
 
     pub(super) fn note_asked(&self, now: Instant) {
-        lock(&self.heard).asked_at.get_or_insert(now);
+        self.heard.lock().asked_at.get_or_insert(now);
     }
 
     pub(super) fn note_heard(&self, uptime: u64, now: Instant) {
-        let heard = &mut *lock(&self.heard);
+        let heard = &mut *self.heard.lock();
         heard.uptime = Some((Duration::from_millis(uptime), now));
         heard.asked_at = None;
     }
 
     pub(super) fn note_round_trip(&self, link: &dyn Link) {
         let round_trip = link.round_trip();
-        lock(&self.heard).round_trip = round_trip;
+        self.heard.lock().round_trip = round_trip;
     }
 
     pub(super) fn round_trip(&self) -> Duration {
-        lock(&self.heard).round_trip
+        self.heard.lock().round_trip
     }
 
     /// How long an answer is likely to take. It grows while the peer is silent, long before the
     /// connection is given up.
     pub(super) fn delay(&self, now: Instant) -> Duration {
-        let heard = lock(&self.heard);
+        let heard = self.heard.lock();
         heard.round_trip.max(heard.asked_at.map_or(Duration::ZERO, |at| now - at))
     }
 
     /// Whether the peer has said that it cannot decide requests.
     pub(super) fn is_unfit(&self) -> bool {
-        lock(&self.heard).is_unfit
+        self.heard.lock().is_unfit
     }
 
     pub(super) fn was_heard_within(&self, span: Duration, now: Instant) -> bool {
-        lock(&self.heard).uptime.is_some_and(|(_, at)| now - at <= span)
+        self.heard.lock().uptime.is_some_and(|(_, at)| now - at <= span)
     }
 
     /// Returns what the peer's clock shows at least, unless it has been stepped.
     pub(super) fn clock(&self, now: Instant) -> Option<Timestamp> {
-        lock(&self.heard).clock.map(|(shown, at)| shown.plus(now - at))
+        self.heard.lock().clock.map(|(shown, at)| shown.plus(now - at))
     }
 
     /// Returns an uptime that the peer reaches before `deadline`, unless the last reading is so old
     /// that this would give away more than `slack`.
     pub(super) fn uptime_by(&self, deadline: Instant, slack: Duration) -> Option<u64> {
-        let (uptime, at) = lock(&self.heard).uptime?;
+        let (uptime, at) = self.heard.lock().uptime?;
         let drift = (deadline - at) / DRIFT_DIVISOR;
         if drift > slack {
             return None;
@@ -274,7 +275,7 @@ impl QuorumShared {
             };
             let VoterReplies { clock, uptime, replies } = wire::decode(&frame)?;
             let now = self.clock.instant();
-            lock(&channel.heard).clock = Some((clock, now));
+            channel.heard.lock().clock = Some((clock, now));
             channel.note_heard(uptime, now);
             channel.note_round_trip(link);
             if replies.is_empty() && !is_empty {
@@ -308,7 +309,7 @@ impl QuorumShared {
     ) -> Result<(), ChannelError> {
         while let Some(frame) = stream.receive().await? {
             let VoterRequests { view, is_unfit, requests } = wire::decode(&frame)?;
-            lock(&channel.heard).is_unfit = is_unfit;
+            channel.heard.lock().is_unfit = is_unfit;
             if let Some((config, ready)) = view {
                 // This comes first: the requests may be for this configuration, and whoever waits
                 // for the peer's view expects to find it stored.

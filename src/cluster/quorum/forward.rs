@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -24,7 +25,7 @@ use crate::peer::{Link, Stream, StreamKind, printable};
 use kvs_core::model::{NodeId, TextPrefix};
 use kvs_core::proto::quorum::{ConfigId, Register, RequestKind, Voter, VoterRequest};
 use kvs_core::proto::wire;
-use kvs_store::{Answer, QuorumView, StrongBatch, StrongRequest, lock};
+use kvs_store::{Answer, QuorumView, StrongBatch, StrongRequest};
 
 /// How many RPCs a node runs for one peer at a time.
 const RPCS_MAX: usize = 8192;
@@ -107,7 +108,7 @@ impl PendingRpcs {
 
     /// Ends all waits, because the connection has ended.
     pub(super) fn close(&self) {
-        lock(&self.awaited).clear();
+        self.awaited.lock().clear();
     }
 }
 
@@ -116,7 +117,7 @@ struct Awaited<'a>(&'a PendingRpcs, u64);
 
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
-        lock(&self.0.awaited).remove(&self.1);
+        self.0.awaited.lock().remove(&self.1);
     }
 }
 
@@ -150,7 +151,7 @@ impl QuorumShared {
         };
         let awaited = Awaited(&to.rpcs, to.rpcs.count.fetch_add(1, Relaxed));
         let (reply, replied) = oneshot::channel();
-        lock(&to.rpcs.awaited).insert(awaited.1, reply);
+        to.rpcs.awaited.lock().insert(awaited.1, reply);
         if !to.enqueue(&RpcMessage::Call { number: awaited.1, config, deadline, rpc }) {
             return Some(RpcReply::Declined);
         }
@@ -294,7 +295,7 @@ impl QuorumShared {
             for message in messages {
                 match wire::decode(&message)? {
                     RpcMessage::Reply(number, reply) => {
-                        if let Some(awaited) = lock(&peer.rpcs.awaited).remove(&number) {
+                        if let Some(awaited) = peer.rpcs.awaited.lock().remove(&number) {
                             let _ = awaited.send(reply);
                         }
                     }

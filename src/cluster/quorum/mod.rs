@@ -17,12 +17,13 @@ mod voters;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -40,7 +41,7 @@ use kvs_runtime::telemetry::Metrics;
 use kvs_store::audit::Author;
 use kvs_store::{
     Answer, Duty, Entry, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task, Txn,
-    TxnDone, Unfit, Verdict, Write, WriteError, lock,
+    TxnDone, Unfit, Verdict, Write, WriteError,
 };
 pub use queue::QuorumRunner;
 use queue::RoundInput;
@@ -133,7 +134,7 @@ struct PeerGuard(QuorumLink);
 impl Drop for PeerGuard {
     fn drop(&mut self) {
         let QuorumLink { shared, peer } = &self.0;
-        lock(&shared.peers).retain(|other| !Arc::ptr_eq(other, peer));
+        shared.peers.lock().retain(|other| !Arc::ptr_eq(other, peer));
         peer.rpcs.close();
     }
 }
@@ -228,7 +229,7 @@ impl Quorum {
         let (channel, backlog) = Channel::new(&*link);
         let (rpcs, outbox) = PendingRpcs::new();
         let handle = QuorumLink { shared: self.0.clone(), peer: Arc::new(Peer { channel, rpcs }) };
-        lock(&self.0.peers).push(handle.peer.clone());
+        self.0.peers.lock().push(handle.peer.clone());
         // The guard is made outside the future, which may be dropped before it is ever polled.
         let guard = PeerGuard(handle.clone());
         let run = async move {
@@ -386,11 +387,11 @@ impl Quorum {
 impl QuorumShared {
     /// Returns the newest connection to a node.
     fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
-        lock(&self.peers).iter().rfind(|peer| peer.channel.id == id).cloned()
+        self.peers.lock().iter().rfind(|peer| peer.channel.id == id).cloned()
     }
 
     fn peer_named(&self, name: &str) -> Option<Arc<Peer>> {
-        lock(&self.peers).iter().rfind(|peer| peer.channel.name == name).cloned()
+        self.peers.lock().iter().rfind(|peer| peer.channel.name == name).cloned()
     }
 
     fn explain_foreign(&self, peer: &Channel) -> String {
@@ -475,7 +476,7 @@ impl QuorumShared {
 
     /// Waits until all connected peers have sent their configurations.
     async fn hear_configs(&self) {
-        let peers = lock(&self.peers).clone();
+        let peers = self.peers.lock().clone();
         for peer in peers {
             let _ = peer.channel.view.subscribe().wait_for(Option::is_some).await;
         }

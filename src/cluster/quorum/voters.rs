@@ -19,7 +19,7 @@ use kvs_core::model::NodeId;
 use kvs_core::proto::quorum::{
     Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, VoterStatus, majority_of,
 };
-use kvs_store::{Duty, QuorumView, Task, VoterTime, WriteError, lock};
+use kvs_store::{Duty, QuorumView, Task, VoterTime, WriteError};
 
 /// A node that takes longer to say whether it votes counts as absent.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
@@ -227,7 +227,7 @@ impl Quorum {
         let voters = self.0.identify(names).await?;
         if !is_forced {
             // A connection outlasts its peer for a few seconds.
-            let peers = lock(&self.0.peers).clone();
+            let peers = self.0.peers.lock().clone();
             let probes = peers.iter().map(|peer| self.0.probe(peer.channel.id, STATUS_WAIT));
             if join_all(probes).await.iter().all(Option::is_none) {
                 return Err(QuorumError::Unsafe(IS_ALONE));
@@ -300,7 +300,7 @@ impl QuorumShared {
     }
 
     fn check_company(&self, is_forced: bool) -> Result<(), QuorumError> {
-        let is_alone = lock(&self.peers).is_empty();
+        let is_alone = self.peers.lock().is_empty();
         if is_alone && !is_forced { Err(QuorumError::Unsafe(IS_ALONE)) } else { Ok(()) }
     }
 
@@ -415,7 +415,7 @@ impl QuorumShared {
         };
         let me = Voter { name: self.name.clone(), id: self.id };
         let seed = u64::from_le_bytes(clock.random());
-        let peers = lock(&self.peers).clone();
+        let peers = self.peers.lock().clone();
         for peer in &peers {
             let told = peer.channel.view.borrow().clone();
             if told.is_some_and(|told| told.config.is_foreign_to(&before.config)) {

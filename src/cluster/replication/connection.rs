@@ -1,13 +1,13 @@
 //! What the tasks of the connection to one peer share.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::lock;
 use super::pacer::{InitialState, Pacer};
 use crate::peer::Link;
 use kvs_core::model::Member;
@@ -56,7 +56,7 @@ impl PeerConnection {
 
     /// Locks the pacer. The list of connections locks pacers too, so do not use it meanwhile.
     pub(super) fn pacer(&self) -> MutexGuard<'_, Pacer> {
-        lock(&self.pacer)
+        self.pacer.lock()
     }
 
     /// Asks for a complete session that begins after this call.

@@ -31,11 +31,12 @@ mod transfer;
 mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -57,7 +58,7 @@ use kvs_core::proto::reconcile::SessionLimits;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config;
 use kvs_runtime::telemetry::Metrics;
-use kvs_store::{Store, lock};
+use kvs_store::Store;
 pub use leave::{LeaveError, leave};
 pub(crate) use partial::TransferBuffers;
 use shared::{RUNS_HELD_MAX, Shared};

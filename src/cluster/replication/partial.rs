@@ -6,14 +6,15 @@
 //! several peers fetch at once is held only once.
 
 use std::cmp::Reverse;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::{lock, reserve};
+use super::reserve;
 
 /// The memory for values that are arriving or were cut off, and again for those being sent. Each
 /// reserves its full size.
@@ -69,7 +70,7 @@ impl Default for TransferBuffers {
 impl TransferBuffers {
     /// Holds a value while it is sent. Returns `None` if other values have taken the memory.
     pub(crate) fn hold(&self, hash: Hash, bytes: Bytes) -> Option<Arc<OutgoingValue>> {
-        let mut outgoing = lock(&self.outgoing);
+        let mut outgoing = self.outgoing.lock();
         outgoing.retain(|value| value.strong_count() > 0);
         if let Some(same) = outgoing.iter().filter_map(Weak::upgrade).find(|it| it.hash == hash) {
             return Some(same);
@@ -84,7 +85,7 @@ impl TransferBuffers {
 
     /// Returns how many bytes of a value are kept.
     pub(super) fn offset(&self, hash: &Hash) -> usize {
-        lock(&self.kept).iter().find(|kept| kept.hash == *hash).map_or(0, |kept| kept.bytes.len())
+        self.kept.lock().iter().find(|kept| kept.hash == *hash).map_or(0, |kept| kept.bytes.len())
     }
 
     /// Starts or resumes receiving a value of `size` bytes at `offset`. Returns `None` if other
@@ -96,7 +97,7 @@ impl TransferBuffers {
         offset: usize,
         now: Instant,
     ) -> Option<IncomingValue<'_>> {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         if offset > 0 {
             let fits = |it: &PartialValue| it.bytes.len() == offset && it.bytes.capacity() >= size;
             let at = kept.iter().position(|it| it.hash == hash && fits(it))?;
@@ -141,7 +142,7 @@ impl IncomingValue<'_> {
 
     /// Takes the bytes. Their memory stays reserved until this is dropped.
     pub(super) fn finish(&mut self) -> Bytes {
-        lock(&self.buffers.kept).retain(|it| it.hash != self.value.hash);
+        self.buffers.kept.lock().retain(|it| it.hash != self.value.hash);
         std::mem::take(&mut self.value.bytes).into()
     }
 }
@@ -154,7 +155,7 @@ impl Drop for IncomingValue<'_> {
         let PartialValue { hash, continued_at, .. } = self.value;
         let bytes = std::mem::take(&mut self.value.bytes);
         let permit = self.value.permit.take();
-        let mut kept = lock(&self.buffers.kept);
+        let mut kept = self.buffers.kept.lock();
         // Two peers may have been sending the same value.
         if kept.iter().any(|it| it.hash == hash && it.bytes.len() >= bytes.len()) {
             return;

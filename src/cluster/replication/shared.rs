@@ -1,16 +1,16 @@
 //! What all replication tasks share: this node's handles, and what it tells its peers about itself.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::connection::PeerConnection;
 use super::connections::PeerConnections;
-use super::lock;
 use super::pacer::InitialState;
 use super::partial::TransferBuffers;
 use super::status::Statuses;
@@ -121,7 +121,7 @@ impl Shared {
     }
 
     pub(super) fn connections(&self) -> MutexGuard<'_, PeerConnections> {
-        lock(&self.connections)
+        self.connections.lock()
     }
 
     /// Requests a session, if the peer is connected.

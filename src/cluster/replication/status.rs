@@ -1,13 +1,13 @@
 //! Publishes what is known about each peer: its latest summary, its lag and its errors.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::lag::Lag;
-use super::lock;
 use super::outage::Outages;
 use kvs_core::model::member::{Connected, PeerStatus, Reach, ReceivedSummary, StoreSummary};
 use kvs_core::model::{Member, NodeId};
@@ -42,7 +42,7 @@ impl Statuses {
     }
 
     pub(super) fn outages(&self) -> MutexGuard<'_, Outages> {
-        lock(&self.outages)
+        self.outages.lock()
     }
 
     pub(super) fn get(&self, id: NodeId) -> PeerStatus {
@@ -129,7 +129,7 @@ impl Statuses {
     /// Updates a peer's lag, passing the current time to `change`. This runs on every push, so it
     /// doesn't wake watchers.
     pub(super) fn change_lag(&self, id: NodeId, change: impl FnOnce(&mut Lag, Instant)) {
-        let mut lags = lock(&self.lags);
+        let mut lags = self.lags.lock();
         if lags.len() >= PEERS_MAX && !lags.contains_key(&id) {
             lags.retain(|_, lag| lag.since().is_some());
         }

@@ -4,11 +4,10 @@
 //! not to a connection, so it can wait for a dial.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::lock;
 use kvs_core::model::NodeId;
 use kvs_core::model::member::SyncResult;
 
@@ -23,7 +22,7 @@ impl SyncWaiters {
     /// Adds an order. If too many are waiting, it is answered with an error at once.
     pub(super) fn add(&self, id: NodeId) -> oneshot::Receiver<SyncResult> {
         let (waiter, answer) = oneshot::channel();
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         let waiters = all.entry(id).or_default();
         if waiters.len() < WAITERS_MAX {
             waiters.push(waiter);
@@ -35,12 +34,12 @@ impl SyncWaiters {
     }
 
     pub(super) fn count(&self, id: NodeId) -> usize {
-        lock(&self.0).get(&id).map_or(0, Vec::len)
+        self.0.lock().get(&id).map_or(0, Vec::len)
     }
 
     /// Sends `result` to the oldest `count` waiters for its peer.
     pub(super) fn answer(&self, count: usize, result: &SyncResult) {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         let Some(waiters) = all.get_mut(&result.id) else { return };
         for waiter in waiters.drain(..count.min(waiters.len())) {
             let _ = waiter.send(result.clone());

@@ -8,9 +8,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use prometheus_client::metrics::counter::Counter;
 use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
@@ -109,13 +110,9 @@ struct Repeats(Arc<Mutex<RepeatCounts>>);
 type RepeatCounts = HashMap<Identifier, (&'static Metadata<'static>, u64)>;
 
 impl Repeats {
-    fn counts(&self) -> MutexGuard<'_, RepeatCounts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Resets the counts, and logs what was suppressed.
     fn end_window(&self) {
-        let counts = std::mem::take(&mut *self.counts());
+        let counts = std::mem::take(&mut *self.0.lock());
         for (place, count) in counts.into_values().filter(|(_, count)| *count > REPEATS_MAX) {
             let suppressed = count - REPEATS_MAX;
             let module = place.target();
@@ -135,7 +132,7 @@ impl<S: Subscriber> Layer<S> for Repeats {
         if *place.level() > Level::INFO || place.target().starts_with("kvs_server::http") {
             return true;
         }
-        let mut counts = self.counts();
+        let mut counts = self.0.lock();
         let (_, count) = counts.entry(place.callsite()).or_insert((place, 0));
         *count += 1;
         *count <= REPEATS_MAX
@@ -224,7 +221,7 @@ fn notice(format: LogFormat, coloured: bool, lost: u64) -> Vec<u8> {
     tracing::dispatcher::with_default(&subscriber, || {
         tracing::warn!(lost, "log lines were lost because stderr was blocked or closed");
     });
-    queue.state().lines.pop_front().unwrap_or_default()
+    queue.state.lock().lines.pop_front().unwrap_or_default()
 }
 
 /// Each call queues one complete line and never fails.
@@ -264,12 +261,8 @@ impl LogQueue {
         Self { state, added: Condvar::new(), written: Condvar::new(), lost_total }
     }
 
-    fn state(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn push(&self, line: Vec<u8>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.bytes + line.len() > QUEUE_BYTES_MAX {
             self.lose(&mut state, 1);
             return;
@@ -286,7 +279,7 @@ impl LogQueue {
 
     /// Waits for the next line and returns it with the number of unreported drops.
     fn next(&self) -> (Vec<u8>, u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.writing = false;
         loop {
             if let Some(line) = state.lines.pop_front() {
@@ -295,29 +288,28 @@ impl LogQueue {
                 return (line, std::mem::take(&mut state.lost));
             }
             self.written.notify_all();
-            state = self.added.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.added.wait(&mut state);
         }
     }
 
     fn write_next(&self, to: &mut impl Write, notice: &impl Fn(u64) -> Vec<u8>) {
         let (line, lost) = self.next();
         if lost > 0 && to.write_all(&notice(lost)).is_err() {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             // These are already included in `lost_total`.
             state.lost += lost;
             return self.lose(&mut state, 1);
         }
         if to.write_all(&line).is_err() {
-            self.lose(&mut self.state(), 1);
+            self.lose(&mut self.state.lock(), 1);
         }
     }
 
     /// Waits up to `wait` for the queue to drain.
     fn flush(&self, wait: Duration) {
         // A timeout means nothing is reading stderr.
-        let _ = self.written.wait_timeout_while(self.state(), wait, |state| {
-            state.writing || !state.lines.is_empty()
-        });
+        let is_busy = |state: &mut QueueState| state.writing || !state.lines.is_empty();
+        self.written.wait_while_for(&mut self.state.lock(), is_busy, wait);
     }
 }
 
@@ -371,7 +363,7 @@ mod tests {
                 repeats.end_window();
             }
         });
-        let log = String::from_utf8(queue.state().lines.make_contiguous().concat()).unwrap();
+        let log = String::from_utf8(queue.state.lock().lines.make_contiguous().concat()).unwrap();
         let counts = ["often\n", "detail", "rarely", "suppressed=70"];
         assert_eq!(counts.map(|word| log.matches(word).count()), [60, 200, 2, 2]);
     }

@@ -2,14 +2,14 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::error::Error;
-use kvs_store::lock;
 
 /// How long a request waits for memory before failing with `overloaded`.
 pub(super) const PERMIT_WAIT: Duration = Duration::from_secs(5);
@@ -96,7 +96,7 @@ impl<K: Hash + Eq> Shares<K> {
     }
 
     pub(super) fn of(&self, owner: K) -> Budget {
-        let mut in_use = lock(&self.in_use);
+        let mut in_use = self.in_use.lock();
         if let Some(left) = in_use.get(&owner).and_then(Weak::upgrade) {
             return Budget { left, size: self.size };
         }
@@ -137,6 +137,6 @@ mod tests {
             shares.of(owner).try_take(1).unwrap();
         }
         assert!(shares.of(0).try_take(1).is_none());
-        assert!(lock(&shares.in_use).len() < 100);
+        assert!(shares.in_use.lock().len() < 100);
     }
 }

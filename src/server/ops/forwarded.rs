@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -18,7 +19,7 @@ use kvs_core::model::patch::{Patch, PatchOperation};
 use kvs_core::model::{Key, NodeId, Prefix, SiteRecord};
 use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;
 use kvs_core::proto::wire;
-use kvs_store::{Change, Entry, lock};
+use kvs_store::{Change, Entry};
 
 /// The memory for the requests of one site, and what each counts for besides its body.
 const MEMORY_BYTES_MAX: usize = 8 << 20;
@@ -125,7 +126,7 @@ impl Ops {
         let responses = if has_values { 4 + 3 * results } else { 1 + results / 8 };
         let cost = REMEMBER_EVERY * u32::try_from(responses).unwrap_or(u32::MAX);
         let rested_at =
-            lock(&self.site_limits.rested_at).entry(forwarded.site.id).or_default().clone();
+            self.site_limits.rested_at.lock().entry(forwarded.site.id).or_default().clone();
         let turn = async {
             let mut rested_at = rested_at.lock().await;
             let now = self.clock().instant();

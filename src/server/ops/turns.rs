@@ -10,16 +10,16 @@
 //! also bound its memory, and a swap that is alone never waits.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use kvs_core::model::condition::Current;
 use kvs_core::model::{Condition, Expected, Key, Receipt, Tags};
 use kvs_runtime::clock::Clock;
-use kvs_store::{CURRENT_BYTES_MAX, Entry, Store, Write, WriteError, lock};
+use kvs_store::{CURRENT_BYTES_MAX, Entry, Store, Write, WriteError};
 
 /// How long a client has to use its turn. If it does not, everyone in line is answered: clients
 /// that give up, back off or are far away do not keep the node busy anyway.
@@ -87,10 +87,6 @@ impl Turns {
             line.winner = None;
         });
         Some(contender)
-    }
-
-    fn lines(&self) -> MutexGuard<'_, HashMap<Key, SwapLine>> {
-        lock(&self.lines)
     }
 }
 
@@ -170,13 +166,13 @@ impl Contender<'_> {
     }
 
     fn line<T>(&self, access: impl FnOnce(&mut SwapLine) -> T) -> T {
-        access(self.turns.lines().entry(self.write.key.clone()).or_default())
+        access(self.turns.lines.lock().entry(self.write.key.clone()).or_default())
     }
 }
 
 impl Drop for Contender<'_> {
     fn drop(&mut self) {
-        let mut lines = self.turns.lines();
+        let mut lines = self.turns.lines.lock();
         match lines.get_mut(&self.write.key) {
             Some(line) if line.contenders > 1 => line.contenders -= 1,
             _ => drop(lines.remove(&self.write.key)),
@@ -265,7 +261,7 @@ mod tests {
         };
         let all = join_all((0..16).map(client)).await;
         assert!(all.iter().all(|(wins, losses)| *wins >= 9 && *losses <= 13), "{all:?}");
-        assert!(rig.0.lines().is_empty());
+        assert!(rig.0.lines.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]

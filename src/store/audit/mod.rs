@@ -8,15 +8,16 @@ mod files;
 mod refusals;
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::pinned::Pinned;
-use super::{Maintenance, Store, lock};
+use super::{Maintenance, Store};
 use files::AuditFiles;
 use kvs_core::model::{Key, NodeId, Timestamp};
 pub use refusals::RejectedAccess;
@@ -84,7 +85,7 @@ impl AuditLog {
     }
 
     pub fn append(&self, writes: &[AuditedWrite]) {
-        lock(&self.writes).append(writes);
+        self.writes.lock().append(writes);
     }
 }
 
@@ -108,7 +109,7 @@ impl Store {
         rejection: impl FnOnce() -> RejectedAccess,
     ) {
         if let Some(log) = &self.shared.audit {
-            lock(&log.window).note(self.shared.clock.now(), address, rejection);
+            log.window.lock().note(self.shared.clock.now(), address, rejection);
         }
     }
 }
@@ -129,11 +130,11 @@ impl Maintenance {
 /// Writes the requests that were denied since the last call, and syncs the files.
 fn flush(store: &Store) {
     let Some(log) = &store.shared.audit else { return };
-    let window = std::mem::take(&mut *lock(&log.window));
-    lock(&log.refusals).append(&window.into_lines(store.shared.clock.now()));
+    let window = std::mem::take(&mut *log.window.lock());
+    log.refusals.lock().append(&window.into_lines(store.shared.clock.now()));
     for files in [&log.writes, &log.refusals] {
         // The lock is released first, so that the writer does not wait for the sync.
-        let Some(file) = lock(files).take_unsynced() else { continue };
+        let Some(file) = files.lock().take_unsynced() else { continue };
         if let Err(error) = file.sync_data() {
             tracing::error!(%error, "cannot sync the audit log; its latest lines may be lost");
         }

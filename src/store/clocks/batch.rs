@@ -71,7 +71,7 @@ impl WriteBatch<'_> {
         let slower_clock = self.now.min(reading.0);
         self.totals().raise(latest.max(slower_clock));
         // Otherwise a restart could restamp a record that a peer already has.
-        self.pending.stores_totals |= latest > self.shared.causal_state().stored.high_water;
+        self.pending.stores_totals |= latest > self.shared.causal_state.lock().stored.high_water;
         Ok(true)
     }
 
@@ -129,7 +129,7 @@ impl WriteBatch<'_> {
 
         // Every write saves it too. A stale copy only delays things, unless the clock has gone
         // back.
-        let stored = self.shared.causal_state().stored.horizon;
+        let stored = self.shared.causal_state.lock().stored.horizon;
         let is_refuted = stored.is_refuted_by(self.clock);
         let is_stale = totals.horizon.has_outgrown(&stored, probation);
         self.pending.stores_totals |= is_refuted || (is_stale && totals.dead_bytes > 0);

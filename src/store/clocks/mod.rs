@@ -18,14 +18,15 @@ pub mod horizon;
 pub mod trust;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::families::context::Totals;
-use super::{Settings, Shared, Store, lock};
+use super::{Settings, Shared, Store};
 use hlc::SkewCheck;
 use horizon::GcHorizon;
 use kvs_core::model::{Header, Member, MemberState, NodeId, Timestamp};
@@ -113,7 +114,7 @@ impl ClockState {
     }
 
     fn readings(&self) -> Vec<ClockReading> {
-        lock(&self.peers).values().map(|peer| peer.reading).collect()
+        self.peers.lock().values().map(|peer| peer.reading).collect()
     }
 
     /// How long this process has been running by the monotonic clock, in whole microseconds.
@@ -151,7 +152,7 @@ impl ClockState {
     /// it.
     pub fn jump(&self, now: Timestamp, horizon: Timestamp) -> Option<Jump> {
         let instant = self.clock.instant();
-        let mut baseline = lock(&self.baseline);
+        let mut baseline = self.baseline.lock();
         let expected = advanced(*baseline, instant).max(horizon);
         if self.rules.is_far_ahead(now, expected) {
             return Some(Jump { from: baseline.0, expected });
@@ -163,12 +164,12 @@ impl ClockState {
     /// See [`Clocks::error`].
     pub fn error(&self, clock: Timestamp) -> Option<String> {
         let instant = self.clock.instant();
-        let peers = lock(&self.peers).values().map(|it| advanced(it.reading, instant)).collect();
+        let peers = self.peers.lock().values().map(|it| advanced(it.reading, instant)).collect();
         self.rules.error(clock, peers)
     }
 
     fn tally(&self, members: &[(Member, MemberState)], me: NodeId) -> ClockTally {
-        let peers = lock(&self.peers);
+        let peers = self.peers.lock();
         let agreed = peers.values().filter(|peer| peer.agreed).count();
         let others = members.iter().filter(|(member, state)| state.is_up() && member.id != me);
         ClockTally {
@@ -188,7 +189,7 @@ impl Shared {
         if self.clocks.rules.is_plausible(clock) {
             return clock;
         }
-        self.causal_state().stamps.totals.known_time()
+        self.causal_state.lock().stamps.totals.known_time()
     }
 }
 
@@ -218,13 +219,13 @@ impl<'a> Clocks<'a> {
         let ClockState { rules, clock, peers, .. } = self.state();
         let theirs = theirs.plus(round_trip / 2);
         let agreed = rules.are_close(theirs, clock.now());
-        lock(peers).insert(peer, PeerClock { reading: (theirs, clock.instant()), agreed });
+        peers.lock().insert(peer, PeerClock { reading: (theirs, clock.instant()), agreed });
         Some(theirs)
     }
 
     /// Forgets the clock of a peer that is no longer connected.
     pub fn forget(self, peer: NodeId) {
-        lock(&self.state().peers).remove(&peer);
+        self.state().peers.lock().remove(&peer);
     }
 
     /// Returns an explanation if the local clock is implausible or outnumbered. The node then
@@ -266,7 +267,7 @@ impl<'a> Clocks<'a> {
     pub fn accepts_push(self, peer: Timestamp) -> bool {
         let state = self.state();
         let now = state.clock.now();
-        let stamps = self.store.shared.causal_state().stamps;
+        let stamps = self.store.shared.causal_state.lock().stamps;
         let skew_check =
             SkewCheck { rules: state.rules, now, uptime: state.uptime(), stamps: &stamps };
         // The writes of a fast clock must be restamped first. Until then they would beat the pushed
@@ -320,7 +321,7 @@ impl<'a> Clocks<'a> {
     pub fn sole_voter_timestamp(self) -> Result<Timestamp, String> {
         let Shared { clock, settings, .. } = &*self.store.shared;
         let now = clock.now();
-        let stamps = self.store.shared.causal_state().stamps;
+        let stamps = self.store.shared.causal_state.lock().stamps;
         // The last peer that confirmed the clock counts even if it is gone.
         let mut readings = self.state().readings();
         readings.extend(stamps.peer_clock);
@@ -343,13 +344,13 @@ impl<'a> Clocks<'a> {
     /// `storage.tombstones_kept`. Use it to decide what can be forgotten for good.
     #[must_use]
     pub fn gc_horizon(self) -> Timestamp {
-        self.store.shared.causal_state().stamps.totals.horizon.time
+        self.store.shared.causal_state.lock().stamps.totals.horizon.time
     }
 
     /// Whether this node has had a session with another member, which may still be running.
     #[must_use]
     pub fn has_had_peer(self) -> bool {
-        self.store.shared.causal_state().stamps.totals.horizon.has_had_peer
+        self.store.shared.causal_state.lock().stamps.totals.horizon.has_had_peer
     }
 
     /// Whether sites may take their time from this member: a peer has confirmed its clock, or it has
@@ -357,7 +358,7 @@ impl<'a> Clocks<'a> {
     #[must_use]
     pub fn is_reference(self) -> bool {
         let state = self.state();
-        let peer_clock = self.store.shared.causal_state().stamps.peer_clock;
+        let peer_clock = self.store.shared.causal_state.lock().stamps.peer_clock;
         !self.has_had_peer() || peer_clock.is_some_and(|it| state.confirms(it, state.clock.now()))
     }
 
@@ -365,7 +366,7 @@ impl<'a> Clocks<'a> {
     /// received from a peer or may have sent to one.
     #[must_use]
     pub fn high_water(self) -> Timestamp {
-        self.store.shared.causal_state().stamps.totals.high_water
+        self.store.shared.causal_state.lock().stamps.totals.high_water
     }
 
     /// How far [`Self::high_water`] is ahead of the clock, if that exceeds the drift that nodes

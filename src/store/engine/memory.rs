@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 
 use super::{Changes, Engine, Family, Fill, ScanVisitor, StorageError};
 
@@ -22,7 +23,7 @@ pub struct Memory {
 
 impl Memory {
     fn entries(&self) -> Arc<Entries> {
-        self.entries.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.entries.read().clone()
     }
 }
 
@@ -50,7 +51,7 @@ impl Engine for Memory {
     }
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
-        let mut entries = self.entries.write().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.write();
         changes.check(|family, key| Ok(entries.get(&(family, key.to_vec()))))?;
         // Copy on write, so that running scans keep their snapshot.
         let entries = Arc::make_mut(&mut entries);
@@ -70,7 +71,7 @@ impl Engine for Memory {
     fn replace(&self, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
         let new = Self::default();
         fill(&new)?;
-        *self.entries.write().unwrap_or_else(PoisonError::into_inner) = new.entries();
+        *self.entries.write() = new.entries();
         Ok(None)
     }
 }

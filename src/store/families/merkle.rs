@@ -21,7 +21,7 @@ use super::records::RecordSlot;
 use super::scan_while;
 use crate::engine::{Engine, Family};
 use crate::read::merkle::{KeyBounds, RangeSums, Tree, read_leaves};
-use crate::{Maintenance, Shared, StorageError, WriteError, lock};
+use crate::{Maintenance, Shared, StorageError, WriteError};
 use kvs_core::model::Key;
 use kvs_core::proto::merkle::{BlockSum, ElementKey, ShortId, Sum};
 
@@ -205,8 +205,8 @@ impl SpanChanges {
     /// Saves the next missing spans as they were before this batch.
     pub fn save_spans(&mut self, shared: &Shared, overlay: &mut Overlay<'_>) {
         self.drop_unusable_spans(shared, overlay);
-        let tree = shared.tree();
-        let mut saved = lock(&shared.saved_tree);
+        let tree = shared.tree.read();
+        let mut saved = shared.saved_tree.lock();
         let key = tree.element_key();
         let added = &mut self.added;
         // A second step could wrap around and overlap the first.
@@ -252,7 +252,7 @@ impl SpanChanges {
             return;
         }
         self.drop_unusable_spans(shared, overlay);
-        let saved = lock(&shared.saved_tree);
+        let saved = shared.saved_tree.lock();
         for key in changed.keys() {
             for spans in [&saved.spans, &self.added] {
                 let stale = around(spans, key.as_bytes());
@@ -268,7 +268,7 @@ impl SpanChanges {
 
     fn drop_unusable_spans(&mut self, shared: &Shared, overlay: &mut Overlay<'_>) {
         if !std::mem::replace(&mut self.drops_unusable, true) {
-            for start in &lock(&shared.saved_tree).unusable {
+            for start in &shared.saved_tree.lock().unusable {
                 overlay.delete(Family::Merkle, start);
             }
         }
@@ -278,8 +278,8 @@ impl SpanChanges {
 impl Shared {
     /// Whether a start would read more than `limit` records, and storage can accept spans.
     pub fn should_save_tree(&self, limit: u64) -> bool {
-        let records = self.tree().merkle.root().all.count;
-        let unsaved = records.saturating_sub(lock(&self.saved_tree).records);
+        let records = self.tree.read().merkle.root().all.count;
+        let unsaved = records.saturating_sub(self.saved_tree.lock().records);
         records > self.settings.unsaved_records_max
             && unsaved > limit
             && self.disk().obstacle().is_none()
@@ -350,7 +350,7 @@ mod tests {
         let clock = Clock::from_source(clock.clone());
         let (store, _) = Store::open(engine, clock, Metrics::new(), &settings()).unwrap();
         store.check_invariants(true);
-        lock(&store.shared.saved_tree).records
+        store.shared.saved_tree.lock().records
     }
 
     #[tokio::test]
@@ -380,7 +380,7 @@ mod tests {
         for round in 1..100 {
             let key = keys[rng.random_range(0..keys.len())].clone();
             let [removes, saves, is_live]: [bool; 3] = rng.random();
-            lock(&store.shared.saved_tree).cursor = [rng.random_range(b'0'..b'3')].into();
+            store.shared.saved_tree.lock().cursor = [rng.random_range(b'0'..b'3')].into();
             if removes {
                 let remove = store.run(None, move |batch| {
                     if let Some(stored) = batch.current(&key)? {

@@ -52,7 +52,7 @@ use std::time::Duration;
 use super::audit::{AuditedWrite, Author};
 use super::engine::{Engine, Family};
 use super::read::merkle::Summand;
-use super::{Causal, Shared, StorageError, lock};
+use super::{Causal, Shared, StorageError};
 use commits::CommitMarker;
 use context::Stamps;
 use expiry::Due;
@@ -148,11 +148,11 @@ impl CachedMeta {
 
 impl Shared {
     pub fn cached_meta(&self) -> CachedMeta {
-        *lock(&self.cached_meta)
+        *self.cached_meta.lock()
     }
 
     pub fn publish_cached_meta(&self, new: &CachedMeta) {
-        let old = std::mem::replace(&mut *lock(&self.cached_meta), *new);
+        let old = std::mem::replace(&mut *self.cached_meta.lock(), *new);
         if new.due.expiry < old.due.expiry {
             self.due_earlier.notify_one();
         }
@@ -178,7 +178,7 @@ impl<'a> WriteBatch<'a> {
         let uptime = shared.clocks.uptime();
         let cached_meta = shared.cached_meta();
         let feed_log = shared.feed.window().log;
-        let causal_state = shared.causal_state();
+        let causal_state = shared.causal_state.lock();
         let mut stamps = causal_state.stamps;
         let now = if shared.clocks.rules.is_plausible(clock) {
             stamps.totals.clock = stamps.totals.clock.max(clock);

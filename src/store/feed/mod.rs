@@ -7,13 +7,14 @@
 mod reader;
 mod watchers;
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast;
 
 use super::families::feed::Window;
 pub use super::families::feed::{Cause, FeedEntry, FeedPosition};
-use super::{StorageError, Store, lock};
+use super::{StorageError, Store};
 pub use reader::{FeedReader, Missed};
 use watchers::Watchers;
 pub use watchers::{Scope, Subscription, WatchedChange, Watcher};
@@ -35,7 +36,7 @@ impl FeedState {
     }
 
     pub fn window(&self) -> MutexGuard<'_, Window> {
-        lock(&self.window)
+        self.window.lock()
     }
 
     pub fn broadcast(&self, entries: Vec<FeedEntry>) {

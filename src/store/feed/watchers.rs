@@ -13,7 +13,7 @@ use tokio::sync::{OnceCell, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::{FeedEntry, FeedPosition, FeedReader, Missed};
-use crate::{Feed, Maintenance, Store, lock};
+use crate::{Feed, Maintenance, Store};
 use kvs_core::model::{Key, Prefix, TextPrefix};
 
 /// The capacity of a watcher's queue.
@@ -169,7 +169,7 @@ pub struct Subscription {
 impl Subscription {
     fn subscribe(store: &Store, scope: Scope, capacity: usize) -> Self {
         let (sender, queue) = mpsc::channel(capacity);
-        let mut registry = lock(&store.shared.feed.watchers);
+        let mut registry = store.shared.feed.watchers.lock();
         let (queues, name) = registry.at(&scope);
         queues.entry(Arc::from(name)).or_default().push(sender);
         Self { store: store.clone(), scope, queue, after: registry.dispatched.position }
@@ -191,7 +191,7 @@ impl Drop for Subscription {
             return;
         }
         self.queue.close();
-        let mut registry = lock(&self.store.shared.feed.watchers);
+        let mut registry = self.store.shared.feed.watchers.lock();
         let (queues, name) = registry.at(&self.scope);
         retain(queues, name, |queue| !queue.is_closed());
     }
@@ -228,14 +228,14 @@ impl Maintenance {
     /// Runs the dispatcher until `stop` is cancelled.
     pub async fn run_watch_dispatcher(self, stop: CancellationToken) {
         let watchers = &self.store.shared.feed.watchers;
-        let mut reader = FeedReader::after(&self.store, lock(watchers).dispatched);
+        let mut reader = FeedReader::after(&self.store, watchers.lock().dispatched);
         while let Some(next) = stop.run_until_cancelled(reader.next()).await {
             match next {
-                Ok(entry) => lock(watchers).dispatch(entry),
-                Err(Missed { .. }) => lock(watchers).clear(reader.position()),
+                Ok(entry) => watchers.lock().dispatch(entry),
+                Err(Missed { .. }) => watchers.lock().clear(reader.position()),
             }
             while let Some(entry) = reader.try_next() {
-                lock(watchers).dispatch(entry);
+                watchers.lock().dispatch(entry);
             }
         }
     }
@@ -309,7 +309,7 @@ impl Watcher {
     /// The position to resume from. It advances with the feed even if nothing changes under the
     /// prefix.
     pub fn position(&mut self) -> FeedPosition {
-        let dispatched = lock(&self.store.shared.feed.watchers).dispatched;
+        let dispatched = self.store.shared.feed.watchers.lock().dispatched;
         // A closed queue may have missed changes, even if it is empty.
         let is_drained = |live: &Subscription| {
             live.after <= self.read.position && live.queue.is_empty() && !live.queue.is_closed()

@@ -3,8 +3,9 @@
 //! During a read, the engine keeps both the compressed and the uncompressed value in memory, and
 //! neither counts against the caller's memory budget.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
 
 const LARGE_BYTES_MIN: u64 = 1 << 20;
 /// Enough to keep a disk busy.
@@ -22,10 +23,10 @@ impl LargeReads {
         if bytes < LARGE_BYTES_MIN {
             return read();
         }
-        // Take a free slot, or else queue round-robin. A poisoned lock still works as a slot.
-        let free = self.slots.iter().find_map(|slot| slot.try_lock().ok());
+        // Take a free slot, or else queue round-robin.
+        let free = self.slots.iter().find_map(Mutex::try_lock);
         let next = || self.slots.get(self.turn.fetch_add(1, Ordering::Relaxed) % READS_MAX);
-        let _slot = free.map(Ok).or_else(|| next().map(Mutex::lock));
+        let _slot = free.or_else(|| next().map(Mutex::lock));
         read()
     }
 }
@@ -57,10 +58,5 @@ mod tests {
         });
         let most = most.load(Ordering::SeqCst);
         assert!((1..=READS_MAX).contains(&most), "{most}");
-        let panicked = std::panic::catch_unwind(|| reads.run(LARGE_BYTES_MIN, || panic!("a test")));
-        assert!(panicked.is_err());
-        for _ in 0..READS_MAX {
-            reads.run(LARGE_BYTES_MIN, || ());
-        }
     }
 }

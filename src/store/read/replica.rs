@@ -24,19 +24,19 @@ impl Replica for SyncSessions<'_> {
     type Error = StorageError;
 
     fn root(&self) -> Sum {
-        self.store.shared.tree().merkle.root().all
+        self.store.shared.tree.read().merkle.root().all
     }
 
     fn place(&self, key: &[u8]) -> TreePlace {
-        self.store.shared.tree().merkle.place(key)
+        self.store.shared.tree.read().merkle.place(key)
     }
 
     fn height(&self) -> u8 {
-        self.store.shared.tree().merkle.height()
+        self.store.shared.tree.read().merkle.height()
     }
 
     fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
-        self.store.shared.tree().merkle.boundaries(level, from, to, most)
+        self.store.shared.tree.read().merkle.boundaries(level, from, to, most)
     }
 
     fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, StorageError> {
@@ -49,7 +49,7 @@ impl Replica for SyncSessions<'_> {
         from: &[u8],
         to: Option<&[u8]>,
     ) -> Result<Vec<BlockSum>, StorageError> {
-        let tree = self.store.shared.tree();
+        let tree = self.store.shared.tree.read();
         let subranges = tree.merkle.subranges(level, from, to, &mut |from, to| {
             merkle::leaf_sums(self.store.shared.engine.as_ref(), &tree.key, from, to)
         })?;
@@ -62,7 +62,7 @@ impl Replica for SyncSessions<'_> {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(ListedRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        let element_key = self.store.shared.tree().element_key();
+        let element_key = self.store.shared.tree.read().element_key();
         merkle::visit_headers(self.store.shared.engine.as_ref(), from, to, |key, summary| {
             let id: ShortId = element_key.element(key, &summary.header.hash()).short();
             visit(ListedRecord { key, id, bytes: summary.header.content.size() })
@@ -75,7 +75,7 @@ impl Replica for SyncSessions<'_> {
         to: Option<&[u8]>,
         take: &mut dyn FnMut(Key, Record) -> bool,
     ) -> Result<Option<Vec<u8>>, StorageError> {
-        let high_water = self.store.shared.causal_state().stored.high_water;
+        let high_water = self.store.shared.causal_state.lock().stored.high_water;
         let mut rest = None;
         self.store.shared.scan_with_values(from, to, |at, bytes, values| {
             let mut stored = Stored::decode_for(at, &Bytes::copy_from_slice(bytes))?;
@@ -93,20 +93,20 @@ impl Replica for SyncSessions<'_> {
     }
 
     fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
-        let high_water = self.store.shared.causal_state().stored.high_water;
+        let high_water = self.store.shared.causal_state.lock().stored.high_water;
         let Some((stored, body)) = self.store.shared.whole(key)? else { return Ok(None) };
         Ok(Some(Record { header: sendable(stored, high_water)?, body }))
     }
 
     fn header_only(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, StorageError> {
-        let high_water = self.store.shared.causal_state().stored.high_water;
+        let high_water = self.store.shared.causal_state.lock().stored.high_water;
         let found = self.store.shared.stored(key)?;
         let large = found.filter(|s| s.header.content.size() >= bytes_min);
         large.map(|stored| sendable(stored, high_water)).transpose()
     }
 
     fn id(&self, key: &Key, header: &Header) -> ShortId {
-        let tree = self.store.shared.tree();
+        let tree = self.store.shared.tree.read();
         tree.merkle.element(key.as_bytes(), &header.hash()).short()
     }
 }

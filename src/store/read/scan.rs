@@ -84,7 +84,7 @@ impl Shared {
                 if end.is_some_and(|end| end <= key.as_slice()) {
                     break;
                 }
-                let tree = self.tree();
+                let tree = self.tree.read();
                 let found = tree.merkle.seek(&key, end, |sums| sums.live.count > 0);
                 next = found.map(<[u8]>::to_vec);
                 has_skipped = true;
@@ -204,7 +204,7 @@ impl Store {
     }
 
     pub(crate) fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
-        let tree = self.shared.tree();
+        let tree = self.shared.tree.read();
         let engine = self.shared.engine.as_ref();
         tree.merkle.sum(from, to, &mut |from, to| merkle::leaf_sums(engine, &tree.key, from, to))
     }
@@ -212,7 +212,7 @@ impl Store {
     /// Sums the range of a prefix. The empty one leaves out the internal keys.
     fn client_sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
         if from.is_empty() && to.is_none() {
-            return self.shared.tree().client_sums(self.shared.engine.as_ref());
+            return self.shared.tree.read().client_sums(self.shared.engine.as_ref());
         }
         self.sums(from, to)
     }

@@ -14,9 +14,10 @@ mod sums;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::engine::Engine;
@@ -24,7 +25,7 @@ use super::families::records::NewValue;
 use super::families::stored::Stored;
 use super::families::{WriteBatch, meta};
 use super::read::merkle::visit_headers;
-use super::{Settings, StorageError, Store, WriteError, lock};
+use super::{Settings, StorageError, Store, WriteError};
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Content, ContentType, Header, Key, SiteNumber, SiteScope};
 use kvs_core::proto::site::Offer;
@@ -53,7 +54,7 @@ impl SitesState {
     }
 
     pub fn scope(&self) -> Option<Arc<SiteScope>> {
-        self.scope.as_ref().map(|scope| lock(scope).clone())
+        self.scope.as_ref().map(|scope| scope.lock().clone())
     }
 }
 
@@ -102,7 +103,7 @@ impl SharedRanges<'_> {
         let Some(stored) = self.store.shared.stored(&key)? else { return Ok(None) };
         // A hub uses `release` instead, because it may have no peer to confirm its clock.
         if self.store.shared.is_site()
-            && stored.may_be_restamped(self.store.shared.causal_state().stored.high_water)
+            && stored.may_be_restamped(self.store.shared.causal_state.lock().stored.high_water)
         {
             return Err(StorageError::Unconfirmed);
         }

@@ -57,7 +57,7 @@ impl HubSide<'_> {
         latest: Timestamp,
         site_clock: ClockReading,
     ) -> Result<(), WriteError> {
-        if latest <= self.store.shared.causal_state().stored.high_water {
+        if latest <= self.store.shared.causal_state.lock().stored.high_water {
             return Ok(());
         }
         let job = self.store.run(None, move |batch| {

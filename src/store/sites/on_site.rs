@@ -12,7 +12,7 @@ use crate::families::meta::Grant;
 use crate::families::stored::Stored;
 use crate::families::{WriteBatch, history, meta};
 use crate::read::merkle::visit_headers;
-use crate::{Causal, Shared, SiteSide, StorageError, WriteError, lock};
+use crate::{Causal, Shared, SiteSide, StorageError, WriteError};
 use kvs_core::model::{Content, Key, Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{Difference, Removal, Terms};
@@ -77,7 +77,7 @@ impl SiteSide<'_> {
     /// Whether this data directory has written under `actor`.
     #[must_use]
     pub fn has_written_as(self, actor: u64) -> bool {
-        self.store.shared.causal_state().actors.contains(&actor)
+        self.store.shared.causal_state.lock().actors.contains(&actor)
     }
 
     /// The terms that a hub last gave for the join string with this hash.
@@ -112,7 +112,7 @@ impl SiteSide<'_> {
         });
         self.store.shared.sites.served.send_replace(store.await?.into());
         if let Some(shown) = &self.store.shared.sites.scope {
-            *lock(shown) = scope;
+            *shown.lock() = scope;
         }
         Ok(())
     }

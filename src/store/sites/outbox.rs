@@ -24,7 +24,7 @@ impl SiteSide<'_> {
     /// Whether this is a site, and no hub has acknowledged this write of its own.
     #[must_use]
     pub fn is_unsent(self, dot: Dot) -> bool {
-        self.store.shared.is_site() && self.store.shared.causal_state().context.contains(dot)
+        self.store.shared.is_site() && self.store.shared.causal_state.lock().context.contains(dot)
     }
 
     /// Counts the writes that [`Self::is_unsent`] is true of.
@@ -74,7 +74,7 @@ impl SiteSide<'_> {
 
     /// The site's dots up to the last one that it may have used.
     fn floor(self, share: &Share) -> CausalContext {
-        let stamps = self.store.shared.causal_state().stamps;
+        let stamps = self.store.shared.causal_state.lock().stamps;
         let last = stamps.last.unwrap_or(Dot::new(stamps.totals.site_actor, u64::MAX));
         let Run(first, _) = share.number().into();
         if share.owns(last.actor) { Run(first, last).into() } else { CausalContext::default() }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::families::overlay::Overlay;
 use crate::families::stored::{Charge, Stored};
 use crate::families::{history, meta};
-use crate::{HubSide, Shared, StorageError, lock};
+use crate::{HubSide, Shared, StorageError};
 use kvs_core::model::{Content, Header, Key, SiteNumber, SiteRecord};
 use kvs_core::proto::wire::record_bytes;
 
@@ -134,7 +134,7 @@ fn fit_history(
     current: &mut Stored,
     payer: SiteNumber,
 ) -> Result<u64, StorageError> {
-    let quota = lock(&shared.sites.quotas).get(&payer).copied().unwrap_or(u64::MAX);
+    let quota = shared.sites.quotas.lock().get(&payer).copied().unwrap_or(u64::MAX);
     let room = quota.saturating_sub(usage(overlay, payer)?.history);
     let mut bytes = 0;
     let too_old = history::find_version(overlay, key, current, |version| {
@@ -174,7 +174,7 @@ fn change_usage(
 impl HubSide<'_> {
     /// Limits the history of a site's records, whichever member they arrive from.
     pub fn set_quota(self, site: SiteNumber, bytes: u64) {
-        lock(&self.store.shared.sites.quotas).insert(site, bytes);
+        self.store.shared.sites.quotas.lock().insert(site, bytes);
     }
 
     /// What a site's records take.

@@ -36,7 +36,7 @@ impl Engine for Recording {
     }
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
-        lock(&self.commits).push(changes.clone());
+        self.commits.lock().push(changes.clone());
         self.memory.commit(changes)
     }
 
@@ -69,7 +69,7 @@ async fn every_run_of_missing_commits_is_noticed_and_can_be_repaired() {
     }
     let identity = opened.store.identity();
     opened.close();
-    let commits = lock(&engine.commits).clone();
+    let commits = engine.commits.lock().clone();
     for first in 0..commits.len() {
         for end in first + 1..commits.len() {
             let damaged = Arc::new(Memory::default());

@@ -5,12 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::Votes;
 use crate::engine::Engine;
 use crate::read::merkle::visit_headers;
-use crate::{StorageError, WriteError, lock};
+use crate::{StorageError, WriteError};
 use kvs_core::model::{Content, Header, Key, Prefix, TextPrefix, Timestamp};
 use kvs_core::proto::quorum::{Register, VoterConfig};
 
@@ -75,20 +77,20 @@ impl StrongKeys {
         engine: &dyn Engine,
         config: &Arc<VoterConfig>,
     ) -> Result<(), StorageError> {
-        let old = Arc::clone(&lock(&self.0).config);
+        let old = Arc::clone(&self.0.lock().config);
         if (old.seed, old.is_founded()) != (config.seed, config.is_founded()) {
             let new = Self::load(engine, config)?;
-            *lock(&self.0) = std::mem::take(&mut lock(&new.0));
+            *self.0.lock() = std::mem::take(&mut new.0.lock());
         }
         Ok(())
     }
 
     pub fn insert(&self, key: &Key, header: &Header) {
-        lock(&self.0).insert(key, header);
+        self.0.lock().insert(key, header);
     }
 
     pub fn remove(&self, key: &Key) {
-        let index = &mut *lock(&self.0);
+        let index = &mut *self.0.lock();
         let register = index.by_name.remove(key.as_str());
         if let Some(keys) = register.and_then(|register| index.by_register.get_mut(&register)) {
             keys.remove(key);
@@ -96,12 +98,12 @@ impl StrongKeys {
     }
 
     pub fn of(&self, register: Register) -> BTreeSet<Key> {
-        lock(&self.0).by_register.get(&register).cloned().unwrap_or_default()
+        self.0.lock().by_register.get(&register).cloned().unwrap_or_default()
     }
 
     /// Returns the registers that have a key under `prefix`.
     pub fn registers(&self, prefix: &TextPrefix) -> BTreeSet<Register> {
-        let index = lock(&self.0);
+        let index = self.0.lock();
         let from =
             index.by_name.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
         let covered = from.take_while(|(name, _)| name.starts_with(prefix.as_str()));
@@ -132,7 +134,7 @@ impl Votes<'_> {
     /// Fails on a storage error or damaged data.
     pub async fn orphans(self, count: usize) -> Result<BTreeMap<Key, Timestamp>, WriteError> {
         let suspects: Vec<_> =
-            lock(&self.store.shared.votes.keys.0).suspects.iter().take(count).cloned().collect();
+            self.store.shared.votes.keys.0.lock().suspects.iter().take(count).cloned().collect();
         if suspects.is_empty() {
             return Ok(BTreeMap::new());
         }
@@ -145,7 +147,7 @@ impl Votes<'_> {
                     Some(it) if is_orphan(&config, &key, &it.header) => {
                         orphans.insert(key, it.header.version.timestamp);
                     }
-                    _ => drop(lock(&batch.shared.votes.keys.0).suspects.remove(&key)),
+                    _ => drop(batch.shared.votes.keys.0.lock().suspects.remove(&key)),
                 }
             }
             Ok(orphans)

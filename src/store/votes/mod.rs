@@ -12,15 +12,16 @@ mod state;
 mod voter;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::sync::OnceLock;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::engine::Engine;
 use super::families::Pending;
 use super::families::records::has_value;
 use super::families::votes::{QuorumView, read_votes};
-use super::{StorageError, Store, lock};
+use super::{StorageError, Store};
 pub use attempt::NewRecords;
 use index::StrongKeys;
 use kvs_core::model::{Header, Key, NodeId};
@@ -91,26 +92,22 @@ impl VoteState {
     pub fn reload(&self, engine: &dyn Engine) -> Result<(), StorageError> {
         let committed = CommittedVotes::load(engine)?;
         self.keys.follow(engine, &committed.view.config)?;
-        *self.committed() = committed;
+        *self.committed.lock() = committed;
         self.view_changed.notify_waiters();
         Ok(())
     }
 
-    fn committed(&self) -> MutexGuard<'_, CommittedVotes> {
-        lock(&self.committed)
-    }
-
     pub fn view(&self) -> QuorumView {
-        self.committed().view.clone()
+        self.committed.lock().view.clone()
     }
 
     pub fn get(&self, register: Register) -> Vote {
-        self.committed().get(register)
+        self.committed.lock().get(register)
     }
 
     /// The registers that this node has a vote for.
     pub fn registers(&self) -> BTreeSet<Register> {
-        self.committed().all.keys().copied().collect()
+        self.committed.lock().all.keys().copied().collect()
     }
 
     /// Adds a strong key to the [`index`]. Call this before its record is committed.
@@ -125,7 +122,7 @@ impl VoteState {
             Some(view) => self.keys.follow(engine, &view.config),
             None => Ok(()),
         };
-        let mut votes = self.committed();
+        let mut votes = self.committed.lock();
         for (register, vote) in std::mem::take(&mut batch.quorum.votes) {
             match vote {
                 Some(vote) => votes.all.insert(register, vote),

@@ -132,7 +132,7 @@ impl Votes<'_> {
     #[must_use]
     pub fn vote(self, config: &VoterConfig, register: Register) -> (Vote, u64) {
         let seen = self.seen(config, register);
-        (self.state().committed().get(register), seen)
+        (self.state().committed.lock().get(register), seen)
     }
 
     /// Returns the whole state that this node has accepted for `register`.
@@ -146,7 +146,7 @@ impl Votes<'_> {
     /// Returns the ballot that this node has accepted for each register.
     #[must_use]
     pub fn accepted_ballots(self) -> BTreeMap<Register, Ballot> {
-        let votes = self.state().committed();
+        let votes = self.state().committed.lock();
         votes.all.iter().filter_map(|(register, vote)| Some((*register, vote.accepted?))).collect()
     }
 
@@ -157,7 +157,7 @@ impl Votes<'_> {
     pub fn unsettled(self) -> BTreeMap<Register, Option<Ballot>> {
         let context = self.store.sessions().context();
         let past = self.store.clocks().gc_horizon().minus(IDLE_AFTER);
-        let votes = self.state().committed();
+        let votes = self.state().committed.lock();
         let mut unsettled = BTreeMap::new();
         for register in Register::for_keys() {
             let Vote { accepted, head, .. } = votes.get(register);
@@ -175,7 +175,7 @@ impl Votes<'_> {
     /// Notes whether a register lacks writes that were chosen. Returns whether that is news.
     #[must_use]
     pub fn note_lost(self, register: Register, is_lost: bool) -> bool {
-        let lost = &mut self.state().committed().lost;
+        let lost = &mut self.state().committed.lock().lost;
         if is_lost { lost.insert(register) } else { lost.remove(&register) }
     }
 
@@ -193,7 +193,7 @@ impl Votes<'_> {
     /// The number of registers that lack writes which were chosen.
     #[must_use]
     pub fn lost_registers(self) -> usize {
-        self.state().committed().lost.len()
+        self.state().committed.lock().lost.len()
     }
 
     /// Takes over the states of a page that are newer than this node's. A voter that is already
@@ -230,7 +230,7 @@ impl Votes<'_> {
 
     /// Returns how many of a register's writes this node's replica has seen, at least.
     fn seen(self, config: &VoterConfig, register: Register) -> u64 {
-        self.store.shared.causal_state().context.last(config.actor(register))
+        self.store.shared.causal_state.lock().context.last(config.actor(register))
     }
 
     /// Answers a request that needs no commit, and so does not have to wait for the writer.
@@ -239,14 +239,14 @@ impl Votes<'_> {
         match &request.kind {
             RequestKind::Read(register) => {
                 let seen = self.seen(&self.view().config, *register);
-                let votes = self.state().committed();
+                let votes = self.state().committed.lock();
                 let shown = VoterReply::Shown(votes.get(*register).show(seen), None);
                 Some(if votes.serves(request.config, me) { shown } else { VoterReply::Unable })
             }
             RequestKind::Registers(prefix) => {
                 // A context from after the votes were read could hide a write that a list must show.
-                let context = self.store.shared.causal_state().context.clone();
-                let votes = self.state().committed();
+                let context = self.store.shared.causal_state.lock().context.clone();
+                let votes = self.state().committed.lock();
                 if !votes.serves(request.config, me) {
                     return Some(VoterReply::Unable);
                 }
@@ -275,7 +275,7 @@ impl Acceptor<'_, '_> {
             if self.shared.admission.is_leaving() {
                 return Ok(VoterReply::Unable);
             }
-            let votes_lost = !self.shared.votes.committed().lost.is_empty();
+            let votes_lost = !self.shared.votes.committed.lock().lost.is_empty();
             return Ok(VoterReply::Status(VoterStatus {
                 config: *config_id,
                 ready: *ready,

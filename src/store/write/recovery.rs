@@ -6,7 +6,6 @@
 //!
 //! If the failure was caused by [damage](crate::damage), the database is repaired first.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use crate::families::merkle::SavedTree;
 use crate::families::{CachedMeta, CommitError, meta};
 use crate::read::merkle::Tree;
 use crate::repair::{Kept, heal};
-use crate::{StorageError, WriteError, lock};
+use crate::{StorageError, WriteError};
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
 const BROADCAST_MAX: usize = 1024;
@@ -161,7 +160,7 @@ impl Writer {
         }
         let key = &shared.merkle_key;
         let tree = Tree::build(engine, key)?;
-        *lock(&shared.saved_tree) = SavedTree::load(engine, key)?.0;
+        *shared.saved_tree.lock() = SavedTree::load(engine, key)?.0;
         // If the feed was dropped, skipping a position tells its readers that they missed something.
         let begin_min = shared.feed.window().log.next + 1;
         let window =
@@ -175,9 +174,9 @@ impl Writer {
         let published = std::mem::replace(&mut *shared.feed.window(), window).latest();
         // Without a broadcast, readers would not notice these changes until the next write.
         let recovered = shared.read_feed(published, BROADCAST_MAX)?;
-        *shared.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
+        *shared.tree.write() = tree;
         // The Merkle tree must never be older than the context, so it goes first.
-        *shared.causal_state() = causal_state;
+        *shared.causal_state.lock() = causal_state;
         self.count_records();
         shared.feed.broadcast(recovered.unwrap_or_default());
         Ok(())
@@ -217,9 +216,10 @@ impl Writer {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use bytes::Bytes;
+    use parking_lot::Mutex;
     use tokio::task::JoinHandle;
 
     use crate::engine::memory::Memory;
@@ -250,12 +250,12 @@ mod tests {
 
     impl Failing {
         fn set(&self, faults: &[Fault]) {
-            *self.faults.lock().unwrap() = faults.to_vec();
+            *self.faults.lock() = faults.to_vec();
         }
 
         /// Finds the fault that `which` matches, and clears it if `once` is set.
         fn has<T>(&self, once: bool, which: impl Fn(Fault) -> Option<T>) -> Option<T> {
-            let mut faults = self.faults.lock().unwrap();
+            let mut faults = self.faults.lock();
             let at = faults.iter().position(|fault| which(*fault).is_some())?;
             let found = which(faults[at]);
             if once {
@@ -269,13 +269,13 @@ mod tests {
         }
 
         fn times_opened(&self) -> u32 {
-            *self.reopened.lock().unwrap()
+            *self.reopened.lock()
         }
     }
 
     impl Engine for Failing {
         fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-            if family == Family::History && self.faults.lock().unwrap().contains(&Fault::History) {
+            if family == Family::History && self.faults.lock().contains(&Fault::History) {
                 return Err(StorageError::Engine("a test".to_owned()));
             }
             self.memory.get(family, key)
@@ -308,7 +308,7 @@ mod tests {
         }
 
         fn reopen(&self) -> Result<(), StorageError> {
-            *self.reopened.lock().unwrap() += 1;
+            *self.reopened.lock() += 1;
             let full = self.has(false, |fault| match fault {
                 Fault::Reopen { full } => Some(full),
                 Fault::Commit { .. } | Fault::NoDescriptor { .. } | Fault::History => None,

@@ -6,8 +6,8 @@
 //! nothing is visible before it is durable.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -22,7 +22,7 @@ use crate::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
 use crate::engine::Engine;
 use crate::families::{CommitError, Pending, WriteBatch};
 use crate::read::merkle::{Summand, Tree};
-use crate::{Obstacle, Shared, StorageError, WriteError, lock};
+use crate::{Obstacle, Shared, StorageError, WriteError};
 use kvs_core::proto::merkle::Delta;
 
 /// A batch stops taking jobs once it has read and written this many bytes.
@@ -232,13 +232,13 @@ impl Writer {
         shared.recent.end_change(entries.take_while(|_| !batch.skips_cache));
         // Readers of the Merkle tree block from here on, so it is safe to respond before updating
         // it.
-        let mut tree = shared.tree.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tree = shared.tree.write();
         // This must happen under the lock: a session must never see sums that are older than its
         // copy of the context.
-        shared.causal_state().publish(&batch);
+        shared.causal_state.lock().publish(&batch);
         shared.commits_published.store(shared.commits_begun.load(SeqCst), SeqCst);
         shared.feed.window().publish(&batch);
-        lock(&shared.saved_tree).publish(&mut batch.spans);
+        shared.saved_tree.lock().publish(&mut batch.spans);
         shared.feed.broadcast(batch.feed);
         self.respond(None);
         let updated = update_tree(&mut tree, shared.engine.as_ref(), &batch.deltas);
@@ -263,7 +263,7 @@ impl Writer {
     }
 
     pub(super) fn count_records(&self) {
-        let counts = self.shared.tree().counts;
+        let counts = self.shared.tree.read().counts;
         for (gauge, count) in self.records.iter().zip([counts.keys, counts.tombstones]) {
             gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
         }

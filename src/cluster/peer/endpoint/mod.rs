@@ -4,10 +4,11 @@
 //! certificate. A dial therefore only succeeds once the peer has answered the hello.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, Runtime as _, VarInt};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -198,13 +199,13 @@ impl Endpoint {
     }
 
     fn client(&self) -> quinn::ClientConfig {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.client.lock().clone()
     }
 
     /// Switches to new certificates, and closes the connections that they do not trust.
     fn renew(&self, tls: Tls) {
         self.quic.set_server_config(Some(tls.server));
-        *self.client.lock().unwrap_or_else(PoisonError::into_inner) = tls.client;
+        *self.client.lock() = tls.client;
         self.shared.trust().replace(tls.verifier);
         if let Err(error) = self.sites.renew(&tls.material) {
             tracing::error!("sites still get the previous peer.cert; issue another one: {error}");
@@ -249,7 +250,7 @@ impl Endpoint {
 
     /// Reloads the certificates whenever their files change. Never returns.
     async fn run_cert_reload(&self) {
-        let certificates = self.certificates.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let certificates = self.certificates.lock().take();
         let Some(mut certificates) = certificates else { return std::future::pending().await };
         loop {
             let tls = certificates.renewed(&self.shared.metrics).await;

@@ -1,9 +1,10 @@
 //! Accepts sites, on the peer port and through tunnels.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, Incoming};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -65,13 +66,13 @@ impl SiteListener {
     /// Switches to new certificates. Sites stay connected, and so learn of a new CA.
     pub(in crate::peer) fn renew(&self, material: &Material) -> Result<(), rustls::Error> {
         let config = Arc::new(hub_config(material, &self.clock)?);
-        *self.config.lock().unwrap_or_else(PoisonError::into_inner) = config;
+        *self.config.lock() = config;
         self.authorities.send_replace(material.authorities.iter().map(ca_hash).collect());
         Ok(())
     }
 
     fn config(&self) -> Arc<quinn::ServerConfig> {
-        self.config.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.config.lock().clone()
     }
 
     /// Reserves a tunnel for a client at `address`. Returns `None` if too many handshakes are in

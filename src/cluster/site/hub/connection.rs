@@ -1,11 +1,12 @@
 //! A site's connection, from its hello until the hub closes it.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +20,6 @@ use kvs_core::model::member::SOFTWARE_BYTES_MAX;
 use kvs_core::model::{Share, SiteRecord, Timestamp};
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
 use kvs_core::proto::site::{CloseReason, Hello, HubMessage, Release, Terms, Welcome};
-use kvs_store::lock;
 
 const HELLO_WAIT: Duration = Duration::from_secs(20);
 /// The shortest time between two welcomes of one site.
@@ -49,7 +49,7 @@ impl Drop for Registration<'_> {
     fn drop(&mut self) {
         let Self(hub, connection) = self;
         connection.ended.cancel();
-        let heard_at = hub.clock().now().minus(lock(&connection.silence).lasted);
+        let heard_at = hub.clock().now().minus(connection.silence.lock().lasted);
         if hub.site_table().leave(connection) {
             hub.change_status(&connection.site, |status| status.leave(connection.id, heard_at));
         }
@@ -120,7 +120,7 @@ async fn serve(
     };
     tokio::select! {
         biased;
-        () = connection.ended.cancelled() => Err(lock(&connection.ending).take().unwrap_or(LinkError::Closed)),
+        () = connection.ended.cancelled() => Err(connection.ending.lock().take().unwrap_or(LinkError::Closed)),
         failed = tell => failed,
         failed = accept_streams(hub, connection) => failed,
     }

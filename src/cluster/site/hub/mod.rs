@@ -15,9 +15,10 @@ mod status;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -36,7 +37,7 @@ use kvs_runtime::clock::Clock;
 use kvs_runtime::config::SyncConfig;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::feed::{Cause, FeedEntry, FeedReader};
-use kvs_store::{Duty, Obstacle, Store, Unfit, lock};
+use kvs_store::{Duty, Obstacle, Store, Unfit};
 use site_table::SiteTable;
 pub use status::{SiteState, SiteView};
 
@@ -203,11 +204,11 @@ impl Hub {
     }
 
     fn directory(&self) -> MutexGuard<'_, Directory> {
-        lock(&self.0.directory)
+        self.0.directory.lock()
     }
 
     fn site_table(&self) -> MutexGuard<'_, SiteTable> {
-        lock(&self.0.site_table)
+        self.0.site_table.lock()
     }
 
     /// Fails if sites would be better off with another member. They are told no details.
@@ -256,7 +257,7 @@ impl Hub {
     /// Asks for a session with every member, at most once in `sync.interval`.
     fn catch_up(&self) {
         let now = self.clock().instant();
-        let mut asked_at = lock(&self.0.asked_at);
+        let mut asked_at = self.0.asked_at.lock();
         if asked_at.is_none_or(|at| now >= at + self.0.node.settings.interval) {
             *asked_at = Some(now);
             let _ = self.0.node.sync.try_send(oneshot::channel().0);

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -21,7 +22,7 @@ use kvs_core::proto::system::SystemSet;
 use kvs_core::proto::wire;
 use kvs_runtime::clock::Clock;
 use kvs_store::feed::FeedEntry;
-use kvs_store::{ClockReading, StorageError, Store, lock};
+use kvs_store::{ClockReading, StorageError, Store};
 
 /// Roughly the most memory that the waiting keys of one site take.
 const QUEUED_BYTES_MAX: usize = 128 << 10;
@@ -92,7 +93,7 @@ impl State {
 
 impl PushQueue {
     pub fn push(&self, FeedEntry { key, is_touch, .. }: &FeedEntry, now: Instant) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.drop_backlog(now);
         let queued = &mut state.queued;
         if queued.keys.push(key.clone()) {
@@ -106,54 +107,54 @@ impl PushQueue {
     }
 
     pub fn request_session(&self) {
-        lock(&self.state).is_session_due = true;
+        self.state.lock().is_session_due = true;
         self.changed.notify_one();
     }
 
     /// The site lacks something until it has had a complete session that begins after this call.
     pub fn note_gap(&self) {
-        lock(&self.state).gaps += 1;
+        self.state.lock().gaps += 1;
     }
 
     pub fn note_comparison(&self) {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         state.gaps_compared.get_or_insert(state.gaps);
     }
 
     pub fn note_session_end(&self, is_complete: bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.gaps_closed = state.gaps_compared.take().filter(|_| is_complete);
     }
 
     /// Whether the site is known to have all that this hub has for it.
     pub fn is_delivered(&self) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         !state.has_gap() && !state.is_pushing()
     }
 
     /// Like [`Self::is_delivered`], but overlooks pushes that began since the previous call. Otherwise
     /// every write would make the hub store and replicate the status of every site.
     pub fn keeps_up(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let is_pushing = state.is_pushing();
         let is_slow = std::mem::replace(&mut state.was_pushing, is_pushing) && is_pushing;
         !is_slow && !state.has_gap()
     }
 
     fn note_in_flight(&self, is_in_flight: bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_in_flight = is_in_flight;
         state.was_pushing &= state.is_pushing();
     }
 
     pub fn announce_stop(&self) {
-        lock(&self.state).is_stop_due = true;
+        self.state.lock().is_stop_due = true;
         self.changed.notify_one();
     }
 
     /// Tells the site about these, if they have changed.
     pub fn announce(&self, is_cut_off: bool, system: &Arc<SystemSet>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.is_cut_off != is_cut_off || !Arc::ptr_eq(&state.system, system) {
             state.is_cut_off = is_cut_off;
             state.system = system.clone();
@@ -163,7 +164,7 @@ impl PushQueue {
 
     /// Tells the site where to dial, if that has changed.
     pub fn announce_hubs(&self, hubs: Vec<HubAddress>) {
-        lock(&self.state).hubs = Some(hubs);
+        self.state.lock().hubs = Some(hubs);
         self.changed.notify_one();
     }
 
@@ -178,23 +179,23 @@ impl PushQueue {
         mut hubs: Vec<HubAddress>,
         revocations: ShortId,
     ) -> Result<Infallible, LinkError> {
-        let mut told = lock(&self.state).system.clone();
+        let mut told = self.state.lock().system.clone();
         if tag_of(&told) != revocations {
             told = Arc::default();
         }
         let mut was_cut_off = false;
         let mut in_flight = VecDeque::new();
         loop {
-            let new_hubs = lock(&self.state).hubs.take().filter(|new| *new != hubs);
+            let new_hubs = self.state.lock().hubs.take().filter(|new| *new != hubs);
             if let Some(new) = new_hubs {
                 hubs.clone_from(&new);
                 send(stream, &HubMessage::Hubs(new)).await?;
             }
-            if std::mem::take(&mut lock(&self.state).is_stop_due) {
+            if std::mem::take(&mut self.state.lock().is_stop_due) {
                 send(stream, &HubMessage::Stopping).await?;
             }
             let (system, is_cut_off) = {
-                let state = lock(&self.state);
+                let state = self.state.lock();
                 (state.system.clone(), state.is_cut_off)
             };
             if !Arc::ptr_eq(&system, &told) {
@@ -207,16 +208,16 @@ impl PushQueue {
             if in_flight.iter().sum::<usize>() < PART_BYTES {
                 let offers = self.take_frame(store)?;
                 if let Some(latest) = offers.iter().map(|it| it.header.version.timestamp).max() {
-                    let site_clock = *lock(site_clock);
+                    let site_clock = *site_clock.lock();
                     store.hub().release(latest, site_clock).await?;
                     in_flight.push_back(offers.iter().map(Offer::size).sum());
                     send(stream, &HubMessage::Records(offers)).await?;
                     // Not sooner, or a single write would be dropped for waiting out one slow frame.
-                    lock(&self.state).drop_backlog(clock.instant());
+                    self.state.lock().drop_backlog(clock.instant());
                 }
             }
             self.note_in_flight(!in_flight.is_empty());
-            if lock(&self.state).take_session_due() {
+            if self.state.lock().take_session_due() {
                 send(stream, &HubMessage::SessionDue).await?;
             }
             tokio::select! {
@@ -232,7 +233,7 @@ impl PushQueue {
 
     fn take_frame(&self, store: &Store) -> Result<Vec<Offer>, StorageError> {
         let take = || {
-            let State { queued, is_in_flight, .. } = &mut *lock(&self.state);
+            let State { queued, is_in_flight, .. } = &mut *self.state.lock();
             let key = queued.keys.take()?;
             *is_in_flight = true;
             queued.keys.finish(&key);

@@ -20,7 +20,7 @@ use kvs_core::proto::site::{
     Progress, PushResult, SessionEnd, SiteRequest,
 };
 use kvs_store::audit::Author;
-use kvs_store::{StorageError, Store, lock};
+use kvs_store::{StorageError, Store};
 
 /// The largest value, wrapped in a report. It has to fit in a frame between members.
 const VALUE_BYTES_MAX: usize = (16 << 20) + (16 << 10);
@@ -284,7 +284,7 @@ fn finish(
 ) -> Result<Floor, LinkError> {
     let site = &connection.site;
     hub.check_clock(now)?;
-    *lock(&connection.site_clock) = (now, hub.clock().instant());
+    *connection.site_clock.lock() = (now, hub.clock().instant());
     if ending == SessionEnd::OutOfScope {
         let why = "writes are waiting on the site, because it may no longer make them; `kvs status` \
                    there names one, and `kvs site set NAME --write` lets them in";

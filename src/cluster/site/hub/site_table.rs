@@ -1,9 +1,10 @@
 //! What a hub keeps in memory about the sites that have connected to it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +20,7 @@ use kvs_core::model::{CaHash, Key, Share, SiteNumber, SiteRecord};
 use kvs_core::proto::context::Run;
 use kvs_core::proto::site::{CloseReason, Hello};
 use kvs_core::proto::wire::RUNS_MAX;
-use kvs_store::{ClockReading, lock};
+use kvs_store::ClockReading;
 
 /// A site's connection, once it has been welcomed.
 pub struct SiteConnection {
@@ -46,12 +47,12 @@ pub struct SiteConnection {
 
 impl SiteConnection {
     pub fn end(&self, why: LinkError) {
-        lock(&self.ending).get_or_insert(why);
+        self.ending.lock().get_or_insert(why);
         self.ended.cancel();
     }
 
     pub fn site_clock(&self) -> ClockReading {
-        *lock(&self.site_clock)
+        *self.site_clock.lock()
     }
 
     /// Whether the hub has seen all that the site can have got from other members. Call this only for
@@ -69,7 +70,7 @@ impl SiteConnection {
 
     /// Fails if the connection has to end. Call this once in each [`TICK`].
     pub fn check(&self, hub: &Hub, authorities: &[CaHash]) -> Result<(), LinkError> {
-        let silence = lock(&self.silence).tick(TICK, self.link.received());
+        let silence = self.silence.lock().tick(TICK, self.link.received());
         if silence > patience(self.hello.is_metered) + 4 * self.link.round_trip() {
             return Err(LinkError::Silent);
         }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -21,7 +22,7 @@ use kvs_core::model::member::SyncResult;
 use kvs_core::model::{Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{CloseReason, Difference, HubResponse, SiteRequest, Welcome};
-use kvs_store::{ClockReading, lock};
+use kvs_store::ClockReading;
 
 /// How long after a hub has announced its stop a request may wait for the next hub.
 const MOVE_WAIT: Duration = Duration::from_secs(4);
@@ -179,13 +180,13 @@ impl Connection {
     }
 
     fn hub_time(&self) -> Timestamp {
-        let (shown, at) = *lock(&self.hub_clock);
+        let (shown, at) = *self.hub_clock.lock();
         shown.plus(self.site.clock().instant() - at)
     }
 
     /// Use [`Self::change`] instead if another stream may be waiting for the change.
     pub fn work(&self) -> MutexGuard<'_, Work> {
-        lock(&self.work)
+        self.work.lock()
     }
 
     pub fn change<T>(&self, change: impl FnOnce(&mut Work) -> T) -> T {

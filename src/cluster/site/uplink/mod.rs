@@ -15,10 +15,11 @@ mod search;
 mod session;
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join5;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -35,7 +36,7 @@ use kvs_core::proto::site::{Join, Terms};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::SyncConfig;
 use kvs_runtime::telemetry::Metrics;
-use kvs_store::{Store, lock};
+use kvs_store::Store;
 use search::Search;
 
 /// The bounds on the pause between the sessions that one `Kvs-Seen` asks for.
@@ -222,7 +223,7 @@ impl Site {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0.state)
+        self.0.state.lock()
     }
 
     fn store(&self) -> &Store {

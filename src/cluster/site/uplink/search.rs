@@ -1,9 +1,9 @@
 //! Finds a hub that welcomes the site, and a better one when that is needed.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Site;
@@ -14,7 +14,6 @@ use crate::site::{LinkError, receive, send};
 use kvs_core::model::{HubAddress, Timestamp};
 use kvs_core::proto::release::PROTOCOLS;
 use kvs_core::proto::site::{CloseReason, Hello, HubMessage, Release, Welcome};
-use kvs_store::lock;
 
 /// How long a welcome may take, besides a few round trips.
 const WELCOME_WAIT: Duration = Duration::from_secs(4);
@@ -89,11 +88,11 @@ impl<'a> Search<'a> {
             if !address.is_url() {
                 current.until(|work| work.pacer.is_hub_behind() || work.pacer.was_complete()).await;
                 if !current.work().pacer.is_hub_behind() {
-                    *lock(&self.look_pause) = Backoff::default();
+                    *self.look_pause.lock() = Backoff::default();
                 }
                 current.until(|work| work.pacer.is_hub_behind()).await;
             }
-            let pause = lock(&self.look_pause).next(PAUSE_MIN, self.pause_max(LOOK_PAUSE_MAX));
+            let pause = self.look_pause.lock().next(PAUSE_MIN, self.pause_max(LOOK_PAUSE_MAX));
             sleep(pause).await;
             let mut hubs = self.hubs();
             hubs.retain(|hub| hub != address);
@@ -127,7 +126,7 @@ impl<'a> Search<'a> {
             }
         }
         let now = self.site.clock().instant();
-        let mut refusals = lock(&self.refusals);
+        let mut refusals = self.refusals.lock();
         refusals.retain(|hub, _| hubs.contains(hub));
         hubs.retain(|hub| refusals.get(hub).is_none_or(|refusal| refusal.until <= now));
         hubs
@@ -149,7 +148,7 @@ impl<'a> Search<'a> {
             match self.dial(&hubs).await {
                 Some(Ok(link)) => return link,
                 Some(Err(error)) => {
-                    lock(&self.refusals).retain(|hub, _| !hubs.contains(hub));
+                    self.refusals.lock().retain(|hub, _| !hubs.contains(hub));
                     self.show(Some(error.to_string()));
                     if matches!(error, PeerError::Rejected(_)) {
                         sleep(backoff.next(PAUSE_MIN, self.pause_max(PAUSE_MAX))).await;
@@ -210,7 +209,7 @@ impl<'a> Search<'a> {
         if connection.work().pacer.was_complete()
             && !matches!(error, LinkError::ClosedByHub(CloseReason::Replaced))
         {
-            lock(&self.refusals).clear();
+            self.refusals.lock().clear();
         }
         match error {
             LinkError::Peer(PeerError::Unreachable(_))
@@ -230,7 +229,7 @@ impl<'a> Search<'a> {
             LinkError::Silent => PAUSE_MIN,
             _ => self.pause_max(PAUSE_MAX),
         };
-        let mut refusals = lock(&self.refusals);
+        let mut refusals = self.refusals.lock();
         let mut backoff = refusals.get(hub).map(|it| it.backoff).unwrap_or_default();
         let pause = backoff.next(PAUSE_MIN, pause_max);
         let refusal = Refusal {
@@ -246,7 +245,7 @@ impl<'a> Search<'a> {
 
     /// Shows every refusal, and why the other hubs were not reached.
     fn show(&self, unreached: Option<String>) {
-        let refusals = lock(&self.refusals);
+        let refusals = self.refusals.lock();
         let mut by_reason = BTreeMap::<_, Vec<_>>::new();
         for (hub, refusal) in &*refusals {
             by_reason.entry(&refusal.why).or_default().push(hub.as_str());

@@ -22,7 +22,7 @@ use kvs_core::model::site::KeyRange;
 use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
 use kvs_core::proto::reconcile::Replica as _;
 use kvs_core::proto::site::{Compared, HeldRecord, HubResponse, Inventory, SiteRequest};
-use kvs_store::{StorageError, Store, lock};
+use kvs_store::{StorageError, Store};
 
 /// A range that differs is listed if it has at most this many records.
 const LISTED_MAX: usize = 24;
@@ -92,7 +92,7 @@ impl Session<'_> {
         let HubResponse::Finished(hub_time, floor) = self.requests.receive().await? else {
             return Err(LinkError::unexpected());
         };
-        *lock(&connection.hub_clock) = (hub_time, site.clock().instant());
+        *connection.hub_clock.lock() = (hub_time, site.clock().instant());
         if is_complete {
             // These writes were replaced during the session, and the next one claims them.
             if !unsent.intersection(&store.sessions().context()).is_empty() {

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::api::code::Code;
 use crate::ops::Error;
 use kvs_runtime::clock::Clock;
-use kvs_store::{OverloadDetector, lock};
+use kvs_store::OverloadDetector;
 
 /// Turns longer than this indicate overload.
 const TURN_MAX: Duration = Duration::from_millis(10);
@@ -38,7 +38,7 @@ pub(super) struct LoadShedder {
     turns: Mutex<SchedulerTurns>,
     /// The requests since the last measurement, by the hash of their sender. Only counted under
     /// overload.
-    senders: std::sync::Mutex<HashMap<u64, u32>>,
+    senders: parking_lot::Mutex<HashMap<u64, u32>>,
 }
 
 #[derive(Default)]
@@ -60,7 +60,7 @@ impl LoadShedder {
 
     /// Counts a request under overload, and returns whether its sender has had its share.
     pub(super) fn exceeds_share(&self, sender: impl Hash) -> bool {
-        let mut senders = lock(&self.senders);
+        let mut senders = self.senders.lock();
         let hash = senders.hasher().hash_one(sender);
         let requests = senders.entry(hash).or_default();
         *requests += 1;
@@ -87,7 +87,7 @@ impl LoadShedder {
                 turns.overload.note_rejection(now);
             }
             self.is_shedding.store(is_shedding, Ordering::Relaxed);
-            lock(&self.senders).clear();
+            self.senders.lock().clear();
             turns.measured_at = Some(now);
         }
         self.is_shedding.load(Ordering::Relaxed)

@@ -6,8 +6,8 @@
 
 use std::net::IpAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -204,7 +205,7 @@ impl ConnectionActivity {
     }
 
     fn take_rest(&self) -> Option<Incoming> {
-        self.rest.lock().ok().and_then(|mut rest| rest.take())
+        self.rest.lock().take()
     }
 
     /// Whether the connection can be reused. Discards a short unread body to make that possible.
@@ -286,9 +287,8 @@ impl Body for TrackedRequest {
 
 impl Drop for TrackedRequest {
     fn drop(&mut self) {
-        if let Ok(mut rest) = self.conn.rest.lock()
-            && self.conn.has_unread_body()
-        {
+        let mut rest = self.conn.rest.lock();
+        if self.conn.has_unread_body() {
             *rest = self.body.take();
         }
     }

@@ -6,8 +6,10 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::activity::{Activity, ConnectionActivity};
 use crate::api::code::Code;
@@ -68,7 +70,7 @@ impl OpenConnections {
 
     /// Registers a connection. Returns `None` if its address already has too many surplus ones.
     pub(super) fn enter(self: &Arc<Self>, peer: IpAddr) -> Option<ConnectionSlot> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let network = self.proxies.limited_network(peer);
         let is_own = |conn: &ConnectionActivity| Some(client_network(conn.peer)) == network;
         // Check the address limit first, so a greedy client cannot evict anyone else.
@@ -88,9 +90,8 @@ impl OpenConnections {
 
     /// Tries to evict one connection, for example to free a file descriptor.
     pub(super) fn make_room(&self) {
-        if let Ok(open) = self.open.lock() {
-            make_room(&open, open.values().filter(|conn| !conn.is_surplus()).count(), |_| true);
-        }
+        let open = self.open.lock();
+        make_room(&open, open.values().filter(|conn| !conn.is_surplus()).count(), |_| true);
     }
 }
 
@@ -127,9 +128,7 @@ fn make_room(
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        if let Ok(mut open) = self.connections.open.lock() {
-            open.remove(&self.id);
-        }
+        self.connections.open.lock().remove(&self.id);
         self.connections.metrics.http_connections.dec();
     }
 }

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -10,13 +10,13 @@ use axum::http::header::{CONNECTION, CONTENT_LENGTH, EXPECT};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version};
 use axum::response::Response;
 use hyper::body::{Body as _, Incoming};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tower::{Service, ServiceExt as _};
 
 use super::activity::{Activity, ConnectionActivity, TrackedRequest, TrackedResponse};
 use crate::ops::{ClientConnection, Tunnel};
-use kvs_store::lock;
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 pub(super) const CLOSE: HeaderValue = HeaderValue::from_static("close");
@@ -97,7 +97,7 @@ impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Excha
         let tunnel = response.extensions_mut().remove::<Arc<Tunnel>>();
         let headers = response.headers_mut();
         if let Some(tunnel) = tunnel {
-            *lock(&self.tunnel) = Arc::into_inner(tunnel);
+            *self.tunnel.lock() = Arc::into_inner(tunnel);
             headers.insert(CONNECTION, const { HeaderValue::from_static("upgrade") });
         } else if stays_open {
             headers.insert(CONNECTION, const { HeaderValue::from_static("keep-alive") });

@@ -39,7 +39,6 @@ use kvs_core::model::NodeId;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
-use kvs_store::lock;
 
 /// Delay after a failed accept, which usually means the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -189,7 +188,7 @@ impl Server {
         } else {
             self.serve_requests(&mut socket, &exchanges).await
         };
-        let tunnel = lock(&exchanges.tunnel).take();
+        let tunnel = exchanges.tunnel.lock().take();
         if let Some(tunnel) = tunnel
             && error.is_none()
             && !conn.is_busy()

@@ -4,10 +4,11 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::hash::BuildHasher as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::Caller;
-use kvs_store::lock;
 
 /// This many writes of each client are accepted, even under overload.
 const SHARE: usize = 16;
@@ -25,7 +26,7 @@ pub(in crate::ops) struct WriteInFlight {
 
 impl WritesInFlight {
     pub(in crate::ops) fn begin(&self, caller: &Caller) -> WriteInFlight {
-        let mut counts = lock(&self.0);
+        let mut counts = self.0.lock();
         let client = counts.hasher().hash_one((caller.address, caller.token_id()));
         let count = counts.entry(client).or_default();
         *count += 1;
@@ -37,7 +38,7 @@ impl WritesInFlight {
 
 impl Drop for WriteInFlight {
     fn drop(&mut self) {
-        if let Entry::Occupied(mut count) = lock(&self.all.0).entry(self.client) {
+        if let Entry::Occupied(mut count) = self.all.0.lock().entry(self.client) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();

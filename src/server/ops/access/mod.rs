@@ -15,9 +15,10 @@ mod token;
 use std::collections::HashMap;
 use std::future::pending;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
 pub(crate) use caller::{Caller, ClientConnection};
@@ -156,8 +157,7 @@ impl AccessControl {
         keys: &watch::Receiver<Arc<PublicKeys>>,
         address: Option<IpAddr>,
     ) -> Result<Arc<Token>, Error> {
-        let cached =
-            self.verified.read().unwrap_or_else(PoisonError::into_inner).get(text).cloned();
+        let cached = self.verified.read().get(text).cloned();
         let token = match cached {
             Some(token) if keys.borrow().contains(&token.key) => {
                 self.check_times(&token).map_err(Error::invalid_token)?;
@@ -203,7 +203,7 @@ impl AccessControl {
     }
 
     fn remember(&self, text: &str, token: &Arc<Token>) {
-        let mut verified = self.verified.write().unwrap_or_else(PoisonError::into_inner);
+        let mut verified = self.verified.write();
         if verified.len() >= VERIFIED_MAX {
             verified.clear();
         }

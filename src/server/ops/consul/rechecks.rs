@@ -4,12 +4,11 @@
 //! itself when its time has come, so none depends on another to learn of a change or a cut.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
-
-use kvs_store::lock;
 
 /// How often a held read asks the majority again. If that fails, a holder knows that it must stop.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
@@ -32,9 +31,9 @@ impl Rechecks {
     /// Notes that the majority has just confirmed the result of `query`.
     pub(super) fn confirm(&self, query: u64, at: Instant) -> Arc<Recheck> {
         let confirmation = Confirmation { at, is_claimed: false };
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if let Some(shared) = all.get(&query).and_then(Weak::upgrade) {
-            *lock(&shared.0) = confirmation;
+            *shared.0.lock() = confirmation;
             return shared;
         }
         if all.len() == all.capacity() {
@@ -50,20 +49,20 @@ impl Recheck {
     /// Waits until this query has to read.
     pub(super) async fn due(self: Arc<Self>) {
         loop {
-            let at = lock(&self.0).at;
+            let at = self.0.lock().at;
             sleep_until(at + LOOK_EARLY).await;
             if Arc::strong_count(&self) > 1 && self.claim(at) {
                 return;
             }
             sleep_until(at + LOOK_AGAIN).await;
-            if lock(&self.0).at == at {
+            if self.0.lock().at == at {
                 return;
             }
         }
     }
 
     fn claim(&self, at: Instant) -> bool {
-        let mut last = lock(&self.0);
+        let mut last = self.0.lock();
         last.at == at && !std::mem::replace(&mut last.is_claimed, true)
     }
 }

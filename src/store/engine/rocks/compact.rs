@@ -3,15 +3,13 @@
 //! RocksDB only compacts in response to writes, and assumes that there is room for the output.
 //! Neither holds once the node has stopped accepting writes for lack of space.
 
-use std::sync::PoisonError;
-
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
 use super::open::{BLOB_FAMILIES, BUFFERED_MARKERS_MAX};
 use super::{Database, Rocks, dir};
+use crate::StorageError;
 use crate::engine::{Engine as _, Family};
-use crate::{StorageError, lock};
 
 /// Roughly how much table data is compacted between checks for cancellation.
 const STEP_BYTES: u64 = 256 << 20;
@@ -63,7 +61,7 @@ impl Rocks {
         let commit = database.last_commit();
         db.flush_cfs_opt(&families, &FlushOptions::default())?;
         // Damage must not keep the rest from being saved.
-        lock(&self.directory).confirm(commit.unwrap_or_default());
+        self.directory.lock().confirm(commit.unwrap_or_default());
         Ok(())
     }
 
@@ -115,7 +113,7 @@ impl Rocks {
         let database = self.database()?;
         let cutoff =
             if self.has_blob_garbage(&database) { self.affordable_blob_cutoff() } else { 0.0 };
-        let mut current = self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.blob_cutoff.lock();
         if let Database::Writable(db) = &*database
             && current.total_cmp(&cutoff).is_ne()
         {

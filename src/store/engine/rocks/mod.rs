@@ -13,10 +13,11 @@ mod watermark;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     CStrLike, Cache, ColumnFamily, DB, DBAccess, DBRawIteratorWithThreadMode, ErrorKind,
@@ -28,7 +29,6 @@ use crate::engine::{
     Changes, Engine, Family, Fill, LAST_COMMIT, RecordVisitor, ScanVisitor, StorageError,
 };
 use crate::identity::OpenError;
-use crate::lock;
 use crate::pinned::{Pinned, unpin};
 use kvs_runtime::telemetry::EngineStats;
 pub use open::RocksSettings;
@@ -221,7 +221,7 @@ impl Rocks {
     /// Fails if the database is missing, in use or unreadable.
     pub fn open_backup(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
         let rocks = Self::existing(dir, settings)?;
-        lock(&rocks.directory).watermark = Watermark::OF_BACKUP;
+        rocks.directory.lock().watermark = Watermark::OF_BACKUP;
         rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
         Ok(rocks)
     }
@@ -269,7 +269,7 @@ impl Rocks {
     }
 
     fn dir(&self) -> Pinned {
-        lock(&self.directory).pinned.clone()
+        self.directory.lock().pinned.clone()
     }
 
     /// Saves all commits from memory if the log has lost some. That also starts a new log.
@@ -300,17 +300,17 @@ impl Rocks {
     /// Remembers it if `result` reveals damage.
     fn noting<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
         if let Err(error @ StorageError::Corrupt(_)) = &result {
-            *lock(&self.damage) = Some(error.clone());
+            *self.damage.lock() = Some(error.clone());
         }
         result
     }
 
     fn database(&self) -> Result<Arc<Database>, StorageError> {
-        self.database.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.database.read().clone()
     }
 
     fn set_database(&self, database: Result<Arc<Database>, StorageError>) {
-        *self.database.write().unwrap_or_else(PoisonError::into_inner) = database;
+        *self.database.write() = database;
     }
 
     /// Closes the database once running reads have finished. On timeout, it stays open.
@@ -491,13 +491,13 @@ impl Engine for Rocks {
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
         let database = self.database()?;
         let sync = self.settings.sync || changes.must_sync;
-        let mut tail = lock(&self.tail);
+        let mut tail = self.tail.lock();
         self.noting(database.commit(changes, sync))?;
         self.check_log(&mut tail, !changes.writes.is_empty())?;
         let last =
             changes.writes.last().filter(|(family, key, _)| (*family, &**key) == LAST_COMMIT);
         if sync && let Some((.., number)) = last {
-            lock(&self.directory).confirm(commit_number(number.as_ref()));
+            self.directory.lock().confirm(commit_number(number.as_ref()));
         }
         Ok(())
     }
@@ -533,14 +533,14 @@ impl Engine for Rocks {
     }
 
     fn damage(&self) -> Option<StorageError> {
-        lock(&self.damage).clone()
+        self.damage.lock().clone()
     }
 
     fn watermark(&self) -> Option<u64> {
         match self.database().as_deref() {
             // It was checked when it was opened, and has made all later commits itself.
             Ok(open @ Database::Writable(_)) => open.last_commit().ok(),
-            _ => lock(&self.directory).watermark.commit(),
+            _ => self.directory.lock().watermark.commit(),
         }
     }
 
@@ -574,7 +574,7 @@ impl Engine for Rocks {
 
     fn fit_to_disk(&self) {
         if self.check_writable().is_ok()
-            && let Err(error) = self.check_log(&mut lock(&self.tail), false)
+            && let Err(error) = self.check_log(&mut self.tail.lock(), false)
         {
             tracing::debug!(%error, "cannot save the writes of a lost log");
         }

@@ -1,8 +1,8 @@
 //! RocksDB options, including the limits on memory and open files.
 
 use std::path::Path;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
@@ -14,7 +14,6 @@ use super::replace::DatabasePlace;
 use super::tail::Tail;
 use super::{Database, OpenedDirectory, Rocks, dir};
 use crate::engine::{Family, StorageError};
-use crate::lock;
 use crate::pinned::unpin;
 use kvs_runtime::telemetry::EngineStats;
 
@@ -124,7 +123,7 @@ impl Rocks {
     pub(super) fn open_writable(&self, create: bool) -> Result<Database, StorageError> {
         let dir = self.dir();
         if create && !dir::has_database(&dir) {
-            lock(&self.directory).watermark.begin(&dir)?;
+            self.directory.lock().watermark.begin(&dir)?;
         }
         let database = self.tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
@@ -133,10 +132,10 @@ impl Rocks {
                 .map(Database::Writable)
                 .map_err(|error| locked_or_failed(&self.dir(), error))
         })?;
-        *lock(&self.tail) = Tail::default();
+        *self.tail.lock() = Tail::default();
         // Opening has flushed the logs.
         let commit = database.last_commit()?;
-        lock(&self.directory).confirm(commit);
+        self.directory.lock().confirm(commit);
         Ok(database)
     }
 
@@ -185,7 +184,7 @@ impl Rocks {
     /// Fails if `database` lacks commits that it once had.
     fn complete(&self, database: Database) -> Result<Database, StorageError> {
         let commit = database.last_commit()?;
-        lock(&self.directory).watermark.check(commit)?;
+        self.directory.lock().watermark.check(commit)?;
         Ok(database)
     }
 
@@ -241,7 +240,7 @@ impl Rocks {
     }
 
     pub(super) fn families(&self, compacts: bool) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-        *lock(&self.blob_cutoff) = 0.0;
+        *self.blob_cutoff.lock() = 0.0;
         Family::ALL.into_iter().map(move |family| {
             let mut options = family_options(family, &self.cache);
             options.set_write_buffer_size(self.settings.buffer_bytes / BUSY_FAMILIES);

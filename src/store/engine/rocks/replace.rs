@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 
 use super::{OpenedDirectory, Rocks, RocksSettings, dir};
 use crate::engine::{Engine as _, Fill, StorageError};
-use crate::lock;
 use crate::pinned::Pinned;
 
 /// Room for the logs and compactions of the new database.
@@ -78,8 +77,8 @@ impl Rocks {
             .and_then(|()| fs::rename(&new, &current))
             .and_then(|()| File::open(&*self.place.parent)?.sync_all())
             .map_err(dir::failed(&current))?;
-        *lock(&self.directory) = directory;
-        *lock(&self.damage) = None;
+        *self.directory.lock() = directory;
+        *self.damage.lock() = None;
         // If these fail, they only waste space. One old copy is enough, or a failing disk fills up.
         let _ = fs::remove_dir_all(if keeps_old { &kept } else { &old });
         if keeps_old && fs::rename(&old, &kept).is_ok() {

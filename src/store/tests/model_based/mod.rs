@@ -381,7 +381,7 @@ impl Machine {
     }
 
     fn learn_actor(&mut self) {
-        let last = self.nodes[0].store().shared.causal_state().stamps.last;
+        let last = self.nodes[0].store().shared.causal_state.lock().stamps.last;
         self.model.actor = last.map_or(0, |dot| dot.actor);
     }
 
