@@ -95,7 +95,7 @@ pub(super) fn end_of_export(line: &[u8]) -> Option<u64> {
         return None;
     }
     let end: EndLine = serde_json::from_slice(line).ok()?;
-    if end.end { Some(end.items) } else { None }
+    end.end.then_some(end.items)
 }
 
 impl ImportLine {

@@ -149,7 +149,7 @@ impl<'a> Lease<'a> {
         let mut noted = Vec::new();
         loop {
             // A node limits waiting requests, so only ask to wait if the lock is known to be held.
-            let wait = if held { Some(left().min(WAIT_MAX)) } else { None };
+            let wait = held.then(|| left().min(WAIT_MAX));
             held = false;
             // A refusal is final, so keep a UUID only while it may stand for a lease.
             if wait.is_some() || clock.instant() >= lease.began + args.ttl {

@@ -408,11 +408,7 @@ async fn resolution(
         Keep::Side(side) => {
             let (bytes, content_type) = value_of(report, client, key, *side).await?;
             // Rewriting the current value should not clear its expiry.
-            let same = if *side == ConflictSide::Winner && expects_winner {
-                Some(TtlOption::Keep)
-            } else {
-                None
-            };
+            let same = (*side == ConflictSide::Winner && expects_winner).then_some(TtlOption::Keep);
             Ok(OwnedSwap::of_bytes(expected, &bytes, &content_type).with_ttl(ttl.or(same)))
         }
         Keep::Value(value) => {

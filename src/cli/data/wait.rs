@@ -54,7 +54,7 @@ pub async fn wait(client: &Client, args: &WaitFor) -> Result {
     let mut unmet = false;
     loop {
         // A node limits waiting requests, so only ask to wait if that is known to be necessary.
-        let wait = WaitOption { wait: if unmet { Some(left().min(WAIT_MAX)) } else { None } };
+        let wait = WaitOption { wait: unmet.then(|| left().min(WAIT_MAX)) };
         unmet = false;
         let mut request = NodeRequest::head(&wait.on(key_path("kv", &args.key)));
         if let Some(known) = &known {

@@ -149,11 +149,7 @@ fn connection_error(error: &std::io::Error) -> Option<&ConnectionError> {
 pub(super) fn turned_away(error: &ConnectionError) -> Option<PeerError> {
     let ConnectionError::ApplicationClosed(close) = error else { return None };
     let said = printable(&String::from_utf8_lossy(&close.reason));
-    if close.error_code == Reason::Site.code().into() {
-        Some(PeerError::Rejected(said))
-    } else {
-        None
-    }
+    (close.error_code == Reason::Site.code().into()).then_some(PeerError::Rejected(said))
 }
 
 /// Sanitizes text from a peer by truncating it and replacing control characters.

@@ -616,7 +616,7 @@ impl QuorumShared {
         // Only an attempt can expire a value. One clock is enough to ask for that.
         let now = self.voter_clocks(config).into_iter().fold(self.clock.now(), Ord::max);
         let are_live = values.iter().all(|(_, record)| record.header.is_live(now));
-        if is_chosen(config, &showings) && are_live { Some(values) } else { None }
+        (is_chosen(config, &showings) && are_live).then_some(values)
     }
 
     /// Returns the replies of as many other voters as make a majority with this one, or `None` if its

@@ -377,7 +377,7 @@ impl Peers {
             // If this fails, the records that follow still show it after a restart.
             self.tasks.spawn(store.sessions().require_sync().map(drop));
         }
-        let absent = if store.sessions().must_sync() { Some(self.absent()) } else { None };
+        let absent = store.sessions().must_sync().then(|| self.absent());
         let has_absent_member = absent.as_ref().is_some_and(|absent| !absent.is_empty())
             || candidates.iter().any(|it| !it.syncing && it.reach != Reach::Reached);
         self.shared.has_absent_member.store(has_absent_member, Ordering::Relaxed);

@@ -52,7 +52,7 @@ pub fn nearest_name<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -
         strsim::jaro_winkler(name, given).max(if is_typo { SIMILARITY_MIN } else { 0.0 })
     };
     let nearest = known.into_iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
-    if similarity(nearest) >= SIMILARITY_MIN { Some(nearest) } else { None }
+    (similarity(nearest) >= SIMILARITY_MIN).then_some(nearest)
 }
 
 /// Attaches `guard` to `bytes`, so that it is dropped along with their last clone.

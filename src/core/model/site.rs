@@ -69,7 +69,7 @@ impl SiteNumber {
     /// The site that has this id, or `None` for a member.
     #[must_use]
     pub fn of_node(id: NodeId) -> Option<Self> {
-        if id.uuid().get_version_num() == 8 { Some(Self::within(id)) } else { None }
+        (id.uuid().get_version_num() == 8).then(|| Self::within(id))
     }
 
     /// The site that writes under this actor, or `None` for a member or a register.
@@ -193,7 +193,7 @@ fn has_port(text: &str) -> Option<bool> {
         Some(rest) => rest.strip_suffix(']')?.parse::<Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.chars().all(is_plain),
     };
-    if is_host { Some(has_port) } else { None }
+    is_host.then_some(has_port)
 }
 
 fn is_plain(c: char) -> bool {

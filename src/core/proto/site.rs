@@ -91,7 +91,7 @@ impl Join {
         let join = Self { secret, ..wire::decode(public).ok()? };
         Member::check_name(&join.name).ok()?;
         SiteNumber::of_node(join.id)?;
-        if blake3::hash(public).as_bytes().starts_with(check) { Some(join) } else { None }
+        blake3::hash(public).as_bytes().starts_with(check).then_some(join)
     }
 
     /// The key of the site's own Merkle tree. No other node knows it, so none can unbalance it.

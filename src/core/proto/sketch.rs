@@ -225,7 +225,7 @@ fn take_number(bytes: &mut &[u8]) -> Option<i64> {
         number |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             let number = (number >> 1).cast_signed() ^ -(number & 1).cast_signed();
-            return if number.abs() <= COUNT_MAX { Some(number) } else { None };
+            return (number.abs() <= COUNT_MAX).then_some(number);
         }
     }
     None

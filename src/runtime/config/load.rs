@@ -196,7 +196,7 @@ fn env_key(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
     if name.contains("__") {
         return Some(name.replace("__", "."));
     }
-    if known.contains_key(&name) { Some(name) } else { None }
+    known.contains_key(&name).then_some(name)
 }
 
 /// If `name` looks like a typo, returns the variable that was probably intended.

@@ -209,7 +209,7 @@ fn plain_text(body: &[u8], form: ContentForm) -> Option<&str> {
         _ => 0,
     });
     let growth_max = if form == ContentForm::Exact { body.len() / 3 } else { body.len() };
-    if growth.sum::<usize>() <= growth_max + ESCAPE_BYTES_FREE { Some(text) } else { None }
+    (growth.sum::<usize>() <= growth_max + ESCAPE_BYTES_FREE).then_some(text)
 }
 
 fn json_text(body: &[u8], form: ContentForm) -> Option<&RawValue> {
@@ -219,7 +219,7 @@ fn json_text(body: &[u8], form: ContentForm) -> Option<&RawValue> {
     }
     // A client must be able to send an exact value back without exceeding the depth limit.
     let round_trips = text.get().len() == body.len() && json::fits_into(text.get(), NESTING_MAX);
-    if round_trips { Some(text) } else { None }
+    round_trips.then_some(text)
 }
 
 /// Returns the result of a patch, unless it is too large.

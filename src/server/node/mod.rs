@@ -331,7 +331,7 @@ fn open_store(
             site: join.map(|join| join.id),
             history_depth: config.history_depth(),
             idempotency_bytes_max: config.limits.idempotency_bytes_max,
-            audit: if config.audit.enabled { Some(audit.clone()) } else { None },
+            audit: config.audit.enabled.then(|| audit.clone()),
             compared_bytes_max: config.limits.body_bytes_max,
             ..kvs_store::Settings::default()
         };

@@ -158,8 +158,7 @@ impl<'a> Lists<'a> {
         let consistency = conditions.consistency.unwrap_or(Consistency::Local);
         let reader = self.reader(prefix, consistency, true);
         let caller = self.caller.clone();
-        let naming: Naming =
-            Arc::new(move |key| if caller.may_read(key) { Some(key.to_string()) } else { None });
+        let naming: Naming = Arc::new(move |key| caller.may_read(key).then(|| key.to_string()));
         // The quorum lists twice here, but the first time only for the tag, without values.
         let read = async |_: PageSource| {
             let found = reader.gather(&naming).await?;

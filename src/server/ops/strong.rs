@@ -54,7 +54,7 @@ impl Consistency {
 
     /// Returns who decides the writes of `key`, if it is strong.
     pub(crate) fn of_writes(key: &Key) -> Option<Self> {
-        if key.is_strong() { Some(Self::Quorum) } else { None }
+        key.is_strong().then_some(Self::Quorum)
     }
 }
 

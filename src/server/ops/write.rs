@@ -88,7 +88,7 @@ impl Ops {
         self.check_write(caller, &write, &mut options)?;
         let key = write.key.clone();
         let is_hidden = !caller.may_read(&key);
-        let turns = if options.queue { Some(Arc::clone(self)) } else { None };
+        let turns = options.queue.then(|| Arc::clone(self));
         let written = self.commit(caller, options, move |store, wait| async move {
             match turns {
                 Some(ops) if wait.is_none() => Box::pin(ops.turns.write(&store, write)).await,

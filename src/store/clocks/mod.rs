@@ -374,6 +374,6 @@ impl<'a> Clocks<'a> {
     #[must_use]
     pub fn high_ahead(self) -> Option<Duration> {
         let ahead = self.high_water().since(self.store.shared.now());
-        if ahead > self.state().rules.drift_max { Some(ahead) } else { None }
+        (ahead > self.state().rules.drift_max).then_some(ahead)
     }
 }

@@ -271,7 +271,7 @@ fn mark_expired(batch: &mut WriteBatch<'_>, swept: &mut Swept) -> Result<(), Sto
         batch.set_record(key, Some(stored));
     }
     batch.due().expiry = next.unwrap_or(soon);
-    batch.due().marked_to = if revived.len() < SWEEP_MAX { Some(now) } else { None };
+    batch.due().marked_to = (revived.len() < SWEEP_MAX).then_some(now);
     swept.more = revived.len() == SWEEP_MAX || next.is_some_and(|at| at <= now);
     Ok(())
 }

@@ -59,7 +59,7 @@ impl StoredReport {
     }
 
     fn value_size(&self) -> Option<u64> {
-        if self.has_value { Some(self.lost.content.size()) } else { None }
+        self.has_value.then(|| self.lost.content.size())
     }
 
     /// An upper bound on the value bytes that this report adds to a page.
@@ -183,7 +183,7 @@ impl WriteBatch<'_> {
             number = self.report_from(number + 1);
         }
         self.pending.cached_meta.let_go_from = number;
-        if number < log.next { Some(number) } else { None }
+        (number < log.next).then_some(number)
     }
 
     /// The number of the first entry from `number` on, or the next number if there is none.
@@ -369,7 +369,7 @@ impl Shared {
         report: StoredReport,
     ) -> Result<Option<Superseded>, StorageError> {
         let StoredReport { key, at, causal, in_txn, lost, winner, has_value } = report;
-        let mut body = if lost.content.size() == 0 { Some(Bytes::new()) } else { None };
+        let mut body = (lost.content.size() == 0).then(Bytes::new);
         if has_value {
             body = self
                 .large_reads
@@ -378,7 +378,7 @@ impl Shared {
                 return Ok(None);
             }
         }
-        let txn = if in_txn { Some(lost.version.uuid) } else { None };
+        let txn = in_txn.then_some(lost.version.uuid);
         let winner = match winner {
             Some(header) => Some(Entry { body: self.winning_value(&key, &header)?, header }),
             None => None,

@@ -271,7 +271,7 @@ impl Store {
                 Body::Apart(_) => self.get_now(&key)?,
             };
             size += entry.as_ref().map_or(0, Entry::content_bytes);
-            page.next = if more || at + 1 < count { Some(key.clone()) } else { None };
+            page.next = (more || at + 1 < count).then(|| key.clone());
             page.items.extend(entry.map(|entry| (key, entry)));
             if content_bytes_max.is_some_and(|max| size >= max) {
                 break;

@@ -99,7 +99,7 @@ fn kept_for_dedup(task: &Task, answer: &Answer) -> Option<(Verdict, Option<Versi
         Verdict::Refused(..) => task.has_uuid() && answer.verdict.is_final(),
         Verdict::Values(_) | Verdict::Done => false,
     };
-    if is_kept { Some((answer.verdict.clone(), answer.version)) } else { None }
+    is_kept.then(|| (answer.verdict.clone(), answer.version))
 }
 
 impl<'a> RegisterAttempt<'a> {

@@ -67,7 +67,7 @@ impl Stamp {
     pub fn draft(&self, header: Header, value: NewValue) -> Draft {
         // A timestamp directly after the high-water mark does not depend on the clock.
         let unconfirmed = !self.may_share && header.version.timestamp > self.high_water.next();
-        let written_after = if unconfirmed { Some(self.uptime) } else { None };
+        let written_after = unconfirmed.then_some(self.uptime);
         Draft { header, value, flags: LocalFlags { unconfirmed, written_after, ..self.flags } }
     }
 }

@@ -180,7 +180,7 @@ impl Store {
             comparisons,
             author: self.author.clone(),
             ticket,
-            arrived_at: if may_be_shed { Some(arrived_at) } else { None },
+            arrived_at: may_be_shed.then_some(arrived_at),
         });
         self.jobs.send(job).await.map_err(|_| WriteError::ShuttingDown)?;
         let response = match waiter {

@@ -71,7 +71,7 @@ impl VoterConfig {
             secret: if self.exists() { self.secret } else { secret },
             generation: self.generation.saturating_add(1),
             seed,
-            recovered_at: if self.exists() { Some(now) } else { None },
+            recovered_at: self.exists().then_some(now),
             voters: vec![founder],
             ..Self::default()
         }

@@ -252,6 +252,6 @@ impl ListedRecords {
     pub(super) fn keys(&self, ids: &BTreeSet<ShortId>) -> Option<Vec<Key>> {
         let found = self.0.iter().filter(|(_, id)| ids.contains(id));
         let keys: Vec<Key> = found.filter_map(|(key, _)| Key::from_bytes(key).ok()).collect();
-        if keys.len() == ids.len() { Some(keys) } else { None }
+        (keys.len() == ids.len()).then_some(keys)
     }
 }

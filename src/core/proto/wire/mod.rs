@@ -339,7 +339,7 @@ pub fn pack(plain: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let packed = zstd::bulk::compress(plain, PACK_LEVEL).ok()?;
-    if packed.len() < plain.len() - plain.len() / 8 { Some(packed) } else { None }
+    (packed.len() < plain.len() - plain.len() / 8).then_some(packed)
 }
 
 /// Decompresses the output of [`pack`], allocating at most `plain_bytes`.

@@ -85,18 +85,14 @@ fn split_tag(list: &[u8]) -> Option<(&[u8], &[u8])> {
     let opaque = parts.next()?;
     let rest = parts.next()?.trim_ascii_start();
     let is_valid = opaque.iter().all(|b| matches!(b, 0x21 | 0x23..=0x7e | 0x80..));
-    if is_valid && (rest.is_empty() || rest.starts_with(b",")) {
-        Some((opaque, rest))
-    } else {
-        None
-    }
+    (is_valid && (rest.is_empty() || rest.starts_with(b","))).then_some((opaque, rest))
 }
 
 /// Accepts only the exact format that responses use, because tags are compared byte by byte.
 fn uuid_of(opaque: &[u8]) -> Option<Uuid> {
     let uuid = Uuid::try_parse_ascii(opaque).ok()?;
     let mut buffer = [0; 36];
-    if uuid.hyphenated().encode_lower(&mut buffer).as_bytes() == opaque { Some(uuid) } else { None }
+    (uuid.hyphenated().encode_lower(&mut buffer).as_bytes() == opaque).then_some(uuid)
 }
 
 #[cfg(test)]

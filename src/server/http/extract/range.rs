@@ -61,7 +61,7 @@ fn single(header: &str, size: usize) -> Option<Range<usize>> {
         (first, last) => {
             let first = position(first)?;
             let last = position(last)?;
-            if first <= last { Some(first..last.saturating_add(1).min(size)) } else { None }
+            (first <= last).then(|| first..last.saturating_add(1).min(size))
         }
     }
 }
@@ -69,7 +69,7 @@ fn single(header: &str, size: usize) -> Option<Range<usize>> {
 /// Parses a byte offset, saturating on overflow.
 fn position(digits: &str) -> Option<usize> {
     let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    if is_number { Some(digits.parse().unwrap_or(usize::MAX)) } else { None }
+    is_number.then(|| digits.parse().unwrap_or(usize::MAX))
 }
 
 #[cfg(test)]

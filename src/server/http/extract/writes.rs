@@ -129,8 +129,8 @@ fn condition(expected: ExpectedBody<'_>, body: &Bytes) -> Result<Condition, Erro
         expected.data.map(|data| Expected::Json(text_of(data, body))),
         expected.text.map(|text| Expected::Bytes(text.into())),
         expected.data_base64.map(|bytes| Expected::Bytes(bytes.0.into_owned().into())),
-        if expected.absent { Some(Expected::Absent) } else { None },
-        if expected.exists { Some(Expected::Exists) } else { None },
+        expected.absent.then_some(Expected::Absent),
+        expected.exists.then_some(Expected::Exists),
     ];
     let mut given = forms.into_iter().flatten();
     match (given.next(), given.next()) {

@@ -51,7 +51,7 @@ impl Need {
             (true, "kv") if is_read && has("stale") => None,
             (true, "kv") if has("recurse") || has("keys") => {
                 let prefix = TextPrefix::from(&*rest);
-                if prefix.is_strong() { Some(Self::Tree(prefix)) } else { None }
+                prefix.is_strong().then_some(Self::Tree(prefix))
             }
             (true, "kv") => strong(key_of(&rest).ok()),
             (false, "kv") if is_read && asks("consistency=local") => None,

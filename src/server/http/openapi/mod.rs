@@ -237,7 +237,7 @@ fn request_body(body: &Payload, schemas: &mut SchemaGenerator) -> Value {
             let example = serde_json::from_str(body.example).ok();
             // Generated clients pick a media type by the body's schema, and fail if two share one.
             let is_first = body.media_types.first() == Some(&media_type);
-            let schema = if is_first { Some(schema(schemas).into()) } else { None };
+            let schema = is_first.then(|| schema(schemas).into());
             content.insert(media_type.to_owned(), media(schema, example));
         }
     }

@@ -77,7 +77,7 @@ async fn envelope_response(
     let tag = respond::etag(found.value.header.version.uuid);
     let unsent = ops.is_unsent(&found.value.header);
     let text = ops.memory().render(found, move |entry, to| {
-        let scope = if by == Some(Consistency::Quorum) { Some("quorum".into()) } else { None };
+        let scope = (by == Some(Consistency::Quorum)).then(|| "quorum".into());
         respond::write_json(&Envelope { scope, unsent, ..Envelope::of(&key, entry, form) }, to)
     });
     let mut response = respond::ok(JSON, text.await?);

@@ -222,7 +222,7 @@ impl Server {
             let is_malformed = (&mut http).await.is_err_and(|error| error.is_parse());
             let is_tls = https::is_handshake(&http.into_parts().read_buf);
             let detail = if is_tls { SPEAKS_HTTP } else { MALFORMED };
-            if is_malformed { Some(Error::bad(detail)) } else { None }
+            is_malformed.then(|| Error::bad(detail))
         });
         // Only a client that has started a request expects a response.
         let interrupt = |error| if conn.activity() == Activity::Head { Some(error) } else { None };

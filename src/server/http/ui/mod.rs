@@ -117,11 +117,7 @@ fn lean(text: &str) -> String {
 /// Sends a browser that asks for `/` to the page. Programs get the list of routes instead.
 pub(super) fn welcome(method: &Method, uri: &Uri, request: &HeaderMap) -> Option<Response> {
     let is_browser = request.get(ACCEPT)?.to_str().ok()?.contains("text/html");
-    if is_browser && uri.path() == "/" && matches!(*method, Method::GET | Method::HEAD) {
-        Some(to_page())
-    } else {
-        None
-    }
+    (is_browser && uri.path() == "/" && matches!(*method, Method::GET | Method::HEAD)).then(to_page)
 }
 
 /// The target is relative, so that it also works behind a proxy that adds a prefix.

@@ -135,11 +135,8 @@ impl Meter {
         let Some(slot) = self.slot(client, now) else { return Ok(()) };
         let taken = slot.refilled_at.fetch_update(SeqCst, SeqCst, |refilled_at| {
             let refilled_at = refilled_at.max(now);
-            if refilled_at.saturating_add(one) <= now + SECOND {
-                Some(refilled_at.saturating_add(cost))
-            } else {
-                None
-            }
+            (refilled_at.saturating_add(one) <= now + SECOND)
+                .then(|| refilled_at.saturating_add(cost))
         });
         let wait = |refilled_at: u64| refilled_at.saturating_add(one) - (now + SECOND);
         taken.map(drop).map_err(|refilled_at| Duration::from_nanos(wait(refilled_at)))

@@ -168,7 +168,7 @@ impl OriginPolicy {
     fn allowed_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
         let value = only_value(headers, &ORIGIN).ok().flatten()?;
         let origin = WebOrigin::parse(value.to_str().ok()?)?;
-        if self.origins.contains(&origin) { Some(value) } else { None }
+        self.origins.contains(&origin).then_some(value)
     }
 }
 
