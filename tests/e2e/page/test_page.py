@@ -480,7 +480,7 @@ def test_the_page_is_small_and_easy_to_find(page, node):
     page.on("response", lambda it: "/ui/" in it.url and sizes.append(len(it.body())))
     page.goto(f"{node.url}/ui/")
     shows(page, "This node is ready")
-    assert 50_000 < sum(sizes) < 150_000
+    assert 50_000 < sum(sizes) < 250_000
     assert (
         node.get("/ui/app.js", headers={"if-none-match": node.get("/ui/").headers["etag"]}).status
         == 304

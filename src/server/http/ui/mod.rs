@@ -10,6 +10,7 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Redirect, Response};
+use include_dir::{Dir, include_dir};
 
 use super::respond;
 use crate::api::code::Code;
@@ -21,50 +22,13 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
-macro_rules! files {
-    ($($name:literal),* $(,)?) => { &[$(($name, include_str!($name))),*] };
-}
-
-const FILES: &[(&str, &str)] = files![
-    "index.html",
-    "icon.svg",
-    "style.css",
-    "keys.css",
-    "api.js",
-    "app.js",
-    "charts.js",
-    "cluster.js",
-    "command.js",
-    "diagnose.js",
-    "diff.js",
-    "dom.js",
-    "editor.js",
-    "erase.js",
-    "folder.js",
-    "format.js",
-    "history.js",
-    "key.js",
-    "keys.js",
-    "links.js",
-    "lost.js",
-    "map.js",
-    "merge.js",
-    "rollout.js",
-    "search.js",
-    "session.js",
-    "site.js",
-    "sites.js",
-    "status.js",
-    "tree.js",
-    "value.js",
-    "write.js",
-];
+static FILES: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/http/ui");
 
 /// One entity tag for all files, since they only ever change together with the binary.
 static TAG: LazyLock<String> = LazyLock::new(|| {
     let mut hasher = blake3::Hasher::new();
-    for (_, text) in FILES {
-        hasher.update(text.as_bytes());
+    for file in FILES.files() {
+        hasher.update(file.contents());
     }
     format!("\"{:.16}\"", hasher.finalize().to_hex())
 });
@@ -75,14 +39,14 @@ pub(super) async fn file(uri: Uri, request: HeaderMap) -> Result<Response, Error
         Some("") => "index.html",
         Some(name) => name,
     };
-    let Some((_, text)) = FILES.iter().find(|(known, _)| *known == name) else {
-        return Err(Error::new(Code::NoSuchRoute, "the page has no such file; open `/ui/`"));
-    };
+    let missing = || Error::new(Code::NoSuchRoute, "the page has no such file; open `/ui/`");
+    let file = FILES.get_file(name).ok_or_else(missing)?;
     let media_type = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
-        _ => "text/javascript; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        _ => return Err(missing()),
     };
     let headers = [
         (ETAG, TAG.as_str()),
@@ -93,25 +57,7 @@ pub(super) async fn file(uri: Uri, request: HeaderMap) -> Result<Response, Error
     if request.get(IF_NONE_MATCH).is_some_and(|tag| tag == TAG.as_str()) {
         return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
     }
-    Ok((headers, respond::ok(media_type, lean(text))).into_response())
-}
-
-/// Leaves out the indentation and the lines that are only JavaScript comments, which are a fifth of
-/// the page. Line numbers stay as they are.
-fn lean(text: &str) -> String {
-    let mut lean = String::with_capacity(text.len());
-    let mut is_in_comment = false;
-    for mut line in text.lines().map(str::trim_start) {
-        if is_in_comment || line.starts_with("/**") {
-            is_in_comment = !line.contains("*/");
-            line = line.split_once("*/").map_or("", |(_, code)| code);
-        }
-        if !line.starts_with("// ") {
-            lean.push_str(line);
-        }
-        lean.push('\n');
-    }
-    lean
+    Ok((headers, respond::ok(media_type, file.contents())).into_response())
 }
 
 /// Sends a browser that asks for `/` to the page. Programs get the list of routes instead.
