@@ -157,8 +157,8 @@ impl Statuses {
     }
 }
 
-/// Replaces `latest` unless `summary` arrived out of order. A backward jump of [`SUMMARIES_APART_MAX`]
-/// or more is treated as a clock correction and accepted.
+/// Replaces `latest` unless `summary` has arrived out of order. A backward jump of
+/// [`SUMMARIES_APART_MAX`] or more is treated as a clock correction and accepted.
 fn replace_older(latest: &mut Option<ReceivedSummary>, summary: StoreSummary, clock: &Clock) {
     let overtaken = |latest: &StoreSummary| {
         summary.now < latest.now && latest.now.since(summary.now) < SUMMARIES_APART_MAX

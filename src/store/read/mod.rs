@@ -1,5 +1,5 @@
-//! The read path: single keys here, and ranges in [`scan`] and [`children`]. The [`merkle`] and
-//! the cache of [`recent`] records live in memory.
+//! The read path: single keys here, and ranges in [`scan`] and [`children`]. The [Merkle
+//! tree](merkle) and the cache of [`recent`] records live in memory.
 //!
 //! Reads go straight to the engine and never wait for the writer.
 

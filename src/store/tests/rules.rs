@@ -426,7 +426,7 @@ impl World {
         assert_eq!(
             self.nodes[a].store.sessions().root(),
             self.nodes[b].store.sessions().root(),
-            "after a whole session"
+            "after a complete session"
         );
         Ok(())
     }

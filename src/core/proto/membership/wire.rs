@@ -26,8 +26,8 @@ const ANSWER: u8 = 4;
 const DISCOVERY_PING_BYTES: usize = 200;
 const UNDECODABLE: MembershipError = MembershipError::Malformed("truncated or undecodable");
 
-/// A node's self-reported stage. Changing it increments `generation`. The variant order is part of the
-/// wire format.
+/// A node's self-reported stage. Changing it increments the generation. The variant order is part
+/// of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Stage {
     Serving,
