@@ -90,6 +90,28 @@ async fn an_export_continues_past_a_damaged_block_and_fails() {
 }
 
 #[tokio::test]
+async fn a_repair_loses_only_the_values_in_the_bad_sectors_of_a_blob_file() {
+    const KEYS: usize = 100;
+    let mut node = Testbed::alone().node("n1", &[]).await;
+    for n in 0..KEYS {
+        node.client.put(&format!("/kv/k/{n:03}"), noise(1000, n as u64)).await.expect(201);
+    }
+    node = node.kill_and_restart().await;
+    node.stop().await;
+    let data = node.place.data_dir().display().to_string();
+    let mut all = files(&data).into_iter();
+    let (path, mut bytes) = all.find(|it| it.0.extension() == Some("blob".as_ref())).unwrap();
+    // Without its first sector, RocksDB rejects the whole file.
+    for sector in [0, 10] {
+        bytes[sector * 4096..][..4096].fill(0);
+    }
+    fs::write(path, bytes).expect("written");
+    let repaired = kvs(["repair", "--data-dir", &data]);
+    let kept = kvs(["export", "--from", &data]).expect(0).text().matches("\"k/").count();
+    assert!((KEYS - 10..KEYS).contains(&kept), "{kept}: {}", repaired.err);
+}
+
+#[tokio::test]
 async fn an_export_from_a_backup_with_a_missing_file_fails() {
     let (node, backup) = node_with_backups(Testbed::alone()).await;
     node.client.put("/kv/a", "x").await.expect(201);

@@ -25,11 +25,11 @@ const LOG_BLOCK_BYTES: usize = 32 << 10;
 const FRAGMENT_HEADER_BYTES: usize = 7;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
-/// The sizes of the headers in a blob file; see `db/blob/blob_log_format.h` in RocksDB.
-const FILE_HEADER_BYTES: u64 = 30;
-const BLOB_HEADER_BYTES: u64 = 32;
+/// What precedes each key in a blob file; see `db/blob/blob_log_format.h` in RocksDB.
+const BLOB_HEADER_BYTES: usize = 32;
+const SECTOR_BYTES: usize = 4096;
 /// Longer keys and values can only come from damage.
-const BLOB_KEY_BYTES_MAX: u64 = 2048;
+const BLOB_KEY_BYTES_MAX: usize = 2048;
 const BLOB_BYTES_MAX: usize = 32 << 20;
 
 /// A read-only view of what could be salvaged.
@@ -43,7 +43,7 @@ pub(super) struct Salvaged {
     _pinned: [Pinned; 2],
 }
 
-/// The place of a compressed value.
+/// The place of a value's zstd frame.
 struct Blob {
     /// An index into [`Salvaged::blob_files`].
     file: usize,
@@ -106,7 +106,7 @@ impl Salvaged {
         let blob_files: Vec<_> = files.map(|(_, path)| path).collect();
         let mut blobs = BTreeMap::new();
         for (file, path) in blob_files.iter().enumerate() {
-            // Every file ends in an error, at its footer or where it is damaged.
+            // The values of a file that cannot be opened are lost.
             let _ = index_blobs(path, file, &mut blobs);
         }
         let database = Database::ReadOnly(open()?);
@@ -120,9 +120,7 @@ impl Salvaged {
         let mut packed = vec![0; blob.bytes];
         let file = File::open(self.blob_files.get(blob.file)?).ok()?;
         file.read_exact_at(&mut packed, blob.offset).ok()?;
-        // The zstd frame follows the value's size, whose last byte has the high bit clear.
-        let frame = packed.splitn(2, |byte| *byte < 0x80).nth(1)?;
-        zstd::bulk::decompress(frame, BLOB_BYTES_MAX)
+        zstd::bulk::decompress(&packed, BLOB_BYTES_MAX)
             .ok()
             .map(|value| Bytes::copy_from_slice(&value))
     }
@@ -160,23 +158,41 @@ fn fingerprint(key: &[u8]) -> [u8; 12] {
     blake3::hash(key).as_bytes().first_chunk().copied().unwrap_or_default()
 }
 
+/// Finds the values on both sides of any damage. A file can have tens of thousands.
 fn index_blobs(path: &Path, file: usize, blobs: &mut BTreeMap<[u8; 12], Blob>) -> io::Result<()> {
     let opened = File::open(path)?;
-    let mut offset = FILE_HEADER_BYTES;
-    loop {
-        let mut sizes = [[0; 8]; 2];
-        opened.read_exact_at(sizes.as_flattened_mut(), offset)?;
-        let [key_bytes, value_bytes] = sizes.map(u64::from_le_bytes);
-        if !(1..=BLOB_KEY_BYTES_MAX).contains(&key_bytes) || value_bytes > BLOB_BYTES_MAX as u64 {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        let mut key = vec![0; usize::try_from(key_bytes).map_err(io::Error::other)?];
-        opened.read_exact_at(&mut key, offset + BLOB_HEADER_BYTES)?;
-        offset += BLOB_HEADER_BYTES + key_bytes;
-        let bytes = usize::try_from(value_bytes).map_err(io::Error::other)?;
-        blobs.insert(fingerprint(&key), Blob { file, offset, bytes });
-        offset += value_bytes;
+    // A file ends with the value that fills it, so only damage can make it larger.
+    let length = usize::try_from(opened.metadata()?.len()).unwrap_or(usize::MAX);
+    let mut all = vec![0; length.min(2 * BLOB_BYTES_MAX)];
+    for (number, sector) in all.chunks_mut(SECTOR_BYTES).enumerate() {
+        let _ = opened.read_exact_at(sector, (number * SECTOR_BYTES) as u64);
     }
+    let mut rest = all.as_slice();
+    while let [_, from_next_byte @ ..] = rest {
+        rest = match split_blob(rest) {
+            Some([key, frame, after]) => {
+                let offset = (all.len() - after.len() - frame.len()) as u64;
+                blobs.insert(fingerprint(key), Blob { file, offset, bytes: frame.len() });
+                after
+            }
+            None => from_next_byte,
+        };
+    }
+    Ok(())
+}
+
+/// If `bytes` start with a blob, returns its key, its zstd frame and what follows.
+fn split_blob(bytes: &[u8]) -> Option<[&[u8]; 3]> {
+    let (header, rest) = bytes.split_at_checked(BLOB_HEADER_BYTES)?;
+    let size = |at: usize, max| {
+        let size = u64::from_le_bytes(*header.get(at..)?.first_chunk()?);
+        usize::try_from(size).ok().filter(|size| (1..=max).contains(size))
+    };
+    let (key, rest) = rest.split_at_checked(size(0, BLOB_KEY_BYTES_MAX)?)?;
+    let (packed, rest) = rest.split_at_checked(size(8, BLOB_BYTES_MAX)?)?;
+    // The frame follows the value's size, whose last byte has the high bit clear.
+    let frame = packed.splitn(2, |byte| *byte < 0x80).nth(1)?;
+    frame.starts_with(&zstd::zstd_safe::MAGICNUMBER.to_le_bytes()).then_some([key, frame, rest])
 }
 
 impl Engine for Salvaged {
