@@ -278,8 +278,8 @@ fn family_options(family: Family, cache: &Cache) -> Options {
     options.set_max_compaction_bytes(sizes.compaction);
     if BLOB_FAMILIES.contains(&family) {
         options.set_blob_file_size(FILE_BYTES);
+        // They are not cached, or the weekly check would miss damage in the files.
         options.set_enable_blob_files(true);
-        options.set_blob_cache(cache);
         options.set_min_blob_size(if family == Family::Values { 0 } else { REPORT_BLOB_BYTES_MIN });
         options.set_blob_compression_type(DBCompressionType::Zstd);
         options.set_enable_blob_gc(true);
