@@ -131,18 +131,14 @@ impl WriteBatch<'_> {
         // skip.
         let replaced = if matches!(value, NewValue::Restamped) { None } else { old.as_ref() };
         let is_touch = matches!(value, NewValue::Touched);
-        let at_hand = match &value {
-            NewValue::Bytes(value) => Some(&**value),
-            _ => old.as_deref().and_then(Stored::inline),
+        let is_pushed =
+            cause == Cause::Client && !flags.unconfirmed && self.shared.settings.is_small(&header);
+        let pushed = match &value {
+            _ if !is_pushed => None,
+            // Copy, or the feed would keep the entire request buffer alive.
+            NewValue::Bytes(value) => Some(Bytes::copy_from_slice(value)),
+            _ => old.as_ref().and_then(|old| self.value(key, old).ok()),
         };
-        // Copy, or the feed would keep the entire request buffer alive.
-        let pushed = at_hand
-            .filter(|_| {
-                cause == Cause::Client
-                    && !flags.unconfirmed
-                    && self.shared.settings.is_small(&header)
-            })
-            .map(Bytes::copy_from_slice);
         let frees_space =
             header.content == Content::Tombstone && self.shared.require_space().is_err();
         let (revisions, touched, body) = match (value, old.as_deref()) {
