@@ -30,7 +30,8 @@ async fn a_copy_under_another_name_takes_a_new_id_once_and_reports_what_its_form
 #[ignore = "slow"]
 async fn a_second_process_with_a_running_name_exits_and_loses_its_id() {
     // The original keeps its name only while it is heard, so a stall must not count as silence.
-    let mut cluster = Testbed::clustered().steady().set("quorum.timeout", "60s").cluster(3).await;
+    // The timeout leaves the successor time to ask for its vote again, if a connection is replaced.
+    let mut cluster = Testbed::clustered().steady().set("quorum.timeout", "20s").cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[1].stop().await;
     let mut place = cluster.testbed.place("n2-again", &[&cluster.nodes[0]]);
@@ -49,8 +50,6 @@ async fn a_second_process_with_a_running_name_exits_and_loses_its_id() {
     cluster.nodes[1].client.put("/kv/strong/a", "y").await.expect(200);
 
     cluster.nodes[1].stop().await;
-    // If its first request for the vote is lost with a connection, it asks again after this long.
-    place.set("quorum.timeout", "5s");
     let successor = place.start().await;
     assert_ne!(successor.id, cluster.nodes[1].id);
     successor.sees_all_vote().await;
