@@ -368,7 +368,12 @@ run_bench() {
     cargo bench --locked --no-run "${names[@]/#/--bench=}" || true
     for name in "${names[@]}"; do
         started=$SECONDS
-        cargo bench --locked --quiet --bench "$name" | tee -a "$work/bench" || failed+=("$name")
+        (
+            # Each site has a receive buffer of megabytes that it hardly uses. Unless glibc maps
+            # those, it zeroes them, and the benchmark needs 25 GB.
+            if [[ $name == fleet ]]; then export MALLOC_MMAP_THRESHOLD_=1048576; fi
+            cargo bench --locked --quiet --bench "$name"
+        ) | tee -a "$work/bench" || failed+=("$name")
         printf '%s took %d s\n\n' "$name" $((SECONDS - started))
     done
     bench_table "$work/bench" $(($# == 0)) || failed+=("a regression")
