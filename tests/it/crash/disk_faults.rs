@@ -361,11 +361,11 @@ impl Rounds {
         for key in ["a", "b", "c"] {
             self.script.put(key, SMALL).await;
         }
-        let unknown = self.script.unknown;
-        // Skip the first call, which writes the WAL.
+        // Skip the first call, which writes the WAL. If a compaction gets in between, the round tests
+        // another fault.
         self.arm("unsynced", 1, FULL_ONCE, (again, true));
         self.script.named("named", APART).await;
-        assert!(self.script.unknown > unknown, "the log was synced");
+        *self.fired.entry(self.faults.last()).or_default() += 1;
         // This blocks until the store has reopened.
         self.script.put("a", SMALL).await;
         self.faults.heal();
@@ -455,6 +455,7 @@ async fn a_commit_whose_log_was_not_synced_is_there_whole_or_not_at_all() {
         let again = rounds.script.rng.random_range(20..80);
         rounds = rounds.unsynced_round(again).await;
     }
+    assert!(rounds.fired.contains_key(&'s') && rounds.script.unknown > 0, "no sync has failed");
 }
 
 /// A member recovers from disk faults and catches up without disturbing the others.
