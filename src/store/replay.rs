@@ -24,7 +24,7 @@ pub struct RequestId {
 impl RequestId {
     pub fn of_write(write: &Write) -> Option<Self> {
         let uuid = write.uuid?;
-        let request = (&write.key, write.change.essence(), &write.conditions);
+        let request = (&write.key, write.change.normalized(), &write.conditions);
         Some(Self {
             uuid,
             fingerprint: hash_of("kvs 2026-12 write v1", &request),
@@ -34,7 +34,7 @@ impl RequestId {
 
     pub fn of_txn(txn: &Txn) -> Option<Self> {
         let uuid = txn.uuid?;
-        let request = (&txn.compare, essence(&txn.success), essence(&txn.failure));
+        let request = (&txn.compare, normalized(&txn.success), normalized(&txn.failure));
         Some(Self {
             uuid,
             fingerprint: hash_of("kvs 2026-12 txn v1", &request),
@@ -87,11 +87,11 @@ pub fn check_retry<T, const N: usize>(
 }
 
 /// Returns what makes them the same operations in a retry.
-fn essence(operations: &[Operation]) -> Vec<Operation> {
+fn normalized(operations: &[Operation]) -> Vec<Operation> {
     operations
         .iter()
         .map(|operation| match operation {
-            Operation::Write(key, change) => Operation::Write(key.clone(), change.essence()),
+            Operation::Write(key, change) => Operation::Write(key.clone(), change.normalized()),
             Operation::Get(_) => operation.clone(),
         })
         .collect()

@@ -89,14 +89,14 @@ impl Change {
 
     /// Returns what makes it the same change in a retry: neither the bytes, which the content
     /// describes, nor a limit, which may differ between nodes.
-    pub(super) fn essence(&self) -> Self {
-        let mut essence = self.clone();
-        match &mut essence {
+    pub(super) fn normalized(&self) -> Self {
+        let mut change = self.clone();
+        match &mut change {
             Self::Put { body, .. } => body.clear(),
             Self::Patch(change) => change.value_bytes_max = 0,
             Self::Delete | Self::Touch(_) => {}
         }
-        essence
+        change
     }
 
     /// Returns a patch's `test` operations as a condition.

@@ -4,7 +4,7 @@
 //! sockets, disks, HTTP, time and randomness are replaced. The seed generates a [`plan::Plan`] of
 //! faults, and an [`audit::Audit`] tracks every write and prints a timeline if it finds a
 //! violation. Replay a seed with `KVS_SIM_SEED=N cargo test --test sim one_seed`, and add
-//! regression tests to `kept`.
+//! regression tests to `regressions`.
 //!
 //! - `KVS_SIM_SEEDS` (60, or fewer for strong keys, sites and Consul): number of seeds to run
 //! - `KVS_SIM_MINUTES`: run for this long instead

@@ -128,7 +128,7 @@ impl<'a> RegisterAttempt<'a> {
                 values.partition(|(_, it)| self.time.has_expired(&it.header, rules));
             self.state.head.ends = live.iter().filter_map(|(_, it)| it.header.expires_at).min();
             for (key, old) in &over {
-                self.restate(key, Some(old), None);
+                self.rewrite(key, Some(old), None);
             }
         }
         if RegisterState::is_forgetting_due(&self.state.head, now) {
@@ -139,7 +139,7 @@ impl<'a> RegisterAttempt<'a> {
 
     /// Writes `value` again as a new version with the same uuid, or else a tombstone. `old` is what
     /// the state has.
-    pub(super) fn restate(&mut self, key: &Key, old: Option<&Record>, value: Option<&Record>) {
+    pub(super) fn rewrite(&mut self, key: &Key, old: Option<&Record>, value: Option<&Record>) {
         let stamp = self.stamp(value.map(|it| it.header.version.uuid), self.shared.identity.node);
         let replaced = value.or(old).map(stored);
         let mut record = Record {
@@ -350,7 +350,7 @@ impl<'a> RegisterAttempt<'a> {
             self.state.head.latest = self.state.head.latest.max(orphan);
             self.state.check_head()?;
             self.made.corrections.push(self.made.records.len());
-            self.restate(key, value.as_ref(), value.as_ref());
+            self.rewrite(key, value.as_ref(), value.as_ref());
         }
         Ok(())
     }

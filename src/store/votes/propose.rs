@@ -249,7 +249,7 @@ impl Votes<'_> {
             state.clear();
             let mut attempt = RegisterAttempt::new(batch.shared, &config, register, state, time)?;
             for (key, value) in values {
-                attempt.restate(&key, None, value.as_ref());
+                attempt.rewrite(&key, None, value.as_ref());
             }
             let proposal = attempt.state.propose(ballot);
             batch.acceptor().drop_vote(register)?;
