@@ -197,9 +197,13 @@ impl Ops {
         key: &Key,
         load: ResponseContent,
     ) -> Result<Option<Reserved<Entry>>, Error> {
+        if load == ResponseContent::Header {
+            let header = self.store().head(key)?;
+            return Ok(header.map(|header| Reserved::entry(Entry { header, body: None }, None)));
+        }
         let Some(entry) = self.store().peek(key)? else { return Ok(None) };
         let bytes = load.bytes(&entry);
-        if load == ResponseContent::Header || (entry.body.is_some() && bytes < LARGE_BYTES_MIN) {
+        if entry.body.is_some() && bytes < LARGE_BYTES_MIN {
             return Ok(Some(Reserved::entry(entry, None)));
         }
         drop(entry);

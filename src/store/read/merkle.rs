@@ -9,6 +9,7 @@ use std::thread;
 use uuid::Uuid;
 
 use crate::engine::{Engine, Family};
+use crate::families::scan_while;
 use crate::families::stored::{self, Summary};
 use crate::{Counts, StorageError};
 use kvs_core::model::Key;
@@ -89,22 +90,9 @@ pub fn visit_headers(
     to: Option<&[u8]>,
     mut visit: impl FnMut(&[u8], &Summary) -> ControlFlow<()>,
 ) -> Result<(), StorageError> {
-    try_scan(engine, from, to, |key, bytes| Ok(visit(key, &stored::decode_summary(key, bytes)?)))
-}
-
-/// Scans the encoded records in `[from, to)` until `visit` breaks or fails.
-pub fn try_scan(
-    engine: &dyn Engine,
-    from: &[u8],
-    to: Option<&[u8]>,
-    mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, StorageError>,
-) -> Result<(), StorageError> {
-    let mut last = Ok(ControlFlow::Continue(()));
-    engine.scan(Family::Records, from, to, &mut |key, bytes| {
-        last = visit(key, bytes);
-        *last.as_ref().unwrap_or(&ControlFlow::Break(()))
-    })?;
-    last.map(drop)
+    scan_while(engine, Family::Records, from, to, |key, bytes| {
+        Ok(visit(key, &stored::decode_summary(key, bytes)?).is_continue())
+    })
 }
 
 impl Tree {

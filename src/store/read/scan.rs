@@ -1,4 +1,4 @@
-//! Range reads for clients .
+//! Range reads for clients.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering::SeqCst;
@@ -18,6 +18,14 @@ use kvs_core::proto::wire;
 /// After this many dead records in a row, a scan asks the Merkle tree where to continue.
 const DEAD_RUN_MAX: usize = 128;
 
+#[derive(Clone, Copy)]
+struct ScanOptions {
+    /// Whether the scan may leave its snapshot to skip dead records.
+    may_skip: bool,
+    /// Whether to make all small values inline.
+    with_values: bool,
+}
+
 impl Shared {
     /// Visits the records from `from` up to `end` that are live at `now`, in key order.
     /// After a long run of dead records, it continues in a newer snapshot.
@@ -31,17 +39,16 @@ impl Shared {
         now: Timestamp,
         visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        self.visit_live_skipping((from, end), now, true, false, visit).map(drop)
+        let options = ScanOptions { may_skip: true, with_values: false };
+        self.visit_live_with((from, end), now, options, visit).map(drop)
     }
 
-    /// Like [`Self::visit_live`], but stays in one snapshot unless `may_skip`. Returns whether
-    /// it has left the first one. `with_values` makes all small values inline.
-    fn visit_live_skipping(
+    /// Like [`Self::visit_live`], and returns whether it has left the first snapshot.
+    fn visit_live_with(
         &self,
         (from, end): merkle::KeyBounds<'_>,
         now: Timestamp,
-        may_skip: bool,
-        with_values: bool,
+        ScanOptions { may_skip, with_values }: ScanOptions,
         mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<bool, StorageError> {
         // The Merkle tree counts a value as dead until the sweep notices that the clock has gone
@@ -133,11 +140,10 @@ impl Store {
         let (from, end) = scope.bounds();
         self.blocking(move |store| {
             let shared = &store.shared;
-            shared.visit_live_skipping(
+            shared.visit_live_with(
                 (&from, end.as_deref()),
                 shared.now(),
-                false,
-                with_values,
+                ScanOptions { may_skip: false, with_values },
                 |key, stored: Stored| visit(&mut state, key, stored.into_entry()),
             )?;
             Ok(state)
@@ -245,11 +251,10 @@ impl Store {
                 ControlFlow::Continue(())
             };
             let now = self.shared.now();
-            let has_skipped = self.shared.visit_live_skipping(
+            let has_skipped = self.shared.visit_live_with(
                 (&from, prefix.end().as_deref()),
                 now,
-                is_unchanged(),
-                content_bytes_max.is_some(),
+                ScanOptions { may_skip: is_unchanged(), with_values: content_bytes_max.is_some() },
                 visit,
             )?;
             if !has_skipped || is_unchanged() {

@@ -4,7 +4,6 @@
 //! believes only the site's own dots, and never removes anything because the site lacks it.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,11 +12,11 @@ use bytes::Bytes;
 
 use super::quota::{self, charge_for};
 use crate::clocks::ClockReading;
-use crate::families::WriteBatch;
+use crate::engine::Family;
 use crate::families::feed::Cause;
 use crate::families::records::has_value;
 use crate::families::stored::Stored;
-use crate::read::merkle::try_scan;
+use crate::families::{WriteBatch, scan_while};
 use crate::{HubSide, Settings, StorageError, WriteError, checked_key};
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Content, Dot, Header, Share, SiteNumber, Timestamp};
@@ -158,10 +157,11 @@ impl HubSide<'_> {
         let mut found = Vec::new();
         let mut bytes = 0;
         let mut reached = None;
-        try_scan(self.store.shared.engine.as_ref(), &range.start, Some(&range.end), |key, raw| {
+        let engine = self.store.shared.engine.as_ref();
+        scan_while(engine, Family::Records, &range.start, Some(&range.end), |key, raw| {
             if bytes >= PART_BYTES as u64 {
                 reached = Some(Bytes::copy_from_slice(key));
-                return Ok(ControlFlow::Break(()));
+                return Ok(false);
             }
             let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw))?;
             let holding = theirs.remove(key);
@@ -170,7 +170,7 @@ impl HubSide<'_> {
                 bytes += charge_for(&key, &stored.header).min(PART_BYTES as u64);
                 found.push((key, holding.and_then(|it| goes(it, Some(&stored.header))), stored));
             }
-            Ok(ControlFlow::Continue(()))
+            Ok(true)
         })?;
         let mut differences = Vec::new();
         for (key, goes, stored) in found {

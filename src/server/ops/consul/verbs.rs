@@ -22,7 +22,7 @@ use crate::ops::error::Error;
 use crate::ops::memory::{self, CONTENT_FACTOR, Reserved};
 use crate::ops::{BodyPermit, Intent, Ops, WriteOptions};
 use kvs_core::model::{Key, shown};
-use kvs_store::{Change, Lifetime, Operation, OperationResult, Store, Txn, Write};
+use kvs_store::{Change, Entry, Lifetime, Operation, OperationResult, Store, Txn, Write};
 
 /// Indexes are timestamps. A Consul session is named by the text that the client sent.
 pub(crate) enum Verb {
@@ -295,8 +295,8 @@ impl<'a> Plan<'a> {
             Locks::new(self.ops).freed(self.caller, key).await?
         } else {
             // Values are only loaded once there is memory for them.
-            let entry = self.ops.store().peek(key)?;
-            entry.map(|entry| Item { value: Bytes::new(), ..Item::of(key.clone(), entry) })
+            let header = self.ops.store().head(key)?;
+            header.map(|header| Item::of(key.clone(), Entry { header, body: None }))
         };
         self.read.insert(key.clone(), item.clone());
         Ok(item)
