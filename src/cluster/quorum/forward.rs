@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::channel::{
     ASK_AGAIN_MAX, ASK_AGAIN_MIN, ChannelError, FRAME_BYTES, FRAME_MESSAGES_MAX, RETRY_DELAY,
 };
-use super::{FETCH_WAIT, Peer, QuorumError, QuorumShared};
+use super::{FETCH_WAIT, Peer, QuorumError, QuorumShared, TIME_LEFT_DIVISOR};
 use crate::peer::{Link, Stream, StreamKind, printable};
 use kvs_core::model::{NodeId, TextPrefix};
 use kvs_core::proto::quorum::{ConfigId, Register, RequestKind, Voter, VoterRequest};
@@ -195,7 +195,7 @@ impl QuorumShared {
         let mut pause = ASK_AGAIN_MIN;
         let mut patience = self.patience(&view.config);
         while self.store.votes().view().config_id == view.config_id && !self.may_propose(view) {
-            if self.is_too_late(their_deadline) {
+            if self.clock.instant() + self.timeout / TIME_LEFT_DIVISOR > their_deadline {
                 return Err(self.no_quorum());
             }
             let Some(voter) = self.nearest_voter(view, &declined) else {
@@ -329,7 +329,8 @@ impl QuorumShared {
         let may_decide = may_propose && self.voters_in_reach(&view.config) >= view.config.needed();
         match rpc {
             Rpc::Request(register, request) if may_decide => {
-                match self.decide_here(&view, register, &request, deadline).await {
+                let start_by = self.latest_start(deadline);
+                match self.decide_here(&view, register, &request, start_by, deadline).await {
                     Ok(Some(answer)) => RpcReply::Answers(vec![Some(answer)]),
                     Ok(None) => RpcReply::Declined,
                     Err(error) => error.into(),

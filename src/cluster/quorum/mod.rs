@@ -414,8 +414,11 @@ impl QuorumShared {
         u64::try_from((self.clock.instant() - self.started_at).as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn is_too_late(&self, deadline: Instant) -> bool {
-        deadline < self.clock.instant() + self.timeout / TIME_LEFT_DIVISOR
+    /// The last moment at which to begin a request that has just arrived. It may come from a node
+    /// with a much shorter timeout.
+    fn latest_start(&self, deadline: Instant) -> Instant {
+        let left = deadline - self.clock.instant();
+        deadline - (self.timeout / TIME_LEFT_DIVISOR).min(left / 2)
     }
 
     fn fitness(&self) -> Result<(), Unfit> {
@@ -528,13 +531,14 @@ impl QuorumShared {
         request: &StrongRequest,
     ) -> Result<Answer, QuorumError> {
         let deadline = self.clock.instant() + self.timeout;
+        let start_by = self.latest_start(deadline);
         loop {
             let view = self.founded(deadline).await?;
             // The hash that assigns the registers is keyed by the configuration, so it is only
             // known now.
             let register = register(&view.config);
             let answer = if view.config.seat(self.id).is_some() && self.is_willing(&view.config) {
-                self.decide_here(&view, register, request, deadline).await?
+                self.decide_here(&view, register, request, start_by, deadline).await?
             } else {
                 let rpc = Rpc::Request(register, Box::new(request.clone()));
                 match self.relay(&view, &rpc, request.task.has_effect(), deadline).await? {
@@ -564,6 +568,7 @@ impl QuorumShared {
         view: &QuorumView,
         register: Register,
         request: &StrongRequest,
+        start_by: Instant,
         deadline: Instant,
     ) -> Result<Option<Answer>, QuorumError> {
         if let Task::Read(selection) = &request.task
@@ -575,7 +580,7 @@ impl QuorumShared {
             }
         }
         let (respond, response) = oneshot::channel();
-        let own = Box::new(OwnRequest { request: request.clone(), deadline, respond });
+        let own = Box::new(OwnRequest { request: request.clone(), start_by, deadline, respond });
         let sent = self.work.send((register, RoundInput::Own(own))).await;
         sent.map_err(|_| WriteError::ShuttingDown)?;
         // There is no timeout here, because only the round knows whether the request is in doubt.

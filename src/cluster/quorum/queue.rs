@@ -106,7 +106,7 @@ impl RegisterQueues {
             && bytes < BATCH_BYTES_MAX
             && let Some(next) = queue.own.pop_front()
         {
-            if self.shared.is_too_late(next.deadline) {
+            if self.shared.clock.instant() >= next.start_by {
                 let _ = next.respond.send(Err(self.shared.no_quorum()));
             } else if !next.respond.is_closed() {
                 bytes += next.request.task.size();

@@ -43,6 +43,7 @@ pub(super) type Answers = Vec<Option<Answer>>;
 /// A request of this node.
 pub(super) struct OwnRequest {
     pub(super) request: StrongRequest,
+    pub(super) start_by: Instant,
     pub(super) deadline: Instant,
     /// Receives the answer, or `None` if the request has to be made again.
     pub(super) respond: oneshot::Sender<Result<Option<Answer>, QuorumError>>,
@@ -79,10 +80,10 @@ impl Round {
         kept: Option<Ballot>,
     ) -> Option<Ballot> {
         let view = shared.store.votes().view();
+        let deadline = own.iter().map(|it| it.deadline).min();
         let (requests, waiting): (Vec<_>, Vec<_>) =
-            own.into_iter().map(|it| (it.request, (it.deadline, it.respond))).unzip();
+            own.into_iter().map(|it| (it.request, (it.start_by, it.respond))).unzip();
         let effects: Vec<_> = requests.iter().map(|it| it.task.has_effect()).collect();
-        let deadline = waiting.iter().map(|(deadline, _)| *deadline).min();
         let batch = shared.batch(&view, requests).await;
         let own = batch.map(Arc::new).zip(deadline);
         let mut round =
@@ -92,11 +93,11 @@ impl Round {
         // A request that they leave out can therefore be made again.
         let is_in_doubt = answers.is_none() && round.is_in_doubt;
         let mut answers = answers.unwrap_or_default().into_iter();
-        for ((deadline, respond), has_effect) in waiting.into_iter().zip(effects) {
+        for ((start_by, respond), has_effect) in waiting.into_iter().zip(effects) {
             let _ = respond.send(match (answers.next().flatten(), &round.obstacle) {
                 (Some(answer), _) => Ok(Some(answer)),
                 (None, _) if is_in_doubt && has_effect => Err(QuorumError::OutcomeUnknown),
-                (None, Some(why)) if round.shared.is_too_late(deadline) => {
+                (None, Some(why)) if round.shared.clock.instant() >= start_by => {
                     Err(QuorumError::NoQuorum(why.clone()))
                 }
                 (None, _) => Ok(None),

@@ -128,6 +128,19 @@ async fn retiring_the_spare_voter_is_not_silent() {
 }
 
 #[tokio::test]
+async fn a_voter_serves_a_member_with_a_much_shorter_timeout() {
+    let testbed = Testbed::clustered().set("quorum.timeout", "300s");
+    let voter = testbed.node("n1", &[]).await;
+    on(&voter, &["quorum", "init", "n1", "--force"]).expect(0);
+    let mut place = testbed.place("n2", &[&voter]);
+    place.set("quorum.timeout", "50s");
+    let member = place.start().await;
+    member.serves().await;
+    member.sees_all_vote().await;
+    member.client.put("/kv/strong/a", "1").await.expect(201);
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_recovery_waits_until_the_lost_voters_are_down() {
     // Gossip takes longer to notice the loss than the quorum does.
