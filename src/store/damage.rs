@@ -166,6 +166,7 @@ fn end_of_damage(engine: &dyn Engine, last: &[u8]) -> Vec<u8> {
 impl Maintenance {
     /// Slowly reads all data at the start and then once a week, until `stop` is cancelled. Damage
     /// is then found while the peers still have their copies, not when a client needs the value.
+    /// Each pass ends by rewriting wasteful files.
     pub async fn run_scrubber(self, stop: CancellationToken) {
         let work = async {
             loop {
@@ -181,6 +182,7 @@ impl Maintenance {
                         }
                     }
                 }
+                self.defragment(stop.clone()).await;
                 tokio::time::sleep(SCRUB_EVERY).await;
             }
         };

@@ -51,6 +51,17 @@ impl Maintenance {
         stop.run_until_cancelled(work).await;
     }
 
+    pub(super) async fn defragment(&self, stop: CancellationToken) {
+        let done = self.store.blocking(move |store| {
+            // The reclaimer and a recovery must have the disk to themselves.
+            let is_cancelled = || stop.is_cancelled() || store.disk().obstacle().is_some();
+            store.shared.engine.defragment(&is_cancelled)
+        });
+        if let Err(error) = done.await {
+            tracing::debug!(%error, "cannot rewrite wasteful files");
+        }
+    }
+
     async fn reclaim(&self, stop: CancellationToken) -> Result<(), WriteError> {
         let keys = self.drop_dead_histories().await?;
         if keys > 0 {

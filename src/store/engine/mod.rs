@@ -345,6 +345,15 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// The part of [`Self::compact`] that writes may never bring about. It does nothing unless much
+    /// space is wasted.
+    ///
+    /// # Errors
+    /// See [`Self::compact`].
+    fn defragment(&self, _is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Engine statistics, if available.
     fn stats(&self) -> Option<EngineStats> {
         None

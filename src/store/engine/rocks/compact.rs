@@ -3,6 +3,8 @@
 //! RocksDB only compacts in response to writes, and assumes that there is room for the output.
 //! Neither holds once the node has stopped accepting writes for lack of space.
 
+use std::collections::BTreeMap;
+
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
@@ -11,7 +13,7 @@ use super::{Database, Rocks, dir};
 use crate::StorageError;
 use crate::engine::{Engine as _, Family};
 
-/// Roughly how much table data is compacted between checks for cancellation.
+/// Roughly how much data is compacted between checks for cancellation.
 const STEP_BYTES: u64 = 256 << 20;
 /// Garbage in blob files is left alone if it would add less than 1/16 to the free space.
 const GARBAGE_PART: u64 = 16;
@@ -19,6 +21,13 @@ const GARBAGE_PART: u64 = 16;
 const WASTE_PART: u64 = 4;
 /// Each blob file counts as this much garbage, so that small ones cannot pile up.
 const FILE_WASTE_BYTES: u64 = 128 << 10;
+/// Less waste than this is not worth a compaction of its own.
+const WASTE_BYTES_MIN: u64 = 4 << 20;
+/// A compaction moves the values of at most the older half of the files, and uses at most a third of
+/// the free space for that.
+const BLOB_CUTOFF_MAX: f64 = 0.5;
+const MOVED_PART: u64 = 3;
+const BLOB_FILES: &str = "rocksdb.num-blob-files";
 const BLOB_GARBAGE: &str = "rocksdb.live-blob-file-garbage-size";
 const BLOB_BYTES: &str = "rocksdb.live-blob-file-size";
 
@@ -32,13 +41,25 @@ impl Rocks {
         for family in families {
             self.compact_family(family, BottommostLevelCompaction::Skip, is_cancelled)?;
         }
-        // Blob files without live values are gone now. The others can only be rewritten oldest
-        // first, a few in each pass.
+        self.rewrite_blobs(is_cancelled)?;
+        // Compactions return no errors, but a flush fails if one of them has stopped the database.
+        self.flush_all()
+    }
+
+    /// Blob files that still have live values can only be rewritten oldest first, as many in each
+    /// pass as there is room for.
+    pub(super) fn rewrite_blobs(
+        &self,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<(), StorageError> {
         for family in BLOB_FAMILIES {
-            for _ in 0..dir::blob_files(&self.dir()) {
-                let garbage = self.database()?.property(family, BLOB_GARBAGE);
-                let free = dir::free_bytes(&self.dir()).unwrap_or(u64::MAX);
-                if garbage <= free / GARBAGE_PART || is_cancelled() {
+            let files = self.database()?.property(family, BLOB_FILES);
+            for _ in 0..files {
+                let waste = self.excess_waste(&*self.database()?, family);
+                if waste < Some(WASTE_BYTES_MIN)
+                    || self.affordable_blob_cutoff().is_none()
+                    || is_cancelled()
+                {
                     break;
                 }
                 self.compact_family(
@@ -48,8 +69,7 @@ impl Rocks {
                 )?;
             }
         }
-        // Compactions return no errors, but a flush fails if one of them has stopped the database.
-        self.flush_all()
+        Ok(())
     }
 
     pub(super) fn flush_all(&self) -> Result<(), StorageError> {
@@ -84,7 +104,9 @@ impl Rocks {
     ) -> Result<(), StorageError> {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(last_level);
-        let steps = self.database()?.bytes_before(family, &[u8::MAX]) / STEP_BYTES;
+        let blobs =
+            self.database()?.property(family, BLOB_BYTES).min(self.free_or_max() / MOVED_PART);
+        let steps = (self.database()?.bytes_before(family, &[u8::MAX]) + blobs) / STEP_BYTES;
         let cuts = self.cuts(family, usize::try_from(steps).unwrap_or(usize::MAX));
         let mut from = None;
         for to in cuts.iter().map(Some).chain([None]).take_while(|_| !is_cancelled()) {
@@ -99,20 +121,41 @@ impl Rocks {
         Ok(())
     }
 
-    /// Whether moving values to new blob files would gain anything. RocksDB itself does not ask.
-    fn has_blob_garbage(&self, database: &Database) -> bool {
-        let sum = |name| BLOB_FAMILIES.iter().map(|it| database.property(*it, name)).sum::<u64>();
-        let garbage = sum(BLOB_GARBAGE);
-        let waste = garbage + FILE_WASTE_BYTES * sum("rocksdb.num-blob-files");
-        waste > sum(BLOB_BYTES) / WASTE_PART
-            || dir::free_bytes(&self.dir()).is_some_and(|free| garbage > free / GARBAGE_PART)
+    /// The bytes that moving values to new blob files would gain, if that is worthwhile. RocksDB
+    /// itself does not ask.
+    fn excess_waste(&self, database: &Database, family: Family) -> Option<u64> {
+        let garbage = database.property(family, BLOB_GARBAGE);
+        let waste = garbage + FILE_WASTE_BYTES * database.property(family, BLOB_FILES);
+        let all: u64 = BLOB_FAMILIES.iter().map(|it| database.property(*it, BLOB_BYTES)).sum();
+        let is_excess = waste > all / WASTE_PART || garbage > self.free_or_max() / GARBAGE_PART;
+        is_excess.then_some(waste)
+    }
+
+    fn free_or_max(&self) -> u64 {
+        dir::free_bytes(&self.dir()).unwrap_or(u64::MAX)
+    }
+
+    /// The share of blob files that a compaction has room to rewrite, unless that is none of them.
+    #[expect(clippy::cast_precision_loss, reason = "an estimate is enough")]
+    fn affordable_blob_cutoff(&self) -> Option<f64> {
+        let dir = self.dir();
+        let files: BTreeMap<_, _> = dir::numbered(&dir, ".blob").collect();
+        let sizes = files.values().flat_map(std::fs::metadata).map(|file| file.len());
+        let fitting = sizes.scan(self.free_or_max() / MOVED_PART, |room, bytes| {
+            room.checked_sub(bytes).map(|left| *room = left)
+        });
+        match fitting.count() {
+            0 => None,
+            // RocksDB rounds down when it converts the share back to a number of files.
+            count => Some(BLOB_CUTOFF_MAX.min((count as f64 + 0.9) / files.len() as f64)),
+        }
     }
 
     /// Keeps compactions from moving values needlessly, or more of them than the disk has room for.
     pub(super) fn update_blob_cutoff(&self) -> Result<(), StorageError> {
         let database = self.database()?;
-        let cutoff =
-            if self.has_blob_garbage(&database) { self.affordable_blob_cutoff() } else { 0.0 };
+        let waste = BLOB_FAMILIES.iter().find_map(|family| self.excess_waste(&database, *family));
+        let cutoff = waste.and_then(|_| self.affordable_blob_cutoff()).unwrap_or(0.0);
         let mut current = self.blob_cutoff.lock();
         if let Database::Writable(db) = &*database
             && current.total_cmp(&cutoff).is_ne()

@@ -123,10 +123,6 @@ fn file_bytes(dir: &Path, suffix: &str) -> io::Result<u64> {
     Ok(files(dir, suffix)?.flat_map(|file| file.metadata()).map(|file| file.len()).sum())
 }
 
-pub(super) fn blob_files(dir: &Path) -> usize {
-    files(dir, ".blob").map_or(0, Iterator::count)
-}
-
 /// Checks that a full compaction will not use up the remaining space. Rewriting a file that is
 /// hard-linked into a backup takes more space instead of freeing any.
 pub(super) fn check_space_to_compact(dir: &Path) -> Result<(), StorageError> {

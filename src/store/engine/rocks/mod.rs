@@ -590,6 +590,10 @@ impl Engine for Rocks {
         self.compact_all(is_cancelled)
     }
 
+    fn defragment(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        self.rewrite_blobs(is_cancelled)
+    }
+
     fn stats(&self) -> Option<EngineStats> {
         self.database().ok().map(|database| self.stats_of(&database))
     }

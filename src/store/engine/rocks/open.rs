@@ -31,9 +31,7 @@ const WRITTEN_BUFFER_BYTES: i64 = 1;
 pub(super) const LOG_BYTES_MAX: u64 = 64 << 20;
 /// Every flush adds to the manifest, which RocksDB would only rewrite at a gigabyte.
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
-/// While there is garbage to collect, compactions relocate live values from the oldest half of the
-/// blob files, and one is forced when those files are half garbage.
-const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
+/// RocksDB starts a compaction once the blob files that it may rewrite are half garbage.
 const BLOB_GC_GARBAGE_MAX: f64 = 0.5;
 const FILE_BYTES: u64 = 16 << 20;
 /// A compaction frees its input only after writing all its output, so it has to fit in the default
@@ -229,14 +227,6 @@ impl Rocks {
             stalled_micros: counted(Ticker::StallMicros),
             is_stopped: database.property(Family::Records, properties::IS_WRITE_STOPPED) > 0,
         }
-    }
-
-    /// The share of blob files that a compaction can rewrite in about a third of the free space.
-    #[expect(clippy::cast_precision_loss, reason = "an estimate is enough")]
-    pub(super) fn affordable_blob_cutoff(&self) -> f64 {
-        let files = dir::free_bytes(&self.dir()).unwrap_or(u64::MAX) / (3 * FILE_BYTES);
-        // RocksDB rounds down when it converts the share back to a number of files.
-        BLOB_GC_AGE_CUTOFF.min((files as f64 + 0.9) / dir::blob_files(&self.dir()).max(1) as f64)
     }
 
     pub(super) fn families(&self, compacts: bool) -> impl Iterator<Item = ColumnFamilyDescriptor> {

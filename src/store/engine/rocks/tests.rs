@@ -276,3 +276,24 @@ fn values_are_only_moved_once_there_is_garbage_among_them() {
     change([0, 1], None);
     assert_ne!(change([2, 3], None), oldest);
 }
+
+/// Ascending keys make tables that never overlap, so RocksDB has no reason to rewrite them.
+#[test]
+fn defragmenting_merges_the_small_files_of_many_flushes() {
+    let dir = tempfile::tempdir().unwrap();
+    let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
+    let files = |suffix| super::dir::numbered(dir.path(), suffix).count();
+    for key in 0..100 {
+        let value = Some(vec![key; 1000].into());
+        rocks.commit(&Changes::from_iter([(Family::Values, vec![key], value)])).unwrap();
+        rocks.flush().unwrap();
+    }
+    assert_eq!(files(".blob"), 100);
+    rocks.defragment(&|| false).unwrap();
+    // Closing waits until the old files are deleted.
+    rocks.reopen().unwrap();
+    assert!(files(".blob") + files(".sst") < 40, "{} blob files", files(".blob"));
+    assert!(
+        (0..100).all(|key| rocks.get(Family::Values, &[key]).unwrap().unwrap() == vec![key; 1000])
+    );
+}
