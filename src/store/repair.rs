@@ -144,7 +144,7 @@ fn rebuild(
     done.old_files = engine.replace(&mut |target| {
         let mut marker = or_damage(CommitMarker::load(engine))?;
         done.doubt = marker.clone().err();
-        let salvaged = if marker.is_err() { engine.salvaged()? } else { None };
+        let salvaged = if marker.is_err() { engine.salvaged(&|_| true)? } else { None };
         let source = salvaged.as_deref().unwrap_or(engine);
         if salvaged.is_some() {
             marker = or_damage(CommitMarker::load(source))?;
@@ -288,12 +288,13 @@ impl<'a> NewDatabase<'a> {
         survey(source, damage::all_keys(), &mut damage, &mut |key, stored, value| {
             self.record(source, &key, stored, value)
         })?;
+        let mut ranges = damage.ranges.clone();
+        ranges.extend(damage.values.iter().map(|key| damage::only(key.as_bytes())));
         if !damage.is_empty()
-            && let Some(salvaged) = source.salvaged()?
+            && let Some(salvaged) =
+                source.salvaged(&|blob| ranges.contains(&records::owner_of(blob).to_vec()))?
         {
             self.step()?;
-            let mut ranges = damage.ranges.clone();
-            ranges.extend(damage.values.iter().map(|key| damage::only(key.as_bytes())));
             let mut again = Damage::default();
             for range in ranges {
                 survey(salvaged.as_ref(), range, &mut again, &mut |key, stored, value| {

@@ -152,6 +152,8 @@ pub(super) fn or_damage<T>(
 
 /// A scan callback, which receives each key and value.
 pub type ScanVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+/// Selects entries by their keys.
+pub type KeyFilter<'a> = dyn Fn(&[u8]) -> bool + 'a;
 
 /// Writes the contents of a new database, and returns whether the old files are worth keeping.
 pub type Fill<'a> = dyn FnMut(&dyn Engine) -> Result<bool, StorageError> + 'a;
@@ -300,11 +302,11 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// Gathers the entries that damage may be hiding, if the engine has a way to do so. They can be
-    /// out of date.
+    /// out of date. Each value costs memory, so those that are not `wanted` may be left out.
     ///
     /// # Errors
     /// Fails on a full disk or a storage error.
-    fn salvaged(&self) -> Result<Option<Box<dyn Engine>>, StorageError> {
+    fn salvaged(&self, _wanted: &KeyFilter<'_>) -> Result<Option<Box<dyn Engine>>, StorageError> {
         Ok(None)
     }
 

@@ -32,6 +32,11 @@ pub fn blob_key(key: &Key, name: &ValueName) -> Vec<u8> {
     [key.as_bytes(), &[0], name].concat()
 }
 
+/// Returns the key that a [`blob_key`] was made from.
+pub fn owner_of(blob_key: &[u8]) -> &[u8] {
+    blob_key.split(|byte| *byte == 0).next().unwrap_or_default()
+}
+
 /// A key's record at the start of a batch and now.
 pub struct RecordSlot {
     pub before: Option<Arc<Stored>>,
@@ -362,10 +367,7 @@ fn verify_values(
     mut expected: ExpectedValues,
 ) -> Result<(), StorageError> {
     let report = |check: &mut Check<'_>, entry: &[u8], problem, advice| {
-        let key = entry
-            .split_last_chunk::<{ size_of::<ValueName>() }>()
-            .and_then(|(rest, _)| rest.strip_suffix(&[0]));
-        check.found(Family::Values, key.unwrap_or(entry), problem, advice);
+        check.found(Family::Values, owner_of(entry), problem, advice);
     };
     check.each(Family::Values, from, to, |check, entry, value| {
         match expected.remove(entry) {

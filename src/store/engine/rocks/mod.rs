@@ -26,7 +26,7 @@ use rocksdb::{
 };
 
 use crate::engine::{
-    Changes, Engine, Family, Fill, LAST_COMMIT, RecordVisitor, ScanVisitor, StorageError,
+    Changes, Engine, Family, Fill, KeyFilter, LAST_COMMIT, RecordVisitor, ScanVisitor, StorageError,
 };
 use crate::identity::OpenError;
 use crate::pinned::{Pinned, unpin};
@@ -256,7 +256,11 @@ impl Rocks {
         scratch: &Path,
         settings: RocksSettings,
     ) -> Result<Box<dyn Engine>, StorageError> {
-        Ok(Box::new(Salvaged::gather(&Self::existing(dir, settings)?, scratch.to_owned())?))
+        Ok(Box::new(Salvaged::gather(
+            &Self::existing(dir, settings)?,
+            scratch.to_owned(),
+            &|_| true,
+        )?))
     }
 
     fn existing(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
@@ -548,8 +552,8 @@ impl Engine for Rocks {
         self.swap_in(fill)
     }
 
-    fn salvaged(&self) -> Result<Option<Box<dyn Engine>>, StorageError> {
-        Ok(Some(Box::new(Salvaged::gather(self, self.place.beside(".scratch"))?)))
+    fn salvaged(&self, wanted: &KeyFilter<'_>) -> Result<Option<Box<dyn Engine>>, StorageError> {
+        Ok(Some(Box::new(Salvaged::gather(self, self.place.beside(".scratch"), wanted)?)))
     }
 
     fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use rocksdb::{DB, DBRecoveryMode, Options, ReadOptions};
 
 use super::{Database, Rocks, dir};
-use crate::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
+use crate::engine::{Changes, Engine, Family, KeyFilter, ScanVisitor, StorageError};
 use crate::pinned::Pinned;
 
 /// A new database uses fewer file numbers than this.
@@ -62,8 +62,13 @@ impl Drop for Scratch {
 }
 
 impl Salvaged {
-    /// Works in the directory `scratch`, which may be on another disk.
-    pub fn gather(rocks: &Rocks, scratch: PathBuf) -> Result<Self, StorageError> {
+    /// Works in the directory `scratch`, which may be on another disk. Only the `wanted`
+    /// blobs can be read later.
+    pub fn gather(
+        rocks: &Rocks,
+        scratch: PathBuf,
+        wanted: &KeyFilter<'_>,
+    ) -> Result<Self, StorageError> {
         let pinned = rocks.dir();
         let scratch = Scratch(scratch);
         let from = &*pinned;
@@ -107,7 +112,7 @@ impl Salvaged {
         let mut blobs = BTreeMap::new();
         for (file, path) in blob_files.iter().enumerate() {
             // The values of a file that cannot be opened are lost.
-            let _ = index_blobs(path, file, &mut blobs);
+            let _ = index_blobs(path, file, wanted, &mut blobs);
         }
         let database = Database::ReadOnly(open()?);
         let pinned = [pinned, rocks.place.parent.clone()];
@@ -159,7 +164,12 @@ fn fingerprint(key: &[u8]) -> [u8; 12] {
 }
 
 /// Finds the values on both sides of any damage. A file can have tens of thousands.
-fn index_blobs(path: &Path, file: usize, blobs: &mut BTreeMap<[u8; 12], Blob>) -> io::Result<()> {
+fn index_blobs(
+    path: &Path,
+    file: usize,
+    wanted: &KeyFilter<'_>,
+    blobs: &mut BTreeMap<[u8; 12], Blob>,
+) -> io::Result<()> {
     let opened = File::open(path)?;
     // A file ends with the value that fills it, so only damage can make it larger.
     let length = usize::try_from(opened.metadata()?.len()).unwrap_or(usize::MAX);
@@ -172,7 +182,9 @@ fn index_blobs(path: &Path, file: usize, blobs: &mut BTreeMap<[u8; 12], Blob>) -
         rest = match split_blob(rest) {
             Some([key, frame, after]) => {
                 let offset = (all.len() - after.len() - frame.len()) as u64;
-                blobs.insert(fingerprint(key), Blob { file, offset, bytes: frame.len() });
+                if wanted(key) {
+                    blobs.insert(fingerprint(key), Blob { file, offset, bytes: frame.len() });
+                }
                 after
             }
             None => from_next_byte,
