@@ -1,5 +1,6 @@
 //! The options of the `export` command, and exports from a backup or a stopped node's directory.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -12,7 +13,7 @@ use crate::note;
 use crate::offline::verify;
 use crate::output::{Counter, Output, printable};
 use crate::words::count;
-use kvs_core::model::{Prefix, Timestamp};
+use kvs_core::model::{Key, Prefix, Timestamp};
 use kvs_server::api::envelope::ContentForm;
 use kvs_server::api::{EndLine, Envelope};
 use kvs_store::backup::Backup;
@@ -43,32 +44,55 @@ pub struct Export {
     pub from: Option<PathBuf>,
 }
 
+/// Returns what is left of the database, and the directory that it needs.
+fn salvage(dir: &Path) -> Result<(Box<dyn Engine>, TempDir)> {
+    let scratch = TempDir::with_prefix("kvs-export-")
+        .map_err(CliError::file("create a directory in", &std::env::temp_dir()))?;
+    let engine =
+        Rocks::salvage(&dir.join(DATABASE_DIR), &scratch.path().join("db"), verify::SETTINGS);
+    Ok((engine.map_err(CliError::usage)?, scratch))
+}
+
 /// Prints the same lines as an export from a node that had this data at `now`.
 pub fn export_dir(dir: &Path, prefix: &Prefix, now: Timestamp, out: &mut Output<'_>) -> Result {
     let mut problems = Vec::new();
-    let scratch;
-    let engine: Box<dyn Engine> = match verify::open(dir, "export") {
+    let counter = Counter::unless_printing("exported");
+    let mut items = 0;
+    let mut export = |engine: &dyn Engine, is_wanted: &mut dyn FnMut(&Key) -> bool| {
+        let mut printed = Ok(());
+        let read = visit_values(engine, prefix, now, &mut |key, entry| {
+            if is_wanted(&key) {
+                printed = print(&Envelope::of_line(&key, &entry, ContentForm::Exact), out);
+                items += 1;
+                counter.set(items);
+            }
+            printed.as_ref().map_err(|error| StorageError::Engine(error.to_string())).copied()
+        });
+        printed.map(|()| read)
+    };
+    let mut read = match verify::open(dir, "export") {
         Err(CliError::Failed { .. }) => {
             problems
                 .push("the database cannot be opened, so values may be missing or outdated".into());
-            scratch = TempDir::with_prefix("kvs-export-")
-                .map_err(CliError::file("create a directory in", &std::env::temp_dir()))?;
-            Rocks::salvage(&dir.join(DATABASE_DIR), &scratch.path().join("db"), verify::SETTINGS)
-                .map_err(CliError::usage)?
+            export(salvage(dir)?.0.as_ref(), &mut |_| true)?
         }
-        opened => Box::new(opened?),
+        opened => export(&opened?, &mut |_| true)?,
     };
-    let counter = Counter::unless_printing("exported");
-    let mut items = 0;
-    let mut printed = Ok(());
-    let read = visit_values(engine.as_ref(), prefix, now, &mut |key, entry| {
-        printed = print(&Envelope::of_line(&key, &entry, ContentForm::Exact), out);
-        items += 1;
-        counter.set(items);
-        printed.as_ref().map_err(|error| StorageError::Engine(error.to_string())).copied()
-    });
+    // RocksDB rejects a whole file of values if its first or last sector is bad.
+    if let Ok(damage) = &mut read
+        && problems.is_empty()
+        && !damage.values.is_empty()
+        && let Ok(salvaged) = salvage(dir)
+    {
+        let mut missing = BTreeSet::from_iter(damage.values.clone());
+        let _ = export(salvaged.0.as_ref(), &mut |key| missing.remove(key))?;
+        if missing.len() < damage.values.len() {
+            problems
+                .push("some values were salvaged from damaged files, and may be outdated".into());
+        }
+        damage.values.retain(|key| missing.contains(key));
+    }
     counter.end();
-    printed?;
     match read {
         Ok(damage) => problems.extend(damage.parts().map(|part| format!("cannot read {part}"))),
         Err(error) => problems.push(error.to_string()),

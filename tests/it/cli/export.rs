@@ -90,7 +90,7 @@ async fn an_export_continues_past_a_damaged_block_and_fails() {
 }
 
 #[tokio::test]
-async fn a_repair_loses_only_the_values_in_the_bad_sectors_of_a_blob_file() {
+async fn an_export_and_a_repair_lose_only_the_values_in_the_bad_sectors_of_a_blob_file() {
     const KEYS: usize = 100;
     let mut node = Testbed::alone().node("n1", &[]).await;
     for n in 0..KEYS {
@@ -106,9 +106,11 @@ async fn a_repair_loses_only_the_values_in_the_bad_sectors_of_a_blob_file() {
         bytes[sector * 4096..][..4096].fill(0);
     }
     fs::write(path, bytes).expect("written");
+    let exported = kvs(["export", "--from", &data]).expect(1).text().matches("\"k/").count();
     let repaired = kvs(["repair", "--data-dir", &data]);
     let kept = kvs(["export", "--from", &data]).expect(0).text().matches("\"k/").count();
     assert!((KEYS - 10..KEYS).contains(&kept), "{kept}: {}", repaired.err);
+    assert_eq!(exported, kept);
 }
 
 #[tokio::test]
