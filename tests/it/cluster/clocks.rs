@@ -105,7 +105,7 @@ async fn a_node_whose_clock_disagrees_with_most_is_not_ready_and_says_why() {
             let member = node.member(&off.id).await.expect("a member");
             let shown = member["clock_skew_ms"].as_i64().expect("it is reached");
             assert!((shown - skew_ms).abs() < 60_000, "{shown}");
-            node.client.get("/health/ready").await.expect(200);
+            node.serves().await;
             node.logs(&["WARN", "the clock of member n3", "this node's"]).await;
         }
         clocks[2].set(0);
@@ -311,7 +311,8 @@ async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_r
 
 #[tokio::test]
 async fn a_jump_of_400_days_expires_no_strong_key_of_a_standalone_node() {
-    let testbed = Testbed::clustered().set("clustering_enabled", false);
+    let testbed =
+        Testbed::clustered().set("clustering_enabled", false).set("quorum.timeout", "60s");
     let Some(clocks) = clocks_of(&testbed, 1) else { return };
     let node = place(&testbed, &clocks, 1, &[]).start().await;
     lock(&node, "strong/lock", "me").await.expect(201);

@@ -247,7 +247,7 @@ async fn a_site_with_a_wrong_clock_is_ready_and_goes_by_the_time_of_its_hub() {
         clock.set(skew_ms);
         let mut shop = place.clone().start().await;
         site::settled(&shop).await;
-        shop.client.get("/health/ready").await.expect(200);
+        shop.serves().await;
         let path = format!("/kv/shops/7/{skew_ms}");
         let written = shop.client.put(&format!("{path}?ttl=1h"), "1").await.expect(201);
         assert!(written.timestamp() <= Clock::system().now().micros());

@@ -220,6 +220,6 @@ async fn a_voter_that_returns_with_a_quorum_of_its_own_grants_nothing() {
             .send(Method::PUT, "/kv/strong/lock", &[("if-none-match", "*")], "mine")
             .await
             .expect(503);
-        cluster.nodes[0].client.get("/health/ready").await.expect(200);
+        cluster.nodes[0].serves().await;
     }
 }

@@ -174,7 +174,7 @@ async fn a_refused_start_leaves_the_files_that_a_repair_needs() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_voter_without_its_log_and_its_watermark_is_damaged() {
-    let mut cluster = Testbed::clustered().cluster(3).await;
+    let mut cluster = Testbed::clustered().set("quorum.timeout", "20s").cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].sees_all_vote().await;
     // This moves its id and its seat out of the log.
@@ -343,7 +343,7 @@ async fn is_ready(node: &Node) -> Result<(), String> {
 #[ignore = "slow"]
 async fn a_running_member_heals_by_itself() {
     let mut cluster = Testbed::clustered().set("storage.cache_bytes", 1 << 20).cluster(2).await;
-    fill(&cluster.nodes[0], "small", 2_000, 2_000).await;
+    fill(&cluster.nodes[0], "small", 8_000, 500).await;
     fill(&cluster.nodes[0], "large", 100, LARGE).await;
     cluster.converged().await;
     cluster.nodes[1].stop().await;
