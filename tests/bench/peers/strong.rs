@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use super::figure::{figure, spread};
 use super::lines::Speaker;
 use super::servers::{self, KVS, Protocol, Server};
-use super::{Client, Work, compare, load, rounds};
+use super::{Client, OWN_KEYS, Work, compare, load, rounds};
 
 const KEYS: u64 = 100_000;
 /// The keys for measuring a pause, which takes new clusters for each round.
@@ -99,7 +99,10 @@ async fn print_latencies(place: &str, servers: &[Server]) {
             let mut all = load::Measured::new(Duration::ZERO);
             for node in 0..3 {
                 let mut client = vec![Client::open(server, node, work, KEYS).await];
-                load::run(&mut client, load::span(2.0) / 4, None).await;
+                // A node takes a register over after it has forwarded five requests in a row.
+                for _ in 0..6 * OWN_KEYS {
+                    load::run(&mut client, Duration::ZERO, None).await;
+                }
                 all.add(&load::run(&mut client, load::span(2.0), None).await);
             }
             let (p50, p99) = (all.percentile(50.0), all.percentile(99.0));
