@@ -263,7 +263,7 @@ enum Command {
     Export(export::Export),
     /// Import a directory tree or the output of `kvs export`
     Import(import::Import),
-    /// Check a stopped node's records, indexes and digest for corruption
+    /// Check a stopped node's records, indexes and Merkle tree for corruption
     #[command(after_help = verify::AFTER_HELP)]
     Verify {
         /// The node's data directory (`node.data_dir`)

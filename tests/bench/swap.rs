@@ -245,7 +245,7 @@ async fn sizes() {
     println!(
         "reopening (which writes all to tables); memory: a node that was started on them, less"
     );
-    println!("an empty one; the digest of all keys, and what of them is in the block cache");
+    println!("an empty one; the Merkle tree of all keys, and what of them is in the block cache");
     let hour = Lifetime::For(Duration::from_secs(3600));
     let forever = Lifetime::Unbounded;
     sized("written once", records, (forever, false), (1, 0), empty).await;

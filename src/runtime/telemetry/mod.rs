@@ -158,7 +158,7 @@ metrics! {
     /// Attempts to change a register, by outcome: chosen, forwarded to the voter that keeps it, or
     /// refused because another voter competed.
     quorum_attempts: Family<OneLabel, Counter>,
-    /// Voters in the roster; 0 if strong keys are off.
+    /// The number of voters; 0 if strong keys are off.
     quorum_voters: Gauge,
     /// Voters that this node is connected to and that vote, itself included.
     quorum_voters_voting: Gauge,

@@ -396,7 +396,7 @@ fn store_parts(config: &Arc<Config>, store: &Store) -> Vec<RunningPart> {
     let mut parts = Vec::new();
     start(&mut parts, "the audit log", |stop| store.maintenance().run_audit_log(stop));
     start(&mut parts, "the sweep", |stop| store.maintenance().run_gc(stop));
-    start(&mut parts, "the digest saver", |stop| store.maintenance().run_tree_saver(stop));
+    start(&mut parts, "the Merkle tree saver", |stop| store.maintenance().run_tree_saver(stop));
     start(&mut parts, "the conflict log", |stop| store.maintenance().log_lost_writes(stop));
     start(&mut parts, "the watchers", |stop| store.maintenance().run_watch_dispatcher(stop));
     start(&mut parts, "the space reclaimer", |stop| store.maintenance().run_reclaimer(stop));

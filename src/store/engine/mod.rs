@@ -73,7 +73,7 @@ impl Family {
             Self::Requests => "requests",
             Self::Feed => "feed",
             Self::Superseded => "superseded",
-            Self::Merkle => "digest",
+            Self::Merkle => "merkle",
             Self::Meta => "meta",
         }
     }

@@ -191,7 +191,7 @@ fn decode(
     let (body, _) =
         value.split_last_chunk().filter(|(body, sum)| **sum == checksum(key, start, body))?;
     let stored: Vec<StoredLeaf<bytes::Bytes>> =
-        codec::decode::<_, DECODE_BYTES_MAX>("digest", body).ok()?;
+        codec::decode::<_, DECODE_BYTES_MAX>("merkle", body).ok()?;
     let mut span = Span { end: Some(start.into()), records: 0 };
     let mut leaves = Vec::new();
     for (all, live, end) in stored {
@@ -440,7 +440,7 @@ mod tests {
             Family::Records,
             b"0",
             None,
-            &[("digest", ""), ("feed", "0"), ("records", "")],
+            &[("merkle", ""), ("feed", "0"), ("records", "")],
         );
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `roster` | the newest configuration that this node knows |
+//! | `voters` | the newest configuration that this node knows |
 //! | `start` | a number that rises with each process that has proposed |
 //! | `vote/ready` | the latest epoch in which it had all registers |
 //! | `vote/ballots/` register | its [`Vote`] |
@@ -27,7 +27,7 @@ use kvs_core::model::NodeId;
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::quorum::{Ballot, ConfigId, Proposal, Register, Row, Vote, VoterConfig};
 
-pub const CONFIG: &str = "roster";
+pub const CONFIG: &str = "voters";
 pub const START: &str = "start";
 const ALL_VOTES: &str = "vote/";
 const READY: &str = "vote/ready";

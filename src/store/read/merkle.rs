@@ -1,7 +1,7 @@
 //! The store's in-memory Merkle tree.
 //!
 //! The writer updates it after every commit. At startup, it is put together from the leaves saved
-//! in the `digest` family and a scan of the remaining records.
+//! in the `merkle` family and a scan of the remaining records.
 
 use std::ops::ControlFlow;
 use std::thread;

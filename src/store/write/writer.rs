@@ -131,7 +131,7 @@ impl Writer {
                 None
             })));
             if committed.is_err() || self.publish(committed).is_err() {
-                tracing::warn!("cannot save the digest; the next start will be slower");
+                tracing::warn!("cannot save the Merkle tree; the next start will be slower");
                 return;
             }
         }
