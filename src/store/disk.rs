@@ -130,6 +130,11 @@ impl DiskState {
         self.checked.filter(|checked| matches!(checked, Obstacle::Low { .. }))
     }
 
+    /// Whether optional work may use a third of the free space, and leave the reserve alone.
+    pub fn has_room_to_spare(&self) -> bool {
+        self.obstacle().is_none() && self.headroom >= self.free_bytes_min
+    }
+
     pub fn set_recovering(&mut self, why: Option<&StorageError>) {
         self.recovering = why.map(|why| match why {
             StorageError::Full(_) => Obstacle::Full,

@@ -53,8 +53,7 @@ impl Maintenance {
 
     pub(super) async fn defragment(&self, stop: CancellationToken) {
         let done = self.store.blocking(move |store| {
-            // The reclaimer and a recovery must have the disk to themselves.
-            let is_cancelled = || stop.is_cancelled() || store.disk().obstacle().is_some();
+            let is_cancelled = || stop.is_cancelled() || !store.shared.disk().has_room_to_spare();
             store.shared.engine.defragment(&is_cancelled)
         });
         if let Err(error) = done.await {

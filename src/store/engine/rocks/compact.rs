@@ -3,8 +3,6 @@
 //! RocksDB only compacts in response to writes, and assumes that there is room for the output.
 //! Neither holds once the node has stopped accepting writes for lack of space.
 
-use std::collections::BTreeMap;
-
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
@@ -13,7 +11,7 @@ use super::{Database, Rocks, dir};
 use crate::StorageError;
 use crate::engine::{Engine as _, Family};
 
-/// Roughly how much data is compacted between checks for cancellation.
+/// Roughly how much table data is compacted between checks for cancellation.
 const STEP_BYTES: u64 = 256 << 20;
 /// Garbage in blob files is left alone if it would add less than 1/16 to the free space.
 const GARBAGE_PART: u64 = 16;
@@ -27,6 +25,8 @@ const WASTE_BYTES_MIN: u64 = 4 << 20;
 /// the free space for that.
 const BLOB_CUTOFF_MAX: f64 = 0.5;
 const MOVED_PART: u64 = 3;
+/// A shutdown or recovery has to wait until these have been moved.
+const MOVED_BYTES_MAX: u64 = 1 << 30;
 const BLOB_FILES: &str = "rocksdb.num-blob-files";
 const BLOB_GARBAGE: &str = "rocksdb.live-blob-file-garbage-size";
 const BLOB_BYTES: &str = "rocksdb.live-blob-file-size";
@@ -54,12 +54,13 @@ impl Rocks {
     ) -> Result<(), StorageError> {
         for family in BLOB_FAMILIES {
             let files = self.database()?.property(family, BLOB_FILES);
+            let mut before = None;
             for _ in 0..files {
                 let waste = self.excess_waste(&*self.database()?, family);
-                if waste < Some(WASTE_BYTES_MIN)
-                    || self.affordable_blob_cutoff().is_none()
-                    || is_cancelled()
-                {
+                // The waste need not fall in every pass, because the oldest files may have none.
+                let newest = dir::numbered(&self.dir(), ".blob").max();
+                let is_stuck = before.replace((waste, newest.clone())) == Some((waste, newest));
+                if waste < Some(WASTE_BYTES_MIN) || is_stuck || is_cancelled() {
                     break;
                 }
                 self.compact_family(
@@ -104,9 +105,7 @@ impl Rocks {
     ) -> Result<(), StorageError> {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(last_level);
-        let blobs =
-            self.database()?.property(family, BLOB_BYTES).min(self.free_or_max() / MOVED_PART);
-        let steps = (self.database()?.bytes_before(family, &[u8::MAX]) + blobs) / STEP_BYTES;
+        let steps = self.database()?.bytes_before(family, &[u8::MAX]) / STEP_BYTES;
         let cuts = self.cuts(family, usize::try_from(steps).unwrap_or(usize::MAX));
         let mut from = None;
         for to in cuts.iter().map(Some).chain([None]).take_while(|_| !is_cancelled()) {
@@ -135,27 +134,26 @@ impl Rocks {
         dir::free_bytes(&self.dir()).unwrap_or(u64::MAX)
     }
 
-    /// The share of blob files that a compaction has room to rewrite, unless that is none of them.
+    /// The share of blob files that a compaction has room to rewrite, whichever they are.
     #[expect(clippy::cast_precision_loss, reason = "an estimate is enough")]
-    fn affordable_blob_cutoff(&self) -> Option<f64> {
-        let dir = self.dir();
-        let files: BTreeMap<_, _> = dir::numbered(&dir, ".blob").collect();
-        let sizes = files.values().flat_map(std::fs::metadata).map(|file| file.len());
-        let fitting = sizes.scan(self.free_or_max() / MOVED_PART, |room, bytes| {
-            room.checked_sub(bytes).map(|left| *room = left)
-        });
-        match fitting.count() {
-            0 => None,
-            // RocksDB rounds down when it converts the share back to a number of files.
-            count => Some(BLOB_CUTOFF_MAX.min((count as f64 + 0.9) / files.len() as f64)),
-        }
+    fn affordable_blob_cutoff(&self) -> f64 {
+        let mut sizes: Vec<_> =
+            dir::file_sizes(&self.dir(), ".blob").into_iter().flatten().collect();
+        sizes.sort_unstable();
+        let room = MOVED_BYTES_MAX.min(self.free_or_max() / MOVED_PART);
+        let fitting = sizes
+            .iter()
+            .rev()
+            .scan(room, |room, bytes| room.checked_sub(*bytes).map(|left| *room = left));
+        // RocksDB rounds down when it converts the share back to a number of files.
+        BLOB_CUTOFF_MAX.min((fitting.count() as f64 + 0.9) / sizes.len().max(1) as f64)
     }
 
     /// Keeps compactions from moving values needlessly, or more of them than the disk has room for.
     pub(super) fn update_blob_cutoff(&self) -> Result<(), StorageError> {
         let database = self.database()?;
         let waste = BLOB_FAMILIES.iter().find_map(|family| self.excess_waste(&database, *family));
-        let cutoff = waste.and_then(|_| self.affordable_blob_cutoff()).unwrap_or(0.0);
+        let cutoff = waste.map_or(0.0, |_| self.affordable_blob_cutoff());
         let mut current = self.blob_cutoff.lock();
         if let Database::Writable(db) = &*database
             && current.total_cmp(&cutoff).is_ne()

@@ -118,9 +118,13 @@ fn files(dir: &Path, suffix: &str) -> io::Result<impl Iterator<Item = fs::DirEnt
     Ok(all.filter(move |file| file.file_name().to_string_lossy().ends_with(suffix)))
 }
 
-/// Sums the sizes of the files whose names end in `suffix`, skipping any that vanish mid-scan.
+/// The sizes of the files whose names end in `suffix`, skipping any that vanish mid-scan.
+pub(super) fn file_sizes(dir: &Path, suffix: &str) -> io::Result<impl Iterator<Item = u64>> {
+    Ok(files(dir, suffix)?.flat_map(|file| file.metadata()).map(|file| file.len()))
+}
+
 fn file_bytes(dir: &Path, suffix: &str) -> io::Result<u64> {
-    Ok(files(dir, suffix)?.flat_map(|file| file.metadata()).map(|file| file.len()).sum())
+    file_sizes(dir, suffix).map(Iterator::sum)
 }
 
 /// Checks that a full compaction will not use up the remaining space. Rewriting a file that is
