@@ -231,9 +231,9 @@ build_patched() {
         git -C "$work/source" apply "tests/fixtures/$1.patch" || return 1
     # Under the usual name, it would replace the real binary in the target directory.
     sed -i '/^\[\[bin\]\]/{n;s/kvs/kvs-patched/}' "$work/source/Cargo.toml"
-    # Another profile for the lowest crate keeps all patched crates apart from the real ones.
+    # Another profile keeps the patched crates apart from the real ones, and builds faster.
     KVS_COMMIT=$1 cargo build --locked --manifest-path "$work/source/Cargo.toml" --bin kvs-patched \
-        --test tidy --config=profile.dev.package.kvs-core.opt-level=0 &&
+        --test tidy --config=profile.dev.package.kvs-{core,runtime,store}.opt-level=0 &&
         mv "$CARGO_TARGET_DIR/debug/kvs-patched" "$work/$1"
 }
 
