@@ -69,7 +69,7 @@ async fn a_stopped_node_is_verified_and_each_planted_fault_is_named() {
     for (at, (family, key, value, named)) in [
         (Family::Records, &b"app/name"[..], Some(&b"?"[..]), "records app/name: "),
         (Family::Records, b"app/short", None, "expiry app/short: "),
-        (Family::Values, b"app/large\0", Some(b"?"), "values app/large\\u{0}: "),
+        (Family::Values, b"app/large\0", Some(b"?"), "values app/large: "),
         (Family::Expiry, b"\0\0\0\0\0\0\0\x07app/name", Some(b""), "expiry app/name: "),
         (Family::Meta, b"feed_epoch", Some(b"?"), "meta feed_epoch: "),
     ]
