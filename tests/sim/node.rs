@@ -73,7 +73,7 @@ pub struct Up {
     pub syncing: watch::Receiver<bool>,
     /// Describes what the node is waiting for.
     pub waits_for: watch::Receiver<String>,
-    members: watch::Receiver<Vec<(Member, MemberState)>>,
+    pub members: watch::Receiver<Vec<(Member, MemberState)>>,
     /// The serving members that this node saw when its initial sync ended. Consumed by the auditor.
     pub full: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
     pub peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
@@ -401,7 +401,7 @@ struct Views {
     syncing: watch::Receiver<bool>,
     /// Describes what the node is waiting for.
     waits_for: watch::Receiver<String>,
-    members: watch::Receiver<Vec<(Member, MemberState)>>,
+    pub members: watch::Receiver<Vec<(Member, MemberState)>>,
     full: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
     peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
     /// Triggers a sync with all peers.

@@ -267,3 +267,22 @@ fn a_thief_harms_only_its_own_keys() {
         assert!(script.fleet.audit.counts.contains_key("writes of the thief"));
     });
 }
+
+#[test]
+fn a_hub_that_leaves_at_once_still_tells_its_sites_of_its_successor() {
+    in_virtual_time(1, async {
+        let mut fleet = Fleet::found(Plan { founders: 1, ..regressions::plan(5, []) }).await;
+        fleet.add_site(SITE, &[], false).await;
+        let is_at = |fleet: &Fleet, hub| {
+            let status = fleet.sites[&SITE].site.status();
+            status.is_connected && status.hub.as_deref() == Some(hub)
+        };
+        fleet.until("the site has connected", |it| is_at(it, "n0")).await;
+        let mut members = fleet.nodes[0].up.as_ref().expect("it is up").members.clone();
+        fleet.plan.founders = 2;
+        fleet.start(1);
+        members.wait_for(|members| members.len() == 2).await.expect("it is up");
+        assert!(fleet.store(0).expect("it is up").admission().stop_writes());
+        fleet.until("the site has moved", |it| is_at(it, "n1")).await;
+    });
+}

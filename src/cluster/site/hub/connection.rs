@@ -17,7 +17,7 @@ use super::{Forwarded, Hub, requests};
 use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
 use crate::site::{LinkError, clocks_parted, receive, send, stopping};
 use kvs_core::model::member::SOFTWARE_BYTES_MAX;
-use kvs_core::model::{Share, SiteRecord, Timestamp};
+use kvs_core::model::{HubAddress, Share, SiteRecord, Timestamp};
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
 use kvs_core::proto::site::{CloseReason, Hello, HubMessage, Release, Terms, Welcome};
 
@@ -68,14 +68,20 @@ pub async fn run(hub: Hub, link: SiteLink) {
     let Some(Ok(Some((greeted, mut stream)))) = greeting.run_until_cancelled(greet).await else {
         return;
     };
+    let mut hubs = hub.hubs_for(&site);
     let Err(error) = match greeted {
-        Ok(registration) => serve(&hub, &registration.1, &mut stream, changed_at).await,
+        Ok(registration) => serve(&hub, &registration.1, &mut stream, &mut hubs, changed_at).await,
         Err(error) => Err(error),
     };
     tracing::debug!(site = site.name, %error, "a site's connection ended");
     let Some(reason) = hub.close_reason(&site, error) else { return };
     // Closing would discard the close reason, so the site is left to do that.
     let part = timeout(CLOSE_WAIT, async {
+        // A member may leave as soon as its successor has joined, and the site may know no other.
+        let new_hubs = hub.hubs_for(&site);
+        if new_hubs != hubs && hub.directory().is_current(&site) {
+            let _ = send(&mut stream, &HubMessage::Hubs(new_hubs)).await;
+        }
         if send(&mut stream, &HubMessage::Close(reason)).await.is_ok() {
             while link.accept().await.is_ok() {
                 tokio::time::sleep(WELCOME_PAUSE).await;
@@ -91,6 +97,7 @@ async fn serve(
     hub: &Hub,
     connection: &Arc<SiteConnection>,
     stream: &mut Stream,
+    hubs: &mut Vec<HubAddress>,
     changed_at: Timestamp,
 ) -> Result<Infallible, LinkError> {
     let SiteConnection { site, hello, push_queue, site_clock, .. } = &**connection;
@@ -105,7 +112,7 @@ async fn serve(
         now: hub.clock().now(),
         terms: Terms {
             scope: site.scope.clone(),
-            hubs: hub.hubs_for(site),
+            hubs: hubs.clone(),
             authorities: connection.authorities.clone(),
             changed_at,
         },
@@ -113,7 +120,6 @@ async fn serve(
         progress: hub.site_table().of(site).incoming.progress(),
     };
     push_queue.announce(hub.is_cut_off(), &store.system_set().current());
-    let hubs = welcome.terms.hubs.clone();
     let tell = async {
         send(stream, &HubMessage::Welcome(welcome)).await?;
         push_queue.run_sender(store, hub.clock(), stream, site_clock, hubs, hello.revocations).await

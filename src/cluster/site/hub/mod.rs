@@ -301,20 +301,13 @@ impl Hub {
         }
     }
 
-    /// This cannot wait for a tick. A member may leave as soon as its successor has joined, and then
-    /// turns its sites away.
-    async fn follow_members(&self) -> Infallible {
-        let mut members = self.0.node.members.clone();
-        while members.changed().await.is_ok() {
-            self.announce_hubs();
-            sleep(FEED_PAUSE).await;
-        }
-        std::future::pending().await
-    }
-
     async fn watch_connections(&self) -> Infallible {
+        let mut members = self.0.node.members.clone();
         loop {
             self.clock().tick(TICK).await;
+            if members.borrow_and_update().has_changed() {
+                self.announce_hubs();
+            }
             if self.directory().is_stale {
                 self.reload_directory();
             }
@@ -367,7 +360,6 @@ impl HubRunner {
             biased;
             () = stop.cancelled() => {}
             never = hub.follow_feed(feed) => match never {},
-            never = hub.follow_members() => match never {},
             never = hub.watch_connections() => match never {},
             never = hub.run_status_writer() => match never {},
             () = accept => {}

@@ -169,14 +169,14 @@ impl PushQueue {
     }
 
     /// Sends pushes and notices to a site that has these `hubs`, and the `revocations` with this
-    /// tag.
+    /// tag. Keeps `hubs` up to date.
     pub async fn run_sender(
         &self,
         store: &Store,
         clock: &Clock,
         stream: &mut Stream,
         site_clock: &Mutex<ClockReading>,
-        mut hubs: Vec<HubAddress>,
+        hubs: &mut Vec<HubAddress>,
         revocations: ShortId,
     ) -> Result<Infallible, LinkError> {
         let mut told = self.state.lock().system.clone();
@@ -186,12 +186,15 @@ impl PushQueue {
         let mut was_cut_off = false;
         let mut in_flight = VecDeque::new();
         loop {
-            let new_hubs = self.state.lock().hubs.take().filter(|new| *new != hubs);
-            if let Some(new) = new_hubs {
-                hubs.clone_from(&new);
-                send(stream, &HubMessage::Hubs(new)).await?;
+            let (new_hubs, is_stop_due) = {
+                let mut state = self.state.lock();
+                (state.hubs.take(), std::mem::take(&mut state.is_stop_due))
+            };
+            if let Some(new) = new_hubs.filter(|new| new != hubs) {
+                send(stream, &HubMessage::Hubs(new.clone())).await?;
+                *hubs = new;
             }
-            if std::mem::take(&mut self.state.lock().is_stop_due) {
+            if is_stop_due {
                 send(stream, &HubMessage::Stopping).await?;
             }
             let (system, is_cut_off) = {
