@@ -65,6 +65,18 @@ struct Seed {
 }
 
 impl Seed {
+    /// A name like `localhost` resolves to both an IPv4 and an IPv6 address for the same node.
+    fn addresses_in_family_of(&self, own: SocketAddr) -> Vec<SocketAddr> {
+        self.addresses.iter().copied().filter(|it| it.is_ipv4() == own.is_ipv4()).collect()
+    }
+
+    fn note_answer(&mut self) {
+        self.problem = None;
+        self.locked_for = 0;
+        self.has_answered = true;
+        self.attempts = 0;
+    }
+
     fn error(&self) -> Option<String> {
         if self.has_answered && self.attempts < ATTEMPTS_MAX {
             return None;
@@ -127,6 +139,15 @@ impl Seeds {
         eager: bool,
         is_connected: impl Fn(NodeId) -> bool,
     ) -> Vec<SocketAddr> {
+        let members = self.members.iter().filter(|(_, id)| is_connected(**id));
+        let connected: Vec<_> = members.map(|(address, _)| *address).collect();
+        // These get no pings, so the connection has to count as their answer.
+        for seed in &mut self.all {
+            let addresses = seed.addresses_in_family_of(self.own);
+            if !addresses.is_empty() && addresses.iter().all(|it| connected.contains(it)) {
+                seed.note_answer();
+            }
+        }
         let ticks = self.ticks;
         self.ticks = ticks.wrapping_add(1);
         let is_starting = eager && ticks < STARTING_PERIODS;
@@ -141,7 +162,7 @@ impl Seeds {
         }
         let mut addresses: Vec<_> = self.all.iter().flat_map(|it| it.addresses.clone()).collect();
         self.members.retain(|address, _| addresses.contains(address));
-        addresses.retain(|address| !self.members.get(address).is_some_and(|id| is_connected(*id)));
+        addresses.retain(|address| !connected.contains(address));
         if is_starting || addresses.is_empty() {
             return addresses;
         }
@@ -205,10 +226,7 @@ impl Seeds {
             if member.gossip == address {
                 self.members.insert(address, member.id);
             }
-            seed.problem = None;
-            seed.locked_for = 0;
-            seed.has_answered = true;
-            seed.attempts = 0;
+            seed.note_answer();
         }
     }
 
@@ -224,10 +242,7 @@ impl Seeds {
     pub(super) fn answers(&self) -> Vec<SeedAnswer> {
         let mut answers = Vec::new();
         for seed in &self.all {
-            let mut addresses = seed.addresses.clone();
-            // A name like `localhost` resolves to both an IPv4 and an IPv6 address for the same
-            // node.
-            addresses.retain(|address| address.is_ipv4() == self.own.is_ipv4());
+            let addresses = seed.addresses_in_family_of(self.own);
             if !seed.names_own || !addresses.is_empty() {
                 answers.push(SeedAnswer {
                     seed: seed.text.clone(),
@@ -282,6 +297,23 @@ mod tests {
         }
         assert_eq!(errors(&seeds)[0].as_deref(), Some("no answer"));
         assert!(!seeds.answers()[1].is_locked, "it may be gone");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_counts_as_an_answer() {
+        let mut seeds = seeds();
+        seeds.all[0].addresses.push("[::1]:2".parse().unwrap());
+        // The second seed also names another node, which is down and may have data.
+        seeds.all[1].addresses.push(address(4));
+        seeds.answered(address(2), &member(2, address(2)), false);
+        seeds.answered(address(3), &member(3, address(3)), false);
+        for is_connected in [false, true] {
+            for _ in 0..ATTEMPTS_MAX {
+                seeds.next(true, |_| is_connected).await;
+            }
+            let answering: Vec<_> = seeds.answers().iter().map(|it| it.error.is_none()).collect();
+            assert_eq!(answering, [is_connected, false]);
+        }
     }
 
     #[tokio::test(start_paused = true)]
