@@ -1,4 +1,4 @@
-//! Reads and writes certificates, keys and secrets. No file is overwritten without `--force`.
+//! Reads and writes certificates, keys and secrets. No file is overwritten without `force`.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
@@ -28,7 +28,7 @@ pub fn write_pair(
         }
     }
     private.parent().map_or(Ok(()), make_dir)?;
-    // The private key comes first, so a crash cannot leave a certificate without its key.
+    // The private key comes first, so a crash cannot leave a new certificate without its key.
     write(private, private_pem, force)?;
     write(public, public_pem, force)?;
     fs::set_permissions(public, Permissions::from_mode(0o644))
@@ -56,7 +56,7 @@ pub fn write(path: &Path, text: &str, force: bool) -> Result {
     create(&new, text).and_then(|()| fs::rename(&new, path)).map_err(fail)
 }
 
-/// Creates a new file, and removes it if writing fails.
+/// Creates a new file, and removes it if writing fails. The process's umask makes it private.
 fn create(path: &Path, text: &str) -> io::Result<()> {
     let mut file = File::create_new(path)?;
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());

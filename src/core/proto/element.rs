@@ -172,7 +172,7 @@ fn words(bytes: &[u8; 32]) -> [u64; 4] {
 /// The place of a key in the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TreePlace {
-    /// The highest level at which the key starts a block, or 0 if it never does.
+    /// The highest level at which the key starts a block (a node of the Merkle tree), or 0 if none.
     pub level: u8,
     /// A short hash that identifies the key as a boundary. Collisions are possible.
     pub short: u32,
@@ -187,7 +187,7 @@ pub struct ElementKey {
 }
 
 impl ElementKey {
-    /// Derives the keys from the cluster's Merkle key.
+    /// Derives the BLAKE3 keys from the cluster's Merkle key.
     #[must_use]
     pub fn new(merkle_key: &[u8; 32]) -> Self {
         Self::with_level_bits(merkle_key, LEVEL_BITS)

@@ -13,7 +13,7 @@ use prometheus_client::registry::Registry;
 pub struct NodeStats {
     /// The version of this build.
     pub version: &'static str,
-    /// The number of local writes that no other member has seen, if known.
+    /// The number of this node's writes that no other member has seen, if known.
     pub unreplicated: Option<u64>,
     /// Whether `/health/ready` would succeed.
     pub is_ready: bool,
@@ -23,8 +23,8 @@ pub struct NodeStats {
     pub peers: Vec<PeerStats>,
     /// Disk space used by the data files.
     pub used_bytes: Option<u64>,
-    /// How far the high-water mark is ahead of the clock, or zero if that is within the tolerated
-    /// drift.
+    /// How far the hybrid logical clock is ahead of the wall clock, or zero if that is within the
+    /// tolerated drift.
     pub high_ahead: Duration,
     /// The number of changes in the feed and their size in bytes.
     pub feed: (u64, u64),
@@ -36,7 +36,7 @@ pub struct NodeStats {
     pub engine: Option<EngineStats>,
     /// On a member, the totals over the cluster's sites.
     pub sites: Option<SiteStats>,
-    /// On a site, whether it is connected.
+    /// On a site, whether it is connected to a member, its hub.
     pub has_hub: Option<bool>,
 }
 
@@ -51,7 +51,7 @@ pub struct SiteStats {
     pub failing: u64,
     /// Those that use over four fifths of their quota.
     pub near_quota: u64,
-    /// Their unresolved reports.
+    /// The unresolved reports of lost writes.
     pub lost_writes: u64,
 }
 
@@ -64,9 +64,9 @@ pub struct PeerStats {
     pub name: String,
     /// Whether the peer is alive and reachable.
     pub is_up: bool,
-    /// Age of the oldest unconfirmed write, in seconds.
+    /// Age of the oldest unacknowledged push, in seconds.
     pub lag: f64,
-    /// When the latest session ended, in seconds since the Unix epoch.
+    /// When the latest anti-entropy session ended, in seconds since the Unix epoch.
     pub synced_at: Option<f64>,
     /// How far its clock is ahead, in seconds.
     pub clock_skew: Option<f64>,

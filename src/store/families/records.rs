@@ -1,12 +1,12 @@
 //! The current record of each key, and values too large to store inline.
 //!
-//! | family | key | value |
+//! | column family | key | value |
 //! |---|---|---|
 //! | `records` | key | a [`Stored`] record |
-//! | `values` | key, NUL, name | the value of exactly one record or revision |
+//! | `values` | key, NUL, value name | the value of exactly one record or revision |
 //!
-//! Callers only say which record to store. History, indexes, the context and the feed are all
-//! derived from it here.
+//! Callers only say which record to store. History, indexes, the causal context and the change
+//! feed are all derived from it here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,6 +44,7 @@ pub struct RecordSlot {
     /// The encoding of `now`, reused for the history and the cache.
     pub raw: Option<Bytes>,
     is_written: bool,
+    /// Whether the key is in the read set that the commit validates.
     is_expected: bool,
 }
 
@@ -119,6 +120,8 @@ impl WriteBatch<'_> {
         self.audit(kind, key, draft.header.version);
         self.use_dot(draft.header.dot);
         if let Some(uptime) = draft.flags.written_after {
+            // This is the process's start time by the present clock. If it ever moves back, the clock
+            // was ahead.
             let fastest = &mut self.pending.stamps.fastest_start;
             *fastest = draft.header.version.timestamp.minus(uptime).max(*fastest);
         }
@@ -144,11 +147,11 @@ impl WriteBatch<'_> {
             NewValue::Bytes(value) => Some(Bytes::copy_from_slice(value)),
             _ => old.as_ref().and_then(|old| self.value(key, old).ok()),
         };
-        let frees_space =
+        let is_delete_on_full_disk =
             header.content == Content::Tombstone && self.shared.require_space().is_err();
         let (revisions, touched, body) = match (value, old.as_deref()) {
             // Copying deleted values to the history would use up what is left of the disk.
-            (NewValue::Bytes(value), Some(old)) if frees_space => {
+            (NewValue::Bytes(value), Some(old)) if is_delete_on_full_disk => {
                 drop_value(&mut self.overlay, key, old);
                 (history::drop_history(&mut self.overlay, key, old), None, Body::Inline(value))
             }
@@ -172,8 +175,8 @@ impl WriteBatch<'_> {
         };
         let mut change = self.next_change(key, &header, cause);
         change.replaced = replaced.map(|old| old.header.dot);
-        // To push an unconfirmed write, replication has to read it from the store, which checks it
-        // against the high-water mark.
+        // A write may be restamped until a peer has confirmed this node's clock. So replication has to
+        // read it from the store, which checks it against the clock's high-water mark.
         if !flags.unconfirmed {
             change.is_touch = is_touch;
             change.body = pushed;

@@ -2,11 +2,11 @@
 //!
 //! | what | limit | at the limit |
 //! |---|---|---|
-//! | live values | the quota | writes that add to them wait |
+//! | live values | the quota | replicated writes that add to them wait, and forwarded ones fail |
 //! | live and dead records | twice the quota | the same, until the dead ones are dropped |
 //! | history | the quota | a key that is written keeps fewer revisions |
 //!
-//! Each record names the site that pays for it, so the counts are exact when that record goes.
+//! Each record names the site that it is charged to, so removing it refunds the exact amount.
 
 use serde::{Deserialize, Serialize};
 

@@ -142,7 +142,7 @@ pub fn sign(claims: &Claims, key: &SigningKey) -> String {
     format!("{signed}.{signature}")
 }
 
-/// Verifies a token's signature. The caller must still call [`Token::check_times`].
+/// Verifies a token's signature. The caller must still check its times and whether it is revoked.
 pub(crate) fn verify(text: &str, keys: &PublicKeys) -> Result<Token, TokenError> {
     let (signed, signature) = text.rsplit_once('.').ok_or(TokenError::Malformed)?;
     let (header, payload) = decode(text)?;

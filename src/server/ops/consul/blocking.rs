@@ -1,8 +1,9 @@
 //! Blocking queries.
 //!
-//! A client sends back the index of its last response, and the next one is held while its index
-//! would be the same. A key's index is its timestamp. A list's is a digest of its versions, since a
-//! late merge or a delete changes a list without raising its newest timestamp.
+//! A request blocks until the result's index differs from the one that the client sent. A key's index
+//! is its timestamp. A list's is `counter << 32 | digest`, with a digest of its versions, since a late
+//! merge or a delete changes a list without raising its newest timestamp. The counter is the
+//! client's last one plus 1.
 
 use std::ops::Range;
 use std::sync::OnceLock;
@@ -24,8 +25,9 @@ const TIMESTAMPS: Range<u64> = (COUNT_MAX + 1) << 32..1 << 52;
 /// How long a list is held for a client that sent a timestamp. That does not tell whether the client
 /// has missed a delete or a late merge, so it has to be answered soon.
 const TIMESTAMP_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Each followed key takes memory. For the others, the read wakes once their keys have been freed.
-const FOLLOWED_MAX: usize = 16;
+/// The most sessions that one query watches. It notices the end of the others when their locks are
+/// released.
+const WATCHED_MAX: usize = 16;
 
 #[derive(Clone, Copy)]
 pub(crate) struct ReadOptions {
@@ -43,7 +45,7 @@ pub(crate) struct Indexed<T> {
 }
 
 /// An item in the response to a blocking query.
-pub(super) trait Held {
+pub(super) trait QueryItem {
     fn modify_index(&self) -> u64;
 
     /// Another key whose change would change this item.
@@ -66,7 +68,7 @@ impl ReadOptions {
 
 /// Repeats `read` while its index is the client's. It wakes when something in `scope` changes,
 /// or a key that an item depends on. Queries with the same `view` must read the same items.
-pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>(
+pub(super) async fn hold<T: QueryItem, F: Future<Output = Result<Indexed<T>, Error>>>(
     ops: &Ops,
     caller: &Caller,
     scope: Scope,
@@ -95,16 +97,16 @@ pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>
         if current.index != *known {
             return Ok(Look::Done(Some(current)));
         }
-        let keys = items.iter().filter_map(Held::depends_on).take(FOLLOWED_MAX).collect();
+        let keys = items.iter().filter_map(QueryItem::depends_on).take(WATCHED_MAX).collect();
         // A waiting request must not keep the memory of a response.
         drop(current);
         let mut wake = Wake { keys, ..Wake::default() };
         if consistency == Consistency::Quorum {
-            // The upper half of a list's index is the client's own counter.
+            // Identical queries share their quorum reads. The shift drops the client's counter.
             let query = short_hash(&[view().as_bytes(), &(known << 32).to_le_bytes()]);
             wake.when = Some(Box::pin(ops.rechecks.confirm(query, ops.clock().instant()).due()));
         }
-        // Changes that the client cannot see must not keep the node reading all the time.
+        // Sleep as long as the read took, or irrelevant changes could keep the node reading all the time.
         tokio::time::sleep(ops.clock().instant() - began).await;
         Ok(Look::NotYet(None, wake))
     };

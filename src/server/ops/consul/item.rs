@@ -1,4 +1,5 @@
-//! A value as Consul's clients see it.
+//! A value as Consul's clients see it. Its flags and lock are stored as parameters of its content
+//! type.
 
 use std::fmt::Write as _;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::blocking::{Held, Indexed, ReadOptions, hold};
+use super::blocking::{Indexed, QueryItem, ReadOptions, hold};
 use super::item::{Item, name_of};
 use super::sessions::session_key;
 use super::{Consul, is_reserved};
@@ -28,7 +28,7 @@ pub(crate) enum ConsulQuery {
     Names(TextPrefix, String),
 }
 
-impl Held for Item {
+impl QueryItem for Item {
     fn modify_index(&self) -> u64 {
         Self::modify_index(self)
     }

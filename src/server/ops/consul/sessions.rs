@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::blocking::{Held, Indexed, ReadOptions, hold};
+use super::blocking::{Indexed, QueryItem, ReadOptions, hold};
 use super::swap::SwapOutcome::{self, Done};
 use super::swap::{put_json, read_strong, reserved_key, swap_as_node, until_swapped};
 use crate::api::code::Code;
@@ -118,7 +118,7 @@ impl ConsulSessionInfo {
     }
 }
 
-impl Held for ConsulSessionInfo {
+impl QueryItem for ConsulSessionInfo {
     fn modify_index(&self) -> u64 {
         self.create_index
     }
