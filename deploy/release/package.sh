@@ -75,13 +75,22 @@ make_runnable "$built/kvs" "$work/kvs"
 "$work/kvs" completions zsh >"$built/shell/_kvs"
 "$work/kvs" completions fish >"$built/shell/kvs.fish"
 
+# The licences of the libraries require their notices to accompany a binary.
+cargo vendor --quiet --locked --respect-source-config --versioned-dirs "$work/vendor" >/dev/null
+cargo tree --locked --package kvs --target "$triple" --edges normal --prefix none --format '{p} {l}' |
+    sed 's/ (\*)$//; /^kvs[ -]/d' | LC_ALL=C sort -u | while read -r crate version licence; do
+    printf '\n======== %s %s: %s\n\n' "$crate" "$version" "$licence"
+    find "$work/vendor/$crate-${version#v}" -maxdepth 2 -type f -regextype egrep \
+        -iregex '.*/(licen[cs]e|copying|notice)[^/]*' -print0 | LC_ALL=C sort -z | xargs -0 -r cat
+done | gzip -9n >"$built/THIRD-PARTY.gz"
+
 cargo deb --quiet --locked --no-build --no-strip --target "$triple" --output "$out/"
 
 version=$("$work/kvs" --version)
 version=${version#kvs } version=${version%%+*}
 name=kvs-$version-$arch-linux
 mkdir "$work/$name"
-cp -r "$built/kvs" "$built/kvs.1.gz" "$built/shell" "$work/$name"
+cp -r "$built/kvs" "$built"/*.gz "$built/shell" "$work/$name"
 # Copy only tracked files, because operators keep keys and backups in these directories.
 xargs -0 cp --parents -t "$work/$name" <"$work/tracked"
 find "$work/$name" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} +
