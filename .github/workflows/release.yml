@@ -24,7 +24,7 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     # A binary needs a glibc at least as new as the one it was built with, so build on Debian 12.
-    container: rust:1-bookworm
+    container: rust:1.95-bookworm
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
@@ -32,6 +32,11 @@ jobs:
           persist-credentials: false
       # The container's user does not own the checkout, and the build reads the commit from git.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Check that the tag names this version, and that the changelog dates it
+        if: github.event_name == 'push'
+        run: |
+          grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+          grep -F "## [${GITHUB_REF_NAME#v}] - " CHANGELOG.md
       - run: deploy/release/package.sh --out dist
       - uses: actions/upload-artifact@v4
         with:
