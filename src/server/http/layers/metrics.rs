@@ -14,7 +14,7 @@ use kvs_runtime::telemetry::Metrics;
 
 /// The `route` label for unknown paths.
 const NO_ROUTE: &str = "none";
-/// Labels for the routes that are not in the OpenAPI document. Each matches by its prefix before
+/// Labels for the routes that are not in `/openapi.json`. Each matches by its prefix before
 /// `/{`, and the first match wins.
 const UNDESCRIBED: &[&str] =
     &["/ui/{file}", "/v1/kv/{key}", "/v1/txn", "/v1/session/{action}", "/v1/{other}"];
