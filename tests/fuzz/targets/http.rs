@@ -33,7 +33,7 @@ const BODY_BYTES_MAX: usize = 600;
 const OPERATIONS_MAX: usize = 4;
 
 /// The documented error codes and their statuses.
-const CODES: [(&str, u16); 29] = [
+const CODES: [(&str, u16); 30] = [
     ("bad_request", 400),
     ("bad_key", 400),
     ("bad_json", 400),
@@ -55,6 +55,7 @@ const CODES: [(&str, u16); 29] = [
     ("too_many_operations", 413),
     ("unsupported_media", 415),
     ("range_not_satisfiable", 416),
+    ("misdirected", 421),
     ("feature_disabled", 501),
     ("read_only", 503),
     ("syncing", 503),
