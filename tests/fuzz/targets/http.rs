@@ -690,6 +690,8 @@ async fn transaction(script: &mut Script<'_>, node: &mut Node) {
     if let Some(name) = name {
         body["uuid"] = name.into();
     }
+    // A transaction that can only read ignores its uuid.
+    let name = name.filter(|_| success.iter().chain(&failure).any(|op| op.get("get").is_none()));
     let body = body.to_string();
     let sized = body.len() <= BODY_BYTES_MAX && Reader::read(body.as_bytes()).is_some();
     let request = Request::post("/txn").body(Body::from(body.clone()));
