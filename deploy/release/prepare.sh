@@ -204,15 +204,29 @@ install_optional() {
     prepare_say "continuing without $package"
 }
 
-# install_tool NAME VERSION: installs a cargo tool into the cache, using a throwaway target
-# directory.
+conda_client() { type -P micromamba || type -P mamba || type -P conda; }
+
+# conda_create DIR PACKAGE: replaces DIR with an environment that has this package from conda-forge.
+conda_create() {
+    local client
+    client=$(conda_client) || return 1
+    rm -rf "$1"
+    timeout --foreground 300 "$client" create --yes --quiet --prefix "$1" --override-channels \
+        --channel conda-forge "$2" </dev/null >/dev/null
+}
+
+# install_tool NAME VERSION: installs a cargo tool into the cache, from conda-forge if possible.
 install_tool() {
     local build="$HOME/.cache/kvs/tools-build" status=0
-    prepare_say "installing $1 into $kvs_tools; this takes a few minutes"
+    if conda_create "$kvs_tools/$1" "$1==$2" 2>/dev/null; then
+        mkdir -p "$kvs_tools/bin" && ln -sf "../$1/bin/$1" "$kvs_tools/bin/"
+        return
+    fi
+    prepare_say "compiling $1 into $kvs_tools; this takes a few minutes"
     # These tools run for seconds but take minutes to build, so favour build time.
     CARGO_PROFILE_RELEASE_OPT_LEVEL=1 CARGO_PROFILE_RELEASE_LTO=off \
         CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 CARGO_TARGET_DIR="$build" \
-        cargo install "$1" --version "$2" --locked --quiet --root "$kvs_tools" || status=$?
+        cargo install "$1" --version "$2" --locked --quiet --force --root "$kvs_tools" || status=$?
     rm -rf "$build"
     return "$status"
 }
@@ -305,19 +319,17 @@ with rustup (https://rustup.rs) or another way, so that \`cargo\` is on the PATH
 # Makes later builds link conda-forge's RocksDB instead of compiling it, if a conda client is installed
 # and KVS_ROCKSDB is not `source`. Such a binary runs only on this machine, and lacks rocksdb.patch.
 use_prebuilt_rocksdb() {
-    local version dir client
+    local version dir
     version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p}' "$kvs_root/Cargo.lock")
     dir=$HOME/.cache/kvs/rocksdb-$version
     if [[ ${KVS_ROCKSDB:-} == source || ${ROCKSDB_LIB_DIR:-} || -f $dir.failed ]]; then return 0; fi
     # In these cases, RUSTFLAGS could not pass the directory to the linker.
     if [[ ${CARGO_ENCODED_RUSTFLAGS:-} || $dir == *[[:space:],:]* ]]; then return 0; fi
     if [[ ! -f $dir/complete ]]; then
-        client=$(type -P micromamba || type -P mamba || type -P conda) || return 0
+        conda_client >/dev/null || return 0
         ((prepare_install)) || return 0
         prepare_say "downloading RocksDB $version from conda-forge"
-        rm -rf "$dir"
-        if ! timeout --foreground 300 "$client" create --yes --quiet --prefix "$dir" --override-channels \
-            --channel conda-forge "rocksdb=$version=*default*" </dev/null >/dev/null; then
+        if ! conda_create "$dir" "rocksdb=$version=*default*"; then
             prepare_say "that failed, so RocksDB will be compiled; to try again, delete $dir.failed"
             install -D /dev/null "$dir.failed"
             return 0
