@@ -401,7 +401,7 @@ struct Views {
     syncing: watch::Receiver<bool>,
     /// Describes what the node is waiting for.
     waits_for: watch::Receiver<String>,
-    pub members: watch::Receiver<Vec<(Member, MemberState)>>,
+    members: watch::Receiver<Vec<(Member, MemberState)>>,
     full: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
     peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
     /// Triggers a sync with all peers.
