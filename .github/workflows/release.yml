@@ -87,6 +87,7 @@ jobs:
           image=$REGISTRY/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
           for arch in amd64 arm64; do
             dpkg-deb --extract dist/*_"$arch".deb "dist/$arch"
+            cp "dist/$arch"/usr/share/doc/kvs/{LICENSE-*,THIRD-PARTY.gz} "dist/$arch/usr/bin"
             docker build --platform "linux/$arch" --file deploy/docker/Dockerfile \
               --build-arg PROGRAM=built --tag "$image-$arch" "dist/$arch/usr/bin"
             docker run --rm --platform "linux/$arch" "$image-$arch" --version

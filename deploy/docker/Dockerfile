@@ -3,7 +3,8 @@
 #   docker build -f deploy/docker/Dockerfile -t kvs .
 #
 # That takes about 40 minutes on two cores. To use a binary prebuilt for Debian 12 instead,
-# pass its directory as the build context:
+# pass its directory as the build context. An unpacked release archive also supplies the libraries'
+# notices, which you need if you publish the image:
 #
 #   docker build -f deploy/docker/Dockerfile -t kvs --build-arg PROGRAM=built DIRECTORY
 #
@@ -20,10 +21,12 @@ COPY deploy/release/prepare.sh deploy/release/
 COPY Cargo.toml Cargo.lock ./
 RUN deploy/release/prepare.sh
 COPY . .
-RUN deploy/release/dist.sh /program && strip /program
+RUN deploy/release/dist.sh /program && strip /program && install -D -m 644 -t /licences LICENSE-*
 
 FROM scratch AS built
 COPY kvs /program
+WORKDIR /licences
+COPY LICENSE-* THIRD-PARTY* ./
 
 # hadolint ignore=DL3006
 FROM ${PROGRAM} AS program
@@ -32,6 +35,7 @@ FROM debian:bookworm-slim
 RUN useradd --uid 65532 --home-dir /var/lib/kvs --no-create-home --shell /usr/sbin/nologin kvs \
     && install -d -o kvs -g kvs -m 700 /etc/kvs /var/lib/kvs
 COPY --from=program /program /usr/local/bin/kvs
+COPY --from=program /licences /usr/share/doc/kvs
 
 # The node only writes to /var/lib/kvs, so everything else can be read-only.
 USER 65532:65532

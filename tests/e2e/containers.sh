@@ -63,7 +63,11 @@ strip -o "$work/context/kvs" "$bin"
 build() {
     $docker build --quiet -f deploy/docker/Dockerfile --build-arg PROGRAM=built "$@" "$work/context"
 }
+# The licences are optional.
 build --tag kvs-test
+cp LICENSE-* "$work/context"
+build --tag kvs-test
+$docker run --rm --entrypoint cat kvs-test /usr/share/doc/kvs/LICENSE-MIT | cmp - LICENSE-MIT
 $docker run --rm kvs-test --version
 [[ $($docker run --rm --entrypoint id kvs-test -u) == 65532 ]] || fail "the image runs as root"
 $docker image ls kvs-test --format 'image size: {{.Size}}; binary size:'
