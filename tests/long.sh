@@ -46,7 +46,7 @@
 #               Requires the same, and micromamba.
 #   bench [NAME ...]
 #               Runs all or the named benchmarks and compares them with tests/bench/aims.tsv. Fails
-#               on a large regression. Takes about 30 minutes and needs an idle machine. Each file
+#               on a large regression. Takes about an hour and needs an idle machine. Each file
 #               in tests/bench lists its settings. To repeat one comparison in reverse order:
 #               KVS_BENCH_REVERSE=1 KVS_BENCH_ONLY=put KVS_BENCH_STORES=redis long.sh bench peers
 #               `fleet`, three hubs with 10,000 sites, only runs when it is named.
