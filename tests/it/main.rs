@@ -5,7 +5,7 @@
 //! test prints the end of each log.
 //!
 //! A test may wait only for a state that lasts, because any process can stall at any time. Slow
-//! tests are marked `#[ignore]`, and CI runs them.
+//! tests are marked `#[ignore]`, and CI or a long run runs them.
 //!
 //! Set `KVS_TEST_SCALE=N` to make the long tests N times longer, or `KVS_TEST_BIN=FILE` to test a
 //! different binary.

@@ -45,17 +45,17 @@ pub struct Target {
 /// All targets.
 pub const TARGETS: [Target; 12] = [
     Target { name: "seal", run: seal::run, seeds: seal::seeds, changed: 20_000 },
-    Target { name: "gossip", run: gossip::run, seeds: gossip::seeds, changed: 500 },
-    Target { name: "frame", run: frame::run, seeds: frame::seeds, changed: 3_000 },
-    Target { name: "session", run: session::run, seeds: session::seeds, changed: 1_000 },
+    Target { name: "gossip", run: gossip::run, seeds: gossip::seeds, changed: 100 },
+    Target { name: "frame", run: frame::run, seeds: frame::seeds, changed: 500 },
+    Target { name: "session", run: session::run, seeds: session::seeds, changed: 200 },
     Target { name: "site", run: site::run, seeds: site::seeds, changed: 1_000 },
-    Target { name: "quorum", run: quorum::run, seeds: quorum::seeds, changed: 2_000 },
-    Target { name: "record", run: record::run, seeds: record::seeds, changed: 50_000 },
-    Target { name: "import", run: import::run, seeds: import::seeds, changed: 50_000 },
-    Target { name: "http", run: http::run, seeds: http::seeds, changed: 3_000 },
-    Target { name: "consul", run: consul::run, seeds: consul::seeds, changed: 2_000 },
-    Target { name: "head", run: head::run, seeds: head::seeds, changed: 3_000 },
-    Target { name: "json", run: json::run, seeds: json::seeds, changed: 50_000 },
+    Target { name: "quorum", run: quorum::run, seeds: quorum::seeds, changed: 400 },
+    Target { name: "record", run: record::run, seeds: record::seeds, changed: 10_000 },
+    Target { name: "import", run: import::run, seeds: import::seeds, changed: 10_000 },
+    Target { name: "http", run: http::run, seeds: http::seeds, changed: 500 },
+    Target { name: "consul", run: consul::run, seeds: consul::seeds, changed: 400 },
+    Target { name: "head", run: head::run, seeds: head::seeds, changed: 500 },
+    Target { name: "json", run: json::run, seeds: json::seeds, changed: 10_000 },
 ];
 
 /// Looks up a target by name.

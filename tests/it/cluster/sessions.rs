@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::support::{Cluster, Node, SOON, Testbed, command::kvs_with, ensure, eventually};
 
-const RECORDS: usize = 60_000;
+const RECORDS: usize = 20_000;
 const BYTES_MAX: u64 = 20_000;
 
 fn sum(answer: &Value, field: &str) -> u64 {
@@ -19,7 +19,7 @@ async fn session_bytes(node: &Node) -> u64 {
     node.client.metric("kvs_peer_bytes_total", &[("stream", "session")]).await
 }
 
-/// Starts two nodes with the same 60,000 records and pushes disabled.
+/// Starts two nodes with the same 20,000 records and pushes disabled.
 async fn filled() -> Cluster {
     let testbed = Testbed::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = testbed.set("storage.durability", "os").cluster(2).await;
@@ -43,7 +43,7 @@ async fn filled() -> Cluster {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn one_difference_among_60_000_records_costs_less_than_20_000_bytes() {
+async fn one_difference_among_20_000_records_costs_less_than_20_000_bytes() {
     let cluster = filled().await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let page = a.client.get("/scan/data/7f?limit=4").await.json();

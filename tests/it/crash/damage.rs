@@ -488,7 +488,7 @@ async fn recovers(cluster: &mut Cluster, values: &str) -> &'static str {
 #[tokio::test]
 #[ignore = "slow"]
 async fn any_file_of_a_member_can_be_damaged() {
-    // CI only has time for a sample of the cases.
+    // Only the long run has time for every case.
     let every = if scale() == 1 { 19 } else { 1 };
     let mut cluster = Testbed::clustered().cluster(3).await;
     expect_damage(&mut cluster.nodes[2]);

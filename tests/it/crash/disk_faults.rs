@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -23,8 +22,8 @@ use crate::support::{
     Answer, Client, Node, SOON, Testbed, cluster, ensure, eventually, peer, scale, skip,
 };
 
-/// How long CI samples calls for. `long.sh crash` tries them all.
-const SAMPLE_LASTS: Duration = Duration::from_secs(50);
+/// How many calls CI samples. `long.sh crash` tries them all.
+const SAMPLES: usize = 16;
 /// Value sizes for inline and blob storage.
 const SMALL: usize = 100;
 const APART: usize = 20_000;
@@ -426,8 +425,7 @@ async fn the_node_reports_and_survives_disk_faults() {
         }
     } else {
         let mut rng = StdRng::seed_from_u64(1);
-        let began = Instant::now();
-        while began.elapsed() < SAMPLE_LASTS {
+        while played < SAMPLES {
             let size = rng.random_range(0..LARGE.len());
             let after = rng.random_range(0..calls[size]);
             let kind = KINDS[rng.random_range(0..KINDS.len())];

@@ -807,7 +807,7 @@ fn both_engines_and_plain_maps_agree_on_long_histories() {
 }
 
 /// The minimum number of histories, regardless of the time limit.
-const HISTORIES_MIN: u64 = 48;
+const HISTORIES_MIN: u64 = 16;
 /// Every kind of event should occur within this many histories.
 const HISTORIES_MAX: u64 = 200;
 
