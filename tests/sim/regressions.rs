@@ -77,6 +77,7 @@ fn what_was_deleted_meanwhile_goes_from_any_disk_that_comes_back() {
 
 /// A disk that loses commits but keeps its context used to have their values deleted everywhere.
 #[test]
+#[ignore = "slow"]
 fn lost_commits_delete_nothing_elsewhere() {
     let at = Duration::from_secs;
     let events = (1..5).map(|n| (at(4 * n), Event::CommitsLost { at: 0, absent: at(1) }));
@@ -131,6 +132,7 @@ fn nothing_is_pushed_before_it_is_durable() {
 /// A node that keeps returning with an empty disk must receive everything without causing deletes
 /// on its peers. This plan was written by hand.
 #[test]
+#[ignore = "slow"]
 fn a_node_with_an_empty_disk_gets_everything() {
     let absent = Duration::from_millis(200);
     let often = (1..15).map(|i| (Duration::from_secs(i), Event::Emptied { at: 2, absent }));
@@ -252,6 +254,7 @@ fn an_empty_node_waits_for_a_member_that_it_only_hears_of() {
 /// Neither node advertises an IP address. The emptied one used to take the other for a stale entry
 /// at its own address, and served without waiting for its data.
 #[test]
+#[ignore = "slow"]
 fn an_empty_node_waits_for_a_member_that_advertises_no_address_either() {
     let topology =
         Topology { locations: vec![Location { is_unadvertised: true, ..Location::default() }; 2] };

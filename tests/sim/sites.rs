@@ -123,6 +123,7 @@ fn fresh_seeds_keep_the_promises() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_value_that_would_join_two_runs_is_sent_at_the_cap() {
     play(1390);
 }

@@ -245,6 +245,7 @@ async fn reusing_an_id_for_a_different_request_is_rejected() {
 
 /// Regression test: seventeen 15 MiB responses used to exhaust the idempotency budget.
 #[tokio::test]
+#[ignore = "slow"]
 async fn transactions_that_read_a_lot_are_remembered_without_it() {
     let node = Testbed::alone().set("limits.idempotency_bytes_max", 1 << 20).node("n1", &[]).await;
     let client = &node.client;

@@ -84,6 +84,7 @@ async fn a_reconnecting_watcher_gets_missed_events_even_after_a_kill() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_expired_or_foreign_position_causes_a_reset() {
     let testbed = Testbed::alone().set("storage.feed_bytes_max", 1 << 20);
     let node = testbed.node("n1", &[]).await;

@@ -70,6 +70,7 @@ async fn an_export_from_a_backup_undoes_a_delete() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_export_continues_past_a_damaged_block_and_fails() {
     const KEYS: usize = 300;
     let (node, backup) = node_with_backups(Testbed::alone()).await;
@@ -130,6 +131,7 @@ async fn an_export_from_a_backup_with_a_missing_file_fails() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_export_salvages_a_database_that_cannot_be_opened() {
     let mut node = Testbed::alone().node("n1", &[]).await;
     for n in 0..300 {

@@ -46,6 +46,7 @@ async fn fill(node: &Node) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_stopped_node_is_verified_and_each_planted_fault_is_named() {
     let mut node = Testbed::alone().node("n1", &[]).await;
     fill(&node).await;

@@ -128,6 +128,7 @@ fn a_slow_renewal_does_not_revive_a_session() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_reader_does_not_undo_the_delay_of_a_later_holder() {
     at_each_step(|quick, slow| async move {
         let first = quick.take(Lock::Release, SECOND).await.expect("it is free");

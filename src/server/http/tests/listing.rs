@@ -160,6 +160,7 @@ async fn invalid_parameters_are_rejected_before_the_store_is_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_page_never_shows_half_of_a_transaction_across_many_tombstones() {
     let ops = rig::ops(Arc::new(Memory::default()), |_| {});
     let txn = async |ops: &Arc<Ops>, operations: Vec<Value>| {

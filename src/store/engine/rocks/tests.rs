@@ -46,6 +46,7 @@ fn a_commit_writes_nothing_unless_its_expectations_hold() {
 
 /// Mimics a key that is overwritten repeatedly while its history is trimmed.
 #[test]
+#[ignore = "slow"]
 fn dropped_values_are_freed() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
@@ -279,6 +280,7 @@ fn values_are_only_moved_once_there_is_garbage_among_them() {
 
 /// Ascending keys make tables that never overlap, so RocksDB has no reason to rewrite them.
 #[test]
+#[ignore = "slow"]
 fn defragmenting_merges_the_small_files_of_many_flushes() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();

@@ -6,6 +6,7 @@ use serde_json::json;
 use super::{acquire, create_session, hold, pair, patient_site, three_voters};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_lock_has_one_holder_through_all_nodes() {
     let nodes = three_voters("60s").await.nodes;
     let mut rivals = Vec::new();

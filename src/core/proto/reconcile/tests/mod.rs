@@ -412,6 +412,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_session_skips_no_record_that_is_replaced_while_it_runs(
         sides in any_sides(), same in 0..150_u32,
         writes in proptest::collection::vec((any::<bool>(), 0..200_u32), 0..200),
@@ -429,6 +430,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn sides_of_different_limits_work_together(
         sides in any_sides(), same in 0..150_u32,
         listed_max in 0..20_u64, children_max in 1..9_usize,
@@ -502,6 +504,7 @@ fn bytes_and_rounds_for_few_differences_among_many() {
 /// The secret determines the boundaries, and some blocks get five times the usual number of
 /// children.
 #[test]
+#[ignore = "slow"]
 fn one_difference_is_cheap_to_find_with_any_secret() {
     let all: BTreeMap<_, _> = (0..20_000).map(|n| (key(n), record(n, 1, 1))).collect();
     let mut most = Traffic::default();

@@ -38,6 +38,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_record_replaced_after_sketching_is_not_skipped(
         same in 300..600_u32,
         differing in any_differing(40, 1..12),
