@@ -417,7 +417,9 @@ async fn any(script: &mut Script<'_>, node: &mut Node) {
         let key = key_of(raw);
         let code = if answer.status.as_u16() >= 400 { answer.code() } else { String::new() };
         let bad = matches!(code.as_str(), "bad_key" | "key_too_long");
-        assert_eq!(key.is_none(), bad, "{named}: {code}");
+        // The host and the transfer coding are checked before the key.
+        let is_early = matches!(code.as_str(), "misdirected" | "unsupported_media");
+        assert!(is_early || key.is_none() == bad, "{named}: {code}");
         let Some(key) = key.filter(|_| ok && method != "GET") else { continue };
         assert!(Key::parse(&key).is_ok());
         let meant = match method {
@@ -439,10 +441,12 @@ fn swap_of(body: &[u8]) -> Option<(Vec<u8>, String)> {
     if let Some(data) = told.get("data") {
         return Some((data.get().as_bytes().to_vec(), "application/json".to_owned()));
     }
-    let base64 = text("data_base64")?;
-    let bytes = BASE64_STANDARD.decode(base64).expect("it was accepted");
-    let content_type = text("content_type").unwrap_or("application/octet-stream".to_owned());
-    Some((bytes, content_type))
+    let type_or = |default: &str| text("content_type").unwrap_or(default.to_owned());
+    if let Some(text) = text("text") {
+        return Some((text.into_bytes(), type_or("text/plain; charset=utf-8")));
+    }
+    let bytes = BASE64_STANDARD.decode(text("data_base64")?).expect("it was accepted");
+    Some((bytes, type_or("application/octet-stream")))
 }
 
 // --- requests with predictable outcomes ----------------------------------------------------------
@@ -881,6 +885,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let swaps = [
         r#"{"expected":{"absent":true},"data":{"x":1.00}}"#,
         r#"{"expected":{"data":{"x":1}},"data_base64":"aGk=","content_type":"text/plain"}"#,
+        r#"{"expected":{"text":"hi"},"text":"hi"}"#,
         r#"{"expected":{"data_base64":"aGk="},"delete":true}"#,
         r#"{"expected":{"uuid":"00000000-0000-0000-0000-00000000000a","timestamp":5},"data":1}"#,
         r#"{"expected":{"exists":true},"data":1,"data":2}"#,
