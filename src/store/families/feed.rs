@@ -296,9 +296,12 @@ impl Shared {
         entries_max: usize,
     ) -> Result<Option<Vec<FeedEntry>>, StorageError> {
         let Some(from) = self.feed.window().block_after(after) else { return Ok(None) };
+        // A commit is on disk before it is in the window. A reader that got ahead would be reset.
+        let wanted = after.position + 1..=self.feed.window().latest().position;
         let mut found = Vec::new();
         log::read(self.engine.as_ref(), Family::Feed, from, |first, block| {
-            found.extend(decode(first, block)?.into_iter().filter(|e| e.position > after.position));
+            let entries = decode(first, block)?.into_iter();
+            found.extend(entries.filter(|entry| wanted.contains(&entry.position)));
             Ok(found.len() < entries_max)
         })?;
         // The writer may have dropped the block since we looked it up.
