@@ -7,6 +7,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -241,17 +242,17 @@ impl Window {
         FeedPosition { epoch: self.epoch, position: self.log.next - 1 }
     }
 
-    /// Finds the block with the first change after `after`, or `None` if it is outside the window.
-    fn block_after(&self, after: FeedPosition) -> Option<u64> {
+    /// Finds the blocks with the changes after `after`, or `None` if it is outside the window.
+    fn blocks_after(&self, after: FeedPosition) -> Option<Range<u64>> {
         let wanted = after.position.checked_add(1)?;
         if after.epoch != self.epoch || wanted < self.begin || wanted > self.log.next {
             return None;
         }
         if wanted == self.log.next {
-            return Some(wanted);
+            return Some(wanted..wanted);
         }
         let later = self.blocks.partition_point(|block| block.first <= wanted);
-        self.blocks.get(later.checked_sub(1)?).map(|block| block.first)
+        self.blocks.get(later.checked_sub(1)?).map(|block| block.first..self.log.next)
     }
 }
 
@@ -295,20 +296,19 @@ impl Shared {
         after: FeedPosition,
         entries_max: usize,
     ) -> Result<Option<Vec<FeedEntry>>, StorageError> {
-        let Some(from) = self.feed.window().block_after(after) else { return Ok(None) };
-        // A commit is on disk before it is in the window. A reader that got ahead would be reset.
-        let wanted = after.position + 1..=self.feed.window().latest().position;
+        let Some(blocks) = self.feed.window().blocks_after(after) else { return Ok(None) };
         let mut found = Vec::new();
-        log::read(self.engine.as_ref(), Family::Feed, from, |first, block| {
-            let entries = decode(first, block)?.into_iter();
-            found.extend(entries.filter(|entry| wanted.contains(&entry.position)));
+        log::read(self.engine.as_ref(), Family::Feed, blocks.start, |first, block| {
+            // A commit is on disk before it is in the window. A reader that got ahead would be reset.
+            if first >= blocks.end {
+                return Ok(false);
+            }
+            found.extend(decode(first, block)?.into_iter().filter(|e| e.position > after.position));
             Ok(found.len() < entries_max)
         })?;
-        // The writer may have dropped the block since we looked it up.
-        if found.first().is_some_and(|first| first.position != after.position + 1) {
-            return Ok(None);
-        }
-        Ok(Some(found))
+        // The writer may have dropped blocks since we looked them up.
+        let first = found.first().map_or(blocks.end, |entry| entry.position);
+        Ok((first == after.position + 1).then_some(found))
     }
 }
 

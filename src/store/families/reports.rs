@@ -268,8 +268,16 @@ impl LossReports<'_> {
     ) -> Result<SupersededPage, StorageError> {
         let epoch = self.store.feed().position().epoch;
         let Log { first, next, .. } = self.store.shared.cached_meta().reports;
-        // Numbers from another epoch may have been reused.
-        let valid = since.filter(|since| since.epoch == epoch && since.position < next);
+        let engine = self.store.shared.engine.as_ref();
+        let valid = match since {
+            // Numbers from another epoch may have been reused.
+            Some(at) if at.epoch != epoch => None,
+            // A report is listed as soon as its winner can be read, which is before `next` grows.
+            Some(at) if at.position >= next => {
+                engine.get(FAMILY, &log::entry_key(at.position))?.and(since)
+            }
+            _ => since,
+        };
         let mut position = valid.map_or(0, |at| at.position);
         let mut truncated = valid != since;
         let mut reports = Vec::new();
@@ -277,7 +285,7 @@ impl LossReports<'_> {
         let mut has_more = false;
         // Starting before the first report would step over a deletion marker for each evicted one.
         let from = first.max(position + 1);
-        log::read(self.store.shared.engine.as_ref(), FAMILY, from, |number, raw| {
+        log::read(engine, FAMILY, from, |number, raw| {
             has_more = true;
             let report = StoredReport::of_entry(raw)?;
             // Watches load a single report and identify it by the position where the page ends.
@@ -306,10 +314,7 @@ impl LossReports<'_> {
             match self.store.shared.load_report(number, report)? {
                 Some(item) => items.push(item),
                 // A dismissed report leaves an entry behind, unlike an evicted one.
-                None => {
-                    truncated |=
-                        self.store.shared.engine.get(FAMILY, &log::entry_key(number))?.is_none();
-                }
+                None => truncated |= engine.get(FAMILY, &log::entry_key(number))?.is_none(),
             }
         }
         Ok(SupersededPage { items, next: FeedPosition { epoch, position }, truncated })

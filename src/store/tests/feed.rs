@@ -4,6 +4,7 @@ use super::*;
 use crate::engine::Engine;
 use crate::feed::{Cause, FeedEntry, FeedPosition, Missed};
 use crate::memory::Memory;
+use kvs_core::model::Prefix;
 use kvs_runtime::clock::Fixed;
 
 /// Opens a store with the given feed size and boot id.
@@ -150,4 +151,29 @@ async fn another_boot_ends_the_epoch_where_commits_do_not_wait_for_the_disk() {
     assert_eq!(epochs[2], epochs[3], "the same boot");
     assert_ne!(epochs[3], epochs[4], "another boot");
     assert_eq!(epochs[4], epochs[5]);
+}
+
+/// A commit is on disk a moment before it is published. A second store on the same engine makes
+/// that moment last.
+#[tokio::test]
+async fn readers_keep_their_place_while_a_commit_is_being_published() {
+    let engine: Arc<dyn Engine> = Arc::new(Memory::default());
+    let node = open(&engine, 4096, None);
+    let begin = node.store.feed().position();
+    node.store.write(put("published", b"1")).await.unwrap();
+    let ahead = open(&engine, 4096, None);
+    ahead.store.write(put("lost", b"2")).await.unwrap();
+    let winner = foreign(START + 1_000_000, 9, Some(b"3"));
+    ahead.store.sessions().apply(vec![(key("lost"), winner)]).await.unwrap();
+
+    assert_eq!(keys(&node.store.feed().read(begin, 9).unwrap().unwrap()), ["published"]);
+    let reports = |since| node.store.reports().page_now(&Prefix::all(), since, 9, 99).unwrap();
+    let first = reports(None);
+    let second = reports(Some(first.next));
+    assert_eq!((first.items.len(), second.items.len(), second.truncated), (1, 0, false));
+    // These push the published change off the disk.
+    for n in 0..200 {
+        ahead.store.write(put(&format!("key/{n}"), b"4")).await.unwrap();
+    }
+    assert_eq!(node.store.feed().read(begin, 9).unwrap(), None);
 }
