@@ -20,8 +20,8 @@
 #               Runs all of tests/it/crash, or one module, KVS_TEST_SCALE (5) times as long as
 #               CI does. Every system call fails in turn, and every file is damaged in turn.
 #   limits      Stores a million records and 300 maximum-size values under `ulimit -n 256`, opens
-#               1,100 idle connections under `ulimit -n 1024`, and scales the 512 MiB memory test by
-#               KVS_TEST_SCALE (5).
+#               1,100 idle connections under `ulimit -n 1024`, and scales the 512 MiB memory test, a
+#               resumed watch and a session's cost by KVS_TEST_SCALE (5).
 #   chaos       Runs KVS_CHAOS_ROUNDS (10) rounds of link and node failures on real processes,
 #               scaled by KVS_TEST_SCALE (5). Uses network namespaces as root or with `unshare
 #               -Urn`.
@@ -167,9 +167,8 @@ run_locks() {
 
 run_limits() {
     local name
-    for name in descriptors memory; do
-        count_tests "hostile::$name::" || return 1
-        slow_tests "hostile::$name::" || return 1
+    for name in hostile::{descriptors,memory}:: api::watch::a_reconnecting cluster::sessions::one_difference; do
+        count_tests "$name" && slow_tests "$name" || return 1
     done
 }
 
@@ -196,9 +195,8 @@ run_consul() {
     (($# > 0)) || build_debug || return 1
     prepare_pytest
     if [[ ! -x $programs/bin/consul ]]; then
-        command -v micromamba >/dev/null || stop "micromamba is missing; it installs the programs"
-        micromamba create -q -y -p "$programs" -c conda-forge consul=1.7.3 traefik=3.7.1 \
-            opentofu=1.11.5 vault=1.19.0 prometheus=2.34.0 || return 1
+        conda_create "$programs" consul=1.7.3 traefik=3.7.1 opentofu=1.11.5 vault=1.19.0 prometheus=2.34.0 ||
+            stop "cannot install the programs; they need micromamba and conda-forge"
     fi
     # Only the source archive has py-consul's own tests.
     "$kvs_tools/pytest/bin/pip" download --quiet --no-deps --no-binary py-consul -d "$work" \

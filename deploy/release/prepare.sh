@@ -206,13 +206,13 @@ install_optional() {
 
 conda_client() { type -P micromamba || type -P mamba || type -P conda; }
 
-# conda_create DIR PACKAGE: replaces DIR with an environment that has this package from conda-forge.
+# conda_create DIR PACKAGE...: replaces DIR with an environment that has these packages from conda-forge.
 conda_create() {
     local client
     client=$(conda_client) || return 1
     rm -rf "$1"
     timeout --foreground 300 "$client" create --yes --quiet --prefix "$1" --override-channels \
-        --channel conda-forge "$2" </dev/null >/dev/null
+        --channel conda-forge "${@:2}" </dev/null >/dev/null
 }
 
 # install_tool NAME VERSION: installs a cargo tool into the cache, from conda-forge if possible.

@@ -42,8 +42,8 @@ if [[ $suite == hosts ]]; then
 else
     for tool in containerd conntrack openssl; do need "$tool" "$tool"; done
     need containernetworking-plugins /usr/lib/cni/bridge
-    [[ -x $kvs_tools/kubernetes/bin/kubelet ]] || micromamba create -q -y -p "$kvs_tools/kubernetes" \
-        -c conda-forge kubernetes-{server,node,client}=1.34 etcd coredns || cannot "cannot install Kubernetes"
+    [[ -x $kvs_tools/kubernetes/bin/kubelet ]] || conda_create "$kvs_tools/kubernetes" \
+        kubernetes-{server,node,client}=1.34 etcd coredns || cannot "cannot install Kubernetes"
 fi
 if [[ ! -d $kvs_tools/debian ]]; then
     rm -rf "$kvs_tools/debian.new"

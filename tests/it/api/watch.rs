@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::support::{Client, Events, Node, SOON, Testbed, ensure, eventually};
+use crate::support::{Client, Events, Node, SOON, Testbed, ensure, eventually, scale};
 
 const INVENTED: &str = "00000000000000ff-3";
 const MIRROR: &str = "/watch/app?mirror=true";
@@ -62,12 +62,13 @@ async fn a_reconnecting_watcher_gets_missed_events_even_after_a_kill() {
     assert_eq!(events.told().await, "put app/first");
     let last_id = events.last_id.clone();
     drop(events);
-    write_many(&node.client, "app", 5000).await;
+    let missed = 5000 * scale();
+    write_many(&node.client, "app", missed).await;
     node = node.kill_and_restart().await;
     // `Last-Event-ID` takes precedence over `since`.
     let path = format!("/watch/app?since={INVENTED}");
     let mut events = Events::open(node.http, &path, Some(&last_id)).await;
-    for n in 0..5000 {
+    for n in 0..missed {
         assert_eq!(events.told().await, format!("put app/{n:05}"));
     }
     node.client.delete("/kv/app/first").await.expect(200);

@@ -4,9 +4,8 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Node, SOON, Testbed, command::kvs_with, ensure, eventually};
+use crate::support::{Cluster, Node, SOON, Testbed, command::kvs_with, ensure, eventually, scale};
 
-const RECORDS: usize = 20_000;
 const BYTES_MAX: u64 = 20_000;
 
 fn sum(answer: &Value, field: &str) -> u64 {
@@ -25,25 +24,26 @@ async fn filled() -> Cluster {
     let cluster = testbed.set("storage.durability", "os").cluster(2).await;
     cluster.synced().await;
     let mut lines = String::new();
-    for n in 0..RECORDS {
+    let records = 20_000 * scale();
+    for n in 0..records {
         // Spread the keys evenly over the key space.
         let name = blake3::hash(&n.to_le_bytes()).to_hex();
         let _ = writeln!(lines, r#"{{"key":"data/{}/{}","data":{n}}}"#, &name[..2], &name[2..18]);
     }
     let url = cluster.nodes[0].url().to_owned();
     let imported = kvs_with(["--url", &url, "-o", "json", "import", "-"], lines.as_bytes());
-    assert_eq!(imported.expect(0).json()["imported"], RECORDS);
+    assert_eq!(imported.expect(0).json()["imported"], records);
     cluster.synced().await;
     cluster.converged().await;
     for node in &cluster.nodes {
-        assert_eq!(node.client.cluster().await["keys"], RECORDS);
+        assert_eq!(node.client.cluster().await["keys"], records);
     }
     cluster
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn one_difference_among_20_000_records_costs_less_than_20_000_bytes() {
+async fn one_difference_among_many_records_costs_less_than_20_000_bytes() {
     let cluster = filled().await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let page = a.client.get("/scan/data/7f?limit=4").await.json();
