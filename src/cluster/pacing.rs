@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-/// For how long nothing has arrived on a link. It counts ticks instead of time, so that a stall of
+/// How long a link has been silent. It counts ticks instead of time, so that a stall of
 /// this process does not count.
 #[derive(Clone, Copy, Default)]
 pub struct Silence {
-    /// The link's count of what has arrived, as of the last tick.
+    /// [`Link::received`](crate::peer::Link::received), as of the last tick.
     pub received: u64,
     pub lasted: Duration,
 }
 
 impl Silence {
-    /// An `interval` has passed, and the link's count stands at `received`.
+    /// Notes that an `interval` has passed, and returns the length of the silence.
     pub fn tick(&mut self, interval: Duration, received: u64) -> Duration {
         let lasted =
             if received == self.received { self.lasted + interval } else { Duration::ZERO };

@@ -155,8 +155,8 @@ metrics! {
     /// Strong requests by kind (read, write, list) and outcome (`done`, `rejected`, `no_quorum`,
     /// `unknown`).
     quorum_requests: Family<TwoLabels, Counter>,
-    /// Attempts to change a register, by outcome: chosen, forwarded to the voter that keeps it, or
-    /// refused because another voter competed.
+    /// Attempts to change a register, by outcome: chosen, forwarded to its distinguished proposer,
+    /// or refused because another voter competed.
     quorum_attempts: Family<OneLabel, Counter>,
     /// The number of voters; 0 if strong keys are off.
     quorum_voters: Gauge,
@@ -183,7 +183,7 @@ impl Metrics {
     /// Encodes all metrics in the Prometheus 0.0.4 text format.
     #[must_use]
     pub fn plain_with(&self, stats: &NodeStats) -> String {
-        of_open_metrics(&self.text_with(stats))
+        to_prometheus(&self.text_with(stats))
     }
 
     /// Encodes all metrics as OpenMetrics 1.0.
@@ -199,7 +199,7 @@ impl Metrics {
 
 /// Converts OpenMetrics to the older Prometheus format, which includes `_total` in a counter's
 /// `HELP` and `TYPE` lines.
-fn of_open_metrics(text: &str) -> String {
+fn to_prometheus(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut help = None;
     for line in text.lines() {
@@ -231,7 +231,7 @@ mod tests {
                     # TYPE d gauge\nd 2\n# EOF\n";
         let plain = "# HELP a_total Some a.\n# TYPE a_total counter\na_total{b=\"c\"} 1\n\
                      # HELP d D.\n# TYPE d gauge\nd 2\n";
-        assert_eq!(of_open_metrics(open), plain);
+        assert_eq!(to_prometheus(open), plain);
     }
 
     #[test]

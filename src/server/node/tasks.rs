@@ -1,4 +1,5 @@
-//! Small background tasks: scheduled backups, revocation cleanup and leave requests.
+//! Small background tasks: scheduled backups, revocation cleanup, and stopping a node that leaves
+//! the cluster or is a duplicate.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;

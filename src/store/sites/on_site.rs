@@ -29,8 +29,8 @@ pub struct FollowResult {
     pub newer: Vec<Key>,
     /// One such key that the site may no longer write.
     pub waiting: Option<Key>,
-    /// Whether another node's record has stayed because the hub is behind.
-    pub has_stayed: bool,
+    /// Whether the site keeps another node's record that the hub does not have yet.
+    pub hub_lacks_record: bool,
     /// Whether something was left out because the disk is low.
     pub is_full: bool,
 }
@@ -259,7 +259,7 @@ fn follow(
         match ours {
             Some(ours) if share.may_push(&key, ours) => followed.newer.push(key),
             Some(ours) if share.owns(ours.dot.actor) => followed.waiting = Some(key),
-            _ => followed.has_stayed = true,
+            _ => followed.hub_lacks_record = true,
         }
         return Ok(());
     }

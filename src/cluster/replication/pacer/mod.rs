@@ -46,7 +46,7 @@ pub(super) struct InitialState {
     /// The interval between heartbeats.
     pub(super) heartbeat: Duration,
     pub(super) round_trip: Duration,
-    /// The link's count of what has arrived.
+    /// [`Link::received`](crate::peer::Link::received).
     pub(super) received: u64,
     /// The size from which a session sends a value in chunks.
     pub(super) large_value_bytes: u64,
@@ -201,7 +201,7 @@ impl Pacer {
         self.initial.heartbeat / TICKS_PER_HEARTBEAT
     }
 
-    /// A [`Self::tick_interval`] has passed, and the link's count stands at `received`.
+    /// A [`Self::tick_interval`] has passed. `received` grows whenever something arrives.
     pub(super) fn tick(&mut self, received: u64, round_trip: Duration) -> Liveness {
         self.silence.tick(self.tick_interval(), received);
         let liveness = self.judge_silence(round_trip);

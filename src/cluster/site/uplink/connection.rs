@@ -266,7 +266,7 @@ impl Connection {
                 if let Some(key) = followed.waiting {
                     work.pacer.set_back(Setback::OutOfScope(key));
                 }
-                if followed.has_stayed {
+                if followed.hub_lacks_record {
                     work.pacer.set_back(Setback::HubBehind);
                 }
             }

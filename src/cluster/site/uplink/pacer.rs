@@ -2,6 +2,10 @@
 //!
 //! Like a member's, this [`Pacer`] is told what has happened. It reads no clock and waits for
 //! nothing, and it keeps a request until a session that *began after it*.
+//!
+//! The hub stores a site's dots as *runs*, up to a *cap*. To join the runs, the site *claims* the
+//! dots between them, or its whole past (a *floor*). See "Why a site costs the same at any age" in
+//! `src/DESIGN.md`.
 
 use std::time::Duration;
 
@@ -86,7 +90,7 @@ pub struct Pacer {
     retry_min: Duration,
 
     silence: Silence,
-    /// The link's count when the site last sent something, and for how long that has had no answer.
+    /// `received` when the site last sent something, and how long it has waited for an answer.
     received_at_send: Option<u64>,
     unanswered: Duration,
     is_silent: bool,
@@ -103,7 +107,7 @@ pub struct Pacer {
     claims_floor: bool,
 
     /// Whether the hub lacks a record that the site got from another.
-    has_stayed: bool,
+    hub_lacks_record: bool,
     is_hub_cut_off: bool,
 }
 
@@ -121,12 +125,12 @@ impl Pacer {
 
 /// Whether the hub is worth staying with.
 impl Pacer {
-    /// The site has sent something, while the link's count stood at `received`.
+    /// The site has sent something. `received` is as in [`Self::tick`].
     pub fn sent(&mut self, received: u64) {
         self.received_at_send = Some(received);
     }
 
-    /// A [`TICK`] has passed, and the link's count stands at `received`.
+    /// A [`TICK`] has passed. `received` grows whenever something arrives on the link.
     pub fn tick(&mut self, received: u64, round_trip: Duration) -> Liveness {
         let silence = self.silence.tick(TICK, received);
         if silence.is_zero() {
@@ -158,7 +162,7 @@ impl Pacer {
     }
 
     pub fn is_hub_behind(&self) -> bool {
-        self.has_stayed || self.is_hub_cut_off
+        self.hub_lacks_record || self.is_hub_cut_off
     }
 }
 
@@ -202,7 +206,7 @@ impl Pacer {
         }
         let is_complete = self.outcome.is_complete();
         self.synced = is_complete.then_some(self.begun);
-        self.has_stayed &= !is_complete;
+        self.hub_lacks_record &= !is_complete;
         if !is_complete || floor == Floor::Later {
             return self.retry.next(self.retry_min, self.idle.min(METERED_IDLE));
         }
@@ -228,7 +232,7 @@ impl Pacer {
 
     pub fn set_back(&mut self, setback: Setback) {
         self.outcome.has_missed |= setback == Setback::DiskFull;
-        self.has_stayed |= setback == Setback::HubBehind;
+        self.hub_lacks_record |= setback == Setback::HubBehind;
         // The cap is often only a result of the other setback.
         if setback != Setback::AtCap || self.outcome.setback.is_none() {
             self.outcome.setback = Some(setback);
