@@ -37,8 +37,8 @@ pub struct Serve {
     /// Configuration file. Run `kvs config default` for a template
     #[arg(long, value_name = "FILE", group = "source")]
     config: Option<PathBuf>,
-    /// Run a site. FILE contains the join string from `kvs site add`. The variable may also hold
-    /// the string itself
+    /// Run a site. FILE contains the join string from `kvs site add`. The environment variable may
+    /// also hold the string itself
     #[arg(long, value_name = "FILE", group = "source", env = "KVS_JOIN", hide_env_values = true)]
     join: Option<String>,
     /// Directory for the node's data, created if missing. Overrides the configuration
@@ -125,6 +125,10 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
 /// be a missing file may be a damaged secret.
 fn read_join(given: &str) -> Result<Join> {
     let join = Join::parse(given).or_else(|why| match std::fs::read_to_string(given) {
+        // The shell empties the file before a repeated `kvs site add NAME > FILE` fails.
+        Ok(text) if text.trim().is_empty() => Err("the file is empty; get a join string with \
+            `kvs site add`, or with `kvs site rekey` if the site exists"
+            .to_owned()),
         Ok(text) => Join::parse(&text).map_err(|why| format!("in the file: {why}")),
         Err(error) if given.contains('/') => Err(format!("cannot read the file: {error}")),
         Err(_) => Err(format!("this is not a readable file, and {why}")),
@@ -185,6 +189,13 @@ mod tests {
         std::fs::write(dir.join("data"), "x").unwrap();
         drop(temporary);
         assert!(!dir.exists());
+    }
+
+    #[test]
+    fn an_empty_join_file_says_how_to_get_another_string() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let error = read_join(file.path().to_str().unwrap()).err().unwrap();
+        assert!(error.to_string().contains("`kvs site rekey`"), "{error}");
     }
 
     #[test]
