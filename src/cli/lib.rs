@@ -199,7 +199,7 @@ enum Command {
     Site(site::SiteCommand),
     /// Make a prefix equal to a directory, in one transaction
     Apply(apply::Apply),
-    /// Keep a directory at the last whole and working version of an applied prefix
+    /// Keep a directory at the latest complete, working version of an applied prefix
     Follow(follow::Follow),
     /// Show which sites run the last apply, or wait until all do
     Rollout(rollout::RolloutArgs),

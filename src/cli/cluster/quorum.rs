@@ -33,7 +33,7 @@ enum VotersCommand {
     ///
     /// All new voters and a majority of the old ones must be running.
     Set(Names),
-    /// Begin the quorum of a new cluster
+    /// Choose the first voters of a new cluster
     ///
     /// All voters must be running. This is refused if the cluster has a quorum with other voters.
     Init(Founding),

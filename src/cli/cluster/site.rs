@@ -54,8 +54,9 @@ pub enum SiteCommand {
     },
     /// Change a site's scope, hubs or quota. Each option replaces the whole list that it names
     ///
-    /// Settings that you leave out stay as they are. The site drops the keys that it may no longer
-    /// read. Unsent writes that it may no longer make wait there until you allow them again.
+    /// Settings that you leave out stay as they are. The site stops serving keys that leave its
+    /// scope, but does not wipe them from its disk. Unsent writes that it may no longer make wait
+    /// there until you allow them again.
     Set {
         #[command(flatten)]
         site: Name,

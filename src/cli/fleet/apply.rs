@@ -76,7 +76,8 @@ pub struct Apply {
     /// Who applies it. Defaults to git's user.name, or to your login name
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     author: Option<String>,
-    /// Include files and directories that are not world-readable
+    /// Include files and directories that are not world-readable. Followers do not keep those
+    /// permissions
     #[arg(long)]
     private: bool,
 }
@@ -147,7 +148,7 @@ pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Resul
     });
     let result = json!(result).to_string();
     if same.is_some() {
-        return out.json_or_text(result, &format!("nothing differs: {prefix}/ is at {label}"));
+        return out.json_or_text(result, &format!("nothing differs: {prefix}/ stays at {label}"));
     }
     if !out.is_json() {
         // A closed pipe usually counts as success, but nothing has been applied yet.

@@ -1,4 +1,4 @@
-//! The `follow` command, which keeps a directory at the last whole and working version of a prefix.
+//! The `follow` command, which keeps a directory at a prefix's latest complete, working version.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -48,7 +48,7 @@ const AFTER_HELP: &str = r#"Example:
 Point your program at DIR/current. Once all files of a `kvs apply` have arrived, they are written to
 a new directory and checked. Then that symlink is switched, and the program is reloaded. If the
 reload fails, the last good files are put back and reloaded. Both commands run in a shell, in the
-directory of the version that they are about.
+directory of the version that is being checked or loaded.
 
 On a site, the outcome is reported to `kvs rollout` in the key WRITE/.kvs-rollout/SITE/PREFIX, where
 WRITE is a prefix that the site may write. Run only one follower for each prefix on a site.

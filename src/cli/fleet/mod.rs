@@ -49,5 +49,8 @@ fn failure(code: &'static str, message: impl Into<String>) -> CliError {
 }
 
 fn not_applied(prefix: &Prefix) -> CliError {
-    failure("no_manifest", format!("{prefix}/ has no valid manifest; `kvs apply` writes one"))
+    failure(
+        "no_manifest",
+        format!("{prefix}/ has no valid manifest; check the prefix, or run `kvs apply`"),
+    )
 }

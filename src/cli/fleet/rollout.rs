@@ -151,7 +151,8 @@ fn verdict(args: &RolloutArgs, rollout: &Rollout) -> Result {
         _ if rollout.sites.is_empty() => failure(
             "no_sites",
             format!(
-                "this node knows of no site that may read {prefix}/; ask a member, or add one with `kvs site add`"
+                "this node knows of no site that may read {prefix}/; add one with `kvs site add`, \
+                 or ask a member if this node is a site"
             ),
         ),
         (0, 0) => return Ok(()),
