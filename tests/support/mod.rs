@@ -28,4 +28,4 @@ pub use cluster::{Cluster, Testbed};
 pub use events::Events;
 pub use node::Node;
 pub use skip::skip;
-pub use wait::{SOON, ensure, eventually, scale};
+pub use wait::{SOON, counts_to, ensure, eventually, scale};

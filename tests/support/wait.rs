@@ -1,5 +1,6 @@
 //! Polling helpers, so that tests need no fixed sleeps.
 
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -26,6 +27,19 @@ pub async fn eventually<T>(
             }
             Err(_) => sleep(LOOK_AGAIN).await,
         }
+    }
+}
+
+/// Waits until `count` has reached `goal`. Each increase starts a new deadline, so this fails if the
+/// work stalls, but not if the machine is slow.
+pub async fn counts_to(what: &str, count: &AtomicUsize, goal: usize) {
+    let mut reached = count.load(SeqCst);
+    while reached < goal {
+        reached = eventually(SOON, what, async || {
+            let now = count.load(SeqCst);
+            ensure(now > reached, || format!("{now} of {goal}")).map(|()| now)
+        })
+        .await;
     }
 }
 

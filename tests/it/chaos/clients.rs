@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use super::linear::Over;
-use crate::support::{Answer, Client, SOON, ensure, eventually};
+use crate::support::{Answer, Client, counts_to};
 
 const CLIENTS: usize = 16;
 /// The numbers of frequently and rarely written keys.
@@ -103,11 +103,7 @@ impl Crowd {
     /// Waits until `count` more requests have been answered.
     pub async fn goes_on(&self, count: usize) {
         let enough = self.answered.load(SeqCst) + count;
-        eventually(SOON, "clients get answers", async || {
-            let now = self.answered.load(SeqCst);
-            ensure(now >= enough, || format!("{now} of {enough}"))
-        })
-        .await;
+        counts_to("clients get answers", &self.answered, enough).await;
     }
 
     /// Stops the clients and returns all events.

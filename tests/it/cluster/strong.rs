@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::support::command::{kvs, on};
-use crate::support::{Client, Cluster, Node, SOON, Testbed, ensure, eventually, scale};
+use crate::support::{Client, Cluster, Node, SOON, Testbed, counts_to, ensure, eventually, scale};
 
 /// Starts `count` nodes, the first three of which vote.
 async fn founded(testbed: Testbed, count: usize) -> Cluster {
@@ -62,10 +62,7 @@ async fn no_increment_is_lost_or_counted_twice_while_each_voter_is_emptied() {
     };
     let operate = async {
         for (at, target) in targets.iter().enumerate() {
-            eventually(SOON, "increments are under way", async || {
-                ensure(acknowledged.load(SeqCst) >= (2 * at + 1) * total / 8, String::new)
-            })
-            .await;
+            counts_to("increments are under way", &acknowledged, (2 * at + 1) * total / 8).await;
             empty(&mut cluster, at).await;
             target.send_replace(cluster.nodes[at].client.clone());
             cluster.nodes[at].sees_all_vote().await;

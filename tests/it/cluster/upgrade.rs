@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::support::command::{binary, kvs};
-use crate::support::{Client, Node, SOON, Testbed, ensure, eventually, site, skip};
+use crate::support::{Client, Node, Testbed, counts_to, site, skip};
 
 const SCOPE: [&str; 4] = ["--write", "app", "--write", "strong/count"];
 
@@ -55,9 +55,7 @@ async fn replace_binary(mut node: Node, binary: &OsString) -> Node {
 }
 
 async fn let_work(rounds: &AtomicUsize) {
-    let goal = rounds.load(Relaxed) + 300;
-    eventually(SOON, "the clients work", async || ensure(rounds.load(Relaxed) > goal, String::new))
-        .await;
+    counts_to("the clients work", rounds, rounds.load(Relaxed) + 300).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

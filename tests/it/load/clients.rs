@@ -19,7 +19,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::support::{Answer, Client, SOON, ensure, eventually};
+use crate::support::{Answer, Client, counts_to};
 
 const CLIENTS: usize = 16;
 /// The numbers of (one-key, three-key) spots, private and shared.
@@ -212,11 +212,7 @@ impl Running {
 
     /// Waits for `acks` responses.
     pub async fn reaches(&self, acks: usize) {
-        eventually(SOON, "enough is answered", async || {
-            let acked = self.answers();
-            ensure(acked >= acks, || format!("{acked} of {acks}"))
-        })
-        .await;
+        counts_to("enough is answered", &self.acked, acks).await;
     }
 
     /// Waits until every client has noticed that the node is gone.
