@@ -76,8 +76,8 @@ pub fn finish(mut command: Command, input: &[u8]) -> Ended {
         scope.spawn(move || drop(stdin.write_all(input)));
         child.wait_with_output().expect("the command ends")
     });
-    let code = ended.status.code().expect("no signal ended it");
     let err = String::from_utf8(ended.stderr).expect("messages are text");
+    let code = ended.status.code().unwrap_or_else(|| panic!("{}\n{err}", ended.status));
     assert!(!err.contains("panicked"), "{err}");
     Ended { code, out: ended.stdout, err }
 }
