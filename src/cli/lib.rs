@@ -341,7 +341,7 @@ fn offline(command: clap::Command) -> clap::Command {
 pub fn main() -> ExitCode {
     let words: Vec<_> = std::env::args_os().skip(1).collect();
     if let Some((done, format)) = job::run_internal_step(&words) {
-        return exit_status(done, format);
+        return exit_status(done, format).into();
     }
     // clap returns the help as an error, so a valid command never pays for rendering it.
     let parsed = command().try_get_matches().or_else(|_| command_with_sections().try_get_matches());
@@ -381,18 +381,18 @@ fn run(arguments: Arguments) -> ExitCode {
     let done = dispatch(arguments, &mut out).and_then(|()| out.flush());
     // Print any partial output before the error.
     let _ = out.flush();
-    exit_status(done, format)
+    exit_status(done, format).into()
 }
 
 /// Converts a result to an exit status, reporting any failure.
-fn exit_status(done: Result, format: Format) -> ExitCode {
+fn exit_status(done: Result, format: Format) -> u8 {
     match done {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => 0,
         Err(error) => {
             if !error.is_silent() {
                 report(&error, format);
             }
-            ExitCode::from(error.exit_code())
+            error.exit_code()
         }
     }
 }

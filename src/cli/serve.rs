@@ -8,15 +8,16 @@ use clap::{ArgGroup, Args};
 use tempfile::TempDir;
 
 use super::error::{CliError, Result};
-use super::note;
 use super::output::Output;
+use super::{exit_status, note};
 use kvs_core::proto::site::Join;
+use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::{self, LogFormat};
 use kvs_server::node;
 
-/// How long to wait for blocking tasks after a graceful shutdown.
-const EXIT_WAIT: Duration = Duration::from_secs(5);
+/// How long the database gets to close after a failure or a second signal.
+const EXIT_WAIT: Duration = Duration::from_secs(1);
 
 /// Limits the number of concurrent blocking reads.
 const BLOCKING_THREADS_MAX: usize = 128;
@@ -116,7 +117,17 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
         .build()
         .map_err(|e| CliError::Usage(format!("cannot start the runtime: {e}")))?;
     let ended = runtime.block_on(node::run(config, join)).map_err(CliError::Node);
+    let clock = Clock::system();
+    let deadline = clock.instant() + EXIT_WAIT;
     runtime.shutdown_timeout(EXIT_WAIT);
+    if clock.instant() >= deadline {
+        tracing::warn!("exiting without waiting for unfinished work");
+        telemetry::log::flush();
+        drop(temporary);
+        // This is `_exit`. A normal exit would destroy RocksDB's static objects while a thread still
+        // uses them, which aborts the process.
+        signal_hook::low_level::exit(exit_status(ended, out.format()).into());
+    }
     telemetry::log::flush();
     ended
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rustix::process::{getegid, geteuid};
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -71,7 +71,7 @@ pub enum NodeError {
     /// Startup failed. The message names the setting or file at fault.
     #[error("{0}")]
     Start(String),
-    /// The operating system denied a resource, such as a thread or a signal handler.
+    /// The operating system denied a resource, such as a socket or a signal handler.
     #[error("cannot start: {0}")]
     System(#[from] std::io::Error),
     /// A process with this name is in the cluster already.
@@ -100,8 +100,8 @@ impl NodeError {
 /// Runs a node until it receives SIGTERM or SIGINT, leaves the cluster, or fails. With `join`, it is
 /// a site, and clustering must be off in `config`.
 ///
-/// Normally waits for the database to close before returning. A failure or a second signal skips
-/// the wait.
+/// After a failure or a second signal, the database may still be open when this returns. Shutting
+/// down the runtime then closes it.
 ///
 /// # Errors
 /// Fails if the node cannot start or one of its parts exits unexpectedly.
@@ -169,7 +169,8 @@ async fn serve(
     let http_address = listener.local_addr()?;
     let bound = sockets.as_ref().map(|it| (it.gossip.local_addr(), it.peer.local_addr()));
     let me = describe(config, &store, clock.now(), http_address, bound);
-    let mut writer = spawn_writer(writer)?;
+    // Unlike a thread of its own, a blocking task is awaited when the runtime shuts down.
+    let mut writer = tokio::task::spawn_blocking(|| writer.run_blocking());
     let mut parts = store_parts(config, &store);
     let mut certificates = Vec::from_iter(sockets.as_ref().and_then(|s| s.peer.certificates()));
     let https = https.map(|(https, renewal)| {
@@ -621,17 +622,6 @@ struct RunningPart {
     stop: CancellationToken,
 }
 
-/// Starts the writer on a separate thread, because it blocks on the disk.
-fn spawn_writer(writer: Writer) -> std::io::Result<oneshot::Receiver<()>> {
-    let (done, ended) = oneshot::channel();
-    std::thread::Builder::new().name("kvs-writer".to_owned()).spawn(move || {
-        writer.run_blocking();
-        let _ = done.send(());
-    })?;
-    // If the writer panics, the channel closes without a message.
-    Ok(ended)
-}
-
 /// Starts a part that runs until its token is cancelled.
 fn start<F: Future<Output = ()> + Send + 'static>(
     parts: &mut Vec<RunningPart>,
@@ -648,7 +638,7 @@ fn start<F: Future<Output = ()> + Send + 'static>(
 async fn shut_down(
     hub: Option<Hub>,
     mut parts: Vec<RunningPart>,
-    writer: oneshot::Receiver<()>,
+    writer: JoinHandle<()>,
     orderly: bool,
 ) -> Result<(), NodeError> {
     if let Some(hub) = hub {

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::support::command::{clean, kvs};
 use crate::support::node::Surroundings;
 use crate::support::skew::Skew;
-use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually, skip};
 
 /// A testbed whose nodes keep their backups in one directory.
 fn testbed() -> (Testbed, String) {
@@ -143,15 +143,27 @@ async fn a_failing_backup_is_overdue_until_one_succeeds() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_hanging_backup_is_overdue_and_the_metrics_still_respond() {
+async fn a_hanging_backup_is_overdue_and_blocks_neither_the_metrics_nor_a_second_signal() {
     let testbed = Testbed::alone().set("backup.every", "10s");
     let dir = testbed.file("backups");
     fs::create_dir_all(format!("{dir}/old")).unwrap();
     // Opening a pipe that has no writer blocks, like a file on a dead NFS server.
     assert!(clean("mkfifo").arg(format!("{dir}/old/backup.json")).status().unwrap().success());
-    let mut node = testbed.set("backup.dir", dir).node("n1", &[]).await;
+    let mut place = testbed.set("backup.dir", dir).place("n1", &[]);
+    // This makes glibc log the constructors and destructors of each library.
+    let environment = vec![("LD_DEBUG".to_owned(), "files".to_owned())];
+    place.surround(Surroundings { environment, ..Surroundings::default() });
+    let mut node = place.start().await;
     is_overdue(&node, "still running after 10s").await;
-    node.kill();
+    node.signal("TERM");
+    node.logs(&["stopping", "second signal"]).await;
+    node.stop().await;
+    let log = node.log();
+    if log.contains("calling init") {
+        assert!(!log.contains("calling fini"), "destructors ran while the database was open");
+    } else {
+        skip("only glibc shows whether destructors ran");
+    }
 }
 
 #[tokio::test]

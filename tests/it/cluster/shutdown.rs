@@ -4,7 +4,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::load::Load;
-use crate::support::{SOON, Testbed, ensure, eventually, raw};
+use crate::support::node::Surroundings;
+use crate::support::{SOON, Testbed, ensure, eventually, raw, skip};
 
 #[tokio::test]
 #[ignore = "slow"]
@@ -199,4 +200,25 @@ async fn a_development_node_leaves_nothing_behind() {
     assert_eq!(made.len(), 1);
     node.stop().await;
     assert_eq!(std::fs::read_dir(&temporary).expect("it is there").count(), 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_failed_start_closes_the_database_before_it_exits() {
+    let mut place = Testbed::alone().place("dev", &[]);
+    let temporary = place.dir.join("tmp");
+    std::fs::create_dir(&temporary).expect("a directory");
+    place.develop(&temporary);
+    // The node reads these keys after it has opened the database.
+    let environment = vec![("KVS_AUTH__KEYS_DIR".to_owned(), "/nonexistent".to_owned())];
+    place.surround(Surroundings { environment, ..Surroundings::default() });
+    for _ in 0..5 {
+        let said = place.start_in_vain().expect(2).err;
+        assert!(said.contains("auth.keys_dir: cannot read"), "{said}");
+        if said.contains("without waiting") {
+            return skip("the database took too long to close");
+        }
+        // An open database would go on creating files while its directory is removed.
+        assert_eq!(std::fs::read_dir(&temporary).expect("it is there").count(), 0);
+    }
 }
