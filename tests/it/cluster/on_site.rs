@@ -93,6 +93,8 @@ async fn clients_of_a_site_reach_its_scope_and_nothing_else() {
     let client = &shop.client;
     let mixed = r#"{"success":[{"delete":{"key":"shops/7/a"}},{"delete":{"key":"config/a"}}]}"#;
     let compare = r#"{"compare":[{"key":"shops/8/a","expected":{"absent":true}}]}"#;
+    let swap = r#"{"compare":[{"key":"config/b","expected":{"absent":true}}],
+                   "success":[{"put":{"key":"config/b","text":"1"}}]}"#;
     for (method, path, body) in [
         (Method::GET, "/kv/shops/8/a", ""),
         (Method::GET, "/kv/strong/a", ""),
@@ -104,6 +106,7 @@ async fn clients_of_a_site_reach_its_scope_and_nothing_else() {
         (Method::POST, "/cas/config/a", "{}"),
         (Method::POST, "/txn", mixed),
         (Method::POST, "/txn", compare),
+        (Method::POST, "/txn", swap),
         (Method::DELETE, "/scan/shops", ""),
         (Method::GET, "/v1/kv/shops/8/a", ""),
         (Method::GET, "/v1/kv/shops/8?recurse", ""),

@@ -248,7 +248,9 @@ impl Caller {
         for operation in &txn.success {
             let Operation::Write(key, _) = operation else { continue };
             let is_swap = || txn.compare.iter().any(|(of, it)| of == key && names_version(it));
-            if !(self.may_swap(key) && is_swap()) {
+            if is_swap() {
+                self.check_swap(key)?;
+            } else {
                 self.check_overwrite(key)?;
             }
         }
