@@ -250,6 +250,7 @@ run_record() {
     cargo test --locked --test it -- --include-ignored cluster::{sessions,sites,strong,upgrade}:: || return 1
     sed -i '/^SystemSet/d' "$work/record.messages"
     KVS_TEST_RECORD=$into slow_tests cluster::releases::this_build || return 1
+    KVS_TEST_RECORD=$into cargo test --locked --lib the_schema_ || return 1
     # Keep the shortest message for each combination of variants and fields.
     awk -F '\t' '!(($1 $2) in kept) || length < length(kept[$1 $2]) { kept[$1 $2] = $0 }
         END { for (shape in kept) print kept[shape] }' "$work/record.messages" |

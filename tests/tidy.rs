@@ -4,6 +4,7 @@
 #[path = "support/skip.rs"]
 mod skip;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
@@ -168,6 +169,39 @@ fn the_page_for_operators_describes_every_limit() {
     let names: Vec<_> = lines.filter_map(|line| Some(line.split_once(" = ")?.0)).collect();
     assert!(names.contains(&"value_bytes_max"), "{names:?}");
     report(missing_from(&read("deploy/docs/LIMITS.md"), &names, "limit"));
+}
+
+/// Returns the types that are documented as frozen.
+fn frozen_types() -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for path in sources_with("src", |_| true) {
+        for rest in read(&path).split("/// Its format is frozen.\n").skip(1) {
+            let words = rest.split(|c: char| !c.is_alphanumeric());
+            let mut words = words.skip_while(|word| !["struct", "enum"].contains(word));
+            names.extend(words.nth(1).map(str::to_owned));
+        }
+    }
+    names
+}
+
+#[test]
+fn the_schemas_of_the_releases_are_complete_and_their_types_say_so() {
+    let files = walkdir::WalkDir::new("tests/fixtures").into_iter().flatten();
+    let files = files.filter(|it| it.path().parent().is_some_and(|dir| dir.ends_with("schema")));
+    let schemas: String = files.map(|it| read(it.path().to_str().unwrap())).collect();
+    let name = |text: &str| text.chars().take_while(|c| c.is_alphanumeric()).collect::<String>();
+    let mut described: BTreeSet<_> = schemas.lines().map(name).collect();
+    let mut used: BTreeSet<_> = schemas.split('@').skip(1).map(name).collect();
+    // A value has no type, and these belong to the standard library.
+    for other in ["", "Duration", "SocketAddr"] {
+        described.remove(other);
+        used.remove(other);
+    }
+    assert!(described.contains("Expected") && used.contains("Expected"));
+    report(used.difference(&described).map(|it| format!("{it} is in no schema")).collect());
+    let frozen = frozen_types();
+    let differing = described.symmetric_difference(&frozen);
+    report(differing.map(|it| format!("{it}: frozen in a schema or its docs, not both")).collect());
 }
 
 #[test]

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::forward::{RpcFrame, RpcMessage};
+use super::forward::{Rpc, RpcFrame, RpcMessage, RpcReply};
 use kvs_core::proto::quorum::{VoterReplies, VoterRequests};
 use kvs_core::proto::system::SystemSet;
 use kvs_core::proto::{site, wire};
@@ -50,4 +50,14 @@ fn the_messages_of_every_release_keep_their_meaning() {
         };
         check(&STANDARD.decode(bytes).unwrap(), json);
     }
+}
+
+#[test]
+fn the_schema_of_forwarded_requests_is_pinned() {
+    kvs_schema::Schema::default()
+        .bincode::<Rpc>()
+        .bincode::<RpcFrame>()
+        .bincode::<RpcMessage>()
+        .bincode::<RpcReply>()
+        .check("rpc");
 }

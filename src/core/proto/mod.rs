@@ -31,4 +31,6 @@ pub mod secret;
 pub mod site;
 pub mod sketch;
 pub mod system;
+#[cfg(test)]
+mod tests;
 pub mod wire;

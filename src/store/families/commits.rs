@@ -33,7 +33,7 @@ pub struct CommitMarker {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct RecordSum {
+pub struct RecordSum {
     /// The Merkle key, which changes when a node joins its first cluster. A repair needs it, and
     /// may not have the cluster's secret.
     key: [u8; 32],

@@ -183,7 +183,7 @@ pub struct Window {
 }
 
 /// See [`meta::FEED_EPOCH`].
-type StoredEpoch = (u64, u64, Option<String>);
+pub type StoredEpoch = (u64, u64, Option<String>);
 
 impl Window {
     /// Loads the window, and starts a new epoch if there is none or `boot` has changed. `boot` is

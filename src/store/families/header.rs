@@ -141,6 +141,14 @@ mod tests {
         )
     }
 
+    #[test]
+    fn the_schema_is_pinned() {
+        kvs_schema::Schema::default()
+            .value("content types", TYPES)
+            .value("flags", [SOURCE, PARENT, EXPIRY, ANCESTRY, CONTENT_SHIFT, OTHER_TYPE, TOMBSTONE])
+            .check("header");
+    }
+
     proptest! {
         #[test]
         fn headers_round_trip_and_truncated_ones_are_rejected(

@@ -177,7 +177,7 @@ impl SavedTree {
 }
 
 /// A leaf's two sums and its end. The sum of live records is omitted if all of them are live.
-type StoredLeaf<K> = (Sum, Option<Sum>, Option<K>);
+pub type StoredLeaf<K> = (Sum, Option<Sum>, Option<K>);
 
 fn checksum(key: &ElementKey, start: &[u8], body: &[u8]) -> ShortId {
     key.element(start, blake3::hash(body).as_bytes()).short()

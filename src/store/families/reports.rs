@@ -37,7 +37,7 @@ fn value_key(number: u64) -> Vec<u8> {
 
 /// The stored form of [`Superseded`].
 #[derive(Debug, Serialize, Deserialize)]
-struct StoredReport {
+pub struct StoredReport {
     key: Key,
     at: Timestamp,
     causal: Causal,

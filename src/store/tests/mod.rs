@@ -8,6 +8,7 @@ mod feed;
 mod model_based;
 mod ranges;
 mod rules;
+mod schema;
 mod superseded;
 mod touch;
 mod votes;

@@ -292,3 +292,21 @@ impl<'a> RegisterState<'a> {
         self.set(NEXT_CONFIG.to_owned(), next);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_schema_is_pinned() {
+        let (uuid, key) = (Uuid::from_u128(1), Key::parse("strong/a").unwrap());
+        kvs_schema::Schema::default()
+            .bincode::<DedupEntry>()
+            .bincode::<RememberedVerdict>()
+            .value("prefixes of rows", [VALUE, DEDUP, UUID, NEXT_CONFIG])
+            .value("row of a dedup entry", dedup_name(NodeId::from_u128(0xabc)))
+            .value("row of a write's uuid", uuid_name(uuid, Some(&key)))
+            .value("row of a transaction's uuid", uuid_name(uuid, None))
+            .check("registers");
+    }
+}

@@ -369,3 +369,16 @@ impl HubRunner {
         let _ = timeout(STOP_WAIT, hub.write_status()).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kvs_core::proto::system::SystemSet;
+
+    #[test]
+    fn the_schema_is_pinned() {
+        kvs_schema::Schema::default()
+            .json::<super::status::Status>()
+            .value("tag of no revocations", super::push_queue::tag_of(&SystemSet::default()))
+            .check("hub");
+    }
+}

@@ -261,7 +261,7 @@ impl PushQueue {
     }
 }
 
-fn tag_of(system: &SystemSet) -> ShortId {
+pub(super) fn tag_of(system: &SystemSet) -> ShortId {
     let hash = blake3::hash(&wire::encode(&system.revoked()));
     hash.as_bytes().first_chunk().copied().unwrap_or_default()
 }

@@ -2,6 +2,7 @@
 
 mod access;
 mod conditions;
+mod formats;
 mod listing;
 mod memory;
 mod mistakes;

@@ -137,3 +137,26 @@ impl<'a> Locks<'a> {
 fn delay_key(key: &Key) -> Key {
     reserved_key(&format!("delays/{}", blake3::hash(key.as_bytes()).to_hex()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::sessions::session_key;
+    use super::*;
+    use crate::ops::gather::short_hash;
+
+    #[test]
+    fn the_schema_is_pinned() {
+        let key = Key::parse("strong/a").unwrap();
+        let holder = Some(Uuid::from_u128(1));
+        let item = Item { flags: 2, lock_index: 3, holder, ..Item::new(key.clone()) };
+        let item = Item { is_ephemeral: true, created: Some(4), ..item };
+        let Change::Put { content, .. } = item.to_change(Lifetime::Keep) else { panic!() };
+        let kvs_core::model::Content::Value { content_type, .. } = content else { panic!() };
+        kvs_schema::Schema::default()
+            .value("content type of a lock", content_type.as_str())
+            .value("key of a lock delay", delay_key(&key).as_str())
+            .value("key of a session", session_key(Uuid::from_u128(1)).as_str())
+            .value("hash of an owner or a list", short_hash(&[b"a", b"b"]))
+            .check("consul");
+    }
+}

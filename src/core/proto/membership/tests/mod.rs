@@ -587,6 +587,16 @@ fn the_longest_names_fit_and_longer_ones_are_rejected() {
 }
 
 #[test]
+fn the_schema_is_pinned() {
+    kvs_schema::Schema::default()
+        .bincode::<wire::DatagramHeader>()
+        .bincode::<wire::DiscoveryAnswer>()
+        .bincode::<wire::Message>()
+        .bincode::<wire::Stage>()
+        .check("gossip");
+}
+
+#[test]
 fn the_bytes_are_golden() {
     let src = MemberIdentity { member: member(1, 1), generation: 5, stage: Stage::Serving };
     let dst = MemberIdentity { member: member(2, 2), generation: 300, stage: Stage::Serving };
