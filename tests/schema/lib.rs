@@ -73,9 +73,11 @@ impl Schema {
                 ContainerFormat::Enum(variants) => {
                     // Of any other enum, the tracer has only seen a part.
                     if root == Format::TypeName(name.clone()) {
-                        self.0.extend(variants.iter().map(|(index, Named { name: variant, value })| {
-                            format!("{name} {index:02} {variant}{}", describe_variant(value))
-                        }));
+                        self.0.extend(variants.iter().map(
+                            |(index, Named { name: variant, value })| {
+                                format!("{name} {index:02} {variant}{}", describe_variant(value))
+                            },
+                        ));
                     }
                     continue;
                 }
@@ -105,7 +107,8 @@ impl Schema {
         }
         // A crate's tests run in its directory.
         let releases = fs::read_dir("../../tests/fixtures").expect("the fixtures").flatten();
-        let recorded: String = releases.flat_map(|it| fs::read_to_string(file(&it.path()))).collect();
+        let recorded: String =
+            releases.flat_map(|it| fs::read_to_string(file(&it.path()))).collect();
         assert!(!recorded.is_empty(), "no release has the schema `{part}`");
         let lost: Vec<_> = recorded.lines().filter(|line| !self.0.contains(*line)).collect();
         assert!(

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::Ops;
-use super::access::Caller;
+use super::access::{Caller, Right};
 use super::error::Error;
 use super::list::ITEMS_MAX;
 use super::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, SHOWN_BYTES_MAX};
@@ -67,7 +67,7 @@ impl Ops {
         key: &Key,
         limit: usize,
     ) -> Result<Vec<Revision>, Error> {
-        caller.check_read(key)?;
+        caller.check(key, Right::READ)?;
         if !self.config().revision_history_enabled {
             return Err(Error::feature_disabled("revision_history_enabled = true"));
         }

@@ -54,7 +54,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use access::{AccessControl, WritesInFlight};
-pub(crate) use access::{Caller, ClientConnection, Rights};
+pub(crate) use access::{Caller, ClientConnection, Right, Rights};
 pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
 pub(crate) use admin::Admin;
 pub use consul::Consul;

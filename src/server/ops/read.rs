@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::access::Caller;
+use super::access::{Caller, Right};
 use super::error::{Error, FailedCondition};
 use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved};
 use super::strong::until_next_look;
@@ -101,7 +101,7 @@ impl Ops {
         caller: &Caller,
         read: &Read,
     ) -> Result<Answered<ReadOutcome>, Error> {
-        caller.check_read(&read.key)?;
+        caller.check(&read.key, Right::READ)?;
         self.check_serving()?;
         let by = Consistency::Quorum.unless_overridden(read.consistency, read.key.is_strong())?;
         let answer = match check_wait(read.wait)? {

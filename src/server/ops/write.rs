@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 
 use super::Ops;
-use super::access::Caller;
+use super::access::{Caller, Right};
 use super::detached::run_to_completion;
 use super::error::Error;
 use super::memory::BodyPermit;
@@ -49,17 +49,16 @@ impl Ops {
         }
         let is_conditional = match intent {
             Intent::Write(key, conditions) => {
-                caller.check_write(key, conditions)?;
+                caller.check_change(key, conditions)?;
                 !conditions.is_empty()
             }
             Intent::Patch(key, conditions) => {
-                caller.check_write(key, conditions)?;
-                // Whether a patch applies, and how large its result is, depends on the value.
-                caller.check_read(key)?;
+                caller.check_change(key, conditions)?;
+                caller.check(key, Right::READ)?;
                 !conditions.is_empty()
             }
             Intent::Swap(key) => {
-                caller.check_swap(key)?;
+                caller.check(key, Right::SWAP)?;
                 true
             }
             Intent::Txn => false,

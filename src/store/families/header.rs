@@ -145,7 +145,10 @@ mod tests {
     fn the_schema_is_pinned() {
         kvs_schema::Schema::default()
             .value("content types", TYPES)
-            .value("flags", [SOURCE, PARENT, EXPIRY, ANCESTRY, CONTENT_SHIFT, OTHER_TYPE, TOMBSTONE])
+            .value(
+                "flags",
+                [SOURCE, PARENT, EXPIRY, ANCESTRY, CONTENT_SHIFT, OTHER_TYPE, TOMBSTONE],
+            )
             .check("header");
     }
 

@@ -12,7 +12,7 @@ use axum::http::request::Parts;
 
 use super::caller::authenticate;
 use super::{etag, path};
-use crate::ops::{Admin, Caller, Error, Intent, Ops};
+use crate::ops::{Admin, Caller, Error, Intent, Ops, Right};
 use kvs_core::model::{Key, Prefix};
 
 pub(in crate::http) struct ReadKey(pub(in crate::http) Caller, pub(in crate::http) Key);
@@ -23,7 +23,7 @@ impl FromRequestParts<Arc<Ops>> for ReadKey {
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
         let caller = authenticate(ops, parts).await?;
         let key = path::key(parts.uri.path())?;
-        caller.check_read(&key)?;
+        caller.check(&key, Right::READ)?;
         Ok(Self(caller, key))
     }
 }

@@ -11,7 +11,7 @@ use super::{Need, refusal};
 use crate::http::consul;
 use crate::http::extract::{RequestBody, authenticate_with};
 use crate::http::relay::{BODY_BYTES_MAX, Relay};
-use crate::ops::{Caller, Error, Ops};
+use crate::ops::{Caller, Error, Ops, Right};
 use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;
 
 /// The layer that sends a request to the hub instead of its handler, if it needs the voters.
@@ -52,7 +52,7 @@ async fn read_and_send(
     let is_write = !parts.method.is_safe();
     // The hub checks every right. This gives the same answer while the site is cut off.
     match need {
-        Need::Key(key) => caller.check_in_scope(&key, is_write)?,
+        Need::Key(key) => caller.check(&key, if is_write { Right::SWAP } else { Right::READ })?,
         Need::List(prefix) => caller.check_read_prefix(&prefix)?,
         Need::Tree(prefix) if !is_write => caller.check_list_in_scope(&prefix)?,
         Need::Tree(_) | Need::Sessions | Need::Txn => {}

@@ -1,20 +1,19 @@
-//! Authorization: what the sender of a request may do.
+//! The sender of a request, and its rights to prefixes and to the node. `right` has those to a key.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
+use super::right::{check_external, check_unreserved};
 use super::scope::{TokenScope, covered_parts, covers_all, escaped, overlap};
 use super::site::Bounds;
 use super::token::{Claims, Token};
 use crate::api::code::Code;
-use crate::ops::consul::is_reserved;
 use crate::ops::error::{Error, Extra};
-use kvs_core::model::{Condition, Expected, Key, Prefix, Tags, TextPrefix};
+use kvs_core::model::{Prefix, TextPrefix};
 use kvs_store::audit::Author;
 use kvs_store::feed::Scope;
-use kvs_store::{Change, Operation, Txn};
 
 /// The connection that a request arrived on.
 pub(crate) trait ClientConnection: Send + Sync {
@@ -90,30 +89,6 @@ impl Caller {
         self.has_scope(|scope| *scope == TokenScope::Metrics)
     }
 
-    pub(in crate::ops) fn may_read(&self, key: &Key) -> bool {
-        if self.bounds.as_ref().is_some_and(|bounds| !bounds.allows(key, false)) {
-            return false;
-        }
-        self.anyone_may_read
-            || self.has_scope(
-                |scope| matches!(scope, TokenScope::Read(own) if own.names_or_covers(key)),
-            )
-    }
-
-    fn may_write(&self, key: &Key) -> bool {
-        self.anyone_may_write
-            || self.has_scope(
-                |scope| matches!(scope, TokenScope::Write(own) if own.names_or_covers(key)),
-            )
-    }
-
-    fn may_swap(&self, key: &Key) -> bool {
-        self.may_write(key)
-            || self.has_scope(
-                |scope| matches!(scope, TokenScope::Cas(own) if own.names_or_covers(key)),
-            )
-    }
-
     /// Cuts `prefix` down to what the caller may read, so that nothing else has to be scanned.
     pub(in crate::ops) fn readable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
         self.parts(prefix, false, |scope| match scope {
@@ -138,11 +113,10 @@ impl Caller {
     ) -> Vec<Scope> {
         let anyone_may = if is_write { self.anyone_may_write } else { self.anyone_may_read };
         let all = Prefix::all();
-        let scopes = self.token.iter().flat_map(|token| &token.scopes);
         let mut owned = if anyone_may || self.is_admin() {
             vec![&all]
         } else {
-            scopes.filter_map(granted).collect()
+            self.scopes().iter().filter_map(granted).collect()
         };
         if let Some(bounds) = &self.bounds {
             let narrow = |own| bounds.prefixes(is_write).filter_map(move |it| overlap(own, it));
@@ -153,8 +127,12 @@ impl Caller {
 
     /// Whether the caller is an admin or has a scope that `allows` accepts.
     fn has_scope(&self, allows: impl Fn(&TokenScope) -> bool) -> bool {
-        let mut scopes = self.token.iter().flat_map(|token| &token.scopes);
-        self.may_do_anything || scopes.any(|scope| *scope == TokenScope::Admin || allows(scope))
+        self.may_do_anything
+            || self.scopes().iter().any(|scope| *scope == TokenScope::Admin || allows(scope))
+    }
+
+    pub(super) fn scopes(&self) -> &[TokenScope] {
+        self.token.as_ref().map_or(&[], |token| &token.scopes)
     }
 
     /// Accepts any valid token, but not an anonymous caller.
@@ -170,12 +148,6 @@ impl Caller {
         self.require(self.may_read_metrics(), || "metrics".to_owned())
     }
 
-    pub(crate) fn check_read(&self, key: &Key) -> Result<(), Error> {
-        check_external(key.as_str())?;
-        self.check_in_scope(key, false)?;
-        self.require(self.may_read(key), || scope_name("read", key.as_str()))
-    }
-
     pub(crate) fn check_read_prefix(&self, prefix: &Prefix) -> Result<(), Error> {
         check_external(prefix.as_str())?;
         let allowed = self.anyone_may_read
@@ -185,17 +157,11 @@ impl Caller {
     }
 
     pub(in crate::ops) fn check_write_prefix(&self, prefix: &Prefix) -> Result<(), Error> {
-        check_external(prefix.as_str())?;
+        check_unreserved(prefix.as_str())?;
         let allowed = self.anyone_may_write
             || self.has_scope(|it| matches!(it, TokenScope::Write(own) if covers_all(own, prefix)));
         self.require(allowed, || scope_name("write", prefix.as_str()))?;
         self.check_delete_in_scope(prefix)
-    }
-
-    /// Checks the least that any write to `key` needs.
-    pub(in crate::ops) fn check_swap(&self, key: &Key) -> Result<(), Error> {
-        self.require(self.may_swap(key), || scope_name("cas", key.as_str()))?;
-        self.check_unreserved(key)
     }
 
     /// Requires the right to swap at least one strong key.
@@ -210,115 +176,17 @@ impl Caller {
         self.check_some_strong_in_scope()
     }
 
-    fn check_unreserved(&self, key: &Key) -> Result<(), Error> {
-        check_external(key.as_str())?;
-        self.check_in_scope(key, true)?;
-        if is_reserved(key) && !self.is_node {
-            let detail = "the node keeps its Consul sessions under `strong/.consul/`; use \
-                          `/v1/session`, or another key";
-            return Err(Error::new(Code::Forbidden, detail));
-        }
-        Ok(())
-    }
-
-    /// Authorizes a write to `key`. The `cas` scope is enough if a condition names the version.
-    pub(in crate::ops) fn check_write(
-        &self,
-        key: &Key,
-        conditions: &[Condition],
-    ) -> Result<(), Error> {
-        if conditions.iter().any(names_version) {
-            self.check_swap(key)?;
-        } else {
-            self.check_overwrite(key)?;
-        }
-        conditions.iter().try_for_each(|condition| self.check_compare(key, condition))
-    }
-
-    /// Authorizes every part of a transaction. The error names the first missing scope.
-    pub(crate) fn check_txn(&self, txn: &Txn) -> Result<(), Error> {
-        for (key, condition) in &txn.compare {
-            self.check_compare(key, condition)?;
-        }
-        for operation in txn.success.iter().chain(&txn.failure) {
-            if let Operation::Get(key) | Operation::Write(key, Change::Patch(_)) = operation {
-                self.check_read(key)?;
-            }
-        }
-        for operation in &txn.success {
-            let Operation::Write(key, _) = operation else { continue };
-            let is_swap = || txn.compare.iter().any(|(of, it)| of == key && names_version(it));
-            if is_swap() {
-                self.check_swap(key)?;
-            } else {
-                self.check_overwrite(key)?;
-            }
-        }
-        // The failure branch runs against an unknown version, so `cas` is not enough.
-        for operation in &txn.failure {
-            if let Operation::Write(key, _) = operation {
-                self.check_overwrite(key)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Authorizes a write that would replace any version of `key`.
-    fn check_overwrite(&self, key: &Key) -> Result<(), Error> {
-        let checked = self.require(self.may_write(key), || scope_name("write", key.as_str()));
-        checked.map_err(|mut error| {
-            if self.may_swap(key) {
-                error.detail += ", so each write must expect a specific version or an absent key \
-                                 (`If-Match`, `If-None-Match: *`, a `compare`; `--if-uuid`, \
-                                 `--if-absent`)";
-            }
-            error
-        })?;
-        self.check_unreserved(key)
-    }
-
-    /// Authorizes a comparison, since its outcome reveals something about the key.
-    fn check_compare(&self, key: &Key, condition: &Condition) -> Result<(), Error> {
-        check_external(key.as_str())?;
-        self.check_in_scope(key, false)?;
-        let is_by_content =
-            matches!(condition, Condition::Expect(Expected::Json(_) | Expected::Bytes(_)));
-        if is_by_content || !self.may_swap(key) { self.check_read(key) } else { Ok(()) }
-    }
-
     fn require(&self, allowed: bool, scope: impl FnOnce() -> String) -> Result<(), Error> {
-        if allowed {
-            return Ok(());
+        if allowed { Ok(()) } else { Err(self.lacks(scope())) }
+    }
+
+    /// The error for a request that needs `scope`.
+    pub(super) fn lacks(&self, scope: String) -> Error {
+        if let Err(missing) = self.check_token() {
+            return missing;
         }
-        self.check_token()?;
-        let scope = scope();
         let detail = format!("the token lacks the scope `{scope}`");
-        Err(Error::new(Code::Forbidden, detail).with(Extra::MissingScope(scope)))
-    }
-}
-
-/// Refuses a key or prefix that is internal. The store leaves such keys out of wider ranges.
-fn check_external(path: &str) -> Result<(), Error> {
-    if Key::names_internal(path.as_bytes()) {
-        let detail = "the nodes keep their own records under `.kvs`; use another key";
-        return Err(Error::fixed(Code::Forbidden, detail));
-    }
-    Ok(())
-}
-
-/// Whether the condition requires a specific version or an absent key.
-fn names_version(condition: &Condition) -> bool {
-    match condition {
-        Condition::Expect(expected) => matches!(
-            expected,
-            Expected::Uuid(_)
-                | Expected::Timestamp(_)
-                | Expected::Version { .. }
-                | Expected::Absent
-        ),
-        Condition::Match(Tags::These(tags)) => !tags.is_empty(),
-        Condition::NoneMatch(Tags::Any) => true,
-        Condition::Match(Tags::Any) | Condition::NoneMatch(_) | Condition::Tests(..) => false,
+        Error::new(Code::Forbidden, detail).with(Extra::MissingScope(scope))
     }
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::scope::{covered_parts, covers_all, overlap};
 use super::token::Token;
-use super::{AccessControl, Caller, Claims};
+use super::{AccessControl, Caller, Claims, Right};
 use crate::api::code::Code;
 use crate::ops::error::Error;
 use crate::ops::forwarded::ForwardedRequest;
@@ -49,9 +49,13 @@ impl Bounds {
         scope.write().iter().chain(if is_write { &[] } else { scope.read() })
     }
 
-    pub(super) fn allows(&self, key: &Key, is_write: bool) -> bool {
-        let is_inside = if is_write { self.scope().writes(key) } else { self.scope().reads(key) };
-        is_inside && (key.is_strong() || matches!(self, Self::Own { .. }))
+    pub(super) fn right(&self, key: &Key) -> Right {
+        match self {
+            Self::Forwarded(_) if !key.is_strong() => Right::NONE,
+            _ if self.scope().writes(key) => Right::ALL,
+            _ if self.scope().reads(key) => Right::READ,
+            _ => Right::NONE,
+        }
     }
 }
 
@@ -90,11 +94,6 @@ impl Caller {
         if self.site().is_some() { self.clone() } else { Self { bounds: None, ..self.clone() } }
     }
 
-    pub(crate) fn check_in_scope(&self, key: &Key, is_write: bool) -> Result<(), Error> {
-        let verb = if is_write { "write" } else { "read" };
-        self.check_bounds(verb, key.as_str(), |bounds| bounds.allows(key, is_write))
-    }
-
     /// A prefix delete must be wholly inside the scope.
     pub(super) fn check_delete_in_scope(&self, prefix: &Prefix) -> Result<(), Error> {
         self.check_bounds("delete everything under", prefix.as_str(), |bounds| {
@@ -125,19 +124,19 @@ impl Caller {
         path: &str,
         allows: impl FnOnce(&Bounds) -> bool,
     ) -> Result<(), Error> {
-        match self.bounds.as_deref().filter(|bounds| !self.is_node && !allows(bounds)) {
-            None => Ok(()),
-            Some(Bounds::Own { syncing: Some(why), .. }) => {
-                Err(Error::new(why.code, why.detail.clone()))
-            }
-            Some(_) => Err(Error::new(
-                Code::OutOfScope,
-                format!(
-                    "this site may not {verb} `{path}`; `kvs status` shows its scope, and `kvs site \
-                     set` on a member changes it"
-                ),
-            )),
+        let is_allowed = self.is_node || self.bounds.as_deref().is_none_or(allows);
+        if is_allowed { Ok(()) } else { Err(self.out_of_scope(verb, path)) }
+    }
+
+    pub(super) fn out_of_scope(&self, verb: &str, path: &str) -> Error {
+        if let Some(Bounds::Own { syncing: Some(why), .. }) = self.bounds.as_deref() {
+            return Error::new(why.code, why.detail.clone());
         }
+        let detail = format!(
+            "this site may not {verb} `{path}`; `kvs status` shows its scope, and `kvs site set` on \
+             a member changes it"
+        );
+        Error::new(Code::OutOfScope, detail)
     }
 }
 

@@ -37,7 +37,7 @@ use super::{Caller, Ops};
 use kvs_core::model::Key;
 
 /// Only the node writes the keys under this prefix, and Consul's API does not show them.
-const RESERVED: &str = "strong/.consul/";
+pub(super) const RESERVED: &str = "strong/.consul/";
 
 /// How many keys one request writes at a time, so that they share syncs and round trips.
 const KEYS_AT_ONCE: usize = 64;

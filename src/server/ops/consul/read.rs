@@ -8,7 +8,7 @@ use super::item::{Item, name_of};
 use super::sessions::session_key;
 use super::{Consul, is_reserved};
 use crate::api::code::Code;
-use crate::ops::access::Caller;
+use crate::ops::access::{Caller, Right};
 use crate::ops::error::Error;
 use crate::ops::gather::{Gathered, Naming, RangeReader};
 use crate::ops::memory::Reserved;
@@ -128,7 +128,7 @@ impl Consul<'_> {
         consistency: Consistency,
     ) -> Result<Indexed<Item>, Error> {
         let nothing = |index| Ok(Indexed { index, found: Reserved::new(Vec::new(), 0, None) });
-        caller.check_read(key)?;
+        caller.check(key, Right::READ)?;
         if is_reserved(key) {
             return nothing(1);
         }

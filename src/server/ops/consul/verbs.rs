@@ -16,7 +16,7 @@ use super::swap::SwapOutcome::{self, Again, Done};
 use super::swap::until_swapped;
 use super::{Consul, is_reserved};
 use crate::api::code::Code;
-use crate::ops::access::Caller;
+use crate::ops::access::{Caller, Right};
 use crate::ops::detached::run_to_completion;
 use crate::ops::error::Error;
 use crate::ops::memory::{self, CONTENT_FACTOR, Reserved};
@@ -111,7 +111,7 @@ impl Consul<'_> {
             Verb::Get(key)
             | Verb::CheckIndex(key, _)
             | Verb::CheckNotExists(key)
-            | Verb::CheckSession(key, _) => caller.check_read(key),
+            | Verb::CheckSession(key, _) => caller.check(key, Right::READ),
         }
     }
 

@@ -1,0 +1,203 @@
+//! A caller's right to one key. [`Caller::right`] decides it for every read and every write.
+
+use std::collections::BTreeSet;
+
+use super::Caller;
+use super::scope::{TokenScope, escaped};
+use crate::api::code::Code;
+use crate::ops::consul::{RESERVED, is_reserved};
+use crate::ops::error::Error;
+use kvs_core::model::{Condition, Expected, Key, Tags};
+use kvs_store::{Change, Operation, Txn, Write};
+
+const INTERNAL: Error =
+    Error::fixed(Code::Forbidden, "the nodes keep their own records under `.kvs`; use another key");
+const CONSUL: Error = Error::fixed(
+    Code::Forbidden,
+    "the node keeps its Consul sessions under `strong/.consul/`; use `/v1/session`, or another key",
+);
+
+/// A set of things that may be done with a key. Writing does not imply reading.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Right(u8);
+
+impl Right {
+    pub(super) const NONE: Self = Self(0);
+    pub(crate) const READ: Self = Self(0b001);
+    /// Replacing a version that the request names, or creating an absent key.
+    pub(crate) const SWAP: Self = Self(0b010);
+    /// Replacing any version.
+    pub(crate) const WRITE: Self = Self(0b110);
+    pub(super) const ALL: Self = Self(0b111);
+
+    fn least(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+
+    fn plus(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    fn includes(self, other: Self) -> bool {
+        self.least(other) == other
+    }
+}
+
+impl Caller {
+    /// The least of what the reserved prefixes, the token and the site's scope allow.
+    fn right(&self, key: &Key) -> Right {
+        self.right_by_prefix(key).least(self.right_by_token(key)).least(self.right_by_site(key))
+    }
+
+    fn right_by_prefix(&self, key: &Key) -> Right {
+        if key.is_internal() {
+            Right::NONE
+        } else if is_reserved(key) && !self.is_node {
+            Right::READ
+        } else {
+            Right::ALL
+        }
+    }
+
+    fn right_by_token(&self, key: &Key) -> Right {
+        let open = [
+            (self.may_do_anything, Right::ALL),
+            (self.anyone_may_read, Right::READ),
+            (self.anyone_may_write, Right::WRITE),
+        ];
+        let open = open.into_iter().filter_map(|(is_set, right)| is_set.then_some(right));
+        let granted = self.scopes().iter().map(|scope| match scope {
+            TokenScope::Admin => Right::ALL,
+            TokenScope::Read(own) if own.names_or_covers(key) => Right::READ,
+            TokenScope::Cas(own) if own.names_or_covers(key) => Right::SWAP,
+            TokenScope::Write(own) if own.names_or_covers(key) => Right::WRITE,
+            _ => Right::NONE,
+        });
+        open.chain(granted).fold(Right::NONE, Right::plus)
+    }
+
+    fn right_by_site(&self, key: &Key) -> Right {
+        match &self.bounds {
+            Some(bounds) if !self.is_node => bounds.right(key),
+            _ => Right::ALL,
+        }
+    }
+
+    pub(in crate::ops) fn may_read(&self, key: &Key) -> bool {
+        self.right(key).includes(Right::READ)
+    }
+
+    /// Fails unless the caller has the `needed` right to `key`.
+    pub(crate) fn check(&self, key: &Key, needed: Right) -> Result<(), Error> {
+        if self.right(key).includes(needed) { Ok(()) } else { Err(self.refusal(key, needed)) }
+    }
+
+    /// Says which of the three limits is in the way.
+    #[cold]
+    fn refusal(&self, key: &Key, needed: Right) -> Error {
+        if !self.right_by_prefix(key).includes(needed) {
+            return if key.is_internal() { INTERNAL } else { CONSUL };
+        }
+        let granted = self.right_by_token(key);
+        if granted.includes(needed) {
+            let verb = if needed == Right::READ { "read" } else { "write" };
+            return self.out_of_scope(verb, key.as_str());
+        }
+        let kind = match needed {
+            Right::READ => "read",
+            Right::SWAP => "cas",
+            _ => "write",
+        };
+        let mut error = self.lacks(format!("{kind}:{}", escaped(key.as_str())));
+        if needed == Right::WRITE && granted.includes(Right::SWAP) {
+            error.detail += ", so each write must expect a specific version or an absent key \
+                             (`If-Match`, `If-None-Match: *`, a `compare`; `--if-uuid`, \
+                             `--if-absent`)";
+        }
+        error
+    }
+
+    /// Authorizes a put, delete or touch. The `cas` scope is enough if a condition names the version.
+    pub(in crate::ops) fn check_change(
+        &self,
+        key: &Key,
+        conditions: &[Condition],
+    ) -> Result<(), Error> {
+        self.check(key, right_to_write(conditions.iter().any(names_version)))?;
+        conditions.iter().try_for_each(|condition| self.check_compare(key, condition))
+    }
+
+    /// Authorizes all of a write.
+    pub(in crate::ops) fn check_write(&self, write: &Write) -> Result<(), Error> {
+        self.check_change(&write.key, &write.conditions)?;
+        // Whether a patch applies, and how large its result is, depends on the value.
+        if let Change::Patch(_) = write.change {
+            self.check(&write.key, Right::READ)?;
+        }
+        Ok(())
+    }
+
+    /// Authorizes every part of a transaction. The error names the first missing scope.
+    pub(crate) fn check_txn(&self, txn: &Txn) -> Result<(), Error> {
+        for (key, condition) in &txn.compare {
+            self.check_compare(key, condition)?;
+        }
+        for operation in txn.success.iter().chain(&txn.failure) {
+            if let Operation::Get(key) | Operation::Write(key, Change::Patch(_)) = operation {
+                self.check(key, Right::READ)?;
+            }
+        }
+        let swapped: BTreeSet<_> =
+            txn.compare.iter().filter(|(_, it)| names_version(it)).map(|(key, _)| key).collect();
+        // The failure branch runs against an unknown version, so it swaps nothing.
+        for (branch, swapped) in [(&txn.success, swapped), (&txn.failure, BTreeSet::new())] {
+            for operation in branch {
+                if let Operation::Write(key, _) = operation {
+                    self.check(key, right_to_write(swapped.contains(key)))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Authorizes a comparison, since its outcome reveals something about the key.
+    fn check_compare(&self, key: &Key, condition: &Condition) -> Result<(), Error> {
+        let is_by_content =
+            matches!(condition, Condition::Expect(Expected::Json(_) | Expected::Bytes(_)));
+        if !is_by_content && self.right(key).includes(Right::SWAP) {
+            return Ok(());
+        }
+        self.check(key, Right::READ)
+    }
+}
+
+fn right_to_write(is_swap: bool) -> Right {
+    if is_swap { Right::SWAP } else { Right::WRITE }
+}
+
+/// Refuses a prefix that is internal. The store leaves such keys out of wider ranges.
+pub(super) fn check_external(prefix: &str) -> Result<(), Error> {
+    if Key::names_internal(prefix.as_bytes()) { Err(INTERNAL) } else { Ok(()) }
+}
+
+/// Refuses a prefix that has only reserved keys. A delete of a wider one leaves those out.
+pub(super) fn check_unreserved(prefix: &str) -> Result<(), Error> {
+    check_external(prefix)?;
+    if prefix.starts_with(RESERVED) { Err(CONSUL) } else { Ok(()) }
+}
+
+/// Whether the condition requires a specific version or an absent key.
+fn names_version(condition: &Condition) -> bool {
+    match condition {
+        Condition::Expect(expected) => matches!(
+            expected,
+            Expected::Uuid(_)
+                | Expected::Timestamp(_)
+                | Expected::Version { .. }
+                | Expected::Absent
+        ),
+        Condition::Match(Tags::These(tags)) => !tags.is_empty(),
+        Condition::NoneMatch(Tags::Any) => true,
+        Condition::Match(Tags::Any) | Condition::NoneMatch(_) | Condition::Tests(..) => false,
+    }
+}
