@@ -59,6 +59,19 @@ fn http_and_the_store_meet_only_through_ops() {
     report(users.into_iter().filter(|path| !path.contains("/tests")).collect());
 }
 
+#[test]
+fn only_the_commit_has_the_handles_that_write_keys() {
+    let names = ["Store", "Quorum", "Votes", "HubSide", "SiteSide", "SyncSessions"];
+    let imports = |code: &str| {
+        let mut imports = code.split("use kvs_").skip(1).filter_map(|it| it.split(';').next());
+        imports.any(|import| names.iter().any(|name| has_word(import, name)))
+    };
+    assert!(imports("use kvs_store::{Entry, Store};"));
+    let mut users = sources_with("src/server/ops", imports);
+    users.retain(|path| !path.contains("/commit/") && !path.ends_with("/handles.rs"));
+    report(users);
+}
+
 /// Checks the names in the quoted lines that follow the rules. A switch belongs to the model that
 /// the page has linked to last.
 fn stale_names(page: &str) -> Vec<String> {

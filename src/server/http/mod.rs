@@ -24,7 +24,7 @@ mod respond;
 mod routes;
 mod server;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod ui;
 
 use std::sync::Arc;

@@ -45,10 +45,11 @@ pub(super) struct KeyRotation {
 impl KeyRotation {
     pub(super) fn new(
         state: &Handles,
+        store: &Store,
         secret: &Secret,
         connected: watch::Receiver<Connected>,
     ) -> Self {
-        let Handles { config, store, clock, metrics, .. } = state;
+        let Handles { config, clock, metrics, .. } = state;
         let file = secret.gossip_key();
         let cluster_id = secret.cluster_id();
         let in_use = KeysInUse::only(file);

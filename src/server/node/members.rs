@@ -100,6 +100,7 @@ struct Logged {
 /// `stop`.
 pub(super) fn log_changes(
     state: &Handles,
+    store: Store,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + use<> {
     let config = state.config.clone();
@@ -109,7 +110,6 @@ pub(super) fn log_changes(
     let peers = state.peers.clone();
     let me = state.me.id;
     let seeds = state.seeds.clone();
-    let store = state.store.clone();
     async move {
         let mut logged = Logged::default();
         let period = config.gossip.probe_period.clamp(POLL_MIN, POLL_MAX);

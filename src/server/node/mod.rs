@@ -204,20 +204,28 @@ async fn serve(
         sync,
         certificates,
         keys: watch_token_keys(config, &mut parts)?,
-        ..Handles::standalone(store, quorum, config.clone(), metrics, clock, me.clone())
+        ..Handles::standalone(
+            store.clone(),
+            quorum.clone(),
+            config.clone(),
+            metrics,
+            clock,
+            me.clone(),
+        )
     };
     let (forward, forwarded) = mpsc::channel(FORWARDED_MAX);
     if let Some(sockets) = sockets {
-        let members = members.clone();
-        let endpoint =
-            start_cluster(&mut state, sockets, members, syncing, requests, depart, &mut parts)?;
-        start_hub(&mut state, &endpoint, forward, &mut parts);
+        let channels = ClusterChannels { members: members.clone(), syncing, requests, depart };
+        let endpoint = start_cluster(&mut state, &store, &quorum, sockets, channels, &mut parts)?;
+        start_hub(&mut state, &store, &endpoint, forward, &mut parts);
     } else if let Some(join) = join {
-        start_site(&mut state, join, &mut parts)?;
+        start_site(&mut state, &store, join, &mut parts)?;
     } else {
         tokio::spawn(sync_without_peers(requests));
     }
-    start(&mut parts, "the backups", |stop| tasks::back_up(&state, stop));
+    start(&mut parts, "the backups", |stop| tasks::back_up(&state, store, stop));
+    // It would keep the store open at shutdown.
+    drop(quorum);
     let hub = state.hub.clone();
     let syncing = state.syncing.clone();
     let waits_for = state.waits_for.clone();
@@ -427,21 +435,28 @@ async fn sync_without_peers(mut requests: mpsc::Receiver<SyncRequest>) {
     }
 }
 
-/// Starts gossip, the peer endpoint and replication, and subscribes `state` to their outputs.
-fn start_cluster(
-    state: &mut Handles,
-    sockets: ClusterSockets,
+/// The cluster's ends of the channels that every node has.
+struct ClusterChannels {
     members: watch::Sender<Vec<(Member, MemberState)>>,
     syncing: watch::Sender<bool>,
     requests: mpsc::Receiver<SyncRequest>,
     depart: mpsc::Sender<Result<(), NodeError>>,
+}
+
+/// Starts gossip, the peer endpoint and replication, and subscribes `state` to their outputs.
+fn start_cluster(
+    state: &mut Handles,
+    store: &Store,
+    quorum: &Quorum,
+    sockets: ClusterSockets,
+    ClusterChannels { members, syncing, requests, depart }: ClusterChannels,
     parts: &mut Vec<RunningPart>,
 ) -> Result<Arc<Endpoint>, NodeError> {
-    let Handles { config, clock, metrics, store, me, .. } = &*state;
+    let Handles { config, clock, metrics, me, .. } = &*state;
     let (known_sender, known) = watch::channel(members::known(store));
     members.send_replace(members::at_start(me, &known.borrow()));
     let connected = watch::Sender::default();
-    let keys = KeyRotation::new(state, &sockets.secret, connected.subscribe());
+    let keys = KeyRotation::new(state, store, &sockets.secret, connected.subscribe());
     let (found_sender, found) = mpsc::channel(INCOMING_MAX);
     let (retire, retired) = mpsc::channel(INCOMING_MAX);
     let gossip = Gossip {
@@ -474,7 +489,7 @@ fn start_cluster(
     let endpoint = Arc::new(endpoint.map_err(NodeError::Start)?);
     let replication = Replication {
         store: store.clone(),
-        quorum: state.quorum.clone(),
+        quorum: quorum.clone(),
         dialer: endpoint.clone(),
         incoming,
         found,
@@ -499,7 +514,6 @@ fn start_cluster(
         tasks::yield_name(store.clone(), me.name.clone(), found, depart.clone(), stop)
     });
 
-    let store = store.clone();
     let (leave, leave_requests) = mpsc::channel(1);
     state.leave = leave;
     state.retire = retire;
@@ -515,23 +529,24 @@ fn start_cluster(
     let running = endpoint.clone();
     start(parts, "the peer endpoint", |stop| async move { running.run(stop).await });
     start(parts, "replication", |stop| replication.run(stop));
-    start(parts, "the member table", |stop| members::persist(store, known, stop));
+    start(parts, "the member table", |stop| members::persist(store.clone(), known, stop));
     start(parts, "the leave handler", |stop| {
-        tasks::serve_leave(state, leave_requests, depart, stop)
+        tasks::serve_leave(state, store.clone(), quorum.clone(), leave_requests, depart, stop)
     });
-    start(parts, "the membership log", |stop| members::log_changes(state, stop));
+    start(parts, "the membership log", |stop| members::log_changes(state, store.clone(), stop));
     Ok(endpoint)
 }
 
 /// Lets sites connect to this member.
 fn start_hub(
     state: &mut Handles,
+    store: &Store,
     endpoint: &Arc<Endpoint>,
     forwarded: mpsc::Sender<Forwarded>,
     parts: &mut Vec<RunningPart>,
 ) {
     let (hub, runner) = Hub::new(HubParts {
-        store: state.store.clone(),
+        store: store.clone(),
         me: state.me.clone(),
         clock: state.clock.clone(),
         metrics: state.metrics.clone(),
@@ -552,10 +567,11 @@ fn start_hub(
 /// Starts to dial this site's hubs.
 fn start_site(
     state: &mut Handles,
+    store: &Store,
     join: &Join,
     parts: &mut Vec<RunningPart>,
 ) -> Result<(), NodeError> {
-    let Handles { config, clock, metrics, store, me, .. } = &*state;
+    let Handles { config, clock, metrics, me, .. } = &*state;
     let dialer = SiteDialer::new(join.secret, config.sync.metered, clock.clone(), metrics.clone());
     let site = SiteParts {
         store: store.clone(),

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::NodeError;
 use crate::ops::{BackupState, Handles, LeaveRequest};
+use kvs_cluster::quorum::Quorum;
 use kvs_cluster::replication::{LeaveError, leave};
 use kvs_core::model::{Timestamp, duration};
 use kvs_core::proto::system::revocations::kept_for;
@@ -27,9 +28,12 @@ const FORGET_FIRST: Duration = Duration::from_secs(60);
 const FORGET_EVERY: Duration = Duration::from_secs(3600);
 
 /// Takes a backup at every `backup.every` interval, if set, and prunes old ones. Runs until `stop`.
-pub(super) fn back_up(node: &Handles, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+pub(super) fn back_up(
+    node: &Handles,
+    store: Store,
+    stop: CancellationToken,
+) -> impl Future<Output = ()> + use<> {
     let settings = node.config.backup.clone();
-    let store = node.store.clone();
     let clock = node.clock.clone();
     let state = node.backups.clone();
     let mut syncing = node.syncing.clone();
@@ -146,12 +150,12 @@ pub(super) async fn yield_name(
 /// Handles leave requests one at a time until `stop`. Stops the node when one succeeds.
 pub(super) fn serve_leave(
     node: &Handles,
+    store: Store,
+    quorum: Quorum,
     mut requests: mpsc::Receiver<LeaveRequest>,
     depart: mpsc::Sender<Result<(), NodeError>>,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + use<> {
-    let store = node.store.clone();
-    let quorum = node.quorum.clone();
     let sync = node.sync.clone();
     let clock = node.clock.clone();
     let retire = node.retire.clone();

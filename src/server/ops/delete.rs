@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::commit::{DeleteAtomically, DeleteInSteps};
 use super::list::range_changed;
 use super::{Caller, Error, Intent, Ops, Seen, WriteOptions};
 use crate::api::code::Code;
@@ -17,7 +18,7 @@ impl Ops {
     /// Deletes every key that starts with `text` and returns their number. With `tags`, it does so
     /// atomically if the range has one of them. Otherwise it works in batches.
     pub(crate) async fn delete_range(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         text: &TextPrefix,
         tags: Option<Tags>,
@@ -35,9 +36,7 @@ impl Ops {
         } else {
             // The text `app` also covers `apple`, which a token for `app` must not delete.
             for part in caller.writable_parts(text) {
-                let steps = self.commit(caller, WriteOptions::default(), |store, _| async move {
-                    store.delete_in_steps(part).await
-                });
+                let steps = self.commit(caller, DeleteInSteps(part), WriteOptions::default());
                 deleted += steps.await??;
             }
         }
@@ -46,7 +45,7 @@ impl Ops {
 }
 
 async fn delete_atomically(
-    ops: &Ops,
+    ops: &Arc<Ops>,
     caller: &Caller,
     prefix: Prefix,
     tags: Tags,
@@ -62,10 +61,8 @@ async fn delete_atomically(
     if matches!((&tags, tag), (Tags::These(tags), Some(tag)) if !tags.contains(&tag)) {
         return Err(range_changed());
     }
-    let deleted = ops.commit(caller, WriteOptions::default(), move |store, _| async move {
-        let _turn = turn;
-        store.delete_range(prefix, tags, keys_max).await
-    });
+    let delete = DeleteAtomically { prefix, tags, keys_max, turn };
+    let deleted = ops.commit(caller, delete, WriteOptions::default());
     deleted.await?.map_err(|error| match error {
         WriteError::PreconditionFailed { .. } => range_changed(),
         WriteError::RangeTooLarge => too_large(keys_max),

@@ -146,7 +146,7 @@ impl Ops {
     /// Fails if the caller is a site whose quota has no room for values of these sizes.
     pub(super) fn check_quota(&self, caller: &Caller, sizes: &[(&Key, u64)]) -> Result<(), Error> {
         let Some(site) = caller.site() else { return Ok(()) };
-        let over = self.store().hub().over_quota(site, sizes)?;
+        let over = self.store().over_quota(site, sizes)?;
         over.map_or(Ok(()), |why| Err(Error::new(Code::StorageFull, why.to_string())))
     }
 

@@ -41,7 +41,7 @@ impl<'a> Gate<'a> {
         if self.ops.is_site() {
             // In this order, a site that has finished syncing is certain to have its scope.
             let syncing = self.ops.check_serving().err();
-            let scope = self.ops.store().site().served_scope();
+            let scope = self.ops.store().served_scope();
             caller.bounds = Some(Arc::new(Bounds::Own { scope, syncing }));
         }
         Ok(self.attribute(caller, author))

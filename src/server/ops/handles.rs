@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use uuid::Uuid;
 
 use super::access::PublicKeys;
+use super::commit::{QuorumReader, StoreReader};
 use kvs_cluster::peer::SiteListener;
 use kvs_cluster::quorum::Quorum;
 use kvs_cluster::site::{Hub, Site};
@@ -21,9 +22,9 @@ use kvs_store::{Store, WriteError};
 /// The store, and the channels to gossip and replication.
 pub struct Handles {
     /// The local store.
-    pub store: Store,
+    pub store: StoreReader,
     /// The strong keys.
-    pub quorum: Quorum,
+    pub quorum: QuorumReader,
     /// The node's configuration.
     pub config: Arc<Config>,
     /// The registry behind `/metrics`.
@@ -103,8 +104,8 @@ impl Handles {
         me: Member,
     ) -> Self {
         Self {
-            store,
-            quorum,
+            store: store.into(),
+            quorum: quorum.into(),
             config,
             metrics,
             clock,

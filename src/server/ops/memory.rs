@@ -10,10 +10,11 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use super::budget::{Budget, PERMIT_WAIT, Permit, Shares};
+use super::commit::StoreReader;
 use super::error::Error;
 use kvs_core::model::{Header, with_guard};
 use kvs_runtime::config::LimitsConfig;
-use kvs_store::{CURRENT_BYTES_MAX, Entry, StorageError, Store};
+use kvs_store::{CURRENT_BYTES_MAX, Entry, StorageError};
 
 /// Content of at least this size counts against a budget and is processed on a blocking thread.
 pub(super) const LARGE_BYTES_MIN: usize = 64 << 10;
@@ -57,7 +58,7 @@ const TRIAL_BYTES: [usize; 2] = [16 << 10, 1 << 20];
 /// The memory that all requests share.
 pub(crate) struct RequestMemory {
     /// Runs the work on large content.
-    store: Store,
+    store: StoreReader,
     bodies: BodyMemory,
     /// A request that already has memory for its body could deadlock if it waited for more of it.
     parsing: Budget,
@@ -66,7 +67,7 @@ pub(crate) struct RequestMemory {
 }
 
 impl RequestMemory {
-    pub(super) fn new(store: Store, limits: &LimitsConfig) -> Self {
+    pub(super) fn new(store: StoreReader, limits: &LimitsConfig) -> Self {
         let json_bytes_max = json_body_bytes(limits.body_bytes_max, LISTS_MAX, limits);
         let body_bytes_max = limits.value_bytes_max.max(json_bytes_max);
         Self {

@@ -5,7 +5,7 @@
 //!
 //! [`Ops`] has what all requests share, and the basic operations on keys:
 //! - Reads: `read` (one key), `history` (revisions) and `watch`.
-//! - Writes: `write`, `txn` and `delete` (prefixes). Every one of them ends in `Ops::commit`.
+//! - Writes: `write`, `txn` and `delete` (prefixes). Every one of them ends in `commit`.
 //! - Other nodes: `strong` (keys that the quorum decides) and `seen` (reading your writes anywhere).
 //! - Sites: `uplink` (on a site) and `forwarded` (the requests that a hub runs for one).
 //!
@@ -16,12 +16,13 @@
 //! - `NodeStatus` describes the node, and `Admin` changes it.
 //! - [`Consul`] has the operations of Consul's API.
 //!
-//! The shared rules are in `access`, `budget`, `memory`, `gather`, `waiting`, `turns`, `detached`
-//! and `error`.
+//! The shared rules are in `access`, `budget`, `memory`, `gather`, `waiting`, `detached` and
+//! `error`.
 
 mod access;
 mod admin;
 mod budget;
+mod commit;
 pub mod consul;
 mod delete;
 mod detached;
@@ -39,7 +40,6 @@ mod seen;
 mod status;
 mod strong;
 mod superseded;
-mod turns;
 mod txn;
 mod uplink;
 mod waiting;
@@ -57,6 +57,8 @@ use access::{AccessControl, WritesInFlight};
 pub(crate) use access::{Caller, ClientConnection, Right, Rights};
 pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
 pub(crate) use admin::Admin;
+use commit::Turns;
+pub use commit::{QuorumReader, StoreReader};
 pub use consul::Consul;
 use consul::Rechecks;
 pub(crate) use error::{Error, Extra, FailedCondition};
@@ -73,7 +75,6 @@ pub(crate) use seen::Seen;
 pub(crate) use status::{MetricsFormat, NodeStatus};
 pub(crate) use strong::Consistency;
 pub(crate) use superseded::{LossReport, LostWrites, ReportCursor};
-use turns::Turns;
 pub(crate) use txn::check_list_length;
 use waiting::WaitLimits;
 pub(crate) use watch::{Event, NOWHERE, WatchOptions};
@@ -84,8 +85,8 @@ use kvs_core::model::{Member, NodeId};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
+use kvs_store::SiteReports;
 use kvs_store::feed::FeedPosition;
-use kvs_store::{SiteReports, Store};
 
 /// The operations of one node, and the limits that all requests share.
 pub struct Ops {
@@ -186,7 +187,7 @@ impl Ops {
         self.detached.wait().await;
     }
 
-    fn store(&self) -> &Store {
+    fn store(&self) -> &StoreReader {
         &self.node.store
     }
 
@@ -196,7 +197,7 @@ impl Ops {
 
     /// Fails with `syncing` unless this node has the cluster's data.
     fn check_serving(&self) -> Result<(), Error> {
-        if let Some(advice) = self.store().votes().foreign() {
+        if let Some(advice) = self.store().foreign_quorum() {
             return Err(Error::new(Code::Syncing, advice));
         }
         if !*self.node.syncing.borrow() {

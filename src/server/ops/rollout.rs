@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use super::admin::sites::explain;
-use super::{Caller, Error, Ops, Reserved};
+use super::{Caller, Error, Ops, Reserved, StoreReader};
 use crate::api::code::Code;
 use crate::api::manifest::{
     FILES_MAX, FileList, FollowerReport, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
@@ -20,8 +20,8 @@ use crate::api::rollout::{AppliedKey, AppliedManifest, Drift, Rollout, SiteProgr
 use kvs_cluster::site::{Hub, SiteState, SiteView};
 use kvs_core::model::site::covers;
 use kvs_core::model::{Content, Header, Key, Prefix, Timestamp};
+use kvs_store::StorageError;
 use kvs_store::feed::Scope;
-use kvs_store::{StorageError, Store};
 
 /// Leaves room for the manifest, and for keys that it does not list.
 const KEYS_MAX: usize = 2 * FILES_MAX;
@@ -117,7 +117,7 @@ fn relative<'a>(prefix: &Prefix, key: &'a Key) -> &'a str {
 
 /// Parses the value that `header` describes, unless it is too large, malformed or replaced by now.
 fn parse<T: DeserializeOwned>(
-    store: &Store,
+    store: &StoreReader,
     key: &Key,
     header: &Header,
     bytes_max: u64,
@@ -132,7 +132,7 @@ fn parse<T: DeserializeOwned>(
 /// Compares sorted records with the manifest among them. A header has its value's hash, so no file
 /// is read.
 fn compare(
-    store: &Store,
+    store: &StoreReader,
     prefix: &Prefix,
     found: &[(Key, Header)],
 ) -> Result<Rollout, StorageError> {
@@ -193,7 +193,7 @@ fn compare(
 }
 
 fn progress(
-    store: &Store,
+    store: &StoreReader,
     caller: &Caller,
     prefix: &Prefix,
     manifest: Uuid,

@@ -11,13 +11,14 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::Ops;
 use super::access::Caller;
+use super::commit::StoreReader;
 use super::error::Error;
 use super::waiting::check_wait;
 use crate::api::code::Code;
 use kvs_core::model::{Dot, Key};
 use kvs_core::proto::context::Run;
 use kvs_core::proto::wire;
-use kvs_store::{StorageError, Store};
+use kvs_store::StorageError;
 
 /// The most tokens in one request.
 const TOKENS_MAX: usize = 16;
@@ -41,7 +42,7 @@ impl Seen {
 
     /// Names the current records of `keys`. A retry can rebuild this, even after a restart.
     pub(super) fn of_records<'a>(
-        store: &Store,
+        store: &StoreReader,
         keys: impl Iterator<Item = &'a Key>,
     ) -> Result<Self, StorageError> {
         let mut runs: Vec<Run> = Vec::new();
@@ -60,8 +61,8 @@ impl Seen {
     }
 
     /// Names every write that this process has made.
-    pub(super) fn so_far(store: &Store) -> Self {
-        Self(store.sessions().writes_so_far().into_iter().collect())
+    pub(super) fn so_far(store: &StoreReader) -> Self {
+        Self(store.writes_so_far().into_iter().collect())
     }
 
     /// Parses a list of tokens into one.
@@ -108,7 +109,7 @@ impl Ops {
             if let Some(site) = &self.node.site {
                 return site.has_seen(&seen.0);
             }
-            let context = self.store().sessions().context();
+            let context = self.store().context();
             seen.0.iter().all(|run| context.covers(*run))
         };
         if has_seen() {

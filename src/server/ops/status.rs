@@ -169,7 +169,7 @@ async fn status(node: &Handles) -> Cluster {
         }
         let since = node.since.borrow().get(&member.id).copied().unwrap_or(now);
         let body = member_body(member, member_state, since, peers.get(&member.id));
-        api::MemberBody { unseen: store.sessions().unseen(member.id), ..body }
+        api::MemberBody { unseen: store.unseen(member.id), ..body }
     };
     let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
     let has_data = node.check_fitness(Duty::Hold).is_ok();
@@ -181,7 +181,7 @@ async fn status(node: &Handles) -> Cluster {
         keys: counts.keys,
         tombstones: counts.tombstones,
         converged: if has_data { converged(&others, &peers, fingerprint) } else { Some(false) },
-        unreplicated: store.sessions().unreplicated(others.iter().map(|(member, _)| member.id)),
+        unreplicated: store.unreplicated(others.iter().map(|(member, _)| member.id)),
         site: None,
     };
     match &node.site {
@@ -196,9 +196,9 @@ fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster 
         member.gossip.clear();
         member.peer.clear();
     }
-    let scope = node.store.site().served_scope();
+    let scope = node.store.served_scope();
     let texts = |prefixes: &[Prefix]| prefixes.iter().map(|it| it.as_str().to_owned()).collect();
-    let unsent = node.store.site().unsent();
+    let unsent = node.store.unsent();
     Cluster {
         converged: Some(uplink.is_connected && uplink.is_up_to_date && unsent == 0),
         unreplicated: Some(unsent),
@@ -221,7 +221,7 @@ fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster 
 fn clock_error(node: &Handles) -> Option<String> {
     let uplink = node.site.as_ref().map(Site::status).filter(|uplink| uplink.has_wrong_clock);
     let advice = "this site's clock disagrees with its hub's; correct it (check NTP)";
-    node.store.clocks().error().or(uplink.map(|_| advice.to_owned()))
+    node.store.clock_error().or(uplink.map(|_| advice.to_owned()))
 }
 
 /// Returns the members sorted by name, adding this node if gossip does not list it yet.
@@ -267,7 +267,7 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
     let syncing = *node.syncing.borrow();
     let clock_error = clock_error(node);
     // A wrong clock says nothing about the timestamps.
-    let high_ahead = if clock_error.is_none() { node.store.clocks().high_ahead() } else { None };
+    let high_ahead = if clock_error.is_none() { node.store.high_ahead() } else { None };
     Node {
         member,
         unready: node.check_fitness(Duty::Serve).err().map(|error| error.detail.into_owned()),

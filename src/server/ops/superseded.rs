@@ -6,6 +6,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::access::Caller;
+use super::commit::{Dismiss, StoreReader};
 use super::error::Error;
 use super::list::ITEMS_MAX;
 use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, SHOWN_BYTES_MAX};
@@ -14,7 +15,7 @@ use kvs_cluster::site::Hub;
 use kvs_core::model::site::SiteNumber;
 use kvs_core::model::{Key, Prefix};
 use kvs_store::feed::FeedPosition;
-use kvs_store::{SiteReports, StorageError, Store, Superseded, WriteError};
+use kvs_store::{SiteReports, StorageError, Superseded};
 
 /// How far a client has read this node's own reports, and those of the sites.
 #[derive(Clone, Copy)]
@@ -55,11 +56,11 @@ pub(crate) struct ReportPage {
 /// The reports of lost writes that this node has.
 #[derive(Clone, Copy)]
 pub(crate) struct LostWrites<'a> {
-    ops: &'a Ops,
+    ops: &'a Arc<Ops>,
 }
 
 impl<'a> LostWrites<'a> {
-    pub(crate) fn new(ops: &'a Ops) -> Self {
+    pub(crate) fn new(ops: &'a Arc<Ops>) -> Self {
         Self { ops }
     }
 
@@ -84,8 +85,7 @@ impl<'a> LostWrites<'a> {
         let own = self
             .ops
             .store()
-            .reports()
-            .page(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)
+            .lost_writes(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)
             .await?;
         let mut page = ReportPage {
             items: own
@@ -124,7 +124,7 @@ impl<'a> LostWrites<'a> {
                 }
                 page.next.sites = Some(at);
                 page.truncated |= index.has_more(found.site);
-                let Some(writes) = found.load(store)? else { continue };
+                let Some(writes) = store.site_report(found)? else { continue };
                 let may_write =
                     hub.record(found.site).is_some_and(|it| it.scope.writes(&writes.key));
                 // A strong write cannot lose a merge.
@@ -150,39 +150,31 @@ impl<'a> LostWrites<'a> {
     ) -> Result<u64, Error> {
         self.ops.admit(caller, Intent::Write(&key, &[]))?;
         let includes_own = site.is_none();
-        let mut deletes = Vec::new();
+        let mut places = Vec::new();
         if let Some(hub) = self.ops.node.hub.clone() {
             let key = key.clone();
             let found = self.with_site_reports(move |_, index| {
                 let is_meant = |number| site.as_ref().is_none_or(|it| *it == name_of(&hub, number));
                 let all = index.after(None).map(|(_, report)| report);
                 let found = all.filter(|it| it.uuid == uuid && it.key == key && is_meant(it.site));
-                Ok(found.map(|report| (report.place.clone(), None)).collect())
+                Ok(found.map(|report| report.place.clone()).collect())
             });
-            deletes = found.await?;
+            places = found.await?;
         }
-        let dismissed =
-            self.ops.commit(caller, WriteOptions::default(), move |store, _| async move {
-                let mut count = deletes.len() as u64;
-                if count > 0 {
-                    store.hub().put_internal(deletes).await?;
-                }
-                if includes_own {
-                    count += store.reports().dismiss(key, uuid).await?;
-                }
-                Ok::<_, WriteError>(count)
-            });
-        Ok(dismissed.await??)
+        let dismiss = Dismiss { key, uuid, includes_own, places };
+        Ok(self.ops.commit(caller, dismiss, WriteOptions::default()).await??)
     }
 
     async fn with_site_reports<T: Send + 'static>(
         self,
-        read: impl FnOnce(&Store, &SiteReports) -> Result<T, StorageError> + Send + 'static,
+        read: impl FnOnce(&StoreReader, &SiteReports) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, StorageError> {
         let mut index = Arc::clone(&self.ops.site_reports).lock_owned().await;
         self.ops
             .store()
-            .blocking(move |store| index.update(store).and_then(|()| read(store, &index)))
+            .blocking(move |store| {
+                store.update_site_reports(&mut index).and_then(|()| read(store, &index))
+            })
             .await
     }
 }

@@ -30,15 +30,15 @@ impl Ops {
 
     /// Whether this is a write of this site that no hub has yet.
     pub(crate) fn is_unsent(&self, header: &Header) -> bool {
-        self.is_site() && self.store().site().is_unsent(header.dot)
+        self.is_site() && self.store().is_unsent(header.dot)
     }
 
     /// Like [`Self::is_unsent`], for the current record of a key that the caller has listed.
     pub(crate) fn is_key_unsent(&self, key: &Key) -> bool {
         let store = self.store();
         self.is_site()
-            && store.site().unsent() > 0
-            && matches!(store.dot_of(key), Ok(Some(dot)) if store.site().is_unsent(dot))
+            && store.unsent() > 0
+            && matches!(store.dot_of(key), Ok(Some(dot)) if store.is_unsent(dot))
     }
 
     /// Opens a stream for a request that the hub has to run. Also returns this site's position from

@@ -160,7 +160,7 @@ impl Ops {
     /// a waiting request would take them for deleted.
     pub(super) async fn scope_narrowed(&self, caller: &Caller) {
         match caller.own_scope() {
-            Some(scope) => Box::pin(self.store().site().narrowed(scope)).await,
+            Some(scope) => Box::pin(self.store().narrowed(scope)).await,
             None => pending().await,
         }
     }

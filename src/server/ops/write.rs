@@ -1,21 +1,19 @@
-//! Writing. [`Ops::commit`] is the only way from a client to the store's writer or the quorum.
+//! Writing one key, and the checks that turn a write away before it reaches [`Ops::commit`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-
 use super::Ops;
 use super::access::{Caller, Right};
-use super::detached::run_to_completion;
+use super::commit::{LocalWrite, StrongWrite};
 use super::error::Error;
 use super::memory::BodyPermit;
-use super::strong::{self, Consistency, redact_keys};
+use super::strong::{Consistency, redact_keys};
 use super::waiting::check_wait;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::{Condition, Key, Prefix, Receipt};
 use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;
-use kvs_store::{Change, Store, Wait, Write};
+use kvs_store::{Change, Write};
 
 /// What is known about a write before its body has been read.
 #[derive(Clone, Copy)]
@@ -87,13 +85,7 @@ impl Ops {
         self.check_write(caller, &write, &mut options)?;
         let key = write.key.clone();
         let is_hidden = !caller.may_read(&key);
-        let turns = options.queue.then(|| Arc::clone(self));
-        let written = self.commit(caller, options, move |store, wait| async move {
-            match turns {
-                Some(ops) if wait.is_none() => Box::pin(ops.turns.write(&store, write)).await,
-                _ => store.write_within(write, wait).await,
-            }
-        });
+        let written = self.commit(caller, LocalWrite { write, queue: options.queue }, options);
         written.await?.map_err(|error| Error::of_write(error, &key, is_hidden))
     }
 
@@ -110,11 +102,7 @@ impl Ops {
             self.pace_uuid(caller, 1, matches!(write.change, Change::Patch(_))).await?;
         }
         let _permit = self.reserve_strong(caller, vec![(&key, &write.change)]).await?;
-        let ops = Arc::clone(self);
-        let author = caller.author.clone();
-        let written = self.commit(caller, options, move |_, wait| async move {
-            strong::write(&ops, write, author, wait).await
-        });
+        let written = self.commit(caller, StrongWrite(write), options);
         written.await?.map_err(|error| match redact_keys(error, caller) {
             QuorumError::Rejected(error) => Error::of_write(error, &key, is_hidden),
             error => error.into(),
@@ -143,42 +131,6 @@ impl Ops {
             options.wait = None;
         }
         Ok(())
-    }
-
-    /// Runs an admitted `write` on a handle that attributes its changes to the caller.
-    ///
-    /// A write finishes even if its client leaves, unless it may wait. Then it is cancelled, as it
-    /// is when the caller's token becomes invalid.
-    pub(super) async fn commit<F>(
-        &self,
-        caller: &Caller,
-        options: WriteOptions,
-        write: impl FnOnce(Store, Option<Wait>) -> F,
-    ) -> Result<F::Output, Error>
-    where
-        F: Future<Output: Send> + Send + 'static,
-    {
-        let store = match &caller.author {
-            Some(author) => self.store().by(Arc::clone(author)),
-            None => self.store().clone(),
-        };
-        let Some(wait) = options.wait else {
-            let in_flight = self.in_flight.begin(caller);
-            let store = if in_flight.is_within_share { store.never_shed() } else { store };
-            // An async block would hold the write's future twice, and copy it.
-            let work = write(store, None).inspect(move |_| drop((in_flight, options.body)));
-            return Ok(run_to_completion(&self.detached, work).await);
-        };
-        // From here on, the body counts against the memory for waiting requests.
-        let _place = self.reserve_wait(caller, options.body.size)?;
-        drop(options.body);
-        let wait = Wait { until: self.clock().instant() + wait, stop: self.stop.clone() };
-        tokio::select! {
-            biased;
-            // Both are boxed to keep the future of an ordinary write small.
-            written = Box::pin(write(store, Some(wait))) => Ok(written),
-            why = Box::pin(self.interrupted(caller)) => Err(why),
-        }
     }
 
     pub(super) fn check_cas_enabled(&self, is_conditional: bool) -> Result<(), Error> {

@@ -281,7 +281,7 @@ async fn denied_requests_are_logged_with_a_reason() {
     node.status(Some(&token), "GET", "/kv/a//b", &[]).await;
     let stopped = CancellationToken::new();
     stopped.cancel();
-    node.ops.handles().store.maintenance().run_audit_log(stopped).await;
+    node.ops.handles().store.whole().maintenance().run_audit_log(stopped).await;
     let text =
         std::fs::read_to_string(dir.path().join("audit/refusals-000000000001.ndjson")).unwrap();
     let logged = text.lines().map(|line| {

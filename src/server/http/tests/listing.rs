@@ -89,7 +89,7 @@ fn winner(lost: &Header, body: Option<&'static [u8]>) -> Record {
 pub(super) async fn lose(ops: &Ops, key: &str, value: &str, body: Option<&'static [u8]>) {
     let put = Change::put(ContentType::json(), value.to_owned().into(), Lifetime::Unbounded);
     let key = Key::parse(key).unwrap();
-    let store = &ops.handles().store;
+    let store = ops.handles().store.whole();
     let write = Write { key: key.clone(), change: put, conditions: Vec::new(), uuid: None };
     let lost = write_header(store, write).await;
     store.sessions().apply(vec![(key, winner(&lost, body))]).await.unwrap();
@@ -180,7 +180,8 @@ async fn a_page_never_shows_half_of_a_transaction_across_many_tombstones() {
     };
     let scanner = async {
         loop {
-            let page = ops.handles().store.scan(&Prefix::all(), None, 10, None).await.unwrap();
+            let page =
+                ops.handles().store.whole().scan(&Prefix::all(), None, 10, None).await.unwrap();
             assert_eq!(page.items.len(), 1, "{page:?}");
         }
     };

@@ -8,7 +8,7 @@ mod memory;
 mod mistakes;
 mod openapi;
 mod operations;
-pub(super) mod rig;
+pub(crate) mod rig;
 mod schemas;
 mod sites;
 mod txn;

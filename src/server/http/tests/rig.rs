@@ -96,7 +96,7 @@ pub(crate) fn handles(
 pub(crate) fn hub() -> Arc<Ops> {
     let node = handles(Arc::new(Memory::default()), Clock::system(), |_| {});
     let (hub, runner) = Hub::new(HubParts {
-        store: node.store.clone(),
+        store: node.store.whole().clone(),
         me: node.me.clone(),
         clock: node.clock.clone(),
         metrics: node.metrics.clone(),

@@ -194,3 +194,13 @@ impl Caller {
 fn scope_name(kind: &str, place: &str) -> String {
     format!("{kind}:{}", escaped(place))
 }
+
+#[cfg(test)]
+impl Caller {
+    /// A client whose token has this `scope` claim.
+    pub(in crate::ops) fn with_scope(scope: &str) -> Self {
+        let (sub, jti, scope) = (String::new(), String::new(), scope.to_owned());
+        let token = Token::new(Claims { sub, iat: 0, exp: u64::MAX, jti, scope }, String::new(), 0);
+        Self { is_node: false, may_do_anything: false, token: Some(token.into()), ..Self::node() }
+    }
+}

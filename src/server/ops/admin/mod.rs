@@ -93,7 +93,7 @@ impl Admin {
                 format!("{why}, or override with `\"force\":true` or `kvs leave NAME --force`");
             return Err(Error::new(Code::NotReplicated, detail));
         }
-        Ok(Left { superseded: self.ops.store().reports().count().await })
+        Ok(Left { superseded: self.ops.store().count_lost_writes().await })
     }
 
     async fn retire(&self, name: &str, force: bool) -> Result<Left, Error> {
@@ -171,7 +171,7 @@ impl Admin {
     pub(crate) async fn revoke(&self, jti: String) -> Result<Revocation, Error> {
         self.ops.check_not_site("; revoke the token on a member, which tells all sites")?;
         let id = TokenId::try_from(jti).map_err(Error::bad)?;
-        if let Some(skew) = self.ops.store().clocks().error() {
+        if let Some(skew) = self.ops.store().clock_error() {
             // With a slow clock, the entry could be dropped before the token expires.
             return Err(Error::new(Code::Syncing, skew));
         }

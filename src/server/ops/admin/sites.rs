@@ -3,6 +3,7 @@
 use super::Admin;
 use crate::api::code::Code;
 use crate::api::sites::{SiteBody, SiteStatus};
+use crate::ops::commit::SetSite;
 use crate::ops::{Error, WriteOptions};
 use kvs_cluster::site::{Hub, SiteChange, SiteError, SiteState, SiteView};
 use kvs_core::model::site::SiteKey;
@@ -35,12 +36,8 @@ impl Admin {
         let key = key.map_err(|why| Error::bad(why.to_string()).at("public_key"))?;
         let change = SiteChange { is_new, key, read, write, hubs, quota_bytes };
         let hub = self.serving_hub()?;
-        let put = self.ops.commit(&self.caller, WriteOptions::default(), |store, _| {
-            let hub = hub.clone();
-            let name = name.to_owned();
-            async move { Ok((hub.put(&store, &name, change).await?, hub.site(&name).await?)) }
-        });
-        let (is_created, view) = put.await?.map_err(|error| explain(error, name))?;
+        let is_created = self.set_site(name, Some(change)).await?;
+        let view = hub.site(name).await.map_err(|error| explain(error, name))?;
         tracing::info!("site {name} was {}", if is_created { "added" } else { "changed" });
         let join = Join {
             name: name.to_owned(),
@@ -57,15 +54,15 @@ impl Admin {
     /// Locks a site out for good. What it has written stays.
     pub(crate) async fn remove_site(&self, name: &str) -> Result<(), Error> {
         check_name(name)?;
-        let hub = self.serving_hub()?;
-        let removed = self.ops.commit(&self.caller, WriteOptions::default(), |store, _| {
-            let hub = hub.clone();
-            let name = name.to_owned();
-            async move { hub.remove(&store, &name).await }
-        });
-        removed.await?.map_err(|error| explain(error, name))?;
+        self.set_site(name, None).await?;
         tracing::info!("site {name} was removed");
         Ok(())
+    }
+
+    async fn set_site(&self, name: &str, change: Option<SiteChange>) -> Result<bool, Error> {
+        let set = SetSite { hub: self.serving_hub()?.clone(), name: name.to_owned(), change };
+        let done = self.ops.commit(&self.caller, set, WriteOptions::default()).await?;
+        done.map_err(|error| explain(error, name))
     }
 
     fn serving_hub(&self) -> Result<&Hub, Error> {

@@ -35,14 +35,14 @@ impl Admin {
         let admin = self.clone();
         let change = run_to_completion(&self.ops.detached, async move {
             let ops = &admin.ops;
-            let quorum = &ops.node.quorum;
+            let quorum = ops.node.quorum.voters(&admin);
             let change = async {
                 let sync = || admin.sync_for_recovery();
                 if recover {
                     // This waits until the dead peers are known to be down.
                     sync().await.map_err(QuorumError::NoQuorum)?;
                 }
-                let founds = recover || init && !ops.store().votes().view().config.is_founded();
+                let founds = recover || init && !ops.store().is_quorum_founded();
                 if founds && !force && admin.is_in_minority() {
                     return Err(QuorumError::Unsafe(IS_IN_MINORITY));
                 }

@@ -22,7 +22,7 @@ use crate::ops::error::Error;
 use crate::ops::memory::{self, CONTENT_FACTOR, Reserved};
 use crate::ops::{BodyPermit, Intent, Ops, WriteOptions};
 use kvs_core::model::{Key, shown};
-use kvs_store::{Change, Entry, Lifetime, Operation, OperationResult, Store, Txn, Write};
+use kvs_store::{Change, Entry, Lifetime, Operation, OperationResult, Txn, Write};
 
 /// Indexes are timestamps. A Consul session is named by the text that the client sent.
 pub(crate) enum Verb {
@@ -188,9 +188,14 @@ impl<'a> Plan<'a> {
 
     async fn decide(&mut self, verb: &Verb) -> Result<Option<VerbFailure>, Error> {
         let key = verb.key();
+        let is_overwrite =
+            matches!(verb, Verb::Set { index: None, .. } | Verb::Delete { index: None, .. });
+        if is_overwrite {
+            // The commit may see a swap of the version that is read here, which needs less.
+            self.caller.check(key, Right::WRITE)?;
+        }
         // An ordinary key has no lock to keep, so it can be overwritten without a condition.
-        let is_blind = !key.is_strong()
-            && matches!(verb, Verb::Set { index: None, .. } | Verb::Delete { index: None, .. });
+        let is_blind = is_overwrite && !key.is_strong();
         let current = if is_blind { None } else { self.current(key).await? };
         let next = |value: &Bytes, flags: &u64| {
             current.clone().unwrap_or_else(|| Item::new(key.clone())).next(value.clone(), *flags)
@@ -374,11 +379,7 @@ impl<'a> Plan<'a> {
         ops.check_txn(caller, &txn)?;
         let _permit = ops.reserve_for_txn(caller, &txn).await?;
         let keys: Vec<_> = txn.success.iter().map(Operation::key).cloned().collect();
-        let owner = Arc::clone(ops);
-        let caller_copy = caller.clone();
-        let run =
-            |store: Store, _| async move { owner.apply_txn(&store, &caller_copy, txn, None).await };
-        let done = ops.commit(caller, WriteOptions::default(), run).await??;
+        let done = ops.commit(caller, txn, WriteOptions::default()).await??;
         for (key, result) in keys.into_iter().zip(done.results) {
             if let OperationResult::Put(uuid, timestamp) = result {
                 stored.insert(key, stored_as(uuid, timestamp.micros()));

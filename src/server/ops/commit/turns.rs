@@ -34,7 +34,7 @@ const WAIT_MAX: Duration = Duration::from_millis(250);
 const LINE_MAX: usize = 1024;
 
 /// The keys that are being swapped.
-pub(super) struct Turns {
+pub(in crate::ops) struct Turns {
     clock: Clock,
     lines: Mutex<HashMap<Key, SwapLine>>,
 }
@@ -58,7 +58,7 @@ struct Contender<'a> {
 }
 
 impl Turns {
-    pub(super) fn new(clock: Clock) -> Self {
+    pub(in crate::ops) fn new(clock: Clock) -> Self {
         Self { clock, lines: Mutex::default() }
     }
 

@@ -1,0 +1,224 @@
+//! The only way from a request to the store's writer or to the quorum.
+//!
+//! [`Ops::commit`] takes a write as data, and checks the caller's right to it, whatever was checked
+//! before. The rest of `ops` only has the handles in `readers`, which cannot write keys.
+//!
+//! `strong` has the writes that wait for the quorum, `txn` the transactions, and `turns` the swaps
+//! that queue.
+
+mod readers;
+mod strong;
+#[cfg(test)]
+mod tests;
+mod turns;
+mod txn;
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use tokio::sync::OwnedMutexGuard;
+use uuid::Uuid;
+
+pub use readers::{QuorumReader, StoreReader};
+pub(super) use turns::Turns;
+pub(super) use txn::{AnsweredTxn, WAITING_CONTENT_BYTES};
+
+use super::detached::run_to_completion;
+use super::{Caller, Error, Ops, Right, WriteOptions};
+use kvs_cluster::quorum::QuorumError;
+use kvs_cluster::site::{Hub, SiteChange, SiteError};
+use kvs_core::model::{Key, Prefix, Receipt, Tags};
+use kvs_store::feed::Scope;
+use kvs_store::{Store, Wait, Write, WriteError};
+
+/// A kind of write, whose result is a `T`. No other module can add one.
+trait Commit<T> {
+    /// Fails unless `caller` may change every key that this can change.
+    fn check(&self, caller: &Caller) -> Result<(), Error>;
+
+    fn apply(self, on: Context<'_>) -> impl Future<Output = T> + Send + 'static + use<Self, T>;
+}
+
+/// What a write may use once it has been checked.
+struct Context<'a> {
+    ops: &'a Arc<Ops>,
+    caller: &'a Caller,
+    /// Attributes its changes to the caller.
+    store: Store,
+    wait: Option<Wait>,
+}
+
+impl Ops {
+    /// Checks the caller's right to `write`, and applies it.
+    ///
+    /// A write finishes even if its client leaves, unless it may wait. Then it is cancelled, as it
+    /// is when the caller's token becomes invalid.
+    #[expect(private_bounds, reason = "an implementation gets the store, so all of them are here")]
+    pub(super) async fn commit<T: Send + 'static>(
+        self: &Arc<Self>,
+        caller: &Caller,
+        write: impl Commit<T>,
+        options: WriteOptions,
+    ) -> Result<T, Error> {
+        write.check(caller)?;
+        let store = match &caller.author {
+            Some(author) => self.node.store.0.by(Arc::clone(author)),
+            None => self.node.store.0.clone(),
+        };
+        let Some(wait) = options.wait else {
+            let in_flight = self.in_flight.begin(caller);
+            let store = if in_flight.is_within_share { store.never_shed() } else { store };
+            // An async block would hold the write's future twice, and copy it.
+            let work = write.apply(Context { ops: self, caller, store, wait: None });
+            let work = work.inspect(move |_| drop((in_flight, options.body)));
+            return Ok(run_to_completion(&self.detached, work).await);
+        };
+        // From here on, the body counts against the memory for waiting requests.
+        let _place = self.reserve_wait(caller, options.body.size)?;
+        drop(options.body);
+        let wait = Some(Wait { until: self.clock().instant() + wait, stop: self.stop.clone() });
+        tokio::select! {
+            biased;
+            // Both are boxed to keep the future of an ordinary write small.
+            done = Box::pin(write.apply(Context { ops: self, caller, store, wait })) => Ok(done),
+            why = Box::pin(self.interrupted(caller)) => Err(why),
+        }
+    }
+}
+
+/// A write of one key that this node decides.
+pub(super) struct LocalWrite {
+    pub(super) write: Write,
+    /// Whether to take turns with other clients that swap the key.
+    pub(super) queue: bool,
+}
+
+impl Commit<Result<Receipt, WriteError>> for LocalWrite {
+    fn check(&self, caller: &Caller) -> Result<(), Error> {
+        caller.check_write(&self.write)
+    }
+
+    fn apply(self, on: Context<'_>) -> impl Future<Output = Result<Receipt, WriteError>> + use<> {
+        let Context { ops, store, wait, .. } = on;
+        let turns = (self.queue && wait.is_none()).then(|| Arc::clone(ops));
+        let write = self.write;
+        async move {
+            match turns {
+                Some(ops) => Box::pin(ops.turns.write(&store, write)).await,
+                None => store.write_within(write, wait).await,
+            }
+        }
+    }
+}
+
+/// A write of one key that the quorum decides.
+pub(super) struct StrongWrite(pub(super) Write);
+
+impl Commit<Result<Receipt, QuorumError>> for StrongWrite {
+    fn check(&self, caller: &Caller) -> Result<(), Error> {
+        caller.check_write(&self.0)
+    }
+
+    fn apply(self, on: Context<'_>) -> impl Future<Output = Result<Receipt, QuorumError>> + use<> {
+        let (ops, author, wait) = (Arc::clone(on.ops), on.caller.author.clone(), on.wait);
+        async move { strong::write(&ops, self.0, author, wait).await }
+    }
+}
+
+/// Deletes the local keys in a range, in batches.
+pub(super) struct DeleteInSteps(pub(super) Scope);
+
+impl Commit<Result<u64, WriteError>> for DeleteInSteps {
+    fn check(&self, caller: &Caller) -> Result<(), Error> {
+        match &self.0 {
+            Scope::Key(key) => caller.check(key, Right::WRITE),
+            Scope::Below(prefix) => caller.check_write_prefix(prefix),
+            Scope::Starting(text) => {
+                // The text `app` also covers `apple`, so it needs the right to the folder of both.
+                let (folder, _) = text.as_str().rsplit_once('/').unwrap_or_default();
+                caller.check_write_prefix(&Prefix::parse(folder)?)
+            }
+        }
+    }
+
+    fn apply(self, on: Context<'_>) -> impl Future<Output = Result<u64, WriteError>> + use<> {
+        let store = on.store;
+        async move { store.delete_in_steps(self.0).await }
+    }
+}
+
+/// Deletes the local keys below a prefix, if the range has one of the `tags`.
+pub(super) struct DeleteAtomically {
+    pub(super) prefix: Prefix,
+    pub(super) tags: Tags,
+    pub(super) keys_max: usize,
+    /// Held until the writer is done, even if the client leaves.
+    pub(super) turn: OwnedMutexGuard<()>,
+}
+
+impl Commit<Result<u64, WriteError>> for DeleteAtomically {
+    fn check(&self, caller: &Caller) -> Result<(), Error> {
+        caller.check_write_prefix(&self.prefix)
+    }
+
+    fn apply(self, on: Context<'_>) -> impl Future<Output = Result<u64, WriteError>> + use<> {
+        let store = on.store;
+        async move {
+            let _turn = self.turn;
+            store.delete_range(self.prefix, self.tags, self.keys_max).await
+        }
+    }
+}
+
+/// Removes reports of the lost write `uuid` of `key`, and counts them.
+pub(super) struct Dismiss {
+    pub(super) key: Key,
+    pub(super) uuid: Uuid,
+    pub(super) includes_own: bool,
+    /// The internal keys at which sites have reported it.
+    pub(super) places: Vec<Key>,
+}
+
+impl Commit<Result<u64, WriteError>> for Dismiss {
+    fn check(&self, caller: &Caller) -> Result<(), Error> {
+        caller.check(&self.key, Right::WRITE)
+    }
+
+    fn apply(self, on: Context<'_>) -> impl Future<Output = Result<u64, WriteError>> + use<> {
+        let store = on.store;
+        async move {
+            let mut count = self.places.len() as u64;
+            if count > 0 {
+                let deletes = self.places.into_iter().map(|place| (place, None));
+                store.hub().put_internal(deletes.collect()).await?;
+            }
+            if self.includes_own {
+                count += store.reports().dismiss(self.key, self.uuid).await?;
+            }
+            Ok(count)
+        }
+    }
+}
+
+/// Adds or changes a site or, without a `change`, removes it. Tells whether the site is new.
+pub(super) struct SetSite {
+    pub(super) hub: Hub,
+    pub(super) name: String,
+    pub(super) change: Option<SiteChange>,
+}
+
+impl Commit<Result<bool, SiteError>> for SetSite {
+    fn check(&self, caller: &Caller) -> Result<(), Error> {
+        caller.check_admin()
+    }
+
+    fn apply(self, on: Context<'_>) -> impl Future<Output = Result<bool, SiteError>> + use<> {
+        let (Self { hub, name, change }, store) = (self, on.store);
+        async move {
+            match change {
+                Some(change) => hub.put(&store, &name, change).await,
+                None => hub.remove(&store, &name).await.map(|()| false),
+            }
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Runs transactions, and finds the memory for what they read.
+
+use std::sync::Arc;
+
+use super::{Commit, Context, StoreReader, strong};
+use crate::ops::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit};
+use crate::ops::strong::redact_keys;
+use crate::ops::txn::{CommittedTxn, returns_values};
+use crate::ops::{Caller, Error, Ops, Seen};
+use kvs_cluster::quorum::QuorumError;
+use kvs_core::model::Key;
+use kvs_store::{Operation, OperationResult, Store, Txn, TxnDone, Wait, WriteError};
+
+/// The read limit with `wait`. It is low because the memory stays reserved while waiting.
+pub(in crate::ops) const WAITING_CONTENT_BYTES: usize = 64 << 10;
+/// The maximum size of a write's result without its key.
+const WRITTEN_BYTES_MAX: usize = 256;
+/// In the worst case, JSON escapes each byte of a key as six characters.
+const KEY_TEXT_FACTOR: usize = 6;
+
+impl Commit<Result<TxnDone, QuorumError>> for Txn {
+    fn check(&self, caller: &Caller) -> Result<(), Error> {
+        caller.check_txn(self)
+    }
+
+    fn apply(self, on: Context<'_>) -> impl Future<Output = Result<TxnDone, QuorumError>> + use<> {
+        let runner = Runner::new(&on);
+        let wait = on.wait;
+        async move { runner.run(self, wait).await }
+    }
+}
+
+/// A transaction whose results go into a response. Its `content_bytes_max` is ignored.
+pub(in crate::ops) struct AnsweredTxn(pub(in crate::ops) Txn);
+
+type Answer = Result<Reserved<CommittedTxn>, Error>;
+
+impl Commit<Answer> for AnsweredTxn {
+    fn check(&self, caller: &Caller) -> Result<(), Error> {
+        self.0.check(caller)
+    }
+
+    fn apply(self, on: Context<'_>) -> impl Future<Output = Answer> + use<> {
+        let runner = Runner::new(&on);
+        let (txn, wait) = (self.0, on.wait);
+        async move {
+            let (done, permit) = match wait {
+                Some(wait) => (runner.run_waiting(&txn, wait).await?, None),
+                None => runner.run_reserved(&txn).await?,
+            };
+            Ok(outcome(runner.ops.store(), &txn, done, permit))
+        }
+    }
+}
+
+/// A [`Context`] that can outlive its request.
+struct Runner {
+    ops: Arc<Ops>,
+    caller: Caller,
+    store: Store,
+}
+
+impl Runner {
+    fn new(on: &Context<'_>) -> Self {
+        Self { ops: Arc::clone(on.ops), caller: on.caller.clone(), store: on.store.clone() }
+    }
+
+    /// Reserves memory for the response, then runs the transaction.
+    async fn run_reserved(&self, txn: &Txn) -> Result<(TxnDone, Option<ResponsePermit>), Error> {
+        let most = self.ops.config().limits.body_bytes_max;
+        let reads = returns_values(txn);
+        let results_bytes = results_bytes_max(&txn.success).max(results_bytes_max(&txn.failure));
+        let limits = if reads { 0..=most } else { most..=most };
+        let needs = |limit| results_bytes + if reads { CONTENT_FACTOR * limit } else { 0 };
+        let attempt = |content_bytes_max| async move {
+            match self.run(Txn { content_bytes_max, ..txn.clone() }, None).await {
+                // Such an attempt has had no effect, so it is safe to repeat.
+                Err(QuorumError::Rejected(WriteError::ContentTooLarge)) => Ok(None),
+                done => Ok(Some(done?)),
+            }
+        };
+        let responses = &self.ops.memory.responses;
+        let done = responses.read_within(self.caller.address, limits, needs, attempt).await?;
+        Ok(done.ok_or(WriteError::ContentTooLarge)?)
+    }
+
+    async fn run_waiting(&self, txn: &Txn, wait: Wait) -> Result<TxnDone, Error> {
+        let txn = Txn { content_bytes_max: WAITING_CONTENT_BYTES, ..txn.clone() };
+        match self.run(txn, Some(wait)).await {
+            Err(QuorumError::Rejected(WriteError::ContentTooLarge)) => Err(Error::bad(
+                "a transaction with `wait` can read, patch or compare at most 64 KiB; split it or \
+                 omit `wait`",
+            )),
+            done => Ok(done?),
+        }
+    }
+
+    /// Hands a transaction to the writer or, if it names strong keys, to the quorum.
+    async fn run(&self, txn: Txn, wait: Option<Wait>) -> Result<TxnDone, QuorumError> {
+        if !txn.keys().any(Key::is_strong) {
+            return Ok(self.store.txn_within(txn, wait).await?);
+        }
+        // Boxed to keep the future of an ordinary transaction small.
+        let done = Box::pin(strong::txn(&self.ops, &txn, self.caller.author.clone(), wait)).await;
+        done.map_err(|error| redact_keys(error, &self.caller))
+    }
+}
+
+fn outcome(
+    store: &StoreReader,
+    txn: &Txn,
+    done: TxnDone,
+    permit: Option<ResponsePermit>,
+) -> Reserved<CommittedTxn> {
+    let operations = if done.failed.is_empty() { &txn.success } else { &txn.failure };
+    let mut results = Vec::new();
+    let mut text_bytes = WRITTEN_BYTES_MAX;
+    for (operation, result) in operations.iter().zip(done.results) {
+        text_bytes += operation.key().as_str().len();
+        text_bytes += match result {
+            OperationResult::Put(..) | OperationResult::Deleted(_) => WRITTEN_BYTES_MAX,
+            _ => memory::envelope_bytes(result.content_bytes()),
+        };
+        results.push((operation.key().clone(), result));
+    }
+    let writes = operations.iter().filter(|operation| matches!(operation, Operation::Write(..)));
+    // The transaction is durable, so it must not fail now.
+    let seen = Seen::of_records(store, writes.map(Operation::key));
+    let seen = seen.unwrap_or_else(|_| Seen::so_far(store));
+    Reserved::new(CommittedTxn { failed: done.failed, results, seen }, text_bytes, permit)
+}
+
+/// Returns an upper bound on the size of the results, excluding values.
+fn results_bytes_max(operations: &[Operation]) -> usize {
+    let one = |operation: &Operation| match operation {
+        Operation::Get(key) => REVISION_BYTES_MAX + KEY_TEXT_FACTOR * key.as_str().len(),
+        Operation::Write(key, _) => WRITTEN_BYTES_MAX + KEY_TEXT_FACTOR * key.as_str().len(),
+    };
+    operations.iter().map(one).sum()
+}
