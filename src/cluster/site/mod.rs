@@ -33,6 +33,10 @@ const HANDOVER_POLL: Duration = Duration::from_millis(10);
 const AT_CAP: &str = "writes are waiting until the members can compact their record of this site's \
                       writes; if this lasts, check that no member is down or missing, and that the \
                       site runs on only one machine";
+const OUT_OF_SCOPE: &str = "writes are waiting on the site, because it may not make them. If you \
+                            have taken their prefix away by mistake, give it back with `kvs site \
+                            set NAME --write`. If the site never had it, they may be an attack, so \
+                            do not let them in";
 
 /// How long a site lets its connection be idle. NAT routers forget a flow after 30 s at the earliest.
 fn heartbeat(is_metered: bool) -> Duration {

@@ -48,6 +48,12 @@ impl<'a> NodeStatus<'a> {
             cluster.node.storage.free_bytes = None;
             cluster.node.storage.used_bytes = None;
         }
+        if let Some(error) = cluster.site.as_mut().and_then(|site| site.error.as_mut())
+            && let Some(key) = self.ops.node.site.as_ref().and_then(|site| site.status().waiting)
+            && (caller.is_admin() || caller.may_read(&key))
+        {
+            *error = format!("{error}. One of them is to `{key}`");
+        }
         Ok(cluster)
     }
 

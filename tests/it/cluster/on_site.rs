@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use crate::support::client::{noise, text};
 use crate::support::command::{kvs, on};
+use crate::support::guarded::{make_key, token};
 use crate::support::node::{Surroundings, audited};
 use crate::support::relay::Relay;
 use crate::support::skew::Skew;
@@ -445,6 +446,37 @@ async fn a_token_narrows_the_scope_at_the_hub_too_and_its_revocation_reaches_the
     waited.refused(401, "unauthenticated");
     ann.get("/cluster").await.refused(401, "unauthenticated");
     bob.get("/cluster").await.expect(200);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_waiting_key_is_only_named_to_those_who_may_read_it() {
+    let mut hub = hub().await;
+    let tokens = tempfile::tempdir().expect("a directory");
+    make_key(&tokens, "shop");
+    let mut place = site::place("shop", &site::add(&hub, "shop", &SHOP));
+    place.set("auth.keys_dir", tokens.path().display().to_string());
+    place.guard(&token(&tokens, "shop", &["admin"], "1h"));
+    let mut shop = place.start().await;
+    site::settled(&shop).await;
+    hub.stop().await;
+    shop.client.put("/kv/shops/7/dismissals", "1").await.expect(201);
+    shop.stop().await;
+    let hub = hub.restart().await;
+    on(&hub, &["site", "set", "shop", "--no-write"]).expect(0);
+    let shop = shop.restart().await;
+
+    let error = async |client: &Client| client.cluster().await["site"]["error"].to_string();
+    eventually(SOON, "an admin learns the key", async || {
+        let error = error(&shop.client).await;
+        ensure(error.contains("`shops/7/dismissals`"), || error)
+    })
+    .await;
+    let till = Client::new(shop.http).with_token(&token(&tokens, "shop", &["read:"], "1h"));
+    let told = error(&till).await;
+    assert!(told.contains("writes are waiting") && !told.contains("dismissals"), "{told}");
+    let advice = text(&hub.client.get("/sites/shop").await.json()["error"]);
+    assert!(advice.contains("do not let them in"), "{advice}");
 }
 
 #[tokio::test]

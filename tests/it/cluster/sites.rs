@@ -118,7 +118,7 @@ async fn writes_outside_a_new_scope_wait_until_they_are_allowed_again() {
     assert!(!van.client.get("/ls").await.expect(200).text().contains("van"));
     let status = until(&van, "/cluster", |it| says(&it["site"]["error"], "`van/a`")).await;
     assert!(status["unreplicated"] == 1 && status["converged"] == false, "{status}");
-    until(&hub, "/sites/van", |it| says(&it["error"], "no longer make them")).await;
+    until(&hub, "/sites/van", |it| says(&it["error"], "may not make them")).await;
 
     let mut events = Events::open(van.http, "/watch", listed.header("kvs-position")).await;
     assert_eq!(events.told().await, "delete van/a");

@@ -196,7 +196,7 @@ fn writes_outlast_a_restore_that_undoes_their_scope() {
         // This makes the old scope the newest.
         let quota = SiteChange { quota_bytes: Some(AMPLE_BYTES), ..SiteChange::default() };
         script.fleet.change_site(0, SITE, quota);
-        script.until_error("`shop/1`").await;
+        script.until_error("may not make them").await;
         script.fleet.until("the order has left the site", |it| orders_on(it, SITE) == 0).await;
         script.end_with(Some("sold")).await;
         assert_eq!(script.reports(), 1, "the site had the last copy of the order");

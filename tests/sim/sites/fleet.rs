@@ -373,7 +373,7 @@ impl Fleet {
         for (slot, Install { join, .. }) in self.installs.clone() {
             let Some(record) = self.hubs[&0].record(SiteNumber::within(join.id)) else { continue };
             let error = self.sites[&slot].site.status().error.unwrap_or_default();
-            let is_waiting = error.contains("no longer make") || error.contains(AT_CAP);
+            let is_waiting = error.contains("may not make them") || error.contains(AT_CAP);
             if record.quota_bytes < 1 << 20 || error.contains("newer settings") {
                 self.change_site(
                     0,

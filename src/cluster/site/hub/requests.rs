@@ -11,7 +11,7 @@ use super::Hub;
 use super::site_table::SiteConnection;
 use crate::peer::Stream;
 use crate::site::chunks::{self, IncomingValue};
-use crate::site::{AT_CAP, LinkError, receive, send};
+use crate::site::{AT_CAP, LinkError, OUT_OF_SCOPE, receive, send};
 use kvs_core::model::site::{KeyRange, only};
 use kvs_core::model::{Key, Share, Timestamp};
 use kvs_core::proto::context::{Run, SITE_RUNS_MAX};
@@ -286,9 +286,7 @@ fn finish(
     hub.check_clock(now)?;
     *connection.site_clock.lock() = (now, hub.clock().instant());
     if ending == SessionEnd::OutOfScope {
-        let why = "writes are waiting on the site, because it may no longer make them; `kvs status` \
-                   there names one, and `kvs site set NAME --write` lets them in";
-        hub.note_error(site, why);
+        hub.note_error(site, &format!("{OUT_OF_SCOPE}. `kvs status` on the site names one"));
     }
     let is_complete = ending == SessionEnd::Complete;
     connection.push_queue.note_session_end(is_complete);

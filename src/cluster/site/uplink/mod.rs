@@ -29,7 +29,7 @@ use super::{HANDOVER_POLL, LinkError};
 use crate::peer::{HubDialer, Stream, StreamKind};
 use connection::{Connection, Downloads};
 use kvs_core::model::member::SyncResult;
-use kvs_core::model::{HubAddress, NodeId, Timestamp};
+use kvs_core::model::{HubAddress, Key, NodeId, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
 use kvs_core::proto::element::ShortId;
 use kvs_core::proto::site::{Join, Terms};
@@ -88,6 +88,8 @@ pub struct Uplink {
     pub has_wrong_clock: bool,
     /// Why the site is not connected, or cannot sync everything.
     pub error: Option<String>,
+    /// If that is because writes are outside its scope, the key of one of them.
+    pub waiting: Option<Key>,
 }
 
 /// A handle to this site's connection. Cheap to clone.
@@ -240,6 +242,7 @@ impl Site {
 
     /// Shows a problem in the status, and logs it if it is new.
     fn set_error(&self, error: Option<String>) {
+        self.state().uplink.waiting = None;
         if std::mem::replace(&mut self.state().uplink.error, error.clone()) == error {
             return;
         }

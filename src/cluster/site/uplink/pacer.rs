@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use crate::pacing::{Backoff, Silence};
-use crate::site::{AT_CAP, heartbeat, patience};
+use crate::site::{AT_CAP, OUT_OF_SCOPE, heartbeat, patience};
 use kvs_core::model::Key;
 use kvs_core::proto::site::{Floor, SessionEnd};
 use kvs_runtime::config::SyncConfig;
@@ -44,10 +44,8 @@ pub enum Setback {
     HubBehind,
     #[error("writes are waiting: {0}")]
     Waiting(String),
-    #[error(
-        "writes are waiting, such as one to `{0}`, because this site may no longer make them; let \
-         them in with `kvs site set NAME --write`"
-    )]
+    /// Any token can read this text, so it does not name the key.
+    #[error("{OUT_OF_SCOPE}")]
     OutOfScope(Key),
     #[error("{AT_CAP}")]
     AtCap,

@@ -14,6 +14,7 @@ use rand::RngExt as _;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, Requests, Traffic, Work};
+use super::pacer::Setback;
 use crate::site::LinkError;
 use crate::site::queue::KeyQueue;
 use kvs_core::model::Timestamp;
@@ -106,8 +107,11 @@ impl Session<'_> {
             // any member. All of its writes would be postponed until that time came.
             store.site().lower_high_water(high_water).await?;
         }
-        let error = outcome.setback.map(|setback| setback.to_string());
+        let error = outcome.setback.as_ref().map(ToString::to_string);
         site.set_error(error.clone());
+        if let Some(Setback::OutOfScope(key)) = outcome.setback {
+            site.state().uplink.waiting = Some(key);
+        }
         let labels = [("side", "pull"), ("outcome", if is_complete { "done" } else { "paused" })];
         site.0.node.metrics.sync_sessions.get_or_create(&labels).inc();
         let duration = site.clock().instant() - began;
