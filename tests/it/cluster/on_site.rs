@@ -413,6 +413,54 @@ async fn sessions_and_waiters_belong_to_one_site_and_have_its_limits() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_lock_outside_the_scope_is_freed_and_its_key_is_kept() {
+    let hub = hub().await;
+    let shop = site::start(&hub, "shop", &["--write", "strong"]).await;
+    let lock = async |delay: &str, keys: &[&str]| {
+        let wanted = json!({ "Behavior": "delete", "LockDelay": delay, "TTL": "1h" }).to_string();
+        let id =
+            text(&shop.client.put("/v1/session/create", wanted).await.expect(200).json()["ID"]);
+        for key in keys {
+            let path = format!("/v1/kv/strong/{key}?acquire={id}");
+            assert_eq!(shop.client.put(&path, "kept").await.json(), true);
+        }
+        id
+    };
+    let renewed = lock("1s", &["own/a", "lost/renewed"]).await;
+    lock("60s", &["lost/delayed"]).await;
+    let destroyed = [lock("0s", &["own/b", "lost/gone"]).await, lock("60s", &["lost/ended"]).await];
+    on(&hub, &["site", "set", "shop", "--write", "strong/own"]).expect(0);
+    eventually(SOON, "the site has its new scope", async || {
+        let cluster = shop.client.cluster().await;
+        let is_new = cluster["site"]["write"] == json!(["strong/own"]);
+        ensure(is_new && cluster["converged"] == true, || cluster.to_string())
+    })
+    .await;
+    shop.client.put(&format!("/v1/session/renew/{renewed}"), "").await.expect(200);
+    for id in destroyed {
+        shop.client.put(&format!("/v1/session/destroy/{id}"), "").await.expect(200);
+    }
+
+    let read = async |key: &str| hub.client.get(&format!("/v1/kv/strong/{key}")).await;
+    for key in ["lost/gone", "lost/ended", "lost/renewed", "lost/delayed"] {
+        let found = read(key).await.expect(200).json();
+        assert_eq!((&found[0]["Session"], &found[0]["Value"]), (&Value::Null, &json!("a2VwdA==")));
+    }
+    assert_eq!(read("own/a").await.json()[0]["Session"], renewed);
+    read("own/b").await.expect(404);
+    let office = new_session(&hub.client).await;
+    let acquires = async |key: &str| {
+        hub.client.put(&format!("/v1/kv/strong/{key}?acquire={office}"), "").await.json() == true
+    };
+    assert!(!acquires("lost/delayed").await);
+    eventually(SOON, "the delay ends", async || {
+        ensure(acquires("lost/renewed").await, String::new)
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_token_narrows_the_scope_at_the_hub_too_and_its_revocation_reaches_the_site() {
     let shared = Testbed::clustered();
     let hub = shared.node("n1", &[]).await;

@@ -2,9 +2,10 @@
 //!
 //! A locked key names its session, but no session lists its keys. Instead, whoever reads a key
 //! whose session is not live frees it, and each node sweeps for those that nobody reads. So nothing
-//! has to be repaired after a crash.
+//! has to be repaired after a crash. A key that has left the scope of its holder's site is freed in
+//! the same way.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ impl<'a> Locks<'a> {
         Self { ops, sessions: ConsulSessions::new(ops) }
     }
 
-    /// Returns the keys among `items` whose holder is not live.
+    /// Returns the keys among `items` whose holder has ended, or may no longer write them.
     pub(super) async fn orphans(
         self,
         items: &[Item],
@@ -46,15 +47,18 @@ impl<'a> Locks<'a> {
         let holders: BTreeSet<_> = items.iter().filter_map(|item| item.holder).collect();
         let reads = stream::iter(holders).map(|id| self.sessions.read(id, consistency));
         let mut reads = reads.buffer_unordered(KEYS_AT_ONCE);
-        let mut live = BTreeSet::new();
+        let mut live = BTreeMap::new();
         while let Some(found) = reads.next().await {
-            live.extend(found?.filter(ConsulSessionInfo::is_live).map(|info| info.id));
+            live.extend(found?.filter(ConsulSessionInfo::is_live).map(|info| (info.id, info)));
         }
-        let orphans = items.iter().filter(|it| it.holder.is_some_and(|id| !live.contains(&id)));
+        let is_held = |id, key| {
+            live.get(&id).is_some_and(|info| self.sessions.may_write(id, Some(info), key))
+        };
+        let orphans = items.iter().filter(|it| it.holder.is_some_and(|id| !is_held(id, &it.key)));
         Ok(orphans.map(|item| item.key.clone()).collect())
     }
 
-    /// Frees these keys, unless their holders turn out to be live.
+    /// Frees these keys, unless they turn out to be held.
     pub(super) async fn free_all(self, caller: &Caller, keys: Vec<Key>) -> Result<(), Error> {
         stream::iter(keys)
             .map(Ok)
@@ -64,20 +68,23 @@ impl<'a> Locks<'a> {
             .await
     }
 
-    /// Reads a strong key from the majority, and frees it first if its holder is not live.
+    /// Reads a strong key from the majority, and frees it first if it is an orphan.
     pub(super) async fn freed(self, caller: &Caller, key: &Key) -> Result<Option<Item>, Error> {
         until_swapped(self.ops, || async move {
             let Some(entry) = read_strong(self.ops, key).await? else { return Ok(Done(None)) };
             let item = Item::of(key.clone(), entry);
             let Some(holder) = item.holder else { return Ok(Done(Some(item))) };
             // This node's replica may lack a new session, which would then seem to have ended.
-            match self.sessions.read(holder, Consistency::Quorum).await? {
-                Some(info) if info.is_live() => return Ok(Done(Some(item))),
+            let session = self.sessions.read(holder, Consistency::Quorum).await?;
+            let may_write = self.sessions.may_write(holder, session.as_ref(), key);
+            if let Some(session) = session {
+                if session.is_live() && may_write {
+                    return Ok(Done(Some(item)));
+                }
                 // The note comes first, so that nobody sees the key free without its delay.
-                Some(_) => self.note_delay(caller, &item, holder).await?,
-                None => {}
+                self.note_delay(caller, &item, &session).await?;
             }
-            let change = if item.is_ephemeral {
+            let change = if item.is_ephemeral && may_write {
                 Change::Delete
             } else {
                 item.next(item.value.clone(), item.flags).released().to_change(Lifetime::Keep)
@@ -92,7 +99,17 @@ impl<'a> Locks<'a> {
 
     /// Notes that `item` has lost its `holder`. A slow reader must not replace the note of a later
     /// holder, so the note is swapped, and only while the key is known to be unchanged.
-    async fn note_delay(self, caller: &Caller, item: &Item, holder: Uuid) -> Result<(), Error> {
+    async fn note_delay(
+        self,
+        caller: &Caller,
+        item: &Item,
+        holder: &ConsulSessionInfo,
+    ) -> Result<(), Error> {
+        // The delay ends with the session or the note, and a session that is live may never end.
+        let kept = if holder.is_live() { holder.lock_delay() } else { DELAY_NOTE_KEPT };
+        if kept.is_zero() {
+            return Ok(());
+        }
         let key = &delay_key(&item.key);
         until_swapped(self.ops, || async move {
             let note = read_strong(self.ops, key).await?.map(|entry| Item::of(key.clone(), entry));
@@ -100,7 +117,7 @@ impl<'a> Locks<'a> {
             if current.is_none_or(|it| Item::of(item.key.clone(), it).stored != item.stored) {
                 return Ok(Done(()));
             }
-            let change = put_json(&holder, Lifetime::For(DELAY_NOTE_KEPT));
+            let change = put_json(&holder.id, Lifetime::For(kept));
             let condition = Some(unchanged(note.as_ref()));
             swap_as_node(self.ops, caller, key.clone(), change, condition).await
         })
@@ -121,7 +138,10 @@ impl<'a> Locks<'a> {
     /// read. The swap may be part of a transaction and cannot be undone, so its response is held.
     pub(super) async fn outwait_delay(self, key: &Key) -> Result<(), Error> {
         let Some(id) = self.last_loser(key).await? else { return Ok(()) };
-        while self.sessions.read(id, Consistency::Quorum).await?.is_some() {
+        while let Some(loser) = self.sessions.read(id, Consistency::Quorum).await? {
+            if loser.is_live() && self.last_loser(key).await? != Some(id) {
+                break;
+            }
             tokio::time::sleep(DELAY_POLL).await;
         }
         Ok(())

@@ -17,7 +17,7 @@ use super::swap::{put_json, read_strong, reserved_key, swap_as_node, until_swapp
 use crate::api::code::Code;
 use crate::ops::gather::{RangeReader, by_key, short_hash};
 use crate::ops::{Caller, Consistency, Error, Ops, Reserved};
-use kvs_core::model::{Condition, Expected, Key, Prefix, TextPrefix};
+use kvs_core::model::{Condition, Expected, Key, NodeId, Prefix, SiteNumber, TextPrefix};
 use kvs_store::feed::Scope;
 use kvs_store::{Change, Entry, Lifetime};
 
@@ -97,8 +97,12 @@ impl ConsulSessionInfo {
         if self.is_live() {
             self.session.ttl.map(|ttl| ttl.saturating_mul(2))
         } else {
-            Some(self.session.lock_delay.min(LOCK_DELAY_MAX))
+            Some(self.lock_delay())
         }
+    }
+
+    pub(super) fn lock_delay(&self) -> Duration {
+        self.session.lock_delay.min(LOCK_DELAY_MAX)
     }
 
     fn renewed(&self) -> Change {
@@ -146,11 +150,14 @@ fn site(caller: &Caller) -> Option<Uuid> {
 
 /// Returns the first group of digits in the ids of the caller's sessions.
 fn owner_mark(caller: &Caller) -> u32 {
-    let hash = match site(caller) {
-        Some(id) => short_hash(&[id.as_bytes()]),
-        None => short_hash(&[owner(caller).map_or(&[], String::as_bytes)]),
-    };
-    let [a, b, c, d, ..] = hash.to_le_bytes();
+    match site(caller) {
+        Some(id) => mark(id.as_bytes()),
+        None => mark(owner(caller).map_or(&[], String::as_bytes)),
+    }
+}
+
+fn mark(owner: &[u8]) -> u32 {
+    let [a, b, c, d, ..] = short_hash(&[owner]).to_le_bytes();
     u32::from_le_bytes([a, b, c, d])
 }
 
@@ -301,6 +308,19 @@ impl<'a> ConsulSessions<'a> {
             Consistency::Quorum => read_strong(self.ops, &key).await?,
         };
         Ok(entry.and_then(|entry| ConsulSessionInfo::of(&key, &entry)))
+    }
+
+    /// Whether the session `id` may still write `key`. It may unless a site made it, and the key is
+    /// outside that site's present scope. `info` is `None` once the session is gone.
+    pub(super) fn may_write(self, id: Uuid, info: Option<&ConsulSessionInfo>, key: &Key) -> bool {
+        let Some(hub) = &self.ops.node.hub else { return true };
+        let site = if let Some(info) = info {
+            let site = info.session.progress.site.map(|id| NodeId::from_u128(id.as_u128()));
+            site.and_then(|id| hub.record(SiteNumber::within(id)))
+        } else {
+            hub.records().into_iter().find(|site| mark(site.id.as_bytes()) == id.as_fields().0)
+        };
+        site.is_none_or(|site| site.scope.writes(key))
     }
 
     pub(super) async fn live(
