@@ -13,7 +13,7 @@ use reqwest::header::CONTENT_TYPE;
 use serde_json::json;
 use similar::TextDiff;
 
-use super::{failure, hash_of, key_of, parse_prefix, read_file, read_keys};
+use super::{failure, hash_of, key_of, parse_prefix, read_file, read_head, read_keys};
 use crate::client::retry::with_retries;
 use crate::client::{Client, LONG_TIMEOUT, NodeRequest, key_path};
 use crate::data::import::tree::{TreeFile, walk};
@@ -50,7 +50,7 @@ Examples:
 
 Each file becomes a key, and all other keys under the prefix are deleted. The same transaction
 writes a manifest, by which `kvs follow` knows when it has all the files. To roll back, apply the
-older commit. Send all applies of a prefix to the same member.
+older commit. Send all applies of a prefix to the same member, never to a site.
 
 `.git` is left out, and so is whatever .gitignore, .ignore or .kvsignore names. If any other file
 cannot be sent, or a .json file is invalid, nothing is written. The token needs the `read` and
@@ -129,13 +129,16 @@ pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Resul
     let mut wanted = read_tree(args)?;
     let head = add_manifest(args, &mut wanted)?;
     let stored = with_retries(false, async || read_keys(client, prefix).await).await?;
+    let old_head = with_retries(true, async || read_head(client, prefix).await).await?;
     check_overlap(client, prefix, &stored.keys).await?;
     let old: BTreeMap<_, _> = stored.keys.iter().map(|key| (&key.name, key)).collect();
     let names: BTreeSet<_> = old.keys().copied().chain(wanted.keys()).collect();
     let pair = |name| Pair { name, old: old.get(name).copied(), new: wanted.get(name) };
     let pairs: Vec<_> = names.into_iter().map(pair).collect();
     let is_sound = stored.drift.is_empty() && !stored.keys.iter().any(|key| key.expires);
-    let same = stored.manifest.as_ref().filter(|it| is_sound && it.hash == head.hash);
+    // Followers ignore a site's manifest, so that is replaced even if it lists the same files.
+    let same = old_head.as_ref().filter(|it| is_sound && !it.is_from_site).map(|it| &it.head);
+    let same = same.filter(|it| it.hash == head.hash);
 
     let label = same.map_or(&head.label, |it| &it.label);
     let is_applied = same.is_none() && !args.dry_run;
@@ -162,6 +165,10 @@ pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Resul
     if is_applied {
         confirm(args, &pairs)?;
         commit(client, prefix, &pairs).await?;
+        // The apply has succeeded, whatever becomes of this read.
+        if read_head(client, prefix).await.is_ok_and(|it| it.is_some_and(|it| it.is_from_site)) {
+            note("followers will not install this, because a site wrote it; apply it on a member");
+        }
     }
     let verb = if is_applied { "applied" } else { "would apply" };
     out.json_or_text(result, &format!("{verb} {label} to {prefix}/: {}", counts.join(", ")))

@@ -13,7 +13,9 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::versions::{Versions, first_altered};
-use super::{failure, hash_of, hook, key_of, not_applied, parse_prefix, read_file, read_keys};
+use super::{
+    failure, hash_of, hook, key_of, not_applied, parse_prefix, read_file, read_head, read_keys,
+};
 use crate::client::retry::with_retries;
 use crate::client::{
     Client, ClientOptions, NodeRequest, RESPONSE_TIMEOUT, header_text, key_path, prefix_path,
@@ -26,9 +28,10 @@ use crate::words::parse_duration;
 use kvs_core::model::{ContentType, Key, Prefix};
 use kvs_runtime::clock::Clock;
 use kvs_server::api::manifest::{
-    FileList, FollowerReport, ListedFile, NAME_CHARS_MAX, NOTE_BYTES_MAX, list_hash, report_keys,
+    FileList, FollowerReport, ListedFile, MANIFEST_HEAD, NAME_CHARS_MAX, NOTE_BYTES_MAX, list_hash,
+    report_keys,
 };
-use kvs_server::api::rollout::Rollout;
+use kvs_server::api::rollout::{AppliedManifest, Rollout};
 use kvs_server::api::{Cluster, Envelope};
 
 /// The pause after a request has failed.
@@ -48,7 +51,8 @@ const AFTER_HELP: &str = r#"Example:
 Point your program at DIR/current. Once all files of a `kvs apply` have arrived, they are written to
 a new directory and checked. Then that symlink is switched, and the program is reloaded. If the
 reload fails, the last good files are put back and reloaded. Both commands run in a shell, in the
-directory of the version that is being checked or loaded.
+directory of the version that is being checked or loaded. Only an apply that was sent to a member
+counts, so the clients of a site cannot choose the files.
 
 On a site, the outcome is reported to `kvs rollout` in the key WRITE/.kvs-rollout/SITE/PREFIX, where
 WRITE is a prefix that the site may write. Run only one follower for each prefix on a site.
@@ -208,18 +212,27 @@ impl Follower<'_> {
         if let Some(drift) = drift.iter().find(|it| it.kind != "added") {
             return Err(incomplete(&drift.name, &drift.kind));
         }
-        let earlier = self.report.clone().filter(|it| it.manifest == manifest.uuid);
+        let is_tried = self.report.as_ref().is_some_and(|it| it.manifest == manifest.uuid);
         let is_due = match self.retry {
             Some((at, _)) => at <= Clock::system().instant(),
             None => self.versions.current().is_none(),
         };
-        if earlier.is_some() && !is_due {
+        if is_tried && !is_due {
             return Ok(());
         }
+        let stored = read_head(&self.client, prefix).await?.filter(|it| it.uuid == manifest.uuid);
+        let stored = stored.ok_or_else(|| incomplete(MANIFEST_HEAD, "changed"))?;
         let listed = keys.into_iter().filter(|key| !key.unlisted);
         let files = listed.map(|key| (key.name, ListedFile(key.hash, key.executable))).collect();
-        if list_hash(&files) != manifest.hash {
+        if list_hash(&files) != stored.head.hash {
             return Err(self.client.bad_response("the files do not match the manifest"));
+        }
+        if stored.is_from_site {
+            let why = "a site wrote this manifest, and followers only install those of members; run \
+                       `kvs apply` on a member";
+            self.retry = None;
+            self.conclude(&manifest, Some(&failure("untrusted", why)), out);
+            return Ok(());
         }
         if self.versions.current().is_some() && self.versions.is_past(&manifest.applied_at) {
             let Cluster { site, converged, .. } = self.cluster().await?;
@@ -248,18 +261,30 @@ impl Follower<'_> {
         // A full disk or a stopped program may recover. But if only the new files fail to reload,
         // each further try would disturb a program that works.
         let pause =
-            earlier.as_ref().and(self.retry).map_or(RETRY_MIN, |(_, it)| RETRY_MAX.min(2 * it));
+            self.retry.filter(|_| is_tried).map_or(RETRY_MIN, |(_, it)| RETRY_MAX.min(2 * it));
         let may_recover = error.as_ref().is_some_and(|error| error.code() != "rolled_back");
         self.retry = may_recover.then(|| (Clock::system().instant() + pause, pause));
-        let report = new_report(manifest.uuid, &manifest.label, self.versions.id(), error.as_ref());
+        self.conclude(&manifest, error.as_ref(), out);
+        Ok(())
+    }
+
+    /// Prints the outcome for `manifest` and makes it the report, unless it is no news.
+    fn conclude(
+        &mut self,
+        manifest: &AppliedManifest,
+        error: Option<&CliError>,
+        out: &mut Output<'_>,
+    ) {
+        let report = new_report(manifest.uuid, &manifest.label, self.versions.id(), error);
         // The output of a retry often differs only in its times, which are not worth sending.
-        let gist = |it: &FollowerReport| Some(it.error.as_ref()?.lines().next()?.to_owned());
-        if earlier.is_none_or(|earlier| gist(&earlier) != gist(&report)) {
+        let gist = |it: &FollowerReport| {
+            (it.manifest, it.error.as_ref().and_then(|why| why.lines().next().map(str::to_owned)))
+        };
+        if self.report.as_ref().is_none_or(|earlier| gist(earlier) != gist(&report)) {
             // A log that is full or closed must not stop the updates.
-            let _ = print(prefix, &report, out);
+            let _ = print(&self.args.prefix, &report, out);
             self.report = Some(report);
         }
-        Ok(())
     }
 
     async fn install(&mut self, hash: &str, files: &FileList) -> Result {

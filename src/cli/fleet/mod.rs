@@ -8,10 +8,14 @@ mod hook;
 pub mod rollout;
 mod versions;
 
+use uuid::Uuid;
+
 use crate::client::{Client, key_path, prefix_path};
 use crate::error::{CliError, Result};
-use kvs_core::model::{Key, Prefix};
-use kvs_server::api::manifest::short_hash;
+use crate::output::envelope::EnvelopeExt as _;
+use kvs_core::model::{Key, NodeId, Prefix, SiteNumber};
+use kvs_server::api::Envelope;
+use kvs_server::api::manifest::{MANIFEST_HEAD, ManifestHead, short_hash};
 use kvs_server::api::rollout::Rollout;
 
 fn parse_prefix(text: &str) -> Result<Prefix, String> {
@@ -34,6 +38,27 @@ fn hash_of(bytes: &[u8]) -> String {
 /// Lists the keys under `prefix` at one moment, and how they differ from their manifest.
 async fn read_keys(client: &Client, prefix: &Prefix) -> Result<Rollout> {
     client.parse(&client.get(&(prefix_path("rollout", prefix) + "?keys=true")).await?)
+}
+
+/// The head of a manifest, as a node has it.
+struct StoredHead {
+    head: ManifestHead,
+    uuid: Uuid,
+    /// Any client of a site may have written such a head. Nobody can forge a member's origin.
+    is_from_site: bool,
+}
+
+/// Returns `None` if the prefix has no valid head.
+async fn read_head(client: &Client, prefix: &Prefix) -> Result<Option<StoredHead>> {
+    let path = key_path("kv", &key_of(prefix, MANIFEST_HEAD)?) + "?format=envelope";
+    let body = match client.get(&path).await {
+        Err(error) if error.code() == "key_not_found" => return Ok(None),
+        read => read?,
+    };
+    let found: Envelope<'_> = client.parse(&body)?;
+    let head = found.bytes().and_then(|bytes| serde_json::from_slice(bytes).ok());
+    let is_from_site = SiteNumber::of_node(NodeId::from_u128(found.origin.as_u128())).is_some();
+    Ok(head.map(|head| StoredHead { head, uuid: found.uuid, is_from_site }))
 }
 
 /// Returns `None` if the key no longer has the value with this hash.

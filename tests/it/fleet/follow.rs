@@ -209,3 +209,31 @@ async fn a_site_that_is_behind_does_not_take_the_files_back() {
     once(&behind.restart().await, &shop, &[]).failed(1, &["older version"]);
     assert_eq!(current(&shop), source.files());
 }
+
+#[tokio::test]
+async fn only_a_members_manifest_is_installed() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let node = site::start(&hub, "shop", &["--write", "app", "--write", "shops/7"]).await;
+    let (source, shop) = (Source::new(&[("run", "good")]), Source::new(&[]));
+    source.apply(&hub, &[]).expect(0);
+    let check = format!("cat run >>{}", shop.path("ran"));
+    let follower = Follower::start(&node, shop.path("out"), &["--check", &check]);
+    follower.has(&source.files()).await;
+
+    let hostile = Source::new(&[("run", "hostile")]);
+    assert!(hostile.apply(&node, &[]).expect(0).err.contains("apply it on a member"));
+    eventually(SOON, "the office is told", async || {
+        let shown = hub.client.get("/rollout/app").await.text();
+        ensure(shown.contains("a site wrote this manifest"), || shown)
+    })
+    .await;
+    assert_eq!(current(&shop), source.files());
+    assert_eq!(fs::read_to_string(shop.path("ran")).unwrap(), "good");
+    // Neither the site that wrote it nor any other node starts with it.
+    for node in [&node, &hub] {
+        once(node, &Source::new(&[]), &[]).failed(1, &["a site wrote this manifest"]);
+    }
+
+    assert_eq!(hostile.apply(&hub, &["-o", "json"]).expect(0).json()["applied"], true);
+    follower.has(&hostile.files()).await;
+}
