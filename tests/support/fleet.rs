@@ -1,7 +1,8 @@
 //! Directories for `kvs apply`, and running followers.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Child;
 
@@ -31,7 +32,17 @@ impl Source {
     pub fn write(&self, name: &str, bytes: impl AsRef<[u8]>) {
         let path = self.0.path().join(name);
         fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
-        fs::write(path, bytes).expect("a file");
+        fs::write(&path, bytes).expect("a file");
+        // The umask must not make it private.
+        for inner in path.ancestors().take_while(|it| *it != self.0.path()) {
+            let found = fs::metadata(inner).expect("it exists");
+            let open = found.mode() | if found.is_dir() { 0o055 } else { 0o044 };
+            fs::set_permissions(inner, Permissions::from_mode(open)).expect("a mode");
+        }
+    }
+
+    pub fn set_mode(&self, name: &str, mode: u32) {
+        fs::set_permissions(self.path(name), Permissions::from_mode(mode)).expect("a mode");
     }
 
     pub fn files(&self) -> Files {

@@ -13,7 +13,7 @@ use reqwest::header::CONTENT_TYPE;
 use serde_json::json;
 use similar::TextDiff;
 
-use super::{failure, hash_of, key_of, parse_prefix, read_file, read_head, read_keys};
+use super::{StoredHead, failure, hash_of, key_of, parse_prefix, read_file, read_head, read_keys};
 use crate::client::retry::with_retries;
 use crate::client::{Client, LONG_TIMEOUT, NodeRequest, key_path};
 use crate::data::import::tree::{TreeFile, walk};
@@ -29,7 +29,7 @@ use kvs_server::api::manifest::{
     FILES_MAX, FileList, ListedFile, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
     ManifestHead, NAME_CHARS_MAX, REPORT_FOLDER, is_manifest, list_hash, split_list,
 };
-use kvs_server::api::rollout::AppliedKey;
+use kvs_server::api::rollout::{AppliedKey, Rollout};
 use kvs_server::api::{Base64, TxnOutcome};
 
 /// All files are in memory at once.
@@ -76,8 +76,8 @@ pub struct Apply {
     /// Who applies it. Defaults to git's user.name, or to your login name
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     author: Option<String>,
-    /// Include files and directories that are not world-readable. Followers do not keep those
-    /// permissions
+    /// Include files and directories that are not world-readable. Their contents are never shown,
+    /// and only the follower's user can read its copies
     #[arg(long)]
     private: bool,
 }
@@ -92,11 +92,13 @@ struct Wanted {
     bytes: Bytes,
     content_type: ContentType,
     listed: ListedFile,
+    is_private: bool,
 }
 
 impl Wanted {
     fn new(bytes: Bytes, content_type: ContentType, is_executable: bool) -> Self {
-        Self { listed: ListedFile(hash_of(&bytes), is_executable), bytes, content_type }
+        let listed = ListedFile(hash_of(&bytes), is_executable);
+        Self { bytes, content_type, listed, is_private: false }
     }
 }
 
@@ -105,6 +107,7 @@ struct Pair<'a> {
     name: &'a Key,
     old: Option<&'a AppliedKey>,
     new: Option<&'a Wanted>,
+    was_private: bool,
 }
 
 impl Pair<'_> {
@@ -118,9 +121,22 @@ impl Pair<'_> {
             _ if is_manifest(self.name) => None,
             (None, _) => Some("added"),
             (_, None) => Some("deleted"),
-            (Some(old), Some(new)) if self.has_value() && old.executable == new.listed.1 => None,
+            _ if self.has_value() && self.changed_modes().is_empty() => None,
             _ => Some("changed"),
         }
+    }
+
+    /// Describes the changes to its mode, if it exists on both sides.
+    fn changed_modes(&self) -> Vec<String> {
+        let Some((old, new)) = self.old.zip(self.new) else { return Vec::new() };
+        let modes = [
+            ("executable", old.executable, new.listed.1),
+            ("private", self.was_private, new.is_private),
+        ];
+        let changed = modes.into_iter().filter(|(_, was, is)| was != is);
+        changed
+            .map(|(mode, _, is)| format!("{} {mode}", if is { "now" } else { "no longer" }))
+            .collect()
     }
 }
 
@@ -133,12 +149,18 @@ pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Resul
     check_overlap(client, prefix, &stored.keys).await?;
     let old: BTreeMap<_, _> = stored.keys.iter().map(|key| (&key.name, key)).collect();
     let names: BTreeSet<_> = old.keys().copied().chain(wanted.keys()).collect();
-    let pair = |name| Pair { name, old: old.get(name).copied(), new: wanted.get(name) };
+    let private = old_head.as_ref().map(|it| private_keys(&stored, it)).unwrap_or_default();
+    let pair = |name| Pair {
+        name,
+        old: old.get(name).copied(),
+        new: wanted.get(name),
+        was_private: private.contains(name),
+    };
     let pairs: Vec<_> = names.into_iter().map(pair).collect();
     let is_sound = stored.drift.is_empty() && !stored.keys.iter().any(|key| key.expires);
     // Followers ignore a site's manifest, so that is replaced even if it lists the same files.
     let same = old_head.as_ref().filter(|it| is_sound && !it.is_from_site).map(|it| &it.head);
-    let same = same.filter(|it| it.hash == head.hash);
+    let same = same.filter(|it| it.hash == head.hash && it.private == head.private);
 
     let label = same.map_or(&head.label, |it| &it.label);
     let is_applied = same.is_none() && !args.dry_run;
@@ -172,6 +194,24 @@ pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Resul
     }
     let verb = if is_applied { "applied" } else { "would apply" };
     out.json_or_text(result, &format!("{verb} {label} to {prefix}/: {}", counts.join(", ")))
+}
+
+/// Returns the keys that the last apply has marked as private. If that is unclear, it returns all.
+fn private_keys(
+    stored: &Rollout,
+    StoredHead { head, uuid, is_from_site }: &StoredHead,
+) -> BTreeSet<Key> {
+    let drift = |kind| stored.drift.iter().filter(move |it| it.kind == kind);
+    let is_whole = stored.manifest.as_ref().is_some_and(|it| it.uuid == *uuid)
+        && drift("inconsistent").next().is_none();
+    let keys = stored.keys.iter();
+    if *is_from_site || (!is_whole && !head.private.is_empty()) {
+        return keys.map(|key| key.name.clone()).collect();
+    }
+    let listed = keys.filter(|key| !key.unlisted).map(|key| key.name.clone());
+    let names: BTreeSet<_> =
+        listed.chain(drift("missing").flat_map(|it| Key::parse(&it.name))).collect();
+    head.private_among(names.iter())
 }
 
 /// Fails if another apply or the sites' reports have keys in common with this one.
@@ -219,7 +259,7 @@ fn read_tree(Apply { dir, prefix, private, .. }: &Apply) -> Result<BTreeMap<Key,
     let mut files = BTreeMap::new();
     let mut bytes = 0;
     for file in walk(dir, *private) {
-        let TreeFile { record, is_executable } = file
+        let TreeFile { record, is_executable, is_private } = file
             .and_then(|file| file.check(dir).map(|()| file))
             .map_err(|why| refuse(&format!("{why}; fix that, or list it in .kvsignore")))?;
         key_of(prefix, record.key.as_str())?;
@@ -227,7 +267,8 @@ fn read_tree(Apply { dir, prefix, private, .. }: &Apply) -> Result<BTreeMap<Key,
             return Err(refuse("the name .kvs-manifest is reserved; list it in .kvsignore"));
         }
         bytes += record.value.len();
-        files.insert(record.key, Wanted::new(record.value, record.content_type, is_executable));
+        let file = Wanted::new(record.value, record.content_type, is_executable);
+        files.insert(record.key, Wanted { is_private, ..file });
         if files.len() > FILES_MAX || bytes > TREE_BYTES_MAX {
             return Err(refuse("a prefix can have at most 10,000 files and 256 MiB; use several"));
         }
@@ -261,11 +302,13 @@ fn add_manifest(args: &Apply, wanted: &mut BTreeMap<Key, Wanted>) -> Result<Mani
     });
     let author = args.author.clone().or_else(|| git(&args.dir, "config user.name"));
     let author = author.or_else(|| std::env::var("USER").ok());
+    let private = wanted.iter().filter(|(_, it)| it.is_private).map(|(name, _)| name.clone());
     let head = ManifestHead {
         label: label.unwrap_or_else(|| format!("{hash:.7}")),
         author: start(author.as_deref().unwrap_or("unknown"), NAME_CHARS_MAX),
         hash,
         parts: parts.len(),
+        private: ManifestHead::mark_private(&files, &private.collect()),
     };
     let values =
         parts.iter().enumerate().map(|(n, it)| (format!("{MANIFEST_FOLDER}/{n}"), json!(it)));
@@ -299,18 +342,19 @@ async fn show(
     pairs: &[Pair<'_>],
     out: &mut Output<'_>,
 ) -> Result {
-    for pair @ Pair { name, old, new } in pairs {
+    for pair @ Pair { name, old, new, was_private } in pairs {
         let Some(change) = pair.change() else { continue };
+        let is_private = *was_private || new.is_some_and(|new| new.is_private);
+        let modes = pair.changed_modes();
         let remark = match (old, new) {
-            (None, Some(new)) => format!(" ({})", size(new.bytes.len() as u64)),
             (Some(old), None) if old.unlisted => " (not in the manifest)".to_owned(),
-            (Some(old), Some(new)) if old.executable != new.listed.1 => {
-                format!(" ({} executable)", if old.executable { "no longer" } else { "now" })
-            }
+            _ if !modes.is_empty() => format!(" ({})", modes.join(", ")),
+            _ if is_private => " (private)".to_owned(),
+            (None, Some(new)) => format!(" ({})", size(new.bytes.len() as u64)),
             _ => String::new(),
         };
         out.styled("1", &printable(&format!("{change:<8} {name}{remark}")))?;
-        if let Some((old, new)) = old.zip(*new).filter(|_| !pair.has_value()) {
+        if let Some((old, new)) = old.zip(*new).filter(|_| !pair.has_value() && !is_private) {
             let key = key_of(prefix, name.as_str())?;
             let before = with_retries(true, async || read_file(client, &key, &old.hash).await);
             show_diff(&before.await?.ok_or_else(|| raced(prefix))?, &new.bytes, out)?;

@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::versions::{Versions, first_altered};
+use super::versions::{Files, Versions, WantedFile, first_altered};
 use super::{
     failure, hash_of, hook, key_of, not_applied, parse_prefix, read_file, read_head, read_keys,
 };
@@ -28,10 +28,10 @@ use crate::words::parse_duration;
 use kvs_core::model::{ContentType, Key, Prefix};
 use kvs_runtime::clock::Clock;
 use kvs_server::api::manifest::{
-    FileList, FollowerReport, ListedFile, MANIFEST_HEAD, NAME_CHARS_MAX, NOTE_BYTES_MAX, list_hash,
-    report_keys,
+    FileList, FollowerReport, ListedFile, MANIFEST_HEAD, ManifestHead, NAME_CHARS_MAX,
+    NOTE_BYTES_MAX, list_hash, report_keys,
 };
-use kvs_server::api::rollout::{AppliedManifest, Rollout};
+use kvs_server::api::rollout::{AppliedKey, AppliedManifest, Rollout};
 use kvs_server::api::{Cluster, Envelope};
 
 /// The pause after a request has failed.
@@ -93,7 +93,7 @@ struct Follower<'a> {
     /// When to try that manifest again, and the pause before that.
     retry: Option<(Instant, Duration)>,
     /// The running files, until they have been copied to the draft.
-    to_copy: Option<FileList>,
+    to_copy: Option<Files>,
     /// What has been written, in case the token may not read it back.
     sent: BTreeMap<Key, String>,
     /// The prefix's `ETag` from before the last look.
@@ -222,11 +222,8 @@ impl Follower<'_> {
         }
         let stored = read_head(&self.client, prefix).await?.filter(|it| it.uuid == manifest.uuid);
         let stored = stored.ok_or_else(|| incomplete(MANIFEST_HEAD, "changed"))?;
-        let listed = keys.into_iter().filter(|key| !key.unlisted);
-        let files = listed.map(|key| (key.name, ListedFile(key.hash, key.executable))).collect();
-        if list_hash(&files) != stored.head.hash {
-            return Err(self.client.bad_response("the files do not match the manifest"));
-        }
+        let files = listed_files(keys, &stored.head)
+            .ok_or_else(|| self.client.bad_response("the files do not match the manifest"))?;
         if stored.is_from_site {
             let why = "a site wrote this manifest, and followers only install those of members; run \
                        `kvs apply` on a member";
@@ -242,9 +239,9 @@ impl Follower<'_> {
             }
         }
         // Other commands have yet to pass.
-        let hash = hash_of(
-            json!([manifest.hash, self.args.check, self.args.reload]).to_string().as_bytes(),
-        );
+        let contents = manifest.hash.clone() + &stored.head.private;
+        let hash =
+            hash_of(json!([contents, self.args.check, self.args.reload]).to_string().as_bytes());
         let error = match self.install(&hash, &files).await {
             Ok(()) => None,
             Err(error) if matches!(error.code(), "file" | "failed" | "rolled_back") => Some(error),
@@ -256,6 +253,7 @@ impl Follower<'_> {
             self.versions.discard_draft();
         } else {
             self.versions.note_in_use(&manifest.applied_at);
+            self.versions.hide_earlier_copies(&files);
         }
         self.to_copy = error.is_none().then_some(files);
         // A full disk or a stopped program may recover. But if only the new files fail to reload,
@@ -287,7 +285,7 @@ impl Follower<'_> {
         }
     }
 
-    async fn install(&mut self, hash: &str, files: &FileList) -> Result {
+    async fn install(&mut self, hash: &str, files: &Files) -> Result {
         let Self { args, client, versions, .. } = self;
         if versions.is_confirmed() && versions.has(hash, files) {
             return Ok(());
@@ -296,7 +294,7 @@ impl Follower<'_> {
         for (name, file) in versions.draft(files)? {
             let key = key_of(&args.prefix, name.as_str())?;
             let bytes =
-                with_retries(false, async || read_file(client, &key, &file.0).await).await?;
+                with_retries(false, async || read_file(client, &key, &file.hash).await).await?;
             versions.add(
                 &name,
                 &file,
@@ -394,6 +392,22 @@ impl Follower<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the files among `keys`, if they are those that `head` covers.
+fn listed_files(keys: Vec<AppliedKey>, head: &ManifestHead) -> Option<Files> {
+    let listed = keys.into_iter().filter(|key| !key.unlisted);
+    let list: FileList =
+        listed.map(|key| (key.name, ListedFile(key.hash, key.executable))).collect();
+    if list_hash(&list) != head.hash {
+        return None;
+    }
+    let private = head.private_among(list.keys());
+    let wanted = |(name, ListedFile(hash, is_executable))| {
+        let is_private = private.contains(&name);
+        (name, WantedFile { hash, is_executable, is_private })
+    };
+    Some(list.into_iter().map(wanted).collect())
 }
 
 fn incomplete(name: &str, kind: &str) -> CliError {

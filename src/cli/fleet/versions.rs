@@ -10,16 +10,16 @@
 //!
 //! Each step is on disk before the next begins, so after a power cut the links tell what to do.
 
-use std::fs::{self, File, TryLockError};
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, symlink};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use super::hash_of;
 use crate::data::write::VALUE_BYTES_MAX;
 use crate::error::{CliError, Result};
 use kvs_core::model::Key;
-use kvs_server::api::manifest::{FileList, ListedFile};
 
 const CURRENT: &str = "current";
 const FALLBACK: &str = ".fallback";
@@ -27,12 +27,32 @@ const VERSIONS: &str = ".versions";
 const DRAFT: &str = ".versions/draft";
 const LOCK: &str = ".versions/lock";
 
+/// The bits of a mode that concern other users.
+const OTHERS: u32 = 0o077;
+
+/// A file as its manifest describes it.
+#[derive(Clone)]
+pub struct WantedFile {
+    pub hash: String,
+    pub is_executable: bool,
+    pub is_private: bool,
+}
+
+pub type Files = BTreeMap<Key, WantedFile>;
+
+impl WantedFile {
+    fn mode(&self) -> u32 {
+        let mode = if self.is_executable { 0o755 } else { 0o644 };
+        if self.is_private { mode & !OTHERS } else { mode }
+    }
+}
+
 /// Versions are named by their absolute paths.
 pub struct Versions {
     root: PathBuf,
     lock: File,
-    /// The only files that the draft can have. Empty if that is unknown.
-    drafted: Vec<Key>,
+    /// The only files that the draft can have, and their modes. Empty if that is unknown.
+    drafted: Vec<(Key, u32)>,
 }
 
 impl Versions {
@@ -86,7 +106,7 @@ impl Versions {
     }
 
     /// Whether the current version was made for this hash, and still has these files.
-    pub fn has(&self, hash: &str, files: &FileList) -> bool {
+    pub fn has(&self, hash: &str, files: &Files) -> bool {
         let current = self.current().filter(|it| it.to_string_lossy().ends_with(hash));
         current.is_some_and(|current| first_altered(&current, files).is_none())
     }
@@ -107,16 +127,17 @@ impl Versions {
     }
 
     /// Fills the draft from the current version, and returns the files that it still lacks.
-    pub fn draft(&mut self, files: &FileList) -> Result<FileList> {
+    pub fn draft(&mut self, files: &Files) -> Result<Files> {
         let draft = self.root.join(DRAFT);
-        let is_reused = self.drafted.iter().eq(files.keys());
+        let modes: Vec<_> = files.iter().map(|(name, file)| (name.clone(), file.mode())).collect();
+        let is_reused = self.drafted == modes;
         if !is_reused {
             self.discard_draft();
             fs::create_dir(&draft).map_err(CliError::file("create", &draft))?;
-            self.drafted.extend(files.keys().cloned());
+            self.drafted = modes;
         }
         let current = self.current();
-        let mut lacking = FileList::new();
+        let mut lacking = Files::new();
         for (name, file) in files {
             if is_reused {
                 if read(&draft, name, file).is_some() {
@@ -136,17 +157,16 @@ impl Versions {
 
     /// Adds a file to the draft, which has no links that could lead out of it. Fails if two names
     /// clash, as `a` and `A` do on some file systems.
-    pub fn add(
-        &self,
-        name: &Key,
-        ListedFile(_, is_executable): &ListedFile,
-        bytes: &[u8],
-    ) -> Result {
+    pub fn add(&self, name: &Key, file: &WantedFile, bytes: &[u8]) -> Result {
         let path = self.root.join(DRAFT).join(name.as_str());
-        let mode = if *is_executable { 0o755 } else { 0o644 };
         let add = || {
             path.parent().map(fs::create_dir_all).transpose()?;
-            File::options().write(true).create_new(true).mode(mode).open(&path)?.write_all(bytes)
+            File::options()
+                .write(true)
+                .create_new(true)
+                .mode(file.mode())
+                .open(&path)?
+                .write_all(bytes)
         };
         add().map_err(CliError::file("write", name.as_str().as_ref()))
     }
@@ -215,6 +235,23 @@ impl Versions {
         }
     }
 
+    /// Takes the private `files` away from other users in the earlier versions too.
+    pub fn hide_earlier_copies(&self, files: &Files) {
+        for (_, version) in self.numbered() {
+            for (name, _) in files.iter().filter(|(_, file)| file.is_private) {
+                let path = version.join(name.as_str());
+                if let Ok(found) = path.symlink_metadata()
+                    && found.is_file()
+                    && found.mode() & OTHERS != 0
+                    && let Err(error) =
+                        fs::set_permissions(&path, Permissions::from_mode(found.mode() & !OTHERS))
+                {
+                    crate::note(&format!("cannot make {} private: {error}", path.display()));
+                }
+            }
+        }
+    }
+
     fn numbered(&self) -> Vec<(u64, PathBuf)> {
         let entries = self.root.join(VERSIONS).read_dir().into_iter().flatten().flatten();
         let parse = |it: fs::DirEntry| {
@@ -227,19 +264,18 @@ impl Versions {
 }
 
 /// Returns a file of `version` that is not as the manifest lists it.
-pub fn first_altered<'a>(version: &Path, files: &'a FileList) -> Option<&'a Key> {
+pub fn first_altered<'a>(version: &Path, files: &'a Files) -> Option<&'a Key> {
     files.iter().find(|(name, file)| read(version, name, file).is_none()).map(|(name, _)| name)
 }
 
 /// Returns a file's bytes if it is as the manifest lists it.
-fn read(
-    version: &Path,
-    name: &Key,
-    ListedFile(hash, is_executable): &ListedFile,
-) -> Option<Vec<u8>> {
+fn read(version: &Path, name: &Key, file: &WantedFile) -> Option<Vec<u8>> {
     let path = version.join(name.as_str());
     let found = path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
     let mut bytes = vec![0; usize::try_from(found.len()).ok().filter(|it| *it <= VALUE_BYTES_MAX)?];
     File::open(path).ok()?.read_exact(&mut bytes).ok()?;
-    Some(bytes).filter(|it| (found.mode() & 0o100 != 0) == *is_executable && hash_of(it) == *hash)
+    // The umask may have taken bits away from any file.
+    let has_mode = (found.mode() & 0o100 != 0) == file.is_executable
+        && !(file.is_private && found.mode() & OTHERS != 0);
+    Some(bytes).filter(|it| has_mode && hash_of(it) == file.hash)
 }

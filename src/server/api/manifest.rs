@@ -3,8 +3,10 @@
 //! A manifest is a [`ManifestHead`] and a [`FileList`]. The list is split into small parts by the
 //! hash of each name, so that a change to one file sends only one part to the sites.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -35,6 +37,33 @@ pub struct ManifestHead {
     /// The [`list_hash`] of all parts together.
     pub hash: String,
     pub parts: usize,
+    /// Which files only their owner may read: a bit for each, in the order of their names, in
+    /// base64. A part cannot say that, because 0.1.0 would refuse it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub private: String,
+}
+
+impl ManifestHead {
+    /// Encodes [`Self::private`].
+    #[must_use]
+    pub fn mark_private(files: &FileList, private: &BTreeSet<Key>) -> String {
+        let flags: Vec<_> = files.keys().map(|name| u8::from(private.contains(name))).collect();
+        let byte = |flags: &[u8]| flags.iter().rev().fold(0, |byte, flag| byte << 1 | flag);
+        let mut bytes: Vec<_> = flags.chunks(8).map(byte).collect();
+        while bytes.pop_if(|last| *last == 0).is_some() {}
+        STANDARD.encode(bytes)
+    }
+
+    /// Picks the private ones from the sorted `names` of all files. If in doubt, it picks them all.
+    pub fn private_among<'a>(&self, names: impl Iterator<Item = &'a Key>) -> BTreeSet<Key> {
+        let Ok(bytes) = STANDARD.decode(&self.private) else { return names.cloned().collect() };
+        let flags = bytes.into_iter().flat_map(|byte| (0..8).map(move |bit| byte >> bit & 1 == 1));
+        names
+            .zip(flags)
+            .filter(|(_, is_private)| *is_private)
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
 }
 
 /// A file's hash, and whether it is executable.
@@ -115,4 +144,26 @@ pub fn report_keys<'a>(
     let keys =
         writable.iter().flat_map(|it| Key::parse(&format!("{}/{prefix}", report_folder(site, it))));
     keys.filter(|key| !key.is_strong() && !prefix.covers(key)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_head_fits_and_names_its_private_files() {
+        let name = |number: usize| Key::parse(&format!("{number:05}")).unwrap();
+        let files = (0..FILES_MAX).map(|it| (name(it), ListedFile(String::new(), false))).collect();
+        let private = [0, 7, 8, 100, FILES_MAX - 1].map(name).into();
+        let head = ManifestHead {
+            label: "\u{1F600}".repeat(NAME_CHARS_MAX),
+            author: "\u{1F600}".repeat(NAME_CHARS_MAX),
+            hash: list_hash(&files),
+            parts: PARTS_MAX,
+            private: ManifestHead::mark_private(&files, &private),
+        };
+        assert!(serde_json::to_vec(&head).unwrap().len() as u64 <= NOTE_BYTES_MAX);
+        assert_eq!(head.private_among(files.keys()), private);
+        assert_eq!(ManifestHead::mark_private(&files, &BTreeSet::new()), "");
+    }
 }

@@ -143,7 +143,7 @@ fn compare(
     let mut files = FileList::new();
     let mut is_consistent = false;
     if let Some((key, header)) = named(MANIFEST_HEAD)
-        && let Some(ManifestHead { label, author, hash, parts }) =
+        && let Some(ManifestHead { label, author, hash, parts, .. }) =
             parse(store, key, header, NOTE_BYTES_MAX)?
     {
         let mut room = MANIFEST_BYTES_MAX as u64;

@@ -1,7 +1,7 @@
 //! A follower among failing commands and hostile keys.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::fs;
+use std::os::unix::fs::symlink;
 
 use reqwest::Method;
 use serde_json::json;
@@ -39,7 +39,7 @@ async fn the_directory_has_exactly_the_files_and_does_not_grow() {
     once(&node, &shop, &[]).failed(1, &["no valid manifest"]);
     for round in 0..5 {
         let bit = round % 2 * 0o100;
-        fs::set_permissions(source.path("run"), Permissions::from_mode(0o644 | bit)).unwrap();
+        source.set_mode("run", 0o644 | bit);
         source.apply(&node, &[]).expect(0);
         once(&node, &shop, &[]).expect(0);
         assert_eq!(current(&shop), source.files());
@@ -236,4 +236,41 @@ async fn only_a_members_manifest_is_installed() {
 
     assert_eq!(hostile.apply(&hub, &["-o", "json"]).expect(0).json()["applied"], true);
     follower.has(&hostile.files()).await;
+}
+
+#[tokio::test]
+async fn a_private_file_is_never_shown_and_stays_private() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    let names = ["a", "dir/inner", "gone", "key", "run", "z"];
+    let (source, shop) = (Source::new(&names.map(|name| (name, "old secret"))), Source::new(&[]));
+    symlink("dir/inner", source.path("link")).unwrap();
+    let modes = |names: [&str; 6]| {
+        once(&node, &shop, &[]).expect(0);
+        names.map(|name| mode(shop.path(&format!("out/current/{name}")).as_ref()))
+    };
+    source.apply(&node, &[]).expect(0);
+    let names = ["a", "dir/inner", "link", "key", "run", "z"];
+    let [open, ..] = modes(names);
+
+    for (name, mode) in [("dir", 0o700), ("gone", 0o600), ("key", 0o640), ("run", 0o700)] {
+        source.set_mode(name, mode);
+    }
+    let shown = source.apply(&node, &[]).expect(0).text();
+    assert!(shown.contains("changed  key (now private)"), "{shown}");
+    assert_eq!(modes(names), [open, 0o600, 0o600, 0o600, 0o700, open]);
+    for version in fs::read_dir(shop.path("out/.versions")).unwrap().flatten() {
+        let copy = version.path().join("key");
+        assert!(!copy.exists() || mode(&copy) == 0o600, "{copy:?}");
+    }
+
+    // One key is missing, so the others have moved up in the list of keys.
+    node.client.delete("/kv/app/gone").await.expect(200);
+    for name in ["dir/inner", "key", "run"] {
+        fs::write(source.path(name), "new secret").unwrap();
+    }
+    source.set_mode("key", 0o644);
+    let shown = source.apply(&node, &[]).expect(0).text();
+    assert!(shown.contains("key (no longer private)") && !shown.contains("secret"), "{shown}");
+    assert_eq!(modes(names), [open, 0o600, 0o600, open, 0o700, open]);
+    assert_eq!(current(&shop), source.files());
 }

@@ -29,6 +29,8 @@ const NEVER_SENT: [&str; 7] = [".git", ".hg", ".jj", ".svn", ".gitignore", ".ign
 pub struct TreeFile {
     pub record: ImportLine,
     pub is_executable: bool,
+    /// Whether its own mode or a directory's keeps other users from reading it.
+    pub is_private: bool,
 }
 
 impl TreeFile {
@@ -93,6 +95,11 @@ fn is_open(dir: &Path) -> bool {
     found.is_ok_and(|found| found.permissions().mode() & OTHERS_MAY_ENTER != 0)
 }
 
+/// Returns true if all users can enter each directory between `root` and `file`.
+fn is_in_the_open(root: &Path, file: &Path) -> bool {
+    file.ancestors().skip(1).take_while(|dir| *dir != root).all(is_open)
+}
+
 fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<TreeFile, String> {
     let key = key(root, entry.path())?;
     let path = if entry.path_is_symlink() {
@@ -110,7 +117,8 @@ fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<TreeFile, String
     if !metadata.is_file() {
         return Err("not a regular file".to_owned());
     }
-    if !private && metadata.permissions().mode() & OTHERS_MAY_READ == 0 {
+    let mode = metadata.permissions().mode();
+    if !private && mode & OTHERS_MAY_READ == 0 {
         return Err(format!("not world-readable ({USE_PRIVATE})"));
     }
     let mut value = Vec::new();
@@ -121,7 +129,10 @@ fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<TreeFile, String
     let content_type = type_of(entry.path()).unwrap_or_else(ContentType::octet_stream);
     let record =
         ImportLine { key, content_type, value: value.into(), life: ImportedLifetime::Endless };
-    Ok(TreeFile { record, is_executable: metadata.permissions().mode() & OWNER_MAY_RUN != 0 })
+    let is_private = mode & OTHERS_MAY_READ == 0
+        || !is_in_the_open(root, entry.path())
+        || entry.path_is_symlink() && followed(root, entry.path(), false).is_err();
+    Ok(TreeFile { record, is_executable: mode & OWNER_MAY_RUN != 0, is_private })
 }
 
 /// Resolves a symlink, failing unless its target is a file inside the tree.
@@ -137,8 +148,7 @@ fn followed(root: &Path, link: &Path, private: bool) -> Result<PathBuf, String> 
     if target.is_dir() {
         return Err("link points to a directory".to_owned());
     }
-    let inner = below.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty());
-    if !private && !inner.map(|dir| root.join(dir)).all(|dir| is_open(&dir)) {
+    if !private && !is_in_the_open(&root, &target) {
         return Err(format!("link points into a private directory ({USE_PRIVATE})"));
     }
     Ok(target)
