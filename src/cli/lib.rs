@@ -456,7 +456,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Status { health: Some(state) } => block_on(manage::health(&open()?, &state, out)),
         Command::Members => block_on(manage::members(&open()?, out)),
         Command::Site(command) => block_on(site::site(&open()?, command, out)),
-        Command::Ui => block_on(ui::ui(&open()?, out)),
+        Command::Ui => block_on(ui::ui(&Client::open(&connection.for_browser()?)?, out)),
         Command::Quorum(command) => block_on(quorum::quorum(&open()?, command, out)),
         Command::Sync => block_on(manage::sync(&open()?, out)),
         Command::Mode { mode } => block_on(manage::mode(&open()?, mode.as_deref(), out)),

@@ -1,6 +1,7 @@
 //! The `serve` command, which loads the configuration, starts the runtime and runs a node.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::{self, LogFormat};
 use kvs_server::node;
+use kvs_server::ops::TokenScope;
 
 /// How long the database gets to close after a failure or a second signal.
 const EXIT_WAIT: Duration = Duration::from_secs(1);
@@ -48,6 +50,14 @@ pub struct Serve {
     /// Override a setting, e.g. --set http.listen=127.0.0.1:8081 (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     set: Vec<(String, String)>,
+    /// Also listen on this Unix socket. Its owner, its group and root are administrators there,
+    /// without a token
+    #[arg(long, value_name = "PATH", env = "KVS_SOCKET")]
+    socket: Option<OsString>,
+    /// What a request without a token may do, e.g. 'read:config write:shops/7'. The default is
+    /// nothing with `auth.keys_dir` and on a site with --socket, and everything otherwise
+    #[arg(long, value_name = "SCOPES", env = "KVS_ANONYMOUS_SCOPES", value_parser = parse_scopes)]
+    anonymous_scopes: Option<String>,
     /// Run a standalone development node. It needs no configuration, and its data is deleted on
     /// exit
     #[arg(long, group = "source", conflicts_with_all = ["config", "join", "data_dir"])]
@@ -66,6 +76,11 @@ pub fn pair(text: &str) -> Result<(String, String), String> {
         }
         _ => Err("expected KEY=VALUE, for example node.name=n2".to_owned()),
     }
+}
+
+fn parse_scopes(text: &str) -> Result<String, String> {
+    text.split_ascii_whitespace().try_for_each(|word| TokenScope::parse(word).map(drop))?;
+    Ok(text.trim().to_owned())
 }
 
 /// Returns the `KVS_` environment variables. Other variables may not be valid UTF-8.
@@ -93,7 +108,12 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
             env.entry("KVS_NODE__DATA_DIR".to_owned()).or_insert(SERVICE_DATA_DIR.to_owned());
         }
     }
-    let (config, mut warnings) = configure(file, sets, temporary.as_ref(), &env, join.is_some())?;
+    let (mut config, mut warnings) =
+        configure(file, sets, temporary.as_ref(), &env, join.is_some())?;
+    config.http.socket = args.socket.filter(|path| !path.is_empty()).map(PathBuf::from);
+    // Such a site has a way in for its administrator, and its machine has other users.
+    let is_closed = join.is_some() && config.http.socket.is_some();
+    config.auth.anonymous_scopes = args.anonymous_scopes.or(is_closed.then(String::new));
     if config.sync.metered && join.is_none() {
         warnings.push("sync.metered only affects sites; see `kvs site add --help`".to_owned());
     }

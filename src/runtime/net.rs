@@ -1,9 +1,13 @@
 //! Binds sockets on machines whose network comes late, changes or is only partly there.
 
+use std::fs::{self, Permissions};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
 
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, SockAddr, Socket, Type};
 
 /// The length of the queue of TCP connections. The kernel may grant less.
 const BACKLOG: i32 = 4096;
@@ -68,6 +72,27 @@ fn bind(socket: &Socket, key: &str, address: SocketAddr) -> io::Result<()> {
         return Ok(());
     }
     bound
+}
+
+/// Listens on a Unix socket that only its owner and group can use. It replaces the socket that an
+/// earlier process has left at `path`.
+///
+/// # Errors
+/// Fails if another process is listening there, or something else is in the way.
+pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
+    let is_socket = path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket());
+    if is_socket
+        && UnixStream::connect(path).is_err_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
+    {
+        fs::remove_file(path)?;
+    }
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.bind(&SockAddr::unix(path)?)?;
+    // Nobody can connect before the next call, whatever the umask is.
+    fs::set_permissions(path, Permissions::from_mode(0o660))?;
+    socket.listen(BACKLOG)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket.into())
 }
 
 /// Whether a socket that listens on `own` can send to `to` right now. It cannot if `own` is a

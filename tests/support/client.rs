@@ -1,6 +1,7 @@
 //! An HTTP client for tests.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,10 +43,13 @@ pub fn trusting(
 }
 
 fn build(tls: rustls::ClientConfig) -> reqwest::Client {
+    builder(tls).build().expect("a client")
+}
+
+fn builder(tls: rustls::ClientConfig) -> reqwest::ClientBuilder {
     let builder = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls);
     // Drop idle connections before the node does, or it might close one as we send a request.
-    let builder = builder.pool_idle_timeout(Duration::from_secs(30));
-    builder.build().expect("a client")
+    builder.pool_idle_timeout(Duration::from_secs(30))
 }
 
 pub fn plain_client() -> reqwest::Client {
@@ -69,6 +73,12 @@ impl Client {
     pub fn secure(address: SocketAddr, ca: &str) -> Self {
         let http = build(trusting(ca, ALL_VERSIONS));
         Self { http, base: format!("https://{address}"), authorization: None }
+    }
+
+    /// Creates a client of a Unix socket.
+    pub fn on_socket(path: &Path) -> Self {
+        let http = builder(trusting("", ALL_VERSIONS)).unix_socket(path).build().expect("a client");
+        Self { http, base: "http://localhost".to_owned(), authorization: None }
     }
 
     #[must_use]

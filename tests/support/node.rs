@@ -118,6 +118,19 @@ impl Place {
         self.token = Some(token.to_owned());
     }
 
+    /// Gives the node a Unix socket, as its systemd unit does, and perhaps scopes for requests
+    /// without a token.
+    pub fn open_socket(&mut self, anonymous_scopes: Option<&str>) {
+        let socket = self.socket().display().to_string();
+        let scopes = anonymous_scopes.map(|it| ("KVS_ANONYMOUS_SCOPES".to_owned(), it.to_owned()));
+        let environment = scopes.into_iter().chain([("KVS_SOCKET".to_owned(), socket)]).collect();
+        self.surround(Surroundings { environment, ..Surroundings::default() });
+    }
+
+    pub fn socket(&self) -> PathBuf {
+        self.dir.join("socket")
+    }
+
     pub fn surround(&mut self, surroundings: Surroundings) {
         self.surroundings = surroundings;
     }

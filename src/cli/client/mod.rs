@@ -23,6 +23,7 @@ use reqwest::{Method, Response};
 use uuid::Uuid;
 
 pub use self::options::ClientOptions;
+use self::options::socket_of;
 use self::rejection::read_rejection;
 pub use self::request::NodeRequest;
 use super::error::{CliError, Result};
@@ -86,7 +87,11 @@ impl Client {
         let token = connection.authorization()?;
         // Treat an empty `KVS_CA` as unset.
         let ca = connection.ca.clone().filter(|ca| !ca.as_os_str().is_empty());
-        let http = reqwest::Client::builder()
+        let mut http = reqwest::Client::builder();
+        if let Some(path) = urls.first().and_then(|url| socket_of(url)) {
+            http = http.unix_socket(path);
+        }
+        let http = http
             .default_headers(token.into_iter().collect())
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
@@ -101,6 +106,11 @@ impl Client {
     /// The URL of the node in use, without a trailing `/`.
     pub fn url(&self) -> &str {
         self.urls.get(self.current.load(Relaxed)).map_or("", String::as_str)
+    }
+
+    /// What the paths of requests are appended to.
+    fn base(&self) -> &str {
+        if socket_of(self.url()).is_some() { "http://localhost" } else { self.url() }
     }
 
     /// The number of nodes that it may use.
@@ -184,7 +194,7 @@ impl Client {
         if self.has_responded.load(Relaxed) {
             return Ok(());
         }
-        let request = self.http.get(format!("{}/health/live", self.url())).send();
+        let request = self.http.get(format!("{}/health/live", self.base())).send();
         let reason = match tokio::time::timeout(wait_max, request).await {
             Ok(Ok(_)) => {
                 self.has_responded.store(true, Relaxed);
@@ -198,7 +208,7 @@ impl Client {
 
     async fn send_once(&self, request: &NodeRequest, wait_max: Duration) -> Result<Response> {
         let sent =
-            tokio::time::timeout(wait_max, request.build(&self.http, self.url()).send()).await;
+            tokio::time::timeout(wait_max, request.build(&self.http, self.base()).send()).await;
         let response = match sent {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => return Err(self.unreachable(&error)),

@@ -6,19 +6,23 @@ use std::path::{Path, PathBuf};
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use reqwest::Url;
 use reqwest::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use rustix::fs::{Access, access};
 
 use crate::error::{CliError, Result};
 
 const DEFAULT_URL: &str = "http://127.0.0.1:8080";
+/// Where the systemd unit has its socket. The file stays while the node is stopped.
+const SERVICE_SOCKET: &str = "/run/kvs/kvs.sock";
 
 /// Global options for connecting and authenticating to a node.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Client options")]
 pub struct ClientOptions {
     /// URL of the node, or several separated by commas. Reads and requests for strong keys move on
-    /// to the next if one fails, and other writes if one cannot be reached
-    #[arg(long, global = true, env = "KVS_URL", value_name = "URL", default_value = DEFAULT_URL)]
-    pub url: String,
+    /// to the next if one fails, and other writes if one cannot be reached. The default is
+    /// `unix:/run/kvs/kvs.sock` if you may use that socket, and otherwise `http://127.0.0.1:8080`
+    #[arg(long, global = true, env = "KVS_URL", value_name = "URL")]
+    pub url: Option<String>,
     /// CA certificates (PEM) for verifying an https:// node, usually the cluster's `ca.pem`.
     /// Defaults to the system trust store
     // Treat an empty `KVS_CA` as unset.
@@ -41,13 +45,35 @@ pub struct ClientOptions {
 
 impl ClientOptions {
     /// Returns at least one URL.
-    pub(super) fn urls(&self) -> Result<Vec<String>> {
-        let listed = self.url.split(',').map(str::trim).filter(|url| !url.is_empty());
-        let mut urls = listed.map(check_url).collect::<Result<Vec<_>>>()?;
+    pub fn urls(&self) -> Result<Vec<String>> {
+        let mut urls = self.listed().map(check_url).collect::<Result<Vec<_>>>()?;
         if urls.is_empty() {
-            urls.push(DEFAULT_URL.to_owned());
+            let has_socket = access(SERVICE_SOCKET, Access::WRITE_OK).is_ok();
+            urls.push(if has_socket {
+                format!("unix:{SERVICE_SOCKET}")
+            } else {
+                DEFAULT_URL.into()
+            });
+        }
+        if urls.len() > 1 && urls.iter().any(|url| socket_of(url).is_some()) {
+            return Err(CliError::usage(
+                "--url (or KVS_URL) can list a unix: socket only by itself",
+            ));
         }
         Ok(urls)
+    }
+
+    fn listed(&self) -> impl Iterator<Item = &str> {
+        self.url.iter().flat_map(|it| it.split(',')).map(str::trim).filter(|url| !url.is_empty())
+    }
+
+    /// Returns the options for a node that a browser can use too.
+    pub fn for_browser(&self) -> Result<Self> {
+        if self.listed().any(|url| socket_of(url).is_some()) {
+            return Err(CliError::usage("a browser cannot use a socket; pass the node's --url"));
+        }
+        let url = self.listed().next().and(self.url.clone()).or(Some(DEFAULT_URL.to_owned()));
+        Ok(Self { url, ..self.clone() })
     }
 
     /// Builds the `Authorization` header. Options take precedence over environment variables.
@@ -80,6 +106,11 @@ fn read_token_file(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).map_err(CliError::file("read", path))
 }
 
+/// Returns the path in a URL such as `unix:/run/kvs/kvs.sock`.
+pub(super) fn socket_of(url: &str) -> Option<&str> {
+    url.strip_prefix("unix:").filter(|path| !path.is_empty())
+}
+
 /// Checks a node's URL and removes a trailing `/`.
 fn check_url(text: &str) -> Result<String> {
     let fail = |problem: &str| {
@@ -87,9 +118,12 @@ fn check_url(text: &str) -> Result<String> {
             format!("--url (or KVS_URL) `{text}` {problem}; use a URL like {DEFAULT_URL}");
         Err(CliError::Usage(message))
     };
+    if socket_of(text).is_some() {
+        return Ok(text.to_owned());
+    }
     let Ok(url) = Url::parse(text) else { return fail("is not a URL") };
     if !matches!(url.scheme(), "http" | "https") || !url.has_host() {
-        return fail("is not an http:// or https:// URL");
+        return fail("is not an http://, https:// or unix: URL");
     }
     if url.query().is_some() || url.fragment().is_some() {
         return fail("must not have a query or fragment");

@@ -23,6 +23,7 @@ use kvs_runtime::clock::Clock;
 use kvs_runtime::config::parse_size;
 use kvs_server::api::Cluster;
 use kvs_server::api::sites::{SiteBody, SiteStatus, Sites};
+use kvs_server::ops::TokenScope;
 
 pub const AFTER_HELP: &str = "\
 Examples:
@@ -79,6 +80,10 @@ pub enum SiteCommand {
     /// Lock a site out for good. What it has sent stays, and its unsent writes remain on its disk
     #[command(visible_alias = "rm")]
     Remove(Name),
+    /// On a site, print the token scopes that cover all of its keys
+    ///
+    /// Give a part of them to `kvs token new`, or to `kvs serve --anonymous-scopes`.
+    Scopes,
 }
 
 #[derive(Debug, Args)]
@@ -119,6 +124,16 @@ fn parse_quota(text: &str) -> Result<u64, &'static str> {
     parse_size(text).map(i64::unsigned_abs).ok_or("expected a size such as 64MiB or 2GB")
 }
 
+async fn scopes(client: &Client, out: &mut Output<'_>) -> Result {
+    let Cluster { site, .. } = client.parse(&client.get_from_this_node("/cluster").await?)?;
+    let site = site.ok_or_else(|| CliError::usage("this node is not a site; run this on one"))?;
+    let read =
+        site.read.iter().chain(&site.write).flat_map(|it| Prefix::parse(it)).map(TokenScope::Read);
+    let write = site.write.iter().flat_map(|it| Prefix::parse(it)).map(TokenScope::Write);
+    let scopes: Vec<_> = read.chain(write).map(|scope| scope.to_string()).collect();
+    out.json_or_text(json!({ "scopes": scopes }).to_string(), &scopes.join(" "))
+}
+
 pub async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -> Result {
     match command {
         SiteCommand::Add { site: Name { name }, settings } => {
@@ -134,6 +149,7 @@ pub async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -
             }
             Ok(())
         }
+        SiteCommand::Scopes => scopes(client, out).await,
         SiteCommand::List { name: None } => list(client, out).await,
         SiteCommand::List { name: Some(name) } => {
             show(client, &client.get(&format!("/sites/{name}")).await?, out)

@@ -82,6 +82,9 @@ pub struct Follow {
     /// Update once and exit, with status 0 only if the node's version is running
     #[arg(long)]
     once: bool,
+    /// Refuse an http:// URL. While the node is down, any user of its machine could answer there
+    #[arg(long)]
+    no_plain_http: bool,
 }
 
 struct Follower<'a> {
@@ -104,6 +107,17 @@ pub async fn follow(connection: &ClientOptions, args: &Follow, out: &mut Output<
     if args.report.as_ref().is_some_and(|key| args.prefix.covers(key) || key.is_strong()) {
         return Err(CliError::usage("choose a key for --report outside the prefix and strong/"));
     }
+    let urls = connection.urls()?;
+    if args.no_plain_http
+        && let Some(url) = urls.iter().find(|url| url.to_ascii_lowercase().starts_with("http:"))
+    {
+        return Err(CliError::Usage(format!(
+            "anyone could answer at {url}, and choose the files; remove KVS_URL from the follower's \
+             settings to use the node's socket, or use an https:// URL"
+        )));
+    }
+    // The default must not change from the socket to TCP when the client is opened again.
+    let connection = &ClientOptions { url: Some(urls.join(",")), ..connection.clone() };
     let mut follower = Follower {
         args,
         client: Client::open(connection)?,

@@ -66,7 +66,7 @@ impl Canned {
 }
 
 pub fn open(url: &str) -> Client {
-    let url = url.to_owned();
+    let url = Some(url.to_owned());
     let ca = None;
     let token = None;
     let token_file = None;

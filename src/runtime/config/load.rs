@@ -31,8 +31,16 @@ pub(super) const OPTIONAL_KEYS: [&str; 11] = [
 ];
 
 /// Environment variables that kvs reads for other purposes.
-const OTHER_VARIABLES: [&str; 6] =
-    ["KVS_JOIN", "KVS_LOG", "KVS_URL", "KVS_TOKEN", "KVS_TOKEN_FILE", "KVS_CA"];
+const OTHER_VARIABLES: [&str; 8] = [
+    "KVS_ANONYMOUS_SCOPES",
+    "KVS_SOCKET",
+    "KVS_JOIN",
+    "KVS_LOG",
+    "KVS_URL",
+    "KVS_TOKEN",
+    "KVS_TOKEN_FILE",
+    "KVS_CA",
+];
 
 /// The maximum edit distance at which a variable is reported as a likely typo.
 const MISSPELT_CHANGES_MAX: usize = 2;

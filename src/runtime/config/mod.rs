@@ -59,6 +59,9 @@ pub struct HttpConfig {
     pub trusted_proxies: TrustedProxies,
     #[serde(default)]
     pub tls: HttpsConfig,
+    /// Only `kvs serve --socket` sets this. In the file, it would keep 0.1.0 from starting.
+    #[serde(skip)]
+    pub socket: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -74,6 +77,10 @@ pub struct AuthConfig {
     pub token_lifetime_max: Duration,
     pub allow_anonymous_read: bool,
     pub allow_anonymous_write: bool,
+    /// The `scope` claim that a request without a token gets. If this and `keys_dir` are unset, it
+    /// gets everything. Only `kvs serve` sets it, like [`HttpConfig::socket`].
+    #[serde(skip)]
+    pub anonymous_scopes: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]

@@ -29,10 +29,10 @@ mod ui;
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodRouter, get, post};
-use tokio::net::TcpListener;
+use axum::{Extension, Router};
+use tokio::net::{TcpListener, UnixListener};
 use tokio_util::sync::CancellationToken;
 
 pub use forward::serve_sites;
@@ -41,8 +41,8 @@ use routes::{
     admin, cas, cluster, history, kv, quorum, range, rollout, sites, superseded, tunnel, txn, watch,
 };
 pub(crate) use server::SURPLUS_MAX;
-use server::Server;
 pub use server::{Https, check_https_files};
+use server::{Listener, Server};
 
 use crate::ops::Ops;
 
@@ -93,18 +93,27 @@ fn under(base: &str, methods: MethodRouter<Arc<Ops>>) -> Router<Arc<Ops>> {
         .route(&format!("{base}/{{*rest}}"), methods)
 }
 
-/// Serves the API on `listener` until `stop` is cancelled.
+/// Serves the API on `listener` and `socket` until `stop` is cancelled.
 ///
 /// It then stops accepting connections, waits up to `limits.shutdown_wait` for requests in
 /// progress, and aborts any that remain.
 pub async fn serve(
     listener: TcpListener,
+    socket: Option<UnixListener>,
     ops: Arc<Ops>,
     https: Option<Https>,
     stop: CancellationToken,
 ) {
-    let server = Server::new(&ops, https, stop);
-    server.serve(listener, router(Arc::clone(&ops))).await;
+    let router = router(Arc::clone(&ops));
+    // It has its own limit on connections, so that no other user can crowd its clients out.
+    let local = async {
+        let Some(socket) = socket else { return };
+        let trusting = router.clone().layer(Extension(extract::OnSocket));
+        Server::new(&ops, None, stop.clone()).serve(Listener::Unix(socket), trusting).await;
+    };
+    let remote =
+        Server::new(&ops, https, stop.clone()).serve(Listener::Tcp(listener), router.clone());
+    futures_util::future::join(remote, local).await;
     // These finish when the writer replies or exits.
     let _ = tokio::time::timeout(ops.config().limits.shutdown_wait, ops.finish_writes()).await;
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use rustix::process::{getegid, geteuid};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -110,8 +110,7 @@ pub async fn run(mut config: Config, join: Option<Join>) -> Result<(), NodeError
     let mut signals = Signals::new()?;
     let clock = Clock::system();
     let mut sockets = bind_cluster(&config, &clock)?;
-    let mut listener = net::bind_tcp("http.listen", config.http.listen)
-        .map_err(|error| cannot_listen("http.listen", config.http.listen, &error))?;
+    let mut listeners = Listeners::bind(&config)?;
     // The node must come back at the same addresses, even if the system has chosen the ports.
     let mut again = config.clone();
     if let Some(sockets) = &sockets {
@@ -124,14 +123,14 @@ pub async fn run(mut config: Config, join: Option<Join>) -> Result<(), NodeError
             config,
             join.as_ref(),
             data_files_max,
-            listener,
+            listeners,
             sockets,
             &mut signals,
             &has_announced,
         );
-        listener = match serving.await? {
+        listeners = match serving.await? {
             End::Stop => return Ok(()),
-            End::Restart(listener) => listener,
+            End::Restart(listeners) => listeners,
         };
         config = again.clone();
         sockets = rebind_cluster(&config, &clock).await?;
@@ -141,8 +140,37 @@ pub async fn run(mut config: Config, join: Option<Join>) -> Result<(), NodeError
 /// What follows a shutdown.
 enum End {
     Stop,
-    /// The listener stays open, so that clients wait instead of being refused.
-    Restart(std::net::TcpListener),
+    /// The listeners stay open, so that clients wait instead of being refused.
+    Restart(Listeners),
+}
+
+/// Where clients connect.
+struct Listeners {
+    tcp: std::net::TcpListener,
+    unix: Option<std::os::unix::net::UnixListener>,
+}
+
+impl Listeners {
+    fn bind(config: &Config) -> Result<Self, NodeError> {
+        let tcp = net::bind_tcp("http.listen", config.http.listen)
+            .map_err(|error| cannot_listen("http.listen", config.http.listen, &error))?;
+        let bind_unix = |path: &Path| {
+            net::bind_unix(path).map_err(|error| {
+                NodeError::Start(format!(
+                    "--socket (KVS_SOCKET): cannot listen on {}: {error}; choose a short path that \
+                     nothing else uses, in a directory that this user may write to",
+                    path.display()
+                ))
+            })
+        };
+        Ok(Self { tcp, unix: config.http.socket.as_deref().map(bind_unix).transpose()? })
+    }
+
+    /// Returns a second handle to each, for the runtime.
+    fn register(&self) -> std::io::Result<(TcpListener, Option<UnixListener>)> {
+        let unix = self.unix.as_ref().map(|unix| UnixListener::from_std(unix.try_clone()?));
+        Ok((TcpListener::from_std(self.tcp.try_clone()?)?, unix.transpose()?))
+    }
 }
 
 /// Runs a node under one id.
@@ -150,7 +178,7 @@ async fn serve(
     config: Config,
     join: Option<&Join>,
     data_files_max: u32,
-    listener: std::net::TcpListener,
+    spare: Listeners,
     sockets: Option<ClusterSockets>,
     signals: &mut Signals,
     has_announced: &Arc<AtomicBool>,
@@ -164,8 +192,7 @@ async fn serve(
     let (store, writer) =
         open_store(config, data_dir, data_files_max, &clock, &metrics, sockets.as_ref(), join)?;
     let id_changed = store.id_changed();
-    let spare = listener.try_clone()?;
-    let listener = TcpListener::from_std(listener)?;
+    let (listener, socket) = spare.register()?;
     let http_address = listener.local_addr()?;
     let bound = sockets.as_ref().map(|it| (it.gossip.local_addr(), it.peer.local_addr()));
     let me = describe(config, &store, clock.now(), http_address, bound);
@@ -231,7 +258,9 @@ async fn serve(
     let waits_for = state.waits_for.clone();
     let stop_waiting = CancellationToken::new();
     let ops = Ops::new(state, stop_waiting.clone());
-    start(&mut parts, "the HTTP server", |stop| serve_http(ops, listener, https, forwarded, stop));
+    start(&mut parts, "the HTTP server", |stop| {
+        serve_http(ops, listener, socket, https, forwarded, stop)
+    });
     start(&mut parts, "the systemd notifier", |stop| {
         process::report_status(syncing.clone(), waits_for, stop)
     });
@@ -266,12 +295,13 @@ async fn serve(
 async fn serve_http(
     ops: Arc<Ops>,
     listener: TcpListener,
+    socket: Option<UnixListener>,
     https: Option<Https>,
     forwarded: mpsc::Receiver<Forwarded>,
     stop: CancellationToken,
 ) {
     let sites = http::serve_sites(forwarded, Arc::clone(&ops), stop.clone());
-    let clients = http::serve(listener, Arc::clone(&ops), https, stop);
+    let clients = http::serve(listener, socket, Arc::clone(&ops), https, stop);
     tokio::select! {
         biased;
         _ = futures_util::future::join(clients, sites) => {}

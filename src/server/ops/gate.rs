@@ -25,7 +25,8 @@ impl<'a> Gate<'a> {
         Self { ops }
     }
 
-    /// Identifies the sender of a request. `author` has its address, method and route.
+    /// Identifies the sender of a request. `author` has its address, method and route. `is_admin`
+    /// says that the operating system has vouched for it.
     ///
     /// # Errors
     /// `rate_limited`, or `unauthenticated` if the token is invalid, or missing on a node without
@@ -33,10 +34,11 @@ impl<'a> Gate<'a> {
     pub(crate) fn authenticate(
         self,
         token: Option<&str>,
+        is_admin: bool,
         author: Author,
         connection: Option<Arc<dyn ClientConnection>>,
     ) -> Result<Caller, Error> {
-        let mut caller = self.ops.access.authenticate(token, author.address)?;
+        let mut caller = self.ops.access.authenticate(token, is_admin, author.address)?;
         caller.connection = connection;
         if self.ops.is_site() {
             // In this order, a site that has finished syncing is certain to have its scope.

@@ -11,3 +11,4 @@ mod memory;
 mod modes;
 mod outputs;
 mod site;
+mod users;

@@ -50,7 +50,9 @@ pub(in crate::http) fn authenticate_with(
     if let Some(Forwarder { caller, .. }) = parts.extensions.get() {
         return Ok(ops.gate().attribute(caller.clone(), author));
     }
-    ops.gate().authenticate(token, author, parts.extensions.get().map(ConnectionInfo::connection))
+    let connection = parts.extensions.get().map(ConnectionInfo::connection);
+    let is_on_socket = || parts.extensions.get::<OnSocket>().is_some();
+    ops.gate().authenticate(token, token.is_none() && is_on_socket(), author, connection)
 }
 
 /// Admits a request without a token, within the rate limits of its address.
@@ -72,6 +74,10 @@ pub(in crate::http) struct Forwarder {
     pub(in crate::http) caller: Caller,
     pub(in crate::http) address: IpAddr,
 }
+
+/// A request extension for the Unix socket, whose mode admits only administrators.
+#[derive(Clone, Copy)]
+pub(in crate::http) struct OnSocket;
 
 /// A request extension with the route's name in the audit log.
 #[derive(Clone, Copy)]

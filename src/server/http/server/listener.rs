@@ -4,7 +4,9 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -17,7 +19,7 @@ use axum::response::{IntoResponse as _, Response};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::either::Either;
@@ -58,6 +60,28 @@ const SPEAKS_HTTPS: &str = "this port speaks HTTPS; use a URL that begins with h
 const SPEAKS_HTTP: &str =
     "this port speaks HTTP without TLS; use a URL that begins with http://, or set http.tls";
 
+/// Where connections arrive.
+pub(in crate::http) enum Listener {
+    Tcp(TcpListener),
+    Unix(UnixListener),
+}
+
+impl Listener {
+    async fn accept(&self) -> io::Result<(TcpStream, IpAddr)> {
+        match self {
+            Self::Tcp(listener) => {
+                listener.accept().await.map(|(stream, peer)| (stream, peer.ip()))
+            }
+            Self::Unix(listener) => {
+                // Reading, writing and closing are the same system calls for both, and the options
+                // that only TCP has are allowed to fail. So one type serves for all connections.
+                let stream = OwnedFd::from(listener.accept().await?.0.into_std()?);
+                Ok((TcpStream::from_std(stream.into())?, Ipv4Addr::LOCALHOST.into()))
+            }
+        }
+    }
+}
+
 pub(in crate::http) struct Server {
     config: Arc<Config>,
     clock: Clock,
@@ -81,7 +105,7 @@ impl Server {
 
     /// Passes all requests to `service` until `stop` is cancelled, and then waits up to
     /// `limits.shutdown_wait` for those in progress.
-    pub(in crate::http) async fn serve<S>(self, listener: TcpListener, service: S)
+    pub(in crate::http) async fn serve<S>(self, listener: Listener, service: S)
     where
         S: Service<Request, Response = Response, Error = Infallible, Future: Send>,
         S: Clone + Send + Sync + 'static,
@@ -91,8 +115,8 @@ impl Server {
             OpenConnections::new(&server.config, server.clock.clone(), server.metrics.clone());
         let mut tasks = JoinSet::new();
         let mut warned_at = None;
-        let start = |tasks: &mut JoinSet<()>, (stream, peer): (TcpStream, SocketAddr)| {
-            if let Some(slot) = open.enter(peer.ip()) {
+        let start = |tasks: &mut JoinSet<()>, (stream, peer): (TcpStream, IpAddr)| {
+            if let Some(slot) = open.enter(peer) {
                 tasks.spawn(Arc::clone(&server).serve_connection(stream, slot, service.clone()));
             }
         };
@@ -130,10 +154,10 @@ impl Server {
     /// Accepts the next connection, retrying on errors.
     async fn accept(
         &self,
-        listener: &TcpListener,
+        listener: &Listener,
         open: &OpenConnections,
         warned_at: &mut Option<Instant>,
-    ) -> (TcpStream, SocketAddr) {
+    ) -> (TcpStream, IpAddr) {
         loop {
             let error = match listener.accept().await {
                 Ok(accepted) => return accepted,

@@ -18,5 +18,5 @@ pub(crate) use connections::SURPLUS_MAX;
 pub(super) use connections::TOO_MANY_CONNECTIONS;
 pub(super) use exchange::ConnectionInfo;
 pub use https::{Https, check_https_files};
-pub(super) use listener::Server;
+pub(super) use listener::{Listener, Server};
 pub(super) use socket::BYTE_TIME;

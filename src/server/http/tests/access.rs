@@ -302,7 +302,7 @@ fn limited(node: &Fixture, tries: usize, address: &str, token: &str) -> usize {
     let token = Some(token).filter(|token| !token.is_empty());
     let is_limited = |_: &usize| {
         let author = Author { address: address.parse().ok(), ..Author::default() };
-        let error = node.ops.gate().authenticate(token, author, None).err();
+        let error = node.ops.gate().authenticate(token, false, author, None).err();
         error.is_some_and(|error| error.code == Code::RateLimited)
     };
     (0..tries).filter(is_limited).count()

@@ -28,7 +28,7 @@ pub(crate) trait ClientConnection: Send + Sync {
 pub(crate) struct Caller {
     /// Set when the node acts by its own authority.
     pub(in crate::ops) is_node: bool,
-    /// Set when authentication is disabled.
+    /// Set when authentication is disabled, and on the Unix socket.
     pub(super) may_do_anything: bool,
     pub(super) anyone_may_read: bool,
     pub(super) anyone_may_write: bool,
@@ -69,8 +69,13 @@ impl Caller {
         self.require(self.is_admin() && self.site().is_none(), || "admin".to_owned())
     }
 
+    /// The token that the client has sent.
+    pub(super) fn own_token(&self) -> Option<&Token> {
+        self.token.as_deref().filter(|token| !token.is_anonymous())
+    }
+
     pub(in crate::ops) fn claims(&self) -> Option<&Claims> {
-        self.token.as_ref().map(|token| &token.claims)
+        self.own_token().map(|token| &token.claims)
     }
 
     pub(in crate::ops) fn token_id(&self) -> Option<&str> {
@@ -135,7 +140,7 @@ impl Caller {
         self.token.as_ref().map_or(&[], |token| &token.scopes)
     }
 
-    /// Accepts any valid token, but not an anonymous caller.
+    /// Accepts any valid token, and a caller without one that has been given some scopes.
     pub(in crate::ops) fn check_token(&self) -> Result<(), Error> {
         if self.may_do_anything || self.token.is_some() {
             Ok(())
@@ -185,7 +190,13 @@ impl Caller {
         if let Err(missing) = self.check_token() {
             return missing;
         }
-        let detail = format!("the token lacks the scope `{scope}`");
+        let detail = match self.own_token() {
+            Some(_) => format!("the token lacks the scope `{scope}`"),
+            None => format!(
+                "requests without a token lack the scope `{scope}`; to grant it, add it to \
+                 KVS_ANONYMOUS_SCOPES in /etc/kvs/environment, and restart the node"
+            ),
+        };
         Error::new(Code::Forbidden, detail).with(Extra::MissingScope(scope))
     }
 }
@@ -197,10 +208,9 @@ fn scope_name(kind: &str, place: &str) -> String {
 
 #[cfg(test)]
 impl Caller {
-    /// A client whose token has this `scope` claim.
+    /// A client with these scopes.
     pub(in crate::ops) fn with_scope(scope: &str) -> Self {
-        let (sub, jti, scope) = (String::new(), String::new(), scope.to_owned());
-        let token = Token::new(Claims { sub, iat: 0, exp: u64::MAX, jti, scope }, String::new(), 0);
-        Self { is_node: false, may_do_anything: false, token: Some(token.into()), ..Self::node() }
+        let token = Token::anonymous(scope).map(Arc::new);
+        Self { is_node: false, may_do_anything: false, token, ..Self::node() }
     }
 }

@@ -33,6 +33,7 @@ pub(crate) use site::Rights;
 use token::Token;
 pub use token::{Claims, TokenError, read as read_token, sign as sign_token};
 
+use crate::api::code::Code;
 use crate::ops::error::Error;
 use kvs_core::model::Timestamp;
 use kvs_core::proto::system::SystemSet;
@@ -45,6 +46,13 @@ const VERIFIED_MAX: usize = 4096;
 /// A request that waits checks its token's expiry this often, in case the wall clock jumps.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
+const CLOSED: Error = Error::fixed(
+    Code::Unauthenticated,
+    "this node gives nothing to requests without a token. Run `kvs` as root, or grant them some \
+     scopes: add a line such as KVS_ANONYMOUS_SCOPES=\"read:config write:shops/7\" to \
+     /etc/kvs/environment, and run `systemctl restart kvs`",
+);
+
 pub(super) struct AccessControl {
     /// `None` if authentication is disabled.
     keys: Option<watch::Receiver<Arc<PublicKeys>>>,
@@ -53,6 +61,8 @@ pub(super) struct AccessControl {
     config: Arc<Config>,
     clock: Clock,
     is_site: bool,
+    /// Stands in for the token of a request that has none, if it is given any scopes.
+    anonymous: Option<Arc<Token>>,
     /// Verified tokens by their text. The hasher has a random key, so a client cannot arrange for
     /// a guess to be compared with one of them.
     verified: RwLock<HashMap<String, Arc<Token>>>,
@@ -73,6 +83,12 @@ impl AccessControl {
             config: Arc::clone(config),
             clock: clock.clone(),
             is_site,
+            anonymous: config
+                .auth
+                .anonymous_scopes
+                .as_deref()
+                .and_then(Token::anonymous)
+                .map(Arc::new),
             verified: RwLock::default(),
             rates: ClientRates::new(&config.limits, clock),
         }
@@ -85,6 +101,7 @@ impl AccessControl {
     pub(super) fn authenticate(
         &self,
         token: Option<&str>,
+        is_admin: bool,
         client: Option<IpAddr>,
     ) -> Result<Caller, Error> {
         let address = self.limited_address(client);
@@ -93,19 +110,24 @@ impl AccessControl {
             _ => None,
         };
         self.rates.count(token.as_deref(), address)?;
+        let auth = &self.config.auth;
+        let is_open = self.keys.is_none() && auth.anonymous_scopes.is_none();
         let caller = Caller {
             is_node: false,
-            may_do_anything: self.keys.is_none(),
-            anyone_may_read: self.config.auth.allow_anonymous_read,
-            anyone_may_write: self.config.auth.allow_anonymous_write,
-            token,
+            may_do_anything: is_admin || is_open,
+            anyone_may_read: auth.allow_anonymous_read,
+            anyone_may_write: auth.allow_anonymous_write,
+            token: token.or_else(|| self.anonymous.clone()),
             address,
             author: None,
             connection: None,
             bounds: None,
         };
+        // Without this, some lists would be empty instead of failing.
         if !caller.anyone_may_read && !caller.anyone_may_write {
-            caller.check_token()?;
+            caller
+                .check_token()
+                .map_err(|error| if self.keys.is_some() { error } else { CLOSED })?;
         }
         Ok(caller)
     }
@@ -124,7 +146,8 @@ impl AccessControl {
     /// Waits until the caller's token becomes invalid, and returns the reason.
     pub(super) async fn invalidated(&self, caller: &Caller) -> TokenError {
         // A site watches the tokens of its own clients.
-        let (Some(token), Some(keys), None) = (&caller.token, &self.keys, caller.site()) else {
+        let (Some(token), Some(keys), None) = (caller.own_token(), &self.keys, caller.site())
+        else {
             return pending().await;
         };
         let mut keys = keys.clone();

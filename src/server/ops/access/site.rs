@@ -85,7 +85,7 @@ impl Caller {
             anything: self.may_do_anything,
             read: self.anyone_may_read,
             write: self.anyone_may_write,
-            claims: self.claims().cloned(),
+            claims: self.token.as_ref().map(|token| token.claims.clone()),
         }
     }
 

@@ -50,6 +50,18 @@ impl Token {
         Self { claims, scopes, key, not_before }
     }
 
+    /// Stands for the scopes of requests without a token, unless there are none.
+    pub(super) fn anonymous(scope: &str) -> Option<Self> {
+        let (sub, jti, scope) = (String::new(), String::new(), scope.to_owned());
+        let token = Self::new(Claims { sub, iat: 0, exp: u64::MAX, jti, scope }, String::new(), 0);
+        Some(token).filter(|token| !token.scopes.is_empty())
+    }
+
+    /// Every real token has an id. A hub can tell the two apart in the same way.
+    pub(super) fn is_anonymous(&self) -> bool {
+        self.claims.jti.is_empty()
+    }
+
     pub(crate) fn check_times(
         &self,
         now: Timestamp,

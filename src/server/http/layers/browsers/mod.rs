@@ -57,7 +57,9 @@ impl OriginPolicy {
             hosts.push(node.name.clone());
             hosts.extend(std::fs::read_to_string("/proc/sys/kernel/hostname"));
         }
-        let anonymous = auth.allow_anonymous_read || auth.allow_anonymous_write;
+        let anonymous = auth.allow_anonymous_read
+            || auth.allow_anonymous_write
+            || auth.anonymous_scopes.as_ref().is_some_and(|scopes| !scopes.is_empty());
         Self {
             loopback,
             open: auth.keys_dir.is_none(),

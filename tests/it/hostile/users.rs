@@ -1,0 +1,82 @@
+//! The other users of a node's machine. `tests/e2e/package.sh` has them under real systemd.
+
+use std::fs;
+use std::net::TcpListener;
+
+use serde_json::json;
+
+use crate::support::command::{Ended, kvs, mode, on};
+use crate::support::fleet::Source;
+use crate::support::{Client, Node, Testbed, site};
+
+fn as_root(node: &Node, arguments: &[&str]) -> Ended {
+    let url = format!("unix:{}", node.place.socket().display());
+    kvs([&["--url", url.as_str()], arguments].concat())
+}
+
+#[tokio::test]
+async fn a_site_with_a_socket_gives_others_only_what_is_granted() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    hub.client.put("/kv/config/a", "1").await.expect(201);
+    let scope = ["--read", "config", "--write", "shops/a b"];
+    let mut place = site::place("shop", &site::add(&hub, "shop", &scope));
+    place.open_socket(None);
+    let mut shop = place.start().await;
+    shop.serves().await;
+    assert_eq!(mode(&shop.place.socket()), 0o660);
+    for command in [&["get", "config/a"][..], &["mode", "read_only"], &["status"]] {
+        on(&shop, command).failed(1, &["KVS_ANONYMOUS_SCOPES", "/etc/kvs/environment"]);
+    }
+    assert_eq!(as_root(&shop, &["get", "config/a"]).expect(0).text(), "1");
+    let scopes = as_root(&shop, &["site", "scopes"]).expect(0).text();
+    assert_eq!(scopes, "read:config read:shops/a%20b write:shops/a%20b\n");
+
+    // The killed process leaves its socket behind.
+    shop.kill();
+    shop.place.open_socket(Some(scopes.trim()));
+    let shop = shop.restart().await;
+    on(&shop, &["put", "shops/a b/open", "yes"]).expect(0);
+    on(&shop, &["mode", "read_only"])
+        .failed(1, &["lack the scope `admin`", "KVS_ANONYMOUS_SCOPES"]);
+    let mode = Client::on_socket(&shop.place.socket()).get("/cluster/mode").await;
+    assert_eq!(mode.json(), json!({ "mode": "normal" }));
+}
+
+#[tokio::test]
+async fn a_socket_replaces_nothing_that_is_in_use() {
+    let testbed = Testbed::alone();
+    let [mut first, mut second] = ["n1", "n2"].map(|name| testbed.place(name, &[]));
+    first.open_socket(None);
+    let first = first.start().await;
+    // Only a site is closed by default.
+    first.client.put("/kv/a", "1").await.expect(201);
+
+    second.open_socket(None);
+    fs::hard_link(first.place.socket(), second.socket()).unwrap();
+    second.start_in_vain().failed(2, &["KVS_SOCKET", "in use"]);
+    fs::remove_file(second.socket()).unwrap();
+    fs::write(second.socket(), "mine").unwrap();
+    second.start_in_vain().failed(2, &["KVS_SOCKET", "in use"]);
+    assert_eq!(fs::read(second.socket()).unwrap(), b"mine");
+    second.open_socket(Some("reed:a"));
+    assert!(second.start_in_vain().expect(2).err.contains("`reed:a` is not a scope"));
+}
+
+#[tokio::test]
+async fn a_follower_on_a_socket_never_asks_whoever_has_the_port() {
+    let mut place = Testbed::alone().place("n1", &[]);
+    place.open_socket(None);
+    let mut node = place.start().await;
+    let shop = Source::new(&[]);
+    Source::new(&[("a", "1")]).apply(&node, &[]).expect(0);
+    let follow = ["follow", "app", &shop.path("out"), "--once", "--no-plain-http"];
+    as_root(&node, &follow).expect(0);
+    node.stop().await;
+    as_root(&node, &follow).failed(3, &["cannot reach unix:"]);
+
+    let squatter = TcpListener::bind("127.0.0.1:0").unwrap();
+    squatter.set_nonblocking(true).unwrap();
+    let url = format!("HTTP://{}", squatter.local_addr().unwrap());
+    kvs([&["--url", url.as_str()], &follow[..]].concat()).failed(2, &["anyone could answer"]);
+    assert!(squatter.accept().is_err());
+}
