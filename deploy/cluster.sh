@@ -696,7 +696,7 @@ uninstall() {
         step "$name" "stop the node and delete its binary, configuration, data and backups" || continue
         on "$name" 'systemctl disable --quiet --now kvs 2>/dev/null || true
             ! systemctl is-active --quiet kvs || { echo "cannot stop the service" >&2; exit 1; }
-            rm -rf /etc/systemd/system/kvs.service /etc/kvs{,.restart} /var/lib/kvs /usr/local/bin/kvs{,.before}
+            rm -rf /etc/systemd/system/kvs.service /etc/kvs{,.restart} /run/kvs /var/lib/kvs /usr/local/bin/kvs{,.before}
             systemctl daemon-reload; userdel kvs 2>/dev/null || true'
     done
     ((${#absent[@]} == 0)) || fail "the data and keys are still on ${absent[*]}; run this command again"
