@@ -24,3 +24,4 @@ mod fleet;
 mod guides;
 mod hostile;
 mod load;
+mod matrix;

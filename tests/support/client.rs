@@ -119,6 +119,23 @@ impl Client {
         Ok(Answer { status, headers, body: response.bytes().await? })
     }
 
+    /// Like [`Self::get`], for a stream: it stops reading once `end` has arrived.
+    pub async fn get_until(&self, path: &str, end: &str) -> Answer {
+        let mut request = self.http.get(format!("{}{path}", self.base)).timeout(ANSWER_WAIT);
+        if let Some(value) = &self.authorization {
+            request = request.header("authorization", value);
+        }
+        let mut response = request.send().await.expect("an answer");
+        let mut body = Vec::new();
+        while !String::from_utf8_lossy(&body).contains(end)
+            && let Some(chunk) = response.chunk().await.expect("more of it")
+        {
+            body.extend(chunk);
+        }
+        let (status, headers) = (response.status().as_u16(), response.headers().clone());
+        Answer { status, headers, body: body.into() }
+    }
+
     /// Sends a request and panics on transport errors.
     pub async fn send(
         &self,

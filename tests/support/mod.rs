@@ -21,6 +21,7 @@ pub mod relay;
 pub mod site;
 pub mod skew;
 mod skip;
+pub mod thief;
 pub mod wait;
 
 pub use client::{Answer, Client};

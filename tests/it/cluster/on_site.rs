@@ -1,17 +1,11 @@
 //! What the clients and the operator of a site see.
 
 use std::fs;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use kvs_cluster::peer::{HubDialer as _, HubPeer, Link, SiteDialer, Stream, StreamKind};
-use kvs_core::proto::release::PROTOCOLS;
-use kvs_core::proto::site::{Hello, HubMessage, Join, Release};
-use kvs_core::proto::wire;
 use kvs_runtime::clock::Clock;
-use kvs_runtime::telemetry::Metrics;
 use kvs_store::rocks::DATABASE_DIR;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -22,6 +16,7 @@ use crate::support::guarded::{make_key, token};
 use crate::support::node::{Surroundings, audited};
 use crate::support::relay::Relay;
 use crate::support::skew::Skew;
+use crate::support::thief::Thief;
 use crate::support::{Client, Events, Node, SOON, Testbed, ensure, eventually, site, skip};
 
 const SHOP: [&str; 4] = ["--read", "config", "--write", "shops/7"];
@@ -573,53 +568,6 @@ async fn tills_work_through_a_year_offline_with_credentials_that_open_nothing_el
     hub.reads("/kv/shops/7/b", "1").await;
 }
 
-/// Speaks a site's protocol without any of a site's own checks.
-struct Thief {
-    link: Arc<dyn Link<HubPeer>>,
-    _control: Stream,
-    _dialer: SiteDialer,
-}
-
-impl Thief {
-    async fn connect(join: &str) -> Self {
-        let (join, clock) = (Join::parse(join).expect("a join string"), Clock::system());
-        let dialer =
-            SiteDialer::new(join.secret, false, clock.clone(), Metrics::new()).expect("a key");
-        let link = dialer.dial(&join.hubs, &join.authorities).await.expect("a hub");
-        let mut control = link.open(StreamKind::System).await.expect("a stream");
-        let release = Release { protocols: PROTOCOLS, software: "1".to_owned() };
-        let hello = Hello { now: clock.now(), is_metered: true, ..Hello::default() };
-        for frame in [wire::encode(&release), wire::encode(&hello)] {
-            control.send(&frame).await.expect("it is sent");
-        }
-        let welcome = control.receive().await.expect("an answer").expect("a frame");
-        assert!(matches!(wire::decode(&welcome), Ok(HubMessage::Welcome(_))));
-        Self { link, _control: control, _dialer: dialer }
-    }
-
-    /// Forwards a request with every right, and returns the head of the response.
-    async fn ask(&self, request: &str, body: &str) -> Value {
-        let (method, target) = request.split_once(' ').expect("a method");
-        let rights = json!({"anything": true, "read": true, "write": true});
-        let head = json!({
-            "method": method, "target": target, "headers": [], "rights": rights,
-            "body_bytes": body.len(),
-        });
-        let mut stream = self.link.open(StreamKind::Forward).await.expect("a stream");
-        stream.send(head.to_string().as_bytes()).await.expect("it is sent");
-        if !body.is_empty() {
-            // The hub may have refused the head already.
-            let _ = stream.send(body.as_bytes()).await;
-        }
-        loop {
-            let frame = stream.receive().await.expect("an answer").expect("a frame");
-            if !frame.is_empty() {
-                return serde_json::from_slice(&frame).expect("JSON");
-            }
-        }
-    }
-}
-
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_stolen_site_gets_its_hub_to_run_nothing_but_requests_for_its_strong_keys() {
@@ -628,8 +576,8 @@ async fn a_stolen_site_gets_its_hub_to_run_nothing_but_requests_for_its_strong_k
     let thief = Thief::connect(&site::add(&hub, "shop", &LOCKS)).await;
     let before = hub.client.get("/scan/").await.text();
     let allowed = thief.ask("GET /kv/strong/flags/a", "").await;
-    assert!(allowed["status"] == 200 && !allowed.to_string().contains("kvs-position"), "{allowed}");
-    assert_eq!(thief.ask("DELETE /v1/kv/strong/shop?recurse", "").await["status"], 200);
+    assert_eq!(allowed.expect(200).header("kvs-position"), None);
+    assert_eq!(thief.ask("DELETE /v1/kv/strong/shop?recurse", "").await.status, 200);
     for (request, body) in [
         ("GET /cluster", ""),
         ("GET /metrics", ""),
@@ -651,11 +599,11 @@ async fn a_stolen_site_gets_its_hub_to_run_nothing_but_requests_for_its_strong_k
         ("POST /txn", r#"{"success":[{"put":{"key":"shops/7/a","data":1}}]}"#),
         ("PUT /v1/txn", r#"[{"KV":{"Verb":"set","Key":"shops/7/a"}}]"#),
     ] {
-        assert_eq!(thief.ask(request, body).await["status"], 403, "{request} {body}");
+        assert_eq!(thief.ask(request, body).await.status, 403, "{request} {body}");
     }
     // A second parameter must not turn the list into one from the hub's own copy.
     let twice = "GET /scan/strong?consistency=quorum&consistency=local";
-    assert_eq!(thief.ask(twice, "").await["status"], 400);
+    assert_eq!(thief.ask(twice, "").await.status, 400);
     assert_eq!(hub.client.get("/scan/").await.text(), before);
 }
 
@@ -670,7 +618,7 @@ async fn a_flood_of_uuids_from_a_site_does_not_turn_away_those_of_others() {
     let clock = Clock::system();
     let earlier = clock.uuid();
     let first = txn(clock.uuid(), vec![put(own)]).to_string();
-    assert_eq!(thief.ask("POST /txn", &first).await["status"], 200);
+    assert_eq!(thief.ask("POST /txn", &first).await.status, 200);
     // These responses are far more than a register remembers. The flood ends once it has to wait.
     for _ in 0..1_000 {
         let mut operations = vec![json!({"get": {"key": own}}); 63];
@@ -678,7 +626,7 @@ async fn a_flood_of_uuids_from_a_site_does_not_turn_away_those_of_others() {
         let reads = txn(clock.uuid(), operations).to_string();
         let asked = thief.ask("POST /txn", &reads);
         let Ok(head) = tokio::time::timeout(Duration::from_secs(2), asked).await else { break };
-        assert_eq!(head["status"], 200);
+        assert_eq!(head.status, 200);
     }
     let honest = txn(earlier, vec![put(other)]).to_string();
     hub.client.post("/txn", honest).await.expect(200);
