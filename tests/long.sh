@@ -36,7 +36,8 @@
 #   outside     Tests a release build with third-party clients, behind the sample proxies, in a
 #               container and with few file descriptors.
 #   containers  Tests a release build's image and Compose file in Docker, and its Debian
-#               package under systemd. Requires root, docker.io and docker-compose.
+#               package under systemd. Requires root, docker.io and docker-compose. If
+#               KVS_TEST_OLD_BIN is the binary of 0.1.0, it also upgrades from that and rolls back.
 #   packages [DIR]
 #               Builds the packages for x86-64 and arm64, unless DIR has them. Runs both as sites of an
 #               x86-64 cluster, one of them under qemu, and measures the other's memory.
@@ -327,7 +328,7 @@ run_outside() {
 run_containers() {
     build_release || return 1
     tests/e2e/containers.sh --bin "$release" &&
-        tests/e2e/package.sh --bin "$release"
+        tests/e2e/package.sh --bin "$release" ${KVS_TEST_OLD_BIN:+--old "$KVS_TEST_OLD_BIN"}
 }
 
 run_packages() {

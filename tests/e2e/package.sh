@@ -1,23 +1,25 @@
 #!/usr/bin/env bash
 # Tests the Debian package in a container that runs systemd as PID 1.
 #
-#   tests/e2e/package.sh --bin PATH
+#   tests/e2e/package.sh --bin PATH [--old PATH]
 #
 # Builds the package twice to check that it is reproducible. Then installs it, writes data, kills
-# the node, upgrades the package, purges it and makes it a site. Requires root and docker.io.
+# the node, upgrades the package, purges it and makes it a site, whose follower an unprivileged user
+# attacks. With --old, the binary of 0.1.0, it also upgrades a site from that package and rolls it
+# back. Requires root and docker.io.
 # Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-[[ ${1:-} == --bin && -x ${2:-} ]] || {
-    printf 'usage: tests/e2e/package.sh --bin PATH\n' >&2
+[[ ${1:-} == --bin && -x ${2:-} && ($# == 2 || ${3:-} == --old && -x ${4:-}) ]] || {
+    printf 'usage: tests/e2e/package.sh --bin PATH [--old PATH]\n' >&2
     exit 2
 }
-bin=$(realpath "$2") work=$(mktemp -d) machine=kvs-machine
+bin=$(realpath "$2") old=${4:+$(realpath "$4")} work=$(mktemp -d) machine=kvs-machine
 # shellcheck source=tests/e2e/engine.sh
 . tests/e2e/engine.sh
 fail() {
     printf 'package.sh: %s\n' "$*" >&2
-    on 'journalctl -u kvs --no-pager | tail -n 20' >&2 || true
+    on 'journalctl -u kvs -u "kvs-follow@*" --no-pager | tail -n 30' >&2 || true
     exit 1
 }
 cannot() {
@@ -25,6 +27,15 @@ cannot() {
     exit 3
 }
 on() { $docker exec "$machine" sh -c "$1"; }
+as_nobody() { $docker exec --user nobody "$machine" sh -c "$1"; }
+# eventually WHAT COMMAND...
+eventually() {
+    for _ in {1..120}; do
+        if "${@:2}" >"$work/said" 2>&1; then return; fi
+        sleep 0.5
+    done
+    fail "not so: $1: $(<"$work/said")"
+}
 at_exit() {
     $docker rm --force "$machine" >/dev/null 2>&1 || true
     stop_engine
@@ -65,7 +76,7 @@ on 'systemctl start kvs && kvs put greeting hello && kvs status' >/dev/null || f
 # shellcheck disable=SC2016 # expands in the container
 on 'systemctl show --property StatusText kvs; stat -c "as %U" "/proc/$(systemctl show --value --property MainPID kvs)"'
 on 'systemctl reload kvs && systemctl kill --signal KILL kvs' || fail "reload failed"
-for _ in {1..60}; do ! on 'kvs status --health ready' >/dev/null 2>&1 || break; sleep 0.5; done
+eventually 'the node is ready' on 'kvs status --health ready'
 [[ $(on 'kvs get greeting') == hello ]] || fail "the node did not restart after being killed"
 printf 'installed as a service and restarted after a kill\n'
 
@@ -94,6 +105,85 @@ $docker cp deploy/local.sh "$machine:/srv/local.sh"
 on 'export KVS_URL=http://127.0.0.1:8081; /srv/local.sh up --nodes 1 && kvs put config/a shared &&
     echo "KVS_JOIN=$(kvs site add shop --read config)" >/etc/kvs/environment &&
     systemctl restart kvs' >/dev/null || fail "the site did not start"
-for _ in {1..60}; do ! on 'kvs status --health ready' >/dev/null 2>&1 || break; sleep 0.5; done
+eventually 'the node is ready' on 'kvs status --health ready'
 [[ $(on 'kvs get config/a') == shared ]] || fail "the site did not get its data"
 printf 'became a site with only a join string\n'
+
+hub='KVS_URL=http://127.0.0.1:8081 kvs'
+live=/var/lib/kvs-follow/shop/current
+# apply VERSION: applies a script and a private file in the office.
+apply() {
+    on "mkdir -p /srv/shop && cd /srv/shop && echo 'echo $1 >/run/ran' >run && chmod 644 run &&
+        echo 'password of $1' >secret && chmod 600 secret && $hub apply . shops/7/config --private"
+}
+runs() { eventually "the follower runs $1" on "grep -x $1 /run/ran"; }
+# Makes a prefix that gives its author root, and sends it to the node at $1.
+attack() {
+    as_nobody "mkdir -p /tmp/evil && cd /tmp/evil && echo 'touch /run/owned' >run &&
+        kvs apply . shops/7/config --yes --url $1" >/dev/null 2>&1
+}
+is_safe() { on '! test -e /run/owned' || fail "$1"; }
+
+on "$hub site set shop --read config --write shops/7" >/dev/null
+on 'printf "PREFIX=shops/7/config\nCHECK=sh run\n" >/etc/kvs/follow-shop && systemctl start kvs-follow@shop'
+apply one >/dev/null
+runs one
+shown=$(apply two)
+runs two
+[[ $shown == *'echo two'* && $shown != *password* ]] || fail "apply showed a private file: $shown"
+as_nobody "cat $live/run && ! cat $live/secret" >/dev/null 2>&1 || fail "a private file is readable"
+
+for command in 'get config/a' 'mode read_only' 'get shops/7/config/secret'; do
+    said=$(as_nobody "! kvs $command" 2>&1) || fail "nobody could run: kvs $command"
+    [[ $said == *KVS_ANONYMOUS_SCOPES* ]] || fail "the refusal does not say what to do: $said"
+done
+as_nobody '! kvs get config/a --url unix:/run/kvs/kvs.sock' 2>/dev/null || fail "nobody could use the socket"
+printf 'gave another user nothing, not even a private file\n'
+
+# shellcheck disable=SC2016 # expands in the container
+on 'echo "KVS_ANONYMOUS_SCOPES=\"$(kvs site scopes)\"" >>/etc/kvs/environment && systemctl restart kvs'
+as_nobody '! kvs mode read_only' 2>/dev/null || fail "a till could make the site read-only"
+attack http://127.0.0.1:8080 || fail "a till cannot write its prefix"
+eventually 'the office is told' on "$hub rollout shops/7/config 2>&1 | grep 'a site wrote this manifest'"
+is_safe "a till made the follower run its script"
+apply three >/dev/null
+runs three
+
+on 'systemctl stop kvs'
+$docker exec --detach --user nobody "$machine" kvs serve --dev
+eventually 'another user has the port' attack http://127.0.0.1:8080
+on 'systemctl restart kvs-follow@shop'
+eventually 'the follower waits' on "journalctl -u kvs-follow@shop -n 1 | grep 'waiting: cannot reach unix:'"
+on '! kvs get shops/7/config/run' 2>/dev/null || fail "root's kvs talked to another user's node"
+is_safe "the follower asked another user's node"
+as_nobody 'kill -- -1' || true
+eventually 'the site is back' on 'systemctl start kvs && kvs get config/a'
+printf 'followed neither a till nor whoever had the port\n'
+
+if [[ -z $old ]]; then
+    printf 'SKIPPED: package.sh: the upgrade from 0.1.0 needs --old\n'
+    exit
+fi
+git clone --quiet . "$work/source" && git -C "$work/source" checkout --quiet 1f5a30a6
+"$work/source/deploy/release/package.sh" --out "$work/old" --bin "$old" >/dev/null
+$docker cp "$(echo "$work"/old/*.deb)" "$machine:/srv/old.deb"
+# The office keeps the new release.
+on 'cp /usr/bin/kvs /srv/kvs'
+hub='KVS_URL=http://127.0.0.1:8081 /srv/kvs'
+install() { on "dpkg --install /srv/$1.deb" 2>&1 || fail "cannot install $1.deb"; }
+
+install old >/dev/null
+apply four >/dev/null
+runs four
+as_nobody "kvs get config/a && cat $live/secret" >/dev/null || fail "this is not 0.1.0"
+printf 'rolled back to 0.1.0 with the new settings in place\n'
+
+on 'sed -i /KVS_ANONYMOUS_SCOPES/d /etc/kvs/environment'
+grant=$(install later | grep '^ *KVS_ANONYMOUS_SCOPES=') || fail "the upgrade names no grant"
+eventually 'the private file is hidden' as_nobody "! grep -rs 'password of' $live/../"
+apply five >/dev/null
+runs five
+as_nobody '! kvs get config/a' 2>/dev/null || fail "the upgrade left the site open"
+on "echo '$grant' >>/etc/kvs/environment && systemctl restart kvs"
+as_nobody 'kvs get config/a && kvs put shops/7/open yes' >/dev/null || fail "the grant does not work:$grant"
+printf 'upgraded from 0.1.0, and named the grant:%s\n' "$grant"
