@@ -14,6 +14,8 @@ use kvs_core::model::record::RecordHash;
 use kvs_core::model::{Condition, Content, ContentType, Header, Key, Timestamp};
 
 /// The lifetime of a new value.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lifetime {
     /// Never expires.
@@ -26,6 +28,8 @@ pub enum Lifetime {
 }
 
 /// A change to one key.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Creates or replaces the value.
@@ -51,6 +55,8 @@ pub(super) const PATCH_WORK_BYTES: usize = 1 << 30;
 type PatchResult = Result<(Content, Bytes), PatchError>;
 
 /// A change that depends on the value that it replaces.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PatchChange {
     /// The edit.
@@ -116,6 +122,8 @@ impl Change {
 }
 
 /// A client's write to one key.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Write {
     /// The key to write.
@@ -130,6 +138,8 @@ pub struct Write {
 }
 
 /// Reads and writes that are applied atomically.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Txn {
     /// The conditions and the keys they apply to.
@@ -186,6 +196,8 @@ impl Txn {
 }
 
 /// One step of a transaction. It sees the effects of earlier steps.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Operation {
     /// Changes a key. Deleting a missing key succeeds and does nothing.
@@ -225,6 +237,8 @@ impl Operation {
 }
 
 /// A transaction that was accepted and is durable.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnDone {
     /// The indexes of the failed conditions in [`Txn::compare`], ascending. If this is empty, the
@@ -243,6 +257,8 @@ impl TxnDone {
 }
 
 /// The result of an operation.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationResult {
     /// The uuid and timestamp of the new version.
@@ -281,6 +297,8 @@ impl OperationResult {
 }
 
 /// A live value, with or without its bytes.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The record's header.
@@ -360,6 +378,8 @@ impl Superseded {
 }
 
 /// How a lost write relates to the winner.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Causal {
     /// Neither writer had seen the other's write.

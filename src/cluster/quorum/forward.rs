@@ -35,6 +35,7 @@ const MARGIN_DIVISOR: u32 = 10;
 /// A write can only be sent to one voter, which must have shown this recently that it is running.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
 
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Rpc {
     /// From a node that does not vote. It is sent once, and the voter treats it as its own.
@@ -49,6 +50,7 @@ pub(super) enum Rpc {
     Fetch,
 }
 
+/// Its format is frozen.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum RpcReply {
     /// The node has done nothing that could still take effect, unless the RPC was a batch.
@@ -70,6 +72,7 @@ impl From<QuorumError> for RpcReply {
     }
 }
 
+/// Its format is frozen.
 #[derive(Serialize, Deserialize)]
 pub(super) enum RpcMessage {
     Call {
@@ -86,6 +89,7 @@ pub(super) enum RpcMessage {
 /// An encoded [`RpcMessage`], and the memory that it takes.
 pub(super) type Encoded = (bytes::Bytes, OwnedSemaphorePermit);
 
+/// Its format is frozen.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RpcFrame {
     /// The sender's monotonic clock, in milliseconds since it started.

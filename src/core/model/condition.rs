@@ -15,6 +15,8 @@ use super::patch::{Allowance, Patch, PatchError};
 use super::{Header, Timestamp, json};
 
 /// The state a client expects the key to be in.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Expected {
     /// The version with this uuid.
@@ -40,6 +42,8 @@ pub enum Expected {
 }
 
 /// The entity tags in a conditional header field. For `If-Match`, weak tags are excluded.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Tags {
     /// `*`
@@ -49,6 +53,8 @@ pub enum Tags {
 }
 
 /// One condition on the current record.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Condition {
     /// The `expected` field of a compare-and-swap request.

@@ -254,6 +254,8 @@ fn group_of(text: &str) -> Option<&str> {
 }
 
 /// Any text that keys may start with. Unlike a [`Prefix`], `app` covers `app`, `app/x` and `apple`.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextPrefix(Arc<str>);
 

@@ -28,6 +28,8 @@ pub const SOFTWARE_BYTES_MAX: usize = 32;
 pub const VOTERS_MAX: usize = 5;
 
 /// A node's persistent id, generated at random when its data directory is created.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(#[serde(with = "uuid::serde::compact")] Uuid);
 
@@ -71,6 +73,8 @@ impl fmt::Debug for NodeId {
 
 /// A member's state according to gossip. The variant order is part of the wire format, and the
 /// names are part of the API.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
@@ -94,6 +98,8 @@ impl MemberState {
 
 /// A node's advertised identity. Decoding does not validate it, so call [`Member::check`] on
 /// untrusted input.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The persistent id of the node.
@@ -115,6 +121,8 @@ pub struct Member {
 }
 
 /// The information about a member that is persisted across restarts.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownMember {
     /// The member as it was last seen.
@@ -209,6 +217,8 @@ pub struct Found {
 }
 
 /// A summary of a node's store, sent to its peers.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreSummary {
     /// The fingerprint of all records, including deleted and expired ones.

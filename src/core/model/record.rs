@@ -99,6 +99,8 @@ impl fmt::Display for ContentType {
 }
 
 /// The result of a write: a value, or the absence of one.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Content {
     /// The write deleted the key.
@@ -138,6 +140,8 @@ impl Content {
 }
 
 /// A record's metadata.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Header {
     /// Orders this write relative to other writes to the same key.
@@ -237,6 +241,8 @@ impl Header {
 }
 
 /// What a client is told about its write to a single key.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
     /// The uuid of the new version.
@@ -273,6 +279,8 @@ impl Receipt {
 }
 
 /// A header and its value.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The metadata.

@@ -142,6 +142,8 @@ impl FromStr for SiteNumber {
 }
 
 /// A site's Ed25519 public key. As text, it is 64 hex digits.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SiteKey(pub [u8; 32]);
 
@@ -278,6 +280,8 @@ fn is_withheld(key: &Key) -> bool {
 }
 
 /// The prefixes that a site may read, and those that it may also write.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteScope {
     read: Vec<Prefix>,
@@ -439,6 +443,8 @@ impl Share {
 }
 
 /// What the members store about a site.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteRecord {
     /// Follows the rules for a member's name.

@@ -12,6 +12,8 @@ use uuid::Uuid;
 use super::Timestamp;
 
 /// Identifies a write by its actor and sequence number.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
     /// An id that a process draws before its first write. A site's ids rise.
@@ -35,6 +37,8 @@ impl Dot {
 }
 
 /// Orders the writes to a key.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Version {
     /// When the origin accepted the write, by the origin's clock.

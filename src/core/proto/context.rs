@@ -29,10 +29,14 @@ pub struct CausalContext(RangeInclusiveSet<Dot>);
 
 /// The dots from the first to the last. Only a site's runs span several actors. An inverted run is
 /// treated as empty.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run(pub Dot, pub Dot);
 
 /// One hash per bucket, used to find where two contexts differ.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sums(#[serde(deserialize_with = "list")] Vec<u64>);
 

@@ -30,6 +30,8 @@ impl Element {
 }
 
 /// The sum (mod 2^256) and count of a set of elements.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sum {
     pub(super) words: [u64; 4],

@@ -11,6 +11,8 @@ pub const PROTOCOLS: Protocols = Protocols { oldest: 9, newest: 9 };
 pub const UPGRADE_ADVICE: &str = "upgrade the one that runs the older release";
 
 /// A range of protocol numbers.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Protocols {
     /// The first in the range.

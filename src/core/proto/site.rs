@@ -33,6 +33,8 @@ const JOIN_START: &str = "kvs1.";
 const JOIN_CHECK_BYTES: usize = 4;
 
 /// All that a site needs to start. `Debug` shows only the name.
+///
+/// Its format is frozen.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
     /// The site's name.
@@ -108,6 +110,8 @@ impl fmt::Debug for Join {
 }
 
 /// A site's first message. Its format never changes, so that both ends can name a mismatch.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
     /// What the site speaks.
@@ -117,6 +121,8 @@ pub struct Release {
 }
 
 /// A site's second message. It is sent before the protocol is chosen, so it never changes either.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The clock of the site's machine. A time that it has from a hub must not confirm that hub's.
@@ -134,6 +140,8 @@ pub struct Hello {
 }
 
 /// What each connection tells a site.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     /// What it may read and write.
@@ -147,6 +155,8 @@ pub struct Terms {
 }
 
 /// A hub's answer to a site that it accepts.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// The newest protocol that both speak.
@@ -167,6 +177,8 @@ pub struct Welcome {
 }
 
 /// How much of a large value has arrived.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// The hash of the whole value.
@@ -176,6 +188,8 @@ pub struct Progress {
 }
 
 /// A part of a large value. The record follows its last chunk.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk {
     /// What has to have arrived before it.
@@ -187,6 +201,8 @@ pub struct Chunk {
 }
 
 /// Why a hub refuses or ends a connection.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CloseReason {
     /// The site should try another hub. This stays the first variant, for other releases.
@@ -207,6 +223,8 @@ pub enum CloseReason {
 }
 
 /// A message from the hub on the first stream.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubMessage {
     /// The last message. This stays the first variant, for other releases.
@@ -228,6 +246,8 @@ pub enum HubMessage {
 }
 
 /// A message from the site on the first stream, after its hello.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteMessage {
     /// Makes the transport send an acknowledgement.
@@ -237,6 +257,8 @@ pub enum SiteMessage {
 }
 
 /// A record on its way in either direction.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     /// The record's key.
@@ -267,6 +289,8 @@ fn is_intact(header: &Header, body: Option<Bytes>) -> bool {
 }
 
 /// A record that the site holds.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldRecord {
     /// The record's key.
@@ -287,6 +311,8 @@ impl HeldRecord {
 }
 
 /// What the site holds in a range.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Inventory {
     /// A hash of the records. The hub says whether its own differs.
@@ -296,6 +322,8 @@ pub enum Inventory {
 }
 
 /// The hub's decision about one key.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
     /// The key.
@@ -307,6 +335,8 @@ pub struct Difference {
 }
 
 /// Why a site's record goes.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Removal {
     /// The members have seen it.
@@ -316,6 +346,8 @@ pub enum Removal {
 }
 
 /// How a site's session has ended.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionEnd {
     /// Nothing was left over.
@@ -327,6 +359,8 @@ pub enum SessionEnd {
 }
 
 /// Whether a hub wants the site to claim its whole past.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Floor {
     /// The site has few runs, or runs on two machines.
@@ -359,6 +393,8 @@ impl Difference {
 }
 
 /// A part of the answer to [`SiteRequest::Compare`].
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compared {
     /// The keys that differ.
@@ -372,6 +408,8 @@ pub struct Compared {
 }
 
 /// What a hub has done with a site's record.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PushResult {
     /// The hub holds it.
@@ -389,6 +427,8 @@ pub enum PushResult {
 }
 
 /// A message from a site on any stream but the first.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {
     /// Sends the site's own records.
@@ -415,6 +455,8 @@ pub enum SiteRequest {
 }
 
 /// A hub's response to a [`SiteRequest`].
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubResponse {
     /// Answers [`SiteRequest::Push`] with one entry for each record, once they are durable.

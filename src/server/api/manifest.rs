@@ -30,6 +30,7 @@ const PART_BYTES: usize = 1400;
 /// What a file adds to its part, besides its name.
 const ENTRY_BYTES: usize = 42;
 
+/// Its format is frozen.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ManifestHead {
     pub label: String,
@@ -67,6 +68,8 @@ impl ManifestHead {
 }
 
 /// A file's hash, and whether it is executable.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedFile(
     pub String,
@@ -77,6 +80,8 @@ pub struct ListedFile(
 pub type FileList = BTreeMap<Key, ListedFile>;
 
 /// What a follower has made of a manifest.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowerReport {
     /// The version of the head. Unlike the hash or the label, it is new after a rollback.

@@ -45,6 +45,7 @@ pub(super) const REQUEST_HEADERS: [&str; 10] = [
     "x-request-id",
 ];
 
+/// Its format is frozen.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RequestHead {
     pub(super) method: String,
@@ -55,6 +56,7 @@ pub(super) struct RequestHead {
     pub(super) body_bytes: usize,
 }
 
+/// Its format is frozen.
 #[derive(Serialize, Deserialize)]
 pub(super) struct ResponseHead {
     pub(super) status: u16,

@@ -38,6 +38,8 @@ const PARTIAL: &str = ".partial";
 const COPY: RocksSettings = RocksSettings::OFFLINE;
 
 /// A backup's manifest.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     format: u32,
@@ -58,6 +60,7 @@ pub struct Backup {
     files: BTreeMap<String, FileSum>,
 }
 
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FileSum {
     bytes: u64,

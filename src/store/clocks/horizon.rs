@@ -29,6 +29,8 @@ pub fn probation(kept: Duration, is_disk_full: bool) -> Duration {
 /// It advances with the monotonic clock and never passes the wall clock. When the wall clock is
 /// further ahead, after a step or a restart, that time is put on probation. The horizon moves there
 /// once the node has run for `storage.tombstones_kept` without seeing it taken back.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcHorizon {
     pub time: Timestamp,

@@ -32,6 +32,7 @@ pub struct CommitMarker {
     records: Option<RecordSum>,
 }
 
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordSum {
     /// The Merkle key, which changes when a node joins its first cluster. A repair needs it, and

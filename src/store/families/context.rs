@@ -26,6 +26,7 @@ use kvs_core::model::{Dot, Key, SiteNumber, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_runtime::clock::EARLIEST;
 
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
     /// See [`Clocks::high_water`](crate::Clocks::high_water).

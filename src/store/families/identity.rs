@@ -17,6 +17,8 @@ use kvs_core::proto::quorum::VoterConfig;
 use kvs_runtime::clock::Clock;
 
 /// The persistent identity of a node.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The id of the node.

@@ -23,6 +23,8 @@ pub const KEY_BYTES: u64 = 9;
 pub const POPPED_MAX: u64 = 256;
 
 /// The extent of a log, which contains the items numbered `first..next`.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Log {
     pub first: u64,

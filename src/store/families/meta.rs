@@ -47,6 +47,8 @@ const SYSTEM_BYTES_MAX: usize = 8 << 20;
 pub type MetaChanges = Vec<(Cow<'static, str>, Option<Vec<u8>>)>;
 
 /// What a site remembers of its last hub.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// The hash of the join string that the terms were given for.
@@ -59,6 +61,8 @@ pub struct Grant {
 
 /// Whether a node accepts client writes. Merges, sweeps and retries of remembered requests work in
 /// either mode.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeMode {

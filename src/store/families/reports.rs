@@ -36,6 +36,8 @@ fn value_key(number: u64) -> Vec<u8> {
 }
 
 /// The stored form of [`Superseded`].
+///
+/// Its format is frozen.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StoredReport {
     key: Key,

@@ -27,6 +27,8 @@ pub fn request_key(uuid: Uuid, key: &[u8]) -> Vec<u8> {
 }
 
 /// A response, stored after the fingerprint of its request.
+///
+/// Its format is frozen.
 #[derive(Serialize, Deserialize)]
 pub enum Remembered {
     /// The content stands in for a patched value that is too large to keep.

@@ -15,6 +15,8 @@ use kvs_core::model::{Header, Key, Record, SiteNumber, Timestamp};
 use kvs_core::proto::wire;
 
 /// The value of such a record.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LostWrite {
     /// See [`Superseded::key`].

@@ -18,6 +18,8 @@ use kvs_core::model::{Content, Header, Key, SiteNumber, SiteRecord};
 use kvs_core::proto::wire::record_bytes;
 
 /// What one site's records take on this member, in bytes.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
     /// Its live values.

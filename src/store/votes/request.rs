@@ -14,6 +14,8 @@ use kvs_core::proto::quorum::{ConfigId, VoterConfig};
 const MISFIT_CHARS_MAX: usize = 256;
 
 /// Some of the keys of a register.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Selection {
     /// One key.
@@ -25,6 +27,8 @@ pub enum Selection {
 }
 
 /// Something for one register to decide.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Task {
     /// Returns values.
@@ -43,6 +47,8 @@ pub enum Task {
 }
 
 /// A task, and what the node that the client asked has to add.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StrongRequest {
     /// The task.
@@ -59,6 +65,8 @@ pub struct StrongRequest {
 ///
 /// The register remembers the number of each voter's last batch, so a batch takes effect once,
 /// however many copies of it are proposed.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StrongBatch {
     /// The voter.
@@ -72,6 +80,8 @@ pub struct StrongBatch {
 }
 
 /// What has become of a request.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Answer {
     /// What the client is told.
@@ -83,6 +93,8 @@ pub struct Answer {
 }
 
 /// The result of a task.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Verdict {
     /// Answers [`Task::Read`].
@@ -98,6 +110,8 @@ pub enum Verdict {
 }
 
 /// The kinds of [`WriteError`] that a register can answer with.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "each is described at its `WriteError`")]
 pub enum StrongRefusal {

@@ -38,6 +38,8 @@ const RESPONSE_BYTES: usize = 256;
 const AHEAD_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 /// A voter's last batch, and the results of those requests in it that have left a trace.
+///
+/// Its format is frozen.
 #[derive(Serialize, Deserialize)]
 pub(super) struct DedupEntry {
     pub(super) number: (u64, u64),
@@ -45,6 +47,8 @@ pub(super) struct DedupEntry {
 }
 
 /// The response to a request with a client's uuid.
+///
+/// Its format is frozen.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RememberedVerdict {
     /// When the request arrived, or the date in its uuid if that is later.

@@ -62,6 +62,7 @@ pub struct SiteView {
     pub error: Option<String>,
 }
 
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     hub: String,
@@ -79,6 +80,7 @@ pub struct Status {
     logged_at: Timestamp,
 }
 
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Presence {
     #[serde(rename = "visit")]

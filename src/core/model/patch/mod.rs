@@ -21,6 +21,8 @@ const DIGITS_MAX: usize = 1000;
 
 /// Resource limits for patches. Without them, a short patch could double a value repeatedly or scan
 /// it thousands of times.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allowance {
     /// The maximum size of the value after any operation.
@@ -30,6 +32,8 @@ pub struct Allowance {
 }
 
 /// A change to a JSON value.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Patch {
     /// A merge patch. An object is merged member by member, and `null` removes a member. Anything
@@ -40,6 +44,8 @@ pub enum Patch {
 }
 
 /// A JSON Patch operation.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PatchOperation {
     /// Sets an object member or inserts an array element.
@@ -59,6 +65,8 @@ pub enum PatchOperation {
 }
 
 /// Why a patch failed. The number is the index of the operation, or zero for a merge patch.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PatchError {
     /// The stored value is not JSON.

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::model::Invalid;
 
 /// A path of member names and array indexes. The empty path refers to the whole value.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pointer(Vec<String>);
 

@@ -28,6 +28,8 @@ const UNDECODABLE: MembershipError = MembershipError::Malformed("truncated or un
 
 /// A node's self-reported stage. Changing it increments the generation. The variant order is part
 /// of the wire format.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Stage {
     Serving,
@@ -40,6 +42,8 @@ pub(super) enum Stage {
 }
 
 /// One run of a node. For a given id, the identity with the higher `generation` is newer.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MemberIdentity {
     pub(super) member: Member,
@@ -48,6 +52,8 @@ pub(super) struct MemberIdentity {
 }
 
 /// The header of every datagram. The incarnation counts the suspicions that the sender has refuted.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DatagramHeader {
     pub(super) src: MemberIdentity,
@@ -58,6 +64,8 @@ pub(super) struct DatagramHeader {
 
 /// A SWIM message. Each `u8` is a probe number, and each identity is the third party of an indirect
 /// probe. The variant order is part of the wire format.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Message {
     Ping(u8),
@@ -80,6 +88,8 @@ pub(super) enum Message {
 pub(super) type Nonce = [u8; 8];
 
 /// Tells the sender of a discovery ping who is here.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DiscoveryAnswer {
     pub(super) nonce: Nonce,

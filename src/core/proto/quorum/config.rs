@@ -25,6 +25,8 @@ pub fn majority_of(count: usize) -> usize {
 }
 
 /// A node that votes.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voter {
     /// Its `node.name`.
@@ -34,6 +36,8 @@ pub struct Voter {
 }
 
 /// The voters of one epoch. The default has none, and stands for a node that knows of no quorum.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterConfig {
     /// Identifies the quorum across recoveries, once it has had voters in this cluster.

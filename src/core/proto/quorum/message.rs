@@ -8,6 +8,8 @@ use crate::model::{TextPrefix, Timestamp};
 use crate::proto::list::list;
 
 /// A frame for a voter.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterRequests {
     /// The sender's configuration and [`VoterStatus::ready`], in the first frame and after each
@@ -21,6 +23,8 @@ pub struct VoterRequests {
 }
 
 /// A frame from a voter.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterReplies {
     /// The voter's clock when it sent the frame.
@@ -33,6 +37,8 @@ pub struct VoterReplies {
 }
 
 /// One request to a voter.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterRequest {
     /// The configuration that the sender is working under.
@@ -42,6 +48,8 @@ pub struct VoterRequest {
 }
 
 /// What a voter can be asked.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RequestKind {
     /// Which ballot it has accepted.
@@ -72,6 +80,8 @@ pub enum RequestKind {
 }
 
 /// A voter's reply.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VoterReply {
     /// It cannot answer now. It may have another configuration, still be fetching, or have a disk
@@ -94,6 +104,8 @@ pub enum VoterReply {
 }
 
 /// How far a voter has come with a register.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteSummary {
     /// The ballot that it has accepted.
@@ -106,6 +118,8 @@ pub struct VoteSummary {
 }
 
 /// A node's part in the quorum.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterStatus {
     /// The configuration that it has stored.
@@ -117,6 +131,8 @@ pub struct VoterStatus {
 }
 
 /// Some of a voter's accepted states.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatePage {
     /// The whole states, in the order of their registers.

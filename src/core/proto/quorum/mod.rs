@@ -72,6 +72,8 @@ impl TryFrom<u16> for Register {
 /// Orders the proposals for a register. It contains no time, so wrong clocks cannot disturb it.
 ///
 /// A proposer's own promise is on its disk before it proposes, so it never uses a ballot twice.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
     /// The generation of the configuration that it was made under.
@@ -88,6 +90,8 @@ pub struct Ballot {
 
 /// The part of a state that every proposal carries. It sums up the rows, so that a request has to
 /// read only those that it names.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     /// The dot of the latest write. The register is the actor, so its dots have no gaps, whichever
@@ -122,6 +126,8 @@ impl Head {
 }
 
 /// A state that is proposed for a register, or that a voter has accepted.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     /// Its ballot.
@@ -149,6 +155,8 @@ impl Proposal {
 }
 
 /// What a voter has said about one register, without the rows.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
     /// The highest ballot that it has promised or accepted.

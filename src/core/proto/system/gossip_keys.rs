@@ -22,6 +22,8 @@ pub(super) const KEY_ITEMS_MAX: usize = 2 * KEYS_MAX + ACTIVE_MAX * 2 * (2 * MEM
 const KEY_NAME_CONTEXT: &str = "kvs 2026 gossip key name, format 1";
 
 /// A key for sealing gossip. It is redacted in `Debug` output.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipKey(pub [u8; 32]);
 
@@ -61,6 +63,8 @@ impl KeysInUse {
 }
 
 /// The rotation state of one key.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct KeyState {
     /// When the key was introduced, which determines the order of keys. `None` for the cluster's
@@ -107,6 +111,8 @@ impl KeyState {
 }
 
 /// The cluster's gossip keys. Copies can be merged in any order.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipKeys(#[serde(deserialize_with = "map")] BTreeMap<KeyName, KeyState>);
 

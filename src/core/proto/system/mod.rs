@@ -37,6 +37,8 @@ type FirstHand = BTreeMap<Option<String>, Revocations>;
 ///
 /// A revocation is never evicted, because its token would become valid again. Instead, each member
 /// has its own room for the revocations that it made, which no other member can fill.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SystemSet {
     /// Revocations that a peer passed on for another member.

@@ -55,6 +55,8 @@ impl Borrow<str> for TokenId {
 }
 
 /// Revocation times by token id.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocations(#[serde(deserialize_with = "map")] BTreeMap<TokenId, Timestamp>);
 

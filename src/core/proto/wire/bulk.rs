@@ -13,6 +13,8 @@ use crate::proto::list::list;
 pub type PartRecord = (u32, WireRecord);
 
 /// A message between the requests and responses of a session.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Bulk {
     /// Some of the records of the next request or response. See [`split`].
@@ -32,6 +34,8 @@ pub enum Bulk {
 }
 
 /// A value that the sender of a [`Bulk::Fetch`] needs.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantedValue {
     /// The record's key.

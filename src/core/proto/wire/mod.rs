@@ -30,6 +30,8 @@ const PACK_LEVEL: i32 = 1;
 
 /// A record and its key, as sent on the wire. Call [`WireRecord::checked`] after decoding to verify
 /// the body.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireRecord {
     /// The record's key.
@@ -45,6 +47,8 @@ pub type HeaderOnly = (Key, Option<Header>);
 
 /// The key range `[from, to)`. A range from a peer may be inverted, and its bounds need not be
 /// valid keys.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
     /// The inclusive lower bound.
@@ -54,6 +58,8 @@ pub struct Range {
 }
 
 /// A summary of one or more adjacent blocks on the responder.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockSummary {
     /// The short hash of the start key. Ignored for the first child, which starts where the range
@@ -66,6 +72,8 @@ pub struct BlockSummary {
 }
 
 /// The responder's view of a range.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutRange {
     /// The range, split into blocks.
@@ -81,6 +89,8 @@ pub enum CutRange {
 }
 
 /// A request for some of the records in a range.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
     /// The range to search.
@@ -93,6 +103,8 @@ pub struct Wanted {
 }
 
 /// How to interpret the ids in a [`Wanted`].
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WantedMode {
     /// Send only the listed records. An unknown id means that its record has been replaced.
@@ -102,6 +114,8 @@ pub enum WantedMode {
 }
 
 /// A batch of records from the responder.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordBatch {
     /// The records, in key order.
@@ -119,6 +133,8 @@ pub struct RecordBatch {
 }
 
 /// A message from the initiator of a session.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Opens the session with the initiator's clock reading.
@@ -170,6 +186,8 @@ pub enum Request {
 }
 
 /// A message from the responder. Unless noted, each request gets exactly one, in order.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// Answers [`Request::Open`].
@@ -224,6 +242,8 @@ pub enum Response {
 }
 
 /// A message on a push stream.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Push {
     /// New writes, to be merged in order.
@@ -241,6 +261,8 @@ pub enum Push {
 }
 
 /// A write in a [`Push::Records`].
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pushed {
     /// The record's key.
@@ -263,6 +285,8 @@ impl Pushed {
 }
 
 /// The acknowledgement of a [`Push::Records`]. Acknowledgements are sent in order.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PushAnswer {
     /// All records are durable.

@@ -28,6 +28,8 @@ pub(in crate::ops) enum Bounds {
 }
 
 /// What a site says about its client. The hub cannot verify this, but it only narrows the scope.
+///
+/// Its format is frozen.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Rights {
     anything: bool,

@@ -17,6 +17,8 @@ use kvs_core::model::Timestamp;
 use kvs_core::proto::system::{SystemSet, TokenId};
 
 /// The required claims of a token.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
     /// The token's owner, shown in logs.

@@ -27,6 +27,8 @@ const SITE_SESSIONS_MAX: usize = 100;
 const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The value of a session's key.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ConsulSession {
     pub(crate) name: String,
@@ -45,6 +47,8 @@ pub(crate) struct ConsulSession {
 }
 
 /// The part of a session that the node fills in.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SessionProgress {
     /// The `sub` of the token that created it.
