@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::error::ErrorResponse;
 use crate::output::envelope::EnvelopeExt;
-use kvs_server::api::code::{WEAK_TAG, WRONG_FORM};
+use kvs_server::api::code::{TIED_TIMESTAMP, WEAK_TAG, WRONG_FORM};
 use kvs_server::api::{Envelope, Problem};
 
 /// How much of an error body to quote if it is not a problem document.
@@ -73,7 +73,8 @@ fn describe_problem(
     let is_text = current.bytes().is_some_and(|bytes| str::from_utf8(bytes).is_ok());
     let quote = if is_text && current.data.is_none() { "\"" } else { "" };
     let value = current.preview(CURRENT_CHARS_MAX);
-    let why = detail.strip_prefix(WRONG_FORM).map(|why| format!("; {why}")).unwrap_or_default();
+    let why = detail.strip_prefix(WRONG_FORM).or((detail == TIED_TIMESTAMP).then_some(detail));
+    let why = why.map(|why| format!("; {why}")).unwrap_or_default();
     format!(
         "{summary}: the value is {quote}{value}{quote} (uuid={uuid} timestamp={timestamp}){why}"
     )

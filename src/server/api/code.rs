@@ -12,6 +12,10 @@ pub const WEAK_TAG: &str = "If-Match has the current version as a weak tag (`W/\
                             matches. A proxy is compressing responses and weakening their ETags. \
                             Remove the `W/`, or make the proxy honor `Cache-Control: no-transform`";
 
+/// The detail of a swap that failed although it expected the current version's timestamp.
+pub const TIED_TIMESTAMP: &str =
+    "an earlier version had the same timestamp, so expect the uuid too; read the key to get both";
+
 /// Begins the detail of a swap that failed because of the form in which it expected the value.
 pub const WRONG_FORM: &str = "the value has another form than expected: ";
 

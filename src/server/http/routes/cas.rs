@@ -7,12 +7,12 @@ use axum::http::StatusCode;
 use axum::response::Response;
 
 use super::kv::WriteQuery;
-use crate::api::code::WRONG_FORM;
+use crate::api::code::{TIED_TIMESTAMP, WRONG_FORM};
 use crate::api::{Previous, Written};
 use crate::http::extract::{Params, RequestBody, SwapKey, WriteHeaders};
 use crate::http::respond::{self, ProblemResponse};
 use crate::ops::{Error, Extra, Ops};
-use kvs_core::model::Condition;
+use kvs_core::model::{Condition, Expected};
 use kvs_store::Write;
 
 pub(in crate::http) async fn swap(
@@ -41,12 +41,14 @@ pub(in crate::http) async fn swap(
 
 /// Explains a rejection whose `current` may look just like the expected value.
 fn name_mismatch(mut error: Error, condition: &Condition) -> Error {
-    if let Condition::Expect(expected) = condition
-        && let Extra::Condition(failed) = &error.extra
-        && !failed.is_hidden
-        && let Some((_, current)) = &failed.current
-        && let Some(why) = current.body.as_ref().and_then(|body| expected.wrong_form(body))
-    {
+    let (Condition::Expect(expected), Extra::Condition(failed)) = (condition, &error.extra) else {
+        return error;
+    };
+    let Some((_, current)) = &failed.current else { return error };
+    let body = current.body.as_ref().filter(|_| !failed.is_hidden);
+    if *expected == Expected::Timestamp(current.header.version.timestamp) {
+        error.detail = TIED_TIMESTAMP.into();
+    } else if let Some(why) = body.and_then(|body| expected.wrong_form(body)) {
         error.detail = format!("{WRONG_FORM}{why}").into();
     }
     error
