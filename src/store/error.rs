@@ -5,7 +5,7 @@ use uuid::Uuid;
 use super::engine::StorageError;
 use super::types::{CURRENT_BYTES_MAX, Entry};
 use kvs_core::model::patch::PatchError;
-use kvs_core::model::{Header, Key};
+use kvs_core::model::{Dot, Header, Key};
 
 /// Why a write failed. Nothing was changed, except possibly for [`Self::OutcomeUnknown`].
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +28,10 @@ pub enum WriteError {
     /// node generated, or by the expected version.
     #[error("the uuid belongs to another request")]
     OtherRequest,
+    /// A version of the key already has the client's uuid, but this node does not remember the
+    /// request. It has the dot of the key's current record.
+    #[error("a write with this uuid has already been stored")]
+    AlreadyStored(Dot),
     /// The request exceeds [`Txn::content_bytes_max`](super::Txn::content_bytes_max) or
     /// [`Settings::compared_bytes_max`](super::Settings::compared_bytes_max).
     #[error("the combined size of the values is too large")]
@@ -116,6 +120,7 @@ impl WriteError {
             Self::NotFound => "not_found",
             Self::Patch(_) => "misfit",
             Self::OtherRequest | Self::UuidForgotten(_) | Self::UuidAhead(_) => "other_request",
+            Self::AlreadyStored(_) => "already_stored",
             Self::StrongKey => "strong_prefix",
             Self::ContentTooLarge
             | Self::RegisterFull(_)

@@ -186,6 +186,8 @@ pub struct Store {
     author: Option<Arc<Author>>,
     /// Whether a writer that has fallen behind may reject this handle's writes.
     may_be_shed: bool,
+    /// Whether this handle's writes repeat an attempt that may have reached some node.
+    is_retry: bool,
 }
 
 impl std::fmt::Debug for Store {
@@ -252,7 +254,7 @@ impl Store {
         shared.init_disk_state();
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS_MAX);
         let writer = Writer::new(shared.clone(), queue);
-        Ok((Self { shared, jobs, author: None, may_be_shed: true }, writer))
+        Ok((Self { shared, jobs, author: None, may_be_shed: true, is_retry: false }, writer))
     }
 
     /// The persistent identity of this node.
@@ -265,6 +267,13 @@ impl Store {
     #[must_use]
     pub fn never_shed(self) -> Self {
         Self { may_be_shed: false, ..self }
+    }
+
+    /// Returns a handle for a write whose earlier attempt may have reached some node. If this node
+    /// does not know the write's uuid, the new version gets a fresh one.
+    #[must_use]
+    pub fn for_retry(self) -> Self {
+        Self { is_retry: true, ..self }
     }
 
     /// Waits until a repair has given the data a new id. This store then stays closed, and the node

@@ -19,6 +19,8 @@ pub struct RequestId {
     pub fingerprint: [u8; 32],
     /// Whether a condition expects a version with this very uuid.
     expects_itself: bool,
+    /// Whether the client says that an earlier attempt may have reached some node.
+    pub is_retry: bool,
 }
 
 impl RequestId {
@@ -29,6 +31,7 @@ impl RequestId {
             uuid,
             fingerprint: hash_of("kvs 2026-12 write v1", &request),
             expects_itself: write.conditions.iter().any(|condition| condition.expects(uuid)),
+            is_retry: false,
         })
     }
 
@@ -39,7 +42,18 @@ impl RequestId {
             uuid,
             fingerprint: hash_of("kvs 2026-12 txn v1", &request),
             expects_itself: txn.compare.iter().any(|(_, condition)| condition.expects(uuid)),
+            is_retry: false,
         })
+    }
+
+    pub fn retried(self, is_retry: bool) -> Self {
+        Self { is_retry, ..self }
+    }
+
+    /// The uuid for the versions that a local request writes. A retry gets a fresh one, because
+    /// another node may have given this one to a version that has not arrived yet.
+    pub fn version_uuid(&self) -> Option<Uuid> {
+        (!self.is_retry).then_some(self.uuid)
     }
 
     /// The date in the uuid, if it is of version 7.

@@ -13,7 +13,8 @@
 //! - Transactions (`txns`) are atomic on their node, even across a crash. They read from a single
 //!   snapshot and see their own writes.
 //! - Retries (`retries`) get the original response and write nothing. A different request with the
-//!   same id is rejected.
+//!   same id is rejected. A marked retry on another node gets a fresh uuid, so that a node accepts
+//!   at most one swap of a version.
 //! - History (`history`) is ordered newest first, has no gaps, respects the depth limit and gives
 //!   each revision's outcome.
 //! - Superseded writes (`superseded`): a node reports exactly the local writes that lost to a
@@ -80,6 +81,8 @@ pub struct Tally {
     pub resolved: u64,
     /// Requests rejected for reusing an id.
     pub mismatched: u64,
+    /// Retries that were rejected because another node's write had arrived.
+    pub already_stored: u64,
     /// Transaction comparisons and reads whose result the auditor could predict.
     pub foreseen: u64,
     /// Times that a node hid an expired value.
@@ -103,6 +106,7 @@ impl Tally {
             repeated: self.repeated + other.repeated,
             resolved: self.resolved + other.resolved,
             mismatched: self.mismatched + other.mismatched,
+            already_stored: self.already_stored + other.already_stored,
             foreseen: self.foreseen + other.foreseen,
             expired: self.expired + other.expired,
             dropped: self.dropped + other.dropped,
@@ -147,6 +151,8 @@ pub struct Audit {
     /// JSON values by hash.
     json: BTreeMap<[u8; 32], Bytes>,
     retries: retries::Retries,
+    /// When a swap of each version was sent, by slot and disk.
+    swaps: BTreeMap<(usize, u32, Key, Uuid), Instant>,
     txns: txns::Txns,
     journal: Journal,
     /// Every write that ever reached a disk.
@@ -184,6 +190,7 @@ impl Audit {
             records: BTreeMap::new(),
             json: BTreeMap::new(),
             retries: retries::Retries::default(),
+            swaps: BTreeMap::new(),
             txns: txns::Txns::default(),
             journal,
             writes: BTreeMap::new(),
@@ -210,6 +217,14 @@ impl Audit {
         }
         let number = self.attempt(asked, request, before);
         self.begin_named(number);
+        Ticket::Attempt(number)
+    }
+
+    /// Like [`Self::begins`], for a marked retry that this node has not been sent before.
+    pub fn begins_marked(&mut self, asked: Asked, request: &Request, before: Held) -> Ticket {
+        let number = self.attempt(asked, &request.without_uuid(), before);
+        self.attempts.entry(number).and_modify(|attempt| attempt.sent_uuid = request.uuid());
+        self.retries.marked.extend(request.uuid().map(|uuid| (uuid, asked.slot)));
         Ticket::Attempt(number)
     }
 

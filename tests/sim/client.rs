@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::audit::asked::{Answer, Asked, Held, Request};
+use crate::audit::asked::{Answer, Asked, Held, Request, Wish};
 use crate::audit::{Audit, Ticket};
 use crate::network::Network;
 use crate::plan::Load;
@@ -104,7 +104,7 @@ impl Client {
                 return;
             }
         }
-        let elsewhere = self.rng.random_bool(0.05);
+        let elsewhere = self.rng.random_bool(0.2);
         let slot = if elsewhere { self.rng.random_range(0..self.nodes) } else { self.slot };
         let count = lock(&self.audit).asked_before_count(slot, self.slot);
         if count == 0 {
@@ -115,6 +115,17 @@ impl Client {
         let Some((request, may_alter)) = lock(&self.audit).asked_before(slot, latest) else {
             return;
         };
+        let (was_sent, was_marked) = lock(&self.audit).was_sent(self.slot, &request);
+        // The auditor does not follow the response to a marked retry any further.
+        if was_marked {
+            return;
+        }
+        // It cannot tell which request has made a touch, unless the touch has its uuid.
+        let has_touch = request.wishes().iter().any(Wish::is_touch);
+        if !was_sent && !has_touch && self.rng.random_bool(0.75) {
+            self.send(request, true).await;
+            return;
+        }
         let alters = may_alter && slot == self.slot && self.rng.random_bool(0.25);
         let request = if alters { self.alter(request) } else { request };
         self.ask(request).await;
@@ -135,18 +146,24 @@ impl Client {
         Asked { slot: self.slot, origin, joined_at }
     }
 
+    async fn ask(&mut self, request: Request) -> bool {
+        self.send(request, false).await
+    }
+
     /// Sends a request to the node and reports it to the auditor; returns whether the node accepted
     /// it.
-    async fn ask(&mut self, request: Request) -> bool {
+    async fn send(&mut self, request: Request, is_marked: bool) -> bool {
         let wait = self.draw_wait(&request);
         let before = self.held(&request);
-        let ticket = lock(&self.audit).begins(self.asked(), &request, before);
+        let begins = if is_marked { Audit::begins_marked } else { Audit::begins };
+        let ticket = begins(&mut lock(&self.audit), self.asked(), &request, before);
+        let store = if is_marked { self.store.clone().for_retry() } else { self.store.clone() };
         let mut pending = Pending { audit: &self.audit, ticket, answered: false };
         let outcome: Result<Answer, WriteError> = match request.clone() {
             Request::Write(write) => {
-                self.store.write_within(write, wait).await.map(Box::new).map(Answer::Write)
+                store.write_within(write, wait).await.map(Box::new).map(Answer::Write)
             }
-            Request::Txn(txn) => self.store.txn_within(txn, wait).await.map(Answer::Txn),
+            Request::Txn(txn) => store.txn_within(txn, wait).await.map(Answer::Txn),
         };
         pending.answered = true;
         let was_accepted = outcome.is_ok();

@@ -117,7 +117,7 @@ fn shows_enough(outcomes: &[Outcome]) -> bool {
     let some = [all.mismatched, all.expired, all.dropped, all.revisions / 10];
     let is_enough = much.iter().chain(&some).all(|count| *count > seeds);
     let lasting = waits > seeds / 20
-        && all.let_go.min(all.restamped) > 0
+        && all.let_go.min(all.restamped).min(all.already_stored) > 0
         && sum(outcomes, |o| o.watched) > seeds;
     is_enough && lasting && network > seeds / 2 && merges > 5 && kinds >= 24
 }

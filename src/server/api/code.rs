@@ -92,6 +92,8 @@ codes! {
         "The headers did not arrive within `limits.request_timeout`, or the body was too slow.";
     IdempotencyMismatch = "idempotency_mismatch", 409, None, "Idempotency mismatch",
         "The uuid already belongs to a different request or version.";
+    AlreadyStored = "already_stored", 409, None, "Already stored",
+        "A version of the key has the request's uuid, so an earlier attempt has taken effect.";
     NotReplicated = "not_replicated", 409, None, "Not replicated",
         "The node cannot leave because no member that is staying has all of its writes, or because \
          the voters would lose their majority.";

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::Consistency;
+use super::{Consistency, Seen};
 use crate::api::code::{Code, UUID_FORGOTTEN};
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::patch::PatchError;
@@ -42,6 +42,8 @@ pub(crate) enum Extra {
     PatchOperation(usize),
     /// A uuid whose date the voters accept.
     FreshUuid(Uuid),
+    /// Names a write that was made earlier.
+    Seen(Seen),
     InvalidToken,
     OutOfMemory,
     MissingScope(String),
@@ -227,6 +229,12 @@ impl From<WriteError> for Error {
                 "the uuid belongs to a different request or version; use a new uuid for each \
                  request",
             ),
+            WriteError::AlreadyStored(dot) => Self::new(
+                Code::AlreadyStored,
+                "a write with this uuid has already been stored, and nothing was changed; if this \
+                 is a retry, an earlier attempt succeeded, and otherwise use a new uuid",
+            )
+            .with(Extra::Seen(Seen::of(dot))),
             WriteError::ContentTooLarge => Self::new(
                 Code::BodyTooLarge,
                 "the transaction reads or compares more than limits.body_bytes_max, or it writes \

@@ -33,6 +33,8 @@ pub(crate) struct WriteOptions {
     pub(crate) wait: Option<Duration>,
     /// Whether to take turns with other clients that swap the key.
     pub(crate) queue: bool,
+    /// Whether an earlier attempt may have reached some node.
+    pub(crate) is_retry: bool,
     /// The memory of the request body, which is in use until the write is done.
     pub(crate) body: BodyPermit,
 }

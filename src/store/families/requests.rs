@@ -174,6 +174,11 @@ pub fn remembers(
     Ok(recall(overlay, id, key)?.is_some())
 }
 
+/// Whether any request has been forgotten to make room.
+pub fn has_forgotten(batch: &WriteBatch<'_>) -> bool {
+    batch.pending.cached_meta.requests.first > log::Log::default().first
+}
+
 fn recall(
     overlay: &mut Overlay<'_>,
     id: &RequestId,

@@ -204,11 +204,12 @@ async fn duplicate_requests_in_one_batch_are_applied_once() {
     .await;
 }
 
-/// Whether request `n` is remembered, so that retrying it writes nothing.
+/// Whether request `n` is remembered, so that a retry gets its response and writes nothing.
 async fn remembers(store: &Store, n: u64) -> bool {
     let before = store.feed().position();
-    store.write(named(put("a", b"1"), n.into())).await.unwrap();
-    store.feed().position() == before
+    let retried = store.write(named(put("a", b"1"), n.into())).await;
+    assert!(matches!(retried, Ok(_) | Err(WriteError::AlreadyStored(_))), "{retried:?}");
+    retried.is_ok() && store.feed().position() == before
 }
 
 /// Checks that the remembered requests are within their limit and match their index and total.
@@ -276,6 +277,7 @@ async fn a_request_is_remembered_even_if_it_is_larger_than_the_limit() {
         let first = store.txn(ask()).await.unwrap();
         assert_eq!(store.txn(ask()).await.unwrap(), first);
         assert!(!remembers(store, 1).await);
+        store.write(named(put("a", b"1"), 3)).await.unwrap();
         check_requests(store);
         opened.close();
     })
@@ -598,13 +600,43 @@ async fn a_generated_uuid_cannot_be_reused_for_the_same_key() {
             store.write(put("a", b"1")).await.unwrap();
             assert!(is_refused(&store.write(again(b"x", first)).await), "{n} back");
         }
+        // The oldest of them still names it as its parent.
+        store.write(put("a", b"1")).await.unwrap();
         store.write(delete("a")).await.unwrap();
         assert_eq!(store.write(again(b"x", first)).await.unwrap().uuid, first);
-        // Reusing a remote write's uuid is allowed, since the client may be retrying here.
-        let other = foreign(START + 9 * SECOND, 5, Some(b"theirs"));
-        store.sessions().apply(vec![(key("c"), other.clone())]).await.unwrap();
-        let uuid = other.header.version.uuid;
-        store.write(named(put("c", b"ours"), uuid.as_u128())).await.unwrap();
+        opened.close();
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_another_node_has_stored_is_not_stored_again() {
+    on_both(|opened, clock| async move {
+        let store = &opened.store;
+        let theirs = foreign(START, 5, Some(b"theirs"));
+        let uuid = theirs.header.version.uuid;
+        store.sessions().apply(vec![(key("a"), theirs)]).await.unwrap();
+        let again = || named(put("a", b"theirs"), uuid.as_u128());
+        let mut whole = txn(vec![], vec![puts("b", b"x"), puts("a", b"theirs")], vec![]);
+        whole.uuid = Some(uuid);
+        let touch = Write { change: Change::Touch(Lifetime::Unbounded), ..delete("a") };
+        // The history keeps three revisions, and a touch adds none.
+        let later = [touch, put("a", b"1"), delete("a"), put("a", b"2"), put("a", b"3")];
+        for (n, next) in (1..).zip(later) {
+            let before = store.fingerprint();
+            for store in [store.clone(), store.clone().for_retry()] {
+                let refused = store.write(again()).await;
+                assert!(matches!(refused, Err(WriteError::AlreadyStored(_))), "{n}: {refused:?}");
+                let refused = store.txn(whole.clone()).await;
+                assert!(matches!(refused, Err(WriteError::AlreadyStored(_))), "{n}: {refused:?}");
+            }
+            assert_eq!(store.fingerprint(), before);
+            clock.set(START + n * SECOND);
+            store.write(next).await.unwrap();
+        }
+        let fresh = store.clone().for_retry().write(again()).await.unwrap();
+        assert_ne!(fresh.uuid, uuid);
+        assert_eq!(store.write(again()).await.unwrap(), fresh, "a late first attempt");
         opened.close();
     })
     .await;

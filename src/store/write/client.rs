@@ -16,7 +16,7 @@ use crate::types::charge;
 use crate::{
     Change, Entry, Operation, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
 };
-use kvs_core::model::{Condition, Content, Key, Receipt};
+use kvs_core::model::{Condition, Content, Header, Key, Receipt};
 
 impl WriteBatch<'_> {
     /// Calls `Shared::admit` with the mode as of this batch.
@@ -27,7 +27,7 @@ impl WriteBatch<'_> {
         self.shared.admit(self.pending.cached_meta.mode, changes)
     }
 
-    /// Returns the stamp for the next local write, generating a uuid if the client supplied none.
+    /// Returns the stamp for the next local write, generating a uuid if none is given.
     pub(crate) fn stamp(&self, uuid: Option<Uuid>, in_txn: bool) -> Stamp {
         Stamp {
             now: self.now,
@@ -56,16 +56,20 @@ pub(super) fn write(
     if let RetryCheck::Retry(response) = requests::check_retry(batch, id, Some(key), [change])? {
         return requests::replay_write(batch, response, key).map(Some);
     }
-    if let Some(id) = id {
-        reject_generated_uuid(batch, key, id)?;
-    }
     let compares = conditions.iter().any(|condition| budget.needs_value(condition));
     let current = load(batch, key, |live| compares || change.needs_value(&live.header))?;
     if !conditions.is_empty() {
         batch.expect_unchanged(key);
     }
-    let stamp = batch.stamp(write.uuid, false);
+    let stamp = batch.stamp(id.and_then(RequestId::version_uuid), false);
     let decision = decide::decide(current.as_deref(), write, &stamp, budget);
+    let has_passed = !matches!(
+        decision,
+        Ok(None) | Err(WriteError::PreconditionFailed { .. } | WriteError::TestFailed { .. })
+    );
+    if let Some(id) = id.filter(|_| has_passed) {
+        reject_stored_uuid(batch, key, id)?;
+    }
     let Some(draft) = attach_value(batch, key, decision)? else { return Ok(None) };
     let replaced = current.as_deref().filter(|old| old.is_live(batch.now)).map(|old| &old.header);
     let receipt = Receipt::new(&draft.header, replaced, patched_value(change, &draft));
@@ -96,7 +100,7 @@ pub(super) fn txn(
     }
 
     let operations = txn.branch(&failed);
-    let mut stamp = batch.stamp(txn.uuid, true);
+    let mut stamp = batch.stamp(id.and_then(RequestId::version_uuid), true);
     let mut bytes_left = txn.content_bytes_max;
     let mut drafts = BTreeMap::new();
     let mut order = Vec::new();
@@ -114,7 +118,7 @@ pub(super) fn txn(
             if requests::remembers(&mut batch.overlay, id, Some(key))? {
                 return Err(WriteError::OtherRequest);
             }
-            reject_generated_uuid(batch, key, id)?;
+            reject_stored_uuid(batch, key, id)?;
         }
         let current = load(batch, key, |live| change.needs_value(&live.header))?;
         let decision = decide::apply(current.as_deref(), change, &stamp, budget);
@@ -228,25 +232,41 @@ fn attach_value<T>(
     decision
 }
 
-/// Rejects a client's uuid if this node generated it for a version of `key` that it still
-/// stores. A swap could not tell the two versions apart.
-fn reject_generated_uuid(
+/// Rejects a client's uuid if a version of `key` already has it. A second version with that uuid
+/// could be swapped a second time, and a late retry would overwrite what came after it.
+fn reject_stored_uuid(
     batch: &mut WriteBatch<'_>,
     key: &Key,
     id: &RequestId,
 ) -> Result<(), WriteError> {
     let Some(current) = batch.current(key)? else { return Ok(()) };
-    let clashes = |stored: &Stored| stored.header.version.uuid == id.uuid && !stored.flags.named;
-    // Generated uuids are version 7 and contain the time of the write, so most client uuids
-    // need no history search.
-    let may_be_older = id.date().is_some_and(|date| date <= current.header.version.timestamp);
-    if clashes(&current)
-        || (may_be_older
-            && history::find_version(&mut batch.overlay, key, &current, clashes)?.is_some())
-    {
-        return Err(WriteError::OtherRequest);
+    // A touch replaces its version without leaving a revision, so the parents count too.
+    let names_uuid =
+        |it: &Stored| [Some(it.header.version.uuid), it.header.parent].contains(&Some(id.uuid));
+    let is_stored = names_uuid(&current)
+        || (may_be_in_history(batch, &current, id)
+            && history::find_version(&mut batch.overlay, key, &current, names_uuid)?.is_some());
+    if !is_stored {
+        return Ok(());
     }
-    Ok(())
+    // If this node generated the uuid, the client has copied it from a response.
+    let is_generated = |it: &Stored| it.header.version.uuid == id.uuid && !it.flags.named;
+    Err(match history::find_version(&mut batch.overlay, key, &current, is_generated)? {
+        Some(_) => WriteError::OtherRequest,
+        None => WriteError::AlreadyStored(current.header.dot),
+    })
+}
+
+/// Spares most first attempts the search, which takes a read for each revision.
+fn may_be_in_history(batch: &WriteBatch<'_>, current: &Stored, id: &RequestId) -> bool {
+    let Header { version, dot, ancestry, .. } = &current.header;
+    if let Some(date) = id.date() {
+        // A uuid that was made after the latest write cannot be that of an earlier one.
+        return id.is_retry || date <= version.timestamp || date > batch.now;
+    }
+    // If every revision was written here, a request that wrote one would have been recognized.
+    let is_only_writer = dot.actor == batch.next_dot().actor && ancestry.dots().is_empty();
+    !is_only_writer || requests::has_forgotten(batch)
 }
 
 fn patched_value(change: &Change, draft: &Draft) -> Option<Bytes> {

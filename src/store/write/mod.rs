@@ -176,7 +176,7 @@ impl Store {
         let may_be_shed = self.may_be_shed && ticket.is_none();
         let job = Job::Request(ClientRequest {
             action: action(reply),
-            id,
+            id: id.map(|id| id.retried(self.is_retry)),
             comparisons,
             author: self.author.clone(),
             ticket,

@@ -1,10 +1,9 @@
 //! Idempotency: a retry gets the original response and changes nothing.
 
 use reqwest::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 use uuid::Uuid;
 
-use crate::support::cluster::converged;
 use crate::support::{Answer, Client, SOON, Testbed, client::text, ensure, eventually};
 
 /// A request with its own uuid, which can be sent any number of times.
@@ -286,30 +285,11 @@ async fn new_requests_are_always_taken_and_replace_the_oldest_in_memory() {
         let answer = txn(number).send(client).await.expect(200);
         same(&answer, &txn(number).send(client).await);
         assert!(number < 100, "nothing is forgotten");
-        // Reuse the first uuid for a different request.
-        let other = put("y").send(client).await;
-        if other.status != 409 {
-            assert!(other.expect(200).timestamp() > first.timestamp());
+        let again = put("x").send(client).await;
+        if again.status == 409 {
+            again.refused(409, "already_stored");
             break;
         }
-        same(&first, &put("x").send(client).await);
+        same(&first, &again);
     }
-}
-
-#[tokio::test]
-async fn a_retry_on_another_node_creates_a_new_version() {
-    let cluster = Testbed::clustered().cluster(2).await;
-    let [n1, n2] = &cluster.nodes[..] else { panic!("two nodes") };
-    let put = Named::new(1, Method::PUT, "/kv/k", "x");
-    let first = put.send(&n1.client).await.expect(201);
-    converged(&[n1, n2], SOON).await;
-    let other = put.send(&n2.client).await.expect(200);
-    assert_eq!(first.uuid(), other.uuid());
-    assert!(other.timestamp() > first.timestamp());
-    assert_eq!(other.json()["origin"], json!(n2.id));
-    converged(&[n1, n2], SOON).await;
-    same(&first, &put.send(&n1.client).await);
-    same(&other, &put.send(&n2.client).await);
-    let read = n1.client.get("/kv/k?format=envelope").await.json();
-    assert_eq!((&read["origin"], &read["data"]), (&json!(n2.id), &Value::Null));
 }

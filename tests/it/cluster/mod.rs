@@ -18,6 +18,7 @@ mod sites;
 mod strong;
 mod superseded;
 mod supervised;
+mod swaps;
 mod syncing;
 mod thief;
 mod unreached;

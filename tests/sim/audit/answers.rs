@@ -3,6 +3,7 @@
 use kvs_core::model::{Condition, Content, Expected, Header, Key, Receipt};
 use kvs_store::{Change, Entry, Write, WriteError};
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use super::asked::{Answer, Attempt, Held, Request, holds};
 use super::retries::says_nothing;
@@ -63,6 +64,24 @@ impl Audit {
         self.settle(number, &[(key.clone(), header.clone())]);
         self.close(number);
         self.check_previous(attempt, write, header, written);
+        self.check_swapped_once(attempt, write, header);
+    }
+
+    /// Checks that no retry has let this node accept a second swap of one version.
+    fn check_swapped_once(&mut self, attempt: &Attempt, write: &Write, header: &Header) {
+        let (key, slot) = (&write.key, attempt.asked.slot);
+        let Some(parent) = header.parent else { return };
+        if parent == header.version.uuid {
+            self.violated(Some(key), "a retry replaced the version that it had written before");
+        }
+        if !write.conditions.iter().any(|condition| condition.expects(parent)) {
+            return;
+        }
+        let earlier = self.swaps.insert((slot, attempt.disk, key.clone(), parent), attempt.began);
+        // A retry that is not marked can give a second version the same uuid.
+        if earlier.is_some_and(|at| !self.fell(slot, key, at)) && !self.retries.is_shared(parent) {
+            self.violated(Some(key), &format!("node {slot} accepted two swaps of {parent}"));
+        }
     }
 
     /// Completes a receipt from the node's disk, where the write must have been.
@@ -171,12 +190,19 @@ impl Audit {
             }
             (Request::Txn(txn), WriteError::ContentTooLarge)
                 if txn.content_bytes_max < READ_BYTES_MAX => {}
+            (_, WriteError::AlreadyStored(_)) if self.was_stored(attempt.sent_uuid) => {
+                self.tally.already_stored += 1;
+            }
             (_, refusal) if says_nothing(refusal) => {}
             _ => self.violated(key.as_ref(), &format!("the request was refused with {refusal:?}")),
         }
         let text = format!("node {} refused a request: {refusal}", attempt.asked.slot);
         self.timeline.add(key.as_ref(), text);
         self.leave(number, !says_nothing(refusal));
+    }
+
+    fn was_stored(&self, uuid: Option<Uuid>) -> bool {
+        self.writes.keys().any(|(_, version, _)| Some(version.uuid) == uuid)
     }
 
     /// Records that one waiting client was rejected. If it was the last one, the request was never

@@ -52,6 +52,13 @@ impl Request {
         }
     }
 
+    pub fn without_uuid(&self) -> Self {
+        match self {
+            Self::Write(write) => Self::Write(Write { uuid: None, ..write.clone() }),
+            Self::Txn(txn) => Self::Txn(Txn { uuid: None, ..txn.clone() }),
+        }
+    }
+
     /// Returns every write that the request might make.
     pub fn wishes(&self) -> Vec<Wish<'_>> {
         match self {
@@ -188,6 +195,8 @@ pub struct Attempt {
     /// The node's state before the request.
     pub before: Held,
     pub began: Instant,
+    /// The client's uuid. The `request` of a marked retry has none, since it will get a fresh one.
+    pub sent_uuid: Option<Uuid>,
     /// The client's uuid, or that of the first record attributed to this attempt.
     pub uuid: Option<Uuid>,
     /// Whether the uuid is certain. It may be a guess, because deletes are indistinguishable.
@@ -216,6 +225,7 @@ impl Attempt {
             disk,
             before,
             began,
+            sent_uuid: request.uuid(),
             uuid: request.uuid(),
             is_sure: request.uuid().is_some(),
             request,

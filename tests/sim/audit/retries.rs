@@ -54,6 +54,8 @@ pub struct Retries {
     used: BTreeSet<Uuid>,
     /// Request ids that were reused on another node or disk, or after a rejection.
     shared: BTreeSet<Uuid>,
+    /// Where marked retries have been sent.
+    pub marked: BTreeSet<Name>,
 }
 
 impl Retries {
@@ -114,6 +116,12 @@ impl Audit {
         let named = self.retries.by_name.get(&(*uuid, slot))?;
         let is_sure = named.answer.is_some() && self.remembers(slot, named);
         Some((named.request.clone(), is_sure))
+    }
+
+    /// Whether the node at `slot` has been sent the request, and whether it was then marked.
+    pub fn was_sent(&self, slot: usize, request: &Request) -> (bool, bool) {
+        let name = (request.uuid().unwrap_or_default(), slot);
+        (self.retries.by_name.contains_key(&name), self.retries.marked.contains(&name))
     }
 
     /// Takes an unanswered request.

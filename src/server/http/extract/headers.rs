@@ -8,7 +8,7 @@ use axum::http::header::{
     ACCEPT, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, IF_MATCH, IF_UNMODIFIED_SINCE,
 };
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use uuid::Uuid;
 
 use super::etag;
@@ -20,6 +20,7 @@ use crate::ops::{Error, Ops, RangeConditions, ReadConditions};
 use kvs_core::model::{Condition, ContentType};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+const KVS_RETRY: HeaderName = HeaderName::from_static("kvs-retry");
 
 /// The conditional headers of a read (RFC 9110, section 13.1). Those with dates are ignored, because
 /// a date cannot tell apart two versions of the same second.
@@ -67,6 +68,7 @@ pub(in crate::http) struct WriteHeaders {
     pub(in crate::http) weak: Vec<Uuid>,
     /// The `Idempotency-Key`.
     pub(in crate::http) uuid: Option<Uuid>,
+    pub(in crate::http) is_retry: bool,
 }
 
 impl<S: Sync> FromRequestParts<S> for WriteHeaders {
@@ -78,6 +80,7 @@ impl<S: Sync> FromRequestParts<S> for WriteHeaders {
             conditions: etag::conditions(&parts.headers)?,
             weak: etag::weak_if_match(&parts.headers),
             uuid: idempotency_key(&parts.headers)?,
+            is_retry: is_retry(&parts.headers)?,
         })
     }
 }
@@ -116,6 +119,15 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<Uuid>, Error> {
     parse_uuid(bare).map(Some).ok_or_else(|| {
         Error::bad("Idempotency-Key must be a UUID with hyphens, unique to each request")
     })
+}
+
+fn is_retry(headers: &HeaderMap) -> Result<bool, Error> {
+    let mut values = headers.get_all(KVS_RETRY).iter().map(HeaderValue::as_bytes);
+    match (values.next(), values.next()) {
+        (None | Some(b"false"), None) => Ok(false),
+        (Some(b"true"), None) => Ok(true),
+        _ => Err(Error::bad("Kvs-Retry must be `true` or `false`, and be sent at most once")),
+    }
 }
 
 /// Rejects unsupported headers that would be unsafe to ignore.

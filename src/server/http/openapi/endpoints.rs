@@ -64,6 +64,11 @@ const IDEMPOTENCY_KEY: Field = field(
     "Idempotency-Key",
     "A uuid that makes retries safe: to the same node or, for a key under `strong/`, to any node.",
 );
+const RETRY: Field = field(
+    "Kvs-Retry",
+    "Send `true` if an earlier attempt with this `Idempotency-Key` may have reached any node. A node \
+     that has not seen it then gives the new version a fresh uuid.",
+);
 const VERSION_TAG: Field = field("ETag", "The version's uuid, in quotes.");
 const POSITION: Field =
     field("Kvs-Position", "Watch from this position to see every change after this response.");
@@ -82,7 +87,7 @@ const EXPIRES_AT: Field = field("Kvs-Expires-At", "When the value expires, if ev
 const KEY_ERRORS: &[Code] = &[Code::BadKey, Code::KeyTooLong, Code::OutOfScope];
 const READ_ERRORS: &[Code] = &[Code::Syncing, Code::StorageFull];
 const WRITE_ERRORS: &[Code] =
-    &[Code::Syncing, Code::ReadOnly, Code::StorageFull, Code::IdempotencyMismatch];
+    &[Code::Syncing, Code::ReadOnly, Code::StorageFull, Code::IdempotencyMismatch, Code::AlreadyStored];
 const QUORUM_ERRORS: &[Code] = &[Code::NoQuorum, Code::FeatureDisabled];
 const KEY_WRITE_ERRORS: &[Code] = &[Code::NoQuorum, Code::OutcomeUnknown];
 const BODY_ERRORS: &[Code] =
@@ -161,7 +166,7 @@ static PUT: ApiEndpoint = ApiEndpoint {
               conditions. Elsewhere this node checks them alone, so two nodes can both accept a \
               write with the same condition.",
     query: Some(schema_of::<kv::TtlQuery<Ttl>>),
-    headers: &[&VALUE_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &AFTER_SEEN],
+    headers: &[&VALUE_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
     body: Some(Payload { media_types: &["*/*"], schema: None, required: false, example: "hello" }),
     replies: &[CREATED, UPDATED],
     errors: &[
@@ -181,7 +186,7 @@ static PUT: ApiEndpoint = ApiEndpoint {
 static DELETE: ApiEndpoint = ApiEndpoint {
     summary: "Deletes a key. Outside `strong/`, only this node checks conditions.",
     query: Some(schema_of::<kv::WriteQuery>),
-    headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &AFTER_SEEN],
+    headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
     replies: &[Success::json::<Written<'_>>("The delete is durable.").with(WRITTEN_HEADERS)],
     errors: &[
         KEY_ERRORS,
@@ -200,7 +205,7 @@ static TOUCH: ApiEndpoint = ApiEndpoint {
     summary: "Changes a value's time to live. This creates a new version without transferring or \
               storing the value again. Outside `strong/`, only this node checks conditions.",
     query: Some(schema_of::<kv::TtlQuery<TouchTtl>>),
-    headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &AFTER_SEEN],
+    headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
     replies: &[UPDATED],
     errors: &[
         KEY_ERRORS,
@@ -223,7 +228,7 @@ static PATCH: ApiEndpoint = ApiEndpoint {
               counter without losing updates: on any node under `strong/`, and elsewhere on one \
               node. Untouched parts keep their exact text. A missing key is treated as `{}`.",
     query: Some(schema_of::<kv::TtlQuery<PatchTtl>>),
-    headers: &[&PATCH_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &AFTER_SEEN],
+    headers: &[&PATCH_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
     body: Some(Payload {
         media_types: &[MERGE_PATCH, JSON_PATCH],
         ..Payload::json::<AnySchema>(r#"[{"op":"increment","path":"/a"}]"#)
@@ -243,7 +248,7 @@ static SWAP: ApiEndpoint = ApiEndpoint {
               is atomic in the whole cluster. Elsewhere it is atomic on this node only, so two nodes \
               can both accept a swap of the same version.",
     query: Some(schema_of::<kv::WriteQuery>),
-    headers: &[&IDEMPOTENCY_KEY, &AFTER_SEEN],
+    headers: &[&IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
     body: Some(Payload::json::<SwapBody<'_>>(
         r#"{"expected":{"absent":true},"data":{"node":"n1"},"ttl":"15s"}"#,
     )),
@@ -270,7 +275,7 @@ static TXN: ApiEndpoint = ApiEndpoint {
               this node only, so send all clients of these keys to one node. On the keys of one \
               group, `strong/@NAME/`, it is atomic for the whole cluster.",
     query: Some(schema_of::<txn::TxnQuery>),
-    headers: &[&IDEMPOTENCY_KEY, &AFTER_SEEN],
+    headers: &[&IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
     body: Some(Payload::json::<TxnBody<'_>>(
         r#"{"compare":[{"key":"app/config","expected":{"exists":true}}],
             "success":[{"put":{"key":"app/new","data":{"b":2},"ttl":"1h"}},
@@ -374,7 +379,7 @@ static DELETE_RANGE: ApiEndpoint = ApiEndpoint {
     replies: &[Success::json::<Erased>("The deletes are durable.").with(&[&SEEN])],
     errors: &[
         KEY_ERRORS,
-        WRITE_ERRORS,
+        &[Code::Syncing, Code::ReadOnly, Code::StorageFull],
         &[Code::StrongPrefix],
         &[Code::PreconditionFailed, Code::TooManyOperations, Code::FeatureDisabled],
     ],

@@ -257,6 +257,7 @@ fn binary() -> (String, Value) {
 fn pattern(name: &str) -> Option<&'static str> {
     Some(match name {
         "If-Match" | "If-None-Match" => r#"^(\*|(W/)?"[!#-~]*"(, *(W/)?"[!#-~]*")*)$"#,
+        "Kvs-Retry" => "^(true|false)$",
         "Idempotency-Key" => "^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$",
         _ => return None,
     })

@@ -7,7 +7,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use uuid::Uuid;
 
-use super::{ok, with_position, with_scope};
+use super::{ok, with_position, with_scope, with_seen};
 use crate::api::code::{Code, WEAK_TAG};
 use crate::api::envelope::ContentForm;
 use crate::api::{Envelope, Problem};
@@ -104,6 +104,9 @@ impl IntoResponse for ProblemResponse {
         headers.extend(challenge(&error).map(|challenge| (WWW_AUTHENTICATE, challenge)));
         if let Some(position) = error.position {
             response = with_position(response, position);
+        }
+        if let Extra::Seen(seen) = &error.extra {
+            response = with_seen(response, seen);
         }
         Self::attach_error(&mut response, error);
         response

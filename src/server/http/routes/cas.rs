@@ -30,7 +30,7 @@ pub(in crate::http) async fn swap(
         conditions: vec![swap.condition.clone()],
         uuid: headers.uuid_or(swap.uuid)?,
     };
-    let written = ops.write(&caller, write, query.options(permit)).await;
+    let written = ops.write(&caller, write, query.options(headers.is_retry, permit)).await;
     let written = written.map_err(|error| {
         ProblemResponse::of_swap(name_mismatch(error, &swap.condition), query.exact.form())
     })?;

@@ -127,8 +127,8 @@ pub(in crate::http) struct WriteQuery {
 }
 
 impl WriteQuery {
-    pub(super) fn options(&self, body: BodyPermit) -> WriteOptions {
-        WriteOptions { wait: self.wait.0, queue: self.queue.0, body }
+    pub(super) fn options(&self, is_retry: bool, body: BodyPermit) -> WriteOptions {
+        WriteOptions { wait: self.wait.0, queue: self.queue.0, is_retry, body }
     }
 }
 
@@ -199,14 +199,14 @@ async fn write(
     caller: &Caller,
     key: Key,
     change: Change,
-    WriteHeaders { conditions, weak, uuid }: WriteHeaders,
+    WriteHeaders { conditions, weak, uuid, is_retry }: WriteHeaders,
     query: WriteQuery,
     permit: BodyPermit,
 ) -> Result<Response, ProblemResponse> {
     let is_patch = matches!(change, Change::Patch(_));
     let deleted = matches!(change, Change::Delete);
     let write = Write { key: key.clone(), change, conditions, uuid };
-    let written = ops.write(caller, write, query.options(permit)).await;
+    let written = ops.write(caller, write, query.options(is_retry, permit)).await;
     let written = written
         .map_err(|error| ProblemResponse::of_conditional(error, query.exact.form(), &weak))?;
     let data = envelope::patched(written.patched.as_ref());

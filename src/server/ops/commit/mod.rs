@@ -65,6 +65,7 @@ impl Ops {
             Some(author) => self.node.store.0.by(Arc::clone(author)),
             None => self.node.store.0.clone(),
         };
+        let store = if options.is_retry { store.for_retry() } else { store };
         let Some(wait) = options.wait else {
             let in_flight = self.in_flight.begin(caller);
             let store = if in_flight.is_within_share { store.never_shed() } else { store };

@@ -180,6 +180,7 @@ async fn ask(store: &Store, request: &Request) -> Result<Answer, String> {
         WriteError::PreconditionFailed { current } => Ok(Answer::Precondition(current)),
         WriteError::NotFound => Ok(Answer::NotFound),
         WriteError::OtherRequest => Ok(Answer::OtherRequest),
+        WriteError::AlreadyStored(_) => Ok(Answer::AlreadyStored),
         WriteError::ContentTooLarge => Ok(Answer::ContentTooLarge),
         error => Err(text(error)),
     })
@@ -460,6 +461,7 @@ impl Machine {
             (Answer::Precondition(None), _) => "precondition failed on none",
             (Answer::NotFound, _) => "not found",
             (Answer::OtherRequest, _) => "other request",
+            (Answer::AlreadyStored, _) => "already stored",
             (Answer::ContentTooLarge, _) => "content too large",
         });
         Ok(())
@@ -812,7 +814,7 @@ const HISTORIES_MIN: u64 = 16;
 const HISTORIES_MAX: u64 = 200;
 
 /// The number of event kinds.
-const KINDS: usize = 25;
+const KINDS: usize = 26;
 
 #[test]
 fn one_history() {

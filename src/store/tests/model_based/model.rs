@@ -35,6 +35,7 @@ pub(super) enum Answer {
     Precondition(Option<Box<Entry>>),
     NotFound,
     OtherRequest,
+    AlreadyStored,
     ContentTooLarge,
 }
 
@@ -395,6 +396,13 @@ impl Model {
         all.find(is_it).map(|held| held.record.body.clone())
     }
 
+    /// Whether the key's record or one of its revisions has this uuid, or a parent with it.
+    fn has_stored(&self, key: &Key, uuid: Uuid) -> bool {
+        let olds = self.history.get(key).into_iter().flatten().map(|old| &old.held);
+        let mut headers = olds.chain(self.records.get(key)).map(|it| &it.record.header);
+        headers.any(|it| it.version.uuid == uuid || it.parent == Some(uuid))
+    }
+
     fn recall(&self, uuid: Uuid, key: Option<&Key>) -> Option<&Remembered> {
         self.remembered.iter().find(|found| found.place == (uuid, key.cloned()))
     }
@@ -425,6 +433,9 @@ impl Model {
         if !write.conditions.iter().all(|condition| holds(condition, live)) {
             let current = live.map(|held| Box::new(entry(held, CURRENT_BYTES_MAX)));
             return Err(Answer::Precondition(current));
+        }
+        if given && self.has_stored(key, uuid) {
+            return Err(Answer::AlreadyStored);
         }
         let previous = live.map(|held| held.record.header.version);
         if matches!(write.change, Change::Delete | Change::Touch(_)) && previous.is_none() {
@@ -474,6 +485,9 @@ impl Model {
                 }
                 Operation::Write(key, _) if given && self.recall(uuid, Some(key)).is_some() => {
                     return Err(Answer::OtherRequest);
+                }
+                Operation::Write(key, _) if given && self.has_stored(key, uuid) => {
+                    return Err(Answer::AlreadyStored);
                 }
                 Operation::Write(key, Change::Delete) if self.live(key).is_none() => {
                     OperationResult::Deleted(false)
