@@ -25,7 +25,7 @@ impl Ops {
     ) -> Result<(u64, Seen), Error> {
         let prefix = Prefix::parse(text.as_str())?;
         self.admit(caller, Intent::DeleteRange(&prefix))?;
-        self.check_cas_enabled(tags.is_some())?;
+        caller.check_cas_enabled(tags.is_some())?;
         if text.is_strong() {
             return Err(WriteError::StrongKey.into());
         }

@@ -56,7 +56,9 @@ impl Ops {
         check_list_length("compare", txn.compare.len(), &self.config().limits)?;
         self.check_branch("success", &txn.success)?;
         self.check_branch("failure", &txn.failure)?;
-        self.check_cas_enabled(is_conditional(txn) || txn.failure.iter().any(Operation::has_test))?;
+        caller.check_cas_enabled(
+            is_conditional(txn) || txn.failure.iter().any(Operation::has_test),
+        )?;
         caller.check_txn(txn)?;
         let is_strong = txn.keys().any(Key::is_strong);
         // A site forwards a transaction only if all of its keys are strong.

@@ -67,7 +67,7 @@ impl Ops {
                 false
             }
         };
-        self.check_cas_enabled(is_conditional)?;
+        caller.check_cas_enabled(is_conditional)?;
         self.check_serving()
     }
 
@@ -126,18 +126,11 @@ impl Ops {
             self.admit(caller, Intent::Write(key, &write.conditions))?;
             false
         };
-        self.check_cas_enabled(has_test)?;
+        caller.check_cas_enabled(has_test)?;
         self.check_value_size(key, &write.change)?;
         check_wait(options.wait)?;
         if !has_test && write.conditions.is_empty() {
             options.wait = None;
-        }
-        Ok(())
-    }
-
-    pub(super) fn check_cas_enabled(&self, is_conditional: bool) -> Result<(), Error> {
-        if is_conditional && !self.config().cas_enabled {
-            return Err(Error::feature_disabled("cas_enabled = true"));
         }
         Ok(())
     }

@@ -111,7 +111,9 @@ impl World {
                 self.has_lost = !has_passed && !setting.keeps(Rule::KeepDoubt);
             }
             Step::Swap(at, is_live) => {
-                let Some(old) = self.nodes[at].record.filter(|it| it.is_live) else { return Ok(()) };
+                let Some(old) = self.nodes[at].record.filter(|it| it.is_live) else {
+                    return Ok(());
+                };
                 if !self.nodes[at].swapped.insert(old.uuid) {
                     return Err("a node accepted two swaps of one version");
                 }

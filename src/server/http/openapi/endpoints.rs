@@ -86,8 +86,13 @@ const EXPIRES_AT: Field = field("Kvs-Expires-At", "When the value expires, if ev
 
 const KEY_ERRORS: &[Code] = &[Code::BadKey, Code::KeyTooLong, Code::OutOfScope];
 const READ_ERRORS: &[Code] = &[Code::Syncing, Code::StorageFull];
-const WRITE_ERRORS: &[Code] =
-    &[Code::Syncing, Code::ReadOnly, Code::StorageFull, Code::IdempotencyMismatch, Code::AlreadyStored];
+const WRITE_ERRORS: &[Code] = &[
+    Code::Syncing,
+    Code::ReadOnly,
+    Code::StorageFull,
+    Code::IdempotencyMismatch,
+    Code::AlreadyStored,
+];
 const QUORUM_ERRORS: &[Code] = &[Code::NoQuorum, Code::FeatureDisabled];
 const KEY_WRITE_ERRORS: &[Code] = &[Code::NoQuorum, Code::OutcomeUnknown];
 const BODY_ERRORS: &[Code] =

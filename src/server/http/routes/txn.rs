@@ -45,7 +45,8 @@ pub(in crate::http) async fn txn(
     }
     drop(text);
     txn.uuid = headers.uuid_or(txn.uuid)?;
-    let options = WriteOptions { wait: query.wait.0, queue: false, is_retry: headers.is_retry, body: permit };
+    let options =
+        WriteOptions { wait: query.wait.0, queue: false, is_retry: headers.is_retry, body: permit };
     let outcome = ops.txn(&caller, txn, options).await?;
     let seen = outcome.value.seen.clone();
     let form = query.exact.form();

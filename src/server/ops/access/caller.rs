@@ -32,6 +32,8 @@ pub(crate) struct Caller {
     pub(super) may_do_anything: bool,
     pub(super) anyone_may_read: bool,
     pub(super) anyone_may_write: bool,
+    /// The `cas_enabled` of the node that the client has sent its request to.
+    pub(super) cas_enabled: bool,
     pub(super) token: Option<Arc<Token>>,
     /// The key for per-address limits, unless the client is exempt.
     pub(crate) address: Option<IpAddr>,
@@ -51,6 +53,7 @@ impl Caller {
             may_do_anything: true,
             anyone_may_read: false,
             anyone_may_write: false,
+            cas_enabled: true,
             token: None,
             address: None,
             author: None,
@@ -61,7 +64,20 @@ impl Caller {
 
     /// The node, acting because of this caller. The limits and the audit log still name the caller.
     pub(in crate::ops) fn as_node(&self) -> Self {
-        Self { is_node: true, may_do_anything: true, ..self.clone() }
+        Self { is_node: true, may_do_anything: true, ..self.admitted() }
+    }
+
+    /// The caller of a request that has passed [`Self::check_cas_enabled`]. The node may add
+    /// conditions of its own to carry it out.
+    pub(in crate::ops) fn admitted(&self) -> Self {
+        Self { cas_enabled: true, ..self.clone() }
+    }
+
+    pub(in crate::ops) fn check_cas_enabled(&self, is_conditional: bool) -> Result<(), Error> {
+        if is_conditional && !self.cas_enabled {
+            return Err(Error::feature_disabled("cas_enabled = true"));
+        }
+        Ok(())
     }
 
     /// Fails unless the caller has the `admin` scope.

@@ -117,6 +117,7 @@ impl AccessControl {
             may_do_anything: is_admin || is_open,
             anyone_may_read: auth.allow_anonymous_read,
             anyone_may_write: auth.allow_anonymous_write,
+            cas_enabled: self.config.cas_enabled,
             token: token.or_else(|| self.anonymous.clone()),
             address,
             author: None,

@@ -36,6 +36,8 @@ pub(crate) struct Rights {
     read: bool,
     write: bool,
     claims: Option<Claims>,
+    /// The site's setting. A site of 0.1.0 does not send it, and the hub then applies its own.
+    cas_enabled: Option<bool>,
 }
 
 impl Bounds {
@@ -88,6 +90,7 @@ impl Caller {
             read: self.anyone_may_read,
             write: self.anyone_may_write,
             claims: self.token.as_ref().map(|token| token.claims.clone()),
+            cas_enabled: Some(self.cas_enabled),
         }
     }
 
@@ -161,6 +164,7 @@ impl AccessControl {
             may_do_anything: rights.anything,
             anyone_may_read: rights.read,
             anyone_may_write: rights.write,
+            cas_enabled: rights.cas_enabled.unwrap_or(self.config.cas_enabled),
             token: rights.claims.map(|claims| Arc::new(Token::new(claims, String::new(), 0))),
             address,
             author: None,

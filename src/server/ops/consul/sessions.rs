@@ -183,7 +183,7 @@ impl<'a> ConsulSessions<'a> {
     /// Fails unless the caller could use a session. Call this before reading a request's body.
     pub(crate) fn admit(self, caller: &Caller) -> Result<(), Error> {
         caller.check_some_strong_swap()?;
-        self.ops.check_cas_enabled(true)?;
+        caller.check_cas_enabled(true)?;
         self.ops.check_serving()
     }
 

@@ -108,10 +108,11 @@ impl Consul<'_> {
             | Verb::Delete { key, .. }
             | Verb::Lock { key, .. }
             | Verb::Unlock { key, .. } => self.ops.admit(caller, Intent::Swap(key)),
-            Verb::Get(key)
-            | Verb::CheckIndex(key, _)
-            | Verb::CheckNotExists(key)
-            | Verb::CheckSession(key, _) => caller.check(key, Right::READ),
+            Verb::Get(key) => caller.check(key, Right::READ),
+            Verb::CheckIndex(key, _) | Verb::CheckNotExists(key) | Verb::CheckSession(key, _) => {
+                caller.check(key, Right::READ)?;
+                caller.check_cas_enabled(true)
+            }
         }
     }
 
@@ -137,7 +138,7 @@ impl Consul<'_> {
         let locks = verbs.iter().filter(|verb| matches!(verb, Verb::Lock { .. }));
         let locked: BTreeSet<_> = locks.map(Verb::key).cloned().collect();
         let ops = Arc::clone(self.ops);
-        let caller = caller.clone();
+        let caller = caller.admitted();
         let work = async move {
             let _body = body;
             until_swapped(&ops, || Plan::new(&ops, &caller).run(&verbs)).await
