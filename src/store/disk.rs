@@ -9,14 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::MutexGuard;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::engine::Family;
 use super::families::meta;
 use super::{Maintenance, Shared, StorageError, Store, WriteError};
+use kvs_core::model::status::StorageRoom;
 use kvs_runtime::telemetry::{EngineStats, Metrics};
 
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -74,20 +73,6 @@ impl fmt::Display for Obstacle {
             ),
         }
     }
-}
-
-/// Disk usage of the data directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Storage")]
-pub struct StorageRoom {
-    /// Whether storage accepts all writes. If not, `/health/readable` explains why.
-    pub writable: bool,
-    /// Free disk space, rounded down to whole MiB. `null` if unknown, or without the `admin` or
-    /// `metrics` scope.
-    pub free_bytes: Option<u64>,
-    /// The total size of the data files, rounded up to whole MiB. `null` if unknown, or without the
-    /// `admin` or `metrics` scope.
-    pub used_bytes: Option<u64>,
 }
 
 pub(super) struct DiskState {

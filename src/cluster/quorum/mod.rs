@@ -46,7 +46,6 @@ use kvs_store::{
 pub use queue::QuorumRunner;
 use queue::RoundInput;
 use round::{Answers, ForwardedBatch, OwnRequest};
-pub use voters::{NamedVoter, QuorumStatus, VoterState};
 
 /// How many registers one request works on at a time.
 const REGISTERS_AT_ONCE: usize = 128;

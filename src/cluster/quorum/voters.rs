@@ -9,13 +9,12 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::forward::{Rpc, RpcReply};
 use super::{FETCH_WAIT, Quorum, QuorumError, QuorumShared, REGISTERS_AT_ONCE};
 use kvs_core::model::NodeId;
+use kvs_core::model::status::{NamedVoter, QuorumStatus, VoterState};
 use kvs_core::proto::quorum::{
     Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, VoterStatus, majority_of,
 };
@@ -40,51 +39,6 @@ const IS_ALONE: &str = "this node sees no other member, so a working quorum may 
 const EXISTS: &str = "this cluster already has a quorum; change its voters with `kvs quorum set`";
 const IS_WORKING: &str = "a majority of the voters is answering, so there is nothing to recover; \
                           change the voters with `kvs quorum set`";
-
-/// The voters, as one node sees them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Quorum")]
-pub struct QuorumStatus {
-    /// Rises with each founding and recovery.
-    pub generation: u64,
-    /// Rises with each change of voters. 0 until the quorum has been founded.
-    pub epoch: u64,
-    /// Sorted by name.
-    pub voters: Vec<NamedVoter>,
-    /// Whether a voter has found that acknowledged writes are missing from the votes. Some strong
-    /// keys then fail until a forced recovery.
-    pub votes_lost: bool,
-}
-
-/// A voter and its state.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Voter")]
-pub struct NamedVoter {
-    /// Its `node.name`.
-    pub name: String,
-    /// Whether it votes.
-    pub state: VoterState,
-}
-
-/// `voting`, `fetching` if it answers but cannot vote yet, `unfit` if its disk or clock has failed,
-/// or `absent` if it does not answer this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "comments on variants would complicate the API description")]
-pub enum VoterState {
-    Voting,
-    Fetching,
-    Unfit,
-    Absent,
-}
-
-impl QuorumStatus {
-    /// The number of voters that are voting.
-    #[must_use]
-    pub fn voting(&self) -> usize {
-        self.voters.iter().filter(|voter| voter.state == VoterState::Voting).count()
-    }
-}
 
 impl Quorum {
     /// Asks each voter for its state.

@@ -14,6 +14,7 @@ pub mod patch;
 pub mod record;
 mod schema;
 pub mod site;
+pub mod status;
 pub mod timestamp;
 pub mod version;
 

@@ -33,10 +33,10 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use self::schema::{AnySchema, Base64Schema, DateTimeSchema, FingerprintSchema};
-pub use kvs_cluster::quorum::{QuorumStatus, VoterState};
 use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncResult};
+use kvs_core::model::status::{NodeMode, StorageRoom};
+pub use kvs_core::model::status::{QuorumStatus, VoterState};
 use kvs_core::model::{Key, MemberState, Timestamp};
-use kvs_store::{NodeMode, StorageRoom};
 
 /// How often an idle watch shows its client that the node is alive.
 pub const WATCH_HEARTBEAT: Duration = Duration::from_secs(3);

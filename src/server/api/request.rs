@@ -16,8 +16,8 @@ use uuid::Uuid;
 
 use super::schema::{AnySchema, Base64Schema, LifetimeSchema, TrueSchema};
 use super::{Base64, present};
+use kvs_core::model::status::NodeMode;
 use kvs_core::model::{Key, Timestamp};
-use kvs_store::NodeMode;
 
 /// Exactly one of `data`, `text`, `data_base64` and `delete`.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]

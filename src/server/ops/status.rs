@@ -14,13 +14,13 @@ use super::handles::Handles;
 use super::strong::NO_VOTERS_HERE;
 use crate::api::code::Code;
 use crate::api::{self, Cluster, Health, Node, Unready};
-use kvs_cluster::quorum::QuorumStatus;
 use kvs_cluster::site::{Site, Uplink};
 use kvs_core::model::member::{PeerStatus, Reach};
+use kvs_core::model::status::{QuorumStatus, StorageRoom};
 use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::{NodeStats, PeerStats, SiteStats};
-use kvs_store::{Duty, NodeMode, Obstacle, StorageRoom, Unfit};
+use kvs_store::{Duty, NodeMode, Obstacle, Unfit};
 
 #[derive(Clone, Copy)]
 pub(crate) enum MetricsFormat {

@@ -12,6 +12,7 @@ use super::overlay::Overlay;
 use crate::engine::{Engine, Family};
 use crate::{StorageError, Store, WriteError};
 use kvs_core::model::member::KnownMember;
+use kvs_core::model::status::NodeMode;
 use kvs_core::model::{MemberState, NodeId, SiteScope};
 use kvs_core::proto::site::Terms;
 use kvs_core::proto::system::SystemSet;
@@ -59,34 +60,14 @@ pub struct Grant {
     pub served: SiteScope,
 }
 
-/// Whether a node accepts client writes. Merges, sweeps and retries of remembered requests work in
-/// either mode.
-///
-/// Its format is frozen.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum NodeMode {
-    /// Writes are accepted.
-    #[default]
-    Normal,
-    /// Writes are rejected.
-    ReadOnly,
-}
-
-kvs_core::schemas! {
-    NodeMode = { "type": "string", "enum": [Self::Normal, Self::ReadOnly] };
-}
-
-impl NodeMode {
-    /// Logs a switch to this mode and updates the metric.
-    pub(super) fn report(self, metrics: &Metrics) {
-        metrics.read_only.set((self == Self::ReadOnly).into());
-        match self {
-            Self::Normal => tracing::info!("the mode is normal: accepting client writes"),
-            Self::ReadOnly => tracing::info!(
-                "the mode is read_only: rejecting client writes until you run `kvs mode normal`"
-            ),
-        }
+/// Logs a switch to `mode` and updates the metric.
+pub(super) fn report_mode(mode: NodeMode, metrics: &Metrics) {
+    metrics.read_only.set((mode == NodeMode::ReadOnly).into());
+    match mode {
+        NodeMode::Normal => tracing::info!("the mode is normal: accepting client writes"),
+        NodeMode::ReadOnly => tracing::info!(
+            "the mode is read_only: rejecting client writes until you run `kvs mode normal`"
+        ),
     }
 }
 

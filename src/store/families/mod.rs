@@ -57,11 +57,11 @@ use commits::CommitMarker;
 use context::Stamps;
 use expiry::Due;
 use feed::{FeedBlock, FeedEntry};
+use kvs_core::model::status::NodeMode;
 use kvs_core::model::{Key, Timestamp, Version};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::merkle::Delta;
 use log::Log;
-use meta::NodeMode;
 use overlay::Overlay;
 use records::RecordSlot;
 
@@ -157,7 +157,7 @@ impl Shared {
             self.due_earlier.notify_one();
         }
         if new.mode != old.mode {
-            new.mode.report(&self.metrics);
+            meta::report_mode(new.mode, &self.metrics);
         }
     }
 }

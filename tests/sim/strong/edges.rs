@@ -4,7 +4,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kvs_cluster::quorum::{QuorumError, VoterState};
+use kvs_cluster::quorum::QuorumError;
+use kvs_core::model::status::VoterState;
 use kvs_core::model::{Condition, ContentType, Expected, Key, Receipt};
 use kvs_store::{Change, Duty, Lifetime, StorageError, Write, WriteError};
 use tokio::time::{Instant, sleep};

@@ -9,7 +9,8 @@ use crate::api::request::QuorumBody;
 use crate::ops::Error;
 use crate::ops::detached::run_to_completion;
 use crate::ops::strong::NO_VOTERS_HERE;
-use kvs_cluster::quorum::{QuorumError, QuorumStatus};
+use kvs_cluster::quorum::QuorumError;
+use kvs_core::model::status::QuorumStatus;
 use kvs_core::model::{Member, MemberState};
 
 /// How long a recovery waits until every peer has either synced or been marked as down.

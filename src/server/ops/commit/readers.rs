@@ -10,7 +10,8 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::ops::Admin;
-use kvs_cluster::quorum::{Pages, Quorum, QuorumError, QuorumStatus};
+use kvs_cluster::quorum::{Pages, Quorum, QuorumError};
+use kvs_core::model::status::QuorumStatus;
 use kvs_core::model::{
     Dot, Header, Key, NodeId, Prefix, Record, SiteRecord, SiteScope, TextPrefix, Timestamp,
 };
