@@ -192,8 +192,24 @@ pub struct PatchBody<'a> {
     pub merge: Option<&'a RawValue>,
     /// A JSON patch (RFC 6902), extended with `increment` as in `PATCH /kv/{key}`.
     #[serde(default, deserialize_with = "present")]
-    #[schemars(with = "Vec<AnySchema>")]
+    #[schemars(with = "Vec<PatchOperation>")]
     pub patch: Option<&'a RawValue>,
+}
+
+/// One operation of a JSON patch (RFC 6902).
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct PatchOperation {
+    #[schemars(extend("enum" = ["add", "remove", "replace", "move", "copy", "test", "increment"]))]
+    pub op: String,
+    /// A JSON pointer (RFC 6901).
+    pub path: String,
+    /// The source of a `move` or `copy`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// The value to add, replace or test. For `increment`, an integer that defaults to 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "AnySchema")]
+    pub value: Option<Box<RawValue>>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]

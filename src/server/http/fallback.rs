@@ -90,7 +90,6 @@ pub(super) async fn method_not_allowed(_: Anyone, method: Method, path: MatchedP
 fn instead(base: &str, method: &str) -> &'static str {
     match (base, method) {
         ("/kv", "POST") => "; PUT writes a value, and POST /cas/{key} swaps one",
-        ("/cas", "GET" | "HEAD") => "; GET /kv/{key} reads",
         ("/cas", "DELETE") => "; POST it with `\"delete\": true`",
         ("/cas", "PUT" | "PATCH") => "; POST the expectation and the new value as JSON",
         ("/txn", _) => "; POST the compares and operations as JSON",

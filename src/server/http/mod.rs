@@ -51,7 +51,7 @@ pub fn router(ops: Arc<Ops>) -> Router {
     let mut routes = Router::new()
         .merge(under("/kv", get(kv::get).put(kv::put).patch(kv::patch).delete(kv::delete)))
         .merge(under("/touch", post(kv::touch)))
-        .merge(under("/cas", post(cas::swap)))
+        .merge(under("/cas", get(kv::get_envelope).post(cas::swap)))
         .route("/txn", post(txn::txn))
         .merge(under("/ls", get(range::list)))
         .merge(under("/scan", get(range::scan).delete(range::delete)))

@@ -23,7 +23,9 @@ const since = read.response.headers.get("kvs-position")!;
 const swap = (expected: components["schemas"]["ExpectedBody"]) =>
   client.POST("/cas/{key}", { params, body: { expected, data: false } });
 assert.equal((await swap({ absent: true })).error?.current?.text, "plain text");
-assert.equal((await swap({ uuid: written.data?.uuid })).data?.swapped, true);
+const { uuid, timestamp } = (await client.GET("/cas/{key}", { params })).data!;
+assert.equal(uuid, written.data?.uuid);
+assert.equal((await swap({ uuid, timestamp })).data?.swapped, true);
 
 await client.PATCH("/kv/{key}", {
   params: { path: { key: "ts/b" } },

@@ -5,7 +5,7 @@ import json
 import sys
 
 from kvs import Client, models
-from kvs.api.keys import patch, put, read, swap, txn
+from kvs.api.keys import patch, put, read, read_version, swap, txn
 from kvs.api.prefixes import scan, watch
 from kvs.types import File
 
@@ -17,13 +17,17 @@ for value in [b"\xff\x00", b"plain text"]:
     assert response.parsed.payload.read() == value
 position = response.headers["kvs-position"]
 
-change = models.SwapBody(expected=models.ExpectedBody(uuid=written.uuid), data={"n": 1})
+found = read_version.sync("py/a", client=client)
+assert isinstance(found, models.Envelope) and found.uuid == written.uuid
+expected = models.ExpectedBody(uuid=found.uuid, timestamp=found.timestamp)
+change = models.SwapBody(expected=expected, data={"n": 1})
 assert swap.sync("py/a", client=client, body=change).swapped is True
 refused = swap.sync("py/a", client=client, body=change, exact=False)
 assert (refused.code, refused.current.data) == ("precondition_failed", {"n": 1})
 
 text = models.PutBody(key="py/b", text="hi")
-count = models.PatchBody(key="py/a", patch=[{"op": "increment", "path": "/n"}])
+increment = models.PatchOperation(op=models.PatchOperationOp.INCREMENT, path="/n")
+count = models.PatchBody(key="py/a", patch=[increment])
 operations = [models.OperationBody(put=text), models.OperationBody(patch=count)]
 stored, patched = txn.sync(client=client, body=models.TxnBody(success=operations)).results
 assert isinstance(stored, models.PutTxnResult) and patched.patch.data == {"n": 2}

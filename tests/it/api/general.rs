@@ -101,7 +101,7 @@ async fn unknown_paths_and_methods_are_told_apart() {
     }
     for (path, allowed) in [
         ("/kv/a", "DELETE,GET,HEAD,PATCH,PUT"),
-        ("/cas/a", "POST"),
+        ("/cas/a", "GET,HEAD,POST"),
         ("/txn", "POST"),
         ("/history/a", "GET,HEAD"),
         ("/ls", "GET,HEAD"),

@@ -51,7 +51,7 @@ fn opening(
     let same = |scopes: &'static [&'static str]| Some((scopes, scopes));
     match (method, route) {
         ("get", "/health/live" | "/health/ready" | "/health/readable" | "/openapi.json") => None,
-        ("get", "/kv/{key}" | "/history/{key}" | "/rollout/{prefix}") => same(&READ),
+        ("get", "/kv/{key}" | "/cas/{key}" | "/history/{key}" | "/rollout/{prefix}") => same(&READ),
         ("get", "/ls/{prefix}" | "/scan/{prefix}" | "/watch/{prefix}" | "/superseded/{prefix}") => {
             same(&READ)
         }

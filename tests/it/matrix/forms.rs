@@ -45,6 +45,8 @@ pub const KEY_FORMS: &[KeyForm] = &[
     (READ, ANY, Status, "HEAD /kv/$KEY", ""),
     (READ, ANY, Value, "GET /kv/$KEY?format=envelope&wait=1s", ""),
     (READ, ANY, Value, "GET /kv/$KEY?consistency=local", ""),
+    (READ, ANY, Value, "GET /cas/$KEY", ""),
+    (READ, ANY, Value, "GET /cas/$KEY?consistency=local", ""),
     (READ, ANY, Value, "GET /kv/$KEY | range: bytes=0-99", ""),
     (READ, ANY, Value, "GET /history/$KEY", ""),
     (READ, ANY, Value, "GET /history/$KEY?uuid=$UUID", ""),

@@ -54,7 +54,7 @@ impl Need {
                 prefix.is_strong().then_some(Self::Tree(prefix))
             }
             (true, "kv") => strong(key_of(&rest).ok()),
-            (false, "kv") if is_read && asks("consistency=local") => None,
+            (false, "kv" | "cas") if is_read && asks("consistency=local") => None,
             (false, "kv" | "touch" | "cas") => strong(Key::parse(&rest).ok()),
             (false, "ls" | "scan") if is_read && asks("consistency=quorum") => {
                 Prefix::parse(&rest).ok().filter(Prefix::is_strong).map(Self::List)

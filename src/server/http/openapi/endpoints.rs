@@ -24,7 +24,7 @@ use crate::http::routes::{history, kv, range, rollout, superseded, txn, watch};
 pub(in crate::http) static ROUTES: &[Route] = &[
     route("/kv/{key}", &[("GET", &READ), ("PUT", &PUT), ("PATCH", &PATCH), ("DELETE", &DELETE)]),
     route("/touch/{key}", &[("POST", &TOUCH)]),
-    route("/cas/{key}", &[("POST", &SWAP)]),
+    route("/cas/{key}", &[("GET", &READ_VERSION), ("POST", &SWAP)]),
     route("/txn", &[("POST", &TXN)]),
     route("/ls/{prefix}", &[("GET", &LIST)]),
     route("/scan/{prefix}", &[("GET", &SCAN), ("DELETE", &DELETE_RANGE)]),
@@ -155,6 +155,30 @@ static READ: ApiEndpoint = ApiEndpoint {
         "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
         "content_type":"application/json","size":7,"data":{"a":1}}"#,
     ..endpoint("read", Right::Read)
+};
+
+static READ_VERSION: ApiEndpoint = ApiEndpoint {
+    summary: "Reads a key's value with the uuid and timestamp that a swap expects. It is the same \
+              as `GET /kv/{key}?format=envelope`.",
+    query: Some(schema_of::<kv::EnvelopeQuery>),
+    headers: &[&IF_MATCH, &IF_NONE_MATCH, &AFTER_SEEN],
+    replies: &[
+        Success::json::<Envelope<'_>>("The value and its version.").with(&[
+            &VERSION_TAG,
+            &POSITION,
+            &SCOPE,
+        ]),
+        Success::raw(304, &[], "The value has not changed.").with(VALUE_HEADERS),
+    ],
+    errors: &[
+        KEY_ERRORS,
+        READ_ERRORS,
+        QUORUM_ERRORS,
+        &[Code::KeyNotFound, Code::PreconditionFailed, Code::BadDuration],
+    ],
+    example_path: Some("/cas/app/config"),
+    example: READ.example,
+    ..endpoint("read_version", Right::Read)
 };
 
 const UPDATED: Success = Success::json::<Written<'_>>("The key was updated. The write is durable.")

@@ -25,9 +25,10 @@ pub use reference::reference;
 
 use crate::api::Problem;
 use crate::api::code::Code;
+use crate::api::request::PatchOperation;
 use crate::api::schema::{NameSchema, schema_of};
 use crate::http::extract::{Anyone, NoParams, Params};
-use crate::http::respond::{self, JSON, OCTET_STREAM, PROBLEM_JSON, ProblemResponse};
+use crate::http::respond::{self, JSON, JSON_PATCH, OCTET_STREAM, PROBLEM_JSON, ProblemResponse};
 use crate::ops::Error;
 use kvs_core::model::Key;
 
@@ -235,9 +236,12 @@ fn request_body(body: &Payload, schemas: &mut SchemaGenerator) -> Value {
         }
         if let Some(schema) = body.schema {
             let example = serde_json::from_str(body.example).ok();
-            // Generated clients pick a media type by the body's schema, and fail if two share one.
             let is_first = body.media_types.first() == Some(&media_type);
-            let schema = is_first.then(|| schema(schemas).into());
+            let schema = match media_type {
+                JSON_PATCH => Some(schema_of::<Vec<PatchOperation>>(schemas).into()),
+                // Generated clients pick a media type by the body's schema, and fail if two share one.
+                _ => is_first.then(|| schema(schemas).into()),
+            };
             content.insert(media_type.to_owned(), media(schema, example));
         }
     }

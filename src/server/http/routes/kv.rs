@@ -67,6 +67,26 @@ pub(in crate::http) async fn get(
     Ok(respond::with_scope(respond::with_position(response, outcome.position), outcome.by))
 }
 
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(in crate::http) struct EnvelopeQuery {
+    consistency: AskedConsistency,
+    exact: Exact,
+    wait: WaitParam,
+}
+
+/// A generated client gives each operation one type, so the envelope has an operation of its own.
+pub(in crate::http) async fn get_envelope(
+    ops: State<Arc<Ops>>,
+    key: ReadKey,
+    Params(EnvelopeQuery { consistency, exact, wait }): Params<EnvelopeQuery>,
+    headers: ReadHeaders,
+    request: Request,
+) -> Result<Response, ProblemResponse> {
+    let query = GetQuery { format: Some("envelope".to_owned()), consistency, exact, wait };
+    get(ops, key, Params(query), headers, request).await
+}
+
 async fn envelope_response(
     ops: &Ops,
     key: Key,

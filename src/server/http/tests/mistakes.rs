@@ -123,20 +123,12 @@ const ROUTES: &[Mistake] = &[
          remove one) or application/json-patch+json (a list of operations)",
     ),
     (
-        "GET",
-        "/cas/app",
-        "",
-        "",
-        "method_not_allowed",
-        "`/cas/{key}` takes POST, not GET; GET /kv/{key} reads",
-    ),
-    (
         "PUT",
         "/cas/app",
         "",
         "{}",
         "method_not_allowed",
-        "`/cas/{key}` takes POST, not PUT; POST the expectation and the new value as JSON",
+        "`/cas/{key}` takes GET and POST, not PUT; POST the expectation and the new value as JSON",
     ),
     (
         "DELETE",
