@@ -10,9 +10,9 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::words::count;
+use kvs_client::api::Problem;
+use kvs_client::api::code::UUID_FORGOTTEN;
 use kvs_runtime::config::ConfigError;
-use kvs_server::api::Problem;
-use kvs_server::api::code::UUID_FORGOTTEN;
 use kvs_server::node::NodeError;
 
 pub type Result<T = (), E = CliError> = std::result::Result<T, E>;

@@ -1,11 +1,11 @@
 //! A node, as its clients see it.
 //!
-//! - [`api`]: the JSON types, which the command line uses too.
+//! - [`envelope`]: turns stored records into the JSON types of `kvs_client::api`.
 //! - [`ops`]: what a client can do, with every rule about rights, limits and waiting.
 //! - [`http`]: the axum front end to `ops`, and the page.
 //! - [`node`]: connects the parts, owns their tasks and shuts them down in order.
 
-pub mod api;
+pub mod envelope;
 pub mod http;
 pub mod node;
 pub mod ops;

@@ -1,7 +1,7 @@
-//! The HTTP client that commands use to talk to a node.
+//! How commands talk to a node, on top of `kvs_client::transport`.
 //!
-//! It enforces timeouts and size limits, and verifies that every response really comes from a kvs
-//! node. It ignores proxy settings and never follows redirects.
+//! Unlike a program, a person does not want to wait: each node gets one attempt, and a local write
+//! in doubt is never repeated.
 
 mod options;
 mod rejection;
@@ -9,69 +9,37 @@ mod request;
 pub mod retry;
 mod trust;
 
-use std::error::Error as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::header::{
-    CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER, TRANSFER_ENCODING, WWW_AUTHENTICATE,
-};
+use reqwest::header::{CONTENT_TYPE, HeaderMap, TRANSFER_ENCODING};
 use reqwest::{Method, Response};
-use uuid::Uuid;
 
 pub use self::options::ClientOptions;
-use self::options::socket_of;
 use self::rejection::read_rejection;
 pub use self::request::NodeRequest;
 use super::error::{CliError, Result};
 use super::output::{self, Output};
-use kvs_core::model::{ContentType, Key, Prefix};
+use kvs_client::Error;
+use kvs_client::transport::Endpoint;
+pub use kvs_client::transport::{header_text, key_path, prefix_path, query_value};
+use kvs_core::model::ContentType;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Shorter than the node's idle timeout, so the node never closes a connection just as we reuse it.
-const IDLE_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for the response headers, and for each chunk of the body.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for slow operations such as backups and syncs.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Large enough for the biggest scan page after base64 encoding.
-const RESPONSE_BYTES_MAX: usize = 128 << 20;
-/// Large enough for an error that includes 64 KiB of the current value.
-const REJECTION_BYTES_MAX: usize = 1 << 20;
-/// Header values are truncated to this length in messages.
-const HEADER_CHARS_MAX: usize = 80;
-
-/// Every response from a node carries the node's ID in this header.
-const KVS_NODE: HeaderName = HeaderName::from_static("kvs-node");
 /// How long a node may take to show that it is alive, if there is another one to try.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Escapes everything but the unreserved characters of RFC 3986 and the separator `/`.
-const PATH: &AsciiSet =
-    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
-
-/// Returns the percent-encoded path for a key, e.g. `/kv/app/name`.
-pub fn key_path(route: &str, key: &Key) -> String {
-    format!("/{route}/{}", utf8_percent_encode(key.as_str(), PATH))
-}
-
-/// Returns the percent-encoded path for a prefix, or `/route/` if the prefix is empty.
-pub fn prefix_path(route: &str, prefix: &Prefix) -> String {
-    format!("/{route}/{}", utf8_percent_encode(prefix.as_str(), PATH))
-}
-
-pub fn query_value(text: &str) -> String {
-    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
-}
 
 /// Sends requests to one node, and moves on to the next if that one fails.
 #[derive(Clone, Debug)]
 pub struct Client {
-    http: reqwest::Client,
-    urls: Vec<String>,
+    /// There is at least one.
+    nodes: Vec<Endpoint>,
+    authorization: HeaderMap,
     /// The index of the node in use.
     current: Arc<AtomicUsize>,
     /// Whether that node has responded.
@@ -84,38 +52,32 @@ impl Client {
     /// Validates the options and creates a client. Does not connect yet.
     pub fn open(connection: &ClientOptions) -> Result<Self> {
         let urls = connection.urls()?;
-        let token = connection.authorization()?;
+        let authorization = connection.authorization()?.into_iter().collect();
         // Treat an empty `KVS_CA` as unset.
         let ca = connection.ca.clone().filter(|ca| !ca.as_os_str().is_empty());
-        let mut http = reqwest::Client::builder();
-        if let Some(path) = urls.first().and_then(|url| socket_of(url)) {
-            http = http.unix_socket(path);
-        }
-        let http = http
-            .default_headers(token.into_iter().collect())
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT)
-            .pool_idle_timeout(IDLE_MAX)
-            .tls_backend_preconfigured(trust::client(&urls, ca.as_deref())?)
-            .build()
-            .map_err(|e| CliError::Usage(format!("cannot start the HTTP client: {e}")))?;
-        Ok(Self { http, urls, current: Arc::default(), has_responded: Arc::default(), ca })
+        let nodes = trust::endpoints(&urls, ca.as_deref())?;
+        Ok(Self {
+            nodes,
+            authorization,
+            current: Arc::default(),
+            has_responded: Arc::default(),
+            ca,
+        })
+    }
+
+    #[expect(clippy::indexing_slicing, reason = "`current` is always below the number of nodes")]
+    fn node(&self) -> &Endpoint {
+        &self.nodes[self.current.load(Relaxed)]
     }
 
     /// The URL of the node in use, without a trailing `/`.
     pub fn url(&self) -> &str {
-        self.urls.get(self.current.load(Relaxed)).map_or("", String::as_str)
-    }
-
-    /// What the paths of requests are appended to.
-    fn base(&self) -> &str {
-        if socket_of(self.url()).is_some() { "http://localhost" } else { self.url() }
+        self.node().url()
     }
 
     /// The number of nodes that it may use.
     pub fn nodes(&self) -> usize {
-        self.urls.len()
+        self.nodes.len()
     }
 
     /// Sends a request and waits for the response headers. Any status other than 2xx is an error.
@@ -143,7 +105,7 @@ impl Client {
         wait_max: Duration,
     ) -> Result<Response> {
         let mut doubt = None;
-        let mut nodes_left = self.urls.len();
+        let mut nodes_left = self.nodes.len();
         loop {
             let node = self.current.load(Relaxed);
             nodes_left -= 1;
@@ -182,7 +144,7 @@ impl Client {
     }
 
     fn move_on_from(&self, node: usize) {
-        let next = (node + 1) % self.urls.len();
+        let next = (node + 1) % self.nodes.len();
         // Another request may have moved on already.
         let _ = self.current.compare_exchange(node, next, Relaxed, Relaxed);
         self.has_responded.store(false, Relaxed);
@@ -194,36 +156,22 @@ impl Client {
         if self.has_responded.load(Relaxed) {
             return Ok(());
         }
-        let request = self.http.get(format!("{}/health/live", self.base())).send();
-        let reason = match tokio::time::timeout(wait_max, request).await {
-            Ok(Ok(_)) => {
+        let node = self.node();
+        let reason = match node.send(node.request(Method::GET, "/health/live"), wait_max).await {
+            Err(Error::Unreachable { reason, .. }) => reason,
+            Err(error @ Error::Tls { .. }) => return Err(self.explain(error, String::new)),
+            _ => {
                 self.has_responded.store(true, Relaxed);
                 return Ok(());
             }
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => silence(wait_max),
         };
-        Err(CliError::Unreachable { url: self.url().to_owned(), reason, connected: false })
+        Err(CliError::Unreachable { url: node.url().to_owned(), reason, connected: false })
     }
 
     async fn send_once(&self, request: &NodeRequest, wait_max: Duration) -> Result<Response> {
-        let sent =
-            tokio::time::timeout(wait_max, request.build(&self.http, self.base()).send()).await;
-        let response = match sent {
-            Ok(Ok(response)) => response,
-            Ok(Err(error)) => return Err(self.unreachable(&error)),
-            Err(_) => {
-                let reason = silence(wait_max);
-                let url = self.url().to_owned();
-                return Err(CliError::Unreachable { url, reason, connected: true });
-            }
-        };
-        self.check_node(&response)?;
-        if response.status().is_success() {
-            Ok(response)
-        } else {
-            Err(self.rejection(response).await)
-        }
+        let node = self.node();
+        let request = request.build(node).headers(self.authorization.clone());
+        node.send(request, wait_max).await.map_err(|error| self.explain(error, String::new))
     }
 
     /// Sends a request and returns the whole response body.
@@ -240,18 +188,6 @@ impl Client {
         self.fetch(NodeRequest::for_this_node(Method::GET, path), RESPONSE_TIMEOUT).await
     }
 
-    fn check_node(&self, response: &Response) -> Result {
-        let named = response.headers().get(KVS_NODE).and_then(|value| value.to_str().ok());
-        if named.is_some_and(|id| id.parse::<Uuid>().is_ok()) {
-            return Ok(());
-        }
-        Err(CliError::NotANode {
-            url: self.url().to_owned(),
-            status: response.status().as_u16(),
-            response: describe(response),
-        })
-    }
-
     /// Reads the next chunk of the body, or `None` at the end. `so_far` describes the progress for
     /// the error message.
     pub async fn chunk(
@@ -259,46 +195,33 @@ impl Client {
         response: &mut Response,
         so_far: impl FnOnce() -> String,
     ) -> Result<Option<bytes::Bytes>> {
-        let reason = match tokio::time::timeout(RESPONSE_TIMEOUT, response.chunk()).await {
-            Ok(Ok(chunk)) => return Ok(chunk),
-            Ok(Err(error)) => root_cause(&error),
-            Err(_) => silence(RESPONSE_TIMEOUT),
-        };
-        Err(CliError::Cut { url: self.url().to_owned(), so_far: so_far(), reason })
+        let chunk = self.node().chunk(response, RESPONSE_TIMEOUT).await;
+        chunk.map_err(|error| self.explain(error, so_far))
     }
 
-    /// Reads the next chunk of a stream that has heartbeats. If nothing comes for `silence_max`, the
-    /// next request goes to another node.
+    /// Reads the next chunk of a stream that has heartbeats. If it breaks, or nothing comes for
+    /// `silence_max`, the next request goes to another node.
     pub async fn events(
         &self,
         response: &mut Response,
         silence_max: Duration,
     ) -> Result<Option<bytes::Bytes>> {
-        let so_far = || "some events".to_owned();
-        if let Ok(chunk) = tokio::time::timeout(silence_max, self.chunk(response, so_far)).await {
-            return chunk;
-        }
-        let url = self.url().to_owned();
-        self.move_on_from(self.current.load(Relaxed));
-        Err(CliError::Cut { url, so_far: so_far(), reason: silence(silence_max) })
+        let node = self.current.load(Relaxed);
+        self.node().chunk(response, silence_max).await.map_err(|error| {
+            self.move_on_from(node);
+            self.explain(error, || "some events".to_owned())
+        })
     }
 
-    pub async fn body(&self, mut response: Response) -> Result<Vec<u8>> {
+    pub async fn body(&self, response: Response) -> Result<Vec<u8>> {
         let mut body = Vec::new();
-        while let Some(chunk) =
-            self.chunk(&mut response, || output::size(body.len() as u64)).await?
-        {
-            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
-                return Err(self.bad_response("the body is too large"));
-            }
-            body.extend_from_slice(&chunk);
-        }
+        let read = self.node().read(response, RESPONSE_TIMEOUT, &mut body).await;
+        read.map_err(|error| self.explain(error, || output::size(body.len() as u64)))?;
         Ok(body)
     }
 
     pub fn parse<'a, T: serde::Deserialize<'a>>(&self, body: &'a [u8]) -> Result<T> {
-        serde_json::from_slice(body)
-            .map_err(|e| self.bad_response(&format!("cannot parse the body ({e})")))
+        self.node().parse(body).map_err(|error| self.explain(error, String::new))
     }
 
     /// Like [`Self::body`], but for raw values, where truncation would otherwise go unnoticed.
@@ -342,47 +265,30 @@ impl Client {
         CliError::BadResponse { url: self.url().to_owned(), problem: problem.to_owned() }
     }
 
-    fn unreachable(&self, error: &reqwest::Error) -> CliError {
-        if let Some(problem) = trust::explain(error, self.ca.as_deref()) {
-            return CliError::Tls { url: self.url().to_owned(), problem };
-        }
-        CliError::Unreachable {
-            url: self.url().to_owned(),
-            reason: root_cause(error),
-            connected: !error.is_connect() && !error.is_builder(),
-        }
-    }
-
-    async fn rejection(&self, mut response: Response) -> CliError {
-        let status = response.status().as_u16();
-        let retry_after = retry_after(&response);
-        let challenge = response.headers().get(WWW_AUTHENTICATE).cloned();
-        let mut body = Vec::new();
-        // Report the error status even if the body is truncated or oversized.
-        while let Ok(Some(chunk)) = self.chunk(&mut response, String::new).await {
-            body.extend_from_slice(&chunk);
-            if body.len() > REJECTION_BYTES_MAX {
-                break;
+    /// Adds the advice for the command line. `so_far` says how much of a body has arrived.
+    fn explain(&self, error: Error, so_far: impl FnOnce() -> String) -> CliError {
+        match error {
+            Error::Rejected(it) => CliError::Rejected(Box::new(read_rejection(
+                it.status,
+                it.retry_after,
+                it.challenge.as_deref(),
+                it.body,
+            ))),
+            Error::Unreachable { url, reason, connected } => {
+                CliError::Unreachable { url, reason, connected }
+            }
+            Error::Tls { url, error } => {
+                CliError::Tls { url, problem: trust::problem(&error, self.ca.as_deref()) }
+            }
+            Error::Cut { url, reason } => CliError::Cut { url, so_far: so_far(), reason },
+            Error::NotANode { url, status, response } => {
+                CliError::NotANode { url, status, response }
+            }
+            Error::BadResponse { url, problem } => CliError::BadResponse { url, problem },
+            Error::Invalid(_) | Error::OutcomeUnknown(_) | Error::LockLost(_) => {
+                CliError::usage(error)
             }
         }
-        let challenge = challenge.as_ref().and_then(|value| value.to_str().ok());
-        CliError::Rejected(Box::new(read_rejection(status, retry_after, challenge, body)))
-    }
-}
-
-/// Summarizes a response without quoting its body, e.g. `200 OK with an HTML page`.
-fn describe(response: &Response) -> String {
-    let status = response.status();
-    if status.is_redirection()
-        && let Some(to) = header_text(response, LOCATION)
-    {
-        return format!("{status}, a redirect to {to}");
-    }
-    let content_type = header_text(response, CONTENT_TYPE);
-    match content_type.as_deref().map(|text| text.split(';').next().unwrap_or_default()) {
-        Some("text/html") => format!("{status} with an HTML page"),
-        Some(other) => format!("{status} with {other}"),
-        None => status.to_string(),
     }
 }
 
@@ -390,37 +296,12 @@ pub fn content_type(response: &Response) -> Option<ContentType> {
     ContentType::parse(response.headers().get(CONTENT_TYPE)?.to_str().ok()?).ok()
 }
 
-/// Returns a header value, truncated for display.
-pub fn header_text(response: &Response, name: HeaderName) -> Option<String> {
-    let text = response.headers().get(name)?.to_str().ok()?;
-    Some(text.chars().take(HEADER_CHARS_MAX).collect())
-}
-
-fn silence(waited: Duration) -> String {
-    format!("no response within {:.0} s", waited.as_secs_f64().ceil())
-}
-
-fn retry_after(response: &Response) -> Option<Duration> {
-    let seconds = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
-    Some(Duration::from_secs(seconds))
-}
-
-/// Returns the innermost error message, e.g. `Connection refused (os error 111)`.
-fn root_cause(error: &reqwest::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text = cause.to_string();
-        next = cause.source();
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::output::Format;
     use crate::tests::canned::{Canned, NODE, open, response, run, stranger};
+    use kvs_core::model::{Key, Prefix};
 
     fn key(text: &str) -> String {
         key_path("kv", &Key::parse(text).unwrap())

@@ -4,13 +4,12 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
-use reqwest::Url;
 use reqwest::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use rustix::fs::{Access, access};
 
 use crate::error::{CliError, Result};
+use kvs_client::transport::{self, DEFAULT_URL, socket_of};
 
-const DEFAULT_URL: &str = "http://127.0.0.1:8080";
 /// Where the systemd unit has its socket. The file stays while the node is stopped.
 const SERVICE_SOCKET: &str = "/run/kvs/kvs.sock";
 
@@ -106,29 +105,8 @@ fn read_token_file(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).map_err(CliError::file("read", path))
 }
 
-/// Returns the path in a URL such as `unix:/run/kvs/kvs.sock`.
-pub(super) fn socket_of(url: &str) -> Option<&str> {
-    url.strip_prefix("unix:").filter(|path| !path.is_empty())
-}
-
-/// Checks a node's URL and removes a trailing `/`.
 fn check_url(text: &str) -> Result<String> {
-    let fail = |problem: &str| {
-        let message =
-            format!("--url (or KVS_URL) `{text}` {problem}; use a URL like {DEFAULT_URL}");
-        Err(CliError::Usage(message))
-    };
-    if socket_of(text).is_some() {
-        return Ok(text.to_owned());
-    }
-    let Ok(url) = Url::parse(text) else { return fail("is not a URL") };
-    if !matches!(url.scheme(), "http" | "https") || !url.has_host() {
-        return fail("is not an http://, https:// or unix: URL");
-    }
-    if url.query().is_some() || url.fragment().is_some() {
-        return fail("must not have a query or fragment");
-    }
-    Ok(text.trim_end_matches('/').to_owned())
+    transport::check_url(text).map_err(|why| CliError::Usage(format!("--url (or KVS_URL) {why}")))
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::error::ErrorResponse;
 use crate::output::envelope::EnvelopeExt;
-use kvs_server::api::code::{TIED_TIMESTAMP, WEAK_TAG, WRONG_FORM};
-use kvs_server::api::{Envelope, Problem};
+use kvs_client::api::code::{TIED_TIMESTAMP, WEAK_TAG, WRONG_FORM};
+use kvs_client::api::{Envelope, Problem};
 
 /// How much of an error body to quote if it is not a problem document.
 const RAW_BODY_CHARS_MAX: usize = 200;

@@ -6,6 +6,7 @@ use reqwest::{Method, RequestBuilder};
 use uuid::Uuid;
 
 use crate::error::CliError;
+use kvs_client::transport::Endpoint;
 use kvs_core::model::Key;
 use kvs_runtime::clock::Clock;
 
@@ -127,8 +128,8 @@ impl NodeRequest {
         self
     }
 
-    pub(super) fn build(&self, http: &reqwest::Client, url: &str) -> RequestBuilder {
-        let mut request = http.request(self.method.clone(), format!("{url}{}", self.path));
+    pub(super) fn build(&self, node: &Endpoint) -> RequestBuilder {
+        let mut request = node.request(self.method.clone(), &self.path);
         for (name, value) in &self.headers {
             request = request.header(name, value);
         }

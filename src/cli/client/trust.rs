@@ -1,59 +1,26 @@
-//! Client-side TLS configuration, and readable explanations of certificate errors.
+//! The CAs that commands trust, and readable explanations of certificate errors.
 
-use std::error::Error as StdError;
-use std::io;
 use std::path::Path;
 
 use rustls::pki_types::UnixTime;
-use rustls::{CertificateError as Verdict, ClientConfig, Error, InvalidMessage, RootCertStore};
-use rustls_platform_verifier::BuilderVerifierExt as _;
+use rustls::{CertificateError as Verdict, Error, InvalidMessage};
 
 use crate::error::{CliError, Result};
+use kvs_client::transport::Endpoint;
 use kvs_core::model::Timestamp;
-use kvs_runtime::certificate::files::{provider, read_certificates};
+use kvs_runtime::certificate::files::read_certificates;
 
-/// Builds a TLS configuration that trusts the CAs in `ca`, or the system's CAs by default.
-pub fn client(urls: &[String], ca: Option<&Path>) -> Result<ClientConfig> {
-    let usage = |problem: String| CliError::Usage(problem);
-    let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|e| usage(e.to_string()))?;
-    // Loading the system's CAs is slow, so skip it for plain HTTP.
-    let is_secure = urls.iter().any(|url| url.starts_with("https:"));
-    if ca.is_none() && is_secure {
-        let builder = builder.with_platform_verifier().map_err(|e| {
-            usage(format!("cannot load the system's CA certificates ({e}); use --ca"))
-        })?;
-        return Ok(builder.with_no_client_auth());
-    }
-    let mut roots = RootCertStore::empty();
-    if let Some(ca) = ca.filter(|_| is_secure) {
-        let advice = "pass the cluster's `ca.pem` with --ca (or KVS_CA)";
-        for authority in read_certificates(ca, advice).map_err(|e| usage(e.to_string()))? {
-            let shown = ca.display();
-            roots.add(authority).map_err(|e| usage(format!("{shown}: {e}; {advice}")))?;
-        }
-    }
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+/// Returns the nodes at `urls`, which must have certificates from `ca` or from the system's CAs.
+pub fn endpoints(urls: &[String], ca: Option<&Path>) -> Result<Vec<Endpoint>> {
+    let advice = "pass the cluster's `ca.pem` with --ca (or KVS_CA)";
+    let ca = ca.filter(|_| urls.iter().any(|url| url.starts_with("https:")));
+    let roots = ca.map(|ca| read_certificates(ca, advice)).transpose().map_err(CliError::usage)?;
+    let all: Result<_, _> = urls.iter().map(|url| Endpoint::new(url, roots.as_deref())).collect();
+    all.map_err(|why| CliError::Usage(format!("{why}; {advice}")))
 }
 
-/// Explains a TLS failure and how to fix it. Returns `None` for other errors.
-pub fn explain(error: &reqwest::Error, ca: Option<&Path>) -> Option<String> {
-    let mut next: Option<&(dyn StdError + 'static)> = Some(error);
-    while let Some(cause) = next {
-        if let Some(found) = cause.downcast_ref::<Error>() {
-            return Some(problem(found, ca));
-        }
-        // `io::Error::source` skips the wrapped error, so unwrap it explicitly.
-        next = match cause.downcast_ref::<io::Error>() {
-            Some(outer) => outer.get_ref().map(|held| held as &(dyn StdError + 'static)),
-            None => cause.source(),
-        };
-    }
-    None
-}
-
-fn problem(error: &Error, ca: Option<&Path>) -> String {
+/// Explains a TLS failure and how to fix it.
+pub fn problem(error: &Error, ca: Option<&Path>) -> String {
     let verdict = match error {
         Error::InvalidCertificate(verdict) => verdict,
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {

@@ -15,9 +15,9 @@ use crate::offline::files;
 use crate::offline::identity::{new_secret, read_secret};
 use crate::output::{Counter, Output, printable};
 use crate::words::count;
+use kvs_client::api;
 use kvs_core::proto::secret::Secret;
 use kvs_runtime::clock::Clock;
-use kvs_server::api;
 use kvs_store::backup::restore as restore_all;
 
 const RESTORE_HELP: &str = "\

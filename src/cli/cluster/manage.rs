@@ -14,11 +14,11 @@ use crate::note;
 use crate::output::envelope::{or_dash, short_time};
 use crate::output::{Grid, Output, printable, short_id, size};
 use crate::words::{count, span};
+use kvs_client::api::request::LeaveBody;
+use kvs_client::api::{self, Cluster, MemberBody, Sessions};
 use kvs_core::model::member::RENEW_BEFORE;
 use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncResult};
 use kvs_core::model::{MemberState, Timestamp};
-use kvs_server::api::request::LeaveBody;
-use kvs_server::api::{self, Cluster, MemberBody, Sessions};
 use kvs_store::NodeMode;
 
 /// Enough digits to tell two fingerprints apart.

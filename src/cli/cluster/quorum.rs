@@ -7,8 +7,8 @@ use serde_json::json;
 use crate::client::{Client, LONG_TIMEOUT, NodeRequest};
 use crate::error::Result;
 use crate::output::{Grid, Output, printable};
-use kvs_server::api::request::QuorumBody;
-use kvs_server::api::{QuorumStatus, VoterState};
+use kvs_client::api::request::QuorumBody;
+use kvs_client::api::{QuorumStatus, VoterState};
 
 const AFTER_HELP: &str = "\
 Examples:

@@ -16,13 +16,13 @@ use crate::note;
 use crate::output::envelope::{or_dash, short_time};
 use crate::output::{Grid, Output, printable, size};
 use crate::words::count;
+use kvs_client::api::Cluster;
+use kvs_client::api::sites::{SiteBody, SiteStatus, Sites};
 use kvs_cluster::peer::site_key;
 use kvs_core::model::site::HubAddress;
 use kvs_core::model::{Member, Prefix};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::parse_size;
-use kvs_server::api::Cluster;
-use kvs_server::api::sites::{SiteBody, SiteStatus, Sites};
 use kvs_server::ops::TokenScope;
 
 pub const AFTER_HELP: &str = "\

@@ -11,9 +11,9 @@ use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::error::{CliError, Result};
 use crate::offline::files;
 use crate::words::parse_duration;
+use kvs_client::api::{Cluster, Sessions};
 use kvs_runtime::certificate::{describe, describe_all};
 use kvs_runtime::clock::Clock;
-use kvs_server::api::{Cluster, Sessions};
 
 const PAUSE: Duration = Duration::from_millis(500);
 

@@ -15,9 +15,9 @@ use crate::client::{Client, NodeRequest, key_path};
 use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::Output;
+use kvs_client::api::Base64;
+use kvs_client::api::request::{ExpectedBody, SwapBody};
 use kvs_core::model::{ContentType, Key, Timestamp};
-use kvs_server::api::Base64;
-use kvs_server::api::request::{ExpectedBody, SwapBody};
 
 const AFTER_HELP: &str = r#"Examples:
   kvs cas app/stage blue --expect-uuid UUID         replace only the version you read

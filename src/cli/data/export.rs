@@ -13,9 +13,9 @@ use crate::note;
 use crate::offline::verify;
 use crate::output::{Counter, Output, printable};
 use crate::words::count;
+use kvs_client::api::EndLine;
 use kvs_core::model::{Key, Prefix, Timestamp};
-use kvs_server::api::envelope::ContentForm;
-use kvs_server::api::{EndLine, Envelope};
+use kvs_server::envelope::{self, ContentForm};
 use kvs_store::backup::Backup;
 use kvs_store::engine::Engine;
 use kvs_store::rocks::{DATABASE_DIR, Rocks};
@@ -62,7 +62,7 @@ pub fn export_dir(dir: &Path, prefix: &Prefix, now: Timestamp, out: &mut Output<
         let mut printed = Ok(());
         let read = visit_values(engine, prefix, now, &mut |key, entry| {
             if is_wanted(&key) {
-                printed = print(&Envelope::of_line(&key, &entry, ContentForm::Exact), out);
+                printed = print(&envelope::of_line(&key, &entry, ContentForm::Exact), out);
                 items += 1;
                 counter.set(items);
             }

@@ -14,8 +14,8 @@ use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::envelope::{or_dash, preview, preview_chars, short_time, value};
 use crate::output::{Grid, Output, size};
+use kvs_client::api::{self, RevisionBody};
 use kvs_core::model::{ContentType, Key};
-use kvs_server::api::{self, RevisionBody};
 
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;

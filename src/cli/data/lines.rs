@@ -14,8 +14,8 @@ use serde_json::value::RawValue;
 
 use super::write::TtlOption;
 use crate::error::Result;
+use kvs_client::api::{EndLine, present};
 use kvs_core::model::{ContentType, Key, Timestamp, nearest_name};
-use kvs_server::api::{EndLine, present};
 
 /// Maximum line length, enough for the largest value in base64 plus its key and metadata.
 pub const LINE_BYTES_MAX: usize = 24 << 20;

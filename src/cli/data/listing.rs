@@ -14,8 +14,8 @@ use crate::note;
 use crate::output::envelope::{EnvelopeExt, or_dash, preview_chars, short_time};
 use crate::output::{Counter, Grid, Output, printable, size};
 use crate::words::count;
+use kvs_client::api::{Child, Envelope};
 use kvs_core::model::{Prefix, Timestamp};
-use kvs_server::api::{Child, Envelope};
 
 const NDJSON: &str = "application/x-ndjson";
 /// The largest page size the API accepts.

@@ -21,9 +21,9 @@ use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::Format;
 use crate::words::parse_duration;
+use kvs_client::api::{Problem, Written};
 use kvs_core::model::{Key, duration};
 use kvs_runtime::clock::Clock;
-use kvs_server::api::{Problem, Written};
 
 /// A shorter lease could not be renewed reliably.
 const TTL_MIN: Duration = Duration::from_secs(1);

@@ -17,8 +17,8 @@ use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::envelope::{EnvelopeExt, or_dash, preview_chars, short_time};
 use crate::output::{Grid, Output, size};
+use kvs_client::api::{Envelope, SupersededItem};
 use kvs_core::model::{ContentType, Key, Prefix};
-use kvs_server::api::{Envelope, SupersededItem};
 
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;

@@ -19,8 +19,8 @@ use crate::client::{Client, NodeRequest};
 use crate::error::{CliError, Result};
 use crate::output::envelope::{EnvelopeExt, Keyed, or_dash, start};
 use crate::output::{Grid, Output, printable};
+use kvs_client::api::{TxnOutcome, TxnResult};
 use kvs_core::model::{ContentType, Key, Timestamp, json};
-use kvs_server::api::{TxnOutcome, TxnResult};
 
 /// The highest allowed setting of `limits.body_bytes_max`.
 pub const TXN_BYTES_MAX: usize = 64 << 20;

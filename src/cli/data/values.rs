@@ -20,8 +20,8 @@ use crate::error::{CliError, Result};
 use crate::output::Output;
 use crate::words::{count, parse_duration};
 use crate::{note, report};
+use kvs_client::api::{Envelope, Erased, Written};
 use kvs_core::model::{Key, Prefix, duration, json};
-use kvs_server::api::{Envelope, Erased, Written};
 
 const PUT_HELP: &str = r#"Examples:
   kvs put app/name hello

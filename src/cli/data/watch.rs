@@ -12,8 +12,8 @@ use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::envelope::{EnvelopeExt, Keyed, preview_chars};
 use crate::output::{Output, printable};
+use kvs_client::api::{Envelope, WATCH_HEARTBEAT};
 use kvs_core::model::Prefix;
-use kvs_server::api::{Envelope, WATCH_HEARTBEAT};
 
 /// How much of a value to show in a line.
 const PREVIEW_CHARS_MAX: usize = 60;

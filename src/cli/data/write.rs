@@ -16,8 +16,8 @@ use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, content_type, key_pat
 use crate::error::{CliError, Result};
 use crate::output::{Output, SHORT_ID_CHARS};
 use crate::words::parse_duration;
+use kvs_client::api::Written;
 use kvs_core::model::{ContentType, Key, duration, json};
-use kvs_server::api::Written;
 
 /// The highest allowed setting of `limits.value_bytes_max`.
 pub const VALUE_BYTES_MAX: usize = 16 << 20;

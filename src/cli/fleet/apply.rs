@@ -23,14 +23,14 @@ use crate::note;
 use crate::output::envelope::start;
 use crate::output::{Output, printable, size};
 use crate::words::count;
-use kvs_core::model::{ContentType, Key, Prefix};
-use kvs_runtime::clock::Clock;
-use kvs_server::api::manifest::{
+use kvs_client::api::manifest::{
     FILES_MAX, FileList, ListedFile, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
     ManifestHead, NAME_CHARS_MAX, REPORT_FOLDER, is_manifest, list_hash, split_list,
 };
-use kvs_server::api::rollout::{AppliedKey, Rollout};
-use kvs_server::api::{Base64, TxnOutcome};
+use kvs_client::api::rollout::{AppliedKey, Rollout};
+use kvs_client::api::{Base64, TxnOutcome};
+use kvs_core::model::{ContentType, Key, Prefix};
+use kvs_runtime::clock::Clock;
 
 /// All files are in memory at once.
 const TREE_BYTES_MAX: usize = 256 << 20;

@@ -25,14 +25,14 @@ use crate::note;
 use crate::output::Output;
 use crate::output::envelope::{EnvelopeExt as _, start};
 use crate::words::parse_duration;
-use kvs_core::model::{ContentType, Key, Prefix};
-use kvs_runtime::clock::Clock;
-use kvs_server::api::manifest::{
+use kvs_client::api::manifest::{
     FileList, FollowerReport, ListedFile, MANIFEST_HEAD, ManifestHead, NAME_CHARS_MAX,
     NOTE_BYTES_MAX, list_hash, report_keys,
 };
-use kvs_server::api::rollout::{AppliedKey, AppliedManifest, Rollout};
-use kvs_server::api::{Cluster, Envelope};
+use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Rollout};
+use kvs_client::api::{Cluster, Envelope};
+use kvs_core::model::{ContentType, Key, Prefix};
+use kvs_runtime::clock::Clock;
 
 /// The pause after a request has failed.
 const ERROR_PAUSE: Duration = Duration::from_secs(1);

@@ -13,10 +13,10 @@ use uuid::Uuid;
 use crate::client::{Client, key_path, prefix_path};
 use crate::error::{CliError, Result};
 use crate::output::envelope::EnvelopeExt as _;
+use kvs_client::api::Envelope;
+use kvs_client::api::manifest::{MANIFEST_HEAD, ManifestHead, short_hash};
+use kvs_client::api::rollout::Rollout;
 use kvs_core::model::{Key, NodeId, Prefix, SiteNumber};
-use kvs_server::api::Envelope;
-use kvs_server::api::manifest::{MANIFEST_HEAD, ManifestHead, short_hash};
-use kvs_server::api::rollout::Rollout;
 
 fn parse_prefix(text: &str) -> Result<Prefix, String> {
     match Prefix::parse(text).map_err(|error| error.to_string())? {

@@ -15,9 +15,9 @@ use crate::note;
 use crate::output::envelope::short_time;
 use crate::output::{Output, printable};
 use crate::words::{count, parse_duration};
+use kvs_client::api::rollout::{Drift, Rollout, SiteProgress};
 use kvs_core::model::Prefix;
 use kvs_runtime::clock::Clock;
-use kvs_server::api::rollout::{Drift, Rollout, SiteProgress};
 
 /// The shortest pause between two requests. A slow response makes it longer.
 const POLL: Duration = Duration::from_millis(200);

@@ -13,11 +13,11 @@ use crate::error::{CliError, Result};
 use crate::output::{Output, printable};
 use crate::words::parse_duration;
 use crate::{block_on, note};
+use kvs_client::api::Revocation;
+use kvs_client::api::request::RevokeBody;
 use kvs_core::model::{Timestamp, duration};
 use kvs_runtime::certificate::files::readable_by_others;
 use kvs_runtime::clock::Clock;
-use kvs_server::api::Revocation;
-use kvs_server::api::request::RevokeBody;
 use kvs_server::ops::{Claims, SigningKey, TokenScope, read_token, sign_token};
 
 /// The default of `auth.token_lifetime_max`.

@@ -4,8 +4,8 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use crate::output::printable;
+use kvs_client::api::{Base64, Envelope};
 use kvs_core::model::ContentType;
-use kvs_server::api::{Base64, Envelope};
 
 /// Maximum length of a value in a `--wide` table.
 const WIDE_CHARS_MAX: usize = 4096;

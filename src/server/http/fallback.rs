@@ -7,8 +7,8 @@ use axum::response::Response;
 use super::extract::Anyone;
 use super::openapi::{ROUTES, route_index};
 use super::ui;
-use crate::api::code::Code;
 use crate::ops::Error;
+use kvs_client::api::code::Code;
 use kvs_core::model::{nearest_name, shown};
 
 /// Leading path segments that other APIs commonly use.

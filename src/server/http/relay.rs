@@ -19,8 +19,8 @@ use futures_util::stream;
 use serde::{Deserialize, Serialize};
 
 use super::respond;
-use crate::api::code::Code;
 use crate::ops::{Caller, Error, Ops, Rights};
+use kvs_client::api::code::Code;
 use kvs_cluster::site::HubStream;
 use kvs_core::proto::site::FRAME_BYTES_MAX;
 

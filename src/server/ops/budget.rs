@@ -115,7 +115,7 @@ impl<K: Hash + Eq> Shares<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::code::Code;
+    use kvs_client::api::code::Code;
 
     #[tokio::test(start_paused = true)]
     async fn a_budget_is_shared_waited_for_and_returned() {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::commit::{DeleteAtomically, DeleteInSteps};
 use super::list::range_changed;
 use super::{Caller, Error, Intent, Ops, Seen, WriteOptions};
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_core::model::{Prefix, Tags, TextPrefix};
 use kvs_store::WriteError;
 use kvs_store::feed::Scope;

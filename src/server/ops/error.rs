@@ -10,7 +10,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::{Consistency, Seen};
-use crate::api::code::{Code, UUID_FORGOTTEN};
+use kvs_client::api::code::{Code, UUID_FORGOTTEN};
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::patch::PatchError;
 use kvs_core::model::{Key, KeyError};

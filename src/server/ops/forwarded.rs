@@ -14,7 +14,7 @@ use super::access::{Caller, ClientConnection};
 use super::budget::{Permit, Shares};
 use super::error::Error;
 use super::{Ops, memory};
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_core::model::patch::{Patch, PatchOperation};
 use kvs_core::model::{Key, NodeId, Prefix, SiteRecord};
 use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;

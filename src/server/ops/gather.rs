@@ -11,7 +11,7 @@ use super::access::Caller;
 use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved, ResponsePermit};
 use super::{Consistency, Ops};
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_cluster::quorum::{Pages, QuorumError};
 use kvs_core::model::Key;
 use kvs_store::Entry;

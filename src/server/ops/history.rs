@@ -7,7 +7,7 @@ use super::access::{Caller, Right};
 use super::error::Error;
 use super::list::ITEMS_MAX;
 use super::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, SHOWN_BYTES_MAX};
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_core::model::{Content, Key};
 use kvs_store::{CURRENT_BYTES_MAX, Entry, Revision};
 

@@ -15,7 +15,7 @@ use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePerm
 use super::strong::until_next_look;
 use super::waiting::{Look, Wake, check_wait, long_poll};
 use super::{Answered, Consistency, Ops};
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_core::model::{Key, Prefix, Tags, json};
 use kvs_store::feed::Scope;
 use kvs_store::{ChildEntry, ChildPlace, Entry, Page};

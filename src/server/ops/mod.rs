@@ -80,7 +80,7 @@ use waiting::WaitLimits;
 pub(crate) use watch::{Event, NOWHERE, WatchOptions};
 pub(crate) use write::{Intent, WriteOptions};
 
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_core::model::{Member, NodeId};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;

@@ -8,7 +8,7 @@ use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved};
 use super::strong::until_next_look;
 use super::waiting::{Look, Wake, check_wait, long_poll};
 use super::{Answered, Consistency, Ops};
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_core::model::condition::Current;
 use kvs_core::model::{Condition, Header, Key, Tags};
 use kvs_store::feed::Scope;

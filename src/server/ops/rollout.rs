@@ -10,13 +10,13 @@ use uuid::Uuid;
 
 use super::admin::sites::explain;
 use super::{Caller, Error, Ops, Reserved, StoreReader};
-use crate::api::code::Code;
-use crate::api::manifest::{
+use kvs_client::api::code::Code;
+use kvs_client::api::manifest::{
     FILES_MAX, FileList, FollowerReport, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
     ManifestHead, NOTE_BYTES_MAX, PARTS_MAX, is_manifest, list_hash, report_folder, report_keys,
     short_hash,
 };
-use crate::api::rollout::{AppliedKey, AppliedManifest, Drift, Rollout, SiteProgress};
+use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Drift, Rollout, SiteProgress};
 use kvs_cluster::site::{Hub, SiteState, SiteView};
 use kvs_core::model::site::covers;
 use kvs_core::model::{Content, Header, Key, Prefix, Timestamp};

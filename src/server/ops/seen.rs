@@ -14,7 +14,7 @@ use super::access::Caller;
 use super::commit::StoreReader;
 use super::error::Error;
 use super::waiting::check_wait;
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_core::model::{Dot, Key};
 use kvs_core::proto::context::Run;
 use kvs_core::proto::wire;

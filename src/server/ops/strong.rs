@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Ops;
 use super::access::Caller;
 use super::error::Error;
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::{Header, Key};
 use kvs_store::WriteError;

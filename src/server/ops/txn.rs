@@ -12,7 +12,7 @@ use super::memory::Reserved;
 use super::seen::Seen;
 use super::waiting::check_wait;
 use super::write::{Intent, WriteOptions};
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_core::model::Key;
 use kvs_runtime::config::LimitsConfig;
 use kvs_store::{Change, Operation, OperationResult, Txn, WriteError};

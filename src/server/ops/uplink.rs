@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use super::Ops;
 use super::error::Error;
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_cluster::site::HubStream;
 use kvs_core::model::{Header, Key};
 use kvs_store::feed::FeedPosition;

@@ -15,7 +15,7 @@ use super::access::{Caller, TokenError};
 use super::budget::{Budget, Permit, Shares};
 use super::error::Error;
 use super::memory::LARGE_BYTES_MIN;
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 use kvs_core::model::{Key, NodeId};
 use kvs_runtime::config::LimitsConfig;
 use kvs_store::feed::{Scope, Subscription};

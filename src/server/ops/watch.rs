@@ -17,7 +17,7 @@ use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, Reserved, SHOWN_BYTES_MAX};
 use super::waiting::WaitSlot;
 use super::{Lists, Ops, ResponseContent, Scan, ScanStream};
-use crate::api::WATCH_HEARTBEAT;
+use kvs_client::api::WATCH_HEARTBEAT;
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::{Content, Header, Key, Prefix};
 use kvs_store::feed::{Cause, FeedEntry, FeedPosition, Missed, WatchedChange, Watcher};

@@ -26,10 +26,10 @@ use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::{Counter, Output, size};
 use crate::words::count;
+use kvs_client::api::Written;
 use kvs_core::model::duration::{DURATION_MAX, DURATION_MIN};
 use kvs_core::model::{Key, Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
-use kvs_server::api::Written;
 
 /// Maximum number of writes in flight.
 const WRITES_MAX: usize = 64;

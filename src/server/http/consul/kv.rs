@@ -12,11 +12,11 @@ use uuid::Uuid;
 
 use super::request::ConsulRequest;
 use super::{ConsulError, ConsulResult, TEXT, json_response, with_index};
-use crate::api::Base64;
 use crate::http::extract::RequestBody;
 use crate::http::respond::{self, JSON};
 use crate::ops::consul::{ConsulQuery, Indexed, Item, Verb, VerbFailure, key_of, prefix_of};
 use crate::ops::{BodyPermit, Consul, Error, Ops};
+use kvs_client::api::Base64;
 
 /// A key and its value in a response.
 #[derive(Serialize)]

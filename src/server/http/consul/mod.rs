@@ -26,8 +26,8 @@ pub(super) use request::{parameter, token};
 use super::extract::Anyone;
 use super::respond::{self, JSON, ProblemResponse};
 use super::under;
-use crate::api::code::Code;
 use crate::ops::{Error, Ops};
+use kvs_client::api::code::Code;
 use kvs_core::model::shown;
 
 pub(super) const BASE: &str = "/v1";

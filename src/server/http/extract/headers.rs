@@ -13,10 +13,10 @@ use uuid::Uuid;
 
 use super::etag;
 use super::query::AskedConsistency;
-use crate::api::code::Code;
-use crate::api::request::parse_uuid;
 use crate::http::respond::{JSON, KVS_SEEN, NDJSON};
 use crate::ops::{Error, Ops, RangeConditions, ReadConditions};
+use kvs_client::api::code::Code;
+use kvs_client::api::request::parse_uuid;
 use kvs_core::model::{Condition, ContentType};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");

@@ -5,9 +5,9 @@ use serde::de::IgnoredAny;
 use serde_path_to_error::Segment;
 
 use super::unknown::{note, unknown_field};
-use crate::api::code::Code;
-use crate::api::request::Object;
 use crate::ops::Error;
+use kvs_client::api::code::Code;
+use kvs_client::api::request::Object;
 use kvs_core::model::{json, shown};
 
 /// serde quotes invalid input, which can be as long as the body.

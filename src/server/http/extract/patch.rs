@@ -6,8 +6,8 @@ use serde_json::value::RawValue;
 
 use super::json::{self, Counted};
 use super::unknown::unknown_field;
-use crate::api::present;
 use crate::ops::{Error, check_list_length};
+use kvs_client::api::present;
 use kvs_core::model::json::{Text, member_names};
 use kvs_core::model::patch::{Patch, PatchOperation, Pointer};
 use kvs_runtime::config::LimitsConfig;

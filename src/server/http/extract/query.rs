@@ -15,12 +15,12 @@ use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 
 use super::path::unescape;
 use super::unknown::unknown_field;
-use crate::api::code::Code;
-use crate::api::envelope::ContentForm;
-use crate::api::schema::{
+use crate::envelope::ContentForm;
+use crate::ops::{Consistency, Error, ITEMS_MAX};
+use kvs_client::api::code::Code;
+use kvs_client::api::schema::{
     ConsistencySchema, LifetimeTextSchema, LimitSchema, TouchSchema, WaitSchema,
 };
-use crate::ops::{Consistency, Error, ITEMS_MAX};
 use kvs_core::model::{KeyError, duration};
 use kvs_store::Lifetime;
 

@@ -10,9 +10,9 @@ use axum::http::header::{IF_RANGE, RANGE};
 use axum::http::{HeaderMap, HeaderValue};
 use uuid::Uuid;
 
-use crate::api::code::Code;
 use crate::http::respond::etag;
 use crate::ops::Error;
+use kvs_client::api::code::Code;
 
 /// Returns the requested byte range, or `None` to send the whole value. Fails with
 /// `range_not_satisfiable` if the range is outside the value.

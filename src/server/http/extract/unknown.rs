@@ -1,7 +1,7 @@
 //! Builds "did you mean" errors for unknown parameters and JSON members.
 
-use crate::api::code::Code;
 use crate::ops::Error;
+use kvs_client::api::code::Code;
 use kvs_core::model::{nearest_name, shown};
 
 /// Names used by other systems and their equivalents here. The first one that the operation

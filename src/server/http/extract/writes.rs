@@ -10,10 +10,12 @@ use super::headers::parse_content_type;
 use super::json::{self, Counted};
 use super::patch::{self, text_of};
 use super::query::Ttl;
-use crate::api::Base64;
-use crate::api::code::Code;
-use crate::api::request::{ExpectedBody, OperationBody, PatchBody, PutBody, SwapBody, TxnBody};
 use crate::ops::{Error, check_list_length};
+use kvs_client::api::Base64;
+use kvs_client::api::code::Code;
+use kvs_client::api::request::{
+    ExpectedBody, OperationBody, PatchBody, PutBody, SwapBody, TxnBody,
+};
 use kvs_core::model::patch::Patch;
 use kvs_core::model::{Condition, ContentType, Expected, Key};
 use kvs_runtime::config::LimitsConfig;

@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
 use super::{Need, refusal};
-use crate::api::code::Code;
 use crate::http::extract::Forwarder;
 use crate::http::relay::{
     BODY_BYTES_MAX, CHUNK_BYTES, HEARTBEAT, REQUEST_HEADERS, RequestHead, ResponseHead,
@@ -25,6 +24,7 @@ use crate::http::relay::{
 use crate::http::respond::{KVS_SEEN, ProblemResponse};
 use crate::http::router;
 use crate::ops::{Error, Ops};
+use kvs_client::api::code::Code;
 use kvs_cluster::peer::Stream;
 use kvs_cluster::site::Forwarded;
 

@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::api::code::Code;
 use crate::ops::Error;
+use kvs_client::api::code::Code;
 use kvs_runtime::clock::Clock;
 use kvs_store::OverloadDetector;
 

@@ -97,7 +97,7 @@ pub(super) fn route_label(route: Option<usize>) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::code::Code;
+    use kvs_client::api::code::Code;
 
     #[test]
     fn clients_cannot_create_label_sets() {

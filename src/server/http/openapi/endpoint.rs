@@ -2,9 +2,9 @@
 
 use schemars::JsonSchema;
 
-use crate::api::code::Code;
-use crate::api::schema::{SchemaOf, schema_of};
 use crate::http::respond::JSON;
+use kvs_client::api::code::Code;
+use kvs_client::api::schema::{SchemaOf, schema_of};
 
 pub(in crate::http) struct Route {
     /// The path as it appears in the API description and the `route` metric label.

@@ -3,23 +3,23 @@
 use schemars::json_schema;
 
 use super::endpoint::{ApiEndpoint, Field, Payload, Right, Route, Success, endpoint, field};
-use crate::api::code::Code;
-use crate::api::request::{
-    BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, TxnBody,
-};
-use crate::api::rollout::{Rollout, Rollouts};
-use crate::api::schema::{AnySchema, schema_of};
-use crate::api::sites::{SiteBody, SiteStatus, Sites};
-use crate::api::{
-    BackupBody, Backups, Children, Cluster, Envelope, Erased, Health, History, Left, Mode,
-    QuorumStatus, Revocation, RevocationsBody, Scanned, Sessions, SupersededBody, TxnOutcome,
-    Written,
-};
 use crate::http::extract::{PatchTtl, TouchTtl, Ttl};
 use crate::http::respond::{
     EVENT_STREAM, JSON, JSON_PATCH, MERGE_PATCH, NDJSON, OPEN_METRICS, PROMETHEUS,
 };
 use crate::http::routes::{history, kv, range, rollout, superseded, txn, watch};
+use kvs_client::api::code::Code;
+use kvs_client::api::request::{
+    BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, TxnBody,
+};
+use kvs_client::api::rollout::{Rollout, Rollouts};
+use kvs_client::api::schema::{AnySchema, schema_of};
+use kvs_client::api::sites::{SiteBody, SiteStatus, Sites};
+use kvs_client::api::{
+    BackupBody, Backups, Children, Cluster, Envelope, Erased, Health, History, Left, Mode,
+    QuorumStatus, Revocation, RevocationsBody, Scanned, Sessions, SupersededBody, TxnOutcome,
+    Written,
+};
 
 pub(in crate::http) static ROUTES: &[Route] = &[
     route("/kv/{key}", &[("GET", &READ), ("PUT", &PUT), ("PATCH", &PATCH), ("DELETE", &DELETE)]),

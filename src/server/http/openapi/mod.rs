@@ -23,13 +23,13 @@ use endpoint::{Field, Payload, field};
 pub(super) use endpoints::ROUTES;
 pub use reference::reference;
 
-use crate::api::Problem;
-use crate::api::code::Code;
-use crate::api::request::PatchOperation;
-use crate::api::schema::{NameSchema, schema_of};
 use crate::http::extract::{Anyone, NoParams, Params};
 use crate::http::respond::{self, JSON, JSON_PATCH, OCTET_STREAM, PROBLEM_JSON, ProblemResponse};
 use crate::ops::Error;
+use kvs_client::api::Problem;
+use kvs_client::api::code::Code;
+use kvs_client::api::request::PatchOperation;
+use kvs_client::api::schema::{NameSchema, schema_of};
 use kvs_core::model::Key;
 
 const ABOUT: &str = "Members have a full copy of the data, and sites have their share. \

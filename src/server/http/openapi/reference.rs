@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::endpoint::COMMON_ERRORS;
 use super::{ABOUT, ROUTES, document, query_parameters};
-use crate::api::code::Code;
+use kvs_client::api::code::Code;
 
 /// The column at which descriptions begin.
 const INDENT: usize = 26;

@@ -15,8 +15,8 @@ use uuid::Uuid;
 
 pub(super) use problem::{PROBLEM_JSON, ProblemResponse};
 
-use crate::api::Written;
 use crate::ops::{Consistency, Error, Seen};
+use kvs_client::api::Written;
 use kvs_core::model::{Content, Dot, Header, Timestamp};
 use kvs_store::feed::FeedPosition;
 

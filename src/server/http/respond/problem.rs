@@ -8,10 +8,10 @@ use axum::response::{IntoResponse, Response};
 use uuid::Uuid;
 
 use super::{ok, with_position, with_scope, with_seen};
-use crate::api::code::{Code, WEAK_TAG};
-use crate::api::envelope::ContentForm;
-use crate::api::{Envelope, Problem};
+use crate::envelope::{self, ContentForm};
 use crate::ops::{Error, Extra, FailedCondition};
+use kvs_client::api::Problem;
+use kvs_client::api::code::{Code, WEAK_TAG};
 
 pub(in crate::http) const PROBLEM_JSON: &str = "application/problem+json";
 
@@ -67,7 +67,7 @@ impl ProblemResponse {
                 let form = if failed.is_hidden { ContentForm::Hidden } else { self.form };
                 let current = failed.current.as_ref();
                 problem.current =
-                    Some(current.map(|(key, it)| Envelope::of_current(key, it, form)));
+                    Some(current.map(|(key, it)| envelope::of_current(key, it, form)));
                 if self.is_swap {
                     problem.swapped = Some(false);
                 }

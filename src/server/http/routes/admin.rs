@@ -5,10 +5,10 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Json;
 
-use crate::api::request::{BackupOptions, LeaveBody, ModeBody, RevokeBody};
-use crate::api::{BackupBody, Backups, Left, Mode, Revocation, RevocationsBody, Sessions};
 use crate::http::extract::{NoParams, Params, RequestBody};
 use crate::ops::{Admin, Caller, Error, NodeStatus, Ops};
+use kvs_client::api::request::{BackupOptions, LeaveBody, ModeBody, RevokeBody};
+use kvs_client::api::{BackupBody, Backups, Left, Mode, Revocation, RevocationsBody, Sessions};
 
 pub(in crate::http) async fn sync(
     admin: Admin,

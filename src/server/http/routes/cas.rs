@@ -7,11 +7,12 @@ use axum::http::StatusCode;
 use axum::response::Response;
 
 use super::kv::WriteQuery;
-use crate::api::code::{TIED_TIMESTAMP, WRONG_FORM};
-use crate::api::{Previous, Written};
+use crate::envelope;
 use crate::http::extract::{Params, RequestBody, SwapKey, WriteHeaders};
 use crate::http::respond::{self, ProblemResponse};
 use crate::ops::{Error, Extra, Ops};
+use kvs_client::api::code::{TIED_TIMESTAMP, WRONG_FORM};
+use kvs_client::api::{Previous, Written};
 use kvs_core::model::{Condition, Expected};
 use kvs_store::Write;
 
@@ -35,7 +36,8 @@ pub(in crate::http) async fn swap(
         ProblemResponse::of_swap(name_mismatch(error, &swap.condition), query.exact.form())
     })?;
     let previous = written.previous.map(|(uuid, timestamp)| Previous { uuid, timestamp });
-    let body = Written { swapped: true, previous: Some(previous), ..Written::of(key, &written) };
+    let body =
+        Written { swapped: true, previous: Some(previous), ..envelope::written(key, &written) };
     Ok(respond::written(StatusCode::OK, &body, written.dot)?)
 }
 

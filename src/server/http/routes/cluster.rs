@@ -10,10 +10,10 @@ use axum::http::header::ACCEPT;
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{Json, Response};
 
-use crate::api::{Cluster, Health};
 use crate::http::extract::{NoParams, Params};
 use crate::http::respond::{self, OPEN_METRICS, PROMETHEUS};
 use crate::ops::{Caller, Error, MetricsFormat, NodeStatus, Ops};
+use kvs_client::api::{Cluster, Health};
 
 pub(in crate::http) async fn cluster(
     State(ops): State<Arc<Ops>>,

@@ -10,11 +10,12 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use uuid::Uuid;
 
-use crate::api::request::parse_uuid;
-use crate::api::{History, RevisionBody};
+use crate::envelope;
 use crate::http::extract::{Exact, Limit, Params, ReadKey};
 use crate::http::respond::{self, JSON};
 use crate::ops::{Caller, Error, Ops};
+use kvs_client::api::request::parse_uuid;
+use kvs_client::api::{History, RevisionBody};
 use kvs_core::model::Key;
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -46,7 +47,7 @@ pub(in crate::http) async fn history(
         let revisions = revisions
             .iter()
             .zip(unsent)
-            .map(|(it, unsent)| RevisionBody { unsent, ..RevisionBody::of(it, form) })
+            .map(|(it, unsent)| RevisionBody { unsent, ..envelope::revision(it, form) })
             .collect();
         respond::write_json(&History { key, revisions }, to)
     });

@@ -9,8 +9,7 @@ use axum::response::{IntoResponse as _, Response};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::api::envelope::{self, ContentForm};
-use crate::api::{Envelope, Written};
+use crate::envelope::{self, ContentForm};
 use crate::http::extract::{
     AskedConsistency, Exact, Params, PatchTtl, ReadHeaders, ReadKey, RequestBody, TouchTtl, Ttl,
     WaitParam, WriteHeaders, WriteKey, byte_range,
@@ -20,6 +19,7 @@ use crate::ops::{
     BodyPermit, Caller, Consistency, Error, Ops, Read, ReadOutcome, Reserved, ResponseContent,
     WriteOptions,
 };
+use kvs_client::api::{Envelope, Written};
 use kvs_core::model::Key;
 use kvs_store::{Change, Entry, Lifetime, Write};
 
@@ -98,7 +98,10 @@ async fn envelope_response(
     let unsent = ops.is_unsent(&found.value.header);
     let text = ops.memory().render(found, move |entry, to| {
         let scope = (by == Some(Consistency::Quorum)).then(|| "quorum".into());
-        respond::write_json(&Envelope { scope, unsent, ..Envelope::of(&key, entry, form) }, to)
+        respond::write_json(
+            &Envelope { scope, unsent, ..envelope::of_entry(&key, entry, form) },
+            to,
+        )
     });
     let mut response = respond::ok(JSON, text.await?);
     response.headers_mut().insert(ETAG, tag);
@@ -233,6 +236,6 @@ async fn write(
     let omitted = is_patch && data.is_none();
     let is_new = !deleted && written.previous.is_none();
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    let body = Written { deleted, data, omitted, ..Written::of(key, &written) };
+    let body = Written { deleted, data, omitted, ..envelope::written(key, &written) };
     Ok(respond::written(status, &body, written.dot)?)
 }

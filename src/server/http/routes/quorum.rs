@@ -5,10 +5,10 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Json;
 
-use crate::api::QuorumStatus;
-use crate::api::request::QuorumBody;
 use crate::http::extract::{NoParams, Params, RequestBody};
 use crate::ops::{Admin, Caller, Error, NodeStatus, Ops};
+use kvs_client::api::QuorumStatus;
+use kvs_client::api::request::QuorumBody;
 
 pub(in crate::http) async fn status(
     State(ops): State<Arc<Ops>>,

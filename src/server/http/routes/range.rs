@@ -15,14 +15,14 @@ use futures_util::{StreamExt as _, stream};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::api::envelope::ContentForm;
-use crate::api::{self, Child, Children, EndLine, Envelope, Erased};
+use crate::envelope::{self, ContentForm};
 use crate::http::extract::{
     AskedConsistency, Exact, Limit, Params, ReadPrefix, WaitParam, WriteHeaders, WritePrefix,
     prefers_ndjson, range_conditions,
 };
 use crate::http::respond::{self, JSON, NDJSON};
 use crate::ops::{Answered, Error, Listing, Lists, Ops, Reserved, Scan, ScanStream};
+use kvs_client::api::{self, Child, Children, EndLine, Envelope, Erased};
 use kvs_core::model::{Condition, Key, Prefix};
 use kvs_store::{ChildEntry, ChildPlace, Page};
 
@@ -143,7 +143,10 @@ async fn page_response(
         let body = api::ScanPage {
             prefix: prefix.as_str().to_owned(),
             items: items
-                .map(|((key, entry), unsent)| Envelope { unsent, ..Envelope::of(key, entry, form) })
+                .map(|((key, entry), unsent)| Envelope {
+                    unsent,
+                    ..envelope::of_entry(key, entry, form)
+                })
                 .collect(),
             next: page.next.clone().map(|key| cursor(&ChildPlace::Key(key))),
         };
@@ -202,7 +205,7 @@ impl Lines {
             let form = self.form;
             let text = self.ops.memory().render(batch, move |batch, to| {
                 for (key, entry) in &batch.items {
-                    respond::write_json(&Envelope::of_line(key, entry, form), to)?;
+                    respond::write_json(&envelope::of_line(key, entry, form), to)?;
                     to.push(b'\n');
                 }
                 Ok(())

@@ -7,10 +7,10 @@ use axum::response::{Json, Response};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::api::rollout::Rollouts;
 use crate::http::extract::{NoParams, Params, ReadPrefix};
 use crate::http::respond::{self, JSON};
 use crate::ops::{Caller, Error, Ops, RolloutReader};
+use kvs_client::api::rollout::Rollouts;
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]

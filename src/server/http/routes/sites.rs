@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use axum::http::{StatusCode, Uri};
 use axum::response::Json;
 
-use crate::api::Erased;
-use crate::api::sites::{SiteStatus, Sites};
 use crate::http::extract::{NoParams, Params, RequestBody, WriteHeaders, unescape};
 use crate::ops::{Admin, Error};
+use kvs_client::api::Erased;
+use kvs_client::api::sites::{SiteStatus, Sites};
 use kvs_core::model::{Condition, Tags};
 
 pub(in crate::http) async fn list(admin: Admin, _: Params<NoParams>) -> Result<Json<Sites>, Error> {

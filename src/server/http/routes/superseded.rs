@@ -8,13 +8,13 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use uuid::Uuid;
 
-use crate::api::envelope::ContentForm;
-use crate::api::request::parse_uuid;
-use crate::api::schema::ReportCursorSchema;
-use crate::api::{Erased, SupersededBody, SupersededItem};
+use crate::envelope::{self, ContentForm};
 use crate::http::extract::{Exact, Limit, Params, ReportPrefix};
 use crate::http::respond::{self, JSON};
 use crate::ops::{Error, LossReport, LostWrites, Ops, ReportCursor};
+use kvs_client::api::request::parse_uuid;
+use kvs_client::api::schema::ReportCursorSchema;
+use kvs_client::api::{Erased, SupersededBody, SupersededItem};
 use kvs_core::model::Key;
 use kvs_store::feed::FeedPosition;
 
@@ -49,7 +49,7 @@ pub(in crate::http) async fn list(
 }
 
 fn describe(report: &LossReport, form: ContentForm) -> SupersededItem<'_> {
-    let item = SupersededItem::of(&report.writes, form);
+    let item = envelope::superseded(&report.writes, form);
     SupersededItem { site: report.site.clone(), unverified: report.is_unverified, ..item }
 }
 

@@ -12,9 +12,9 @@ use axum::http::header::{SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, UPGRADE};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 
-use crate::api::code::Code;
 use crate::http::extract::{NoParams, Params, author};
 use crate::ops::{Error, Ops, websocket_accept};
+use kvs_client::api::code::Code;
 
 const NO_UPGRADE: &str = "this route is a WebSocket for sites; a proxy in between must pass on the \
                           Upgrade and Connection headers";

@@ -7,12 +7,12 @@ use axum::response::Response;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::api::envelope::{self, ContentForm};
-use crate::api::{Envelope, TxnOutcome, TxnResult};
+use crate::envelope::{self, ContentForm};
 use crate::http::extract::{Exact, Params, RequestBody, WaitParam, WriteHeaders};
 use crate::http::relay::Relay;
 use crate::http::respond::{self, JSON};
 use crate::ops::{Caller, Error, Intent, Ops, WriteOptions};
+use kvs_client::api::{TxnOutcome, TxnResult};
 use kvs_core::model::{Key, Version};
 use kvs_store::{Operation, OperationResult};
 
@@ -70,7 +70,7 @@ fn result(key: Key, result: &OperationResult, form: ContentForm) -> TxnResult<'_
         &OperationResult::Put(uuid, timestamp) => TxnResult::Put { key, uuid, timestamp },
         &OperationResult::Deleted(deleted) => TxnResult::Delete { key, deleted },
         OperationResult::Got(entry) => {
-            TxnResult::Get(entry.as_deref().map(|e| Box::new(Envelope::of_read(&key, e, form))))
+            TxnResult::Get(entry.as_deref().map(|e| Box::new(envelope::of_read(&key, e, form))))
         }
         OperationResult::Patched(entry) => {
             let Version { uuid, timestamp, .. } = entry.header.version;

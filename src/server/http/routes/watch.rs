@@ -18,12 +18,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::superseded::parse_position;
-use crate::api::envelope::ContentForm::Readable;
-use crate::api::schema::PositionSchema;
-use crate::api::{Envelope, SupersededItem};
+use crate::envelope::{self, ContentForm::Readable};
 use crate::http::extract::{Params, ReadPrefix};
 use crate::http::respond::{self, EVENT_STREAM};
 use crate::ops::{Error, Event, NOWHERE, Ops, WatchOptions};
+use kvs_client::api::schema::PositionSchema;
 use kvs_store::feed::FeedPosition;
 
 /// How long clients should wait before reconnecting.
@@ -65,12 +64,12 @@ pub(in crate::http) async fn watch(
 
 fn render(at: FeedPosition, event: Event<'_>, to: &mut Vec<u8>) {
     match event {
-        Event::Put(key, entry) => append("put", at, &Envelope::of_read(key, &entry, Readable), to),
-        Event::BarePut(key, header) => append("put", at, &Envelope::bare(key, header), to),
-        Event::Delete(key, header) => append("delete", at, &Envelope::of_delete(key, header), to),
-        Event::Expire(key, header) => append("expire", at, &Envelope::bare(key, header), to),
+        Event::Put(key, entry) => append("put", at, &envelope::of_read(key, &entry, Readable), to),
+        Event::BarePut(key, header) => append("put", at, &envelope::bare(key, header), to),
+        Event::Delete(key, header) => append("delete", at, &envelope::of_delete(key, header), to),
+        Event::Expire(key, header) => append("expire", at, &envelope::bare(key, header), to),
         Event::Superseded(item) => {
-            append("superseded", at, &SupersededItem::of(&item, Readable), to);
+            append("superseded", at, &envelope::superseded(&item, Readable), to);
         }
         Event::Reset => append("reset", at, &json!({ "position": at.to_string() }), to),
         Event::Ready => append("ready", at, &json!({ "position": at.to_string() }), to),

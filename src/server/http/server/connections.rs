@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::activity::{Activity, ConnectionActivity};
-use crate::api::code::Code;
 use crate::ops::Error;
+use kvs_client::api::code::Code;
 use kvs_core::model::client_network;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::{Config, TrustedProxies};

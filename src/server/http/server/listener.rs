@@ -34,9 +34,9 @@ use super::socket::{
     DRAIN_WAIT, HEAD_BYTES_MAX, STOP_GRACE, Socket, Transport, Wire, close, prepare, shutdown_tls,
     silence, write_last,
 };
-use crate::api::code::Code;
 use crate::http::respond::{ProblemResponse, add_common_headers, uuid_header};
 use crate::ops::{Error, Ops};
+use kvs_client::api::code::Code;
 use kvs_core::model::NodeId;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;

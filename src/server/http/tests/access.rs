@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::rig;
-use crate::api::code::Code;
 use crate::http::openapi::{ROUTES, Right};
 use crate::ops::{Claims, Handles, Ops, PublicKeys, SigningKey, sign_token};
+use kvs_client::api::code::Code;
 use kvs_runtime::clock::{Clock, Fixed};
 use kvs_runtime::config::{Config, TrustedProxies};
 use kvs_store::audit::Author;

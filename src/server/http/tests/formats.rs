@@ -2,9 +2,9 @@
 
 use kvs_schema::Schema;
 
-use crate::api::manifest::{FileList, FollowerReport, ListedFile, ManifestHead, list_hash};
 use crate::http::relay::{REQUEST_HEADERS, RequestHead, ResponseHead};
 use crate::ops::consul::ConsulSession;
+use kvs_client::api::manifest::{FileList, FollowerReport, ListedFile, ManifestHead, list_hash};
 use kvs_core::model::Key;
 
 #[test]

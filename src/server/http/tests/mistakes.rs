@@ -128,7 +128,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "{}",
         "method_not_allowed",
-        "`/cas/{key}` takes GET and POST, not PUT; POST the expectation and the new value as JSON",
+        "`/cas/{key}` takes GET, HEAD, POST, not PUT; POST the expectation and the new value as JSON",
     ),
     (
         "DELETE",

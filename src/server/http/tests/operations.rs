@@ -13,14 +13,14 @@ use tempfile::TempDir;
 
 use super::schemas::Schemas;
 use super::{listing, rig};
-use crate::api::Problem;
-use crate::api::code::Code;
-use crate::api::schema::{SchemaOf, schema_of};
 use crate::http::openapi::{
     ApiEndpoint, COMMON_ERRORS, ROUTES, Route, for_requests, query_parameters,
 };
 use crate::http::respond::JSON;
 use crate::ops::Ops;
+use kvs_client::api::Problem;
+use kvs_client::api::code::Code;
+use kvs_client::api::schema::{SchemaOf, schema_of};
 use kvs_store::memory::Memory;
 use kvs_store::rocks::Rocks;
 

@@ -3,7 +3,7 @@
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value};
 
-use crate::api::schema::SchemaOf;
+use kvs_client::api::schema::SchemaOf;
 
 /// Annotations, and constraints that are not worth checking here.
 const IGNORED: [&str; 10] = [

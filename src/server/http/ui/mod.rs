@@ -13,8 +13,8 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use include_dir::{Dir, include_dir};
 
 use super::respond;
-use crate::api::code::Code;
 use crate::ops::Error;
+use kvs_client::api::code::Code;
 
 /// Stored values share the page's origin, so `'self'` alone would not keep them from running.
 /// Trusted Types without any policy removes every way to turn a string into markup or a script.

@@ -46,7 +46,7 @@ interface Finding {
     link?: Content;
 }
 
-/** The fields of the responses in src/server/api that the page uses. */
+/** The fields of the responses in src/clients/rust/api that the page uses. */
 declare namespace Api {
     /** The JSON that each route returns for a GET. */
     interface Routes {

@@ -33,8 +33,8 @@ pub(crate) use site::Rights;
 use token::Token;
 pub use token::{Claims, TokenError, read as read_token, sign as sign_token};
 
-use crate::api::code::Code;
 use crate::ops::error::Error;
+use kvs_client::api::code::Code;
 use kvs_core::model::Timestamp;
 use kvs_core::proto::system::SystemSet;
 use kvs_runtime::clock::Clock;

@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::token::Token;
-use crate::api::code::Code;
 use crate::ops::error::{Error, Extra};
+use kvs_client::api::code::Code;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::LimitsConfig;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::Caller;
 use super::scope::{TokenScope, escaped};
-use crate::api::code::Code;
 use crate::ops::consul::{RESERVED, is_reserved};
 use crate::ops::error::Error;
+use kvs_client::api::code::Code;
 use kvs_core::model::{Condition, Expected, Key, Tags};
 use kvs_store::{Change, Operation, Txn, Write};
 

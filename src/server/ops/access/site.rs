@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::scope::{covered_parts, covers_all, overlap};
 use super::token::Token;
 use super::{AccessControl, Caller, Claims, Right};
-use crate::api::code::Code;
 use crate::ops::error::Error;
 use crate::ops::forwarded::ForwardedRequest;
+use kvs_client::api::code::Code;
 use kvs_core::model::{Key, Prefix, SiteRecord, SiteScope, TextPrefix};
 
 /// A session is rewritten with each renewal, and its owner's name is part of it.

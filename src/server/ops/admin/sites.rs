@@ -1,10 +1,10 @@
 //! Adding, changing and removing sites. Any member can do that, even in `read_only` mode.
 
 use super::Admin;
-use crate::api::code::Code;
-use crate::api::sites::{SiteBody, SiteStatus};
 use crate::ops::commit::SetSite;
 use crate::ops::{Error, WriteOptions};
+use kvs_client::api::code::Code;
+use kvs_client::api::sites::{SiteBody, SiteStatus};
 use kvs_cluster::site::{Hub, SiteChange, SiteError, SiteState, SiteView};
 use kvs_core::model::site::SiteKey;
 use kvs_core::model::{Member, Timestamp};

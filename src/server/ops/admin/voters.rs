@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Admin;
-use crate::api::code::Code;
-use crate::api::request::QuorumBody;
 use crate::ops::Error;
 use crate::ops::detached::run_to_completion;
 use crate::ops::strong::NO_VOTERS_HERE;
+use kvs_client::api::code::Code;
+use kvs_client::api::request::QuorumBody;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::status::QuorumStatus;
 use kvs_core::model::{Member, MemberState};

@@ -3,11 +3,11 @@
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{Consul, is_reserved, keys_at_once};
-use crate::api::code::Code;
 use crate::ops::access::Caller;
 use crate::ops::error::Error;
 use crate::ops::gather::strong_pages;
 use crate::ops::{Intent, WriteOptions};
+use kvs_client::api::code::Code;
 use kvs_core::model::{Key, Prefix, TextPrefix};
 use kvs_store::feed::Scope;
 use kvs_store::{Change, Write};

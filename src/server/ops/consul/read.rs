@@ -7,12 +7,12 @@ use super::blocking::{Indexed, QueryItem, ReadOptions, hold};
 use super::item::{Item, name_of};
 use super::sessions::session_key;
 use super::{Consul, is_reserved};
-use crate::api::code::Code;
 use crate::ops::access::{Caller, Right};
 use crate::ops::error::Error;
 use crate::ops::gather::{Gathered, Naming, RangeReader};
 use crate::ops::memory::Reserved;
 use crate::ops::{Consistency, Read, ReadConditions, ReadOutcome, ResponseContent};
+use kvs_client::api::code::Code;
 use kvs_core::model::{Key, TextPrefix, Timestamp};
 use kvs_store::feed::Scope;
 

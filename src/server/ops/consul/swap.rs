@@ -5,8 +5,8 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::RESERVED;
-use crate::api::code::Code;
 use crate::ops::{Caller, Error, Ops, WriteOptions};
+use kvs_client::api::code::Code;
 use kvs_core::model::{Condition, ContentType, Key};
 use kvs_store::{Change, Entry, Lifetime, Write};
 

@@ -15,12 +15,12 @@ use super::sessions::ConsulSessions;
 use super::swap::SwapOutcome::{self, Again, Done};
 use super::swap::until_swapped;
 use super::{Consul, is_reserved};
-use crate::api::code::Code;
 use crate::ops::access::{Caller, Right};
 use crate::ops::detached::run_to_completion;
 use crate::ops::error::Error;
 use crate::ops::memory::{self, CONTENT_FACTOR, Reserved};
 use crate::ops::{BodyPermit, Intent, Ops, WriteOptions};
+use kvs_client::api::code::Code;
 use kvs_core::model::{Key, shown};
 use kvs_store::{Change, Entry, Lifetime, Operation, OperationResult, Txn, Write};
 

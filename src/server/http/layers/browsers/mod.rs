@@ -16,8 +16,8 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Version};
 use axum::response::Response;
 
-use crate::api::code::Code;
 use crate::ops::Error;
+use kvs_client::api::code::Code;
 use kvs_runtime::config::Config;
 use kvs_runtime::config::web::{WebHost, WebOrigin, host_entry};
 

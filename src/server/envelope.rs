@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
-use super::{Base64, Envelope, RevisionBody, SupersededItem, Written};
+use kvs_client::api::{Base64, Envelope, RevisionBody, SupersededItem, Written};
 use kvs_core::model::{Content, ContentType, Header, Key, Receipt, Timestamp, json};
 use kvs_store::{CURRENT_BYTES_MAX, Entry, Outcome, Superseded};
 
@@ -30,156 +30,149 @@ pub enum ContentForm {
     Hidden,
 }
 
-impl<'a> Envelope<'a> {
-    /// Describes a delete with the version in `header`, whether or not it is a tombstone.
-    pub(crate) fn of_delete(key: &Key, header: &Header) -> Self {
-        Self {
-            key: key.clone(),
-            uuid: header.version.uuid,
-            timestamp: header.version.timestamp,
-            origin: header.origin.uuid(),
-            origin_joined_at: header.version.origin_joined_at.rfc3339(),
-            parent: header.parent,
-            expires_at: None,
-            content_type: None,
-            size: None,
-            data: None,
-            text: None,
-            data_base64: None,
-            omitted: false,
-            deleted: true,
-            scope: None,
-            unsent: false,
-        }
-    }
-
-    /// Describes a record without its value.
-    pub(crate) fn bare(key: &Key, header: &'a Header) -> Self {
-        let mut envelope = Self::of_delete(key, header);
-        if let Content::Value { content_type, size, .. } = &header.content {
-            envelope.deleted = false;
-            envelope.expires_at = Some(header.expires_at.map(Timestamp::rfc3339));
-            envelope.content_type = Some(content_type.as_str().into());
-            envelope.size = Some(*size);
-        }
-        envelope
-    }
-
-    /// Includes the value if it was loaded.
-    pub(crate) fn of(key: &Key, entry: &'a Entry, form: ContentForm) -> Self {
-        let mut envelope = Self::bare(key, &entry.header);
-        if let Content::Value { content_type, .. } = &entry.header.content {
-            if form == ContentForm::Hidden {
-                // Even the size would tell `true` from `false`.
-                envelope.size = None;
-                envelope.omitted = true;
-            } else if let Some(body) = &entry.body {
-                (envelope.data, envelope.text, envelope.data_base64) =
-                    content(content_type, body, form);
-            }
-        }
-        envelope
-    }
-
-    /// Like [`Self::of`], but serializes to a single line.
-    pub fn of_line(key: &Key, entry: &'a Entry, form: ContentForm) -> Self {
-        const BREAKS: [char; 2] = ['\n', '\r'];
-        let mut envelope = Self::of(key, entry, form);
-        if let Some(data) = envelope.data.take_if(|data| data.get().contains(BREAKS)) {
-            if form == ContentForm::Exact {
-                envelope.data_base64 = entry.body.as_deref().map(|body| Base64(body.into()));
-            } else {
-                // Valid JSON has raw line breaks only between tokens.
-                let line = RawValue::from_string(data.get().replace(BREAKS, " "));
-                envelope.data = line.ok().map(Cow::Owned);
-            }
-        }
-        envelope
-    }
-
-    /// Like [`Self::of`], but marks an unavailable value as `omitted`.
-    pub(crate) fn of_read(key: &Key, entry: &'a Entry, form: ContentForm) -> Self {
-        let mut envelope = Self::of(key, entry, form);
-        envelope.omitted |= entry.body.is_none() && !envelope.deleted;
-        envelope
-    }
-
-    /// Like [`Self::of_read`], but also omits values larger than [`CURRENT_BYTES_MAX`].
-    pub(crate) fn of_current(key: &Key, entry: &'a Entry, form: ContentForm) -> Self {
-        if entry.header.content.size() > CURRENT_BYTES_MAX && form != ContentForm::Hidden {
-            return Self { omitted: true, ..Self::bare(key, &entry.header) };
-        }
-        Self::of_read(key, entry, form)
+/// Describes a delete with the version in `header`, whether or not it is a tombstone.
+pub(crate) fn of_delete(key: &Key, header: &Header) -> Envelope<'static> {
+    Envelope {
+        key: key.clone(),
+        uuid: header.version.uuid,
+        timestamp: header.version.timestamp,
+        origin: header.origin.uuid(),
+        origin_joined_at: header.version.origin_joined_at.rfc3339(),
+        parent: header.parent,
+        expires_at: None,
+        content_type: None,
+        size: None,
+        data: None,
+        text: None,
+        data_base64: None,
+        omitted: false,
+        deleted: true,
+        scope: None,
+        unsent: false,
     }
 }
 
-impl Written<'_> {
-    /// Fills in the fields common to all kinds of write.
-    pub(crate) fn of(key: Key, receipt: &Receipt) -> Self {
-        Self {
-            swapped: false,
-            scope: if key.is_strong() { "quorum" } else { "local" }.into(),
-            key,
-            uuid: receipt.uuid,
-            timestamp: receipt.timestamp,
-            origin: receipt.origin.uuid(),
-            deleted: false,
-            previous: None,
-            data: None,
-            omitted: false,
-            expires_at: receipt.expires_at.map(Timestamp::rfc3339),
+/// Describes a record without its value.
+pub(crate) fn bare<'a>(key: &Key, header: &'a Header) -> Envelope<'a> {
+    let mut envelope = of_delete(key, header);
+    if let Content::Value { content_type, size, .. } = &header.content {
+        envelope.deleted = false;
+        envelope.expires_at = Some(header.expires_at.map(Timestamp::rfc3339));
+        envelope.content_type = Some(content_type.as_str().into());
+        envelope.size = Some(*size);
+    }
+    envelope
+}
+
+/// Includes the value if it was loaded.
+pub(crate) fn of_entry<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Envelope<'a> {
+    let mut envelope = bare(key, &entry.header);
+    if let Content::Value { content_type, .. } = &entry.header.content {
+        if form == ContentForm::Hidden {
+            // Even the size would tell `true` from `false`.
+            envelope.size = None;
+            envelope.omitted = true;
+        } else if let Some(body) = &entry.body {
+            (envelope.data, envelope.text, envelope.data_base64) =
+                content(content_type, body, form);
         }
+    }
+    envelope
+}
+
+/// Like [`of_entry`], but serializes to a single line.
+#[must_use]
+pub fn of_line<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Envelope<'a> {
+    const BREAKS: [char; 2] = ['\n', '\r'];
+    let mut envelope = of_entry(key, entry, form);
+    if let Some(data) = envelope.data.take_if(|data| data.get().contains(BREAKS)) {
+        if form == ContentForm::Exact {
+            envelope.data_base64 = entry.body.as_deref().map(|body| Base64(body.into()));
+        } else {
+            // Valid JSON has raw line breaks only between tokens.
+            let line = RawValue::from_string(data.get().replace(BREAKS, " "));
+            envelope.data = line.ok().map(Cow::Owned);
+        }
+    }
+    envelope
+}
+
+/// Like [`of_entry`], but marks an unavailable value as `omitted`.
+pub(crate) fn of_read<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Envelope<'a> {
+    let mut envelope = of_entry(key, entry, form);
+    envelope.omitted |= entry.body.is_none() && !envelope.deleted;
+    envelope
+}
+
+/// Like [`of_read`], but also omits values larger than [`CURRENT_BYTES_MAX`].
+pub(crate) fn of_current<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Envelope<'a> {
+    if entry.header.content.size() > CURRENT_BYTES_MAX && form != ContentForm::Hidden {
+        return Envelope { omitted: true, ..bare(key, &entry.header) };
+    }
+    of_read(key, entry, form)
+}
+
+/// Fills in the fields common to all kinds of write.
+pub(crate) fn written(key: Key, receipt: &Receipt) -> Written<'static> {
+    Written {
+        swapped: false,
+        scope: if key.is_strong() { "quorum" } else { "local" }.into(),
+        key,
+        uuid: receipt.uuid,
+        timestamp: receipt.timestamp,
+        origin: receipt.origin.uuid(),
+        deleted: false,
+        previous: None,
+        data: None,
+        omitted: false,
+        expires_at: receipt.expires_at.map(Timestamp::rfc3339),
     }
 }
 
-impl<'a> RevisionBody<'a> {
-    pub(crate) fn of(revision: &'a kvs_store::Revision, form: ContentForm) -> Self {
-        let header = &revision.header;
-        let content_type = match &header.content {
-            Content::Value { content_type, .. } => Some(content_type),
-            Content::Tombstone => None,
-        };
-        let value = content_type.zip(revision.body.as_ref());
-        let (data, text, data_base64) =
-            value.map(|(kind, body)| content(kind, body, form)).unwrap_or_default();
-        Self {
-            uuid: header.version.uuid,
-            timestamp: header.version.timestamp,
-            origin: header.origin.uuid(),
-            parent: header.parent,
-            deleted: content_type.is_none(),
-            expires_at: header.expires_at.map(Timestamp::rfc3339),
-            outcome: match revision.outcome {
-                Outcome::Current => "current".into(),
-                Outcome::Replaced => "replaced".into(),
-                Outcome::Superseded => "superseded".into(),
-                Outcome::Expired => "expired".into(),
-            },
-            touched: Some(revision.touched).filter(|times| *times > 0),
-            by: revision.by,
-            content_type: content_type.map(|kind| kind.as_str().into()),
-            size: content_type.map(|_| header.content.size()),
-            data,
-            text,
-            data_base64,
-            omitted: content_type.is_some() && value.is_none(),
-            unsent: false,
-        }
+pub(crate) fn revision(revision: &kvs_store::Revision, form: ContentForm) -> RevisionBody<'_> {
+    let header = &revision.header;
+    let content_type = match &header.content {
+        Content::Value { content_type, .. } => Some(content_type),
+        Content::Tombstone => None,
+    };
+    let value = content_type.zip(revision.body.as_ref());
+    let (data, text, data_base64) =
+        value.map(|(kind, body)| content(kind, body, form)).unwrap_or_default();
+    RevisionBody {
+        uuid: header.version.uuid,
+        timestamp: header.version.timestamp,
+        origin: header.origin.uuid(),
+        parent: header.parent,
+        deleted: content_type.is_none(),
+        expires_at: header.expires_at.map(Timestamp::rfc3339),
+        outcome: match revision.outcome {
+            Outcome::Current => "current".into(),
+            Outcome::Replaced => "replaced".into(),
+            Outcome::Superseded => "superseded".into(),
+            Outcome::Expired => "expired".into(),
+        },
+        touched: Some(revision.touched).filter(|times| *times > 0),
+        by: revision.by,
+        content_type: content_type.map(|kind| kind.as_str().into()),
+        size: content_type.map(|_| header.content.size()),
+        data,
+        text,
+        data_base64,
+        omitted: content_type.is_some() && value.is_none(),
+        unsent: false,
     }
 }
 
-impl<'a> SupersededItem<'a> {
-    pub(crate) fn of(item: &'a Superseded, form: ContentForm) -> Self {
-        Self {
-            key: item.key.clone(),
-            lost: Envelope::of_read(&item.key, &item.lost, form),
-            winner: item.winner.as_ref().map(|winner| Envelope::of_read(&item.key, winner, form)),
-            causal: item.causal.name().into(),
-            txn: item.txn,
-            at: item.at.rfc3339(),
-            site: None,
-            unverified: false,
-        }
+pub(crate) fn superseded(item: &Superseded, form: ContentForm) -> SupersededItem<'_> {
+    SupersededItem {
+        key: item.key.clone(),
+        lost: of_read(&item.key, &item.lost, form),
+        winner: item.winner.as_ref().map(|winner| of_read(&item.key, winner, form)),
+        causal: item.causal.name().into(),
+        txn: item.txn,
+        at: item.at.rfc3339(),
+        site: None,
+        unverified: false,
     }
 }
 
@@ -260,12 +253,12 @@ mod tests {
 
     fn shown_as(entry: &Entry, form: ContentForm) -> String {
         let key = Key::parse("a/b").unwrap();
-        serde_json::to_string(&Envelope::of(&key, entry, form)).unwrap()
+        serde_json::to_string(&of_entry(&key, entry, form)).unwrap()
     }
 
     fn line(entry: &Entry, form: ContentForm) -> Vec<u8> {
         let key = Key::parse("k").unwrap();
-        let mut line = serde_json::to_vec(&Envelope::of_line(&key, entry, form)).unwrap();
+        let mut line = serde_json::to_vec(&of_line(&key, entry, form)).unwrap();
         line.push(b'\n');
         let end = line.iter().position(|b| matches!(b, b'\n' | b'\r'));
         assert_eq!(end, Some(line.len() - 1));
@@ -302,13 +295,13 @@ mod tests {
         let key = Key::parse("k").unwrap();
         let mut large = entry("application/json", b"1");
         large.body = None;
-        let current = Envelope::of_current(&key, &large, ContentForm::Readable);
+        let current = of_current(&key, &large, ContentForm::Readable);
         let text = serde_json::to_string(&current).unwrap();
         assert!(text.ends_with(r#""omitted":true}"#), "{text}");
-        let read = Envelope::of_read(&key, &large, ContentForm::Readable);
+        let read = of_read(&key, &large, ContentForm::Readable);
         assert_eq!(serde_json::to_string(&read).unwrap(), text, "no longer kept for a retry");
         let small = entry("application/json", b"1");
-        let read = Envelope::of_read(&key, &small, ContentForm::Readable);
+        let read = of_read(&key, &small, ContentForm::Readable);
         assert!(serde_json::to_string(&read).unwrap().ends_with(r#""data":1}"#));
     }
 
@@ -408,7 +401,7 @@ mod tests {
     }
 
     fn shown_revision(revision: &kvs_store::Revision) -> String {
-        serde_json::to_string(&RevisionBody::of(revision, ContentForm::Readable)).unwrap()
+        serde_json::to_string(&super::revision(revision, ContentForm::Readable)).unwrap()
     }
 
     const REVISION_HEAD: &str = concat!(
@@ -439,7 +432,7 @@ mod tests {
         let lined =
             revision(Content::value(ContentType::json(), b"1\n"), Some(b"1\n"), Outcome::Current);
         assert!(shown_revision(&lined).ends_with(r#""size":2,"data":1}"#));
-        let exact = serde_json::to_string(&RevisionBody::of(&lined, ContentForm::Exact)).unwrap();
+        let exact = serde_json::to_string(&super::revision(&lined, ContentForm::Exact)).unwrap();
         assert!(exact.ends_with(r#""size":2,"data_base64":"MQo="}"#), "{exact}");
     }
 

@@ -1,4 +1,4 @@
-//! The JSON bodies and error codes of the API, shared by the server and the command line. The API
+//! The JSON bodies and error codes of the API, shared by the server and its clients. The API
 //! description takes its schemas and field descriptions from these types.
 //!
 //! This file has the responses, [`request`] the requests and [`code`] the errors.
@@ -11,11 +11,11 @@
 #![allow(clippy::struct_field_names, reason = "field names are part of the API")]
 
 pub mod code;
-pub mod envelope;
 pub mod manifest;
 pub mod request;
 pub mod rollout;
-pub(crate) mod schema;
+#[doc(hidden)]
+pub mod schema;
 pub mod sites;
 
 use std::borrow::Cow;

@@ -20,15 +20,15 @@ pub const TIED_TIMESTAMP: &str =
 pub const WRONG_FORM: &str = "the value has another form than expected: ";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CodeInfo {
-    pub(crate) name: &'static str,
+pub struct CodeInfo {
+    pub name: &'static str,
     /// The HTTP status.
-    pub(crate) status: u16,
-    pub(crate) title: &'static str,
+    pub status: u16,
+    pub title: &'static str,
     /// When the error occurs, for the API description.
-    pub(crate) when: &'static str,
+    pub when: &'static str,
     /// The minimum `Retry-After` in seconds, or `None` if retrying will not help.
-    pub(crate) retry_after: Option<u64>,
+    pub retry_after: Option<u64>,
 }
 
 macro_rules! codes {
@@ -37,14 +37,16 @@ macro_rules! codes {
     )*) => {
         /// A stable error code.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(crate) enum Code {
+        #[non_exhaustive]
+        pub enum Code {
             $(#[doc = $when] $code,)*
         }
 
         impl Code {
-            pub(crate) const ALL: &[Self] = &[$(Self::$code),*];
+            pub const ALL: &[Self] = &[$(Self::$code),*];
 
-            pub(crate) const fn info(self) -> CodeInfo {
+            #[must_use]
+            pub const fn info(self) -> CodeInfo {
                 match self {
                     $(Self::$code => CodeInfo {
                         name: $name,
@@ -151,8 +153,15 @@ codes! {
 }
 
 impl Code {
+    /// Returns the code with this name, unless only a later release has it.
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|code| code.info().name == name)
+    }
+
     /// Whether the request was denied access, which the audit log records.
-    pub(crate) fn is_denial(self) -> bool {
+    #[must_use]
+    pub fn is_denial(self) -> bool {
         matches!(
             self,
             Self::Unauthenticated | Self::Forbidden | Self::OutOfScope | Self::Misdirected

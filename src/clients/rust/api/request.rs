@@ -206,10 +206,13 @@ pub struct PatchOperation {
     /// The source of a `move` or `copy`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// The value to add, replace or test. For `increment`, an integer that defaults to 1.
+    /// The value of an `add`, `replace` or `test`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub value: Option<Box<RawValue>>,
+    /// What an `increment` adds. The default is 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub by: Option<i64>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]

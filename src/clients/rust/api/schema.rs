@@ -5,9 +5,9 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use kvs_core::schemas;
 
 /// Adds a type's schema to a document and returns the schema or a reference to it.
-pub(crate) type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
+pub type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
 
-pub(crate) fn schema_of<T: JsonSchema + ?Sized>(document: &mut SchemaGenerator) -> Schema {
+pub fn schema_of<T: JsonSchema + ?Sized>(document: &mut SchemaGenerator) -> Schema {
     document.subschema_for::<T>()
 }
 

@@ -1,0 +1,125 @@
+//! Why a call has failed.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::api::Problem;
+use crate::api::code::Code;
+
+/// The result of a call.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// A write of a [`Client`](crate::Client) that fails has had no effect, except with
+/// [`Self::OutcomeUnknown`].
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "each variant explains its fields")]
+pub enum Error {
+    /// An argument or a setting is invalid, so nothing was sent.
+    #[error("{0}")]
+    Invalid(String),
+    /// A node has rejected the request.
+    #[error("{0}")]
+    Rejected(Box<Rejection>),
+    /// The write may or may not have taken effect. This has the last attempt's error.
+    #[error("outcome_unknown: the write may have taken effect ({0})")]
+    OutcomeUnknown(Box<Self>),
+    /// No response arrived. If `connected` is true, the node may have got the request.
+    #[error("cannot reach {url}: {reason}")]
+    Unreachable { url: String, reason: String, connected: bool },
+    /// The TLS handshake failed, so nothing was sent.
+    #[error("cannot connect securely to {url}: {error}; check KVS_CA")]
+    Tls { url: String, error: rustls::Error },
+    /// The response ended early.
+    #[error("the response from {url} was cut short: {reason}")]
+    Cut { url: String, reason: String },
+    /// The response came from a proxy, a login page or some other service.
+    #[error("not a kvs node: {url} returned {response}")]
+    NotANode { url: String, status: u16, response: String },
+    /// The response is not what the API describes.
+    #[error("unexpected response from {url}: {problem}")]
+    BadResponse { url: String, problem: String },
+    /// This lock was taken away, or could not be renewed in time.
+    #[error("the lock {0} was taken away or could not be renewed in time")]
+    LockLost(String),
+}
+
+/// An error response from a node.
+#[derive(Clone, Debug)]
+pub struct Rejection {
+    /// The HTTP status.
+    pub status: u16,
+    /// `None` if the response has no body, or a code that this release does not know.
+    pub code: Option<Code>,
+    /// How long the node asks the client to wait.
+    pub retry_after: Option<Duration>,
+    /// The `WWW-Authenticate` header.
+    pub challenge: Option<String>,
+    /// The `Kvs-Seen` header.
+    pub seen: Option<String>,
+    /// The unmodified body.
+    pub body: Vec<u8>,
+}
+
+impl Rejection {
+    /// Parses the body.
+    #[must_use]
+    pub fn problem(&self) -> Option<Problem<'static>> {
+        serde_json::from_slice(&self.body).ok()
+    }
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.problem() {
+            Some(problem) => write!(f, "{}: {}", problem.code, problem.detail),
+            None => write!(f, "HTTP status {}", self.status),
+        }
+    }
+}
+
+impl Error {
+    /// The API's code for this error, if it has one.
+    #[must_use]
+    pub fn code(&self) -> Option<Code> {
+        match self {
+            Self::Rejected(rejection) => rejection.code,
+            Self::OutcomeUnknown(_) => Some(Code::OutcomeUnknown),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn invalid(why: impl fmt::Display) -> Self {
+        Self::Invalid(why.to_string())
+    }
+
+    pub(crate) fn is(&self, code: Code) -> bool {
+        self.code() == Some(code)
+    }
+
+    pub(crate) fn problem(&self) -> Option<Problem<'static>> {
+        if let Self::Rejected(rejection) = self { rejection.problem() } else { None }
+    }
+
+    fn status(&self) -> Option<u16> {
+        match self {
+            Self::Rejected(rejection) => Some(rejection.status),
+            Self::NotANode { status, .. } => Some(*status),
+            _ => None,
+        }
+    }
+
+    /// Whether a later attempt, or another node, may succeed.
+    pub(crate) fn is_temporary(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Tls { .. } | Self::Cut { .. })
+            || matches!(self.status(), Some(408 | 429 | 502..=504))
+    }
+
+    /// Whether the attempt that failed in this way may have written.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        match self {
+            Self::Unreachable { connected, .. } => *connected,
+            Self::Cut { .. } | Self::BadResponse { .. } => true,
+            _ => matches!(self.status(), Some(500 | 502 | 504)) && !self.is(Code::NotSeenYet),
+        }
+    }
+}

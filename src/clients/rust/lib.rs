@@ -1,0 +1,32 @@
+//! A client for kvs. This program replaces a value, unless another client changes it first:
+//!
+//! ```no_run
+#![doc = include_str!("swap.rs")]
+//! ```
+//!
+//! - [`Client`] reads, writes, swaps, mirrors and locks. It retries wherever that is safe.
+//! - [`api`] has the JSON types and error codes of every route.
+//! - [`transport`] sends a single request to any route.
+
+#![expect(clippy::disallowed_methods, reason = "the simulator never runs a client")]
+
+pub mod api;
+mod client;
+mod error;
+mod lock;
+mod mirror;
+mod options;
+mod retry;
+mod seen;
+pub mod transport;
+mod value;
+
+pub use api::code::Code;
+pub use client::{Client, Current, Entry, Expected, Swap, Version};
+pub use error::{Error, Rejection, Result};
+pub use kvs_core::model::{Key, Prefix, Timestamp};
+pub use lock::Lock;
+pub use mirror::Mirror;
+pub use options::Options;
+pub use uuid::Uuid;
+pub use value::Value;

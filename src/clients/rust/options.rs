@@ -1,0 +1,84 @@
+//! Which nodes a client uses, and with which token.
+
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+
+use crate::error::{Error, Result};
+use crate::transport::DEFAULT_URL;
+
+/// The settings of a [`Client`](crate::Client).
+#[derive(Clone, Default)]
+pub struct Options {
+    /// The nodes, separated by commas. The default is `http://127.0.0.1:8080`.
+    pub url: Option<String>,
+    /// A PEM file with the CAs to trust. The default is the system's trust store.
+    pub ca: Option<PathBuf>,
+    /// The access token.
+    pub token: Option<String>,
+    /// A file with the token, if `token` is not set. It is read again for each request.
+    pub token_file: Option<PathBuf>,
+}
+
+impl Options {
+    /// Reads `KVS_URL`, `KVS_CA`, `KVS_TOKEN` and `KVS_TOKEN_FILE`. An empty variable is ignored.
+    #[must_use]
+    pub fn from_env() -> Self {
+        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        Self {
+            url: variable("KVS_URL"),
+            ca: variable("KVS_CA").map(PathBuf::from),
+            token: variable("KVS_TOKEN"),
+            token_file: variable("KVS_TOKEN_FILE").map(PathBuf::from),
+        }
+    }
+
+    pub(crate) fn urls(&self) -> Vec<String> {
+        let urls = self.url.as_deref().unwrap_or(DEFAULT_URL).split(',');
+        urls.map(|url| url.trim().to_owned()).collect()
+    }
+
+    pub(crate) fn roots(&self) -> Result<Option<Vec<CertificateDer<'static>>>> {
+        let Some(ca) = &self.ca else { return Ok(None) };
+        let roots = CertificateDer::pem_file_iter(ca).and_then(Iterator::collect);
+        roots.map(Some).map_err(|why| unreadable(ca, why))
+    }
+}
+
+fn unreadable(file: &Path, why: impl std::fmt::Display) -> Error {
+    Error::Invalid(format!("cannot read {}: {why}", file.display()))
+}
+
+/// The latest token, which is empty if there is none.
+pub(crate) struct Token {
+    text: Mutex<String>,
+    file: Option<PathBuf>,
+}
+
+impl Token {
+    pub(crate) fn new(options: &Options) -> Result<Self> {
+        let file = options.token_file.clone().filter(|_| options.token.is_none());
+        let text = match &file {
+            Some(file) => std::fs::read_to_string(file).map_err(|why| unreadable(file, why))?,
+            None => options.token.clone().unwrap_or_default(),
+        };
+        Ok(Self { text: Mutex::new(text), file })
+    }
+
+    pub(crate) fn can_change(&self) -> bool {
+        self.file.is_some()
+    }
+
+    pub(crate) async fn current(&self) -> Option<String> {
+        // The file may be empty or missing for a moment while it is replaced.
+        if let Some(file) = &self.file
+            && let Ok(text) = tokio::fs::read_to_string(file).await
+            && !text.trim().is_empty()
+        {
+            *self.text.lock() = text;
+        }
+        Some(self.text.lock().trim().to_owned()).filter(|token| !token.is_empty())
+    }
+}

@@ -1,0 +1,299 @@
+//! Sends one request to one node.
+//!
+//! It enforces timeouts and size limits, and verifies that every response really comes from a kvs
+//! node. It ignores proxy settings and never follows redirects.
+
+use std::error::Error as StdError;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::header::{CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
+use reqwest::{Method, RequestBuilder, Response, Url};
+use rustls::pki_types::CertificateDer;
+use rustls::{ClientConfig, RootCertStore};
+use rustls_platform_verifier::BuilderVerifierExt as _;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use crate::api::code::Code;
+use crate::error::{Error, Rejection, Result};
+use kvs_core::model::{Key, Prefix};
+
+/// Where a node listens by default.
+pub const DEFAULT_URL: &str = "http://127.0.0.1:8080";
+/// Large enough for the biggest scan page after base64 encoding.
+pub const RESPONSE_BYTES_MAX: usize = 128 << 20;
+/// Large enough for an error that includes 64 KiB of the current value.
+const REJECTION_BYTES_MAX: usize = 1 << 20;
+/// Header values are truncated to this length in messages.
+const HEADER_CHARS_MAX: usize = 80;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Shorter than the node's idle timeout, so the node never closes a connection just as we reuse it.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// Every response from a node carries the node's ID in this header.
+const KVS_NODE: HeaderName = HeaderName::from_static("kvs-node");
+pub(crate) const KVS_SEEN: HeaderName = HeaderName::from_static("kvs-seen");
+
+/// Escapes everything but the unreserved characters of RFC 3986 and the separator `/`.
+const PATH: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+
+/// Returns the percent-encoded path for a key, e.g. `/kv/app/name`.
+#[must_use]
+pub fn key_path(route: &str, key: &Key) -> String {
+    format!("/{route}/{}", utf8_percent_encode(key.as_str(), PATH))
+}
+
+/// Returns the percent-encoded path for a prefix, or `/route/` if the prefix is empty.
+#[must_use]
+pub fn prefix_path(route: &str, prefix: &Prefix) -> String {
+    format!("/{route}/{}", utf8_percent_encode(prefix.as_str(), PATH))
+}
+
+/// Percent-encodes the value of a query parameter.
+#[must_use]
+pub fn query_value(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+/// Returns the path in a URL such as `unix:/run/kvs/kvs.sock`.
+#[must_use]
+pub fn socket_of(url: &str) -> Option<&str> {
+    url.strip_prefix("unix:").filter(|path| !path.is_empty())
+}
+
+/// Checks a node's URL and removes a trailing `/`.
+///
+/// # Errors
+/// [`Error::Invalid`].
+pub fn check_url(text: &str) -> Result<String> {
+    let fail = |problem: &str| {
+        Err(Error::Invalid(format!("`{text}` {problem}; use a URL like {DEFAULT_URL}")))
+    };
+    if socket_of(text).is_some() {
+        return Ok(text.to_owned());
+    }
+    let Ok(url) = Url::parse(text) else { return fail("is not a URL") };
+    if !matches!(url.scheme(), "http" | "https") || !url.has_host() {
+        return fail("is not an http://, https:// or unix: URL");
+    }
+    if url.query().is_some() || url.fragment().is_some() {
+        return fail("must not have a query or fragment");
+    }
+    Ok(text.trim_end_matches('/').to_owned())
+}
+
+/// One node, and the connections to it. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Endpoint {
+    http: reqwest::Client,
+    url: String,
+}
+
+impl Endpoint {
+    /// Does not connect yet. For HTTPS, it trusts the CAs in `roots`, or else the system's.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the URL or a certificate is.
+    pub fn new(url: &str, roots: Option<&[CertificateDer<'static>]>) -> Result<Self> {
+        let url = check_url(url)?;
+        // Loading the system's CAs is slow, so skip it for plain HTTP.
+        let roots = if url.starts_with("https:") { roots } else { Some([].as_slice()) };
+        let tls = trusting(roots)
+            .map_err(|why| Error::Invalid(format!("cannot load the CA certificates ({why})")))?;
+        let mut http = reqwest::Client::builder();
+        if let Some(path) = socket_of(&url) {
+            http = http.unix_socket(path);
+        }
+        let http = http
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .pool_idle_timeout(IDLE_MAX)
+            .tls_backend_preconfigured(tls)
+            .build()
+            .map_err(|why| Error::Invalid(format!("cannot start the HTTP client: {why}")))?;
+        Ok(Self { http, url })
+    }
+
+    /// The node's URL, without a trailing `/`.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Begins a request. `path` must already be encoded, and may include a query string.
+    pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        let base = if socket_of(&self.url).is_some() { "http://localhost" } else { &self.url };
+        self.http.request(method, format!("{base}{path}"))
+    }
+
+    /// Sends a request and waits for the response headers.
+    ///
+    /// # Errors
+    /// Fails if the node is silent for `wait_max`, or if the status is not 2xx.
+    pub async fn send(&self, request: RequestBuilder, wait_max: Duration) -> Result<Response> {
+        let url = || self.url.clone();
+        let Ok(sent) = timeout(wait_max, request.send()).await else {
+            return Err(Error::Unreachable {
+                url: url(),
+                reason: silence(wait_max),
+                connected: true,
+            });
+        };
+        let response = sent.map_err(|error| self.unreachable(&error))?;
+        let status = response.status();
+        if header(&response, KVS_NODE).is_none_or(|id| id.parse::<Uuid>().is_err()) {
+            let response = describe(&response);
+            return Err(Error::NotANode { url: url(), status: status.as_u16(), response });
+        }
+        if status.is_success() { Ok(response) } else { Err(self.reject(response, wait_max).await) }
+    }
+
+    /// Reads the next chunk of the body, or `None` at the end.
+    ///
+    /// # Errors
+    /// [`Error::Cut`], also if the node is silent for `wait_max`.
+    pub async fn chunk(&self, from: &mut Response, wait_max: Duration) -> Result<Option<Bytes>> {
+        let reason = match timeout(wait_max, from.chunk()).await {
+            Ok(Ok(chunk)) => return Ok(chunk),
+            Ok(Err(error)) => root_cause(&error),
+            Err(_) => silence(wait_max),
+        };
+        Err(Error::Cut { url: self.url.clone(), reason })
+    }
+
+    /// Appends the whole body to `body`.
+    ///
+    /// # Errors
+    /// As [`Self::chunk`], or if the body is larger than [`RESPONSE_BYTES_MAX`].
+    pub async fn read(
+        &self,
+        mut from: Response,
+        wait_max: Duration,
+        body: &mut Vec<u8>,
+    ) -> Result<()> {
+        while let Some(chunk) = self.chunk(&mut from, wait_max).await? {
+            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                return Err(self.bad_response("the body is too large"));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        Ok(())
+    }
+
+    /// Parses a body that this node has sent.
+    ///
+    /// # Errors
+    /// [`Error::BadResponse`].
+    pub fn parse<'a, T: serde::Deserialize<'a>>(&self, body: &'a [u8]) -> Result<T> {
+        serde_json::from_slice(body)
+            .map_err(|why| self.bad_response(&format!("cannot parse the body ({why})")))
+    }
+
+    pub(crate) fn bad_response(&self, problem: &str) -> Error {
+        Error::BadResponse { url: self.url.clone(), problem: problem.to_owned() }
+    }
+
+    fn unreachable(&self, error: &reqwest::Error) -> Error {
+        let url = self.url.clone();
+        match tls_error(error).filter(|_| error.is_connect()) {
+            Some(error) => Error::Tls { url, error: error.clone() },
+            None if error.is_builder() => Error::Invalid(root_cause(error)),
+            None => Error::Unreachable {
+                url,
+                reason: root_cause(error),
+                connected: !error.is_connect(),
+            },
+        }
+    }
+
+    async fn reject(&self, mut response: Response, wait_max: Duration) -> Error {
+        let seconds = header(&response, RETRY_AFTER).and_then(|text| text.parse().ok());
+        let mut rejection = Rejection {
+            status: response.status().as_u16(),
+            code: None,
+            retry_after: seconds.map(Duration::from_secs),
+            challenge: header(&response, WWW_AUTHENTICATE).map(str::to_owned),
+            seen: header(&response, KVS_SEEN).map(str::to_owned),
+            body: Vec::new(),
+        };
+        // Report the error status even if the body is truncated or oversized.
+        while rejection.body.len() <= REJECTION_BYTES_MAX
+            && let Ok(Some(chunk)) = self.chunk(&mut response, wait_max).await
+        {
+            rejection.body.extend_from_slice(&chunk);
+        }
+        rejection.code = rejection.problem().and_then(|problem| Code::parse(&problem.code));
+        Error::Rejected(Box::new(rejection))
+    }
+}
+
+fn trusting(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, rustls::Error> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let Some(roots) = roots else {
+        return Ok(builder.with_platform_verifier()?.with_no_client_auth());
+    };
+    let mut store = RootCertStore::empty();
+    roots.iter().try_for_each(|root| store.add(root.clone()))?;
+    Ok(builder.with_root_certificates(store).with_no_client_auth())
+}
+
+fn tls_error(error: &reqwest::Error) -> Option<&rustls::Error> {
+    let mut cause: &(dyn StdError + 'static) = error;
+    loop {
+        if let Some(found) = cause.downcast_ref() {
+            return Some(found);
+        }
+        // `io::Error::source` skips the wrapped error, so unwrap it explicitly.
+        cause = match cause.downcast_ref::<io::Error>() {
+            Some(outer) => outer.get_ref()?,
+            None => cause.source()?,
+        };
+    }
+}
+
+/// Returns the innermost error message, e.g. `Connection refused (os error 111)`.
+fn root_cause(error: &reqwest::Error) -> String {
+    let mut cause: &dyn StdError = error;
+    while let Some(inner) = cause.source() {
+        cause = inner;
+    }
+    cause.to_string()
+}
+
+/// Summarizes a response without quoting its body, e.g. `200 OK with an HTML page`.
+fn describe(response: &Response) -> String {
+    let status = response.status();
+    if status.is_redirection()
+        && let Some(to) = header_text(response, LOCATION)
+    {
+        return format!("{status}, a redirect to {to}");
+    }
+    let content_type = header_text(response, CONTENT_TYPE);
+    match content_type.as_deref().map(|text| text.split(';').next().unwrap_or_default()) {
+        Some("text/html") => format!("{status} with an HTML page"),
+        Some(other) => format!("{status} with {other}"),
+        None => status.to_string(),
+    }
+}
+
+pub(crate) fn header(response: &Response, name: HeaderName) -> Option<&str> {
+    response.headers().get(name)?.to_str().ok()
+}
+
+/// Returns a header value, truncated for display.
+#[must_use]
+pub fn header_text(response: &Response, name: HeaderName) -> Option<String> {
+    Some(header(response, name)?.chars().take(HEADER_CHARS_MAX).collect())
+}
+
+fn silence(waited: Duration) -> String {
+    format!("no response within {:.0} s", waited.as_secs_f64().ceil())
+}
