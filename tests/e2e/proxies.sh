@@ -3,7 +3,7 @@
 #
 #   tests/e2e/proxies.sh BIN     BIN is the kvs binary
 #
-# Covers writes, conditional writes, watches, a site and failover. Proxies that are not installed
+# Covers writes, conditional writes, a contended counter, watches, a site and failover. Proxies that are not installed
 # are reported as skipped. Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -44,6 +44,35 @@ until_answers() {
     done
 }
 
+# increment KEY ADDRESS: adds 1 to a counter 25 times, each with a read and a swap.
+increment() {
+    local count=0 found from=(--ipv4 --interface "$2")
+    while ((count < 25)); do
+        found=$(ask "${from[@]}" "$at/cas/$1")
+        [[ $found =~ \"uuid\":(\"[^\"]*\").*\"data\":([0-9]+) ]] || return 1
+        if ask "${from[@]}" -o /dev/null "$at/cas/$1" \
+            -d "{\"expected\":{\"uuid\":${BASH_REMATCH[1]}},\"data\":$((BASH_REMATCH[2] + 1))}"; then
+            count=$((count + 1))
+        fi
+    done
+}
+
+# counts PROXY KEY: checks that no increment from eight addresses is lost.
+counts() {
+    local i clients=()
+    ask -X PUT -H 'Content-Type: application/json' -d 0 "$at/kv/$2" >/dev/null
+    "$bin" --url "http://127.0.0.1:$((base + 2))" sync >/dev/null 2>&1 || true
+    for i in {11..18}; do
+        increment "$2" "127.0.0.$i" &
+        clients+=($!)
+    done
+    for i in "${clients[@]}"; do
+        wait "$i" || fail "a client of $1 could not read the counter"
+    done
+    i=$(ask "$at/kv/$2")
+    ((i == 200)) || fail "200 increments through $1 count as $i"
+}
+
 scenario() {
     local tag watch i served=0 end=$((SECONDS + 120))
     until_answers "$1"
@@ -51,6 +80,7 @@ scenario() {
     tag=$(ask -D - -o /dev/null -H 'Accept-Encoding: gzip' "$at/kv/doc" | sed -n 's/^etag: *//Ip' | tr -d '\r')
     [[ $tag == '"'* ]] || fail "$1 changes the ETag: $tag"
     ask -X PUT -H "If-Match: $tag" -H 'Content-Type: text/plain' -d second "$at/kv/doc" >/dev/null
+    counts "$1" counter
 
     curl --disable --noproxy localhost --silent --no-buffer --max-time 120 "$at/watch/live/" >"$work/events" &
     watch=$!
