@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The pages whose commands run here. When you add one, list it here and add a test below.
-const READMES: [&str; 11] = [
+const READMES: [&str; 12] = [
     "README.md",
     "deploy/README.md",
     "deploy/docs/TUTORIAL.md",
@@ -18,6 +18,7 @@ const READMES: [&str; 11] = [
     "deploy/docs/OPERATE.md",
     "deploy/docs/RUNBOOKS.md",
     "deploy/docs/USE.md",
+    "deploy/docs/SWAP.md",
     "deploy/docs/FLEET.md",
     "certs/README.md",
     "tests/README.md",
@@ -28,12 +29,12 @@ const READMES: [&str; 11] = [
 const RUN: &str = "sh";
 const NOT_RUN_HERE: [&str; 5] = ["sh ci", "sh long", "sh programs", "sh hosts", "sh kubernetes"];
 /// A file name may follow.
-const NO_COMMANDS: [&str; 9] =
-    ["text", "nginx", "json", "toml", "yaml", "hcl", "python", "js", "go"];
+const NO_COMMANDS: [&str; 10] =
+    ["text", "nginx", "json", "toml", "yaml", "hcl", "python", "js", "go", "rust"];
 
 /// Below the ephemeral port range.
 const FIRST_PORT: u16 = 20_000;
-const GROUPS: u16 = 68;
+const GROUPS: u16 = 62;
 /// Each README needs 4 TCP ports and, 1,000 higher, 8 UDP ports.
 const TCP_PORTS: u16 = 4;
 const UDP_PORTS: u16 = 8;
@@ -116,6 +117,27 @@ fn the_commands_for_sites_work() {
 #[ignore = "slow"]
 fn the_commands_for_the_api_work() {
     run("deploy/docs/USE.md");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_commands_for_swaps_work() {
+    run("deploy/docs/SWAP.md");
+}
+
+#[test]
+fn the_code_for_swaps_comes_from_programs_that_are_tested() {
+    for Block { info, lines } in text("deploy/docs/SWAP.md").blocks {
+        let program = match info.as_str() {
+            RUN => continue,
+            "rust" => "src/clients/rust/swap.rs",
+            "python" => "deploy/examples/swap/swap.py",
+            "js" => "deploy/examples/swap/swap.mjs",
+            _ => "deploy/examples/swap/swap.go",
+        };
+        let program = fs::read_to_string(program).unwrap();
+        assert!(lines.iter().all(|line| program.contains(line)), "{lines:?}");
+    }
 }
 
 #[test]
