@@ -11,6 +11,7 @@ import socket
 import ssl
 import tempfile
 import threading
+from collections import deque
 from pathlib import Path
 
 from .nodes import BaseCluster, BaseNode, eventually
@@ -26,16 +27,23 @@ def bound(kind):
     return one
 
 
+# A port stays free until its node starts, so the tests of all processes claim theirs by name.
+CLAIMS = deque(maxlen=100)
+
+
 def free_port(kind=socket.SOCK_STREAM):
     """Returns a port below the ephemeral range, so that it is still free after a restart."""
     while True:
         port = 10_000 + int.from_bytes(os.urandom(2), "big") % 10_000
+        claim = socket.socket(socket.AF_UNIX)
         with socket.socket(socket.AF_INET, kind) as probe:
             try:
+                claim.bind(f"\0kvs-test-port-{port}")
                 probe.bind(("127.0.0.1", port))
+                CLAIMS.append(claim)
                 return port
             except OSError:
-                continue
+                claim.close()
 
 
 class Relay:
