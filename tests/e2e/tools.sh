@@ -39,15 +39,16 @@ prepare_ci_tools() {
     prepare_typescript
 }
 
-# prepare_venv NAME PACKAGE...: installs Python packages into $kvs_tools, unless the program
-# NAME is there already. CI skips the phases that need it if this fails.
+# prepare_venv NAME PACKAGE...: installs Python packages into $kvs_tools, unless they are there
+# already. CI skips the phases that need it if this fails.
 prepare_venv() {
     local dir="$kvs_tools/$1"
-    if [[ -x $dir/bin/$1 ]]; then return 0; fi
+    if grep -qsxF "${*:2}" "$dir/complete"; then return 0; fi
     if ((!prepare_install)) || ! command -v python3 >/dev/null; then return 0; fi
     prepare_say "installing $1"
     {
-        python3 -m venv "$dir" && timeout 300 "$dir/bin/pip" install --quiet "${@:2}"
+        python3 -m venv "$dir" && timeout 300 "$dir/bin/pip" install --quiet "${@:2}" &&
+            echo "${*:2}" >"$dir/complete"
     } >/dev/null 2>&1 </dev/null || {
         rm -rf "$dir"
         prepare_say "continuing without $1"
