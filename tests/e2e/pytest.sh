@@ -10,4 +10,7 @@ fi
 KVS_TEST_BIN=$(realpath "$1")
 export KVS_TEST_BIN PYTHONDONTWRITEBYTECODE=1 PATH=$HOME/.cache/kvs/tools/pytest/bin:$PATH
 cd "$(dirname "${BASH_SOURCE[0]}")"
-exec pytest -q -p no:cacheprovider --tb=short "${@:2}"
+options=(-q -p no:cacheprovider --tb=short)
+# One process for each client, and one for the command line.
+if [[ $2 == programs* ]]; then options+=(--numprocesses 5 --dist loadgroup); fi
+exec pytest "${options[@]}" "${@:2}"

@@ -37,6 +37,7 @@ prepare_ci_tools() {
     prepare_schemathesis
     prepare_pytest
     prepare_typescript
+    prepare_clients
 }
 
 # prepare_venv NAME PACKAGE...: installs Python packages into $kvs_tools, unless they are there
@@ -77,8 +78,25 @@ prepare_schemathesis() { prepare_venv schemathesis schemathesis==4.32.5; }
 # axe-core checks the page's accessibility.
 prepare_pytest() {
     local dir="$kvs_tools/pytest"
-    prepare_venv pytest 'pytest>=8,<10' playwright==1.66.1 py-consul==1.8.0
+    prepare_venv pytest 'pytest>=8,<10' 'pytest-xdist>=3.6,<4' playwright==1.66.1 py-consul==1.8.0
     if [[ -d $dir ]]; then prepare_npm "$dir" axe-core 4.14.1; fi
+}
+
+# The clients' tests check types with mypy and tsc. They install the Python client from these wheels,
+# so that they need no network.
+prepare_clients() {
+    local dir="$kvs_tools/wheels" wheels=(flit_core==4.2.0 urllib3==2.8.1 gunicorn==27.0.1)
+    prepare_venv mypy mypy==2.5.0
+    prepare_npm "$kvs_tools/node-types" @types/node 18.19.130
+    if grep -qsxF "${wheels[*]}" "$dir/complete" || ((!prepare_install)); then return 0; fi
+    prepare_say "downloading ${wheels[*]}"
+    rm -rf "$dir"
+    if timeout 300 "$kvs_tools/pytest/bin/pip" download --quiet --dest "$dir" "${wheels[@]}" \
+        >/dev/null 2>&1 </dev/null; then
+        echo "${wheels[*]}" >"$dir/complete"
+    else
+        prepare_say "continuing without them"
+    fi
 }
 
 prepare_rust_components() {

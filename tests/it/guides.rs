@@ -208,7 +208,8 @@ fn take_apart(readme: &str) -> Result<Text, String> {
 
 fn is_command(line: &str) -> bool {
     const WORDS: [&str; 8] = ["$ ", "kvs ", "curl ", "cargo ", "deploy/", "tests/", "./", "KVS_"];
-    WORDS.iter().any(|word| line.trim_start().starts_with(word))
+    let is_go_import = line.starts_with("\tkvs \"");
+    !is_go_import && WORDS.iter().any(|word| line.trim_start().starts_with(word))
 }
 
 /// Reports commands that `tests/e2e/readme.sh` would miss.

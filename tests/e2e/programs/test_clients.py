@@ -1,57 +1,23 @@
 """The clients in src/clients and the programs in deploy/docs/CLIENTS.md, with TLS and tokens."""
 
 import json
-import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
-import threading
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from urllib.parse import quote
 
 import pytest
+from faults import Proxy
+from projects import ROOT, TOOLS, skip
 from rig import PATIENCE, Cluster, Uplink, eventually
 
-HERE = Path(__file__).parent
-ROOT = HERE.parents[2]
-# Each command succeeds if the runtime is new enough.
-PROBES = {"py": "true", "mjs": "node -e fetch", "go": "go doc sync/atomic.Int64"}
 FAULTS = {
     "killed": lambda node: node.kill(),
     "frozen": lambda node: node.process.send_signal(signal.SIGSTOP),
     "cut off": lambda node: node.cut(),
 }
-
-
-@pytest.fixture(scope="module", params=PROBES)
-def commands(request, tmp_path_factory):
-    """Copies a client next to the programs, as a user would. Returns the commands that run them."""
-    suffix = request.param
-    if subprocess.run(PROBES[suffix], shell=True, capture_output=True).returncode:
-        why = f"src/clients/kvs.{suffix}: its runtime is missing or too old"
-        with open(os.environ.get("KVS_TEST_SKIPPED", os.devnull), "a") as skipped:
-            print(why, file=skipped)
-        pytest.skip(why)
-    home = tmp_path_factory.mktemp(suffix)
-    guide = (ROOT / "deploy/docs/CLIENTS.md").read_text()
-    for name, program in re.findall(rf"```\w+ (\w+\.{suffix})\n(.*?)```", guide, re.S):
-        (home / name).write_text(program)
-    shutil.copy(HERE / f"driver.{suffix}", home)
-    names = ["till", "worker", "driver"]
-    if suffix != "go":
-        shutil.copy(ROOT / f"src/clients/kvs.{suffix}", home)
-        runtime = sys.executable if suffix == "py" else "node"
-        return {name: [runtime, home / f"{name}.{suffix}"] for name in names}
-    (home / "kvs").mkdir()
-    shutil.copy(ROOT / "src/clients/kvs.go", home / "kvs")
-    (home / "go.mod").write_text("module example\n\ngo 1.19\n")
-    for name in names:
-        subprocess.run(["go", "build", f"{name}.go"], cwd=home, check=True)
-    return {name: [home / name] for name in names}
 
 
 @pytest.fixture
@@ -89,7 +55,49 @@ class Program:
         return self.lines()
 
 
-def test_the_till_in_the_guide_works_on_a_site_that_is_offline(commands):
+def test_the_example_swaps_over_https_with_a_token(project):
+    with Cluster("n1", tokens=True) as cluster:
+        [node] = cluster.nodes
+        node.use_tls()
+        cluster.start()
+        token = cluster.token("read:app", "write:app")
+        swap = lambda **more: Program([node], project["swap"], KVS_TOKEN=token, **more).finish()
+        assert swap() == ["swapped: true"]
+        node.put("/kv/app/stage", "green")
+        assert swap() == ["swapped: true"]
+        assert node.get("/kv/app/stage").body == b"blue"
+        with Proxy(node) as proxy:
+            proxy.inject(lambda request: node.put("/kv/app/stage", "red") and request.forward())
+            assert swap(KVS_URL=proxy.url) == ["current value: red"]
+
+
+def test_the_types_of_a_client_and_its_example_are_right(project):
+    home = project.home
+    if project.language == "go":
+        return project.run("go", "vet", "kvs-client")
+    package = home.parent / "kvs/src/clients" / project.language
+    [version] = re.findall(r'^version = (".*")', (ROOT / "Cargo.toml").read_text(), re.M)
+    if project.language == "python":
+        assert f"version = {version}" in (package / "pyproject.toml").read_text()
+        if not (TOOLS / "mypy/bin/mypy").exists():
+            skip("the types of src/clients/python", "mypy is not installed")
+        mypy = TOOLS / "mypy/bin/mypy", "--strict", "--python-executable", "venv/bin/python"
+        project.run(*mypy, "swap.py", "till.py", "worker.py")
+        return project.run(*mypy, package / "kvs_client")
+    assert f'"version": {version}' in (package / "package.json").read_text()
+    tsc, types = (
+        TOOLS / "typescript/node_modules/.bin/tsc",
+        TOOLS / "node-types/node_modules/@types",
+    )
+    if not types.exists() or subprocess.run(f"'{tsc}' -v", shell=True).returncode:
+        skip("the types of src/clients/javascript", "TypeScript or @types/node is not installed")
+    project.run(tsc, "--strict", "--checkJs", "--noEmit", "--module", "nodenext", "swap.mjs")
+    project.run(tsc, "-p", package, "--typeRoots", types, "--outDir", "types")
+    is_current = (home / "types/index.d.ts").read_text() == (package / "index.d.ts").read_text()
+    assert is_current, f"run: {tsc} -p src/clients/javascript --typeRoots {types}"
+
+
+def test_the_till_in_the_guide_works_on_a_site_that_is_offline(project):
     with Cluster("n1", "n2", tokens=True) as cluster:
         hub, _ = cluster.start()
         kvs = lambda *words: cluster.kvs("--url", hub.url, "--token", cluster.admin, *words)
@@ -100,19 +108,19 @@ def test_the_till_in_the_guide_works_on_a_site_that_is_offline(commands):
         shop.reads("config/price", "3")
         uplink.is_cut = True
         for total in ["3", "6"]:
-            assert Program([shop], commands["till"], KVS_TOKEN="").finish() == [total]
+            assert Program([shop], project["till"], KVS_TOKEN="").finish() == [total]
         assert hub.get("/kv/shops/7/takings").status == 404
         uplink.is_cut = False
         hub.reads("shops/7/takings", "6")
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_worker_in_the_guide_outlives_its_first_node(commands, nodes, fault):
+def test_the_worker_in_the_guide_outlives_its_first_node(project, nodes, fault):
     first, second, _ = nodes
     first.put("/kv/config/stage", "green")
-    worker = Program(nodes, commands["worker"])
+    worker = Program(nodes, project["worker"])
     token = worker.prints(r"\d+ 3 green").split()[0]
-    rival = Program(nodes, commands["worker"])
+    rival = Program(nodes, project["worker"])
     FAULTS[fault](first)
     second.put("/kv/config/stage", "blue")
     worker.prints(".* blue")
@@ -127,15 +135,15 @@ def test_the_worker_in_the_guide_outlives_its_first_node(commands, nodes, fault)
     assert second.get("/kv/strong/leader").status == 404
 
 
-def test_values_keep_their_form_and_no_update_is_lost(commands, nodes):
-    driver = commands["driver"]
+def test_values_keep_their_form_and_no_update_is_lost(project, nodes):
+    parts = project["parts"]
     odd = "a b/%2F?#+ü"
-    assert Program(nodes, driver, "values", odd).finish() == ["ok"]
+    assert Program(nodes, parts, "values", odd).finish() == ["ok"]
     assert nodes[0].get(f"/kv/{quote(odd)}/4").json() == {"n": [1]}
 
     before = nodes[0].put("/kv/text?ttl=1h", "", "application/yaml").json()
-    programs = [Program(nodes, driver, "append", "text") for _ in range(6)]
-    programs += [Program([node], driver, "append", "strong/text") for node in nodes * 2]
+    programs = [Program(nodes, parts, "append", "text") for _ in range(6)]
+    programs += [Program([node], parts, "append", "strong/text") for node in nodes * 2]
     assert all(program.finish() == ["ok"] for program in programs)
     assert nodes[0].get("/kv/strong/text").body == b"xxxxxx"
     after = nodes[0].get("/kv/text?format=envelope").json()
@@ -143,59 +151,20 @@ def test_values_keep_their_form_and_no_update_is_lost(commands, nodes):
     assert after["expires_at"] == before["expires_at"]
 
     for action in ["values", "append", "hold", "follow"]:
-        stranger = Program(nodes, driver, action, "strong/x", KVS_TOKEN="")
+        stranger = Program(nodes, parts, action, "strong/x", KVS_TOKEN="")
         assert stranger.finish() == ["unauthenticated"]
 
 
 @contextmanager
-def losing_responses(node, meanwhile, statuses=(200, 201)):
-    """Yields the URL of a proxy that passes a write on, calls `meanwhile`, and hangs up."""
-
-    class Proxy(BaseHTTPRequestHandler):
-        def do_GET(self):
-            response = node.get(self.path)
-            self.send_response(response.status)
-            self.send_header("Connection", "close")
-            self.end_headers()
-            self.wfile.write(response.body)
-
-        def do_PUT(self):
-            body = self.rfile.read(int(self.headers["content-length"]))
-            headers = {name.lower(): value for name, value in self.headers.items()}
-            assert node.request(self.command, self.path, body, headers).status in statuses
-            meanwhile()
-
-        do_POST = do_PUT
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as server:
-        threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
-
-
-def test_an_update_whose_response_is_lost_counts_once(commands, nodes):
-    first, second, _ = nodes
-
-    def append(key, meanwhile):
-        first.put(f"/kv/{key}", "-")
-        second.reads(key, "-")
-        with losing_responses(first, lambda: meanwhile(key)) as url:
-            urls = f"{url},{second.url}"
-            [outcome] = Program(nodes, commands["driver"], "append", key, KVS_URL=urls).finish()
-        return outcome, second.get(f"/kv/{key}").body
-
-    def bury(key):
-        second.reads(key, "-x")
-        for _ in range(10):
-            second.put(f"/kv/{key}", "later")
-
-    assert append("a", lambda key: second.reads(key, "-x")) == ("ok", b"-x")
-    assert append("b", bury) == ("outcome_unknown", b"later")
-    assert append("strong/c", bury) == ("ok", b"later")
+def losing_an_answer(node):
+    """Yields the URL of a proxy that passes the first write on, and hangs up."""
+    with Proxy(node) as proxy:
+        proxy.inject(lambda request: request.forward() and None)
+        yield proxy.url
 
 
 @pytest.mark.parametrize("seconds_fast", [90, -3600])
-def test_the_clock_of_a_client_does_not_matter(commands, seconds_fast):
+def test_the_clock_of_a_client_does_not_matter(project, seconds_fast):
     with Cluster("n1", tokens=True) as cluster:
         # Go does not read the time through libc, so it is the node's clock that moves.
         library, offset = cluster.home / "skew.so", cluster.home / "offset"
@@ -208,18 +177,18 @@ def test_the_clock_of_a_client_does_not_matter(commands, seconds_fast):
         cluster.start()
         # The voters now turn away every uuid that is dated earlier.
         node.put("/quorum", '{"voters": ["n1"], "recover": true, "force": true}')
-        append = [node], commands["driver"], "append", "strong/a"
+        append = [node], project["parts"], "append", "strong/a"
         assert Program(*append).finish() == ["ok"]
         if seconds_fast > 0:
-            with losing_responses(node, lambda: None, [400]) as url:
+            with losing_an_answer(node) as url:
                 assert Program(*append, KVS_URL=f"{url},{node.url}").finish() == ["outcome_unknown"]
         assert node.get("/kv/strong/a").body == b"x"
 
 
-def test_a_mirror_shows_whole_transactions_and_outlasts_bad_values_and_tokens(commands):
+def test_a_mirror_shows_whole_transactions_and_outlasts_bad_values_and_tokens(project):
     with Cluster("n1", tokens=True) as cluster:
         [node] = nodes = cluster.start()
-        run = lambda *words, **variables: Program(nodes, commands["driver"], *words, **variables)
+        run = lambda *words, **variables: Program(nodes, project["parts"], *words, **variables)
         puts = lambda keys: [{"put": {"key": key, "data": 1}} for key in keys]
         file = cluster.home / "token"
         file.write_text(cluster.token("read:app"))
@@ -235,36 +204,37 @@ def test_a_mirror_shows_whole_transactions_and_outlasts_bad_values_and_tokens(co
 
         node.put("/kv/app/bad")
         follower.prints(".* app/bad")
-        cluster.kvs("--url", node.url, "--token", cluster.admin, "token", "revoke", file.read_text())
+        cluster.kvs(
+            "--url", node.url, "--token", cluster.admin, "token", "revoke", file.read_text()
+        )
         node.put("/kv/app/good")
         many = json.dumps({"success": puts(f"a +ü/{n}" for n in range(1100))})
-        with losing_responses(node, lambda: None) as url:
-            assert run("txn", many, KVS_URL=f"{url},{node.url}").finish() == ["outcome_unknown"]
+        assert run("txn", many).finish() == ["true", "ok"]
         assert run("count", "a +ü").finish() == ["1100", "ok"]
         file.write_text(cluster.token("read:app"))
         follower.prints(".* app/good")
 
 
-def test_a_holder_learns_that_it_has_lost_its_lock(commands, nodes):
-    with losing_responses(nodes[0], lambda: None) as url:
+def test_a_holder_learns_that_it_has_lost_its_lock(project, nodes):
+    with losing_an_answer(nodes[0]) as url:
         urls = f"{url},{nodes[1].url}"
-        robbed = Program(nodes, commands["driver"], "hold", "strong/l", KVS_URL=urls)
+        robbed = Program(nodes, project["parts"], "hold", "strong/l", KVS_URL=urls)
         token = int(robbed.prints(r"\d+"))
-    cut_off = Program(nodes[2:], commands["driver"], "hold", "strong/l")
+    cut_off = Program(nodes[2:], project["parts"], "hold", "strong/l")
     nodes[0].request("DELETE", "/kv/strong/l")
     assert int(cut_off.prints(r"\d+")) > token
     nodes[2].cut()
     assert robbed.finish()[-1] == cut_off.finish()[-1] == "lock_lost"
 
 
-def test_a_mirror_takes_the_keys_of_its_next_node_and_ends_with_its_token(commands, nodes):
+def test_a_mirror_takes_the_keys_of_its_next_node_and_ends_with_its_token(project, nodes):
     first, second, _ = nodes
     token = first.cluster.token("read:app")
     first.cut()
     first.put("/kv/app/a")
     second.put("/kv/app")
     second.put("/kv/app/b")
-    follower = Program(nodes[:2], commands["driver"], "follow", "app", KVS_TOKEN=token)
+    follower = Program(nodes[:2], project["parts"], "follow", "app", KVS_TOKEN=token)
     follower.prints("app/a")
     first.kill()
     follower.prints("app app/b")

@@ -1,10 +1,10 @@
-"""Uses one part of src/clients/kvs.py for test_clients.py."""
+"""Uses one part of the Python client for test_clients.py."""
 
 import json
 import sys
 import time
 
-import kvs
+import kvs_client
 
 
 def print_keys(mirror):
@@ -12,7 +12,7 @@ def print_keys(mirror):
     assert "app/bad" not in mirror.all()
 
 
-db = kvs.Client()
+db = kvs_client.Client()
 action, key = sys.argv[1:]
 try:
     if action == "values":
@@ -42,5 +42,5 @@ try:
             mirror.all()
             time.sleep(0.05)
     print("ok")
-except kvs.Error as error:
+except kvs_client.Error as error:
     print(error.code)

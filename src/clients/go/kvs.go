@@ -1,5 +1,4 @@
-// Package kvs is a client for kvs. Copy this file into a folder "kvs" of your module; it needs only
-// Go 1.19.
+// Package kvs is a client for kvs.
 //
 // A string is stored as text, a []byte as it is, and anything else as JSON.
 package kvs
@@ -7,10 +6,12 @@ package kvs
 import (
 	"bufio"
 	"bytes"
+	"container/list"
 	"context"
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -20,6 +21,7 @@ import (
 	"net/http/httptrace"
 	"net/url"
 	"os"
+	"sort"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -30,6 +32,9 @@ const (
 	silence  = 7 * time.Second  // a node answers within 5 s, and a watch has a heartbeat every 3 s
 	patience = 20 * time.Second // how long a request keeps trying
 	pause    = 100 * time.Millisecond
+
+	seenKeysMax   = 10_000
+	seenTokensMax = 16 // a node accepts no more in one request
 )
 
 // Error is a failed request.
@@ -37,10 +42,11 @@ type Error struct {
 	Code   string // the node's error code, "unavailable", "outcome_unknown" or "lock_lost"
 	Detail string
 
-	current   *envelope // the key's value, if a condition failed
-	freshUUID string    // replaces a uuid that was dated by a wrong clock
+	current   envelope // the key's value, if a condition failed
+	freshUUID string   // replaces a uuid that was dated by a wrong clock
+	seen      string
 	temporary bool
-	inDoubt   bool // whether some try of the request may have taken effect
+	inDoubt   bool // whether this try may have taken effect
 	cause     error
 }
 
@@ -56,13 +62,34 @@ func details(err error) *Error {
 	return found
 }
 
+// Version identifies one write of a key. The zero Version stands for a key that does not exist.
+type Version struct {
+	UUID      string `json:"uuid,omitempty"`
+	Timestamp int64  `json:"timestamp,omitempty"` // in microseconds since 1970
+}
+
+// Swap is the result of CAS.
+//
+// If the swap won, Version is the new version, or zero if only a lost response had it. If it lost,
+// Value and Version are the current ones, or zero if the key does not exist. Value is also nil if
+// the token may not read it.
+type Swap struct {
+	Swapped bool
+	Version Version
+	Value   []byte
+}
+
 // Client uses one node until it fails, and then the next. Goroutines can share it.
+//
+// It reads its own writes on any node, or fails with "not_seen_yet". A write that fails with
+// "outcome_unknown" may have taken effect.
 type Client struct {
 	urls      []string
 	token     atomic.Value // a string
 	tokenFile string
 	http      *http.Client
 	node      atomic.Int64
+	seen      seen
 }
 
 // FromEnv calls New with KVS_URL, KVS_TOKEN and KVS_CA. Without a token, it uses KVS_TOKEN_FILE.
@@ -109,7 +136,7 @@ func New(urls, token, ca string) (*Client, error) {
 	}
 	// Following a redirect would turn a write into a read that succeeds.
 	stay := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	c := &Client{}
+	c := &Client{seen: seen{writes: map[string]*list.Element{}}}
 	c.token.Store(token)
 	c.http = &http.Client{Transport: transport, CheckRedirect: stay}
 	for _, one := range strings.Split(urls, ",") {
@@ -124,42 +151,115 @@ func New(urls, token, ca string) (*Client, error) {
 
 // Get reads the value of key into a pointer, or fails with "key_not_found".
 func (c *Client) Get(ctx context.Context, key string, into any) error {
-	_, err := c.read(ctx, key, into)
-	return err
+	found, err := c.read(ctx, key)
+	if err != nil {
+		return err
+	}
+	return found.decode(into)
+}
+
+// Read reads the value of key into a pointer, and returns its version. If the key does not exist,
+// it returns the zero Version and no error.
+func (c *Client) Read(ctx context.Context, key string, into any) (Version, error) {
+	found, err := c.read(ctx, key)
+	if err != nil {
+		return Version{}, ignoring("key_not_found", err)
+	}
+	return found.Version, found.decode(into)
 }
 
 // Put stores a value, which expires after ttl unless that is 0.
-func (c *Client) Put(ctx context.Context, key string, value any, ttl time.Duration) error {
-	query := ""
+func (c *Client) Put(ctx context.Context, key string, value any, ttl time.Duration) (err error) {
+	r := request{method: "PUT", path: "/kv/" + quote(key), retry: retryOf(key, anyNode)}
 	if ttl != 0 {
-		query = "?ttl=" + duration(ttl)
+		r.path += "?ttl=" + duration(ttl)
 	}
-	return c.write(ctx, key, query, value, envelope{}, headers{})
+	if r.body, err = encode(value, envelope{}); err != nil {
+		return err
+	}
+	got, err := c.repeat(ctx, r, nil)
+	c.seen.remember(got.seen, key)
+	return err
 }
 
 // Delete deletes key if it exists.
 func (c *Client) Delete(ctx context.Context, key string) error {
-	r := request{method: "DELETE", path: "/kv/" + quote(key), headers: headers{"Idempotency-Key": uuid7()}}
-	err := c.repeat(ctx, r, nil)
-	if Code(err) == "key_not_found" {
-		return nil
-	} else if details(err).inDoubt {
-		detail := fmt.Sprintf("%s may have been deleted (%v)", key, err)
-		return &Error{Code: "outcome_unknown", Detail: detail, cause: err}
+	r := request{method: "DELETE", path: "/kv/" + quote(key), retry: retryOf(key, anyNode)}
+	// A node that lacks our last write might find nothing to delete.
+	r.seen = c.seen.of(key)
+	got, err := c.repeat(ctx, r, nil)
+	c.seen.remember(got.seen, key)
+	return ignoring("key_not_found", err)
+}
+
+// CAS stores a value if key has the expected version. Set only UUID or Timestamp to expect just
+// that, or neither to expect that the key does not exist. The value expires after ttl unless that
+// is 0. A lost swap is not an error. Only a key under strong/ is safe from swaps on other nodes.
+func (c *Client) CAS(
+	ctx context.Context, key string, expected Version, value any, ttl time.Duration,
+) (Swap, error) {
+	content, err := encode(value, envelope{})
+	if err != nil {
+		return Swap{}, err
 	}
-	return err
+	lifetime := ""
+	if ttl != 0 {
+		lifetime = duration(ttl)
+	}
+	written, err := c.swap(ctx, key, expected, content, lifetime, "")
+	if Code(err) != "precondition_failed" {
+		return Swap{Swapped: err == nil, Version: written}, err
+	}
+	current := details(err).current
+	// A large value is omitted. If the token may not read it, so is its size.
+	if current.Omitted && current.Size != nil {
+		if current, err = c.read(ctx, key); err != nil {
+			return Swap{}, ignoring("key_not_found", err)
+		}
+	}
+	if current.Omitted || current.UUID == "" {
+		return Swap{Version: current.Version}, nil
+	}
+	return Swap{Version: current.Version, Value: current.bytes()}, nil
+}
+
+// Update replaces the value with change(value), keeps its expiry, and returns the new value. A
+// missing value is T's zero value, and JSON fields that T lacks are dropped.
+//
+// change runs again if another client writes first, but only one result is stored. After the error
+// "outcome_unknown", one may have been. Only a key under strong/ is safe from updates on other nodes.
+func Update[T any](ctx context.Context, c *Client, key string, change func(T) T) (T, error) {
+	for {
+		var value T
+		old, err := c.read(ctx, key)
+		if err == nil {
+			err = old.decode(&value)
+		}
+		if ignoring("key_not_found", err) != nil {
+			return value, err
+		}
+		value = change(value)
+		content, err := encode(value, old)
+		if err == nil {
+			_, err = c.swap(ctx, key, old.Version, content, "keep", "?queue=true")
+		}
+		if Code(err) != "precondition_failed" {
+			return value, err
+		}
+	}
 }
 
 // List returns the keys under prefix with the bytes of their values. It is not a snapshot.
 func (c *Client) List(ctx context.Context, prefix string) (map[string][]byte, error) {
+	r := request{method: "GET", seen: c.seen.under(prefix)}
 	all := map[string][]byte{}
 	for after := ""; ; {
 		var page struct {
 			Items []envelope
 			Next  string
 		}
-		path := "/scan/" + quote(prefix) + "?values=true&limit=1000&after=" + url.QueryEscape(after)
-		if err := c.repeat(ctx, request{method: "GET", path: path}, &page); err != nil {
+		r.path = "/scan/" + quote(prefix) + "?values=true&limit=1000&after=" + url.QueryEscape(after)
+		if _, err := c.repeat(ctx, r, &page); err != nil {
 			return nil, err
 		}
 		for _, item := range page.Items {
@@ -178,72 +278,153 @@ type Outcome struct {
 	Results   []json.RawMessage
 }
 
-// Txn runs a transaction, which is any value whose JSON is as "kvs txn --help" describes it. It
-// never runs twice. After the error "outcome_unknown", it may have run.
+// Txn runs a transaction, which is any value whose JSON has the lists that "kvs txn --help"
+// describes. It never runs twice. After the error "outcome_unknown", it may have run.
 func (c *Client) Txn(ctx context.Context, txn any) (outcome Outcome, err error) {
-	r := request{method: "POST", path: "/txn", headers: headers{"Content-Type": "application/json"}}
-	if r.body, err = json.Marshal(txn); err == nil {
-		err = c.repeat(ctx, r, &outcome)
+	var lists struct {
+		Compare          []struct{ Key string }
+		Success, Failure operations
+	}
+	r := request{method: "POST", path: "/txn"}
+	if r.body, err = asJSON(txn); err == nil {
+		err = json.Unmarshal(r.body.data, &lists)
+	}
+	if err != nil {
+		return outcome, err
+	}
+	keys, writes := append(lists.Success, lists.Failure...).keys()
+	for _, comparison := range lists.Compare {
+		keys = append(keys, comparison.Key)
+	}
+	if len(writes) > 0 {
+		r.retry = retryOf(writes[0], sameNode)
+	}
+	r.seen = c.seen.of(keys...)
+	got, err := c.repeat(ctx, r, &outcome)
+	if _, writes = lists.Failure.keys(); outcome.Succeeded {
+		_, writes = lists.Success.keys()
+	}
+	c.seen.remember(got.seen, writes...)
+	// As with a swap, an earlier try may be why the comparisons have failed.
+	if got.inDoubt && r.retry == sameNode && !outcome.Succeeded {
+		detail := "an earlier try of the transaction may have succeeded"
+		return Outcome{}, &Error{Code: "outcome_unknown", Detail: detail}
 	}
 	return outcome, err
 }
 
-// Update replaces the value with change(value), keeps its expiry, and returns the new value. A
-// missing value is T's zero value, and JSON fields that T lacks are dropped.
-//
-// change runs again if another client writes first, but only one result is stored. After the error
-// "outcome_unknown", one may have been. Only a key under strong/ is safe from updates on other nodes.
-func Update[T any](ctx context.Context, c *Client, key string, change func(T) T) (T, error) {
-	for {
-		var value T
-		old, err := c.read(ctx, key, &value)
-		condition := headers{"If-Match": `"` + old.UUID + `"`}
-		if Code(err) == "key_not_found" {
-			condition = headers{"If-None-Match": "*"}
-		} else if err != nil {
-			return value, err
+type operations []map[string]struct{ Key string }
+
+func (list operations) keys() (all, written []string) {
+	for _, operation := range list {
+		for name, fields := range operation {
+			if all = append(all, fields.Key); name != "get" {
+				written = append(written, fields.Key)
+			}
 		}
-		value = change(value)
-		err = c.write(ctx, key, "?queue=true&ttl=keep", value, old, condition)
-		if Code(err) != "precondition_failed" {
-			return value, err
+	}
+	return all, written
+}
+
+func (c *Client) read(ctx context.Context, key string) (found envelope, err error) {
+	r := request{method: "GET", path: "/kv/" + quote(key) + "?format=envelope", seen: c.seen.of(key)}
+	_, err = c.repeat(ctx, r, &found)
+	return found, err
+}
+
+func (c *Client) swap(
+	ctx context.Context, key string, expected Version, value body, ttl, query string,
+) (written Version, err error) {
+	content := base64.StdEncoding.EncodeToString(value.data)
+	fields := object{"expected": expected, "data_base64": content, "content_type": value.contentType}
+	if expected == (Version{}) {
+		fields["expected"] = object{"absent": true}
+	}
+	if ttl != "" {
+		fields["ttl"] = ttl
+	}
+	r := request{method: "POST", path: "/cas/" + quote(key) + query, retry: retryOf(key, sameNode)}
+	r.body, _ = asJSON(fields) // strings and numbers cannot fail
+	r.seen = c.seen.of(key)
+	got, err := c.repeat(ctx, r, &written)
+	c.seen.remember(got.seen, key)
+	return written, err
+}
+
+// seen keeps the Kvs-Seen token of the last write of each local key, for the latest keys.
+type seen struct {
+	mutex  sync.Mutex
+	writes map[string]*list.Element
+	order  list.List // of seenWrite, oldest first
+	count  int64
+}
+
+type seenWrite struct {
+	number     int64
+	key, token string
+}
+
+func (s *seen) remember(token string, keys ...string) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	for _, key := range keys {
+		if token != "" && !strings.HasPrefix(key, "strong/") {
+			s.remove(s.writes[key])
+			s.count++
+			s.writes[key] = s.order.PushBack(seenWrite{s.count, key, token})
+		}
+	}
+	for len(s.writes) > seenKeysMax {
+		s.remove(s.order.Front())
+	}
+}
+
+// of returns the latest tokens of keys that fit into a request.
+func (s *seen) of(keys ...string) (tokens []string) {
+	var writes []seenWrite
+	s.mutex.Lock()
+	for _, key := range keys {
+		if found := s.writes[key]; found != nil {
+			writes = append(writes, found.Value.(seenWrite))
+		}
+	}
+	s.mutex.Unlock()
+	sort.Slice(writes, func(a, b int) bool { return writes[a].number > writes[b].number })
+	for _, write := range writes {
+		if len(tokens) < seenTokensMax && !contains(tokens, write.token) {
+			tokens = append(tokens, write.token)
+		}
+	}
+	return tokens
+}
+
+func (s *seen) under(prefix string) []string {
+	folder := strings.TrimSuffix(prefix, "/") + "/"
+	var keys []string
+	s.mutex.Lock()
+	for key := range s.writes {
+		if prefix == "" || strings.HasPrefix(key+"/", folder) {
+			keys = append(keys, key)
+		}
+	}
+	s.mutex.Unlock()
+	return s.of(keys...)
+}
+
+func (s *seen) forget(tokens []string) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	for _, write := range s.writes {
+		if contains(tokens, write.Value.(seenWrite).token) {
+			s.remove(write)
 		}
 	}
 }
 
-func (c *Client) read(ctx context.Context, key string, into any) (found envelope, err error) {
-	r := request{method: "GET", path: "/kv/" + quote(key) + "?format=envelope"}
-	if err = c.repeat(ctx, r, &found); err != nil {
-		return found, err
+func (s *seen) remove(write *list.Element) {
+	if write != nil {
+		delete(s.writes, s.order.Remove(write).(seenWrite).key)
 	}
-	return found, found.decode(into)
-}
-
-func (c *Client) write(ctx context.Context, key, query string, value any, old envelope, h headers) error {
-	body, contentType, err := encode(value, old)
-	if err != nil {
-		return err
-	}
-	version := uuid7()
-	h["Content-Type"] = contentType
-	h["Idempotency-Key"] = version
-	r := request{method: "PUT", path: "/kv/" + quote(key) + query, body: body, headers: h}
-	if err = c.repeat(ctx, r, nil); !details(err).inDoubt {
-		return err
-	}
-	if Code(err) == "precondition_failed" {
-		// The voters give every try the same answer.
-		if strings.HasPrefix(key, "strong/") {
-			return err
-		}
-		// The write that came first may have been our own, through another node.
-		own := request{method: "GET", path: "/history/" + quote(key) + "?uuid=" + version}
-		if c.repeat(ctx, own, nil) == nil {
-			return nil
-		}
-	}
-	detail := fmt.Sprintf("%s may have been written (%v)", key, err)
-	return &Error{Code: "outcome_unknown", Detail: detail, cause: err}
 }
 
 // Mirror keeps its last values while no node answers. After a permanent error, such as an expired
@@ -317,7 +498,7 @@ func (m *Mirror) follow(ctx context.Context, c *Client, prefix string, changed f
 	// It follows the client to another node, but a broken stream must not move the writes.
 	node := c.node.Load()
 	followed := node
-	readEvents := func(body io.Reader) error {
+	readEvents := func(_ http.Header, body io.Reader) error {
 		for lines := bufio.NewReader(body); ; {
 			block, err := readBlock(lines)
 			var data envelope
@@ -449,13 +630,13 @@ func (l *lock) acquire(ctx context.Context) (int64, error) {
 	create := l.lease(object{"absent": true})
 	create.path += "?wait=2s"
 	for {
-		err := l.client.repeat(ctx, create, nil)
+		_, err := l.client.repeat(ctx, create, nil)
 		// An earlier try may have taken the lock.
-		if current := details(err).current; err == nil || (current != nil && current.Text == l.holder) {
+		if err == nil || details(err).current.Text == l.holder {
 			// It is unknown when the lease began, so begin it again.
 			l.renewed = time.Now()
-			var written struct{ Timestamp int64 }
-			err = l.client.repeat(ctx, l.lease(l.mine()), &written)
+			var written Version
+			_, err = l.client.repeat(ctx, l.lease(l.mine()), &written)
 			if err == nil && l.until(1) > 0 {
 				return written.Timestamp, nil
 			}
@@ -482,7 +663,7 @@ func (l *lock) keep(ctx context.Context) bool {
 func (l *lock) release() bool {
 	r := l.swap(object{"expected": l.mine(), "delete": true})
 	err := l.promptly(context.Background(), l.ttl/3, r)
-	return Code(err) != "precondition_failed" || details(err).inDoubt
+	return Code(err) != "precondition_failed"
 }
 
 func (l *lock) promptly(ctx context.Context, limit time.Duration, r request) error {
@@ -491,7 +672,8 @@ func (l *lock) promptly(ctx context.Context, limit time.Duration, r request) err
 	// Each node gets its share of the time, in case one of them hangs.
 	r.silence = limit / time.Duration(len(l.client.urls))
 	r.patience = limit
-	return l.client.repeat(ctx, r, nil)
+	_, err := l.client.repeat(ctx, r, nil)
+	return err
 }
 
 // until returns the time until so many thirds of the lease have passed.
@@ -506,26 +688,65 @@ func (l *lock) lease(expected object) request {
 }
 
 func (l *lock) swap(fields object) request {
-	body, _ := json.Marshal(fields) // strings and booleans cannot fail
-	h := headers{"Content-Type": "application/json"}
-	return request{method: "POST", path: l.path, body: body, headers: h}
+	content, _ := asJSON(fields) // strings and booleans cannot fail
+	return request{method: "POST", path: l.path, body: content, retry: strong}
 }
+
+// retry says where a request may be repeated after a try that may have taken effect.
+type retry int
+
+const (
+	read     retry = iota // anywhere, because it has no effect
+	strong                // anywhere, because the voters know its uuid
+	anyNode               // a local put or delete, which has no condition to pass twice
+	sameNode              // any other local write, because only that node has its receipt
+)
+
+func retryOf(key string, ifLocal retry) retry {
+	if strings.HasPrefix(key, "strong/") {
+		return strong
+	}
+	return ifLocal
+}
+
+// The voters give every try of a strong write the same one of these answers.
+var final = []string{"precondition_failed", "patch_failed", "not_json"}
 
 type headers = map[string]string
 
+type body struct {
+	data        []byte
+	contentType string
+}
+
 type request struct {
 	method, path      string
-	body              []byte
+	body              body
+	retry             retry
+	seen              []string
 	headers           headers
 	silence, patience time.Duration // 0 for the default
 }
 
-// repeat sends a request to one node after another, and parses the response unless into is nil.
-func (c *Client) repeat(ctx context.Context, r request, into any) error {
+type reply struct {
+	seen    string
+	inDoubt bool // whether an earlier try may have taken effect
+}
+
+// repeat sends a request until a node answers, as far as r.retry allows. It parses the response,
+// unless into is nil or an earlier try has stored the write.
+func (c *Client) repeat(ctx context.Context, r request, into any) (reply, error) {
 	deadline := time.Now().Add(or(r.patience, patience))
-	for inDoubt := false; ; {
-		node := c.node.Load()
-		failed := c.send(ctx, node, r, func(body io.Reader) error {
+	r.headers = headers{"Content-Type": r.body.contentType, "Kvs-Seen": strings.Join(r.seen, ",")}
+	if r.retry != read {
+		r.headers[idempotencyKey] = uuid7()
+	}
+	node, untried := c.node.Load(), len(c.urls)
+	var got reply
+	var failed, unseen *Error
+	for {
+		failed = c.send(ctx, node, r, func(header http.Header, body io.Reader) error {
+			got.seen = header.Get("Kvs-Seen")
 			all, err := io.ReadAll(body)
 			if err != nil || into == nil {
 				return err
@@ -533,35 +754,64 @@ func (c *Client) repeat(ctx context.Context, r request, into any) error {
 			return json.Unmarshal(all, into)
 		})
 		if failed == nil {
-			return nil
+			return got, nil
 		}
-		if failed.freshUUID != "" && !inDoubt && time.Now().Before(deadline) {
-			r.headers["Idempotency-Key"] = failed.freshUUID
+		isOver := time.Now().After(deadline)
+		if failed.Code == "already_stored" {
+			return reply{failed.seen, true}, nil
+		}
+		if failed.freshUUID != "" && !got.inDoubt && !isOver {
+			r.headers[idempotencyKey] = failed.freshUUID
 			continue
 		}
-		inDoubt = inDoubt || failed.inDoubt
-		failed.inDoubt = inDoubt
+		if failed.inDoubt && r.retry != read {
+			got.inDoubt = true
+			r.headers["Kvs-Retry"] = "true"
+		}
 		if !failed.temporary {
-			return failed
+			break
+		}
+		if failed.Code == "not_seen_yet" {
+			unseen = failed
 		}
 		// Local keys are best written on one node, so wait for one that is only busy.
-		if failed.Code != "rate_limited" && failed.Code != "overloaded" && ctx.Err() != context.Canceled {
+		isBusy := failed.Code == "rate_limited" || failed.Code == "overloaded"
+		mustStay := got.inDoubt && r.retry == sameNode
+		if !isBusy && (isOver || !mustStay || ctx.Err() != nil) && ctx.Err() != context.Canceled {
+			// Another goroutine may have moved on already.
 			c.node.CompareAndSwap(node, node+1)
+			node++
+			if unseen != nil && !mustStay && ctx.Err() == nil {
+				untried--
+				isOver = false // each node gets its turn
+			}
 		}
-		// The next node could not tell that it is a retry.
-		if inDoubt && r.path == "/txn" {
-			detail := fmt.Sprintf("the transaction may have run (%v)", failed)
-			return &Error{Code: "outcome_unknown", Detail: detail, cause: failed}
+		if untried == 0 {
+			// The writes may have died with their node.
+			c.seen.forget(r.seen)
+			failed = unseen
+			break
 		}
-		if time.Now().After(deadline) || !sleep(ctx, pause) {
+		if isOver || !sleep(ctx, pause) {
 			failed.cause = ctx.Err()
-			return failed
+			break
 		}
 	}
+	isFinal := failed.Code == "key_not_found" || (r.retry == strong && contains(final, failed.Code))
+	if got.inDoubt && !isFinal {
+		detail := fmt.Sprintf("the write may have taken effect (%v)", failed)
+		return reply{}, &Error{Code: "outcome_unknown", Detail: detail, cause: failed}
+	}
+	return reply{}, failed
 }
 
-// send tries a request once, and passes the body of a successful response to read.
-func (c *Client) send(ctx context.Context, node int64, r request, read func(io.Reader) error) *Error {
+// If this name were capitalized, net/http would repeat a write by itself, and without Kvs-Retry.
+const idempotencyKey = "idempotency-key"
+
+// send tries a request once, and passes a successful response to consume.
+func (c *Client) send(
+	ctx context.Context, node int64, r request, consume func(http.Header, io.Reader) error,
+) *Error {
 	base := c.urls[node%int64(len(c.urls))]
 	var isSent atomic.Bool
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { isSent.Store(true) }}
@@ -580,7 +830,8 @@ func (c *Client) send(ctx context.Context, node int64, r request, read func(io.R
 		}
 		return &Error{Code: "unavailable", Detail: detail, temporary: true, inDoubt: isSent.Load()}
 	}
-	message, err := http.NewRequestWithContext(try, r.method, base+r.path, bytes.NewReader(r.body))
+	content := bytes.NewReader(r.body.data)
+	message, err := http.NewRequestWithContext(try, r.method, base+r.path, content)
 	if err != nil {
 		return &Error{Code: "bad_request", Detail: err.Error()}
 	}
@@ -588,7 +839,9 @@ func (c *Client) send(ctx context.Context, node int64, r request, read func(io.R
 		message.Header.Set("Authorization", "Bearer "+token)
 	}
 	for name, value := range r.headers {
-		message.Header.Set(name, value)
+		if value != "" {
+			message.Header[name] = []string{value}
+		}
 	}
 	response, err := c.http.Do(message)
 	if err != nil {
@@ -600,9 +853,9 @@ func (c *Client) send(ctx context.Context, node int64, r request, read func(io.R
 		if err != nil {
 			return unavailable(err)
 		}
-		return rejection(response.StatusCode, body)
+		return rejection(response, body)
 	}
-	if err := read(timedReader{response.Body, timer, limit}); err != nil {
+	if err := consume(response.Header, timedReader{response.Body, timer, limit}); err != nil {
 		return unavailable(err)
 	}
 	return nil
@@ -621,10 +874,11 @@ func (r timedReader) Read(into []byte) (int, error) {
 	return r.body.Read(into)
 }
 
-func rejection(status int, body []byte) *Error {
+func rejection(response *http.Response, body []byte) *Error {
+	status := response.StatusCode
 	var problem struct {
 		Code, Detail string
-		Current      *envelope
+		Current      envelope
 		FreshUUID    string `json:"fresh_uuid"`
 	}
 	if json.Unmarshal(body, &problem) != nil || problem.Code == "" {
@@ -636,13 +890,17 @@ func rejection(status int, body []byte) *Error {
 		Detail:    problem.Detail,
 		current:   problem.Current,
 		freshUUID: problem.FreshUUID,
+		seen:      response.Header.Get("Kvs-Seen"),
 		temporary: status == 408 || status == 429 || (502 <= status && status <= 504),
-		inDoubt:   status == 500 || status == 502 || status == 504,
+		inDoubt:   (status == 500 || status == 502 || status == 504) && problem.Code != "not_seen_yet",
 	}
 }
 
 type envelope struct {
-	Key, UUID   string
+	Version
+	Key         string
+	Size        *int64
+	Omitted     bool
 	ContentType string `json:"content_type"`
 	Data        json.RawMessage
 	Text        string
@@ -664,15 +922,36 @@ func (e envelope) decode(into any) error {
 }
 
 // encode keeps the content type of old, if there is one.
-func encode(value any, old envelope) (body []byte, contentType string, err error) {
+func encode(value any, old envelope) (body, error) {
 	if raw, isRaw := value.([]byte); isRaw {
-		return raw, or(old.ContentType, "application/octet-stream"), nil
+		return body{raw, or(old.ContentType, "application/octet-stream")}, nil
 	}
 	if text, isText := value.(string); isText && old.Data == nil {
-		return []byte(text), or(old.ContentType, "text/plain; charset=utf-8"), nil
+		return body{[]byte(text), or(old.ContentType, "text/plain; charset=utf-8")}, nil
 	}
-	body, err = json.Marshal(value)
-	return body, or(old.ContentType, "application/json"), err
+	content, err := asJSON(value)
+	return body{content.data, or(old.ContentType, content.contentType)}, err
+}
+
+func asJSON(value any) (body, error) {
+	data, err := json.Marshal(value)
+	return body{data, "application/json"}, err
+}
+
+func ignoring(code string, err error) error {
+	if Code(err) == code {
+		return nil
+	}
+	return err
+}
+
+func contains(all []string, wanted string) bool {
+	for _, one := range all {
+		if one == wanted {
+			return true
+		}
+	}
+	return false
 }
 
 func or[T comparable](value, otherwise T) T {

@@ -1,4 +1,4 @@
-// Uses one part of src/clients/kvs.go for test_clients.py.
+// Uses one part of the Go client for test_clients.py.
 package main
 
 import (
@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"example/kvs"
+	kvs "kvs-client"
 )
 
 var ctx = context.Background()

@@ -1,9 +1,9 @@
-// Uses one part of src/clients/kvs.mjs for test_clients.py.
+// Uses one part of the JavaScript client for test_clients.py.
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Client, KvsError } from './kvs.mjs';
+import { Client, KvsError } from 'kvs-client';
 
 const db = new Client();
 const [action, key] = process.argv.slice(2);

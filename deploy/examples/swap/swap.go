@@ -1,0 +1,30 @@
+package main
+
+import (
+	"context"
+	"fmt"
+
+	kvs "kvs-client"
+)
+
+func main() {
+	ctx := context.Background()
+	db, err := kvs.FromEnv() // reads KVS_URL, KVS_CA and KVS_TOKEN
+	check(err)
+	var stage string
+	version, err := db.Read(ctx, "app/stage", &stage)
+	check(err)
+	swap, err := db.CAS(ctx, "app/stage", version, "blue", 0)
+	check(err)
+	if swap.Swapped {
+		fmt.Println("swapped: true")
+	} else {
+		fmt.Println("current value:", string(swap.Value))
+	}
+}
+
+func check(err error) {
+	if err != nil {
+		panic(err)
+	}
+}

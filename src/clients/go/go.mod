@@ -1,0 +1,3 @@
+module kvs-client
+
+go 1.19

@@ -1,0 +1,23 @@
+from functools import cache
+
+import pytest
+from projects import SUFFIXES, Project
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Gives each language its own process, because the tests mostly wait."""
+    for item in items:
+        parameters = item.callspec.params if hasattr(item, "callspec") else {}
+        language = parameters.get("language") or parameters.get("project", "python")
+        item.add_marker(pytest.mark.xdist_group(language))
+
+
+@pytest.fixture(scope="session")
+def project_for(tmp_path_factory):
+    return cache(lambda language: Project(language, tmp_path_factory.mktemp(language)))
+
+
+@pytest.fixture(params=SUFFIXES)
+def project(request, project_for):
+    return project_for(request.param)

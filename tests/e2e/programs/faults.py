@@ -1,0 +1,109 @@
+"""A proxy in front of a node that can lose or delay requests and answers."""
+
+import select
+import socket
+import threading
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler
+
+
+class Exchange(BaseHTTPRequestHandler):
+    """One connection, and its current request."""
+
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def serve(self):
+        proxy = self.server
+        body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        headers = {name.lower(): value for name, value in self.headers.items()}
+        request = Request(proxy, self.command, self.path, body, headers, self.connection)
+        with proxy.gate:
+            proxy.requests.append(request)
+            fault = proxy.fault if proxy.fault and proxy.is_target(request) else None
+            if fault:
+                proxy.fault = None
+        response = fault(request) if fault else request.forward()
+        self.close_connection = not (response and proxy.keeps_connections)
+        if response:
+            self.send_response_only(response.status)
+            for name, value in response.headers.items():
+                if name.lower() not in ("connection", "content-length", "transfer-encoding"):
+                    self.send_header(name, value)
+            self.send_header("Content-Length", len(response.body))
+            self.send_header("Connection", "close" if self.close_connection else "keep-alive")
+            self.end_headers()
+            self.wfile.write(response.body)
+
+    do_GET = do_HEAD = do_PUT = do_POST = do_PATCH = do_DELETE = serve
+
+
+class Request:
+    def __init__(self, proxy, method, path, body, headers, connection):
+        self.proxy, self.connection = proxy, connection
+        self.method, self.path, self.body, self.headers = method, path, body, headers
+        self.is_write = method not in ("GET", "HEAD")
+        self.response = None
+
+    def forward(self):
+        node, token = self.proxy.node, self.proxy.token
+        self.response = node.request(self.method, self.path, self.body, self.headers, token)
+        return self.response
+
+    def wait_for_hangup(self, seconds):
+        poll = select.poll()
+        poll.register(self.connection, select.POLLIN)
+        poll.poll(seconds * 1000)
+
+
+class Proxy:
+    """Serves plain HTTP, and adds a token to requests that have none."""
+
+    def __init__(self, node, gate=None, keeps_connections=True):
+        self.node = node
+        self.gate = gate or threading.Lock()  # requests wait while it is held
+        self.keeps_connections = keeps_connections
+        self.token = None  # the admin's
+        self.fault = None
+        self.requests = []
+        self.connections = []
+        # The first socket keeps the port, so that no other test gets it after `stop`.
+        self.sockets = socket.socket(), socket.socket()
+        port = 0
+        for one in self.sockets:
+            one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            one.bind(("127.0.0.1", port))
+            port = one.getsockname()[1]
+        self.url = f"http://127.0.0.1:{port}"
+        self.sockets[1].listen()
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def inject(self, fault, is_target=lambda request: request.is_write):
+        """Hands the next such request to `fault`, which returns a response, or None to hang up."""
+        self.is_target, self.fault = is_target, fault
+
+    def accept(self):
+        with suppress(OSError):
+            while True:
+                connection, _ = self.sockets[1].accept()
+                self.connections.append(connection)
+                threading.Thread(target=self.serve, args=[connection], daemon=True).start()
+
+    def serve(self, connection):
+        with connection, suppress(ConnectionError):
+            Exchange(connection, None, self)
+
+    def stop(self, but=None):
+        """Refuses new connections, and closes the others."""
+        for one in [self.sockets[1], *self.connections]:
+            if one is not but:
+                with suppress(OSError):
+                    one.shutdown(socket.SHUT_RDWR)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.stop()
+        for one in self.sockets:
+            one.close()

@@ -1,0 +1,117 @@
+"""What only the Python client has to cope with: forks and pickling."""
+
+import json
+import socket
+import subprocess
+
+import pytest
+from faults import Proxy
+from rig import PATIENCE, Cluster, eventually, request
+
+APP = """
+import json, kvs_client
+
+db = kvs_client.Client()
+config = db.mirror("config")
+db.get("config/stage")
+
+def app(environment, start):
+    start("200 OK", [])
+    return [json.dumps([config.get("config/stage"), db.get("config/stage")]).encode()]
+"""
+
+POOL = """
+import multiprocessing, kvs_client
+
+db = kvs_client.Client()
+db.put("pool/0", 0)
+mirror = db.mirror("pool")
+
+def count(number):
+    for _ in range(20):
+        db.update(f"pool/{number}", lambda n: n + 1, default=number * 100)
+    return db.read(f"pool/{number}").value
+
+with multiprocessing.get_context("fork").Pool(3) as pool:
+    assert pool.map(count, [0, 1, 2]) == [20, 120, 220]
+    assert db.get("pool/0") == 20
+"""
+
+ERROR = """
+import multiprocessing, kvs_client
+
+def fail():
+    kvs_client.Client().put("bad//key", "")
+
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    try:
+        pool.apply(fail)
+    except kvs_client.Error as error:
+        print(error.code, str(error).partition(":")[0])
+"""
+
+LOCK = """
+import os, sys, kvs_client
+
+db = kvs_client.Client()
+with db.lock("strong/lock", ttl=600) as lock:
+    if os.fork() == 0:
+        sys.exit(lock.held)
+    assert os.wait()[1] == 0
+    assert lock.held and db.get("strong/lock")
+"""
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Cluster("n1") as cluster:
+        yield cluster.start()[0]
+
+
+@pytest.fixture
+def run(project_for, node):
+    def run(program, url=node.url):
+        command = [project_for("python").home / "venv/bin/python", "-c", program]
+        process = node.cluster.spawn(command, {"KVS_URL": url}, stdout=subprocess.PIPE, text=True)
+        output, _ = process.communicate(timeout=PATIENCE)
+        assert process.returncode == 0
+        return output.strip()
+
+    return run
+
+
+def test_a_mirror_stays_current_under_gunicorn_with_preload(project_for, node):
+    project = project_for("python")
+    project.run("pip", "install", "gunicorn")
+    (project.home / "app.py").write_text(APP)
+    node.put("/kv/config/stage", "green")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        options = ["--preload", "--bind", f"fd://{listener.fileno()}", "app:app"]
+        command = [project.home / "venv/bin/gunicorn", *options]
+        variables = {"KVS_URL": node.url, "HOME": str(project.home)}
+        node.cluster.spawn(command, variables, cwd=project.home, pass_fds=[listener.fileno()])
+        served = lambda: json.loads(request(listener.getsockname()[1], "GET", "/").body)
+        assert served() == ["green", "green"]
+        node.put("/kv/config/stage", "blue")
+        eventually("the worker has the new value", lambda: served() == ["blue", "blue"])
+
+
+def test_forked_processes_do_not_share_a_connection(run):
+    run(POOL)
+
+
+def test_an_error_gets_from_a_pool_to_its_caller(run):
+    assert run(ERROR) == "bad_key bad_key"
+
+
+def test_a_forked_process_neither_holds_nor_releases_a_lock(run):
+    run(LOCK)
+
+
+def test_requests_share_a_connection(run, node):
+    program = (
+        "import kvs_client; db = kvs_client.Client(); db.get('a'); db.put('a', 1); db.get('a')"
+    )
+    with Proxy(node) as proxy:
+        run(program, proxy.url)
+        assert len({one.connection for one in proxy.requests}) < len(proxy.requests)
