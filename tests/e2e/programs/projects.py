@@ -57,7 +57,7 @@ class Project:
         self.run(*install.split())
         for name, program in re.findall(rf"```\w+ (\w+\.{self.suffix})\n(.*?)```", GUIDE, re.S):
             (self.home / name).write_text(program)
-        for program in [HERE / "parts", ROOT / "deploy/examples/swap/swap"]:
+        for program in [HERE / "driver", HERE / "parts", ROOT / "deploy/examples/swap/swap"]:
             shutil.copy(f"{program}.{self.suffix}", self.home)
 
     def run(self, *command):

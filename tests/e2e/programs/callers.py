@@ -1,0 +1,83 @@
+"""Gives the drivers and the command line one interface. driver.py describes the calls."""
+
+import itertools
+import json
+import subprocess
+import threading
+from concurrent.futures import Future
+
+from rig import ENVIRONMENT, PATIENCE
+
+
+class Driver:
+    def __init__(self, cluster, command):
+        self.process = cluster.spawn(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self.ids = itertools.count()
+        self.answers = {}
+        self.sending = threading.Lock()
+        threading.Thread(target=self.receive, daemon=True).start()
+
+    def receive(self):
+        for answer in map(json.loads, self.process.stdout):
+            self.answers.pop(answer.pop("id")).set_result(answer)
+
+    def __call__(self, **request):
+        """Returns `{"result": RESULT}` or `{"error": CODE}`."""
+        with self.sending:
+            request["id"] = next(self.ids)
+            answer = self.answers[request["id"]] = Future()
+            self.process.stdin.write(json.dumps(request).encode() + b"\n")
+            self.process.stdin.flush()
+        return answer.result(PATIENCE)
+
+
+class CommandLine:
+    """Has `patch` instead of `update`."""
+
+    def __init__(self, cluster):
+        self.binary = cluster.binary
+
+    def __call__(self, url, call, key=None, value=None, expected=None, txn=None, **_):
+        expectation = [f"--expect-{name}={it}" for name, it in (expected or {}).items()]
+        words = {
+            "read": ["get", key],
+            "list": ["scan", "--values", key],
+            "put": ["put", key, value],
+            "delete": ["del", key],
+            "cas": ["cas", key, value, *(expectation or ["--expect-absent"])],
+            "patch": ["patch", key, value],
+            "txn": ["txn", "-"],
+        }[call]
+        ended = subprocess.run(
+            [self.binary, "--url", url, "-o", "json", *words],
+            input=json.dumps(txn),
+            env=ENVIRONMENT,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE,
+        )
+        if ended.returncode == 3:
+            return {"error": "outcome_unknown"}
+        if ended.returncode:
+            error = json.loads(ended.stderr.splitlines()[-1])
+            if error["code"] == "key_not_found":
+                return {"result": None}
+            if error["code"] == "precondition_failed":
+                return {"result": {"swapped": False, **entry(error["problem"]["current"] or {})}}
+            return {"error": error["code"]}
+        lines = [json.loads(line) for line in ended.stdout.splitlines()]
+        results = {
+            "read": lambda: entry(lines[0]),
+            "list": lambda: {item["key"]: item["text"] for item in lines},
+            "cas": lambda: {"swapped": True, **entry(lines[0])},
+            "txn": lambda: lines[0]["succeeded"],
+        }
+        return {"result": results[call]() if call in results else None}
+
+
+def version_of(fields):
+    return {"uuid": fields["uuid"], "timestamp": fields["timestamp"]} if fields else None
+
+
+def entry(fields):
+    return {"value": fields.get("text"), "version": version_of(fields)}

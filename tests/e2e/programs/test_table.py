@@ -1,0 +1,414 @@
+"""One table of cases for every client and the command line, on real nodes behind faulty proxies.
+
+The cases mostly wait, so they run concurrently, and each test only reports the result of one.
+"""
+
+import itertools
+import json
+import os
+import threading
+from collections import namedtuple
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+from callers import CommandLine, Driver, version_of
+from faults import Proxy
+from projects import SUFFIXES, skip
+from rig import PATIENCE, Cluster, binary, eventually
+from rig.nodes import Response
+
+LIBRARIES = [*SUFFIXES, "rust"]
+UNKNOWN = {"error": "outcome_unknown"}
+
+# The value of the key before and after a call.
+Call = namedtuple("Call", "before after")
+CALLS = {
+    "read": Call("old", "old"),
+    "list": Call("old", "old"),
+    "put": Call("old", "new"),
+    "delete": Call("old", None),
+    "cas": Call("old", "new"),
+    "create": Call(None, "new"),
+    "update": Call(None, "new"),
+    "txn": Call("old", "new"),
+    "increment": Call(None, '{"n":1}'),
+}
+READS = ["read", "list"]
+CONDITIONAL = ["cas", "create", "update", "txn"]
+WRITES = [call for call in CALLS if call not in READS]
+# What happens to the first try, and the calls that it happens to.
+FAULTS = {
+    "refused": CALLS,
+    "request lost": CALLS,
+    "request lost, rival writes": CONDITIONAL,
+    "request late": WRITES,  # it arrives after the call has returned
+    "answer lost": CALLS,
+    "answer lost, rival undoes": WRITES,  # so that a repeated call would take effect again
+    "answer late": CALLS,
+}
+
+
+class Scene:
+    """What one case has to itself: a key, a client and its proxies."""
+
+    def __init__(self, stack, number, language, caller, nodes):
+        self.stack, self.language, self.caller = stack, language, caller
+        # The stranger asks for tokens, and never gets the others' writes.
+        self.n1, self.n2, self.stranger = nodes
+        self.name = f"case-{number}"
+        self.key = f"{self.name}/key"
+        self.gate = threading.Lock()
+
+    def connect(self, *nodes, **options):
+        """Gives the client a proxy for each node, and returns them."""
+        self.proxies = [self.stack.enter_context(Proxy(one, self.gate, **options)) for one in nodes]
+        return self.proxies
+
+    def call(self, call, **fields):
+        url = ",".join(proxy.url for proxy in self.proxies)
+        return self.caller(client=self.name, url=url, call=call, **{"key": self.key, **fields})
+
+    def result(self, call, **fields):
+        answer = self.call(call, **fields)
+        assert "result" in answer, answer
+        return answer["result"]
+
+    def perform(self, call, version=None, old="old"):
+        """Makes one of CALLS."""
+        key = self.key
+        if call == "list":
+            return self.call("list", key=key.rpartition("/")[0])
+        if call in ("cas", "create"):
+            return self.call("cas", expected=version, value="new")
+        if call == "txn":
+            compare = [{"key": key, "expected": {"text": old}}]
+            put = {"put": {"key": key, "text": "new"}}
+            return self.call("txn", txn={"compare": compare, "success": [put]})
+        if call == "increment":
+            patch = [{"op": "increment", "path": "/n"}]
+            if self.language == "cli":
+                return self.call("patch", value=json.dumps(patch))
+            return self.call("txn", txn={"success": [{"patch": {"key": key, "patch": patch}}]})
+        return self.call(call, value="new")
+
+    def value(self, node):
+        response = node.get(f"/kv/{self.key}")
+        assert response.status in (200, 404), response
+        return response.body.decode() if response.status == 200 else None
+
+    def settles(self, value):
+        """Waits until both nodes have the value. A strong key has it at once."""
+        for node in [self.n1] if self.key.startswith("strong/") else [self.n1, self.n2]:
+            eventually(f"{node.name} has {value}", lambda: self.value(node) == value)
+
+    def set(self, value, node):
+        """Writes the key without the client, and returns the version."""
+        if value is None:
+            assert node.request("DELETE", f"/kv/{self.key}").status == 200
+            version = None
+        else:
+            version = version_of(node.put(f"/kv/{self.key}", value).json())
+        self.settles(value)
+        return version
+
+    def swap(self, node, uuid, text):
+        """Swaps the key without the client, and returns the status."""
+        body = json.dumps({"expected": {"uuid": uuid}, "text": text})
+        return node.request("POST", f"/cas/{self.key}", body).status
+
+    def writes(self):
+        return [one for proxy in self.proxies for one in proxy.requests if one.is_write]
+
+    def effects(self):
+        """Returns the versions that the nodes have stored for the client."""
+        versions = []
+        for response in [one.response for one in self.writes() if one.response]:
+            if response.status < 300:
+                body = response.json()
+                results = [it for one in body.get("results", [{"": body}]) for it in one.values()]
+                versions += [version_of(it) for it in results if version_of(it) not in versions]
+        return versions
+
+
+def fails_once(scene, call, kind, fault, then):
+    """The first try fails. Then its node either answers again or is gone, leaving another node."""
+    is_strong, is_gone, is_cli = kind == "strong", then == "another node", scene.language == "cli"
+    if is_strong:
+        scene.key = f"strong/@{scene.key}"
+    before, after = CALLS[call]
+    version = before and scene.set(before, scene.n1)
+    if is_strong and call == "list":
+        copy = f"/kv/{scene.key}?consistency=local"
+        eventually(
+            "it is listed", lambda: scene.n1.get(copy).body == scene.n2.get(copy).body == b"old"
+        )
+    first, second = scene.connect(scene.n1, scene.n2 if is_gone else scene.n1)
+    has_happened = Future()
+
+    def happen(request):
+        with scene.gate:
+            if is_gone:
+                first.stop(but=request.connection)
+            if fault.startswith("answer"):
+                assert request.forward().status < 300, request.response
+                scene.settles(after)
+            if "rival" in fault:
+                scene.set("rival" if "writes" in fault else before, scene.n2)
+        has_happened.set_result(request)
+        if fault == "answer late":
+            request.wait_for_hangup(10)
+            return request.response
+
+    if fault == "refused":
+        first.stop()
+    else:
+        if not is_cli:
+            # HTTP libraries like to repeat what fails on a kept connection.
+            scene.result("read", key="other")
+        first.inject(happen, lambda it: it.is_write or (call in READS and scene.name in it.path))
+    answer = scene.perform(call, version)
+    tries = scene.writes()
+    if fault != "refused":
+        request = has_happened.result(PATIENCE)
+        if fault == "request late":
+            request.forward()
+
+    if call in READS:
+        found = {"value": "old", "version": version} if call == "read" else {scene.key: "old"}
+        assert answer == {"result": found}
+        return
+
+    # A client must find out what happened if it can, and must not guess if it cannot.
+    is_pinned = not is_strong and (is_cli or call not in ("put", "delete"))
+    has_rival = fault == "request lost, rival writes"
+    if is_cli:
+        cannot_know = fault != "refused" and not (is_strong and call == "cas")
+    else:
+        cannot_know = fault != "refused" and is_pinned and (is_gone or has_rival)
+    assert "result" in answer or (cannot_know and answer == UNKNOWN), answer
+    assert answer == UNKNOWN or not cannot_know or fault == "answer late", answer
+    if is_pinned and fault != "refused":
+        assert not [one for one in second.requests if one.is_write]
+    if not is_cli:
+        uuid = tries[0].headers["idempotency-key"]
+        same = [one for one in tries if one.headers["idempotency-key"] == uuid]
+        assert UUID(uuid).version == 7 and "kvs-retry" not in same[0].headers
+        assert fault == "refused" or all(one.headers["kvs-retry"] == "true" for one in same[1:])
+
+    # A node that has not heard of a late put or delete cannot know that another has stored it.
+    effects = scene.effects()
+    may_repeat = not is_strong and not is_pinned and fault == "request late" and is_gone
+    assert len(effects) <= (2 if may_repeat else 1), effects
+    assert len({effect["uuid"] for effect in effects}) == len(effects)
+    if has_rival:
+        before, after = "rival", "rivalnew"
+    if answer != UNKNOWN:
+        has_lost = has_rival and call != "update"
+        assert bool(effects) != has_lost
+        result = answer["result"]
+        if call in ("cas", "create") and has_lost:
+            assert (result["swapped"], result["value"]) == (False, "rival")
+        elif call in ("cas", "create"):
+            assert result == {"swapped": True, "version": effects[0], "value": None}
+        elif call in ("update", "txn"):
+            assert result == (after if call == "update" else not has_lost)
+    scene.settles(after if effects and "undoes" not in fault else before)
+
+
+def swaps_by_each_expectation(scene, kind):
+    if kind == "strong":
+        scene.key = f"strong/{scene.key}"
+    [proxy] = scene.connect(scene.n1)
+    assert scene.result("read") is None
+    absent = {"swapped": False, "version": None, "value": None}
+    assert scene.result("cas", expected={"timestamp": 1}, value="no") == absent
+    version = None
+    for fields in [(), ("uuid", "timestamp"), ("uuid",), ("timestamp",)]:
+        expected, value = {name: version[name] for name in fields} or None, f"by {fields}"
+        won = scene.result("cas", expected=expected, value=value)
+        assert json.loads(scene.writes()[-1].body)["expected"] == (expected or {"absent": True})
+        version = won["version"]
+        current = {"value": value, "version": version}
+        assert won["swapped"] and scene.result("read") == current
+        assert scene.result("cas", expected=expected, value="no") == {"swapped": False, **current}
+    if scene.language != "cli":
+        scene.result("update", value="!")
+        assert json.loads(scene.writes()[-1].body)["expected"] == version
+
+
+def a_lost_swap_has_a_large_value_if_the_token_may_read_it(scene):
+    node, value = scene.stranger, "x" * 100_000
+    current = {"value": value, "version": version_of(node.put(f"/kv/{scene.key}", value).json())}
+    [proxy] = scene.connect(node)
+    lose = partial(scene.result, "cas", expected={"timestamp": 1}, value="no")
+    assert lose() == {"swapped": False, **current}
+    proxy.token = node.cluster.token(f"cas:{scene.name}")
+    assert lose() == {"swapped": False, **current, "value": None}
+
+
+def a_repeated_put_does_not_bring_back_a_swapped_version(scene):
+    first, _ = scene.connect(scene.n1, scene.n2)
+    swapped = Future()
+
+    def lose_the_answer(request):
+        with scene.gate:
+            uuid = request.forward().json()["uuid"]
+            scene.settles("open")
+            swapped.set_result((uuid, scene.swap(scene.n2, uuid, "A")))
+
+    first.inject(lose_the_answer)
+    answer = scene.call("put", value="open")
+    uuid, status = swapped.result(PATIENCE)
+    assert (status, scene.swap(scene.n2, uuid, "B")) == (200, 412)
+    assert answer == (UNKNOWN if scene.language == "cli" else {"result": None})
+    scene.settles("A")
+
+
+def reads_its_own_write_after_a_failover(scene, write, read):
+    version = scene.set("old", scene.n1)
+    scene.stranger.put(f"/kv/{scene.key}", "stale")
+    first, *_ = scene.connect(scene.n1, scene.stranger, scene.n2, keeps_connections=False)
+    assert "result" in scene.perform(write, version)
+    value = "oldnew" if write == "update" else CALLS[write].after
+    scene.settles(value)
+    [version] = scene.effects()
+    first.stop()
+    result = scene.perform(read, version, value)["result"]
+    if read in READS:
+        found = {"read": value and {"value": value, "version": version}, "list": {scene.key: value}}
+        assert result == found[read]
+    else:
+        assert len(scene.effects()) == 2
+    assert scene.value(scene.stranger) == "stale"
+    assert not any("kvs-retry" in one.headers for one in scene.writes())
+
+
+def says_once_that_no_node_has_its_write(scene, put):
+    scene.stranger.put(f"/kv/{scene.key}", "stale")
+    first, second, _ = scene.connect(scene.n1, scene.n2, scene.stranger, keeps_connections=False)
+
+    def lose_the_answer(request):
+        with scene.gate:
+            request.forward()
+            scene.settles("new")
+
+    if put == "already stored":
+        first.inject(lose_the_answer)
+    scene.result("put", value="new")
+    first.stop()
+    second.stop()
+    assert scene.call("read") == {"error": "not_seen_yet"}
+    assert scene.result("read")["value"] == "stale"
+
+
+def keeps_and_sends_only_the_latest_tokens(scene):
+    [proxy] = scene.connect(scene.n1)
+
+    def sent(call, key):
+        scene.result(call, key=key)
+        return {*proxy.requests[-1].headers.get("kvs-seen", "").split(",")} - {""}
+
+    for key in [f"{scene.key}/{number}" for number in [*range(17), 0]] + [f"{scene.key}-other"]:
+        scene.result("put", key=key, value="new")
+    tokens = [one.response.headers["kvs-seen"] for one in scene.writes() if one.response[0] < 300]
+    assert sent("list", scene.key) == {*tokens[-17:-1]}
+
+    # It would take a node long to write so many keys.
+    outcome = b'{"succeeded":true,"failed":[],"results":[]}'
+    proxy.inject(lambda _: Response(200, outcome, {"Kvs-Seen": tokens[0]}))
+    puts = [{"put": {"key": f"many/{number}", "text": ""}} for number in range(9_999)]
+    assert scene.result("txn", txn={"success": puts})
+    assert sent("read", f"{scene.key}-other") == {tokens[-1]}
+    assert sent("read", f"{scene.key}/0") == set()
+
+
+def table(language):
+    """Yields each case as a function and its arguments."""
+    for fault, calls in FAULTS.items():
+        thens = ["another node"] if fault == "refused" else ["same node", "another node"]
+        for call, kind, then in itertools.product(calls, ["local", "strong"], thens):
+            if (language, call) != ("cli", "update"):
+                yield fails_once, call, kind, fault, then
+    yield swaps_by_each_expectation, "local"
+    yield swaps_by_each_expectation, "strong"
+    yield (a_repeated_put_does_not_bring_back_a_swapped_version,)
+    if language == "cli":
+        return
+    yield (a_lost_swap_has_a_large_value_if_the_token_may_read_it,)
+    yield (keeps_and_sends_only_the_latest_tokens,)
+    yield says_once_that_no_node_has_its_write, "stored"
+    yield says_once_that_no_node_has_its_write, "already stored"
+    for write in ["put", "delete", "cas", "update", "txn"]:
+        yield reads_its_own_write_after_a_failover, write, "read"
+    for read in ["list", "delete", "cas", "update", "txn"]:
+        yield reads_its_own_write_after_a_failover, "put", read
+
+
+def start_caller(language, cluster, project_for):
+    if language == "cli":
+        return CommandLine(cluster)
+    if language != "rust":
+        return Driver(cluster, project_for(language)["driver"])
+    driver = Path(binary()).parent / "examples/driver"
+    if not os.access(driver, os.X_OK):
+        skip("src/clients/rust", "examples/driver is not next to the kvs binary")
+    return Driver(cluster, [driver])
+
+
+@pytest.fixture(scope="module")
+def outcomes(request, language, project_for):
+    """Starts the selected cases of a language, and returns a future for each."""
+    tests = [it.callspec.params for it in request.session.items if it.originalname == "test_case"]
+    cases = [test["case"] for test in tests if test["language"] == language]
+    with Cluster("n1", "n2") as cluster, Cluster("n3", tokens=True) as other:
+        caller = start_caller(language, cluster, project_for)
+        nodes = cluster.start() + other.start()
+
+        def run(number, function, *arguments):
+            with ExitStack() as stack:
+                function(Scene(stack, number, language, caller, nodes), *arguments)
+
+        pool = ThreadPoolExecutor(32)
+        yield {case: pool.submit(run, number, *case) for number, case in enumerate(cases)}
+        pool.shutdown(cancel_futures=True)
+
+
+def all_cases():
+    for language in [*LIBRARIES, "cli"]:
+        for case in table(language):
+            name = "-".join([language, case[0].__name__, *case[1:]])
+            yield pytest.param(language, case, id=name.replace(",", "").replace(" ", "_"))
+
+
+@pytest.mark.parametrize("language, case", [*all_cases()], scope="module")
+def test_case(case, outcomes):
+    outcomes[case].result()
+
+
+@pytest.fixture(scope="module")
+def pair():
+    with Cluster("n1", "n2") as cluster:
+        yield cluster.start()
+
+
+@pytest.mark.parametrize("language", LIBRARIES)
+def test_a_late_put_does_not_bring_back_a_swapped_version_by_a_merge(language, pair, project_for):
+    n1, n2 = pair
+    caller = start_caller(language, n1.cluster, project_for)
+    with ExitStack() as stack:
+        scene = Scene(stack, language, language, caller, [n1, n2, None])
+        first, _ = scene.connect(n1, n2)
+        first.inject(lambda request: None)
+        n1.cut()
+        stack.callback(n1.heal)
+        scene.result("put", value="open")
+        uuid = n2.get(f"/kv/{scene.key}?format=envelope").json()["uuid"]
+        assert scene.swap(n2, uuid, "A") == 200
+        assert first.requests[0].forward().status == 201
+        n1.heal()
+        scene.settles("open")
+        assert scene.swap(n2, uuid, "B") == 412
