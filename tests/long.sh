@@ -55,8 +55,9 @@
 #               with venv, and access to PyPI.
 #   clients [BIN]
 #               Generates a Python and a TypeScript client from /openapi.json, then writes, swaps,
-#               lists and watches with each. Builds kvs unless BIN is given. Requires python3 with
-#               venv, Node 20, and access to PyPI and npm.
+#               lists and watches with each. Also installs the Rust client into an empty project.
+#               Builds kvs unless BIN is given. Requires python3 with venv, Node 20, and access to
+#               PyPI and npm.
 #   page [BIN]  Saves screenshots of the page at three widths in both themes under the target
 #               directory. Then measures its first view with KVS_PAGE_KEYS (1000000) keys, and its
 #               memory during KVS_PAGE_SECONDS (600) of 1,000 changes a second. Requires Chromium.
@@ -179,7 +180,8 @@ run_api() {
 
 run_clients() {
     (($# > 0)) || build_debug || return 1
-    tests/e2e/generated/run.sh "${1:-$debug}"
+    prepare_pytest
+    tests/e2e/generated/run.sh "${1:-$debug}" && tests/e2e/programs/rust.sh "${1:-$debug}"
 }
 
 run_page() {

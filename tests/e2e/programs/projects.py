@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from rig import ENVIRONMENT
+from rig import ENVIRONMENT, binary
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
@@ -33,6 +33,14 @@ def skip(what, why):
     with open(os.environ.get("KVS_TEST_SKIPPED", os.devnull), "a") as skipped:
         print(f"{what}: {why}", file=skipped)
     pytest.skip(f"{what}: {why}")
+
+
+def rust_example(name):
+    """Returns the command that runs a program which `cargo test` has built."""
+    program = Path(binary()).parent / "examples" / name
+    if not os.access(program, os.X_OK):
+        skip("src/clients/rust", f"examples/{name} is not next to the kvs binary")
+    return [program]
 
 
 class Project:

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import pytest
 from faults import Proxy
-from projects import ROOT, TOOLS, skip
+from projects import ROOT, SUFFIXES, TOOLS, rust_example, skip
 from rig import PATIENCE, Cluster, Uplink, eventually
 
 FAULTS = {
@@ -55,13 +55,15 @@ class Program:
         return self.lines()
 
 
-def test_the_example_swaps_over_https_with_a_token(project):
+@pytest.mark.parametrize("language", [*SUFFIXES, "rust"])
+def test_the_example_swaps_over_https_with_a_token(language, project_for):
+    program = rust_example("swap") if language == "rust" else project_for(language)["swap"]
     with Cluster("n1", tokens=True) as cluster:
         [node] = cluster.nodes
         node.use_tls()
         cluster.start()
         token = cluster.token("read:app", "write:app")
-        swap = lambda **more: Program([node], project["swap"], KVS_TOKEN=token, **more).finish()
+        swap = lambda **more: Program([node], program, KVS_TOKEN=token, **more).finish()
         assert swap() == ["swapped: true"]
         node.put("/kv/app/stage", "green")
         assert swap() == ["swapped: true"]

@@ -5,20 +5,18 @@ The cases mostly wait, so they run concurrently, and each test only reports the 
 
 import itertools
 import json
-import os
 import threading
 from collections import namedtuple
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
 from uuid import UUID
 
 import pytest
 from callers import CommandLine, Driver, version_of
 from faults import Proxy
-from projects import SUFFIXES, skip
-from rig import PATIENCE, Cluster, binary, eventually
+from projects import SUFFIXES, rust_example
+from rig import PATIENCE, Cluster, eventually
 from rig.nodes import Response
 
 LIBRARIES = [*SUFFIXES, "rust"]
@@ -319,7 +317,8 @@ def keeps_and_sends_only_the_latest_tokens(scene):
 
     # It would take a node long to write so many keys.
     outcome = b'{"succeeded":true,"failed":[],"results":[]}'
-    proxy.inject(lambda _: Response(200, outcome, {"Kvs-Seen": tokens[0]}))
+    headers = {"Kvs-Seen": tokens[0], "Kvs-Node": "00000000-0000-0000-0000-000000000001"}
+    proxy.inject(lambda _: Response(200, outcome, headers))
     puts = [{"put": {"key": f"many/{number}", "text": ""}} for number in range(9_999)]
     assert scene.result("txn", txn={"success": puts})
     assert sent("read", f"{scene.key}-other") == {tokens[-1]}
@@ -353,10 +352,7 @@ def start_caller(language, cluster, project_for):
         return CommandLine(cluster)
     if language != "rust":
         return Driver(cluster, project_for(language)["driver"])
-    driver = Path(binary()).parent / "examples/driver"
-    if not os.access(driver, os.X_OK):
-        skip("src/clients/rust", "examples/driver is not next to the kvs binary")
-    return Driver(cluster, [driver])
+    return Driver(cluster, rust_example("driver"))
 
 
 @pytest.fixture(scope="module")
