@@ -152,8 +152,6 @@ struct Listeners {
 
 impl Listeners {
     fn bind(config: &Config) -> Result<Self, NodeError> {
-        let tcp = net::bind_tcp("http.listen", config.http.listen)
-            .map_err(|error| cannot_listen("http.listen", config.http.listen, &error))?;
         let bind_unix = |path: &Path| {
             net::bind_unix(path).map_err(|error| {
                 NodeError::Start(format!(
@@ -163,7 +161,11 @@ impl Listeners {
                 ))
             })
         };
-        Ok(Self { tcp, unix: config.http.socket.as_deref().map(bind_unix).transpose()? })
+        // If another user has taken the port, the socket's file keeps root's commands away from it.
+        let unix = config.http.socket.as_deref().map(bind_unix).transpose()?;
+        let tcp = net::bind_tcp("http.listen", config.http.listen)
+            .map_err(|error| cannot_listen("http.listen", config.http.listen, &error))?;
+        Ok(Self { tcp, unix })
     }
 
     /// Returns a second handle to each, for the runtime.

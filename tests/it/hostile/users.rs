@@ -5,6 +5,7 @@ use std::net::TcpListener;
 
 use serde_json::json;
 
+use crate::support::client::text;
 use crate::support::command::{Ended, kvs, mode, on};
 use crate::support::fleet::Source;
 use crate::support::{Client, Node, Testbed, site};
@@ -40,6 +41,22 @@ async fn a_site_with_a_socket_gives_others_only_what_is_granted() {
         .failed(1, &["lack the scope `admin`", "KVS_ANONYMOUS_SCOPES"]);
     let mode = Client::on_socket(&shop.place.socket()).get("/cluster/mode").await;
     assert_eq!(mode.json(), json!({ "mode": "normal" }));
+}
+
+#[tokio::test]
+async fn a_caller_without_a_token_cannot_end_roots_session() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    on(&hub, &["quorum", "init", "n1", "--force"]).expect(0);
+    let mut place = site::place("shop", &site::add(&hub, "shop", &["--write", "strong"]));
+    place.open_socket(Some("write:strong/till"));
+    let shop = place.start().await;
+    shop.serves().await;
+    let root = Client::on_socket(&shop.place.socket());
+    let id = text(&root.put("/v1/session/create", "").await.expect(200).json()["ID"]);
+    shop.client.put(&format!("/v1/session/destroy/{id}"), "").await.expect(403);
+    root.put(&format!("/v1/session/renew/{id}"), "").await.expect(200);
+    let own = text(&shop.client.put("/v1/session/create", "").await.expect(200).json()["ID"]);
+    shop.client.put(&format!("/v1/session/destroy/{own}"), "").await.expect(200);
 }
 
 #[tokio::test]

@@ -94,6 +94,11 @@ impl Caller {
         self.own_token().map(|token| &token.claims)
     }
 
+    /// The token's `sub`. With the anonymous scopes it is empty, and on the Unix socket there is none.
+    pub(in crate::ops) fn subject(&self) -> Option<&String> {
+        self.token.as_ref().map(|token| &token.claims.sub)
+    }
+
     pub(in crate::ops) fn token_id(&self) -> Option<&str> {
         // A site could name any token, and use up that token's share of the limits.
         if self.site().is_some() {

@@ -118,7 +118,7 @@ impl AccessControl {
             anyone_may_read: auth.allow_anonymous_read,
             anyone_may_write: auth.allow_anonymous_write,
             cas_enabled: self.config.cas_enabled,
-            token: token.or_else(|| self.anonymous.clone()),
+            token: token.or_else(|| self.anonymous.clone().filter(|_| !is_admin)),
             address,
             author: None,
             connection: None,

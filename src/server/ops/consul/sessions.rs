@@ -145,7 +145,7 @@ pub(super) fn sessions() -> Prefix {
 }
 
 fn owner(caller: &Caller) -> Option<&String> {
-    caller.claims().map(|claims| &claims.sub)
+    caller.subject()
 }
 
 fn site(caller: &Caller) -> Option<Uuid> {
