@@ -46,6 +46,7 @@ type Error struct {
 	freshUUID string   // replaces a uuid that was dated by a wrong clock
 	seen      string
 	temporary bool
+	fromProxy bool
 	inDoubt   bool // whether this try may have taken effect
 	cause     error
 }
@@ -768,7 +769,9 @@ func (c *Client) repeat(ctx context.Context, r request, into any) (reply, error)
 			got.inDoubt = true
 			r.headers["Kvs-Retry"] = "true"
 		}
-		if !failed.temporary {
+		mustStay := got.inDoubt && r.retry == sameNode
+		// A proxy that has lost its node would send the retry to another.
+		if !failed.temporary || (mustStay && failed.fromProxy) {
 			break
 		}
 		if failed.Code == "not_seen_yet" {
@@ -776,7 +779,6 @@ func (c *Client) repeat(ctx context.Context, r request, into any) (reply, error)
 		}
 		// Local keys are best written on one node, so wait for one that is only busy.
 		isBusy := failed.Code == "rate_limited" || failed.Code == "overloaded"
-		mustStay := got.inDoubt && r.retry == sameNode
 		if !isBusy && (isOver || !mustStay || ctx.Err() != nil) && ctx.Err() != context.Canceled {
 			// Another goroutine may have moved on already.
 			c.node.CompareAndSwap(node, node+1)
@@ -890,6 +892,7 @@ func rejection(response *http.Response, body []byte) *Error {
 		Detail:    problem.Detail,
 		current:   problem.Current,
 		freshUUID: problem.FreshUUID,
+		fromProxy: problem.Code == "unavailable",
 		seen:      response.Header.Get("Kvs-Seen"),
 		temporary: status == 408 || status == 429 || (502 <= status && status <= 504),
 		inDoubt:   (status == 500 || status == 502 || status == 504) && problem.Code != "not_seen_yet",

@@ -85,6 +85,7 @@ class Failure extends KvsError {
   /** @type {string | undefined} */
   seen;
   isTemporary = false;
+  isFromProxy = false;
   inDoubt = false; // whether this try may have taken effect
 }
 
@@ -391,11 +392,12 @@ class Nodes {
         inDoubt = true;
         headers['kvs-retry'] = 'true';
       }
-      if (!error.isTemporary) break;
+      const mustStay = inDoubt && retry === SAME_NODE;
+      // A proxy that has lost its node would send the retry to another.
+      if (!error.isTemporary || (mustStay && error.isFromProxy)) break;
       if (error.code === 'not_seen_yet') unseen = error;
       // Local keys are best written on one node, so wait for one that is only busy.
       const isBusy = ['rate_limited', 'overloaded'].includes(error.code);
-      const mustStay = inDoubt && retry === SAME_NODE;
       if (!isBusy && (isOver || !mustStay)) {
         node = this.leave(node);
         if (unseen && !mustStay) {
@@ -795,6 +797,7 @@ function rejection(status, body, seen) {
   return Object.assign(new Failure(problem.code, problem.detail), {
     current: problem.current,
     freshUuid: problem.fresh_uuid,
+    isFromProxy: problem.code === 'unavailable',
     seen,
     isTemporary: TEMPORARY.includes(status),
     inDoubt: [500, 502, 504].includes(status) && problem.code !== 'not_seen_yet',

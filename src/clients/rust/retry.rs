@@ -167,7 +167,9 @@ impl Nodes {
                 continue;
             }
             in_doubt |= uuid.is_some() && error.is_in_doubt();
-            if !error.is_temporary() {
+            let must_stay = in_doubt && request.retry == Retry::SameNode;
+            // A proxy that has lost its node would send the retry to another.
+            if !error.is_temporary() || (must_stay && matches!(error, Error::NotANode { .. })) {
                 break error;
             }
             if let Error::Rejected(rejection) = &error
@@ -177,7 +179,6 @@ impl Nodes {
             }
             // Local keys are best written on one node, so wait for one that is only busy.
             let is_busy = error.is(Code::RateLimited) || error.is(Code::Overloaded);
-            let must_stay = in_doubt && request.retry == Retry::SameNode;
             if !is_busy && (is_over || !must_stay) {
                 node = self.leave(node);
                 if unseen.is_some() && !must_stay {

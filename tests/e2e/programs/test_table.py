@@ -325,6 +325,16 @@ def keeps_and_sends_only_the_latest_tokens(scene):
     assert sent("read", f"{scene.key}/0") == set()
 
 
+def stops_when_a_proxy_has_lost_its_node(scene, call):
+    """The proxy would send a retry to another node."""
+    before = CALLS[call].before
+    version = before and scene.set(before, scene.n1)
+    [proxy] = scene.connect(scene.n1)
+    proxy.inject(lambda it: it.forward() and Response(502, b"", {}), lambda it: it.is_write)
+    assert scene.perform(call, version) == UNKNOWN
+    assert len(scene.writes()) == 1
+
+
 def table(language):
     """Yields each case as a function and its arguments."""
     for fault, calls in FAULTS.items():
@@ -338,6 +348,8 @@ def table(language):
     if language == "cli":
         return
     yield (a_lost_swap_has_a_large_value_if_the_token_may_read_it,)
+    for call in CONDITIONAL:
+        yield stops_when_a_proxy_has_lost_its_node, call
     yield (keeps_and_sends_only_the_latest_tokens,)
     yield says_once_that_no_node_has_its_write, "stored"
     yield says_once_that_no_node_has_its_write, "already stored"

@@ -62,6 +62,7 @@ class Error(Exception):
         self._fresh_uuid: str | None = None  # replaces a uuid that was dated by a wrong clock
         self._seen: str | None = None
         self._is_temporary = False
+        self._is_from_proxy = False
         self._in_doubt = False  # whether this try may have taken effect
 
     def __str__(self) -> str:
@@ -344,13 +345,14 @@ class _Nodes:
             if error._in_doubt and retry is not _Retry.READ:
                 in_doubt = True
                 headers["Kvs-Retry"] = "true"
-            if not error._is_temporary:
+            must_stay = in_doubt and retry is _Retry.SAME_NODE
+            # A proxy that has lost its node would send the retry to another.
+            if not error._is_temporary or (must_stay and error._is_from_proxy):
                 break
             if error.code == "not_seen_yet":
                 unseen = error
             # Local keys are best written on one node, so wait for one that is only busy.
             is_busy = error.code in ("rate_limited", "overloaded")
-            must_stay = in_doubt and retry is _Retry.SAME_NODE
             if not is_busy and (is_over or not must_stay):
                 node = self._leave(node)
                 if unseen and not must_stay:
@@ -731,6 +733,7 @@ def _rejection(response: urllib3.BaseHTTPResponse) -> Error:
         error.current, error._fresh_uuid = problem.get("current"), problem.get("fresh_uuid")
     except (ValueError, KeyError, TypeError):
         error = Error("unavailable", f"status {response.status} from a server that is not kvs")
+        error._is_from_proxy = True
     error._seen = response.headers.get("Kvs-Seen")
     error._is_temporary = response.status in TEMPORARY
     error._in_doubt = response.status in (500, 502, 504) and error.code != "not_seen_yet"
