@@ -3,8 +3,9 @@
 #
 #   tests/e2e/proxies.sh BIN     BIN is the kvs binary
 #
-# Covers writes, conditional writes, a contended counter, watches, a site and failover. Proxies that are not installed
-# are reported as skipped. Exit status: 0 passed, 1 failed, 2 usage error.
+# The nodes use HTTPS and tokens, as `kvs cluster init` configures them. Covers writes, conditional
+# writes, a contended counter, watches, a site, failover and a node from another CA. Proxies that are
+# not installed are reported as skipped. Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 # shellcheck source=tests/e2e/skip.sh
@@ -12,36 +13,89 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 [[ $# == 1 && -x $1 ]] || { printf 'usage: tests/e2e/proxies.sh BIN\n' >&2; exit 2; }
 
 bin=$(realpath "$1")
-work=$(mktemp -d) base=18281 port=18290 proxy='' site=''
-cluster() { deploy/local.sh "$@" --dir "$work/cluster" >"$work/said" || fail "$(<"$work/said")"; }
+# Variables such as KVS_HTTP__LISTEN would otherwise apply to every node.
+unset "${!KVS_@}"
+work=$(mktemp -d) base=18281 port=18290 proxy='' site='' nodes=()
 fail() {
     printf 'proxies.sh: %s\n' "$*" >&2
     exit 1
 }
 at_exit() {
-    local status=$?
+    local status=$? i
     [[ -z $proxy ]] || { kill "$proxy" && wait "$proxy"; } 2>/dev/null || true
     [[ -z $site ]] || { kill "$site" && wait "$site"; } 2>/dev/null || true
-    deploy/local.sh wipe --dir "$work/cluster" >/dev/null 2>&1 || true
+    for i in "${!nodes[@]}"; do kill_node "$i" || true; done
     rm -rf "$work"
     exit "$status"
 }
 trap at_exit EXIT
 
-# sample FILE: prints a sample configuration with this cluster's addresses.
-sample() {
-    sed -e "s/10\.0\.0\.1:8080/127.0.0.1:$base/" -e "s/10\.0\.0\.2:8080/127.0.0.1:$((base + 1))/" \
-        -e "s/10\.0\.0\.3:8080/127.0.0.1:$((base + 2))/" "$1"
+# start_node CLUSTER I: starts a node with its generated configuration, on other paths and ports.
+start_node() {
+    local home=$work/$1/hosts/n$2 udp=$((base + 1000))
+    sed "s|/etc/kvs|$home|; s|/var/lib/kvs|$home|" "$home/kvs.toml" >"$home/moved.toml"
+    "$bin" serve --config "$home/moved.toml" --set "http.listen=127.0.0.1:$((base + $2 - 1))" \
+        --set "gossip.listen=127.0.0.1:$((udp + $2))" --set "peer.listen=127.0.0.1:$((udp + 10 + $2))" \
+        --set "gossip.seeds=[\"127.0.0.1:$((udp + 1))\", \"127.0.0.1:$((udp + 2))\", \"127.0.0.1:$((udp + 3))\"]" \
+        >>"$work/n$2.log" 2>&1 &
+    nodes[$2]=$!
 }
 
-at=http://localhost:$port
-ask() { curl --disable --noproxy localhost --silent --fail --max-time 60 "$@"; }
+kill_node() {
+    { kill -KILL "${nodes[$1]}" && wait "${nodes[$1]}"; } 2>/dev/null || true
+    unset "nodes[$1]"
+}
+
+# Starts the nodes that are not running, and waits until all have synced.
+start_cluster() {
+    local i
+    for i in 1 2 3; do [[ -n ${nodes[i]:-} ]] || start_node cluster "$i"; done
+    for i in 1 2 3; do
+        "$bin" --url "https://127.0.0.1:$((base + i - 1))" cluster wait n1 n2 n3 &>"$work/said" ||
+            fail "$(<"$work/said") $(tail -n 3 "$work/n$i.log")"
+    done
+}
+
+# sample FILE: prints a sample configuration with this cluster's addresses and files.
+sample() {
+    sed -e "s/10\.0\.0\.1:8080/127.0.0.1:$base/" -e "s/10\.0\.0\.2:8080/127.0.0.1:$((base + 1))/" \
+        -e "s/10\.0\.0\.3:8080/127.0.0.1:$((base + 2))/" -e "s|/etc/[a-z]*/kvs-ca\.pem|$work/cluster/ca.pem|" \
+        -e "s|/etc/nginx/kvs\.example\.org|$work/public/proxy|" "$1"
+}
+
+start_proxy() {
+    case $1 in
+        nginx) nginx -c "$work/nginx.conf" -p "$work" 2>"$work/$1.log" & ;;
+        Caddy) HOME=$work caddy run --adapter caddyfile --config "$work/Caddyfile" 2>"$work/$1.log" & ;;
+    esac
+    proxy=$!
+}
+
+stop_proxy() {
+    kill "$proxy"
+    wait "$proxy" || true
+    proxy=''
+}
+
+at=https://localhost:$port
+curl=(curl --disable --noproxy localhost --silent --cacert "$work/trusted.pem")
+ask() { "${curl[@]}" --oauth2-bearer "$KVS_TOKEN" --fail --max-time 60 "$@"; }
+
+# until_answers WHO CURL-ARGUMENT...
 until_answers() {
     local end=$((SECONDS + 60))
-    until ask "$at/health/ready" >/dev/null 2>&1; do
-        ((SECONDS < end)) || fail "$1 is not responding"
+    until "${curl[@]}" --max-time 10 -o /dev/null "${@:2}"; do
+        ((SECONDS < end)) || fail "$1 is not responding: $(tail -n 3 "$work/$1.log")"
         sleep 0.2
     done
+}
+
+# refuses_stranger PROXY: checks that nothing is forwarded when the only node is from another CA.
+refuses_stranger() {
+    local status
+    until_answers "$1" "$at/health/live"
+    status=$("${curl[@]}" --max-time 60 -o /dev/null -w '%{http_code}' "$at/health/live")
+    [[ $status == 50[23] ]] || fail "$1 answers $status for a node from another CA"
 }
 
 # increment KEY ADDRESS: adds 1 to a counter 25 times, each with a read and a swap.
@@ -61,7 +115,7 @@ increment() {
 counts() {
     local i clients=()
     ask -X PUT -H 'Content-Type: application/json' -d 0 "$at/kv/$2" >/dev/null
-    "$bin" --url "http://127.0.0.1:$((base + 2))" sync >/dev/null 2>&1 || true
+    "$bin" --url "https://127.0.0.1:$((base + 2))" sync >/dev/null 2>&1 || true
     for i in {11..18}; do
         increment "$2" "127.0.0.$i" &
         clients+=($!)
@@ -75,14 +129,16 @@ counts() {
 
 scenario() {
     local tag watch i served=0 end=$((SECONDS + 120))
-    until_answers "$1"
+    until_answers "$1" --fail "$at/health/ready"
+    [[ $("${curl[@]}" --max-time 60 -o /dev/null -w '%{http_code}' "$at/kv/doc") == 401 ]] ||
+        fail "a request through $1 needs no token"
     ask -X PUT -H 'Content-Type: text/plain' -d first "$at/kv/doc" >/dev/null
     tag=$(ask -D - -o /dev/null -H 'Accept-Encoding: gzip' "$at/kv/doc" | sed -n 's/^etag: *//Ip' | tr -d '\r')
     [[ $tag == '"'* ]] || fail "$1 changes the ETag: $tag"
     ask -X PUT -H "If-Match: $tag" -H 'Content-Type: text/plain' -d second "$at/kv/doc" >/dev/null
     counts "$1" counter
 
-    curl --disable --noproxy localhost --silent --no-buffer --max-time 120 "$at/watch/live/" >"$work/events" &
+    "${curl[@]}" --oauth2-bearer "$KVS_TOKEN" --no-buffer --max-time 120 "$at/watch/live/" >"$work/events" &
     watch=$!
     for ((i = 0; i < 100; i++)); do
         ask -X PUT -H 'Content-Type: text/plain' -d "$i" "$at/kv/live/a" >/dev/null
@@ -96,7 +152,7 @@ scenario() {
     NO_PROXY=localhost "$bin" serve --join "$work/join" --data-dir "$work/site-$1" \
         --set "http.listen=127.0.0.1:$((port + 1))" >"$work/site.log" 2>&1 &
     site=$!
-    until [[ $(ask "http://localhost:$((port + 1))/kv/doc") == second ]]; do
+    until [[ $("${curl[@]}" --max-time 60 "http://localhost:$((port + 1))/kv/doc") == second ]]; do
         ((SECONDS < end)) || fail "a site does not sync through $1: $(tail -n 3 "$work/site.log")"
         sleep 0.2
     done
@@ -105,9 +161,9 @@ scenario() {
     site=''
 
     # The surviving node must have the value before the others die.
-    "$bin" --url "http://127.0.0.1:$((base + 2))" sync >/dev/null
-    cluster kill 2
-    cluster kill 1
+    "$bin" --url "https://127.0.0.1:$((base + 2))" sync >/dev/null
+    kill_node 2
+    kill_node 1
     for ((i = 0; i < 50; i++)); do
         [[ $(ask "$at/kv/doc") == second ]] || fail "$1 did not fail over"
         if ask -X PUT -H 'Content-Type: text/plain' -d "$i" "$at/kv/after" >/dev/null; then
@@ -116,12 +172,20 @@ scenario() {
     done
     # nginx only notices that a node is down when a write fails.
     ((served >= 45)) || fail "only $served of 50 writes through $1 succeeded with two nodes down"
-    cluster start 1
-    cluster start 2
     printf '%s: passed, %d of 50 writes succeeded while two of three nodes were down\n' "$1" "$served"
 }
 
-cluster up --http-base "$base" --bin "$bin"
+for name in cluster stranger; do
+    "$bin" cluster init --dir "$work/$name" --host kvs.example.org \
+        --node n1=127.0.0.1 --node n2=127.0.0.1 --node n3=127.0.0.1 >/dev/null
+done
+# This stands in for the public CA that signs the proxy's own certificate.
+"$bin" cluster init --dir "$work/public" --host localhost --node proxy=127.0.0.1 >/dev/null
+cat "$work"/{cluster,public}/ca.pem >"$work/trusted.pem"
+KVS_TOKEN=$("$bin" token new --key "$work/cluster/ops.key" --scope admin --expires 1h)
+export KVS_TOKEN KVS_CA=$work/trusted.pem
+
+proxies=()
 if command -v nginx >/dev/null; then
     {
         # When started as root, nginx would switch to a user that cannot read this directory.
@@ -130,26 +194,38 @@ if command -v nginx >/dev/null; then
         for kind in client_body proxy fastcgi uwsgi scgi; do
             printf '%s_temp_path %s/%s;\n' "$kind" "$work" "$kind"
         done
-        sample deploy/examples/proxy/nginx.conf | sed "s/listen 80;/listen 127.0.0.1:$port;/"
+        sample deploy/examples/proxy/nginx.conf | sed "s/listen 443 /listen 127.0.0.1:$port /"
         echo '}'
     } >"$work/nginx.conf"
-    nginx -c "$work/nginx.conf" -p "$work" 2>"$work/nginx.log" &
-    proxy=$!
-    scenario nginx
-    kill "$proxy"
-    wait "$proxy" || true
-    proxy=''
+    proxies+=(nginx)
 else
     skip deploy/examples/proxy/nginx.conf "nginx is not installed"
 fi
 if [[ $(caddy help 2>/dev/null) == *adapt* ]]; then
     {
         printf '{\n\tadmin off\n\tauto_https off\n}\n'
-        sample deploy/examples/proxy/Caddyfile | sed "s|^kvs.example.org |http://localhost:$port |"
+        # Caddy cannot get a public certificate here.
+        sample deploy/examples/proxy/Caddyfile |
+            sed "s|^kvs.example.org {|$at {\n\ttls $work/public/proxy.pem $work/public/proxy-key.pem|"
     } >"$work/Caddyfile"
-    HOME=$work caddy run --adapter caddyfile --config "$work/Caddyfile" 2>"$work/caddy.log" &
-    proxy=$!
-    scenario Caddy
+    proxies+=(Caddy)
 else
     skip deploy/examples/proxy/Caddyfile "Caddy 2 is not installed"
 fi
+
+# Its certificate has the right name, so only the CA is wrong.
+start_node stranger 1
+until_answers n1 --fail --cacert "$work/stranger/ca.pem" --noproxy 127.0.0.1 "https://127.0.0.1:$base/health/live"
+for name in "${proxies[@]}"; do
+    start_proxy "$name"
+    refuses_stranger "$name"
+    stop_proxy
+done
+kill_node 1
+
+for name in "${proxies[@]}"; do
+    start_cluster
+    start_proxy "$name"
+    scenario "$name"
+    stop_proxy
+done
