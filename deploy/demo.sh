@@ -263,7 +263,7 @@ pause_step() {
     say "It compared digests with nodes 1 and 2 and fetched what it had missed, exchanging $bytes bytes."
 }
 
-all_vote() { at "$1" quorum | grep -q '3 of 3 voting'; }
+all_vote() { (($(at "$1" quorum -o json | grep -oE '"state" *: *"voting"' | wc -l) == 3)); }
 
 strong_step() {
     local i status=
@@ -321,10 +321,12 @@ site_refuses() {
     show "kvs $*        (on the site)"
     if at site "$@" >"$work/refusal" 2>&1; then fail "the site allowed it"; fi
     sed 's/^/   /' "$work/refusal"
-    grep -q scope "$work/refusal" || fail "the site gave another reason"
+    at site -o json "$@" &>"$work/refusal" || true
+    grep -qE '"code" *: *"out_of_scope"' "$work/refusal" || fail "the site gave another reason"
 }
 
-site_is_locked_out() { [[ $(curl -fs -m 5 "$site_url/cluster") == *removed* ]]; }
+# The site's hub is running, so only the removal can end their connection.
+site_is_locked_out() { [[ $(curl -fs -m 5 "$site_url/cluster") =~ \"site\":\{[^}]*\"connected\":false ]]; }
 
 site_step() {
     local run=$1 begin
@@ -370,8 +372,11 @@ roll_out() {
     at 3 apply "$work/till" demo/config/till --label "$1" --author demo --private | sed 's/^/   /' ||
         fail "the apply failed"
     show "kvs rollout demo/config/till --wait ${deadline_s}s"
-    at 3 rollout demo/config/till --site demo-shop --wait "${deadline_s}s" 2>/dev/null |
-        tee "$work/rollout" | sed 's/^/   /'
+    at 3 rollout demo/config/till --site demo-shop --wait "${deadline_s}s" 2>/dev/null | sed 's/^/   /'
+}
+
+rollout_failed() {
+    [[ $(at 3 rollout demo/config/till --site demo-shop -o json 2>/dev/null) =~ \"state\":\ *\"failed\" ]]
 }
 
 rollout_step() {
@@ -383,7 +388,7 @@ rollout_step() {
     KVS_URL=$site_url "$bin" follow demo/config/till "$work/live" --check 'sh check.sh' &>"$work/follow.log" &
     follower_pid=$!
     roll_out v1 19 || fail "the site does not run the files"
-    if roll_out v2 nineteen || ! grep -q '1 failed' "$work/rollout"; then fail "the site did not refuse it"; fi
+    if roll_out v2 nineteen || ! rollout_failed; then fail "the site did not refuse it"; fi
     grep -q 'vat = 19' "$work/live/current/till.conf" || fail "the last good files are gone"
     say "The site still runs v1. deploy/docs/FLEET.md does this with git, nginx and a canary."
 }

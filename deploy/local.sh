@@ -255,7 +255,8 @@ wait_members() {
     fail "the running nodes do not all see each other after $ready_deadline_s s; see their logs above"
 }
 
-has_quorum() { KVS_URL=$(node_url 1) timeout 5 "$bin" quorum 2>/dev/null | grep -q 'are available'; }
+# Unlike `get`, this strong read also succeeds if there is no such key.
+has_quorum() { KVS_URL=$(node_url 1) timeout 5 "$bin" ls strong/kvs --consistency quorum &>/dev/null; }
 
 # Reuses the cluster in DIR, if any. Nodes can be added but not removed, and the ports can only
 # change while all nodes are down.

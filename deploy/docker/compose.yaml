@@ -69,8 +69,10 @@ services:
       - -c
       - |
         export KVS_TOKEN=$$(kvs token new --key /cluster/ops.key --scope admin --expires 1d)
-        until kvs quorum 2>/dev/null | grep 'epoch [1-9]'; do
-          kvs quorum init kvs-1,kvs-2,kvs-3 || sleep 1
+        # The read succeeds with any working quorum. `init` never replaces one that is down.
+        until kvs ls strong/kvs --consistency quorum >/dev/null 2>&1 ||
+          kvs quorum init kvs-1,kvs-2,kvs-3; do
+          sleep 1
         done
     environment: &client { KVS_URL: "https://kvs-1:8080", KVS_CA: /cluster/ca.pem }
     volumes: *keys

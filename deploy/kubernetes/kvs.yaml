@@ -219,8 +219,10 @@ spec:
             - -c
             - |
               export KVS_TOKEN=$$(kvs token new --key /etc/kvs/ops.key --scope admin --expires 1d)
-              until kvs quorum 2>/dev/null | grep 'epoch [1-9]'; do
-                kvs quorum init kvs-0,kvs-1,kvs-2 || sleep 1
+              # The read succeeds with any working quorum. `init` never replaces one that is down.
+              until kvs ls strong/kvs --consistency quorum >/dev/null 2>&1 ||
+                kvs quorum init kvs-0,kvs-1,kvs-2; do
+                sleep 1
               done
           env:
             - name: KVS_URL
