@@ -111,6 +111,9 @@ fn findings(examined: &Examined, clock: &Clock) -> (Vec<String>, Vec<String>) {
             warnings.extend(found.warnings);
         }
     }
+    if faults.is_empty() {
+        warnings.extend(config.open_member_warning().map(str::to_owned));
+    }
     (faults, warnings)
 }
 

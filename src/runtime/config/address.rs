@@ -32,7 +32,7 @@ pub(super) fn stand_in(key: &str, text: &str) -> Option<(Option<SocketAddr>, Str
     };
     let (_, port) = host_and_port(text).ok()?;
     let problem = resolve(text).err()?;
-    let warning = format!("{key}: {problem}; {instead} until the node is restarted");
+    let warning = format!("{key}: {problem}; {instead} until it resolves");
     Some((ip.map(|ip| (ip, port).into()), warning))
 }
 

@@ -122,11 +122,14 @@ pub(super) fn examine(
     let mut table = defaults.clone();
     let mut places = BTreeMap::new();
     let mut invalid = Vec::new();
+    let mut unresolved = BTreeMap::new();
     for (key, place, mut value) in given {
+        unresolved.remove(&key);
         if let Some(Ok(Value::String(text))) = &mut value
             && let Some((stand_in, warning)) = address::stand_in(&key, text)
         {
             warnings.push(warning);
+            unresolved.insert(key.clone(), text.clone());
             let Some(stand_in) = stand_in else { continue };
             *text = stand_in.to_string();
         }
@@ -153,7 +156,7 @@ pub(super) fn examine(
             key,
         })
         .collect();
-    let config = deserialize(table).map_err(ConfigError::Invalid)?;
+    let config = Config { unresolved, ..deserialize(table).map_err(ConfigError::Invalid)? };
     // A value that could not be parsed was skipped, so checks that depend on it would mislead.
     faults.extend(config.faults().into_iter().filter(|fault| match fault {
         ConfigError::Range { key, .. } => !unparsed.iter().any(|other| depends_on(key, other)),

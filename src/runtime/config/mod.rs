@@ -41,6 +41,9 @@ pub struct Config {
     pub sync: SyncConfig,
     pub quorum: QuorumConfig,
     pub limits: LimitsConfig,
+    /// The address settings whose host names did not resolve, by key. They have stand-ins for now.
+    #[serde(skip)]
+    pub unresolved: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -257,6 +260,35 @@ impl Config {
         sets: &[(String, String)],
     ) -> Result<Self, ConfigError> {
         Self::examine(file, env, sets)?.valid()
+    }
+
+    /// Looks up the [`Self::unresolved`] names, which blocks. If any of them resolves now, returns
+    /// the configuration with its address. That has not been checked for [`Self::faults`].
+    #[must_use]
+    pub fn resolve_again(&self) -> Option<Self> {
+        let mut next = self.clone();
+        for (key, text) in &self.unresolved {
+            let Ok(address) = address::resolve(text) else { continue };
+            match key.as_str() {
+                "http.listen" => next.http.listen = address,
+                "gossip.listen" => next.gossip.listen = address,
+                "peer.listen" => next.peer.listen = address,
+                "gossip.advertise" => next.gossip.advertise = Some(address),
+                _ => next.peer.advertise = Some(address),
+            }
+            next.unresolved.remove(key);
+        }
+        Some(next).filter(|next| next.unresolved != self.unresolved)
+    }
+
+    /// Warns about a member through which anyone gets past the other members' tokens.
+    #[must_use]
+    pub fn open_member_warning(&self) -> Option<&'static str> {
+        let warning = "this member requires no tokens, so whoever can reach it is an admin of the \
+                       whole cluster, even if the other members require them; set auth.keys_dir";
+        let auth = &self.auth;
+        let is_open = auth.keys_dir.is_none() && auth.anonymous_scopes.is_none();
+        (self.clustering_enabled && is_open).then_some(warning)
     }
 
     /// Like [`Self::load`], but returns the configuration even if it has problems.

@@ -2,7 +2,7 @@
 //! owns their tasks.
 //!
 //! The whole node shuts down when it receives a signal or when any part exits. If a repair gives it a
-//! new id, it shuts down and starts again in the same process.
+//! new id, or one of its host names resolves late, it shuts down and starts again in the same process.
 
 mod gossip_keys;
 pub mod members;
@@ -61,6 +61,8 @@ const BUFFER_BYTES_MAX: usize = 48 << 20;
 /// After a shutdown, the peer socket stays open until its last connection has drained.
 const REBIND_TRIES: usize = 300;
 const REBIND_PAUSE: Duration = Duration::from_millis(100);
+/// How often to look up a host name that has not resolved yet.
+const RESOLVE_PAUSE: Duration = Duration::from_secs(2);
 /// The names of parts in [`NodeError::Ended`].
 const WRITER: &str = "the writer";
 const GOSSIP: &str = "gossip";
@@ -131,6 +133,10 @@ pub async fn run(mut config: Config, join: Option<Join>) -> Result<(), NodeError
         listeners = match serving.await? {
             End::Stop => return Ok(()),
             End::Restart(listeners) => listeners,
+            End::Resolved(resolved) => {
+                again = *resolved;
+                Listeners::bind(&again)?
+            }
         };
         config = again.clone();
         sockets = rebind_cluster(&config, &clock).await?;
@@ -142,6 +148,24 @@ enum End {
     Stop,
     /// The listeners stay open, so that clients wait instead of being refused.
     Restart(Listeners),
+    /// The node starts again with these addresses.
+    Resolved(Box<Config>),
+}
+
+/// Waits until a host name resolves that did not at startup.
+async fn resolved(config: &Arc<Config>) -> Config {
+    while !config.unresolved.is_empty() {
+        tokio::time::sleep(RESOLVE_PAUSE).await;
+        let config = Arc::clone(config);
+        let Ok(Some(next)) = tokio::task::spawn_blocking(move || config.resolve_again()).await
+        else {
+            continue;
+        };
+        let Some(fault) = next.faults().pop() else { return next };
+        tracing::error!("the host names resolve now, but cannot be used: {fault}");
+        break;
+    }
+    std::future::pending().await
 }
 
 /// Where clients connect.
@@ -276,13 +300,14 @@ async fn serve(
         Some(departure) = departure.recv() => departure.map(|()| End::Stop),
         // On any other end, this closes the spare, so that new connections are refused at once.
         spare = id_changed.map(|()| spare) => Ok(End::Restart(spare)),
+        next = resolved(config) => Ok(End::Resolved(Box::new(next))),
         _ = &mut writer => Err(NodeError::Ended(WRITER)),
         name = first_ended(&mut parts) => Err(NodeError::Ended(name)),
     };
-    if matches!(ended, Ok(End::Restart(_))) {
-        tracing::info!("restarting with the repaired database");
-    } else {
-        tracing::info!("stopping; a second signal stops immediately");
+    match ended {
+        Ok(End::Restart(_)) => tracing::info!("restarting with the repaired database"),
+        Ok(End::Resolved(_)) => tracing::info!("restarting, because the host names resolve now"),
+        _ => tracing::info!("stopping; a second signal stops immediately"),
     }
     // Blocking requests end first, because a site only leaves once it has all its responses.
     stop_waiting.cancel();

@@ -201,6 +201,9 @@ pub(super) fn listening(
              data; put an authenticating proxy in front of this node"
         );
     }
+    if let Some(warning) = config.open_member_warning() {
+        tracing::warn!("{warning}");
+    }
     line
 }
 

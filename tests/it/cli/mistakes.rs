@@ -237,7 +237,8 @@ async fn config_check_opens_the_files_and_lists_every_problem() {
         let line = ["config", "check", file].map(str::to_owned);
         kvs(line.into_iter().chain(sets))
     };
-    assert!(check(&[]).expect(0).err.is_empty(), "nothing is wrong");
+    let warned = check(&[]).expect(0).err;
+    assert!(warned.lines().count() == 1 && warned.contains("requires no tokens"), "{warned}");
     let none = || testbed.file("none");
     for (sets, words) in [
         (vec![("peer.cert", none())], &["none: No such file", "kvs cert node n1"][..]),
