@@ -14,6 +14,9 @@ use kvs_core::proto::system;
 use kvs_runtime::certificate;
 use kvs_runtime::clock::Clock;
 
+/// The file beside a CA whose certificates lead back to the CAs before it. Its name cannot be a node's.
+pub const CHAIN: &str = "ca_chain.pem";
+
 #[derive(Debug, Subcommand)]
 pub enum Cert {
     /// Create a certificate authority (CA) for a cluster: ca.pem and ca-key.pem
@@ -25,6 +28,10 @@ pub enum Cert {
         /// by the old one
         #[arg(long)]
         force: bool,
+        /// Have the CA in this directory sign the new one, so that sites that know only the old CA
+        /// can still connect. Never use this after a theft
+        #[arg(long, value_name = "DIR")]
+        signed_by: Option<PathBuf>,
     },
     /// Create a node certificate signed by the CA: NAME.pem and NAME-key.pem
     Node {
@@ -72,12 +79,14 @@ pub enum GossipKeyCommand {
 
 pub fn cert(command: Cert, out: &mut Output<'_>) -> Result {
     match command {
-        Cert::Ca { dir, force } => {
+        Cert::Ca { dir, force, signed_by } => {
             let next = format!(
                 "run `kvs cert node NAME --dir {}` for each node; keep ca-key.pem off the nodes",
                 dir.display()
             );
-            wrote(out, &write_ca(&dir, force)?, &next)
+            let mut written = write_ca(&dir, force)?.to_vec();
+            written.extend(signed_by.map(|old| write_chain(&dir, &old)).transpose()?);
+            wrote(out, &written, &next)
         }
         Cert::Node { name, dir, hosts, force } => {
             let next = "copy these and ca.pem to the node, and set peer.cert, peer.key and peer.ca";
@@ -109,6 +118,8 @@ pub fn write_ca(dir: &Path, force: bool) -> Result<[PathBuf; 2]> {
     let cert = dir.join("ca.pem");
     let key = dir.join("ca-key.pem");
     files::write_pair((&cert, &cert_pem), (&key, &key_pem), force)?;
+    // It was the previous CA's.
+    let _ = std::fs::remove_file(dir.join(CHAIN));
     Ok([cert, key])
 }
 
@@ -125,17 +136,33 @@ pub fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Resu
     let ca_key = read("ca-key.pem")?;
     let cert = dir.join(format!("{name}.pem"));
     let key = dir.join(format!("{name}-key.pem"));
-    let hosts = if hosts.is_empty() { hosts_in(&cert) } else { hosts.to_vec() };
+    let before = || hosts_in(&files::read(&cert).unwrap_or_default());
+    let hosts = if hosts.is_empty() { before() } else { hosts.to_vec() };
     let (cert_pem, key_pem) = certificate::make_node(&Clock::system(), &ca, &ca_key, name, &hosts)
         .map_err(CliError::usage)?;
+    let cert_pem = cert_pem + &files::read(&dir.join(CHAIN)).unwrap_or_default();
     files::write_pair((&cert, &cert_pem), (&key, &key_pem), force)?;
     Ok([cert, key])
 }
 
 /// Returns the hosts in an existing certificate, so that renewing it does not break HTTPS clients.
-fn hosts_in(cert: &Path) -> Vec<String> {
-    let before = files::read(cert).ok().and_then(|pem| certificate::describe(&pem).ok());
+pub fn hosts_in(cert_pem: &str) -> Vec<String> {
+    let before = certificate::describe(cert_pem);
     before.map(|before| [before.names, before.addresses].concat()).unwrap_or_default()
+}
+
+/// Has the CA in `old` sign the one in `dir`. Returns the path of the chain.
+fn write_chain(dir: &Path, old: &Path) -> Result<PathBuf> {
+    let read = |dir: &Path, name| files::read(&dir.join(name));
+    let chain = certificate::cross_sign(
+        &Clock::system(),
+        (&read(old, "ca.pem")?, &read(old, "ca-key.pem")?),
+        (&read(dir, "ca.pem")?, &read(dir, "ca-key.pem")?),
+        &read(old, CHAIN).unwrap_or_default(),
+    );
+    let file = dir.join(CHAIN);
+    files::write(&file, &chain.map_err(CliError::usage)?, true)?;
+    Ok(file)
 }
 
 fn show(file: &Path, out: &mut Output<'_>) -> Result {
@@ -223,7 +250,7 @@ mod tests {
         let dir = dir.path().join("certs");
         let early = run(node(&dir, "n1", false), Format::Text).expect_err("no authority");
         assert!(early.to_string().contains("kvs cert ca --dir"), "{early}");
-        let ca = |force| Cert::Ca { dir: dir.clone(), force };
+        let ca = |force| Cert::Ca { dir: dir.clone(), force, signed_by: None };
         assert!(run(ca(false), Format::Text).unwrap().contains("next: run `kvs cert node NAME"));
         let twice = run(ca(false), Format::Text).expect_err("it exists");
         assert!(twice.to_string().contains("--force"), "{twice}");
@@ -242,7 +269,7 @@ mod tests {
     #[test]
     fn names_that_would_overwrite_other_files_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        run(Cert::Ca { dir: dir.path().into(), force: false }, Format::Text).unwrap();
+        write_ca(dir.path(), false).unwrap();
         for name in ["ca", "ca-key", "n1-key", "", "../n1", "a/b", "a\nb"] {
             let error = run(node(dir.path(), name, true), Format::Text).expect_err(name);
             assert_eq!(error.exit_code(), 2, "{name}");

@@ -13,10 +13,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    PublicKeyData, SanType, SerialNumber,
 };
 use serde::Serialize;
+use x509_parser::asn1_rs::Tag;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -35,6 +37,8 @@ const BACKDATED: Duration = Duration::from_secs(3600);
 const HOST_BYTES_MAX: usize = 253;
 /// Hosts per certificate.
 const HOSTS_MAX: usize = 64;
+/// How many earlier CAs a chain leads back to. Each adds two certificates to every handshake.
+const FORMER_CAS_MAX: usize = 3;
 
 /// A certificate or key could not be created, read or used. The message suggests a fix.
 #[derive(Debug, thiserror::Error)]
@@ -88,8 +92,8 @@ pub fn make_node(
 ) -> Result<(String, String), CertificateError> {
     check_node_name(name)?;
     let names = subject_names(name, hosts)?;
-    let (issuer, valid_until) = issuer(clock, ca_cert_pem, ca_key_pem)?;
-    let mut params = params(clock, name, clock.now().plus(NODE_VALIDITY).min(valid_until));
+    let Authority { issuer, end, .. } = authority(clock, ca_cert_pem, ca_key_pem)?;
+    let mut params = params(clock, name, clock.now().plus(NODE_VALIDITY).min(end));
     params.subject_alt_names = names;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -99,6 +103,53 @@ pub fn make_node(
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
     let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
     Ok((certificate.pem(), key.serialize_pem()))
+}
+
+/// Has the `old` CA vouch for the `new` one, so that a site that knows only the old CA accepts the
+/// new one's certificates. Each is given as its certificate file and its key, in PEM.
+///
+/// Returns what a node sends after its own certificate: the cross-signed certificate, the old CA's
+/// own, and the start of the `earlier` chain that the old CA's nodes have sent.
+///
+/// # Errors
+/// Fails if either CA is malformed or expired, or does not match its key.
+pub fn cross_sign(
+    clock: &Clock,
+    old: (&str, &str),
+    new: (&str, &str),
+    earlier: &str,
+) -> Result<String, CertificateError> {
+    let old = authority(clock, old.0, old.1)?;
+    let new = authority(clock, new.0, new.1)?;
+    let mut params = params(clock, "", old.end.min(new.end));
+    params.distinguished_name = subject_of(&parse(&new.der)?)?;
+    // It may have to vouch for its own successor.
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params.use_authority_key_identifier_extension = true;
+    let signed = params.signed_by(new.issuer.key(), &old.issuer).map_err(failed)?;
+    let earlier = certificates(earlier).unwrap_or_default().into_iter().map(|pem| pem.contents);
+    let chain = [signed.der().to_vec(), old.der].into_iter().chain(earlier);
+    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    let blocks = chain.take(2 * FORMER_CAS_MAX).map(|der| pem::Pem::new("CERTIFICATE", der));
+    Ok(blocks.map(|block| pem::encode_config(&block, config)).collect())
+}
+
+/// Copies a subject with its encoding, because verifiers compare the bytes.
+fn subject_of(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, CertificateError> {
+    let unusual = || CertificateError::unusable("the new CA", "has a subject that kvs cannot copy");
+    let mut subject = DistinguishedName::new();
+    for part in certificate.subject().iter_attributes() {
+        let oid: Vec<_> = part.attr_type().iter().ok_or_else(unusual)?.collect();
+        let text = part.as_str().map_err(|_| unusual())?;
+        let value = match part.attr_value().tag() {
+            Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(failed)?),
+            Tag::Ia5String => DnValue::Ia5String(text.try_into().map_err(failed)?),
+            _ => text.into(),
+        };
+        subject.push(DnType::from_oid(&oid), value);
+    }
+    Ok(subject)
 }
 
 fn params(clock: &Clock, common_name: &str, valid_until: Timestamp) -> CertificateParams {
@@ -119,12 +170,15 @@ fn params(clock: &Clock, common_name: &str, valid_until: Timestamp) -> Certifica
     params
 }
 
-/// Finds the CA in `cert_pem` that matches `key_pem` and returns it with its expiry time.
-fn issuer(
-    clock: &Clock,
-    cert_pem: &str,
-    key_pem: &str,
-) -> Result<(Issuer<'static, KeyPair>, Timestamp), CertificateError> {
+/// A CA that can sign.
+struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    der: Vec<u8>,
+    end: Timestamp,
+}
+
+/// Finds the CA in `cert_pem` that matches `key_pem`.
+fn authority(clock: &Clock, cert_pem: &str, key_pem: &str) -> Result<Authority, CertificateError> {
     let what = "the CA's key";
     let key = KeyPair::from_pem(key_pem).map_err(|_| {
         let instead = files::instead_of_key(key_pem.as_bytes());
@@ -146,8 +200,8 @@ fn issuer(
             let problem = format!("expired at {}; create a new one (`kvs cert ca`)", end.rfc3339());
             return Err(CertificateError::unusable("the CA's certificate", problem));
         }
-        let der = pem.contents.as_slice().into();
-        return Ok((Issuer::from_ca_cert_der(&der, key).map_err(failed)?, end));
+        let issuer = Issuer::from_ca_cert_der(&pem.contents.as_slice().into(), key);
+        return Ok(Authority { issuer: issuer.map_err(failed)?, der: pem.contents.clone(), end });
     }
     let problem = "does not match any certificate in the CA file; use the pair from `kvs cert ca`";
     Err(CertificateError::unusable(what, problem))
@@ -311,6 +365,16 @@ pub fn validity(der: &[u8]) -> Result<(Timestamp, Timestamp), CertificateError> 
     let certificate = parse(der)?;
     let validity = certificate.validity();
     Ok((timestamp(validity.not_before.timestamp()), timestamp(validity.not_after.timestamp())))
+}
+
+/// Returns when the CA expires that has signed a certificate of `chain`. Of several such
+/// `authorities`, the one that lasts longest counts.
+#[must_use]
+pub fn authority_end<T: AsRef<[u8]>>(chain: &[T], authorities: &[T]) -> Option<Timestamp> {
+    let chain: Vec<_> = chain.iter().filter_map(|der| parse(der.as_ref()).ok()).collect();
+    let authorities = authorities.iter().filter_map(|der| parse(der.as_ref()).ok());
+    let issuers = authorities.filter(|ca| chain.iter().any(|it| it.issuer() == ca.subject()));
+    issuers.map(|ca| timestamp(ca.validity().not_after.timestamp())).max()
 }
 
 /// Returns whether the certificate may sign others.

@@ -15,7 +15,7 @@ use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{NoServerSessionStorage, ParsedCertificate};
+use rustls::server::{ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{
@@ -67,18 +67,53 @@ pub(super) fn ca_hash(authority: &CertificateDer<'_>) -> CaHash {
     blake3::hash(authority).into()
 }
 
+/// What a hub presents to sites.
+#[derive(Debug)]
+struct HubChain {
+    /// The hub's own certificate, any that follow it in its file, and its CA.
+    all: CertifiedKey,
+    /// When each of them has to be left out.
+    ends: Vec<Timestamp>,
+    clock: Clock,
+}
+
+impl HubChain {
+    fn new(material: &Material, clock: &Clock) -> Result<Self, Error> {
+        let mut chain = material.chain.clone();
+        let end = |der: &[u8]| certificate::validity(der).map_or(Timestamp::MAX, |(_, end)| end);
+        let mut ends = vec![Timestamp::MAX];
+        ends.extend(material.chain.iter().skip(1).map(|der| end(der)));
+        // Sending the other CAs would only cost bytes, and then a round trip.
+        let is_issuer = |authority: &&CertificateDer<'static>| {
+            let chain = [material.chain.as_slice(), std::slice::from_ref(*authority)].concat();
+            !material.chain.contains(authority) && check_hub(&chain, &[ca_hash(authority)]).is_ok()
+        };
+        chain.extend(material.authorities.iter().filter(is_issuer).cloned());
+        ends.resize(chain.len(), Timestamp::MAX);
+        let all = CertifiedKey::from_der(chain, material.key.clone_key(), &provider())?;
+        Ok(Self { all, ends, clock: clock.clone() })
+    }
+
+    /// Leaves out a former CA once it has expired. A site rejects a chain with any such certificate,
+    /// even if it does not need it.
+    fn current(&self) -> CertifiedKey {
+        let now = self.clock.now();
+        let valid = self.all.cert.iter().zip(&self.ends).filter(|(_, end)| now < **end);
+        CertifiedKey::new(valid.map(|(der, _)| der.clone()).collect(), Arc::clone(&self.all.key))
+    }
+}
+
+impl ResolvesServerCert for HubChain {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(Arc::new(self.current()))
+    }
+}
+
 pub(super) fn hub_config(material: &Material, clock: &Clock) -> Result<quinn::ServerConfig, Error> {
-    let mut chain = material.chain.clone();
-    // Sending the other CAs would only cost bytes, and then a round trip.
-    let is_issuer = |authority: &&CertificateDer<'static>| {
-        let chain = [material.chain.as_slice(), std::slice::from_ref(*authority)].concat();
-        check_hub(&chain, &[ca_hash(authority)]).is_ok()
-    };
-    chain.extend(material.authorities.iter().filter(is_issuer).cloned());
     let mut server = ServerConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(Arc::new(KeyHolder))
-        .with_single_cert(chain, material.key.clone_key())?;
+        .with_cert_resolver(Arc::new(HubChain::new(material, clock)?));
     server.alpn_protocols = vec![PROTOCOL.to_vec()];
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
@@ -259,5 +294,53 @@ impl ClientCertVerifier for KeyHolder {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         vec![SignatureScheme::ED25519]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::pem::PemObject;
+
+    use super::*;
+    use kvs_runtime::clock::Fixed;
+
+    /// 2026-01-01T00:00:00Z
+    const NOW: u64 = 1_767_225_600_000_000;
+    const DAY: u64 = 86_400_000_000;
+
+    fn ders(pem: &str) -> Vec<CertificateDer<'static>> {
+        CertificateDer::pem_slice_iter(pem.as_bytes()).map(Result::unwrap).collect()
+    }
+
+    #[test]
+    fn a_site_may_know_any_recent_ca_and_none_suffers_when_a_former_one_expires() {
+        let time = Fixed::new(NOW, 1);
+        let clock = Clock::from_source(time.clone());
+        let mut cas = vec![certificate::make_ca(&clock).unwrap()];
+        // The first CA has ten days left.
+        time.set(NOW + 3642 * DAY);
+        let mut chain = String::new();
+        for at in 0..3 {
+            cas.push(certificate::make_ca(&clock).unwrap());
+            let [old, new] = [at, at + 1].map(|at| (cas[at].0.as_str(), cas[at].1.as_str()));
+            chain = certificate::cross_sign(&clock, old, new, &chain).unwrap();
+        }
+        let (ca, ca_key) = &cas[3];
+        let (own, key) = certificate::make_node(&clock, ca, ca_key, "n1", &[]).unwrap();
+        let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
+        let material = Material { authorities: ders(ca), chain: ders(&(own + &chain)), key };
+        let hub = HubChain::new(&material, &clock).unwrap();
+        cas.push(certificate::make_ca(&clock).unwrap());
+        let accepted = || {
+            let sent = hub.current().cert;
+            let accepts = |(ca, _): &(String, String)| {
+                let known = [ca_hash(&ders(ca)[0])];
+                check_hub(&sent, &known).is_ok() && validity(&sent, &known).contains(&clock.now())
+            };
+            cas.iter().map(accepts).collect::<Vec<_>>()
+        };
+        assert_eq!(accepted(), [true, true, true, true, false]);
+        time.set(NOW + 3653 * DAY);
+        assert_eq!(accepted(), [false, true, true, true, false]);
     }
 }
