@@ -149,11 +149,29 @@ groups:
           description: "Below storage.free_bytes_min, the node rejects all writes except deletes."
 
       - alert: KvsCertificateExpires
-        expr: kvs_certificate_expires_seconds < 14 * 86400
+        # Renewing cannot extend a certificate that ends with its CA. KvsCaExpires covers that.
+        expr: >-
+          kvs_certificate_expires_seconds < 14 * 86400
+          unless abs(kvs_certificate_expires_seconds - on (instance) group_left () kvs_ca_expires_seconds) < 3600
         labels: { severity: warning }
         annotations:
           summary: "The {{ $labels.door }} certificate of {{ $labels.instance }} expires soon"
           description: "Renew it with `deploy/cluster.sh renew-certs` or `kvs cert`. Once it expires, peers or clients will refuse to connect."
+
+      - alert: KvsCaExpires
+        expr: kvs_ca_expires_seconds < 365 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The CA of {{ $labels.instance }} expires in less than a year"
+          description: "Replace it with `deploy/cluster.sh rotate-certs`. Renewing certificates does not extend the CA. Sites that are away must connect before it expires."
+
+      - alert: KvsTokenExpires
+        # Several nodes may report the same token.
+        expr: min by (sub, jti) (kvs_token_expires_seconds) < 7 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "A token of {{ $labels.sub }} expires within a week, or has expired"
+          description: "Renew token {{ $labels.jti }} with `kvs token renew`, which keeps its subject and thus its locks. This alert ends a day after the old token was last used."
 
       - alert: KvsCertificateRefused
         expr: kvs_certificate_files_refused > 0

@@ -16,8 +16,8 @@ use crate::output::{Grid, Output, printable, short_id, size};
 use crate::words::{count, span};
 use kvs_client::api::request::LeaveBody;
 use kvs_client::api::{self, Cluster, MemberBody, Sessions};
-use kvs_core::model::member::RENEW_BEFORE;
 use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncResult};
+use kvs_core::model::member::{RENEW_BEFORE, REPLACE_CA_ADVICE, REPLACE_CA_BEFORE};
 use kvs_core::model::{MemberState, Timestamp};
 use kvs_store::NodeMode;
 
@@ -214,7 +214,7 @@ fn why_not_converged(cluster: &Cluster, member: &MemberBody) -> Option<String> {
 }
 
 /// Returns a status line for each condition that may need an operator's attention.
-fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
+pub(super) fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
     let node = &cluster.node;
     let mut lines = Vec::new();
     if node.syncing {
@@ -241,7 +241,25 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
     }
     lines.extend(node.backup_overdue.as_ref().map(|why| ("backup", format!("overdue: {why}"))));
     lines.push(("gossip key", node.gossip_key.clone()));
-    for CertificateLife { door, expires_at, authorities, error } in &node.certificates {
+    lines.extend(node.open.clone().map(|warning| ("tokens", warning)));
+    lines.extend(credential_warnings(cluster));
+    lines
+}
+
+/// Returns a status line for each certificate, CA and token that ends soon or is being replaced.
+fn credential_warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
+    let ends_within = |at: &str, span| {
+        let left = Timestamp::from_rfc3339(at)?.since(node_time(cluster)?);
+        let verb = if left.is_zero() { "expired" } else { "expires" };
+        (left < span).then(|| format!("{verb} at {at}"))
+    };
+    let mut lines = Vec::new();
+    let certificates = &cluster.node.certificates;
+    let ca_end = certificates.iter().find_map(|life| life.authority_expires_at.as_ref());
+    if let Some(ends) = ca_end.and_then(|at| ends_within(at, REPLACE_CA_BEFORE)) {
+        lines.push(("CA", format!("{ends}; {REPLACE_CA_ADVICE}")));
+    }
+    for CertificateLife { door, expires_at, authorities, error, .. } in certificates {
         // During a CA rotation, operators wait for the new CA to show up here on every node.
         if authorities.len() > 1 {
             lines.push(("authorities", authorities.join(", ")));
@@ -249,13 +267,15 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
         if let Some(error) = error {
             lines.push(("certificate", format!("{door}: the new files are not in use: {error}")));
         }
-        let expiry = Timestamp::from_rfc3339(expires_at);
-        let verb = match expiry.zip(node_time(cluster)).map(|(expiry, now)| expiry.since(now)) {
-            Some(Duration::ZERO) => "expired",
-            Some(left) if left < RENEW_BEFORE => "expires",
-            _ => continue,
-        };
-        lines.push(("certificate", format!("{door}: {verb} at {expires_at}")));
+        if Some(expires_at) != ca_end {
+            let ends = ends_within(expires_at, RENEW_BEFORE);
+            lines.extend(ends.map(|ends| ("certificate", format!("{door}: {ends}"))));
+        }
+    }
+    for token in cluster.node.tokens.iter().flat_map(|tokens| &tokens.expiring) {
+        let api::ExpiringToken { sub, jti, expires_at } = token;
+        let ends = ends_within(expires_at, Duration::MAX).unwrap_or_default();
+        lines.push(("token", format!("{sub} ({jti}) {ends}; replace it with `kvs token renew`")));
     }
     lines
 }
@@ -592,6 +612,15 @@ mod tests {
         report["node"]["certificates"] = certificate("2026-11-01T00:00:00.000000Z");
         assert!(words(&report, "certificate").starts_with("peer: expired at 2026-11-01"));
         report["node"]["certificates"] = certificate("2027-11-01T00:00:00.000000Z");
-        assert!(status_lines(&cluster(&report)).iter().all(|(name, _)| *name != "certificate"));
+        let is_quiet = |report: &Value| {
+            status_lines(&cluster(report)).iter().all(|(name, _)| *name != "certificate")
+        };
+        assert!(is_quiet(&report));
+        for end in ["2027-11-01T00:00:00.000000Z", "2026-12-01T00:00:00.000000Z"] {
+            report["node"]["certificates"] = certificate(end);
+            report["node"]["certificates"][0]["authority_expires_at"] = json!(end);
+            assert!(words(&report, "CA").contains("rotate-certs"));
+            assert!(is_quiet(&report), "a renewal would extend nothing");
+        }
     }
 }

@@ -18,7 +18,7 @@ use kvs_client::api::request::RevokeBody;
 use kvs_core::model::{Timestamp, duration};
 use kvs_runtime::certificate::files::readable_by_others;
 use kvs_runtime::clock::Clock;
-use kvs_server::ops::{Claims, SigningKey, TokenScope, read_token, sign_token};
+use kvs_server::ops::{Claims, SigningKey, TokenError, TokenScope, read_token, sign_token};
 
 /// The default of `auth.token_lifetime_max`.
 const LIFETIME_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -52,6 +52,11 @@ pub enum TokenCommand {
     },
     /// Create a token and print it
     New(New),
+    /// Create a token with the subject and scopes of an older one, and print it
+    ///
+    /// Consul sessions and their locks belong to a token's subject, so a client that switches to the
+    /// new token keeps them. The old token stays valid until it expires.
+    Renew(Renew),
     /// Show a token's claims without verifying its signature
     Show {
         /// Token to inspect
@@ -87,6 +92,19 @@ pub struct New {
     subject: Option<String>,
 }
 
+#[derive(Debug, Args)]
+pub struct Renew {
+    /// Token to renew. It may have expired
+    #[arg(value_name = "TOKEN")]
+    old: String,
+    /// Private key that signed it
+    #[arg(long, value_name = "FILE")]
+    key: PathBuf,
+    /// Lifetime of the new token [default: that of the old one]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    expires: Option<Duration>,
+}
+
 pub fn token(
     command: &TokenCommand,
     open: impl Fn() -> Result<Client>,
@@ -94,17 +112,23 @@ pub fn token(
 ) -> Result {
     match command {
         TokenCommand::Key { file, force } => key(file, *force, out),
-        TokenCommand::New(args) => new(args, &Clock::system(), out),
+        TokenCommand::New(args) => new(args, out),
+        TokenCommand::Renew(args) => renew(args, out),
         TokenCommand::Show { shown } => show(shown, out),
         TokenCommand::Revoke { revoked } => block_on(revoke(&open()?, revoked, out)),
     }
 }
 
+/// Generates a private and a public key, in PEM.
+pub fn make_keys() -> Result<(String, String)> {
+    SigningKey::make()
+        .map_err(|error| CliError::Usage(format!("cannot generate a key pair: {error}")))
+}
+
 /// Writes a new private key to `file` and its public key next to it. Returns the public key's path.
 pub fn write_keys(file: &Path, force: bool) -> Result<PathBuf> {
     let public = file.with_extension("pub.pem");
-    let (private_pem, public_pem) = SigningKey::make()
-        .map_err(|error| CliError::Usage(format!("cannot generate a key pair: {error}")))?;
+    let (private_pem, public_pem) = make_keys()?;
     files::write_pair((&public, &public_pem), (file, &private_pem), force)?;
     Ok(public)
 }
@@ -117,30 +141,60 @@ fn key(file: &Path, force: bool, out: &mut Output<'_>) -> Result {
     out.json_or_text(json!({ "private": private, "public": public }).to_string(), &text)
 }
 
-fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result {
-    let key = SigningKey::read(&args.key).map_err(CliError::usage)?;
-    if let Some(problem) = readable_by_others(&args.key) {
+fn new(args: &New, out: &mut Output<'_>) -> Result {
+    let scopes: Vec<_> = args.scopes.iter().map(ToString::to_string).collect();
+    issue(&read_key(&args.key)?, args.subject.clone(), scopes.join(" "), args.expires, out)
+}
+
+fn renew(args: &Renew, out: &mut Output<'_>) -> Result {
+    let key = read_key(&args.key)?;
+    // Otherwise, whoever asks for a renewal could choose the scopes.
+    let old = key.verify(args.old.trim()).map_err(|error| match error {
+        TokenError::UnknownKey | TokenError::Signature => CliError::Usage(format!(
+            "{} has not signed this token; to move a client to another key, run `kvs token new` \
+             with the --sub and the scopes that `kvs token show` prints",
+            args.key.display()
+        )),
+        other => CliError::usage(other),
+    })?;
+    let lifetime = args.expires.unwrap_or(Duration::from_secs(old.exp.saturating_sub(old.iat)));
+    issue(&key, Some(old.sub), old.scope, lifetime, out)
+}
+
+fn read_key(file: &Path) -> Result<SigningKey> {
+    let key = SigningKey::read(file).map_err(CliError::usage)?;
+    if let Some(problem) = readable_by_others(file) {
         note(&problem);
     }
-    if args.expires > LIFETIME_MAX {
+    Ok(key)
+}
+
+fn issue(
+    key: &SigningKey,
+    subject: Option<String>,
+    scope: String,
+    lifetime: Duration,
+    out: &mut Output<'_>,
+) -> Result {
+    if lifetime > LIFETIME_MAX {
         let default = duration::format(LIFETIME_MAX);
-        let needed = duration::format(args.expires);
+        let needed = duration::format(lifetime);
         note(&format!(
             "nodes will reject this token unless auth.token_lifetime_max is raised from its \
              default of {default} to at least {needed}"
         ));
     }
-    let now = clock.now().micros() / 1_000_000;
-    let scopes: Vec<_> = args.scopes.iter().map(ToString::to_string).collect();
+    let clock = Clock::system();
+    let now = clock.now().seconds();
     let jti = clock.uuid().to_string();
     let claims = Claims {
-        sub: args.subject.clone().unwrap_or_else(|| jti.clone()),
+        sub: subject.unwrap_or_else(|| jti.clone()),
         iat: now,
-        exp: now.saturating_add(args.expires.as_secs().max(1)),
+        exp: now.saturating_add(lifetime.as_secs().max(1)),
         jti,
-        scope: scopes.join(" "),
+        scope,
     };
-    let token = sign_token(&claims, &key);
+    let token = sign_token(&claims, key);
     let json = json!({ "token": token, "jti": claims.jti, "expires_at": rfc3339(claims.exp) });
     out.json_or_text(json.to_string(), &token)
 }

@@ -95,8 +95,9 @@ fn load(
     let material = files.read()?;
     let validity = files.check(&material, clock)?;
     let authorities = material.authorities.iter().map(|der| certificate::subject(der)).collect();
+    let authority_end = certificate::authority_end(&material.chain, &material.authorities);
     let tls = configure(material, clock).map_err(|e| CertificateError(e.to_string()))?;
-    Ok(Loaded { tls, validity, authorities })
+    Ok(Loaded { tls, validity, authorities, authority_end })
 }
 
 struct Files<'a> {
@@ -342,14 +343,21 @@ pub fn check_files(settings: &config::PeerConfig, name: &str, clock: &Clock) -> 
             if !certificate::is_ca(authority).unwrap_or_default() {
                 found.take(Err::<(), _>(unusable(files.ca, NOT_A_CA)));
             }
-            found.check_end(files.ca, authority, "replace the CA", clock);
         }
+    }
+    let ca_end = chain.as_ref().zip(authorities.as_ref());
+    let ca_end = ca_end.and_then(|(chain, all)| certificate::authority_end(chain, all));
+    if let Some(end) = ca_end {
+        found.check_ca_end(files.ca, end, clock);
     }
     if let Some(own) = chain.as_ref().and_then(|chain| chain.first()) {
         if !certificate::carries(&certificate::dns_names(own), name) {
             found.take(Err::<(), _>(files.unnamed()));
         }
-        found.check_end(files.own.cert, own, &files.own.make_node(), clock);
+        // A renewal would extend nothing.
+        if ca_end != certificate::validity(own).ok().map(|(_, end)| end) {
+            found.check_end(files.own.cert, own, &files.own.make_node(), clock);
+        }
     }
     if let (Some(authorities), Some(chain), Some(key)) = (authorities, chain, key) {
         let material = Material { authorities, chain, key };

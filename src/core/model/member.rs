@@ -295,6 +295,11 @@ pub struct SeedAnswer {
 
 /// Certificates are due for renewal 30 days before they expire.
 pub const RENEW_BEFORE: Duration = Duration::from_secs(30 * 86_400);
+/// A CA is due for replacement a year before it expires, because that is how long a site may be away.
+pub const REPLACE_CA_BEFORE: Duration = Duration::from_secs(365 * 86_400);
+/// What to do about a CA that is due.
+pub const REPLACE_CA_ADVICE: &str = "no certificate outlasts it, so replace it with \
+    `deploy/cluster.sh rotate-certs` or as in certs/README.md, early enough for every site to connect";
 
 /// The status of one of this node's certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -308,6 +313,10 @@ pub struct CertificateLife {
     /// The subjects of the CAs in `peer.ca`. A peer's certificate must be signed by one of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorities: Vec<String>,
+    /// When the CA that signed the peer certificate expires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String", extend("format" = "date-time"))]
+    pub authority_expires_at: Option<String>,
     /// Why the files could not be reloaded. The previous certificate stays in use.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]

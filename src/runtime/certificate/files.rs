@@ -15,7 +15,7 @@ use rustls::sign::CertifiedKey;
 use super::{CertificateError, validity};
 use crate::clock::Clock;
 use kvs_core::model::Timestamp;
-use kvs_core::model::member::RENEW_BEFORE;
+use kvs_core::model::member::{RENEW_BEFORE, REPLACE_CA_ADVICE, REPLACE_CA_BEFORE};
 
 /// The crypto provider used for all TLS connections.
 #[must_use]
@@ -210,6 +210,15 @@ impl FileFindings {
             let file = file.display();
             let end = end.rfc3339();
             self.warnings.push(format!("{file}: expires at {end}; {advice} before then"));
+        }
+    }
+
+    /// Warns if the CA in `file`, which expires at `end`, is due for replacement.
+    pub fn check_ca_end(&mut self, file: &Path, end: Timestamp, clock: &Clock) {
+        if end.since(clock.now()) < REPLACE_CA_BEFORE {
+            let file = file.display();
+            self.warnings
+                .push(format!("{file}: expires at {}; {REPLACE_CA_ADVICE}", end.rfc3339()));
         }
     }
 

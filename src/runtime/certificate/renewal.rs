@@ -13,7 +13,9 @@ use super::CertificateError;
 use crate::clock::Clock;
 use crate::telemetry::Metrics;
 use kvs_core::model::Timestamp;
-use kvs_core::model::member::{CertificateLife, RENEW_BEFORE};
+use kvs_core::model::member::{
+    CertificateLife, RENEW_BEFORE, REPLACE_CA_ADVICE, REPLACE_CA_BEFORE,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
@@ -42,6 +44,20 @@ pub struct Loaded<T> {
     pub validity: (Timestamp, Timestamp),
     /// The subjects of the trusted CAs.
     pub authorities: Vec<String>,
+    /// When the CA that signed the certificate expires, if the listener knows it.
+    pub authority_end: Option<Timestamp>,
+}
+
+impl<T> Loaded<T> {
+    fn life(&self, door: &str) -> CertificateLife {
+        CertificateLife {
+            door: door.to_owned(),
+            expires_at: self.validity.1.rfc3339(),
+            authorities: self.authorities.clone(),
+            authority_expires_at: self.authority_end.map(Timestamp::rfc3339),
+            error: None,
+        }
+    }
 }
 
 type Loader<T> = Arc<dyn Fn() -> Result<Loaded<T>, CertificateError> + Send + Sync>;
@@ -53,6 +69,7 @@ pub struct Renewal<T> {
     clock: Clock,
     /// The validity period of the current certificate.
     validity: (Timestamp, Timestamp),
+    authority_end: Option<Timestamp>,
     /// Hash of the files at the last load attempt.
     attempted: [u8; 32],
     /// Hash of the files at the last poll.
@@ -95,24 +112,22 @@ impl<T: Send + 'static> Renewal<T> {
         load: impl Fn() -> Result<Loaded<T>, CertificateError> + Send + Sync + 'static,
     ) -> Result<(T, Self), CertificateError> {
         let hash = files.hash();
-        let Loaded { tls, validity, authorities } = load()?;
-        let door = files.door.to_owned();
-        let expires_at = validity.1.rfc3339();
-        let life = CertificateLife { door, expires_at, authorities, error: None };
-        let (status, life) = watch::channel(life);
+        let loaded = load()?;
+        let (status, life) = watch::channel(loaded.life(files.door));
         let view = CertificateView { life, reload: Arc::default() };
         let renewal = Self {
             files,
             load: Arc::new(load),
             clock: clock.clone(),
-            validity,
+            validity: loaded.validity,
+            authority_end: loaded.authority_end,
             attempted: hash,
             seen: hash,
             warned_at: None,
             view,
             status,
         };
-        Ok((tls, renewal))
+        Ok((loaded.tls, renewal))
     }
 
     /// Returns a view that follows every renewal.
@@ -161,7 +176,8 @@ impl<T: Send + 'static> Renewal<T> {
 
     /// Accepts the new files unless they would replace a valid certificate with an invalid one.
     fn accept(&mut self, loaded: Result<Loaded<T>, CertificateError>) -> Result<T, String> {
-        let Loaded { tls, validity, authorities } = loaded.map_err(|error| error.to_string())?;
+        let loaded = loaded.map_err(|error| error.to_string())?;
+        let validity = loaded.validity;
         let from = validity.0.rfc3339();
         let until = validity.1.rfc3339();
         if !self.is_valid(validity) && self.is_valid(self.validity) {
@@ -169,16 +185,14 @@ impl<T: Send + 'static> Renewal<T> {
             return Err(format!("{file}: is only valid from {from} to {until}"));
         }
         self.validity = validity;
+        self.authority_end = loaded.authority_end;
         self.warned_at = None;
-        let door = self.files.door.to_owned();
-        let expires_at = validity.1.rfc3339();
-        let life = CertificateLife { door, expires_at, authorities, error: None };
-        self.status.send_replace(life);
+        self.status.send_replace(loaded.life(self.files.door));
         tracing::info!(
             door = self.files.door,
             "reloaded certificates; this node's expires {until}"
         );
-        Ok(tls)
+        Ok(loaded.tls)
     }
 
     fn is_valid(&self, (from, until): (Timestamp, Timestamp)) -> bool {
@@ -193,19 +207,34 @@ impl<T: Send + 'static> Renewal<T> {
         let door = [("door", self.files.door)];
         let left = seconds(until) - seconds(wall);
         metrics.certificate_expires_seconds.get_or_create(&door).set(left);
+        if let Some(end) = self.authority_end {
+            metrics.ca_expires_seconds.get_or_create(&door).set(seconds(end) - seconds(wall));
+        }
         let is_refused = self.status.borrow().error.is_some();
         metrics.certificate_files_refused.get_or_create(&door).set(is_refused.into());
         let is_valid = self.is_valid(self.validity);
         let every = if is_valid { EXPIRY_WARNING_INTERVAL } else { INVALID_WARNING_INTERVAL };
         let now = self.clock.instant();
         let warned = self.warned_at.is_some_and(|at| now.saturating_duration_since(at) < every);
-        if warned || (is_valid && until.since(wall) >= RENEW_BEFORE) {
+        let ca_end = self.authority_end.filter(|end| end.since(wall) < REPLACE_CA_BEFORE);
+        let is_due = !is_valid || until.since(wall) < RENEW_BEFORE;
+        if warned || !(is_due || ca_end.is_some()) {
             return;
         }
         self.warned_at = Some(now);
+        if let Some(end) = ca_end {
+            let verb = if end < wall { "expired" } else { "expires" };
+            tracing::warn!("the CA {verb} at {}; {REPLACE_CA_ADVICE}", end.rfc3339());
+        }
+        if !is_due || ca_end.is_some_and(|end| end <= until) {
+            return;
+        }
         let ListenerFiles { cert, harm, name, .. } = &self.files;
         let file = cert.display();
-        let fix = format!("create a new one with `kvs cert node {name}`; no restart is needed");
+        let fix = format!(
+            "create a new one with `kvs cert node {name}`, unless its CA ends too; no restart is \
+             needed"
+        );
         let until = until.rfc3339();
         if is_valid {
             tracing::warn!("{file}: expires at {until}; {fix}");
@@ -283,6 +312,7 @@ mod tests {
                     tls: (),
                     validity: certificate::validity(&chain[0])?,
                     authorities: vec![],
+                    authority_end: None,
                 })
             };
             Renewal::open(files, &self.clock(), load).unwrap().1

@@ -15,7 +15,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 pub use log::{LogFormat, start as start_logging};
-pub use stats::{EngineStats, NodeStats, PeerStats, SiteStats};
+pub use stats::{EngineStats, NodeStats, PeerStats, SiteStats, TokenStats};
 
 /// A single label name and value.
 pub type OneLabel = [(&'static str, &'static str); 1];
@@ -127,6 +127,8 @@ metrics! {
     peer_unreached: Family<PeerLabels, Gauge>,
     /// Seconds until the HTTPS or peer certificate expires; negative once it has expired.
     certificate_expires_seconds: Family<OneLabel, Gauge>,
+    /// Seconds until the CA that signed the peer certificate expires.
+    ca_expires_seconds: Family<OneLabel, Gauge>,
     /// 1 if the certificate files are invalid and the previous certificate is still in use.
     certificate_files_refused: Family<OneLabel, Gauge>,
 

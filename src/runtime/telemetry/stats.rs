@@ -38,6 +38,19 @@ pub struct NodeStats {
     pub sites: Option<SiteStats>,
     /// On a site, whether it is connected to a member, its hub.
     pub has_hub: Option<bool>,
+    /// The long-lived tokens in use that end soon.
+    pub expiring_tokens: Vec<TokenStats>,
+}
+
+/// A token that has to be renewed.
+#[derive(Clone, Debug)]
+pub struct TokenStats {
+    /// The value of the `sub` label.
+    pub subject: String,
+    /// The value of the `jti` label.
+    pub id: String,
+    /// Negative once it has expired.
+    pub seconds_left: i64,
 }
 
 /// Totals over all sites. There can be thousands, so none has a series of its own.
@@ -157,6 +170,14 @@ impl NodeStats {
             let help = "1 while this site is connected to a hub";
             gauge(registry, "hub_connected", help, f64::from(has_hub));
         }
+        let tokens: Family<[(&str, String); 2], Gauge> = Family::default();
+        for TokenStats { subject, id, seconds_left } in &self.expiring_tokens {
+            tokens
+                .get_or_create(&[("sub", subject.clone()), ("jti", id.clone())])
+                .set(*seconds_left);
+        }
+        let help = "Seconds until a long-lived token that is in use expires, during its last week";
+        registry.register("token_expires_seconds", help, tokens);
         let mut per_peer = |name: &str, help: &str, value: fn(&PeerStats) -> Option<f64>| {
             let family: Family<[(&str, String); 2], Gauge<f64, AtomicU64>> = Family::default();
             for peer in &self.peers {

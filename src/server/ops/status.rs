@@ -19,7 +19,7 @@ use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::status::{QuorumStatus, StorageRoom};
 use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
-use kvs_runtime::telemetry::{NodeStats, PeerStats, SiteStats};
+use kvs_runtime::telemetry::{NodeStats, PeerStats, SiteStats, TokenStats};
 use kvs_store::{Duty, NodeMode, Obstacle, Unfit};
 
 #[derive(Clone, Copy)]
@@ -43,7 +43,9 @@ impl<'a> NodeStatus<'a> {
     pub(crate) async fn cluster(self, caller: &Caller) -> Result<Cluster, Error> {
         caller.check_token()?;
         let mut cluster = status(&self.ops.node).await;
-        if !caller.may_read_metrics() {
+        if caller.may_read_metrics() {
+            cluster.node.tokens = self.ops.access.tokens();
+        } else {
             // The growth of the disk would tell a write-only token about values.
             cluster.node.storage.free_bytes = None;
             cluster.node.storage.used_bytes = None;
@@ -137,6 +139,7 @@ impl<'a> NodeStatus<'a> {
         // Without this, a node that is cut off from all the others would look healthy.
         let any_down = cluster.members.iter().any(|member| member.state == MemberState::Down);
         let others = cluster.members.into_iter().filter(|it| it.id != self.ops.node_id().uuid());
+        let expiring = self.ops.access.tokens().into_iter().flat_map(|tokens| tokens.expiring);
         NodeStats {
             version: crate::VERSION,
             is_ready: self.ready().is_ok(),
@@ -151,6 +154,7 @@ impl<'a> NodeStatus<'a> {
             engine,
             backup_at,
             is_backup_overdue: cluster.node.backup_overdue.is_some(),
+            expiring_tokens: expiring.map(|token| token_stats(token, self.ops.clock())).collect(),
         }
     }
 }
@@ -285,6 +289,8 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
         seeds,
         gossip_key: gossip_key.borrow().clone(),
         certificates: certificates.iter().map(|life| life.borrow().clone()).collect(),
+        tokens: None,
+        open: node.config.open_member_warning().map(str::to_owned),
         mode: node.store.admission().mode(),
         storage,
     }
@@ -341,6 +347,13 @@ impl Handles {
         };
         Err(Error::new(code, unfit.to_string()))
     }
+}
+
+fn token_stats(token: api::ExpiringToken, clock: &Clock) -> TokenStats {
+    let whole_seconds = |at: Timestamp| i64::try_from(at.seconds()).unwrap_or(i64::MAX);
+    let end = Timestamp::from_rfc3339(&token.expires_at).unwrap_or_default();
+    let seconds_left = whole_seconds(end) - whole_seconds(clock.now());
+    TokenStats { subject: token.sub, id: token.jti, seconds_left }
 }
 
 fn peer_stats(node: &Handles, member: api::MemberBody) -> PeerStats {

@@ -83,6 +83,21 @@ async fn a_node_whose_certificate_expired_serves_its_data_and_takes_a_new_certif
 }
 
 #[tokio::test]
+async fn a_member_warns_of_its_ca_a_year_ahead_and_that_it_requires_no_tokens() {
+    let testbed = Testbed::clustered();
+    made_ago(&testbed, DAY * 3300);
+    let dir = testbed.file("");
+    kvs(["cert", "node", "n1", "--dir", &dir, "--force"]).expect(0);
+    let node = testbed.node("n1", &[]).await;
+    node.logs(&["WARN", "the CA expires at", "rotate-certs"]).await;
+    node.logs(&["WARN", "requires no tokens", "auth.keys_dir"]).await;
+    let shown = status(&node);
+    assert!(shown.contains("rotate-certs") && shown.contains("requires no tokens"), "{shown}");
+    let left = node.client.metric("kvs_ca_expires_seconds", &[("door", "peer")]).await;
+    assert!((351..=352).contains(&(left / DAY.as_secs())), "{left}");
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     let cluster = Testbed::clustered().steady().cluster(2).await;

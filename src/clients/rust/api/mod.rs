@@ -495,8 +495,36 @@ pub struct Node {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub gossip_key: String,
     pub certificates: Vec<CertificateLife>,
+    /// Present if the node requires tokens, and the caller has the `admin` or `metrics` scope.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Tokens")]
+    pub tokens: Option<Tokens>,
+    /// Present on a member that lets anyone administer the cluster, and says what to do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub open: Option<String>,
     pub mode: NodeMode,
     pub storage: StorageRoom,
+}
+
+/// The tokens that a node accepts.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Tokens {
+    /// The thumbprints of the public keys in `auth.keys_dir`, sorted.
+    pub keys: Vec<String>,
+    /// The tokens that were issued for more than a week, have less than a week left, and were used
+    /// on this node in the past day. The 100 that end first are listed.
+    pub expiring: Vec<ExpiringToken>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ExpiringToken {
+    /// The token's owner.
+    pub sub: String,
+    /// The token's id.
+    pub jti: String,
+    #[schemars(with = "DateTimeSchema")]
+    pub expires_at: String,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

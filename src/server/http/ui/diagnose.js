@@ -7,6 +7,7 @@ import { currentToken } from './session.js';
 import { memberUrl, servesHttps, status } from './status.js';
 
 const RENEW_BEFORE_MS = 30 * 86_400_000;
+const ROTATE_BEFORE_MS = 365 * 86_400_000;
 const NAMES_MAX = 5;
 
 /**
@@ -17,11 +18,15 @@ const NAMES_MAX = 5;
 export function diagnose(cluster, quorum) {
   const { unready, hasLostWrites } = status;
   const peers = cluster.members.filter((member) => member.id !== cluster.node.id);
+  const { certificates, tokens } = cluster.node;
+  const caExpiry = certificates.find(({ door }) => door === 'peer')?.authority_expires_at;
   const findings = [
     ...ofNode(cluster, unready),
     ...ofPeers(cluster.node, peers),
     ...ofQuorum(quorum),
-    ...cluster.node.certificates.flatMap(ofCertificate),
+    ...ofAuthority(caExpiry),
+    ...certificates.flatMap((certificate) => ofCertificate(certificate, caExpiry)),
+    ...ofTokens(tokens?.expiring ?? []),
   ];
   if (cluster.site && !cluster.node.syncing) findings.push(uplink(cluster.site, cluster));
   if (hasLostWrites) {
@@ -235,17 +240,50 @@ function* ofQuorum(quorum) {
   };
 }
 
-/** @param {Api.Certificate} certificate @returns {Finding | []} */
-function ofCertificate({ door, expires_at: expiry, error }) {
+/** @param {string} [expiry] @returns {Generator<Finding>} */
+function* ofAuthority(expiry) {
+  if (!expiry) return;
+  const left = Date.parse(expiry) - now();
+  if (left >= ROTATE_BEFORE_MS) return;
+  yield {
+    tone: left > 0 ? 'warn' : 'bad',
+    title: ['The cluster’s CA', left > 0 ? ' expires ' : ' expired ', time(expiry)],
+    text: [
+      'Renewing certificates does not extend the CA. ',
+      left > 0 && 'Sites that are away must connect before it expires. ',
+      'To replace it, run this where you installed the cluster from:',
+    ],
+    command: command('deploy/cluster.sh rotate-certs'),
+  };
+}
+
+/** @param {Api.Certificate} certificate @param {string} [caExpiry] @returns {Finding | []} */
+function ofCertificate({ door, expires_at: expiry, error }, caExpiry) {
   const title = `The ${door === 'http' ? 'HTTPS' : 'peer'} certificate`;
   const left = Date.parse(expiry) - now();
   if (error)
     return { tone: 'warn', title: `${title} could not be reloaded`, text: sentence(error) };
   if (left > RENEW_BEFORE_MS) return [];
+  // Renewing cannot extend a certificate that ends with its CA.
+  if (caExpiry && Date.parse(expiry) === Date.parse(caExpiry)) return [];
   return {
     tone: left > 0 ? 'warn' : 'bad',
     title: [title, left > 0 ? ' expires ' : ' expired ', time(expiry)],
     text: 'Nodes pick up new certificates without a restart. To renew them all, run this where you installed the cluster from:',
     command: command('deploy/cluster.sh renew-certs'),
   };
+}
+
+/** @param {Api.ExpiringToken[]} tokens @returns {Generator<Finding>} */
+function* ofTokens(tokens) {
+  const soonest = [...tokens].sort((a, b) => Date.parse(a.expires_at) - Date.parse(b.expires_at));
+  for (const { sub, jti, expires_at: expiry } of soonest.slice(0, NAMES_MAX)) {
+    const left = Date.parse(expiry) - now();
+    yield {
+      tone: left > 0 ? 'warn' : 'bad',
+      title: [`A token of ${visible(sub)}`, left > 0 ? ' expires ' : ' expired ', time(expiry)],
+      text: `A client used token ${visible(jti)} on this node in the past day. Renewing it keeps its subject, and thus its locks. To see how:`,
+      command: command('kvs token renew --help'),
+    };
+  }
 }

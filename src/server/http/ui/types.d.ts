@@ -88,8 +88,16 @@ declare namespace Api {
     type ScanPage = { items: Envelope[]; next?: string };
     type LostPage = { items: LostWrite[]; next: string; truncated: boolean };
     type Unready = { code: string; detail: string };
-    type Certificate = { door: 'peer' | 'http'; expires_at: string; error?: string };
+    type ExpiringToken = { sub: string; jti: string; expires_at: string };
     type Scope = { read: string[]; write: string[] };
+
+    interface Certificate {
+        door: 'peer' | 'http';
+        expires_at: string;
+        /** Only for the peer certificate. */
+        authority_expires_at?: string;
+        error?: string;
+    }
 
     interface LostWrite {
         key: string;
@@ -137,6 +145,8 @@ declare namespace Api {
         seeds: { seed: string; error?: string }[];
         gossip_key?: string;
         certificates: Certificate[];
+        /** Only if the node requires tokens, and the caller has the admin or metrics scope. */
+        tokens?: { keys: string[]; expiring: ExpiringToken[] };
         mode: 'normal' | 'read_only';
         storage: { used_bytes: number | null; free_bytes: number | null; writable: boolean };
     }

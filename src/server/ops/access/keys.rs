@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use x509_parser::pem::Pem;
 
+use super::token::{self, Claims, TokenError};
 use kvs_runtime::certificate::CertificateError;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -76,6 +77,12 @@ impl PublicKeys {
             }
         }
         Ok((Self(keys), fault))
+    }
+
+    /// Returns the ids of the keys, in order. A token names its key by one of them, as `kid`.
+    #[must_use]
+    pub fn thumbprints(&self) -> Vec<String> {
+        self.0.keys().cloned().collect()
     }
 
     pub(super) fn get(&self, thumbprint: &str) -> Option<&[u8]> {
@@ -169,6 +176,15 @@ impl SigningKey {
     #[must_use]
     pub fn thumbprint(&self) -> String {
         thumbprint(&self.public)
+    }
+
+    /// Returns the claims of a token that this key has signed, whatever its dates are.
+    ///
+    /// # Errors
+    /// Fails if the token is malformed, or has another signature.
+    pub fn verify(&self, text: &str) -> Result<Claims, TokenError> {
+        let keys = PublicKeys([(self.thumbprint(), (self.public, PathBuf::new()))].into());
+        Ok(token::verify(text, &keys)?.claims)
     }
 
     pub(super) fn sign(&self, message: &[u8]) -> Signature {

@@ -5,6 +5,7 @@
 //! errors or metrics.
 
 mod caller;
+mod expiring;
 mod in_flight;
 mod keys;
 mod rates;
@@ -23,6 +24,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 pub(crate) use caller::{Caller, ClientConnection};
+use expiring::ExpiringTokens;
 pub(super) use in_flight::WritesInFlight;
 pub use keys::{PublicKeys, SigningKey};
 use rates::ClientRates;
@@ -35,6 +37,7 @@ pub use token::{Claims, TokenError, read as read_token, sign as sign_token};
 
 use crate::ops::error::Error;
 use kvs_client::api::code::Code;
+use kvs_client::api::{ExpiringToken, Tokens};
 use kvs_core::model::Timestamp;
 use kvs_core::proto::system::SystemSet;
 use kvs_runtime::clock::Clock;
@@ -66,6 +69,7 @@ pub(super) struct AccessControl {
     /// Verified tokens by their text. The hasher has a random key, so a client cannot arrange for
     /// a guess to be compared with one of them.
     verified: RwLock<HashMap<String, Arc<Token>>>,
+    expiring: ExpiringTokens,
     rates: ClientRates,
 }
 
@@ -90,6 +94,7 @@ impl AccessControl {
                 .and_then(Token::anonymous)
                 .map(Arc::new),
             verified: RwLock::default(),
+            expiring: ExpiringTokens::default(),
             rates: ClientRates::new(&config.limits, clock),
         }
     }
@@ -144,6 +149,19 @@ impl AccessControl {
         token::verify(token, &keys).ok().map(|token| token.claims)
     }
 
+    /// Describes the tokens that this node accepts, unless it requires none.
+    pub(super) fn tokens(&self) -> Option<Tokens> {
+        let keys = self.keys.as_ref()?.borrow().thumbprints();
+        let mut expiring = self.expiring.list(self.clock.now());
+        expiring.retain(|claims| !self.system.borrow().is_revoked(&claims.jti));
+        let describe = |claims: Claims| ExpiringToken {
+            expires_at: claims.expires_at().rfc3339(),
+            sub: claims.sub,
+            jti: claims.jti,
+        };
+        Some(Tokens { keys, expiring: expiring.into_iter().map(describe).collect() })
+    }
+
     /// Waits until the caller's token becomes invalid, and returns the reason.
     pub(super) async fn invalidated(&self, caller: &Caller) -> TokenError {
         // A site watches the tokens of its own clients.
@@ -163,12 +181,14 @@ impl AccessControl {
     }
 
     async fn expired(&self, token: &Token) {
-        let end = Timestamp::saturating(token.claims.exp.saturating_mul(1_000_000));
         loop {
-            let left = end.since(self.clock.now());
+            let now = self.clock.now();
+            let left = token.claims.expires_at().since(now);
             if left.is_zero() {
                 return;
             }
+            // A watch can be a client's only request for weeks.
+            self.expiring.used(&token.claims, now);
             tokio::time::sleep(left.min(EXPIRY_POLL_INTERVAL)).await;
         }
     }
@@ -183,22 +203,25 @@ impl AccessControl {
         keys: &watch::Receiver<Arc<PublicKeys>>,
         address: Option<IpAddr>,
     ) -> Result<Arc<Token>, Error> {
+        let now = self.clock.now();
         let cached = self.verified.read().get(text).cloned();
         let token = match cached {
             Some(token) if keys.borrow().contains(&token.key) => {
-                self.check_times(&token).map_err(Error::invalid_token)?;
+                self.check_times(&token, now).map_err(Error::invalid_token)?;
                 token
             }
             _ => {
                 let keys = Arc::clone(&keys.borrow());
                 let token = self.verify_signature(text, &keys, address)?;
                 self.remember(text, &token);
+                self.expiring.first_seen(&token.claims);
                 token
             }
         };
         if token.is_revoked(&self.system.borrow()) {
             return Err(Error::invalid_token(TokenError::Revoked));
         }
+        self.expiring.used(&token.claims, now);
         Ok(token)
     }
 
@@ -214,13 +237,12 @@ impl AccessControl {
             Error::invalid_token(why)
         };
         let token = token::verify(text, keys).map_err(rejected)?;
-        self.check_times(&token).map_err(rejected)?;
+        self.check_times(&token, self.clock.now()).map_err(rejected)?;
         Ok(Arc::new(token))
     }
 
-    fn check_times(&self, token: &Token) -> Result<(), TokenError> {
+    fn check_times(&self, token: &Token, mut now: Timestamp) -> Result<(), TokenError> {
         let Config { auth, sync, .. } = &*self.config;
-        let mut now = self.clock.now();
         if self.is_site {
             // It may have started offline without a clock. The token shows that its date has come.
             now = now.max(Timestamp::saturating(token.claims.iat.saturating_mul(1_000_000)));

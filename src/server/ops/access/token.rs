@@ -115,7 +115,7 @@ pub enum TokenError {
     UnknownKey,
     #[error("the token's signature is invalid")]
     Signature,
-    #[error("the token has expired (exp); create a new one with `kvs token new`")]
+    #[error("the token has expired (exp); get a new one from `kvs token renew`")]
     Expired,
     #[error("the token is not valid yet (its nbf claim is in the future)")]
     Early,
@@ -131,6 +131,12 @@ pub enum TokenError {
 }
 
 impl Claims {
+    /// Returns `exp` as a timestamp.
+    #[must_use]
+    pub fn expires_at(&self) -> Timestamp {
+        Timestamp::saturating(self.exp.saturating_mul(1_000_000))
+    }
+
     fn parse(claims: &Value) -> Result<Self, TokenError> {
         let text = |name: &'static str| {
             let text = claims.get(name).and_then(Value::as_str);

@@ -1,11 +1,14 @@
 //! What a token with few rights can do, and what it must not cost others.
 
+use kvs_runtime::clock::Clock;
+use kvs_server::ops::{Claims, SigningKey, sign_token};
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{acquire, create_session, index_of, patient_site, txn};
 use crate::support::client::text;
-use crate::support::guarded::Guarded;
+use crate::support::command::{kvs, on};
+use crate::support::guarded::{Guarded, make_key};
 use crate::support::node::audited;
 use crate::support::{Client, SOON, Testbed, ensure, eventually};
 
@@ -152,4 +155,36 @@ async fn the_rate_limit_applies() {
         Ok(answer)
     });
     assert!(limited.await.header("retry-after").is_some());
+}
+
+#[tokio::test]
+async fn a_token_is_named_in_its_last_week_and_its_renewal_keeps_its_locks() {
+    const DAY: u64 = 86_400;
+    let guarded = Guarded::at(patient_site()).await;
+    let key = |name: &str| guarded.dir.path().join(format!("{name}.key")).display().to_string();
+    let now = Clock::system().now().seconds();
+    let [sub, jti, scope] = ["patroni", "old", "read: write:"].map(str::to_owned);
+    let claims = Claims { sub, iat: now - 24 * DAY, exp: now + 6 * DAY, jti, scope };
+    let old = sign_token(&claims, &SigningKey::read(key("ops").as_ref()).unwrap());
+    let client = Client::new(guarded.node.http).with_token(&old);
+    let session = create_session(&client, &json!({})).await;
+    assert!(acquire(&client, "strong/leader", &session).await);
+
+    let admin = guarded.token(&["admin"], "1h");
+    let status = |token: &str| on(&guarded.node, &["--token", token, "status"]).expect(0).text();
+    assert!(status(&admin).contains("patroni (old) expires"), "{}", status(&admin));
+    assert!(!status(&guarded.token(&["read:"], "1h")).contains("patroni"));
+    let metrics = client_with(&guarded, &["metrics"]).get("/metrics").await.text();
+    assert!(
+        metrics.contains(r#"kvs_token_expires_seconds{sub="patroni",jti="old"} 51"#),
+        "{metrics}"
+    );
+
+    make_key(&guarded.dir, "other");
+    kvs(["token", "renew", &old, "--key", &key("other")]).failed(2, &["has not signed", "--sub"]);
+    let new = kvs(["token", "renew", &old, "--key", &key("ops")]).expect(0).text();
+    let client = Client::new(guarded.node.http).with_token(new.trim());
+    client.put(&format!("/v1/session/renew/{session}"), "").await.expect(200);
+    assert!(acquire(&client, "strong/leader", &session).await);
+    assert!(!status(&admin).contains("patroni"), "{}", status(&admin));
 }

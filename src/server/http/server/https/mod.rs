@@ -141,7 +141,7 @@ fn load(files: &CertifiedFiles<'_>) -> Result<Loaded<ServerConfig>, CertificateE
         .with_single_cert(chain, key)
         .map_err(failed)?;
     config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
-    Ok(Loaded { tls: config, validity, authorities: Vec::new() })
+    Ok(Loaded { tls: config, validity, authorities: Vec::new(), authority_end: None })
 }
 
 /// Lists every problem with the HTTPS certificate and key of the node `name`.
