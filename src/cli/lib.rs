@@ -36,7 +36,7 @@ use rustix::process::umask;
 
 use self::client::{Client, ClientOptions};
 use self::cluster::init::{self, ClusterCommand};
-use self::cluster::{backup, inventory, manage, quorum, site, ui};
+use self::cluster::{backup, deploy, manage, quorum, site, ui};
 pub use self::data::lines;
 use self::data::listing::{self, ConsistencyOption, Under};
 use self::data::write::WaitOption;
@@ -470,7 +470,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         },
         Command::Cluster(command) => match command {
             ClusterCommand::Init { nodes, hosts, dir } => init::init(&nodes, &hosts, &dir, out),
-            ClusterCommand::Inventory { file } => inventory::inventory(&file, out),
+            ClusterCommand::Plan(plan) => deploy::plan(&plan),
             ClusterCommand::Wait(wait) => block_on(cluster::wait::wait(&open()?, &wait)),
         },
         Command::Cert(command) => identity::cert(command, out),

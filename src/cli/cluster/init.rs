@@ -1,32 +1,19 @@
 //! The `cluster init` command, which generates the files for every host in a cluster.
 //!
 //! Existing keys are reused, so it is safe to run again after adding a node or a token key.
-//! `deploy/cluster.sh` copies the output to the hosts.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde_json::json;
 
+use super::deploy::{Files, Keys, Plan, write_files};
+use super::inventory::Node;
 use crate::error::{CliError, Result};
-use crate::offline::files;
-use crate::offline::identity::{self, new_secret};
-use crate::offline::token;
 use crate::output::{Output, printable};
-use kvs_cluster::peer;
-use kvs_core::model::Timestamp;
-use kvs_core::model::member::RENEW_BEFORE;
-use kvs_runtime::certificate;
 use kvs_runtime::clock::Clock;
-use kvs_runtime::config::PeerConfig;
-
-const UNIT: &str = include_str!("../../../deploy/systemd/kvs.service");
-/// The unit's line about the network, and its replacement for a node that has to resolve a name.
-const NETWORK_OPTIONAL: &str = "\nAfter=network.target\n";
-const NETWORK_AWAITED: &str = "\nWants=network-online.target\nAfter=network-online.target\n";
 
 const AFTER_HELP: &str = "\
 Example:
@@ -53,8 +40,8 @@ pub enum ClusterCommand {
     Init {
         /// A node's name and the address other machines use to reach it (repeatable)
         #[arg(long = "node", value_name = "NAME=ADDRESS", required = true)]
-        #[arg(value_parser = parse_node)]
-        nodes: Vec<NodeAt>,
+        #[arg(value_parser = Node::parse)]
+        nodes: Vec<Node>,
         /// Extra host name or IP address to add to the certificates, e.g. for a load balancer
         /// (repeatable)
         #[arg(long = "host", value_name = "HOST")]
@@ -63,48 +50,24 @@ pub enum ClusterCommand {
         #[arg(long)]
         dir: PathBuf,
     },
-    /// Validate an inventory for deploy/cluster.sh, and print it in the form that the script reads
-    Inventory {
-        /// The inventory; see deploy/cluster.conf for a sample
-        file: PathBuf,
-    },
+    /// Work out the next steps of deploy/cluster.sh, which calls this
+    #[command(hide = true)]
+    Plan(Plan),
     /// Wait until a node is ready and has synced with the named members, or report why it has not
     Wait(super::wait::Wait),
 }
 
-#[derive(Clone, Debug)]
-pub struct NodeAt {
-    name: String,
-    /// A host name or an IP address.
-    address: String,
-}
-
-impl NodeAt {
-    pub(super) fn at(&self, port: u16) -> String {
-        let ip = self.address.parse::<IpAddr>();
-        ip.map_or_else(
-            |_| format!("{}:{port}", self.address),
-            |ip| SocketAddr::new(ip, port).to_string(),
-        )
-    }
-}
-
-pub(super) fn parse_node(text: &str) -> Result<NodeAt, String> {
-    let (name, address) =
-        text.split_once('=').ok_or("expected NAME=ADDRESS, e.g. edge-1=10.0.0.1")?;
-    identity::check_name(name).map_err(|error| error.to_string())?;
-    certificate::check_host(address).map_err(|error| error.to_string())?;
-    Ok(NodeAt { name: name.to_owned(), address: address.to_owned() })
-}
-
-pub fn init(nodes: &[NodeAt], hosts: &[String], dir: &Path, out: &mut Output<'_>) -> Result {
+pub fn init(nodes: &[Node], hosts: &[String], dir: &Path, out: &mut Output<'_>) -> Result {
     let mut names = BTreeSet::new();
     if let Some(twice) = nodes.iter().find(|node| !names.insert(&node.name)) {
         return Err(CliError::Usage(format!("node {} is listed twice", twice.name)));
     }
-    make_keys(dir)?;
+    let found = Keys::read(dir)?;
+    let mut keys = found.clone();
+    keys.complete(nodes, hosts, &Clock::system())?;
+    write_files(dir, &keys.changes_since(&found))?;
     for node in nodes {
-        write_host(dir, node, hosts, &configuration(node, nodes))?;
+        write_host(&dir.join("hosts").join(&node.name), node, nodes, &keys)?;
     }
     let hosts = dir.join("hosts");
     if out.is_json() {
@@ -117,126 +80,15 @@ pub fn init(nodes: &[NodeAt], hosts: &[String], dir: &Path, out: &mut Output<'_>
     out.line("next: start kvs on each host, then run `kvs quorum init` (or use deploy/cluster.sh)")
 }
 
-/// Creates the CA, cluster secret and token key if they do not exist yet.
-fn make_keys(dir: &Path) -> Result {
-    files::make_dir(dir)?;
-    let ca = dir.join("ca.pem");
-    let gossip = dir.join("gossip.key");
-    let ops = dir.join("ops.key");
-    if !ca.exists() {
-        identity::write_ca(dir, false)?;
-    }
-    if !gossip.exists() {
-        files::write(&gossip, &new_secret(), false)?;
-    }
-    if !ops.exists() {
-        // Overwrite any leftover public key, which is useless without its private key.
-        token::write_keys(&ops, true)?;
-    }
-    Ok(())
-}
-
-/// Issues a certificate for `hosts`, unless the node has one that fits and is not due for renewal.
-fn ensure_certificate(dir: &Path, name: &str, hosts: &[String]) -> Result {
-    let cert = dir.join(format!("{name}.pem"));
-    let found = files::read(&cert).ok().and_then(|pem| certificate::describe(&pem).ok());
-    let Some(found) = found.filter(|found| hosts.iter().all(|host| found.covers(host))) else {
-        return identity::write_node(dir, name, hosts, true).map(drop);
-    };
-    let clock = Clock::system();
-    let expires_at = Timestamp::from_rfc3339(&found.not_after).unwrap_or_default();
-    let settings = PeerConfig {
-        listen: SocketAddr::from(([127, 0, 0, 1], 0)),
-        advertise: None,
-        ca: Some(dir.join("ca.pem")),
-        cert: Some(cert),
-        key: Some(dir.join(format!("{name}-key.pem"))),
-    };
-    let is_usable = peer::check_files(&settings, name, &clock).faults.is_empty();
-    if !is_usable || expires_at.since(clock.now()) < RENEW_BEFORE {
-        // This keeps any further hosts that an earlier run has added.
-        identity::write_node(dir, name, &[], true)?;
-    }
-    Ok(())
-}
-
 /// Regenerates one host's directory from the current keys.
-fn write_host(dir: &Path, node: &NodeAt, hosts: &[String], configuration: &str) -> Result {
-    let NodeAt { name, address } = node;
-    let cert = dir.join(format!("{name}.pem"));
-    let key = dir.join(format!("{name}-key.pem"));
-    ensure_certificate(dir, name, &[std::slice::from_ref(address), hosts].concat())?;
-    let host = dir.join("hosts").join(name);
-    let keys = host.join("keys");
-    files::make_dir(&keys)?;
-    for (from, to) in [
-        (dir.join("ca.pem"), "ca.pem"),
-        (dir.join("gossip.key"), "gossip.key"),
-        (cert, "node.pem"),
-        (key, "node-key.pem"),
-    ] {
-        files::write(&host.join(to), &files::read(&from)?, true)?;
-    }
-    let listed = |dir: &Path| -> Vec<PathBuf> {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        entries
-            .map(|entry| entry.path())
-            .filter(|path| path.to_string_lossy().ends_with(".pub.pem"))
-            .collect()
-    };
-    // Clear out old public keys, so that a deleted key no longer grants access.
-    for old in listed(&keys) {
-        let _ = fs::remove_file(old);
-    }
-    for key in listed(dir) {
-        let name = key.file_name().unwrap_or_default();
-        files::write(&keys.join(name), &files::read(&key)?, true)?;
-    }
-    let network =
-        if address.parse::<IpAddr>().is_ok() { NETWORK_OPTIONAL } else { NETWORK_AWAITED };
-    files::write(&host.join("kvs.service"), &UNIT.replace(NETWORK_OPTIONAL, network), true)?;
-    files::write(&host.join("kvs.toml"), configuration, true)
-}
-
-/// Returns a node's `kvs.toml`.
-fn configuration(node: &NodeAt, seeds: &[NodeAt]) -> String {
-    let seeds: Vec<_> = seeds.iter().map(|seed| format!("\"{}\"", seed.at(7946))).collect();
-    format!(
-        r#"# Written by `kvs cluster init`. `kvs config default` describes all settings.
-[node]
-name = "{name}"
-data_dir = "/var/lib/kvs/data"
-
-[http]
-listen = "{http}"
-
-[http.tls]
-cert = "/etc/kvs/node.pem"
-key = "/etc/kvs/node-key.pem"
-
-[auth]
-keys_dir = "/etc/kvs/keys"
-
-[backup]
-dir = "/var/lib/kvs/backups"
-
-[gossip]
-listen = "{gossip}"
-seeds = [{seeds}]
-key_file = "/etc/kvs/gossip.key"
-
-[peer]
-listen = "{peer}"
-ca = "/etc/kvs/ca.pem"
-cert = "/etc/kvs/node.pem"
-key = "/etc/kvs/node-key.pem"
-"#,
-        name = node.name,
-        http = node.at(8080),
-        gossip = node.at(7946),
-        peer = node.at(7947),
-        seeds = seeds.join(", "),
-    )
+fn write_host(dir: &Path, node: &Node, seeds: &[Node], keys: &Keys) -> Result {
+    // A deleted key must no longer grant access.
+    let _ = fs::remove_dir_all(dir.join("keys"));
+    let mut files: Files = keys.certificates_for(&node.name);
+    files.extend(keys.secret_file());
+    files.insert("kvs.service".into(), node.unit());
+    files.insert("kvs.toml".into(), node.configuration(seeds));
+    write_files(dir, &files.into_iter().map(|(name, text)| (name, Some(text))).collect::<Vec<_>>())
 }
 
 #[cfg(test)]
@@ -244,10 +96,12 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::offline::identity;
+    use kvs_runtime::certificate;
     use kvs_runtime::config::Config;
 
     fn init(dir: &Path, nodes: &[&str]) -> Result {
-        let nodes: Vec<_> = nodes.iter().map(|text| parse_node(text).unwrap()).collect();
+        let nodes: Vec<_> = nodes.iter().map(|text| Node::parse(text).unwrap()).collect();
         super::init(
             &nodes,
             &[],
@@ -302,14 +156,12 @@ mod tests {
         run(&nodes).unwrap();
         assert_eq!(before, ["ca.pem", "gossip.key", "a.pem", "hosts/a/keys/ops.pub.pem"].map(read));
         assert!(read("hosts/a/kvs.toml").contains(r#"seeds = ["localhost:7946", "[::1]:7946"]"#));
-        for (host, is_name) in [("a", true), ("b", false)] {
+        for host in ["a", "b"] {
             load(&dir, host);
-            let unit = read(&format!("hosts/{host}/kvs.service"));
-            assert_eq!(unit.contains(NETWORK_AWAITED), is_name, "only a name needs the network");
         }
         assert!(run(&[nodes[0], nodes[0]]).is_err(), "twice");
         for bad in ["a", "a=host:80", "a=", "=10.0.0.1", "ca=10.0.0.1"] {
-            assert!(parse_node(bad).is_err(), "{bad}");
+            assert!(Node::parse(bad).is_err(), "{bad}");
         }
     }
 }

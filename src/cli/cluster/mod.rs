@@ -1,6 +1,7 @@
 //! Commands that set up, inspect, manage and back up a cluster.
 
 pub mod backup;
+pub mod deploy;
 pub mod init;
 pub mod inventory;
 pub mod manage;

@@ -14,6 +14,7 @@ use crate::words::parse_duration;
 use kvs_client::api::{Cluster, Sessions};
 use kvs_runtime::certificate::{describe, describe_all};
 use kvs_runtime::clock::Clock;
+use kvs_server::ops::PublicKeys;
 
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -25,7 +26,7 @@ pub struct Wait {
     /// Instead, wait until the strong keys would keep their majority without the node
     #[arg(long, group = "goal")]
     restartable: bool,
-    /// Instead, wait until the node uses the `ca.pem` and `node.pem` in this directory
+    /// Instead, wait until the node uses the `ca.pem`, `node.pem` and `keys/` in this directory
     #[arg(long, value_name = "DIR", group = "goal")]
     certificates: Option<PathBuf>,
     /// Instead, wait until a rotation of the gossip key has finished
@@ -94,6 +95,12 @@ fn stale_certificates(cluster: &Cluster, dir: &Path) -> Result<Vec<String>> {
             let why = used.error.as_deref().unwrap_or("it has not reloaded them");
             stale.push(format!("the node is not using the new {} certificates: {why}", used.door));
         }
+    }
+    if let Some(tokens) = &cluster.node.tokens
+        && tokens.keys
+            != PublicKeys::read(&dir.join("keys")).map_err(CliError::usage)?.thumbprints()
+    {
+        stale.push("the node is not using the new public keys for tokens".to_owned());
     }
     Ok(stale)
 }

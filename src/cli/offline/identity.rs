@@ -124,7 +124,7 @@ pub fn write_ca(dir: &Path, force: bool) -> Result<[PathBuf; 2]> {
 }
 
 /// Issues a node certificate from the CA in `dir`. Returns the paths of the certificate and key.
-pub fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Result<[PathBuf; 2]> {
+fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Result<[PathBuf; 2]> {
     check_name(name)?;
     let read = |name: &str| {
         files::read(&dir.join(name)).map_err(|error| {

@@ -125,16 +125,11 @@ pub fn make_keys() -> Result<(String, String)> {
         .map_err(|error| CliError::Usage(format!("cannot generate a key pair: {error}")))
 }
 
-/// Writes a new private key to `file` and its public key next to it. Returns the public key's path.
-pub fn write_keys(file: &Path, force: bool) -> Result<PathBuf> {
+fn key(file: &Path, force: bool, out: &mut Output<'_>) -> Result {
     let public = file.with_extension("pub.pem");
     let (private_pem, public_pem) = make_keys()?;
     files::write_pair((&public, &public_pem), (file, &private_pem), force)?;
-    Ok(public)
-}
-
-fn key(file: &Path, force: bool, out: &mut Output<'_>) -> Result {
-    let public = write_keys(file, force)?.display().to_string();
+    let public = public.display().to_string();
     let private = file.display().to_string();
     out.text_only(&format!("wrote {private}: it signs tokens, so keep it secret"))?;
     let text = format!("wrote {public}: copy it to auth.keys_dir on every node");

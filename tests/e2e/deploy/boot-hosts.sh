@@ -7,7 +7,7 @@ ip link add hosts type bridge
 ip link set hosts address 02:00:00:00:00:01 up
 ip address add 10.0.0.254/24 dev hosts
 ip address add fd00::fe/64 dev hosts nodad
-for n in 1 2 3 4 5; do
+for n in 1 2 3 4 5 6; do
     echo "10.0.0.$n h$n" >>/etc/hosts
     ip netns add "h$n"
     ip link add "v$n" type veth peer name eth0 netns "h$n"
@@ -29,7 +29,8 @@ boot() {
     mount -t overlay -o "lowerdir=$work/libraries:$DEBIAN,upperdir=$dir/upper,workdir=$dir/work" none "$dir/rootfs"
     chroot "$dir/rootfs" useradd -m -d /ops -p '*' -s /bin/bash ops
     install -D -m 644 "$work/key.pub" "$dir/rootfs/ops/.ssh/authorized_keys"
-    echo 'ops ALL=NOPASSWD: ALL' >"$dir/rootfs/etc/sudoers.d/ops"
+    # As on Red Hat, sudo's path lacks /usr/local/bin.
+    printf 'Defaults secure_path=/sbin:/bin:/usr/sbin:/usr/bin\nops ALL=NOPASSWD: ALL\n' >"$dir/rootfs/etc/sudoers.d/ops"
     echo "h$1" >"$dir/rootfs/etc/hostname"
     echo 'nameserver 127.0.0.1' >"$dir/rootfs/etc/resolv.conf"
     cp /etc/hosts "$dir/rootfs/etc/hosts"

@@ -92,7 +92,7 @@ client() { KVS_TOKEN=$(admin_token) kvs --url "https://$(host_of "$1"):8080" --c
 
 # request NODE PATH [CURL_OPTION...]: unlike `kvs`, curl never hides a failure by retrying.
 request() {
-    curl --silent --show-error --fail-with-body --max-time 30 --cacert keys/ca.pem \
+    curl --silent --show-error --fail-with-body --max-time 30 --cacert "${load_ca:-keys/ca.pem}" \
         --oauth2-bearer "${load_token:-$(admin_token)}" "https://$(host_of "$1"):8080/$2" "${@:3}"
 }
 

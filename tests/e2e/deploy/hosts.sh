@@ -7,7 +7,7 @@
 . tests/e2e/deploy/boot-hosts.sh
 
 show_logs() { for n in 1 2 3 4 5; do on "$n" 'journalctl -u kvs -n 8 --no-pager'; done; }
-hosts=('' 10.0.0.1 h2 10.0.0.3 10.0.0.4)
+hosts=('' 10.0.0.1 h2 10.0.0.3 203.0.113.4)
 host_of() { echo "${hosts[$1]}"; }
 cluster() { deploy/cluster.sh "$@"; }
 briefly() { CLUSTER_CONVERGE_S=15 deploy/cluster.sh "$@"; }
@@ -27,8 +27,8 @@ join_site() {
     on 5 'cat >/etc/kvs/environment; systemctl restart kvs' <<<"KVS_JOIN=$join"
 }
 
-for n in 1 2 3 4 5; do boot "$n"; done
-did "five hosts are up"
+for n in 1 2 3 4 5 6; do boot "$n"; done
+did "six hosts are up"
 
 # --- install --------------------------------------------------------------------------------------
 
@@ -38,8 +38,14 @@ cp bin/kvs kvs
 {
     sed 's/^program .*/program kvs/; s/^login .*/login ops/; s/10.0.0.2/h2/' deploy/cluster.conf
     sed -n 's/^dir = /set backup.dir /p' deploy/docs/OPERATE.md
-    printf 'node edge-4 10.0.0.4'
+    printf 'node edge-4 203.0.113.4 10.0.0.4\nnat edge-4 10.0.0.4'
 } >cluster.conf
+# The others reach edge-4 through NAT.
+ip route add 203.0.113.4 via 10.0.0.4
+for n in 1 2 3 5; do ip -n "h$n" route add 203.0.113.4 via 10.0.0.4; done
+nat() { ip netns exec h4 iptables -t nat "$@"; }
+nat -A PREROUTING -d 203.0.113.4 -j DNAT --to-destination 10.0.0.4
+nat -A POSTROUTING -o eth0 -p udp -j SNAT --to-source 203.0.113.4
 on 2 'sed -i "s/10.0.0.2/127.0.1.1/" /etc/hosts'
 must on 3 'systemd-run --unit squatter systemd-socket-activate --listen 8080 true'
 in_vain 'resolves h2 to 127.0.1.1' cluster up
@@ -50,8 +56,16 @@ must cluster --dry-run up
 on 1 'test ! -e /etc/kvs'
 guide 'A cluster on hosts'
 said 'edge-4 .*ready and in sync'
+unset "${!KVS_@}"
 must cluster up
 ! grep start said || fail "the second run restarted a node"
+must prints '4 alive' on 1 'kvs status'
+
+on 2 'echo "127.0.0.1 localhost" >/etc/hosts; systemctl restart kvs'
+sleep 10
+on 2 'cat >/etc/hosts' </etc/hosts
+eventually client 2 get strong/hello
+did "a node serves once its name resolves"
 eventually prints 'live record' client 1 backup --list
 
 on 1 'rm -r /var/lib/kvs/backups; ln -s /var/backups /var/lib/kvs/backups; systemctl restart kvs'
@@ -70,7 +84,7 @@ did "started a site from its join string"
 # --- upgrade --------------------------------------------------------------------------------------
 
 # One host claims to have another architecture, and must get the program for that.
-printf '#!/bin/sh\necho riscv64\n' | on 4 'install /dev/stdin /usr/local/bin/uname'
+printf '#!/bin/sh\necho riscv64\n' | on 4 'install /dev/stdin /usr/sbin/uname'
 in_vain 'program FILE riscv64' cluster upgrade
 printf next >>kvs
 cp kvs other && printf other >>other
@@ -86,9 +100,9 @@ must prints other on 4 "$running"
 mv kvs good
 # shellcheck disable=SC2016 # a script
 printf '#!/bin/sh\n[ "$1" = --version ] || exec %s "$@"\n' "$work/good" | install /dev/stdin kvs
-in_vain 'edge-1 was rolled back' cluster upgrade
+for command in upgrade up; do in_vain 'edge-1 .*was rolled back' cluster "$command"; done
 mv good kvs
-must prints next on 1 "$running"
+for n in 1 2 3; do must prints next on "$n" "$running && tail -c 5 /usr/local/bin/kvs"; done
 did "rolled back a broken binary"
 stop_load
 # These clients stay with one node, so they fail while it restarts. The majority must never be lost.
@@ -99,7 +113,7 @@ for n in 1 2 3 4; do eventually has_all_writes "$n"; done
 
 boot 1
 ip netns exec h1 iptables -A INPUT -p udp -j DROP
-in_vain 'edge-1 was not ready.*UDP' briefly up
+in_vain 'cannot sync with edge-1.*UDP' briefly up
 in_vain 'cannot sync with edge-1.*UDP' briefly backup refused
 [[ ! -e refused ]] || fail "a failed backup left files behind"
 in_vain 'cannot sync with edge-1' cluster status
@@ -125,12 +139,34 @@ cmp first-ca.pem keys/ca.pem
 on 1 'test -e /etc/kvs/keys/second.pub.pem'
 did "renewed the certificates and added a token key"
 
-must client 1 site add van --write van
-in_vain 'have not learned the new CA: van[.]' cluster rotate-certs
-in_vain 'first run: .* rotate-certs' cluster rotate-gossip-key
-must client 1 site remove van
+cp -r keys older-keys
+leaked=$(admin_token)
+on 5 'systemctl stop kvs'
+must kvs cert ca --dir keys/new
+cat keys/ca.pem keys/new/ca.pem >both.pem
+load_ca=both.pem start_load 1 2 3 4
+must cluster rotate-certs
+stop_load
+[[ ! -s failed ]] || fail "the rotation interrupted clients: $(head failed)"
+must cluster rotate-token-key
+must cluster rotate-gossip-key
+for n in 1 2 3 4; do load_token=$leaked in_vain 401 request "$n" cluster; done
+on 5 'systemctl start kvs'
+site_syncs 'after a routine rotation'
+sed 's/^keys .*/keys older-keys/' cluster.conf >older.conf
+in_vain 'older-keys is older' cluster --inventory older.conf up
+did "rotated all keys while a site was away"
 
-# edge-3 is stolen halfway through that rotation, and keeps running.
+sed -n '/^## A restore drill/,/^```sh/ { /^\(keys\|program\|node\) /p }' deploy/docs/RUNBOOKS.md >drill.conf
+echo 'login ops' >>drill.conf
+sed 's/drill-keys/keys/' drill.conf >careless.conf
+in_vain 'For a drill' cluster --inventory careless.conf restore "$(printf '%s\n' backups/*Z | tail -n 1)"
+guide 'A restore drill'
+on 6 'test ! -e /var/lib/kvs'
+must cluster status
+
+# edge-3 is stolen, and keeps running.
+cp keys/ca.pem first-ca.pem
 thief() { KVS_TOKEN=$(admin_token) kvs --url https://10.0.0.3:8080 --ca first-ca.pem "$@"; }
 before=$(on 3 'cat /etc/kvs/*.pem /etc/kvs/gossip.key')
 guide 'Credentials are compromised'
@@ -173,9 +209,12 @@ did "removed a voter"
 
 boot 2
 boot 4
-sed -i 's/ h2$/ fd00::2/; s/10.0.0.4/fd00:0::4/' cluster.conf
-hosts[2]='[fd00::2]' hosts[4]='[fd00::4]'
 guide 'All data is lost'
+for n in 2 4; do must has_all_writes "$n"; done
+sed -i 's/ h2$/ fd00::2/; s/203.0.113.4 10.0.0.4/fd00:0::4/; /^nat/d' cluster.conf
+hosts[2]='[fd00::2]' hosts[4]='[fd00::4]'
+must cluster --force --yes restore "$(printf '%s\n' backups/*Z | tail -n 1)"
+must on 2 'ls /var/lib/kvs/data/before-restore-*/db*'
 for n in 2 4; do must has_all_writes "$n"; done
 must client 4 put strong/restored yes
 must client 2 site set shop --hub '[fd00::2]:7947'
@@ -190,8 +229,42 @@ must cluster --force remove edge-4
 eventually is_quiet 2
 did "removed a dead host"
 
+eventually prints 'live record' client 2 backup --list
 must cluster --yes uninstall
-on 2 'test ! -e /var/lib/kvs'
+must on 2 'test ! -e /var/lib/kvs/data && ls /var/lib/kvs/backups/*/backup.json'
+
+# --- 0.1.0 ----------------------------------------------------------------------------------------
+
+rm -r keys acknowledged
+for n in 1 2 3; do
+    boot "$n"
+    on "$n" 'sed -i /secure_path/d /etc/sudoers.d/ops'
+done
+hosts=('' 10.0.0.1 10.0.0.2 10.0.0.3)
+sed 's/^program .*/program kvs/; s/^login .*/login ops/' deploy/cluster.conf >cluster.conf
+if [[ -d old ]]; then
+    sed -i 's|^program .*|program old/kvs|' cluster.conf
+    must old/cluster.sh up
+    for command in status rotate-certs rotate-gossip-key rotate-token-key backup; do must cluster "$command"; done
+    start_load 1 2 3
+    for program in kvs old/kvs kvs; do
+        sed -i "s|^program .*|program $program|" cluster.conf
+        must cluster upgrade
+        for n in 1 2 3; do on "$n" 'cmp - /usr/local/bin/kvs' <"$program"; done
+    done
+    stop_load
+    ! grep no_quorum failed || fail "the upgrade interrupted the strong keys"
+    for n in 1 2 3; do eventually has_all_writes "$n"; done
+    must on 1 'kvs status && ! ls /etc/kvs/keys/cluster.sh-*'
+    did "took over a cluster of 0.1.0, rotated its keys, upgraded it and rolled it back"
+else
+    must cluster up
+fi
+
+cp -r keys older-keys.2
+must cluster rotate-token-key
+rm -r keys && mv older-keys.2 keys
+guide 'The keys are refused'
 
 # This filter gives the same error as a kernel without IPv6.
 must on 5 'systemd-run -p Type=notify -p RestrictAddressFamilies=~AF_INET6 kvs serve --dev \

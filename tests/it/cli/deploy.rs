@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use crate::support::command::{binary, clean, finish, kvs, on};
+use crate::support::command::{binary, clean, finish, on};
 use crate::support::{SOON, Testbed, ensure, eventually};
 
 #[test]
@@ -24,6 +24,8 @@ fn the_script_refuses_a_bad_inventory_before_it_contacts_a_host() {
         ("node b 127.0.0.2 ::1", "the host ::1 is listed twice"),
         ("node b 127.0.0.2:22", "cluster.conf:3"),
         ("node b 127.0.0.2 host more", "expected `node NAME"),
+        ("nat b 10.0.0.2", "list the node b before"),
+        ("balancer a", "could pose as a"),
         ("site b 127.0.0.2", "kvs site add b"),
     ] {
         fs::write(&file, format!("program kvs\r\nnode a ::1\n{last_line}")).unwrap();
@@ -31,22 +33,6 @@ fn the_script_refuses_a_bad_inventory_before_it_contacts_a_host() {
         script.arg("--inventory").arg(&file).args(["--dry-run", "up"]);
         finish(script, b"").failed(2, &[words]);
     }
-}
-
-#[test]
-fn an_inventory_may_have_comments_host_names_ipv6_and_any_line_ends() {
-    kvs(["cluster", "inventory", "deploy/cluster.conf"]).expect(0);
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let text =
-        "# ours\r\nset http.hosts [\"a\", \"b\"] # two\r\nnode a fd00:0::1 jump\n\nnode b b.test";
-    fs::write(&file, text).unwrap();
-    let printed = kvs(["cluster", "inventory", file.path().to_str().unwrap()]).expect(0).text();
-    let expected = [
-        r#"set KVS_HTTP__HOSTS="[\"a\", \"b\"]""#,
-        "node a fd00::1 jump https://[fd00::1]:8080",
-        "node b b.test b.test https://b.test:8080",
-    ];
-    assert_eq!(printed.lines().collect::<Vec<_>>(), expected);
 }
 
 #[tokio::test]

@@ -1,0 +1,180 @@
+//! The reasons for which a command is refused before it changes anything.
+
+use uuid::Uuid;
+
+use super::facts::Facts;
+use super::keys::Keys;
+use super::ledger::{self, Credential, Credentials, Difference, Record};
+use super::{Command, Files, Situation};
+use crate::cluster::inventory::Node;
+use kvs_core::proto::secret::Secret;
+use kvs_runtime::certificate;
+
+pub const RECORD: &str = "deployment.json";
+
+/// A host that has answered, as the steps so far will leave it.
+#[derive(Clone)]
+pub struct Host<'a> {
+    pub node: &'a Node,
+    pub facts: Facts,
+    pub record: Record,
+}
+
+impl<'a> Host<'a> {
+    pub fn new(node: &'a Node, facts: &Facts, keys: &Keys) -> Self {
+        let record = facts.files.get(RECORD).and_then(|text| serde_json::from_str(text).ok());
+        let mut host = Self { node, facts: facts.clone(), record: Record::default() };
+        if let Some(record) = record {
+            host.record = record;
+        } else if host.is_installed() {
+            // 0.1.0 kept no record. Assume that it installed what the keys had when they were first
+            // seen, so that a key that was deleted by hand shows.
+            let first = keys.ledger.in_force().filter(|(_, entry)| entry.added == 1);
+            let first = first.map(|(id, entry)| (id.clone(), entry.credential.clone()));
+            host.record.installed = host.credentials();
+            host.record.installed.extend(first.filter(|(_, credential)| {
+                matches!(credential, Credential::Ca { .. } | Credential::TokenKey { .. })
+            }));
+        }
+        host
+    }
+
+    pub fn files(&self) -> &Files {
+        &self.facts.files
+    }
+
+    pub fn credentials(&self) -> Credentials {
+        ledger::credentials(self.files(), &self.node.name)
+    }
+
+    /// Returns the cluster whose secret file it has.
+    fn cluster(&self) -> Option<Uuid> {
+        Secret::parse(self.files().get("gossip.key")?).ok().map(|secret| secret.cluster_id())
+    }
+
+    pub fn is_installed(&self) -> bool {
+        self.cluster().is_some()
+    }
+
+    fn is_foreign(&self, keys: &Keys) -> bool {
+        let theirs = &self.record.ledger.entries;
+        self.cluster().is_some_and(|cluster| keys.cluster() != Some(cluster))
+            || !(theirs.is_empty() || theirs.keys().any(|id| keys.ledger.entries.contains_key(id)))
+    }
+
+    /// Whether it runs a node, or has the data of one, that this cluster has not installed.
+    fn has_other_data(&self) -> bool {
+        let Facts { has_data, is_active, node, .. } = &self.facts;
+        ((*has_data || *is_active) && !self.is_installed())
+            || node.as_ref().is_some_and(|node| node.cluster != self.cluster())
+    }
+
+    /// Returns the name in its certificate, if that is not its name in the inventory.
+    fn other_name(&self) -> Option<String> {
+        let names = certificate::describe(self.files().get("node.pem")?).ok()?.names;
+        let is_renamed = self.is_installed() && !certificate::carries(&names, &self.node.name);
+        names.into_iter().next().filter(|_| is_renamed)
+    }
+
+    /// Says why the command must leave this host alone, and how to go on.
+    pub fn objections(&self, situation: &Situation, keys: &Keys) -> Vec<String> {
+        let (order, place, name) = (&situation.order, &keys.place, &self.node.name);
+        let overwrites = order.overwrite.contains(name);
+        let is_leaving = order.command == Command::Remove && order.argument.as_ref() == Some(name);
+        let objection = if overwrites && order.command == Command::Uninstall {
+            return Vec::new();
+        } else if self.is_foreign(keys) {
+            format!(
+                "belongs to another cluster than {place} does; correct `keys` in the inventory. To \
+                 reuse the host, stop kvs there, and move /etc/kvs and /var/lib/kvs/data away"
+            )
+        } else if self.has_other_data() && order.command != Command::Restore {
+            format!(
+                "has other data, which would mix with the cluster's. Stop kvs there and move \
+                 /var/lib/kvs/data away, or, if that is this cluster's, copy {place}/gossip.key to \
+                 /etc/kvs"
+            )
+        } else if let Some(other) = self.other_name() {
+            format!("is the member {other}; correct the inventory, which cannot rename a member")
+        } else if self.is_installed() && !keys.has_node(name) && !overwrites && !is_leaving {
+            format!(
+                "was removed, or {place} has lost its certificate; delete its line from the \
+                 inventory, or add it again with --overwrite {name}"
+            )
+        } else {
+            let differences = self.record.differences(&self.credentials(), &keys.ledger);
+            let is_final = differences.iter().any(|it| it.is_final(&situation.inventory));
+            if differences.is_empty() || (overwrites && !is_final) {
+                return Vec::new();
+            }
+            return self.explain(&differences, is_final, keys);
+        };
+        vec![objection]
+    }
+
+    fn explain(&self, differences: &[Difference], is_final: bool, keys: &Keys) -> Vec<String> {
+        let (place, name, theirs) = (&keys.place, &self.node.name, &self.record.ledger);
+        let (headline, way_on) = if differences.iter().all(Difference::is_by_hand) {
+            (
+                format!("has credentials that were changed by hand, or {place} is an older copy:"),
+                format!("if you made these changes, make them in {place} too"),
+            )
+        } else {
+            (
+                format!(
+                    "has revision {} of the keys ({}), and {place} is older, or has been changed \
+                     separately:",
+                    theirs.revision, theirs.changed_by
+                ),
+                "use the copy of the keys that made these changes".to_owned(),
+            )
+        };
+        let mut lines: Vec<_> = differences.iter().map(|it| format!("  {it}")).collect();
+        lines.sort();
+        lines.dedup();
+        lines.insert(0, headline);
+        lines.push(if is_final {
+            format!("{way_on}, or see \"The keys are refused\" in deploy/docs/RUNBOOKS.md")
+        } else {
+            format!("{way_on}; to discard them, add --overwrite {name}")
+        });
+        lines
+    }
+}
+
+/// Says why a node in the inventory must not even be contacted.
+pub fn stolen(node: &Node, situation: &Situation, keys: &Keys) -> Option<String> {
+    let name = &node.name;
+    let is_stolen = keys.ledger.was_stolen(name) && !keys.has_node(name);
+    (is_stolen && !situation.order.overwrite.contains(name)).then(|| {
+        format!(
+            "{name} was removed as lost or stolen; delete its line from the inventory or, if this is \
+             a new machine, add --overwrite {name}"
+        )
+    })
+}
+
+/// Says why the keys may belong to other hosts than these, or be out of date without a host showing it.
+pub fn elsewhere(situation: &Situation, keys: &Keys, hosts: &[Host<'_>]) -> Option<String> {
+    let Situation { order, inventory, .. } = situation;
+    let has_witness = hosts.iter().any(|it| it.is_installed() || it.record.ledger.revision > 0);
+    if order.force || keys.cluster().is_none() || (has_witness && order.command == Command::Up) {
+        return None;
+    }
+    let is_here = |name: &&str| {
+        inventory.node(name).is_some_and(|node| {
+            keys.covers(name, &node.address)
+                && keys.ledger.hosts.get(*name).is_none_or(|ssh| *ssh == node.ssh)
+                && hosts.iter().any(|host| host.node.name == *name)
+        })
+    };
+    let others: Vec<_> = keys.nodes().filter(|name| !is_here(name)).collect();
+    (!others.is_empty()).then(|| {
+        format!(
+            "{} belongs to a cluster on other hosts ({}). For a drill or a second cluster, name a new \
+             directory for `keys` in this inventory. If those hosts are gone for good, add --force",
+            keys.place,
+            others.join(", ")
+        )
+    })
+}

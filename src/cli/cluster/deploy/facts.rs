@@ -1,0 +1,131 @@
+//! What a look at a host has found. `do_look` in `host.sh` prints it.
+//!
+//! A question that has failed is kept apart from one that was answered with "no".
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::Files;
+use crate::cluster::manage;
+use kvs_client::api::sites::Sites;
+use kvs_client::api::{Cluster, QuorumStatus};
+
+#[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "a host can be in any combination of them")]
+pub struct Facts {
+    /// Unmet requirements. Like the next two, these are only asked for by commands that install.
+    pub problems: Vec<String>,
+    pub architecture: String,
+    /// The checksum of the binary.
+    pub program: Option<String>,
+    /// The files in `/etc/kvs`, and `kvs.service`.
+    pub files: Files,
+    pub has_data: bool,
+    pub is_active: bool,
+    /// Whether the node has yet to restart with the files that it has.
+    pub is_stale: bool,
+    /// Whether an update was interrupted, so that the binary and the settings may be bad.
+    pub is_unproven: bool,
+    pub has_left: bool,
+    /// `None` if the node has not answered.
+    pub node: Option<NodeFacts>,
+    pub quorum: Quorum,
+    /// Each site, with its last contact unless it is connected.
+    pub sites: Option<Vec<(String, Option<String>)>>,
+    /// Why the node cannot sync with all others or read a strong key, if it was asked to.
+    pub failures: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct NodeFacts {
+    pub cluster: Option<Uuid>,
+    pub version: String,
+    pub keys: u64,
+    pub is_ready: bool,
+    pub members: Vec<String>,
+    /// The members that it has a connection to.
+    pub connected: Vec<String>,
+    /// What `kvs status` warns about.
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub enum Quorum {
+    #[default]
+    Unknown,
+    /// The node has answered that it knows of none.
+    Missing,
+    Known(QuorumStatus),
+}
+
+impl Facts {
+    /// Returns `None` unless the look has run to its end.
+    pub fn parse(answer: &str) -> Option<Self> {
+        let mut facts = Self::default();
+        for line in answer.lines() {
+            let Some((value, name)) = line.strip_prefix('=').and_then(|it| it.split_once(' '))
+            else {
+                continue;
+            };
+            let Ok(value) = BASE64_STANDARD.decode(value) else { continue };
+            if name == "end" {
+                return Some(facts);
+            }
+            facts.add(name, &String::from_utf8_lossy(&value));
+        }
+        None
+    }
+
+    fn add(&mut self, name: &str, value: &str) {
+        let error = |field: &str| {
+            serde_json::from_str::<Value>(value).ok()?.get(field)?.as_str().map(str::to_owned)
+        };
+        match name {
+            "problems" => self.problems = value.lines().map(str::to_owned).collect(),
+            "architecture" => value.trim().clone_into(&mut self.architecture),
+            "program" => self.program = Some(value.trim().to_owned()),
+            "data" => self.has_data = true,
+            "active" => self.is_active = true,
+            "stale" => self.is_stale = true,
+            "unproven" => self.is_unproven = true,
+            "left" => self.has_left = true,
+            "cluster" => self.node = serde_json::from_str(value).ok().as_ref().map(NodeFacts::of),
+            "quorum" if error("code").is_some_and(|code| code == "feature_disabled") => {
+                self.quorum = Quorum::Missing;
+            }
+            "quorum" => {
+                self.quorum = serde_json::from_str(value).map_or(Quorum::Unknown, Quorum::Known);
+            }
+            "sites" => {
+                let sites = serde_json::from_str::<Sites>(value).ok().map(|it| it.sites);
+                self.sites = sites.map(|sites| {
+                    let sites = sites.into_iter().map(|site| {
+                        let is_away = site.state != "connected";
+                        (site.name, is_away.then(|| site.last_contact_at.unwrap_or_default()))
+                    });
+                    sites.collect()
+                });
+            }
+            "failure" => self.failures.push(error("detail").unwrap_or("no answer".to_owned())),
+            _ => self.files.extend(name.strip_prefix("file ").map(|it| (it.into(), value.into()))),
+        }
+    }
+}
+
+impl NodeFacts {
+    fn of(cluster: &Cluster) -> Self {
+        let others = || cluster.members.iter().filter(|it| it.id != cluster.node.member.id);
+        let warnings = manage::warnings(cluster).into_iter().filter(|(_, text)| !text.is_empty());
+        Self {
+            cluster: cluster.cluster_id,
+            version: cluster.node.member.software.clone(),
+            keys: cluster.keys,
+            is_ready: cluster.node.unready.is_none(),
+            members: others().map(|it| it.name.clone()).collect(),
+            connected: others().filter(|it| it.connected).map(|it| it.name.clone()).collect(),
+            warnings: warnings.map(|(label, text)| format!("{label}: {text}")).collect(),
+        }
+    }
+}

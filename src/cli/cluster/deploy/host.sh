@@ -1,0 +1,328 @@
+# shellcheck shell=bash
+# Runs on a host, as root: ACTION RECORD URL PATIENCE [ARGUMENT...]
+#
+# RECORD is the checksum of the record that the plan expects here, or `-` for an action that changes
+# nothing. Files arrive on stdin, as a tar archive. The node and its binary may be those of 0.1.0.
+set -euo pipefail
+action=$1 expected=$2 url=$3 patience=$4
+shift 4
+# sudo's PATH may lack these. It may lack /usr/local/bin too, so kvs is always called by its path.
+export PATH=$PATH:/usr/sbin:/sbin
+unset "${!KVS_@}"
+umask 077
+
+program=/usr/local/bin/kvs unit=/etc/systemd/system/kvs.service data=/var/lib/kvs/data
+release=("$program" "$unit" /etc/kvs/kvs.toml /etc/kvs/environment)
+# These exist while the node has yet to restart, while the release before is kept, and once it has left.
+stale=/etc/kvs.restart before=/var/lib/kvs.before left=/etc/kvs.left
+temporary_key=/etc/kvs/keys/cluster.sh-$$.pem
+
+work=$(mktemp -d -p /var/lib kvs.XXXXXX 2>/dev/null || mktemp -d)
+trash=("$work" "$temporary_key")
+exec 3>&2
+trap 'cat "$work/log" >&3 2>/dev/null || true; rm -rf "${trash[@]}"' EXIT
+
+fail() {
+    printf '%s\n' "$*" >&2
+    exit 1
+}
+
+# retry SECONDS COMMAND...: shows only the last attempt's error.
+retry() {
+    local end=$((SECONDS + $1))
+    until "${@:2}" >/dev/null 2>"$work/error"; do
+        ((SECONDS < end)) || { cat "$work/error" >&2 && return 1; }
+        sleep 0.5
+    done
+}
+
+# --- the service and its node ---------------------------------------------------------------------
+
+# The lock must not pass to anything that outlives this script.
+service() { timeout "$patience" systemctl "$@" 9<&-; }
+
+is_active() {
+    local why
+    why=$(service is-active --quiet kvs 2>&1) && return
+    if (($? == 124)) || [[ $why ]]; then fail "cannot tell whether kvs is running: $why"; fi
+    return 1
+}
+
+restart() {
+    service daemon-reload && service enable --quiet kvs && service restart kvs && rm -f "$stale" "$left"
+}
+
+stop() {
+    service disable --quiet --now kvs 2>/dev/null || [[ ! -e $unit ]] || fail "cannot disable the service"
+    ! is_active || fail "cannot stop the service"
+}
+
+# Sets `client` to a command that the node obeys. No token of the operator's ever comes here, because
+# the host may be in a thief's hands.
+connect() {
+    local kvs=$program
+    [[ -x $kvs ]] || kvs=/usr/bin/kvs
+    client=("$kvs" --url unix:/run/kvs/kvs.sock)
+    ! timeout 10 "${client[@]}" mode &>/dev/null || return 0
+    # 0.1.0 has no socket, so it gets a key of its own until this script ends.
+    client=("$kvs" --url "$url" --ca /etc/kvs/ca.pem --token-file "$work/token")
+    if [[ ! -e $temporary_key ]]; then
+        "$kvs" token key --force --file "$work/own.key" >/dev/null &&
+            install -m 644 "$work/own.pub.pem" "$temporary_key" || return
+    fi
+    "$kvs" token new --key "$work/own.key" --scope admin --sub cluster.sh \
+        --expires $((patience + 600)) >"$work/token" && retry 10 timeout 10 "${client[@]}" mode
+}
+
+ask() { connect && "${client[@]}" "$@" >/dev/null; }
+
+await() { ask cluster wait --timeout "$patience" "$@"; }
+
+show_log() { journalctl -u kvs -n "$1" --no-pager --output cat; }
+
+# --- files ----------------------------------------------------------------------------------------
+
+# place FROM TO [OPTION...]: the node never reads half a file, not even after a power cut.
+place() { install "${@:3}" "$1" "$2.new" && sync "$2.new" && mv "$2.new" "$2"; }
+
+put_files() {
+    local verb name
+    id kvs &>/dev/null || useradd --system --user-group --home-dir /var/lib/kvs --shell /usr/sbin/nologin kvs
+    install -d -m 750 -o root -g kvs /etc/kvs /etc/kvs/keys
+    while read -r verb name; do
+        case $verb/$name in
+            put/kvs.service) place "$work/files/$name" "$unit" -m 644 ;;
+            put/*) place "$work/files/$name" "/etc/kvs/$name" -m 600 -o kvs -g kvs ;;
+            *) rm -f "/etc/kvs/$name" ;;
+        esac || fail "cannot write $name"
+    done <"$work/list"
+    sync /etc/kvs /etc/kvs/keys
+}
+
+put_program() {
+    [[ -e $work/kvs ]] || return 0
+    install -m 755 "$work/kvs" "$program.new"
+    "$program.new" --version >/dev/null || { rm "$program.new" && fail "the new binary does not run here"; }
+    sync "$program.new"
+    mv "$program.new" "$program"
+}
+
+keep_release() {
+    local file
+    mkdir "$work/before"
+    for file in "${release[@]}"; do [[ ! -e $file ]] || cp -p "$file" "$work/before"; done
+    mv "$work/before" "$before"
+    sync -f "$before"
+}
+
+# Puts back the files of a release whose successor has not proven itself.
+undo_release() {
+    local file kept
+    [[ -d $before ]] || return 0
+    touch "$stale"
+    for file in "${release[@]}"; do
+        kept=$before/${file##*/}
+        if [[ -e $kept ]]; then cp -p "$kept" "$file.new" && mv "$file.new" "$file"; else rm -f "$file"; fi
+    done
+    mv "$before" "$work/undone"
+}
+
+# --- actions that change nothing ------------------------------------------------------------------
+
+# fact NAME: prints stdin as a line that survives whatever a login script prints around it.
+fact() {
+    local value
+    value=$(base64 -w 0)
+    printf '\n=%s %s\n' "$value" "$1"
+}
+
+# problems ADDRESS NOW: prints one line for each unmet requirement.
+problems() {
+    local off=$(($(date +%s) - $2)) free ip port
+    command -v systemctl >/dev/null || { echo "systemd is not installed" && return; }
+    ((${off#-} < 20)) || echo "the clock is off by ${off#-} s; correct it (NTP)"
+    free=$(df -Pk /var/lib | awk 'NR == 2 { print int($4 / 1024) }')
+    ((free > 1024)) || echo "/var/lib has only $free MiB free"
+    [[ $(ulimit -Hn) == unlimited ]] || (($(ulimit -Hn) >= 4096)) || echo "the open file limit is below 4096"
+    # Like kvs, prefer IPv4.
+    ip=$({ getent ahostsv4 "$1" || getent ahostsv6 "$1" || true; } | awk 'NR == 1 { print $1 }')
+    if [[ $ip != "$1" && ($ip == 127.* || $ip == ::1) ]]; then
+        echo "resolves $1 to $ip, which no other host can reach; correct /etc/hosts, or use an IP address"
+    elif [[ -z $ip || -z $(ip -o address show to "$ip") ]]; then
+        echo "does not have the address $1; if it is behind NAT, add a \`nat\` line to the inventory"
+    elif ! is_active; then
+        for port in t:8080 u:7946 u:7947; do
+            [[ -z $(ss -Hln"${port%:*}" "sport = :${port#*:} and ( src [$ip] or src 0.0.0.0 or src [::] )") ]] ||
+                echo "port ${port#*:} is in use"
+        done
+    fi
+}
+
+# do_look [install ADDRESS NOW | sites | sync NAME...]
+do_look() {
+    local file
+    if [[ ${1:-} == install ]]; then
+        problems "$2" "$3" | fact problems
+        uname -m | fact architecture
+        [[ ! -e $program ]] || sha256sum <"$program" | cut -c 1-64 | fact program
+    fi
+    # The record comes first. If a command changes the files meanwhile, it then no longer matches.
+    for file in /etc/kvs/{deployment.json,{ca,node,node-key}.pem,gossip.key,kvs.toml,environment,keys/*.pem}; do
+        [[ ! -f $file || $file == */cluster.sh-* ]] || fact "file ${file#/etc/kvs/}" <"$file"
+    done
+    [[ ! -f $unit ]] || fact 'file kvs.service' <"$unit"
+    [[ ! -e $stale ]] || fact stale </dev/null
+    [[ ! -e $before ]] || fact unproven </dev/null
+    [[ ! -e $left ]] || fact left </dev/null
+    for file in "$data"/db*; do [[ ! -e $file || $file == *.partial ]] || fact data </dev/null; done
+    if command -v systemctl >/dev/null && is_active; then
+        fact active </dev/null
+        if connect 2>/dev/null; then look_at_node "$@"; fi
+    fi
+    fact end </dev/null
+}
+
+# An error is an answer too, in JSON.
+question() { { timeout 70 "${client[@]}" -o json "${@:2}" 2>&1 || true; } | fact "$1"; }
+
+attempt() { timeout 70 "${client[@]}" -o json "$@" >/dev/null 2>"$work/error" || fact failure <"$work/error"; }
+
+look_at_node() {
+    question cluster status
+    question quorum quorum
+    case ${1:-} in
+        sites) question sites site list ;;
+        sync)
+            attempt cluster wait --timeout 1 "${@:2}"
+            attempt ls strong/kvs --consistency quorum
+            ;;
+    esac
+}
+
+do_ask() { ask "$@"; }
+
+do_sync() { await "$@"; }
+
+do_read() { connect && retry $((patience < 30 ? patience : 30)) "${client[@]}" ls strong/kvs --consistency quorum; }
+
+# A node polls its secret file every two seconds.
+do_gossip() { sleep 3 && await --gossip-key; }
+
+# do_forget NAME SECONDS: a member that has just been locked out takes a while to count as down.
+do_forget() {
+    connect
+    retry "$2" "${client[@]}" leave "$1" --force 2>/dev/null ||
+        echo "$1 is not in the inventory but is still a member; once it is down, run: deploy/cluster.sh up" >&2
+}
+
+# do_backup NAME: prints it as a tar archive.
+do_backup() {
+    ask backup "$1"
+    trash+=("/var/lib/kvs/backups/$1")
+    tar -c -C "/var/lib/kvs/backups/$1" .
+}
+
+do_logs() { echo "--- $1" && show_log 30; }
+
+# --- actions that change the host -----------------------------------------------------------------
+
+do_claim() { mkdir -p /etc/kvs && place "$work/files/deployment.json" /etc/kvs/deployment.json -m 600; }
+
+# do_install RELOADS: a node that uses the new files has closed the connections that they do not
+# trust. This asks nothing of its peers, which a thief could prevent.
+do_install() {
+    put_files
+    [[ ! -d /etc/kvs/keys ]] || find /etc/kvs/keys -name 'cluster.sh-*' -mmin +120 -delete
+    [[ $1 == false ]] || { service reload kvs && await --certificates /etc/kvs; }
+}
+
+# A new binary has to prove itself first, unless the node cannot start without it.
+do_start() {
+    undo_release
+    touch "$stale"
+    put_files
+    if [[ -e $program ]] && restart; then return; fi
+    if [[ -e $work/kvs ]]; then
+        put_program
+        restart && return
+    fi
+    show_log 20 || true
+    fail "the node did not start"
+}
+
+# do_update MAY_VOTE PEER...: the node must be ready afterwards, and sync with these peers.
+do_update() {
+    [[ $1 == false ]] || await --restartable || fail "the node was not restarted"
+    undo_release
+    keep_release
+    touch "$stale"
+    put_program
+    put_files
+    if restart && await "${@:2}"; then
+        mv "$before" "$work/proven"
+        return
+    fi
+    show_log 20 || true
+    undo_release
+    if restart && await; then fail "the node did not recover, and was rolled back"; fi
+    fail "the node was rolled back, but is still not ready"
+}
+
+do_leave() {
+    if [[ ! -e $left ]]; then
+        ask leave "$1"
+        touch "$left"
+    fi
+    stop
+}
+
+# do_clear NAME: moves the data into a directory of that name, on the same file system.
+do_clear() {
+    stop
+    if [[ -d $data ]]; then
+        mkdir -p "$data/$1"
+        find "$data/" -mindepth 1 -maxdepth 1 ! -name 'before-restore-*' ! -name lost+found \
+            -exec mv -t "$data/$1" {} +
+        rmdir --ignore-fail-on-non-empty "$data/$1"
+    fi
+    put_files
+    rm -rf "$program" "$before"
+}
+
+do_restore() {
+    put_program
+    put_files
+    "$program" restore "$work/backup" --data-dir "$data" --new-cluster --key-file /etc/kvs/gossip.key >/dev/null
+    chown kvs:kvs /var/lib/kvs
+    chown -R kvs:kvs "$data/"
+}
+
+do_uninstall() {
+    stop
+    [[ ! -d $data ]] || find "$data/" -xdev -mindepth 1 -delete
+    rm -rf "$unit" "$program"{,.before} "$stale" "$before" "$left" /run/kvs /etc/kvs
+    service daemon-reload
+    rmdir "$data" /var/lib/kvs/backups /var/lib/kvs 2>/dev/null || true
+    if [[ -e /var/lib/kvs ]]; then
+        echo "kept the backups and mount points in /var/lib/kvs, and their owner"
+    else
+        userdel kvs 2>/dev/null || true
+    fi
+}
+
+if [[ $expected != - ]]; then
+    if [[ $action == restore ]]; then
+        # The backup may only fit on the data's disk.
+        mkdir -p /var/lib/kvs
+        work=$(mktemp -d -p /var/lib/kvs restore.XXXXXX)
+        trash+=("$work")
+    fi
+    tar -x --no-same-owner -C "$work"
+    # From here on, the action runs to its end even if the operator is gone.
+    trap '' HUP PIPE
+    exec >"$work/log" 2>&1 9>/run/kvs-deployment.lock
+    flock --wait "$patience" 9 || fail "another command is changing this host"
+    found=$({ cat /etc/kvs/deployment.json 2>/dev/null || true; } | sha256sum)
+    [[ $found == "$expected "* ]] || fail "another command has taken over this host"
+fi
+"do_$action" "$@"

@@ -1,0 +1,240 @@
+//! The ledger, which lists every credential that a cluster has had, and whether it is retired.
+//!
+//! It is a two-phase set: a credential is added once and retired once. So one ledger is at least as
+//! new as another exactly if it has all of its entries, and has retired all that the other has.
+//! Each host keeps a copy, and the keys may only replace what they are at least as new as.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::Files;
+use crate::cluster::inventory::Inventory;
+use kvs_core::proto::secret::Secret;
+use kvs_runtime::certificate;
+
+/// Credentials by their fingerprints.
+pub type Credentials = BTreeMap<String, Credential>;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum Credential {
+    Ca {
+        subject: String,
+    },
+    Certificate {
+        node: String,
+    },
+    TokenKey {
+        file: String,
+    },
+    GossipKey {
+        cluster: Uuid,
+    },
+    /// The access that a lost or stolen node's files give. Replacing the CA retires it.
+    Stolen {
+        node: String,
+    },
+}
+
+impl fmt::Display for Credential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ca { subject } => write!(f, "the CA {subject}"),
+            Self::Certificate { node } => write!(f, "a certificate of {node}"),
+            Self::TokenKey { file } => write!(f, "the token key {file}"),
+            Self::GossipKey { .. } => write!(f, "a gossip key"),
+            Self::Stolen { node } => write!(f, "the lockout of {node}"),
+        }
+    }
+}
+
+/// Returns the credentials among the `files` of a host, where the certificate is `node`'s.
+pub fn credentials(files: &Files, node: &str) -> Credentials {
+    let mut found = Credentials::new();
+    let mut add = |bytes: &[u8], credential| {
+        found.insert(blake3::hash(bytes).to_hex().chars().take(32).collect(), credential)
+    };
+    for (path, text) in files {
+        // A credential is the same in any file, and however its text is wrapped.
+        let blocks = || pem::parse_many(text).unwrap_or_default().into_iter();
+        if path == "ca.pem" {
+            for block in blocks() {
+                let subject = certificate::subject(block.contents());
+                add(block.contents(), Credential::Ca { subject });
+            }
+        } else if let Some(file) = path.strip_prefix("keys/") {
+            for block in blocks() {
+                add(block.contents(), Credential::TokenKey { file: file.to_owned() });
+            }
+        } else if let ("node.pem", Some(own)) = (path.as_str(), blocks().next()) {
+            add(own.contents(), Credential::Certificate { node: node.to_owned() });
+        } else if let ("gossip.key", Ok(secret)) = (path.as_str(), Secret::parse(text)) {
+            add(
+                secret.to_text().as_bytes(),
+                Credential::GossipKey { cluster: secret.cluster_id() },
+            );
+        }
+    }
+    found
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    #[serde(flatten)]
+    pub credential: Credential,
+    /// The revision that added it.
+    pub added: u64,
+    /// The revision that retired it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retired: Option<u64>,
+}
+
+/// Only the entries are compared. The rest is for people, and for telling a drill from a disaster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ledger {
+    /// Rises with each change of the entries.
+    pub revision: u64,
+    /// The command that made this revision, and when.
+    pub changed_by: String,
+    /// The name that ssh has used for each node.
+    pub hosts: BTreeMap<String, String>,
+    pub entries: BTreeMap<String, Entry>,
+}
+
+impl Ledger {
+    /// Makes `held` the credentials in force, in a new revision if that is a change.
+    ///
+    /// Fails with a retired entry that is among them.
+    pub fn update(&mut self, held: &Credentials, changed_by: &str) -> Result<(), Entry> {
+        let revision = self.revision + 1;
+        let mut entries = self.entries.clone();
+        for (id, credential) in held {
+            let new = || Entry { credential: credential.clone(), added: revision, retired: None };
+            let entry = entries.entry(id.clone()).or_insert_with(new);
+            if entry.retired.is_some() {
+                return Err(entry.clone());
+            }
+        }
+        for (id, entry) in &mut entries {
+            // A restore begins another cluster, and says nothing about the secret of the old one.
+            let is_replaced = !matches!(entry.credential, Credential::GossipKey { .. })
+                || held.values().any(|credential| *credential == entry.credential);
+            if is_replaced && !held.contains_key(id) {
+                entry.retired.get_or_insert(revision);
+            }
+        }
+        if entries != self.entries {
+            (self.revision, self.entries) = (revision, entries);
+            changed_by.clone_into(&mut self.changed_by);
+        }
+        Ok(())
+    }
+
+    /// Enters those of a host's credentials that are unknown here as retired, so that whoever has
+    /// put them there cannot do it again.
+    pub fn overrule(&mut self, record: &Record, found: Credentials) {
+        let revision = self.revision + 1;
+        let known =
+            record.ledger.entries.iter().map(|(id, it)| (id.clone(), it.credential.clone()));
+        for (id, credential) in known.chain(found) {
+            self.entries.entry(id).or_insert_with(|| {
+                self.revision = revision;
+                Entry { credential, added: revision, retired: Some(revision) }
+            });
+        }
+    }
+
+    /// Returns the credentials that have not been retired.
+    pub fn in_force(&self) -> impl Iterator<Item = (&String, &Entry)> {
+        self.entries.iter().filter(|(_, entry)| entry.retired.is_none())
+    }
+
+    /// Whether a node of this name has ever had a certificate.
+    pub fn knows(&self, name: &str) -> bool {
+        self.has(&Credential::Certificate { node: name.to_owned() }) || self.was_stolen(name)
+    }
+
+    fn has(&self, credential: &Credential) -> bool {
+        self.entries.values().any(|entry| entry.credential == *credential)
+    }
+
+    /// Whether a node of this name was ever removed as lost or stolen.
+    pub fn was_stolen(&self, name: &str) -> bool {
+        self.has(&Credential::Stolen { node: name.to_owned() })
+    }
+}
+
+/// What a host remembers, in `/etc/kvs/deployment.json`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Record {
+    /// The command that may change this host. Each step names the record that it expects.
+    pub claimed_by: Uuid,
+    /// The credentials that a command has put here. Any difference was made by hand.
+    pub installed: Credentials,
+    pub ledger: Ledger,
+}
+
+/// Something that a host knows and the keys do not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Difference {
+    /// Another copy of the keys has added this.
+    Added(Credential),
+    /// Another copy of the keys has retired this.
+    Retired(Credential),
+    AddedByHand(Credential),
+    RemovedByHand(Credential),
+}
+
+impl Record {
+    /// Compares a host, which has this record and the credentials `found`, with our ledger.
+    pub fn differences(&self, found: &Credentials, ours: &Ledger) -> Vec<Difference> {
+        let is_in_force = |id| ours.entries.get(id).is_some_and(|entry| entry.retired.is_none());
+        let mut differences = Vec::new();
+        for (id, Entry { credential, retired, .. }) in &self.ledger.entries {
+            if !ours.entries.contains_key(id) {
+                differences.push(Difference::Added(credential.clone()));
+            } else if retired.is_some() && is_in_force(id) {
+                differences.push(Difference::Retired(credential.clone()));
+            }
+        }
+        for (id, credential) in found {
+            if !ours.entries.contains_key(id) && !self.ledger.entries.contains_key(id) {
+                differences.push(Difference::AddedByHand(credential.clone()));
+            }
+        }
+        for (id, credential) in &self.installed {
+            if !found.contains_key(id) && is_in_force(id) {
+                differences.push(Difference::RemovedByHand(credential.clone()));
+            }
+        }
+        differences
+    }
+}
+
+impl Difference {
+    /// Whether ignoring it would undo a rotation, or the lockout of a node in the `inventory`.
+    pub fn is_final(&self, inventory: &Inventory) -> bool {
+        match self {
+            Self::Added(Credential::Stolen { node }) => inventory.node(node).is_some(),
+            // A renewal revokes nothing.
+            Self::Retired(credential) => !matches!(credential, Credential::Certificate { .. }),
+            Self::Added(_) | Self::AddedByHand(_) | Self::RemovedByHand(_) => false,
+        }
+    }
+
+    pub fn is_by_hand(&self) -> bool {
+        matches!(self, Self::AddedByHand(_) | Self::RemovedByHand(_))
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Added(it) | Self::AddedByHand(it) => write!(f, "+ {it}"),
+            Self::Retired(it) | Self::RemovedByHand(it) => write!(f, "- {it}"),
+        }
+    }
+}

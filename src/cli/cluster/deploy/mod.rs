@@ -1,0 +1,190 @@
+//! Plans the commands of `deploy/cluster.sh`.
+//!
+//! The script looks at the hosts and carries out steps, but decides nothing. [`planner::plan`] turns
+//! the inventory, the [`keys`] and the hosts' [`facts`] into [`step`]s, and touches neither a file
+//! nor the network. Before that, [`checks`] uses the [`ledger`] to refuse whatever would bring back
+//! a credential. [`script`] writes the steps down for the shell, and `host.sh` is the hosts' side.
+//! `src/DESIGN.md` has the rules, under "Deployments".
+
+mod checks;
+mod facts;
+mod keys;
+mod ledger;
+mod planner;
+mod report;
+mod script;
+mod step;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueEnum};
+
+use self::facts::Facts;
+pub use self::keys::Keys;
+use super::inventory::Inventory;
+use crate::error::{CliError, Result};
+use crate::offline::files;
+use crate::serve::pair;
+use kvs_runtime::clock::Clock;
+
+/// The contents of files, by their paths inside a directory.
+pub type Files = BTreeMap<String, String>;
+/// Files to write or, without contents, to delete, in this order.
+pub type Changes = Vec<(String, Option<String>)>;
+
+#[derive(Debug, Args)]
+pub struct Plan {
+    /// The hosts and settings
+    #[arg(long)]
+    inventory: PathBuf,
+    /// The directory with the results of the latest looks
+    #[arg(long)]
+    facts: PathBuf,
+    /// An empty directory for the steps and their files
+    #[arg(long)]
+    out: PathBuf,
+    /// How many seconds a host waits for its node
+    #[arg(long)]
+    patience: u32,
+    /// The binary for an architecture
+    #[arg(long = "program", value_name = "ARCHITECTURE=FILE", value_parser = pair)]
+    programs: Vec<(String, String)>,
+    /// Only print the steps
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    order: Order,
+}
+
+/// What the operator has asked for.
+#[derive(Clone, Debug, Args)]
+struct Order {
+    /// As in `deploy/cluster.sh --help`
+    #[arg(long)]
+    force: bool,
+    /// A host whose credentials may be replaced although they differ
+    #[arg(long, value_name = "NODE")]
+    overwrite: Vec<String>,
+    /// How the operator calls this binary
+    #[arg(long, default_value = "kvs")]
+    kvs: String,
+    /// The script's command
+    command: Command,
+    /// Its node or directory
+    argument: Option<String>,
+}
+
+/// The script's commands, which its help describes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Command {
+    #[value(alias = "upgrade")]
+    Up,
+    Status,
+    Remove,
+    RenewCerts,
+    RotateCerts,
+    RotateGossipKey,
+    RotateTokenKey,
+    Backup,
+    Restore,
+    Logs,
+    Uninstall,
+    /// The end of `up` and `restore`, once the nodes can say whether they have a quorum.
+    #[value(hide = true)]
+    Conclude,
+    /// The rest of `rotate-certs` after a theft, once the sites have had their chance.
+    #[value(hide = true)]
+    SwitchCa,
+}
+
+impl Command {
+    fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+}
+
+/// A binary to install.
+#[derive(Clone, Debug)]
+struct Program {
+    file: PathBuf,
+    checksum: String,
+}
+
+/// All that a plan depends on.
+struct Situation {
+    order: Order,
+    inventory: Inventory,
+    keys: Keys,
+    /// By architecture. Only the commands that install one need them.
+    programs: BTreeMap<String, Program>,
+    /// By node, with the reason if a look has failed. Empty before the first look.
+    facts: BTreeMap<String, Result<Facts, String>>,
+}
+
+pub fn plan(args: &Plan) -> Result {
+    let inventory = Inventory::parse(&args.inventory, &files::read(&args.inventory)?)?;
+    let read = |name: &String| {
+        let answer = fs::read(args.facts.join(name)).ok()?;
+        let error = files::read(&args.facts.join(format!("{name}!"))).unwrap_or_default();
+        let why = error.lines().last().unwrap_or("it gave no complete answer").to_owned();
+        Some((name.clone(), Facts::parse(&String::from_utf8_lossy(&answer)).ok_or(why)))
+    };
+    let facts: BTreeMap<_, _> = inventory.nodes.iter().filter_map(|it| read(&it.name)).collect();
+    let mut programs = BTreeMap::new();
+    if matches!(args.order.command, Command::Up | Command::Restore) && !facts.is_empty() {
+        for (architecture, file) in &args.programs {
+            let file = absolute(Path::new(file))?;
+            let checksum = checksum(&fs::read(&file).map_err(CliError::file("read", &file))?);
+            programs.insert(architecture.clone(), Program { file, checksum });
+        }
+    }
+    let keys = Keys::read(&inventory.keys)?;
+    let situation = Situation { order: args.order.clone(), inventory, keys, programs, facts };
+    let steps = planner::plan(&situation, &Clock::system())?;
+    script::write(&steps, &situation, args)
+}
+
+/// Writes the files that `changes` has contents for. Only certificates and public keys are readable by others.
+pub fn write_files(dir: &Path, changes: &[(String, Option<String>)]) -> Result {
+    for (name, text) in changes {
+        let path = dir.join(name);
+        let Some(text) = text else { continue };
+        path.parent().map_or(Ok(()), files::make_dir)?;
+        files::write(&path, text, true)?;
+        if text.starts_with("-----BEGIN ") && !text.contains("PRIVATE KEY") {
+            let public = Permissions::from_mode(0o644);
+            fs::set_permissions(&path, public).map_err(CliError::file("set the mode of", &path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns what `sha256sum` prints, since a bare host has no kvs.
+fn checksum(bytes: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    let bytes = digest.as_ref().try_into().unwrap_or_default();
+    blake3::Hash::from_bytes(bytes).to_string()
+}
+
+fn absolute(path: &Path) -> Result<PathBuf> {
+    std::path::absolute(path).map_err(CliError::file("find", path))
+}
+
+fn refused(message: impl Into<String>) -> CliError {
+    CliError::Failed { code: "refused", message: message.into() }
+}
+
+/// Quotes a word for the shell, if it needs that.
+fn quote(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "+,-./:=@_".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}

@@ -1,0 +1,315 @@
+//! Turns a situation into steps.
+//!
+//! This file has what all commands share: the look, the checks, and the claim that precedes any
+//! change. [`nodes`] has the commands that start and stop nodes, and [`credentials`] the others.
+//! No step depends on what an earlier run has done, so any command can be run again.
+
+mod credentials;
+mod nodes;
+
+use uuid::Uuid;
+
+use super::checks::{self, Host, RECORD};
+use super::keys::Keys;
+use super::step::{Action, Call, Question, Step};
+use super::{Changes, Command, Files, Order, Situation, checksum, refused, report};
+use crate::cluster::inventory::Node;
+use crate::error::{CliError, Result};
+use kvs_runtime::clock::Clock;
+
+struct Planner<'a> {
+    situation: &'a Situation,
+    order: &'a Order,
+    clock: &'a Clock,
+    /// Identifies this plan in the hosts' records.
+    id: Uuid,
+    /// The keys as the command has changed them, and as the steps so far leave their directory.
+    keys: Keys,
+    saved: Keys,
+    hosts: Vec<Host<'a>>,
+    /// The nodes whose hosts could not be looked at.
+    absent: Vec<&'a str>,
+    steps: Vec<Step>,
+}
+
+/// Returns the steps of a command or, if there are no facts yet, the looks that it begins with.
+/// `clock` gives the time and the entropy for new keys.
+pub fn plan(situation: &Situation, clock: &Clock) -> Result<Vec<Step>> {
+    let Situation { order, keys, .. } = situation;
+    let mut planner = Planner {
+        situation,
+        order,
+        clock,
+        id: clock.uuid(),
+        keys: keys.clone(),
+        saved: keys.clone(),
+        hosts: Vec::new(),
+        absent: Vec::new(),
+        steps: Vec::new(),
+    };
+    planner.check_order()?;
+    planner.keys.record(&format!("a change by hand before {}", planner.now()))?;
+    if situation.facts.is_empty() {
+        planner.begin()?;
+    } else if order.command == Command::Status {
+        planner.steps = report::status(situation, &planner.keys);
+    } else if planner.admit() {
+        planner.carry_on()?;
+    }
+    Ok(planner.steps)
+}
+
+impl<'a> Planner<'a> {
+    fn argument(&self) -> &'a str {
+        self.order.argument.as_deref().unwrap_or_default()
+    }
+
+    fn now(&self) -> String {
+        format!("{:.19}Z", self.clock.now().rfc3339())
+    }
+
+    /// Returns the nodes that may be contacted. Whoever has a stolen one must not get a say.
+    fn nodes(&self) -> Vec<&'a Node> {
+        let is_lockout = self.order.command == Command::Remove && self.order.force;
+        let nodes = self.situation.inventory.nodes.iter();
+        nodes.filter(|node| !(is_lockout && node.name == self.argument())).collect()
+    }
+
+    fn check_order(&self) -> Result {
+        let Order { command, argument, overwrite, .. } = self.order;
+        let name = command.name();
+        match (command, argument) {
+            (Command::Remove | Command::Restore, None) => {
+                return Err(CliError::Usage(format!("{name} takes one argument")));
+            }
+            (Command::Remove | Command::Restore | Command::Backup | Command::Logs, _)
+            | (_, None) => {}
+            _ => return Err(CliError::Usage(format!("{name} takes no arguments"))),
+        }
+        // A lockout can be repeated once its node has left the inventory.
+        let names_node =
+            *command == Command::Logs || *command == Command::Remove && !self.order.force;
+        let mut named = overwrite.iter().chain(argument.iter().filter(|_| names_node));
+        match named.find(|name| self.situation.inventory.node(name).is_none()) {
+            Some(name) => Err(self.no_such_node(name)),
+            None => Ok(()),
+        }
+    }
+
+    fn no_such_node(&self, name: &str) -> CliError {
+        let names = self.situation.inventory.nodes.iter().map(|node| node.name.as_str());
+        let names = names.collect::<Vec<_>>().join(", ");
+        CliError::Usage(format!("the inventory has no node {name}, only {names}"))
+    }
+
+    fn begin(&mut self) -> Result {
+        let (command, nodes) = (self.order.command, self.nodes());
+        if let Some(why) =
+            nodes.iter().find_map(|it| checks::stolen(it, self.situation, &self.keys))
+        {
+            return Err(refused(format!("{why}; nothing was changed")));
+        }
+        let question = match command {
+            Command::Logs => {
+                let nodes = nodes.iter().filter(|it| ["", &it.name].contains(&self.argument()));
+                self.together(nodes.map(|node| Call::new(&node.name, Action::Logs, "")).collect());
+                return Ok(());
+            }
+            Command::Up | Command::Restore => Question::Requirements,
+            Command::Status => Question::Health(nodes.iter().map(|it| it.name.clone()).collect()),
+            Command::Uninstall => Question::Nothing,
+            _ if self.keys.cluster().is_none() => {
+                let place = &self.keys.place;
+                let advice = "correct `keys` in the inventory, or run: deploy/cluster.sh up";
+                return Err(refused(format!("{place} has no keys; {advice}")));
+            }
+            Command::Remove if nodes.iter().all(|node| node.name == self.argument()) => {
+                return Err(refused(format!(
+                    "{} is the last node; use uninstall",
+                    self.argument()
+                )));
+            }
+            _ => Question::Nothing,
+        };
+        if ![Command::Status, Command::Backup].contains(&command) {
+            self.steps.push(Step::Lock);
+        }
+        self.look(nodes, &question, command);
+        Ok(())
+    }
+
+    fn look(&mut self, nodes: Vec<&Node>, question: &Question, then: Command) {
+        let look = |node: &Node| Call::new(&node.name, Action::Look(question.clone()), "");
+        self.together(nodes.into_iter().map(look).collect());
+        self.steps.push(Step::Then(then));
+    }
+
+    /// Looks again. A host that has missed the steps so far must not pass for one that has had them.
+    fn look_again(&mut self, question: &Question, then: Command) {
+        self.look(self.hosts.iter().map(|host| host.node).collect(), question, then);
+    }
+
+    /// Sorts the hosts by whether they have answered, and returns whether the command may go on.
+    fn admit(&mut self) -> bool {
+        let mut objections = Vec::new();
+        for node in self.nodes() {
+            let name = node.name.as_str();
+            let Some(Ok(facts)) = self.situation.facts.get(name) else {
+                let why = self.situation.facts.get(name).and_then(|it| it.clone().err());
+                let (ssh, why) = (&node.ssh, why.unwrap_or_default());
+                self.warn(format!("{name:<12} cannot be reached through {ssh}: {why}"));
+                self.absent.push(name);
+                continue;
+            };
+            let host = Host::new(node, facts, &self.keys);
+            let lines = [host.objections(self.situation, &self.keys), self.unmet(&host)].concat();
+            objections.extend(lines.iter().map(|line| Step::Warn(format!("{name:<12} {line}"))));
+            self.hosts.push(host);
+        }
+        let verdict = if self.hosts.is_empty() {
+            "no host can be reached"
+        } else if objections.is_empty() {
+            for host in self.hosts.iter().filter(|it| self.order.overwrite.contains(&it.node.name))
+            {
+                self.keys.ledger.overrule(&host.record, host.credentials());
+            }
+            return true;
+        } else {
+            "refused, for the reasons above. If a host may be stolen, copy nothing from it: delete \
+             its line, and run `deploy/cluster.sh --force remove NODE`"
+        };
+        let has_begun = [Command::Conclude, Command::SwitchCa].contains(&self.order.command);
+        self.steps.extend(objections);
+        self.fail(format!("{}{verdict}", if has_begun { "" } else { "nothing was changed: " }));
+        false
+    }
+
+    fn carry_on(&mut self) -> Result {
+        match self.order.command {
+            Command::Up => self.up(),
+            Command::Conclude => self.conclude(),
+            Command::Remove if self.order.force => self.lock_out(),
+            Command::Remove => self.remove(),
+            Command::RenewCerts => self.renew_certs(),
+            Command::RotateCerts => self.rotate_certs(),
+            Command::SwitchCa => self.switch_ca_if_learned(),
+            Command::RotateGossipKey => self.rotate_gossip_key(),
+            Command::RotateTokenKey => self.rotate_token_key(),
+            Command::Backup => self.backup(),
+            Command::Restore => self.restore(),
+            Command::Uninstall => self.uninstall(),
+            Command::Status | Command::Logs => Ok(()),
+        }
+    }
+
+    fn say(&mut self, text: impl Into<String>) {
+        self.steps.push(Step::Say(text.into()));
+    }
+
+    fn warn(&mut self, text: impl Into<String>) {
+        self.steps.push(Step::Warn(text.into()));
+    }
+
+    fn fail(&mut self, text: impl Into<String>) {
+        self.steps.push(Step::Fail(text.into()));
+    }
+
+    /// Reports success, and how the hosts that were skipped can catch up.
+    fn finish(&mut self, text: &str) {
+        if self.absent.is_empty() {
+            return self.say(text);
+        }
+        let absent = self.absent.join(", ");
+        self.say(format!(
+            "{text}, except for {absent} (skipped); once reachable, run: deploy/cluster.sh up"
+        ));
+    }
+
+    fn together(&mut self, calls: Vec<Call>) {
+        if !calls.is_empty() {
+            self.steps.push(Step::Together(calls));
+        }
+    }
+
+    fn names(&self, is_wanted: impl Fn(&Host<'a>) -> bool) -> Vec<String> {
+        self.hosts.iter().filter(|host| is_wanted(host)).map(|it| it.node.name.clone()).collect()
+    }
+
+    /// Swaps this plan's id into every host's record, unless that has been done. A command that has
+    /// claimed them earlier then fails at its next step. The claims go in order, so that of two
+    /// commands that have seen the same records, only one gets past the first host.
+    fn claim(&mut self) {
+        for host in self.hosts.iter_mut().filter(|host| host.record.claimed_by != self.id) {
+            host.record.claimed_by = self.id;
+            let call = host.call(Action::Claim, "", Vec::new());
+            self.steps.push(Step::Together(vec![call]));
+        }
+    }
+
+    /// Writes the keys to their directory. No host gets a credential that is not safely there.
+    fn save(&mut self, text: &str) -> Result {
+        for node in self.hosts.iter().map(|host| host.node) {
+            if self.keys.has_node(&node.name) {
+                self.keys.ledger.hosts.insert(node.name.clone(), node.ssh.clone());
+            }
+        }
+        self.keys.record(&format!("{} at {}", self.order.command.name(), self.now()))?;
+        let changes = self.keys.changes_since(&self.saved);
+        if !changes.is_empty() {
+            self.claim();
+            self.steps.push(Step::Save { text: text.to_owned(), changes });
+            self.saved = self.keys.clone();
+        }
+        Ok(())
+    }
+
+    /// Changes the hosts for which `change` returns a call, all at once.
+    fn change(&mut self, change: impl Fn(&Host<'_>, &Keys) -> Option<Call>) {
+        let wanted: Vec<_> = self.hosts.iter().map(|host| change(host, &self.keys)).collect();
+        if wanted.iter().any(Option::is_some) {
+            self.claim();
+        }
+        let mut calls = Vec::new();
+        for (host, wanted) in self.hosts.iter_mut().zip(wanted) {
+            let Some(Call { action, text, changes, program, .. }) = wanted else { continue };
+            host.record.ledger = self.keys.ledger.clone();
+            calls.push(Call { program, ..host.call(action, &text, changes) });
+        }
+        self.together(calls);
+    }
+}
+
+impl Host<'_> {
+    /// Returns a call that makes `changes` if the host has its present record, and notes its effect.
+    fn call(&mut self, action: Action, text: &str, mut changes: Changes) -> Call {
+        let expected = checksum(self.files().get(RECORD).map_or("", String::as_str).as_bytes());
+        for (name, text) in changes.clone() {
+            match text {
+                Some(text) => self.facts.files.insert(name, text),
+                None => self.facts.files.remove(&name),
+            };
+        }
+        if action != Action::Claim {
+            self.record.installed = self.credentials();
+        }
+        // Leaving and uninstalling write no files.
+        if !matches!(action, Action::Leave | Action::Uninstall) {
+            let record = serde_json::to_string_pretty(&self.record).unwrap_or_default() + "\n";
+            self.facts.files.insert(RECORD.to_owned(), record.clone());
+            // A host that has fewer credentials than its record would seem to be changed by hand.
+            let at = if matches!(action, Action::Clear(_)) { 0 } else { changes.len() };
+            changes.insert(at, (RECORD.to_owned(), Some(record)));
+        }
+        Call { expected: Some(expected), changes, ..Call::new(&self.node.name, action, text) }
+    }
+
+    /// Returns those of the `wanted` files that the host lacks.
+    fn lacks(&self, wanted: Files) -> Changes {
+        let wanted = wanted.into_iter().filter(|(name, text)| self.files().get(name) != Some(text));
+        wanted.map(|(name, text)| (name, Some(text))).collect()
+    }
+
+    fn answers(&self) -> bool {
+        self.facts.node.is_some()
+    }
+}

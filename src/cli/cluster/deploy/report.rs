@@ -1,0 +1,98 @@
+//! What `status` and a finished `up` tell the operator.
+
+use std::time::Duration;
+
+use super::checks::Host;
+use super::keys::Keys;
+use super::step::Step;
+use super::{Situation, absolute, quote};
+use crate::cluster::inventory::Node;
+use kvs_core::model::duration;
+use kvs_core::model::member::{REPLACE_CA_ADVICE, REPLACE_CA_BEFORE};
+use kvs_runtime::clock::Clock;
+
+const FIRST_TOKEN_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+
+fn row([node, address, service, version, revision, keys, state]: [&str; 7]) -> Step {
+    Step::Say(format!(
+        "{node:<12} {address:<16} {service:<9} {version:<9} {revision:<8} {keys:<10} {state}"
+    ))
+}
+
+pub fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
+    let mut steps =
+        vec![row(["node", "address", "service", "version", "revision", "keys", "state"])];
+    let mut troubled = Vec::new();
+    for node in &situation.inventory.nodes {
+        let Node { name, address, .. } = node;
+        let facts = match situation.facts.get(name) {
+            Some(Ok(facts)) => facts,
+            other => {
+                let why = other.and_then(|it| it.as_ref().err()).map_or("", String::as_str);
+                steps.push(row([name, address, "unreached", "-", "-", "-", why]));
+                troubled.push(name.as_str());
+                continue;
+            }
+        };
+        let host = Host::new(node, facts, keys);
+        let mut notes = host.objections(situation, keys);
+        let found = host.credentials();
+        if notes.is_empty() && found.keys().ne(keys.credentials_for(name).keys()) {
+            notes.push(format!("lacks the latest of {}; run: deploy/cluster.sh up", keys.place));
+        }
+        let state = match &facts.node {
+            None if facts.is_active => "not answering".to_owned(),
+            None => "not running".to_owned(),
+            Some(_) if facts.failures.is_empty() => "ready and in sync".to_owned(),
+            Some(_) => facts.failures.join("; "),
+        };
+        if facts.node.is_none() || !facts.failures.is_empty() || !notes.is_empty() {
+            troubled.push(name);
+        }
+        let service = if facts.is_active { "active" } else { "inactive" };
+        let version = facts.node.as_ref().map_or("-", |node| &node.version);
+        let count = facts.node.as_ref().map_or("-".to_owned(), |node| node.keys.to_string());
+        let revision = host.record.ledger.revision.to_string();
+        steps.push(row([name, address, service, version, &revision, &count, &state]));
+        notes.extend(facts.node.iter().flat_map(|node| node.warnings.clone()));
+        steps.extend(notes.iter().map(|note| Step::Say(format!("{:<12} {note}", ""))));
+    }
+    steps.extend(unfinished(keys).map(Step::Warn));
+    if !troubled.is_empty() {
+        steps.push(Step::Fail(format!("something is wrong with {}", troubled.join(", "))));
+    }
+    steps
+}
+
+/// Names a lockout or a rotation that has yet to be completed.
+pub fn unfinished(keys: &Keys) -> Option<String> {
+    let what = match keys.stolen().as_slice() {
+        [] if keys.is_rotating() => "the CA has only partly been replaced".to_owned(),
+        [] => return None,
+        stolen => format!("the keys of {} still work", stolen.join(", ")),
+    };
+    Some(format!("{what}; run: deploy/cluster.sh rotate-certs"))
+}
+
+pub fn ca_warning(keys: &Keys, clock: &Clock) -> Option<Step> {
+    let end = keys.ca_end().filter(|end| end.since(clock.now()) < REPLACE_CA_BEFORE)?;
+    Some(Step::Warn(format!("the CA expires on {:.10}; {REPLACE_CA_ADVICE}", end.rfc3339())))
+}
+
+/// Returns the commands for a first request, which can be pasted into a shell.
+pub fn first_request(situation: &Situation, keys: &Keys, clock: &Clock) -> Vec<Step> {
+    let Situation { order, inventory, .. } = situation;
+    let mut signers = keys.token_keys().map(|name| format!("{name}.key"));
+    let Some(signer) = signers.find(|file| keys.files.contains_key(file)) else { return vec![] };
+    let dir = absolute(&inventory.keys).unwrap_or_default();
+    let [ca, signer] = ["ca.pem", &signer].map(|name| quote(&dir.join(name).to_string_lossy()));
+    let urls = quote(&inventory.nodes.iter().map(Node::url).collect::<Vec<_>>().join(","));
+    let lifetime = duration::format(FIRST_TOKEN_LIFETIME.min(inventory.token_lifetime_max));
+    let (kvs, mark) = (quote(&order.kvs), u16::from_be_bytes(clock.random()));
+    let token = format!("{kvs} token new --key {signer} --scope admin --expires {lifetime}");
+    vec![
+        Step::Say("try a first swap:".to_owned()),
+        Step::Say(format!("  export KVS_URL={urls} KVS_CA={ca} KVS_TOKEN=$({token})")),
+        Step::Say(format!("  {kvs} cas strong/hello-{mark:04x} world --expect-absent --ttl 1h")),
+    ]
+}

@@ -1,0 +1,209 @@
+//! Writes a plan as calls to the functions of `deploy/cluster.sh`, along with the files they send.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use super::step::{Action, Call, Question, Step};
+use super::{Changes, Command, Plan, Situation, absolute, quote, write_files};
+use crate::cluster::inventory::Node;
+use crate::error::{CliError, Result};
+use crate::offline::files;
+use crate::output::printable;
+use kvs_runtime::clock::Clock;
+
+const HOST_SCRIPT: &str = include_str!("host.sh");
+/// The script travels on stdin, so that `ps` and sudo's log show only its arguments.
+const RUN_STDIN: &str = r#"IFS= read -rd "" script && eval "$script""#;
+
+struct Script<'a> {
+    situation: &'a Situation,
+    args: &'a Plan,
+    lines: Vec<String>,
+}
+
+pub fn write(steps: &[Step], situation: &Situation, args: &Plan) -> Result {
+    let mut script = Script { situation, args, lines: Vec::new() };
+    // The first plan only looks, and nor does `status` do anything else.
+    let only_looks = situation.facts.is_empty() && situation.order.command != Command::Logs;
+    let is_dry = args.dry_run && !only_looks && situation.order.command != Command::Status;
+    for step in steps {
+        script.announce(step);
+        if !is_dry {
+            script.carry_out(step)?;
+        }
+    }
+    if is_dry {
+        script.add(&["say", "this was a dry run; nothing was changed"]);
+    }
+    for (name, text) in [("host.sh", HOST_SCRIPT), ("steps", &script.lines.concat())] {
+        let file = args.out.join(name);
+        fs::write(&file, text).map_err(CliError::file("write", &file))?;
+    }
+    Ok(())
+}
+
+impl Script<'_> {
+    fn add(&mut self, words: &[&str]) {
+        self.lines.push(command_line(words) + "\n");
+    }
+
+    fn tell(&mut self, place: &str, text: &str) {
+        if !text.is_empty() {
+            self.add(&["say", &printable(&format!("{place:<12} {text}"))]);
+        }
+    }
+
+    /// Adds what a dry run shows too.
+    fn announce(&mut self, step: &Step) {
+        match step {
+            Step::Warn(text) => self.add(&["warn", &printable(text)]),
+            Step::Fail(text) => self.add(&["fail", &printable(text)]),
+            Step::Save { text, .. } => self.tell("here", text),
+            Step::Drop(node) => self.tell("here", &format!("take {node} out of the inventory")),
+            Step::Together(calls) => calls.iter().for_each(|it| self.tell(&it.node, &it.text)),
+            Step::Then(Command::Conclude) => {
+                self.tell("all", "begin the quorum if there is none, and read a strong key");
+            }
+            Step::Then(Command::SwitchCa) => {
+                self.tell("all", "switch to the new CA, if every site has learned it");
+            }
+            _ => {}
+        }
+    }
+
+    fn carry_out(&mut self, step: &Step) -> Result {
+        let Situation { keys, order, .. } = self.situation;
+        match step {
+            Step::Lock if !self.args.dry_run => self.add(&["lock", &keys.place]),
+            Step::Say(text) => self.add(&["say", &printable(text)]),
+            Step::Confirm { word, warning } => self.add(&["confirm", word, warning]),
+            Step::Verify(backup) => self.add(&["verify", &backup.to_string_lossy()]),
+            Step::Save { changes, .. } => {
+                // These copies, from `kvs cluster init`, would now be out of date.
+                let changes = [vec![("hosts".to_owned(), None)], changes.clone()].concat();
+                let payload = self.payload(&changes)?;
+                self.add(&["save", &payload.to_string_lossy(), &keys.place]);
+            }
+            Step::Drop(node) => self.add(&["drop", node]),
+            Step::Together(calls) => {
+                calls.iter().try_for_each(|call| self.begin(call))?;
+                self.add(&["await", calls.first().map_or("", |call| advice(&call.action))]);
+            }
+            Step::Then(command) => {
+                let name = command.name();
+                let argument = order.argument.as_deref().filter(|_| *command == order.command);
+                self.add(&["plan", &name].into_iter().chain(argument).collect::<Vec<_>>());
+            }
+            Step::Lock | Step::Warn(_) | Step::Fail(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Writes the files of a step, and the list that says in which order they change.
+    fn payload(&self, changes: &Changes) -> Result<PathBuf> {
+        let dir = self.args.out.join(self.lines.len().to_string());
+        files::make_dir(&dir)?;
+        write_files(&dir.join("files"), changes)?;
+        let verb = |text: &Option<String>| if text.is_some() { "put" } else { "delete" };
+        let list = changes.iter().map(|(name, text)| [verb(text), " ", name, "\n"].concat());
+        files::write(&dir.join("list"), &list.collect::<String>(), false)?;
+        Ok(dir)
+    }
+
+    fn begin(&mut self, call: &Call) -> Result {
+        let inventory = &self.situation.inventory;
+        let Some(node) = inventory.node(&call.node) else { return Ok(()) };
+        let (name, arguments) = host_words(&call.action, node);
+        let (url, patience) = (node.private_url(), self.args.patience.to_string());
+        let expected = call.expected.as_deref().unwrap_or("-");
+        let mut words = if inventory.login == "root" { vec![] } else { vec!["sudo", "-n"] };
+        words.extend(["bash", "-c", RUN_STDIN, "cluster.sh", name, expected, &url, &patience]);
+        words.extend(arguments.iter().map(String::as_str));
+        let (step, dir) = match &call.action {
+            Action::Look(_) => ("look", PathBuf::new()),
+            Action::Backup { to, .. } => ("download", to.clone()),
+            _ if call.expected.is_none() => ("call", PathBuf::new()),
+            action => {
+                let payload = self.payload(&call.changes)?;
+                if let Some(program) = &call.program {
+                    link(program, &payload.join("kvs"))?;
+                }
+                if let Action::Restore(backup) = action {
+                    link(backup, &payload.join("backup"))?;
+                }
+                ("call", payload)
+            }
+        };
+        let host = format!("{}@{}", inventory.login, node.ssh);
+        self.add(&[
+            "begin",
+            step,
+            &node.name,
+            &host,
+            &command_line(&words),
+            &dir.to_string_lossy(),
+        ]);
+        Ok(())
+    }
+}
+
+fn command_line(words: &[&str]) -> String {
+    words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ")
+}
+
+fn link(target: &Path, at: &Path) -> Result {
+    symlink(absolute(target)?, at).map_err(CliError::file("create", at))
+}
+
+/// Returns the action's name in `host.sh`, and its arguments.
+fn host_words(action: &Action, node: &Node) -> (&'static str, Vec<String>) {
+    let words = |first: &[&str], rest: &[String]| {
+        first.iter().map(|word| (*word).to_owned()).chain(rest.iter().cloned()).collect()
+    };
+    match action {
+        Action::Look(Question::Nothing) => ("look", vec![]),
+        Action::Look(Question::Requirements) => {
+            let now = Clock::system().now().seconds().to_string();
+            ("look", words(&["install", &node.private, &now], &[]))
+        }
+        Action::Look(Question::Sites) => ("look", words(&["sites"], &[])),
+        Action::Look(Question::Health(peers)) => ("look", words(&["sync"], peers)),
+        Action::Claim => ("claim", vec![]),
+        Action::Install { reloads } => ("install", vec![reloads.to_string()]),
+        Action::Start => ("start", vec![]),
+        Action::Update { may_vote, peers } => ("update", words(&[&may_vote.to_string()], peers)),
+        Action::Sync(peers) => ("sync", peers.clone()),
+        Action::StrongRead => ("read", vec![]),
+        Action::AwaitGossipKey => ("gossip", vec![]),
+        Action::BeginQuorum(voters) => {
+            ("ask", words(&["quorum", "init", "--force", &voters.join(",")], &[]))
+        }
+        Action::SetVoters(voters) => ("ask", words(&["quorum", "set", &voters.join(",")], &[])),
+        Action::Forget { member, seconds } => ("forget", vec![member.clone(), seconds.to_string()]),
+        Action::Leave => ("leave", vec![node.name.clone()]),
+        Action::Backup { name, .. } => ("backup", vec![name.clone()]),
+        Action::Clear(name) => ("clear", vec![name.clone()]),
+        Action::Restore(_) => ("restore", vec![]),
+        Action::Uninstall => ("uninstall", vec![]),
+        Action::Logs => ("logs", vec![node.name.clone()]),
+    }
+}
+
+/// Says what to do if the action fails.
+fn advice(action: &Action) -> &'static str {
+    match action {
+        Action::Claim => "nothing was changed",
+        Action::Update { .. } => "no further node was changed",
+        Action::Sync(_) => "see `deploy/cluster.sh logs`, and run this command again",
+        Action::StrongRead => {
+            "all else is done, but strong keys do not work. See \"Strong keys have no majority\" in \
+             deploy/docs/RUNBOOKS.md"
+        }
+        Action::SetVoters(_) => {
+            "the vote has not been handed over, so run this command again. After a theft, run \
+             rotate-certs first"
+        }
+        _ => "once the cause is fixed, run this command again",
+    }
+}

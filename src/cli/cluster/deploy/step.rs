@@ -1,0 +1,107 @@
+//! The steps of a plan.
+
+use std::path::PathBuf;
+
+use super::{Changes, Command};
+
+#[derive(Clone, Debug)]
+pub enum Step {
+    /// Keeps other commands on this machine out of the keys.
+    Lock,
+    /// Tells the operator how things stand. A dry run leaves it out.
+    Say(String),
+    Warn(String),
+    Fail(String),
+    /// Has the operator type `word`.
+    Confirm {
+        word: &'static str,
+        warning: String,
+    },
+    /// Checks a backup.
+    Verify(PathBuf),
+    /// Changes the keys.
+    Save {
+        text: String,
+        changes: Changes,
+    },
+    /// Takes a node out of the inventory.
+    Drop(String),
+    /// Calls on different hosts, which run at the same time. The plan ends if one of them fails.
+    Together(Vec<Call>),
+    /// Plans again, with the facts of the looks so far.
+    Then(Command),
+}
+
+#[derive(Clone, Debug)]
+pub struct Call {
+    pub node: String,
+    pub action: Action,
+    /// What the operator is told, if anything.
+    pub text: String,
+    /// The checksum of the record that the host must have. Only a call that has one may change it.
+    pub expected: Option<String>,
+    /// In `/etc/kvs`, except for `kvs.service`.
+    pub changes: Changes,
+    pub program: Option<PathBuf>,
+}
+
+/// What a host does. `host.sh` has the details.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    Look(Question),
+    /// Makes this command the only one that may change the host.
+    Claim,
+    /// Replaces credentials and, with `reloads`, waits until the node uses them.
+    Install {
+        reloads: bool,
+    },
+    /// Starts a node that is not running.
+    Start,
+    /// Restarts a running node with a new binary or new settings, and rolls it back unless it then
+    /// syncs with `peers`. If it `may_vote`, it first waits until the other voters can do without it.
+    Update {
+        may_vote: bool,
+        peers: Vec<String>,
+    },
+    /// Waits until the node is ready, and has synced with these.
+    Sync(Vec<String>),
+    StrongRead,
+    AwaitGossipKey,
+    BeginQuorum(Vec<String>),
+    SetVoters(Vec<String>),
+    /// Drops a member from the node's list, if it is down or goes down within `seconds`.
+    Forget {
+        member: String,
+        seconds: u32,
+    },
+    Leave,
+    /// Makes a backup, and moves it to this directory on the operator's machine.
+    Backup {
+        name: String,
+        to: PathBuf,
+    },
+    /// Stops the node, and moves its data to the subdirectory of this name.
+    Clear(String),
+    Restore(PathBuf),
+    Uninstall,
+    Logs,
+}
+
+/// What a look asks, besides the files and the state of the node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Question {
+    Nothing,
+    /// Whether a node can be installed, and which binary there is.
+    Requirements,
+    Sites,
+    /// Whether the node can sync with these, and read a strong key.
+    Health(Vec<String>),
+}
+
+impl Call {
+    /// Returns a call that leaves the host's files alone.
+    pub fn new(node: &str, action: Action, text: impl Into<String>) -> Self {
+        let (node, text) = (node.to_owned(), text.into());
+        Self { node, action, text, expected: None, changes: Vec::new(), program: None }
+    }
+}

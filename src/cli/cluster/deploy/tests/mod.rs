@@ -1,0 +1,264 @@
+//! The planner against a model of the hosts, which checks the rules at every step.
+
+mod world;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use self::world::{Fault, Machine, Run, World};
+use super::checks::RECORD;
+use crate::offline::token::make_keys;
+use kvs_core::proto::secret::Secret;
+use kvs_core::proto::system::GossipKey;
+use kvs_runtime::certificate;
+
+const NAMES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
+const ROUTINE: [&str; 5] =
+    ["up", "renew-certs", "rotate-certs", "rotate-gossip-key", "rotate-token-key"];
+const OVERWRITE_ALL: &str = "--overwrite n1 --overwrite n2 --overwrite n3 --overwrite n4 up";
+
+fn pick<'a>(rng: &mut StdRng, from: &[&'a str]) -> &'a str {
+    from[rng.random_range(..from.len())]
+}
+
+fn draw_command(rng: &mut StdRng) -> String {
+    match rng.random_range(0..14) {
+        0 => format!("remove {}", pick(rng, &NAMES)),
+        1 => format!("--force remove {}", pick(rng, &NAMES[2..4])),
+        2 => "--force rotate-certs".to_owned(),
+        3..5 => format!("--overwrite {} up", NAMES[0]),
+        5..7 => "up".to_owned(),
+        _ => pick(rng, &ROUTINE).to_owned(),
+    }
+}
+
+/// Lets something happen between two commands.
+fn draw_event(rng: &mut StdRng, world: &mut World) {
+    let (name, at) = (pick(rng, &NAMES), rng.random_range(..2_usize));
+    let latest = world.latest;
+    match rng.random_range(0..24) {
+        0..2 => world.machine(name).is_off = true,
+        2..7 => world.machines.values_mut().for_each(|machine| machine.is_off = false),
+        7..14 => world.operators[1 - latest] = world.operators[latest].clone(),
+        14..17 => world.operators[1 - latest].keys = world.operators[latest].keys.clone(),
+        17 => *world.machine(name) = Machine::default(),
+        18 => world.machine(name).facts.is_active = false,
+        19 => world.machine(NAMES[0]).edit("keys/ops.pub.pem", None),
+        20 => world.operators[at].program.push('+'),
+        21 => drop(world.operators[at].keys.insert("more.pub.pem".into(), make_keys().unwrap().1)),
+        22 if !world.operators[at].nodes.contains(&NAMES[4].to_owned()) => {
+            world.operators[at].nodes.push(NAMES[4].to_owned());
+        }
+        _ => {}
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn random_commands_from_two_copies_of_the_keys_keep_the_rules() {
+    let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
+    let first = number("KVS_SIM_FIRST", 0);
+    let mut ends = BTreeMap::new();
+    for seed in first..first + number("KVS_SIM_SEEDS", 20) {
+        println!("seed {seed}");
+        let (mut rng, mut world) = (StdRng::seed_from_u64(seed), World::new(seed));
+        for _ in 0..16 {
+            draw_event(&mut rng, &mut world);
+            let first = rng.random_range(..2_usize);
+            let operators = [first, 1 - first].into_iter().take(rng.random_range(1..=2));
+            let mut runs: Vec<Run> = Vec::new();
+            runs.extend(operators.map(|at| World::begin(at, &draw_command(&mut rng))));
+            let mut at = 0;
+            while !runs.is_empty() {
+                at = (at + usize::from(rng.random_ratio(1, 8))) % runs.len();
+                let faults =
+                    [Fault::Before, Fault::Midway(rng.random_range(..4_usize)), Fault::After];
+                let fault = faults.get(rng.random_range(..240_usize)).copied();
+                let Some(has_succeeded) = world.advance(&mut runs[at], fault) else { continue };
+                let said = runs.remove(at).said;
+                let end =
+                    ["is older", "by hand", "was removed"].into_iter().find(|it| said.contains(it));
+                let end = if has_succeeded { "success" } else { end.unwrap_or("other") };
+                *ends.entry(end).or_insert(0) += 1;
+            }
+        }
+    }
+    println!("{ends:?}");
+    assert!(ends.len() == 5, "too little has happened: {ends:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_command_that_fails_at_any_step_says_so_and_a_rerun_completes_it() {
+    let mut start = World::new(1);
+    start.operators[0].program.push('+');
+    let others = ["remove n1", "--force remove n1", "--force rotate-certs", "restore backup"];
+    for command in ROUTINE.into_iter().chain(others) {
+        let mut clean = start.clone();
+        clean.must(0, command);
+        'steps: for step in 0.. {
+            // A failure after one step is much like one before the next.
+            for fault in [Fault::Midway(step % 3 + 1), Fault::After] {
+                let (mut world, mut run) = (start.clone(), World::begin(0, command));
+                let mut ends =
+                    (0..).map(|at| world.advance(&mut run, (at == step).then_some(fault)));
+                let (last, has_succeeded) = (0..).find_map(|at| Some((at, ends.next()??))).unwrap();
+                if last <= step && has_succeeded {
+                    break 'steps;
+                }
+                let case = format!("{command}, {fault:?} step {step}: {}", run.said);
+                assert!(!has_succeeded || run.said.contains("cannot be reached"), "{case}");
+                // The last step of a plain removal takes the node out of the inventory.
+                if command != "remove n1" || world.operators[0].nodes.len() == 4 {
+                    world.run(0, command).expect(&case);
+                }
+                assert_eq!(world.voters, clean.voters, "{case}");
+                if command.contains("remove") {
+                    world.must(0, "up");
+                }
+                world.run(0, "status").expect(&case);
+            }
+        }
+    }
+}
+
+#[test]
+fn an_older_copy_is_refused_after_any_change_and_a_rotation_cannot_be_overruled() {
+    for change in ["rotate-token-key", "rotate-gossip-key", "rotate-certs", "--force remove n4"] {
+        let mut world = World::new(1);
+        world.must(0, change);
+        for command in
+            ROUTINE.into_iter().chain([OVERWRITE_ALL, "remove n2", "restore backup", "uninstall"])
+        {
+            world.refuses(1, command, "is older");
+        }
+    }
+    let mut world = World::new(1);
+    world.must(0, "renew-certs");
+    world.refuses(1, "up", "+ a certificate of n3");
+    world.must(1, OVERWRITE_ALL);
+}
+
+#[test]
+fn an_older_copy_that_retires_the_same_credentials_can_take_over() {
+    let mut world = World::new(1);
+    for command in ROUTINE {
+        world.must(0, command);
+    }
+    let (fresh, keys) = (World::new(2).operators[0].keys.clone(), &mut world.operators[1].keys);
+    for name in ["ca.pem", "ca-key.pem", "ops.key", "ops.pub.pem"] {
+        keys.insert(name.to_owned(), fresh[name].clone());
+    }
+    let secret = Secret::parse(&keys["gossip.key"]).unwrap().with_gossip_key(GossipKey([1; 32]));
+    keys.insert("gossip.key".to_owned(), secret.to_text());
+    world.refuses(1, "up", "--overwrite n1");
+    world.must(1, &format!("--force {OVERWRITE_ALL}"));
+    world.refuses(0, OVERWRITE_ALL, "is older");
+}
+
+#[test]
+fn a_change_by_hand_stands_until_the_keys_follow_it_even_on_the_hosts_of_0_1_0() {
+    for has_record in [true, false] {
+        let mut world = World::new(1);
+        let second = make_keys().unwrap().1;
+        world.operators[0].keys.insert("second.pub.pem".into(), second);
+        world.must(0, "up");
+        if !has_record {
+            world.operators[0].keys.remove("ledger.json");
+            world.machines.values_mut().for_each(|it| drop(it.facts.files.remove(RECORD)));
+            world.clone().must(0, "up");
+        }
+        // Without a ledger, a key that only some hosts have lost cannot be told from one they gained.
+        for name in &NAMES[..if has_record { 1 } else { 4 }] {
+            world.machine(name).edit("keys/ops.pub.pem", None);
+        }
+        for command in ROUTINE {
+            world.refuses(0, command, "- the token key ops.pub.pem");
+        }
+        world.clone().must(0, OVERWRITE_ALL);
+        let leaked = world.operators[0].keys.remove("ops.pub.pem").unwrap();
+        world.must(0, "up");
+        assert!(world.machines.values().all(|machine| !machine.trusted().contains(&leaked)));
+        if has_record {
+            world.operators[0].keys.insert("other.pub.pem".into(), leaked);
+            world.refuses(0, "up", "again, which revision");
+        }
+    }
+}
+
+#[test]
+fn a_stolen_host_has_no_say_and_gets_nothing_more() {
+    let mut world = World::new(1);
+    world.machine("n3").edit("keys/thief.pub.pem", Some(make_keys().unwrap().1));
+    let forged = world.machines["n3"].facts.files[RECORD].replace("\"added\": 1", "\"retired\": 9");
+    world.machine("n3").edit(RECORD, Some(forged));
+    world.refuses(0, "rotate-certs", "copy nothing from it");
+    let stolen = world.machines["n3"].clone();
+    world.must(0, "--force remove n3");
+    world.refuses(0, "rotate-gossip-key", "rotate-certs");
+    assert!(!world.must(0, "rotate-certs").contains("can return"), "the old CA must not vouch");
+    world.must(0, "rotate-gossip-key");
+    world.operators[1].keys = world.operators[0].keys.clone();
+    world.refuses(1, "up", "n3 was removed as lost or stolen");
+    assert!(world.machines["n3"].facts.files == stolen.facts.files);
+    assert!(!world.machines["n1"].accepts(&stolen));
+    assert_eq!(world.voters, ["n1", "n2", "n4"]);
+}
+
+#[test]
+fn a_dead_quorum_fails_up_but_blocks_nothing() {
+    let mut world = World::new(1);
+    world.machine("n1").is_off = true;
+    world.machine("n2").is_off = true;
+    world.run(0, "up").unwrap_err();
+    for command in ["renew-certs", "--force rotate-token-key", "--force remove n1"] {
+        assert!(world.must(0, command).contains("except for"));
+    }
+    world.must(0, "--force rotate-certs");
+    *world.machine("n2") = Machine::default();
+    assert!(world.must(0, "up").contains("n1 is still a voter"));
+    world.must(0, "--force remove n1");
+    assert_eq!(world.voters, ["n2", "n3", "n4"]);
+}
+
+#[test]
+fn the_keys_belong_to_one_cluster_and_a_host_to_one_member() {
+    let mut world = World::new(1);
+    world.operators[1].nodes = vec!["n5".to_owned()];
+    for command in ["up", "restore backup"] {
+        world.refuses(1, command, "For a drill");
+    }
+    world.operators[1].keys.clear();
+    world.machine("n5").facts.has_data = true;
+    world.refuses(1, "up", "has other data");
+    world.must(1, "restore backup");
+    world.operators[0].nodes.push("n5".to_owned());
+    world.refuses(0, "up", "another cluster");
+    world.operators[0].nodes.pop();
+    *world.machine("n4") = world.machines["n3"].clone();
+    world.refuses(0, "up", "is the member n3");
+}
+
+#[test]
+fn a_ca_that_ends_is_named_a_year_ahead_and_can_be_replaced_even_afterwards() {
+    let days = |days: u64| Duration::from_secs(days * 86_400);
+    let mut world = World::new(1);
+    world.time.pass(days(3280));
+    assert!(!world.must(0, "up").contains("rotate-certs"));
+    world.time.pass(days(360));
+    assert!(world.must(0, "renew-certs").contains("rotate-certs"));
+    let keys = world.operators[0].keys.clone();
+    assert!(world.must(0, "up").contains("rotate-certs"));
+    assert!(keys == world.operators[0].keys, "a renewal would extend nothing");
+    let mut in_time = world.clone();
+    assert!(in_time.must(0, "rotate-certs").contains("can return until 2036-01-01"));
+    let sent = certificate::describe_all(&in_time.machines["n1"].facts.files["node.pem"]).unwrap();
+    assert_eq!(sent.len(), 3);
+    world.time.pass(days(20));
+    world.refuses(0, "up", "has expired; no certificate outlasts it");
+    world.must(0, "rotate-certs");
+    world.must(0, "up");
+}

@@ -1,0 +1,399 @@
+//! A model of hosts and operators, which carries out plans one call at a time.
+//!
+//! It judges by the hosts' files alone, and knows nothing of ledgers. `tests/e2e/deploy/standins`
+//! does the same with the script and real nodes.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::Path;
+use std::sync::Arc;
+
+use clap::Parser;
+use parking_lot::Mutex;
+
+use crate::cluster::deploy::checks::RECORD;
+use crate::cluster::deploy::facts::{Facts, NodeFacts, Quorum};
+use crate::cluster::deploy::step::{Action, Call, Step};
+use crate::cluster::deploy::{
+    Changes, Command, Files, Keys, Order, Program, Situation, checksum, planner,
+};
+use crate::cluster::inventory::Inventory;
+use kvs_client::api::{QuorumStatus, VoterState};
+use kvs_core::model::status::NamedVoter;
+use kvs_core::proto::secret::Secret;
+use kvs_runtime::certificate;
+use kvs_runtime::clock::{Clock, Fixed};
+
+/// 2026-01-01T00:00:00Z
+const NOW: u64 = 1_767_225_600_000_000;
+
+#[derive(Clone, Default)]
+pub struct Machine {
+    pub facts: Facts,
+    pub is_off: bool,
+    /// What it has once trusted, and a command or its root has taken away.
+    dropped: BTreeSet<String>,
+    dropped_by_hand: BTreeSet<String>,
+    /// The nodes whose lockout has been announced here.
+    lockouts: BTreeSet<String>,
+}
+
+impl Machine {
+    /// Returns the CAs, the token keys and the gossip key.
+    pub fn trusted(&self) -> BTreeSet<String> {
+        let files = &self.facts.files;
+        let shared =
+            files.iter().filter(|(name, _)| name.starts_with("keys/") || *name == "gossip.key");
+        self.cas().into_iter().chain(shared.map(|(_, text)| text.clone())).collect()
+    }
+
+    fn cas(&self) -> Vec<String> {
+        self.facts.files.get("ca.pem").map(|pem| issuers(pem)).unwrap_or_default()
+    }
+
+    pub fn accepts(&self, other: &Self) -> bool {
+        self.cas().contains(&issuers(&other.facts.files["node.pem"])[0])
+    }
+
+    pub fn edit(&mut self, name: &str, text: Option<String>) {
+        let before = self.trusted();
+        apply(&mut self.facts.files, &[(name.to_owned(), text)]);
+        self.dropped_by_hand.extend(&before - &self.trusted());
+    }
+}
+
+/// Returns who has signed each certificate. Parsing them every time would take most of the tests.
+fn issuers(pem: &str) -> Vec<String> {
+    static KNOWN: Mutex<BTreeMap<String, Vec<String>>> = Mutex::new(BTreeMap::new());
+    let parse =
+        || certificate::describe_all(pem).unwrap().into_iter().map(|it| it.issuer).collect();
+    KNOWN.lock().entry(pem.to_owned()).or_insert_with(parse).clone()
+}
+
+fn apply(files: &mut Files, changes: &[(String, Option<String>)]) {
+    for (name, text) in changes.iter().cloned() {
+        match text {
+            Some(text) => files.insert(name, text),
+            None => files.remove(&name),
+        };
+    }
+}
+
+/// Somebody with a copy of the keys and of the inventory.
+#[derive(Clone, Default)]
+pub struct Operator {
+    pub keys: Files,
+    pub nodes: Vec<String>,
+    pub program: String,
+}
+
+/// A command in progress.
+pub struct Run {
+    pub operator: usize,
+    order: Order,
+    steps: VecDeque<Step>,
+    facts: BTreeMap<String, Result<Facts, String>>,
+    /// What each host trusted when this command last saw or changed it.
+    seen: BTreeMap<String, BTreeSet<String>>,
+    pub said: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    Before,
+    /// The host is cut off after this many of its files.
+    Midway(usize),
+    After,
+}
+
+#[derive(Clone)]
+pub struct World {
+    pub machines: BTreeMap<String, Machine>,
+    pub operators: [Operator; 2],
+    /// The operator who has last changed a host.
+    pub latest: usize,
+    pub voters: Vec<String>,
+    pub time: Arc<Fixed>,
+}
+
+impl World {
+    /// The first operator has installed n1 to n4, and the second has a copy. n5 is bare.
+    pub fn new(seed: u64) -> Self {
+        let names: Vec<_> = (1..=5).map(|at| format!("n{at}")).collect();
+        let operator = Operator { nodes: names[..4].to_vec(), ..Operator::default() };
+        let mut world = Self {
+            machines: names.into_iter().map(|name| (name, Machine::default())).collect(),
+            operators: [operator, Operator::default()],
+            latest: 0,
+            voters: Vec::new(),
+            time: Fixed::new(NOW, seed),
+        };
+        world.must(0, "up");
+        world.operators[1] = world.operators[0].clone();
+        world
+    }
+
+    pub fn machine(&mut self, name: &str) -> &mut Machine {
+        self.machines.get_mut(name).unwrap()
+    }
+
+    pub fn begin(operator: usize, command: &str) -> Run {
+        #[derive(Parser)]
+        struct Line {
+            #[command(flatten)]
+            order: Order,
+        }
+        let Line { order } = Line::parse_from(["cluster.sh"].into_iter().chain(command.split(' ')));
+        let steps = [Step::Then(order.command)].into();
+        Run {
+            operator,
+            order,
+            steps,
+            facts: BTreeMap::new(),
+            seen: BTreeMap::new(),
+            said: String::new(),
+        }
+    }
+
+    /// Runs a command to its end. Returns what it has said, as an error if it has failed.
+    pub fn run(&mut self, operator: usize, command: &str) -> Result<String, String> {
+        let mut run = Self::begin(operator, command);
+        loop {
+            match self.advance(&mut run, None) {
+                None => {}
+                Some(true) => return Ok(run.said),
+                Some(false) => return Err(run.said),
+            }
+        }
+    }
+
+    #[track_caller]
+    pub fn must(&mut self, operator: usize, command: &str) -> String {
+        self.run(operator, command).unwrap()
+    }
+
+    #[track_caller]
+    pub fn refuses(&mut self, operator: usize, command: &str, words: &str) {
+        let files = |world: &Self| {
+            let hosts = world.machines.values().map(|it| it.facts.files.clone());
+            hosts.chain([world.operators[operator].keys.clone()]).collect::<Vec<_>>()
+        };
+        let before = files(self);
+        let said = self.run(operator, command).unwrap_err();
+        assert!(said.contains(words), "{command}: {said}");
+        assert!(before == files(self), "{command} has changed something: {said}");
+    }
+
+    /// Takes one step or makes one call. Returns whether the command has succeeded, once it has ended.
+    pub fn advance(&mut self, run: &mut Run, fault: Option<Fault>) -> Option<bool> {
+        let Some(step) = run.steps.pop_front() else { return Some(true) };
+        let operator = &mut self.operators[run.operator];
+        let mut has_failed = fault.is_some();
+        match step {
+            Step::Together(mut calls) => {
+                assert!(calls.len() == 1 || !matches!(calls[0].action, Action::Update { .. }));
+                let call = calls.remove(0);
+                if !calls.is_empty() {
+                    run.steps.push_front(Step::Together(calls));
+                }
+                if matches!(call.action, Action::Look(_)) {
+                    self.look(run, &call.node, has_failed);
+                    return None;
+                }
+                has_failed |= fault == Some(Fault::Before) || !self.call(run, &call, fault);
+            }
+            _ if fault == Some(Fault::Before) => {}
+            Step::Then(command) => {
+                if command != run.order.command {
+                    run.order = Order { command, argument: None, ..run.order.clone() };
+                }
+                match self.plan(run) {
+                    Ok(steps) => run.steps = steps.into(),
+                    Err(error) => run.steps = [Step::Fail(error.to_string())].into(),
+                }
+            }
+            Step::Save { changes, .. } => apply(&mut operator.keys, &changes),
+            Step::Drop(name) => operator.nodes.retain(|node| *node != name),
+            Step::Say(text) | Step::Warn(text) => run.said.extend([&text, "\n"]),
+            Step::Fail(text) => {
+                run.said += &text;
+                has_failed = true;
+            }
+            Step::Lock | Step::Confirm { .. } | Step::Verify(_) => {}
+        }
+        has_failed.then_some(false)
+    }
+
+    fn plan(&self, run: &Run) -> crate::error::Result<Vec<Step>> {
+        let Operator { keys, nodes, program } = self.operators[run.operator].clone();
+        let lines = nodes.iter().map(|name| ["node ", name, " ", name, ".test\n"].concat());
+        let situation = Situation {
+            order: run.order.clone(),
+            inventory: Inventory::parse(Path::new("cluster.conf"), &lines.collect::<String>())?,
+            keys: Keys::new("keys".to_owned(), keys)?,
+            programs: [(
+                String::new(),
+                Program { file: program.clone().into(), checksum: program },
+            )]
+            .into(),
+            facts: run.facts.clone(),
+        };
+        planner::plan(&situation, &Clock::from_source(self.time.clone()))
+    }
+
+    fn is_running(&self, name: &str) -> bool {
+        let machine = &self.machines[name];
+        machine.facts.is_active && !machine.is_off
+    }
+
+    /// Returns the running nodes that `name` can talk to, itself included.
+    fn reached_by(&self, name: &str) -> Vec<String> {
+        let own = &self.machines[name];
+        let running = self.machines.iter().filter(|(name, _)| self.is_running(name));
+        running
+            .filter(|(_, it)| it.accepts(own) && own.accepts(it))
+            .map(|it| it.0.clone())
+            .collect()
+    }
+
+    fn has_majority(&self, name: &str) -> bool {
+        let reached = self.reached_by(name);
+        2 * self.voters.iter().filter(|voter| reached.contains(voter)).count() > self.voters.len()
+    }
+
+    fn look(&self, run: &mut Run, name: &str, has_failed: bool) {
+        let machine = &self.machines[name];
+        run.seen.remove(name);
+        if has_failed || machine.is_off {
+            run.facts.insert(name.to_owned(), Err("no route to host".to_owned()));
+            return;
+        }
+        let mut facts = machine.facts.clone();
+        if facts.is_active {
+            let connected = self.reached_by(name);
+            let voter = |name: &String| NamedVoter {
+                name: name.clone(),
+                state: if connected.contains(name) {
+                    VoterState::Voting
+                } else {
+                    VoterState::Absent
+                },
+            };
+            let voters: Vec<_> = self.voters.iter().map(voter).collect();
+            facts.quorum = if voters.is_empty() {
+                Quorum::Missing
+            } else {
+                Quorum::Known(QuorumStatus { generation: 1, epoch: 1, voters, votes_lost: false })
+            };
+            let cluster = Some(Secret::parse(&facts.files["gossip.key"]).unwrap().cluster_id());
+            facts.node =
+                Some(NodeFacts { cluster, is_ready: true, connected, ..NodeFacts::default() });
+            facts.sites = Some(Vec::new());
+        }
+        run.facts.insert(name.to_owned(), Ok(facts));
+        run.seen.insert(name.to_owned(), machine.trusted());
+    }
+
+    /// Returns whether the call has succeeded.
+    fn call(&mut self, run: &mut Run, call: &Call, fault: Option<Fault>) -> bool {
+        let Call { node, action, expected, changes, program, .. } = call;
+        let machine = &self.machines[node];
+        let record = checksum(machine.facts.files.get(RECORD).map_or("", |it| it).as_bytes());
+        if machine.is_off || expected.as_ref().is_some_and(|expected| *expected != record) {
+            return false;
+        }
+        if let Some(Fault::Midway(files)) = fault {
+            // A certificate and its key count as one.
+            let is_torn = changes.get(files).is_some_and(|(name, _)| name == "node.pem");
+            let done = changes.iter().take(files + usize::from(is_torn));
+            self.change(run, call, &done.cloned().collect());
+            return false;
+        }
+        self.change(run, call, changes);
+        match action {
+            Action::Update { may_vote, .. } => assert!(may_vote, "{node} restarts unasked"),
+            Action::StrongRead => return self.is_running(node) && self.has_majority(node),
+            Action::Sync(_) if !self.is_running(node) => return false,
+            Action::Sync(peers) => {
+                return peers.iter().all(|it| self.reached_by(node).contains(it));
+            }
+            Action::BeginQuorum(voters) if self.voters.is_empty() => self.voters.clone_from(voters),
+            Action::SetVoters(voters) if self.is_running(node) && self.has_majority(node) => {
+                self.voters.clone_from(voters);
+            }
+            Action::BeginQuorum(_) | Action::SetVoters(_) => return false,
+            Action::Leave => assert!(!self.voters.contains(node), "{node} leaves with its vote"),
+            Action::Restore(_) => self.voters.clear(),
+            _ => {}
+        }
+        let facts = &mut self.machine(node).facts;
+        let program = program.as_ref().map(|file| file.display().to_string());
+        match action {
+            Action::Start | Action::Restore(_) => {
+                facts.program = facts.program.take().or(program);
+                (facts.is_active, facts.has_data) = (*action == Action::Start, true);
+                facts.has_left = false;
+            }
+            Action::Update { .. } => facts.program = program.or(facts.program.take()),
+            Action::Leave => (facts.is_active, facts.has_left) = (false, true),
+            Action::Clear(_) => *facts = Facts { files: facts.files.clone(), ..Facts::default() },
+            Action::Uninstall => *facts = Facts::default(),
+            _ => {}
+        }
+        true
+    }
+
+    /// Changes a host's files, and checks the rules.
+    fn change(&mut self, run: &mut Run, call: &Call, changes: &Changes) {
+        let name = &call.node;
+        if call.expected.is_none() {
+            return assert!(changes.is_empty());
+        }
+        if matches!(call.action, Action::Clear(_)) {
+            self.machine(name).facts.is_active = false;
+        }
+        let was_whole = self.is_whole();
+        let before = self.machines[name].trusted();
+        apply(&mut self.machine(name).facts.files, changes);
+        let after = self.machines[name].trusted();
+        if call.action == Action::Claim {
+            return assert!(before == after);
+        }
+        self.latest = run.operator;
+        let seen = run.seen.insert(name.clone(), after.clone());
+        assert!(seen == Some(before.clone()), "two commands are changing {name}");
+        for (other, witness) in self.machines.iter().filter(|(it, _)| run.seen.contains_key(*it)) {
+            let is_overruled = run.order.overwrite.contains(other);
+            for added in after.difference(&before) {
+                let by_hand = witness.dropped_by_hand.contains(added) && !is_overruled;
+                assert!(
+                    !witness.dropped.contains(added) && !by_hand,
+                    "{name} trusts {added} again"
+                );
+            }
+            assert!(!witness.lockouts.contains(name), "{other} knows that {name} is stolen");
+        }
+        assert!(run.order.force || !was_whole || self.is_whole(), "{name} has been cut off");
+        let machine = self.machine(name);
+        if changes.iter().any(|(name, _)| name == RECORD) {
+            // A restore takes the secret away for a moment, without retiring it.
+            if !matches!(call.action, Action::Clear(_)) {
+                machine.dropped.extend(&before - &after);
+            }
+            machine.dropped_by_hand.clear();
+            machine.lockouts.extend(
+                run.order
+                    .argument
+                    .clone()
+                    .filter(|_| run.order.force && run.order.command == Command::Remove),
+            );
+        }
+    }
+
+    /// Whether all running nodes trust each other.
+    fn is_whole(&self) -> bool {
+        let running = || self.machines.iter().filter(|(name, _)| self.is_running(name));
+        let listed = |name: &String| self.operators.iter().all(|it| it.nodes.contains(name));
+        let mut members = running().filter(|(name, _)| listed(name));
+        members.all(|(_, one)| running().all(|(name, other)| !listed(name) || one.accepts(other)))
+    }
+}
