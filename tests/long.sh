@@ -41,7 +41,11 @@
 #   packages [DIR]
 #               Builds the packages for x86-64 and arm64, unless DIR has them. Runs both as sites of an
 #               x86-64 cluster, one of them under qemu, and measures the other's memory.
-#   hosts       Tests deploy/cluster.sh with a release build on five hosts with real systemd. Requires
+#   deploy [BIN]
+#               Fails every remote call of deploy/cluster.sh in turn, and plays KVS_SIM_SEEDS (1000)
+#               random sequences of its commands against the planner.
+#   hosts       Tests deploy/cluster.sh with a release build on six hosts with real systemd. If
+#               KVS_TEST_OLD_BIN is the binary of 0.1.0, it also takes over a cluster of that. Requires
 #               Debian 12, root and cgroup v1.
 #   kubernetes  Runs deploy/kubernetes/README.md on a real Kubernetes, with IPv4 and then with IPv6.
 #               Requires the same, and micromamba.
@@ -338,6 +342,14 @@ run_packages() {
         deploy/release/package.sh --out "$work" && deploy/release/package.sh --out "$work" --arch aarch64 || return 1
     fi
     tests/e2e/architectures.sh "${1:-$work}"
+}
+
+run_deploy() {
+    (($# > 0)) || build_debug || return 1
+    prepare_pytest
+    KVS_TEST_SCALE=2 tests/e2e/pytest.sh "${1:-$debug}" deploy/standins &&
+        KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-1000} \
+            cargo test --locked --lib -p kvs -p kvs-cli -- --include-ignored cluster::deploy
 }
 
 run_hosts() {

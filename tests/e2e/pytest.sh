@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the Python tests in tests/e2e against a kvs binary. .ci/run installs what they need.
 #
-#   tests/e2e/pytest.sh BIN consul|page|programs [PYTEST_OPTION ...]
+#   tests/e2e/pytest.sh BIN consul|deploy/standins|page|programs [PYTEST_OPTION ...]
 set -euo pipefail
 if (($# < 2)); then
     sed -n '2,/^set /p' "$0" | sed '$d; s/^# \{0,1\}//' >&2
@@ -13,4 +13,5 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 options=(-q -p no:cacheprovider --tb=short)
 # One process for each client, and one for the command line.
 if [[ $2 == programs* ]]; then options+=(--numprocesses 5 --dist loadgroup); fi
+if [[ $2 == deploy* ]]; then options+=(--numprocesses 3); fi
 exec pytest "${options[@]}" "${@:2}"
