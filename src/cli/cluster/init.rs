@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(moved.addresses, ["::1"]);
         assert_eq!(run("a=0::1"), moved);
 
-        identity::write_ca(dir, true).unwrap();
+        identity::write_ca(dir, None, true).unwrap();
         assert_eq!(run("a=::1").issuer, certificate::describe(&read("ca.pem")).unwrap().subject);
 
         let long_ago = Clock::system().now().micros() - 720 * 86_400_000_000;

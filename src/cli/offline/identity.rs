@@ -84,9 +84,7 @@ pub fn cert(command: Cert, out: &mut Output<'_>) -> Result {
                 "run `kvs cert node NAME --dir {}` for each node; keep ca-key.pem off the nodes",
                 dir.display()
             );
-            let mut written = write_ca(&dir, force)?.to_vec();
-            written.extend(signed_by.map(|old| write_chain(&dir, &old)).transpose()?);
-            wrote(out, &written, &next)
+            wrote(out, &write_ca(&dir, signed_by.as_deref(), force)?, &next)
         }
         Cert::Node { name, dir, hosts, force } => {
             let next = "copy these and ca.pem to the node, and set peer.cert, peer.key and peer.ca";
@@ -112,15 +110,27 @@ pub fn gossip_key(command: &GossipKeyCommand, out: &mut Output<'_>) -> Result {
     wrote(out, std::slice::from_ref(file), next)
 }
 
-/// Creates a CA in `dir`. Returns the paths of its certificate and key.
-pub fn write_ca(dir: &Path, force: bool) -> Result<[PathBuf; 2]> {
-    let (cert_pem, key_pem) = certificate::make_ca(&Clock::system()).map_err(CliError::usage)?;
-    let cert = dir.join("ca.pem");
-    let key = dir.join("ca-key.pem");
+/// Creates a CA in `dir`, which the one in `signer` signs too. Returns the paths of its files.
+pub fn write_ca(dir: &Path, signer: Option<&Path>, force: bool) -> Result<Vec<PathBuf>> {
+    let clock = Clock::system();
+    let (cert_pem, key_pem) = certificate::make_ca(&clock).map_err(CliError::usage)?;
+    let sign = |signer: &Path| {
+        let read = |name| files::read(&signer.join(name));
+        let old = (&*read("ca.pem")?, &*read("ca-key.pem")?);
+        let earlier = read(CHAIN).unwrap_or_default();
+        certificate::cross_sign(&clock, old, (&cert_pem, &key_pem), &earlier)
+            .map_err(CliError::usage)
+    };
+    let chain_pem = signer.map(sign).transpose()?;
+    let [cert, key, chain] = ["ca.pem", "ca-key.pem", CHAIN].map(|name| dir.join(name));
     files::write_pair((&cert, &cert_pem), (&key, &key_pem), force)?;
-    // It was the previous CA's.
-    let _ = std::fs::remove_file(dir.join(CHAIN));
-    Ok([cert, key])
+    let Some(chain_pem) = chain_pem else {
+        // It was the previous CA's.
+        let _ = std::fs::remove_file(chain);
+        return Ok(vec![cert, key]);
+    };
+    files::write(&chain, &chain_pem, true)?;
+    Ok(vec![cert, key, chain])
 }
 
 /// Issues a node certificate from the CA in `dir`. Returns the paths of the certificate and key.
@@ -149,20 +159,6 @@ fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Result<[
 pub fn hosts_in(cert_pem: &str) -> Vec<String> {
     let before = certificate::describe(cert_pem);
     before.map(|before| [before.names, before.addresses].concat()).unwrap_or_default()
-}
-
-/// Has the CA in `old` sign the one in `dir`. Returns the path of the chain.
-fn write_chain(dir: &Path, old: &Path) -> Result<PathBuf> {
-    let read = |dir: &Path, name| files::read(&dir.join(name));
-    let chain = certificate::cross_sign(
-        &Clock::system(),
-        (&read(old, "ca.pem")?, &read(old, "ca-key.pem")?),
-        (&read(dir, "ca.pem")?, &read(dir, "ca-key.pem")?),
-        &read(old, CHAIN).unwrap_or_default(),
-    );
-    let file = dir.join(CHAIN);
-    files::write(&file, &chain.map_err(CliError::usage)?, true)?;
-    Ok(file)
 }
 
 fn show(file: &Path, out: &mut Output<'_>) -> Result {
@@ -269,7 +265,7 @@ mod tests {
     #[test]
     fn names_that_would_overwrite_other_files_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        write_ca(dir.path(), false).unwrap();
+        write_ca(dir.path(), None, false).unwrap();
         for name in ["ca", "ca-key", "n1-key", "", "../n1", "a/b", "a\nb"] {
             let error = run(node(dir.path(), name, true), Format::Text).expect_err(name);
             assert_eq!(error.exit_code(), 2, "{name}");

@@ -55,7 +55,8 @@ pub enum TokenCommand {
     /// Create a token with the subject and scopes of an older one, and print it
     ///
     /// Consul sessions and their locks belong to a token's subject, so a client that switches to the
-    /// new token keeps them. The old token stays valid until it expires.
+    /// new token keeps them. The old token stays valid until it expires. This works offline, so it
+    /// cannot tell if that was revoked: take it from your own records, not from whoever asks.
     Renew(Renew),
     /// Show a token's claims without verifying its signature
     Show {
