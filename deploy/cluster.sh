@@ -29,7 +29,7 @@
 #                        reaches them, and sites that are away until they get a new join string
 #                        with rotate-token-key: succeed although some hosts cannot be reached
 #                        with backup: use any ready node, even if it cannot sync with the others
-#                        with up and restore: the hosts that the keys were used for are gone for good
+#                        with up and restore: any members that the inventory lacks are gone for good
 #
 # A command looks at the hosts first, and refuses keys that are older than theirs or belong to another
 # cluster. It stops at the first failure and is safe to run again. Hosts that cannot be reached are
@@ -80,15 +80,15 @@ fail() {
 confirm() {
     local answer=$1
     [[ $yes ]] || { printf '%s Type "%s" to confirm: ' "$2" "$1" && read -r answer; } || answer=''
-    [[ $answer == "$1" ]] || fail "not confirmed, so nothing was changed; scripts can pass --yes"
+    [[ $answer == "$1" ]] || fail "nothing was changed: not confirmed. Scripts can pass --yes"
 }
 
 # lock DIR: keeps other commands out of the keys until this process ends.
 lock() {
     (umask 077 && mkdir -p "$1")
-    locked=$1
     exec 9<"$1"
-    flock --nonblock 9 || fail "another command is using $1; nothing was changed"
+    flock --nonblock 9 || fail "nothing was changed: another command is using $1"
+    locked=$1
 }
 
 # save PAYLOAD DIR: changes the keys, one whole file at a time.
@@ -104,7 +104,7 @@ save() {
             rm -rf "${2:?}/$name"
         fi
     done <"$1/list"
-    rmdir "$2/new" 2>/dev/null || true
+    rmdir "$2"/{new,hosts} 2>/dev/null || true
     sync "$2"
 }
 
@@ -113,7 +113,12 @@ drop() {
     sed -E -i --follow-symlinks "s/^[[:space:]]*(node|nat)[[:space:]]+${1//./\\.}[[:space:]]/#&/" "$inventory"
 }
 
-verify() { "$kvs" verify --data-dir "$1" >/dev/null || fail "$1 is damaged; nothing was changed"; }
+# verify DIR: a link in a backup could make a restore send one of this machine's files to a host.
+verify() {
+    if [[ $(find "$1/" ! -type f ! -type d) ]] || ! "$kvs" verify --data-dir "$1" >/dev/null; then
+        fail "nothing was changed: $1 is not an intact backup"
+    fi
+}
 
 # call NODE LOGIN@HOST COMMAND [PAYLOAD]: COMMAND reads host.sh from stdin, and that reads the payload.
 call() {
@@ -133,8 +138,8 @@ download() {
     mkdir -p "$4.partial"
     # shellcheck disable=SC2064 # the name is known now
     trap "rm -rf ${4@Q}.partial" EXIT
-    call "${@:1:3}" | tar -x --no-same-owner -C "$4.partial"
-    "$kvs" verify --data-dir "$4.partial" >/dev/null
+    call "${@:1:3}" | tar -x --no-same-{owner,permissions} -C "$4.partial"
+    verify "$4.partial"
     mv "$4.partial" "$4"
 }
 
@@ -147,15 +152,18 @@ begin() {
     begun[$2]=$! order+=("$2")
 }
 
+# A host must not be able to steer the terminal.
+printable() { tr -d '\000-\010\013-\037\177'; }
+
 # await ADVICE: waits for the steps that have begun, and fails if any of them has.
 await() {
     local node status failed=()
     for node in "${order[@]}"; do
         status=0
         wait "${begun[$node]}" || status=$?
-        cat "$work/$node.out"
-        ((status != 255)) || say "the connection was lost" >>"$work/$node.err"
-        sed "s/^/$(printf '%-12s ' "$node")/" "$work/$node.err" >&2
+        ((status != 255)) || say "ssh failed" >>"$work/$node.err"
+        printable <"$work/$node.out"
+        printable <"$work/$node.err" | sed "s/^/$(printf '%-12s ' "$node")/" >&2
         ((status == 0)) || failed+=("$node")
     done
     order=()

@@ -4,7 +4,7 @@ use uuid::Uuid;
 
 use super::facts::Facts;
 use super::keys::Keys;
-use super::ledger::{self, Credential, Credentials, Difference, Record};
+use super::ledger::{self, Credentials, Difference, Record};
 use super::{Command, Files, Situation};
 use crate::cluster::inventory::Node;
 use kvs_core::proto::secret::Secret;
@@ -29,12 +29,10 @@ impl<'a> Host<'a> {
         } else if host.is_installed() {
             // 0.1.0 kept no record. Assume that it installed what the keys had when they were first
             // seen, so that a key that was deleted by hand shows.
-            let first = keys.ledger.in_force().filter(|(_, entry)| entry.added == 1);
-            let first = first.map(|(id, entry)| (id.clone(), entry.credential.clone()));
+            let all = keys.ledger.in_force();
+            let first = all.filter(|(_, entry)| entry.added == 1 && entry.credential.is_shared());
             host.record.installed = host.credentials();
-            host.record.installed.extend(first.filter(|(_, credential)| {
-                matches!(credential, Credential::Ca { .. } | Credential::TokenKey { .. })
-            }));
+            host.record.installed.extend(first.map(|(id, it)| (id.clone(), it.credential.clone())));
         }
         host
     }
@@ -81,6 +79,7 @@ impl<'a> Host<'a> {
         let (order, place, name) = (&situation.order, &keys.place, &self.node.name);
         let overwrites = order.overwrite.contains(name);
         let is_leaving = order.command == Command::Remove && order.argument.as_ref() == Some(name);
+        let replaces_data = [Command::Restore, Command::Uninstall].contains(&order.command);
         let objection = if overwrites && order.command == Command::Uninstall {
             return Vec::new();
         } else if self.is_foreign(keys) {
@@ -91,9 +90,11 @@ impl<'a> Host<'a> {
         } else if self.has_other_data() && order.command != Command::Restore {
             format!(
                 "has other data, which would mix with the cluster's. Stop kvs there and move \
-                 /var/lib/kvs/data away, or, if that is this cluster's, copy {place}/gossip.key to \
+                 /var/lib/kvs/data away, or, if that is this cluster's, copy {place}gossip.key to \
                  /etc/kvs"
             )
+        } else if self.facts.is_cleared && !replaces_data {
+            "has had its data moved aside by a restore that failed; run restore again".to_owned()
         } else if let Some(other) = self.other_name() {
             format!("is the member {other}; correct the inventory, which cannot rename a member")
         } else if self.is_installed() && !keys.has_node(name) && !overwrites && !is_leaving {
@@ -103,13 +104,25 @@ impl<'a> Host<'a> {
             )
         } else {
             let differences = self.record.differences(&self.credentials(), &keys.ledger);
-            let is_final = differences.iter().any(|it| it.is_final(&situation.inventory));
+            let is_final = differences.iter().any(|it| it.is_final(&situation.inventory))
+                || (self.has_lost_what_none_has(situation, keys) && !order.force);
             if differences.is_empty() || (overwrites && !is_final) {
                 return Vec::new();
             }
             return self.explain(&differences, is_final, keys);
         };
         vec![objection]
+    }
+
+    /// Whether a CA or a token key is gone from all hosts. That is a rotation, not an accident.
+    fn has_lost_what_none_has(&self, situation: &Situation, keys: &Keys) -> bool {
+        let all = situation.facts.values().flatten();
+        let all: Credentials = all.flat_map(|it| ledger::credentials(&it.files, "")).collect();
+        keys.ledger.in_force().any(|(id, entry)| {
+            entry.credential.is_shared()
+                && self.record.installed.contains_key(id)
+                && !all.contains_key(id)
+        })
     }
 
     fn explain(&self, differences: &[Difference], is_final: bool, keys: &Keys) -> Vec<String> {
@@ -129,7 +142,20 @@ impl<'a> Host<'a> {
                 "use the copy of the keys that made these changes".to_owned(),
             )
         };
-        let mut lines: Vec<_> = differences.iter().map(|it| format!("  {it}")).collect();
+        let line = |one: &Difference| {
+            let mut same = differences.iter().filter(|it| it.credential() == one.credential());
+            let (added, dropped) =
+                (same.clone().any(Difference::is_added), !same.all(Difference::is_added));
+            let verb = if added && dropped {
+                "replaced"
+            } else if added {
+                "added"
+            } else {
+                "removed"
+            };
+            format!("  {verb} {}", one.credential())
+        };
+        let mut lines: Vec<_> = differences.iter().map(line).collect();
         lines.sort();
         lines.dedup();
         lines.insert(0, headline);
@@ -138,6 +164,9 @@ impl<'a> Host<'a> {
         } else {
             format!("{way_on}; to discard them, add --overwrite {name}")
         });
+        lines.push(format!(
+            "if the host may be stolen, copy nothing from it, and run: deploy/cluster.sh --force remove {name}"
+        ));
         lines
     }
 }
@@ -177,4 +206,16 @@ pub fn elsewhere(situation: &Situation, keys: &Keys, hosts: &[Host<'_>]) -> Opti
             others.join(", ")
         )
     })
+}
+
+/// Returns the members that the inventory leaves out. A rotation would miss them, or lock them out.
+pub fn unlisted(situation: &Situation, keys: &Keys) -> Vec<String> {
+    let nodes = || situation.facts.values().flatten().flat_map(|facts| &facts.node);
+    // The directory may also have certificates for other purposes.
+    let is_member = |name: &&str| {
+        keys.ledger.hosts.contains_key(*name)
+            || nodes().any(|node| node.members.iter().any(|member| member == name))
+    };
+    let others = keys.nodes().filter(|name| situation.inventory.node(name).is_none());
+    others.filter(is_member).map(str::to_owned).collect()
 }

@@ -29,6 +29,8 @@ pub struct Facts {
     /// Whether an update was interrupted, so that the binary and the settings may be bad.
     pub is_unproven: bool,
     pub has_left: bool,
+    /// Whether a restore has moved its data aside, and has not started it since.
+    pub is_cleared: bool,
     /// `None` if the node has not answered.
     pub node: Option<NodeFacts>,
     pub quorum: Quorum,
@@ -58,6 +60,12 @@ pub enum Quorum {
     /// The node has answered that it knows of none.
     Missing,
     Known(QuorumStatus),
+}
+
+impl Quorum {
+    pub fn known(&self) -> Option<&QuorumStatus> {
+        if let Self::Known(status) = self { Some(status) } else { None }
+    }
 }
 
 impl Facts {
@@ -90,6 +98,7 @@ impl Facts {
             "active" => self.is_active = true,
             "stale" => self.is_stale = true,
             "unproven" => self.is_unproven = true,
+            "cleared" => self.is_cleared = true,
             "left" => self.has_left = true,
             "cluster" => self.node = serde_json::from_str(value).ok().as_ref().map(NodeFacts::of),
             "quorum" if error("code").is_some_and(|code| code == "feature_disabled") => {

@@ -7,14 +7,17 @@ set -euo pipefail
 action=$1 expected=$2 url=$3 patience=$4
 shift 4
 # sudo's PATH may lack these. It may lack /usr/local/bin too, so kvs is always called by its path.
-export PATH=$PATH:/usr/sbin:/sbin
+export PATH=$PATH:/usr/sbin:/sbin LC_ALL=C
+# The node loads hidden files too.
+shopt -s dotglob
 unset "${!KVS_@}"
 umask 077
 
 program=/usr/local/bin/kvs unit=/etc/systemd/system/kvs.service data=/var/lib/kvs/data
 release=("$program" "$unit" /etc/kvs/kvs.toml /etc/kvs/environment)
-# These exist while the node has yet to restart, while the release before is kept, and once it has left.
-stale=/etc/kvs.restart before=/var/lib/kvs.before left=/etc/kvs.left
+# These exist while the node has yet to restart, while the release before is kept, once the node has
+# left, and during a restore.
+stale=/etc/kvs.restart before=/var/lib/kvs.before left=/etc/kvs.left cleared=/etc/kvs.cleared
 temporary_key=/etc/kvs/keys/cluster.sh-$$.pem
 
 work=$(mktemp -d -p /var/lib kvs.XXXXXX 2>/dev/null || mktemp -d)
@@ -38,8 +41,8 @@ retry() {
 
 # --- the service and its node ---------------------------------------------------------------------
 
-# The lock must not pass to anything that outlives this script.
-service() { timeout "$patience" systemctl "$@" 9<&-; }
+# The locks must not pass to anything that outlives this script.
+service() { timeout "$patience" systemctl "$@" 8<&- 9<&-; }
 
 is_active() {
     local why
@@ -49,7 +52,8 @@ is_active() {
 }
 
 restart() {
-    service daemon-reload && service enable --quiet kvs && service restart kvs && rm -f "$stale" "$left"
+    service daemon-reload && service enable --quiet kvs && service restart kvs &&
+        rm -f "$stale" "$left" "$cleared"
 }
 
 stop() {
@@ -64,11 +68,12 @@ connect() {
     [[ -x $kvs ]] || kvs=/usr/bin/kvs
     client=("$kvs" --url unix:/run/kvs/kvs.sock)
     ! timeout 10 "${client[@]}" mode &>/dev/null || return 0
-    # 0.1.0 has no socket, so it gets a key of its own until this script ends.
+    # 0.1.0 has no socket, so it gets a key of its own for as long as this script locks that.
     client=("$kvs" --url "$url" --ca /etc/kvs/ca.pem --token-file "$work/token")
     if [[ ! -e $temporary_key ]]; then
         "$kvs" token key --force --file "$work/own.key" >/dev/null &&
-            install -m 644 "$work/own.pub.pem" "$temporary_key" || return
+            install -m 644 "$work/own.pub.pem" "$temporary_key.new" && exec 8<"$temporary_key.new" &&
+            flock 8 && mv "$temporary_key.new" "$temporary_key" || return
     fi
     "$kvs" token new --key "$work/own.key" --scope admin --sub cluster.sh \
         --expires $((patience + 600)) >"$work/token" && retry 10 timeout 10 "${client[@]}" mode
@@ -168,12 +173,19 @@ do_look() {
     fi
     # The record comes first. If a command changes the files meanwhile, it then no longer matches.
     for file in /etc/kvs/{deployment.json,{ca,node,node-key}.pem,gossip.key,kvs.toml,environment,keys/*.pem}; do
-        [[ ! -f $file || $file == */cluster.sh-* ]] || fact "file ${file#/etc/kvs/}" <"$file"
+        [[ $file != *[![:print:]]* ]] || fail "delete or rename ${file@Q}"
+        if [[ $file == */cluster.sh-* ]]; then
+            # A script that was killed has left it behind, unless it is locked.
+            [[ ! -f $file ]] || flock --nonblock "$file" rm "$file" || true
+        elif [[ -f $file ]]; then
+            fact "file ${file#/etc/kvs/}" <"$file"
+        fi
     done
     [[ ! -f $unit ]] || fact 'file kvs.service' <"$unit"
     [[ ! -e $stale ]] || fact stale </dev/null
     [[ ! -e $before ]] || fact unproven </dev/null
     [[ ! -e $left ]] || fact left </dev/null
+    [[ ! -e $cleared ]] || fact cleared </dev/null
     for file in "$data"/db*; do [[ ! -e $file || $file == *.partial ]] || fact data </dev/null; done
     if command -v systemctl >/dev/null && is_active; then
         fact active </dev/null
@@ -212,7 +224,7 @@ do_gossip() { sleep 3 && await --gossip-key; }
 do_forget() {
     connect
     retry "$2" "${client[@]}" leave "$1" --force 2>/dev/null ||
-        echo "$1 is not in the inventory but is still a member; once it is down, run: deploy/cluster.sh up" >&2
+        echo "$1 still counts as a member, until it is down or locked out and \`up\` has run" >&2
 }
 
 # do_backup NAME: prints it as a tar archive.
@@ -232,7 +244,6 @@ do_claim() { mkdir -p /etc/kvs && place "$work/files/deployment.json" /etc/kvs/d
 # trust. This asks nothing of its peers, which a thief could prevent.
 do_install() {
     put_files
-    [[ ! -d /etc/kvs/keys ]] || find /etc/kvs/keys -name 'cluster.sh-*' -mmin +120 -delete
     [[ $1 == false ]] || { service reload kvs && await --certificates /etc/kvs; }
 }
 
@@ -279,6 +290,7 @@ do_leave() {
 # do_clear NAME: moves the data into a directory of that name, on the same file system.
 do_clear() {
     stop
+    touch "$cleared"
     if [[ -d $data ]]; then
         mkdir -p "$data/$1"
         find "$data/" -mindepth 1 -maxdepth 1 ! -name 'before-restore-*' ! -name lost+found \
@@ -300,11 +312,11 @@ do_restore() {
 do_uninstall() {
     stop
     [[ ! -d $data ]] || find "$data/" -xdev -mindepth 1 -delete
-    rm -rf "$unit" "$program"{,.before} "$stale" "$before" "$left" /run/kvs /etc/kvs
+    rm -rf "$unit" "$program"{,.before} "$stale" "$before" "$left" "$cleared" /run/kvs /etc/kvs
     service daemon-reload
     rmdir "$data" /var/lib/kvs/backups /var/lib/kvs 2>/dev/null || true
     if [[ -e /var/lib/kvs ]]; then
-        echo "kept the backups and mount points in /var/lib/kvs, and their owner"
+        echo "/var/lib/kvs and the user kvs stay, because of backups or mount points"
     else
         userdel kvs 2>/dev/null || true
     fi

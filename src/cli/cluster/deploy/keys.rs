@@ -11,7 +11,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::sign::CertifiedKey;
 use uuid::Uuid;
 
-use super::ledger::{self, Credential, Credentials, Entry, Ledger};
+use super::ledger::{self, Credential, Credentials, Entry, Ledger, Record};
 use super::{Changes, Files, refused};
 use crate::cluster::inventory::Node;
 use crate::error::{CliError, Result};
@@ -35,10 +35,12 @@ const NEW_CA_KEY: &str = "new/ca-key.pem";
 const NEW_CHAIN: &str = "new/ca_chain.pem";
 /// Since when all nodes have been trusting it.
 const TRUSTED_AT: &str = "new/trusted-at";
+/// Stands for the node of a theft that names none.
+pub const THIEF: &str = "a thief";
 
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
-    /// The directory's path, for messages.
+    /// The directory's path, with a `/` at its end.
     pub place: String,
     pub files: Files,
     /// As of the last [`Self::record`].
@@ -65,13 +67,13 @@ impl Keys {
             let text = files::read(&dir.join(&name))?;
             found.insert(name, text);
         }
-        Self::new(dir.display().to_string(), found)
+        Self::new(dir.join("").display().to_string(), found)
     }
 
     pub fn new(place: String, files: Files) -> Result<Self> {
         let ledger = files.get(LEDGER).map(|text| serde_json::from_str(text)).transpose();
         let ledger: Option<Ledger> = ledger.map_err(|error| {
-            refused(format!("{place}/{LEDGER} is damaged ({error}); restore it from a backup"))
+            refused(format!("{place}{LEDGER} is damaged ({error}); restore it from a backup"))
         })?;
         let mut keys = Self { place, files, ..Self::default() };
         if let Some(ledger) = ledger {
@@ -80,7 +82,7 @@ impl Keys {
             keys.ledger = ledger;
         } else if keys.has(NEW_CA) && keys.has(SECRET) {
             // This is all that `--force remove` left behind in 0.1.0.
-            keys.stolen.insert("0.1.0".into(), Credential::Stolen { node: "a node".into() });
+            keys.stolen.insert("0.1.0".into(), Credential::Stolen { node: THIEF.into() });
         }
         Ok(keys)
     }
@@ -94,7 +96,7 @@ impl Keys {
     }
 
     fn need(&self, name: &str) -> Result<&str> {
-        let missing = || refused(format!("{}/{name} is missing; put it back", self.place));
+        let missing = || refused(format!("{}{name} is missing; put it back", self.place));
         self.files.get(name).map(String::as_str).ok_or_else(missing)
     }
 
@@ -104,7 +106,7 @@ impl Keys {
 
     fn secret(&self) -> Result<Secret> {
         let secret = Secret::parse(self.need(SECRET)?);
-        secret.map_err(|error| refused(format!("{}/{SECRET}: {error}", self.place)))
+        secret.map_err(|error| refused(format!("{}{SECRET}: {error}", self.place)))
     }
 
     /// Returns the cluster that these keys belong to, unless they have yet to be made.
@@ -184,12 +186,15 @@ impl Keys {
     /// A file that is lost or damaged must not pass for a credential that is to be retired.
     fn check_files(&self) -> Result {
         self.secret()?;
-        let damaged = |name: &str| refused(format!("{}/{name} is damaged", self.place));
+        let damaged = |name: &str| refused(format!("{}{name} is damaged", self.place));
         certificate::describe_all(self.need(CA)?).map_err(|_| damaged(CA))?;
         for name in self.token_keys().map(|key| format!("{key}.pub.pem")) {
             let blocks = pem::parse_many(self.text(&name)).unwrap_or_default();
             if !matches!(blocks.as_slice(), [only] if only.tag() == "PUBLIC KEY") {
                 return Err(damaged(&name));
+            }
+            if !name.chars().all(|c| c == ' ' || c.is_ascii_graphic()) {
+                return Err(refused(format!("give {}{name} a name in plain ASCII", self.place)));
             }
         }
         Ok(())
@@ -315,8 +320,32 @@ impl Keys {
 
     /// Notes a theft, and creates a CA that the thief cannot have a certificate from.
     pub fn report_theft(&mut self, name: &str, clock: &Clock) -> Result {
-        let id = clock.uuid().simple().to_string();
+        self.add_theft(clock.uuid().simple().to_string(), name, clock)
+    }
+
+    /// Prepares to overwrite a host that has the credentials `found`. What is unknown here counts as
+    /// retired, so that whoever has put it there cannot do so again. Only a lockout stays in force.
+    pub fn overrule(&mut self, record: &Record, found: Credentials, clock: &Clock) -> Result {
+        let known =
+            record.ledger.entries.iter().map(|(id, it)| (id.clone(), it.credential.clone()));
+        for (id, credential) in known.chain(found) {
+            if self.ledger.entries.contains_key(&id) || self.stolen.contains_key(&id) {
+                continue;
+            }
+            let is_in_force = record.ledger.in_force().any(|(other, _)| *other == id);
+            match credential {
+                Credential::Stolen { node } if is_in_force => self.add_theft(id, &node, clock)?,
+                credential => self.ledger.add_retired(id, credential),
+            }
+        }
+        Ok(())
+    }
+
+    fn add_theft(&mut self, id: String, name: &str, clock: &Clock) -> Result {
         self.stolen.insert(id, Credential::Stolen { node: name.to_owned() });
+        if self.has_node(name) {
+            self.remove_node(name);
+        }
         if self.is_rotating() || !self.has(NEW_CA) { self.make_new_ca(clock) } else { Ok(()) }
     }
 

@@ -39,13 +39,20 @@ pub enum Credential {
     },
 }
 
+impl Credential {
+    /// Whether every host has it, and lets others in by it.
+    pub fn is_shared(&self) -> bool {
+        matches!(self, Self::Ca { .. } | Self::TokenKey { .. })
+    }
+}
+
 impl fmt::Display for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ca { subject } => write!(f, "the CA {subject}"),
-            Self::Certificate { node } => write!(f, "a certificate of {node}"),
+            Self::Certificate { node } => write!(f, "the certificate of {node}"),
             Self::TokenKey { file } => write!(f, "the token key {file}"),
-            Self::GossipKey { .. } => write!(f, "a gossip key"),
+            Self::GossipKey { .. } => write!(f, "the gossip key"),
             Self::Stolen { node } => write!(f, "the lockout of {node}"),
         }
     }
@@ -133,18 +140,10 @@ impl Ledger {
         Ok(())
     }
 
-    /// Enters those of a host's credentials that are unknown here as retired, so that whoever has
-    /// put them there cannot do it again.
-    pub fn overrule(&mut self, record: &Record, found: Credentials) {
-        let revision = self.revision + 1;
-        let known =
-            record.ledger.entries.iter().map(|(id, it)| (id.clone(), it.credential.clone()));
-        for (id, credential) in known.chain(found) {
-            self.entries.entry(id).or_insert_with(|| {
-                self.revision = revision;
-                Entry { credential, added: revision, retired: Some(revision) }
-            });
-        }
+    pub fn add_retired(&mut self, id: String, credential: Credential) {
+        self.revision += 1;
+        let entry = Entry { credential, added: self.revision, retired: Some(self.revision) };
+        self.entries.insert(id, entry);
     }
 
     /// Returns the credentials that have not been retired.
@@ -228,13 +227,14 @@ impl Difference {
     pub fn is_by_hand(&self) -> bool {
         matches!(self, Self::AddedByHand(_) | Self::RemovedByHand(_))
     }
-}
 
-impl fmt::Display for Difference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Added(it) | Self::AddedByHand(it) => write!(f, "+ {it}"),
-            Self::Retired(it) | Self::RemovedByHand(it) => write!(f, "- {it}"),
-        }
+    pub fn is_added(&self) -> bool {
+        matches!(self, Self::Added(_) | Self::AddedByHand(_))
+    }
+
+    pub fn credential(&self) -> &Credential {
+        let (Self::Added(it) | Self::Retired(it) | Self::AddedByHand(it) | Self::RemovedByHand(it)) =
+            self;
+        it
     }
 }

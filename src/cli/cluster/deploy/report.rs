@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::checks::Host;
+use super::checks::{self, Host};
 use super::keys::Keys;
 use super::step::Step;
 use super::{Situation, absolute, quote};
@@ -38,7 +38,10 @@ pub fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
         let mut notes = host.objections(situation, keys);
         let found = host.credentials();
         if notes.is_empty() && found.keys().ne(keys.credentials_for(name).keys()) {
-            notes.push(format!("lacks the latest of {}; run: deploy/cluster.sh up", keys.place));
+            notes.push(format!(
+                "has older credentials than {}; run: deploy/cluster.sh up",
+                keys.place
+            ));
         }
         let state = match &facts.node {
             None if facts.is_active => "not answering".to_owned(),
@@ -57,7 +60,12 @@ pub fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
         notes.extend(facts.node.iter().flat_map(|node| node.warnings.clone()));
         steps.extend(notes.iter().map(|note| Step::Say(format!("{:<12} {note}", ""))));
     }
-    steps.extend(unfinished(keys).map(Step::Warn));
+    steps.extend(unfinished(keys).into_iter().chain(odd_voters(situation)).map(Step::Warn));
+    let unlisted = checks::unlisted(situation, keys);
+    for name in &unlisted {
+        steps.push(row([name, "-", "-", "-", "-", "-", "a member, but not in the inventory"]));
+        troubled.push(name);
+    }
     if !troubled.is_empty() {
         steps.push(Step::Fail(format!("something is wrong with {}", troubled.join(", "))));
     }
@@ -72,6 +80,23 @@ pub fn unfinished(keys: &Keys) -> Option<String> {
         stolen => format!("the keys of {} still work", stolen.join(", ")),
     };
     Some(format!("{what}; run: deploy/cluster.sh rotate-certs"))
+}
+
+/// Names the voters that are not in the inventory, and says if there could be more.
+pub fn odd_voters(situation: &Situation) -> Vec<String> {
+    let known = situation.facts.values().flatten().filter_map(|facts| facts.quorum.known());
+    let Some(status) = known.max_by_key(|it| (it.generation, it.epoch)) else { return vec![] };
+    let inventory = &situation.inventory;
+    let gone =
+        status.voters.iter().map(|it| &it.name).filter(|name| inventory.node(name).is_none());
+    let mut lines: Vec<_> = gone
+        .map(|it| format!("{it} is still a voter; run: deploy/cluster.sh --force remove {it}"))
+        .collect();
+    if let ([a, b, c, ..], ..3) = (inventory.nodes.as_slice(), status.voters.len()) {
+        let names = [a, b, c].map(|node| node.name.as_str()).join(",");
+        lines.push(format!("strong keys stop if one voter fails; run: kvs quorum set {names}"));
+    }
+    lines
 }
 
 pub fn ca_warning(keys: &Keys, clock: &Clock) -> Option<Step> {

@@ -59,6 +59,7 @@ impl Script<'_> {
         match step {
             Step::Warn(text) => self.add(&["warn", &printable(text)]),
             Step::Fail(text) => self.add(&["fail", &printable(text)]),
+            Step::Verify(backup) => self.add(&["verify", &backup.to_string_lossy()]),
             Step::Save { text, .. } => self.tell("here", text),
             Step::Drop(node) => self.tell("here", &format!("take {node} out of the inventory")),
             Step::Together(calls) => calls.iter().for_each(|it| self.tell(&it.node, &it.text)),
@@ -78,11 +79,8 @@ impl Script<'_> {
             Step::Lock if !self.args.dry_run => self.add(&["lock", &keys.place]),
             Step::Say(text) => self.add(&["say", &printable(text)]),
             Step::Confirm { word, warning } => self.add(&["confirm", word, warning]),
-            Step::Verify(backup) => self.add(&["verify", &backup.to_string_lossy()]),
             Step::Save { changes, .. } => {
-                // These copies, from `kvs cluster init`, would now be out of date.
-                let changes = [vec![("hosts".to_owned(), None)], changes.clone()].concat();
-                let payload = self.payload(&changes)?;
+                let payload = self.payload(changes)?;
                 self.add(&["save", &payload.to_string_lossy(), &keys.place]);
             }
             Step::Drop(node) => self.add(&["drop", node]),
@@ -95,7 +93,7 @@ impl Script<'_> {
                 let argument = order.argument.as_deref().filter(|_| *command == order.command);
                 self.add(&["plan", &name].into_iter().chain(argument).collect::<Vec<_>>());
             }
-            Step::Lock | Step::Warn(_) | Step::Fail(_) => {}
+            Step::Lock | Step::Verify(_) | Step::Warn(_) | Step::Fail(_) => {}
         }
         Ok(())
     }

@@ -68,6 +68,24 @@ def test_rotate_token_key_ends_old_tokens_and_overwrite_undoes_a_change_by_hand(
         assert [host.answers(token) for host in hosts] == [401, 401]
 
 
+def test_a_hidden_token_key_does_not_outlive_a_rotation(world):
+    (host,) = world.install(1)
+    leaked = world.token()
+    for name in [".hidden.pem", "cluster.sh-1.pem"]:
+        shutil.copy(world.keys / "ops.pub.pem", host.etc / "keys" / name)
+    world.must("rotate-token-key")
+    assert host.answers(leaked) == 401
+
+
+def test_a_link_in_a_backup_sends_no_file_to_a_host(world):
+    (host,) = world.install(1)
+    world.must("backup")
+    (world.backups()[0] / "notes").symlink_to(world.keys)
+    ended = world.cluster(f"--yes restore {world.backups()[0].relative_to(world.work)}")
+    assert ended.calls[host.address] == 1, "the backup was sent"
+    ended.was_refused("not an intact backup")
+
+
 def test_an_old_copy_does_not_let_a_stolen_member_back_in(world):
     *others, thief = hosts = world.install(3)
     shutil.copytree(world.keys, world.work / "older-keys")

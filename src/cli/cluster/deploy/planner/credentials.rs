@@ -5,7 +5,7 @@
 
 use super::Planner;
 use crate::cluster::deploy::checks::Host;
-use crate::cluster::deploy::keys::Keys;
+use crate::cluster::deploy::keys::{Keys, THIEF};
 use crate::cluster::deploy::step::{Action, Call, Question};
 use crate::cluster::deploy::{Changes, Command, refused, report};
 use crate::cluster::inventory::Node;
@@ -44,7 +44,7 @@ impl Planner<'_> {
         });
     }
 
-    /// Saves the keys, and installs them on the hosts that are members already.
+    /// Saves the keys, and installs them on the hosts that are still members.
     pub(super) fn publish(&mut self, saving: &str, installing: &str) -> Result {
         self.save(saving)?;
         let members = self.names(|host| self.keys.has_node(&host.node.name));
@@ -81,12 +81,12 @@ impl Planner<'_> {
         let (place, unconfirmed) = (self.keys.place.clone(), self.unconfirmed());
         if !unconfirmed.is_empty() && !self.order.force {
             self.fail(format!(
-                "{place}/ops.key is new, but the old one may still work on {unconfirmed}; once \
+                "{place}ops.key is new, but the old one may still work on {unconfirmed}; once \
                  reachable, run: deploy/cluster.sh up"
             ));
             return Ok(());
         }
-        self.finish(&format!("replaced {place}/ops.key; give your clients new tokens"));
+        self.finish(&format!("replaced {place}ops.key; give your clients new tokens"));
         let others = self.keys.token_keys().filter(|name| *name != "ops");
         for name in others.map(str::to_owned).collect::<Vec<_>>() {
             self.say(format!(
@@ -123,9 +123,11 @@ impl Planner<'_> {
 
     pub(super) fn rotate_certs(&mut self) -> Result {
         self.check_none_cut_off()?;
+        if self.order.force && self.keys.stolen().is_empty() {
+            self.keys.report_theft(THIEF, self.clock)?;
+        }
         // A site that returned unnoticed would hide that it may have been talking to the thief.
-        let is_routine = self.keys.stolen().is_empty() && !self.order.force;
-        self.keys.trust_new_ca(is_routine, self.clock)?;
+        self.keys.trust_new_ca(self.keys.stolen().is_empty(), self.clock)?;
         self.publish("add the new CA", "trust both the old and the new CA")?;
         if let Some(end) = self.keys.vouched_until() {
             self.switch_ca()?;
@@ -171,18 +173,12 @@ impl Planner<'_> {
         let inventory = &self.situation.inventory;
         self.keys.switch_to_new_ca(&self.members(), &inventory.balancers, self.clock)?;
         self.publish("issue certificates from it", "switch to a certificate from the new CA")?;
-        // Without its certificate, an older inventory that lists such a node is refused.
-        let unlisted = self.keys.ledger.hosts.keys().filter(|name| inventory.node(name).is_none());
-        for name in unlisted.cloned().collect::<Vec<_>>() {
-            self.warn(format!("{name} is not in the inventory, so the new CA locks it out"));
-            self.keys.remove_node(&name);
-        }
         self.keys.drop_old_ca();
         self.publish("retire the old CA", "trust only the new CA")?;
         self.keys.end_rotation();
         self.save("")?;
         self.finish("replaced the CA and all certificates");
-        self.say(format!("HTTPS clients now need {}/ca.pem", self.keys.place));
+        self.say(format!("HTTPS clients now need {}ca.pem", self.keys.place));
         Ok(())
     }
 }

@@ -48,18 +48,30 @@ pub fn plan(situation: &Situation, clock: &Clock) -> Result<Vec<Step>> {
         steps: Vec::new(),
     };
     planner.check_order()?;
-    planner.keys.record(&format!("a change by hand before {}", planner.now()))?;
-    if situation.facts.is_empty() {
-        planner.begin()?;
-    } else if order.command == Command::Status {
-        planner.steps = report::status(situation, &planner.keys);
-    } else if planner.admit() {
-        planner.carry_on()?;
+    if let Err(why) = planner.decide() {
+        planner.steps.retain(|step| matches!(step, Step::Warn(_)));
+        let has_begun = [Command::Conclude, Command::SwitchCa].contains(&order.command);
+        planner.fail(format!("{}{why}", if has_begun { "" } else { "nothing was changed: " }));
     }
     Ok(planner.steps)
 }
 
 impl<'a> Planner<'a> {
+    /// Adds the steps, or fails with the reason for a refusal.
+    fn decide(&mut self) -> Result {
+        let author = if self.keys.ledger.revision == 0 { "first seen" } else { "changed by hand" };
+        self.keys.record(&format!("{author} at {}", self.now()))?;
+        if self.situation.facts.is_empty() {
+            return self.begin();
+        }
+        if self.order.command == Command::Status {
+            self.steps = report::status(self.situation, &self.keys);
+            return Ok(());
+        }
+        self.admit()?;
+        self.carry_on()
+    }
+
     fn argument(&self) -> &'a str {
         self.order.argument.as_deref().unwrap_or_default()
     }
@@ -79,6 +91,9 @@ impl<'a> Planner<'a> {
         let Order { command, argument, overwrite, .. } = self.order;
         let name = command.name();
         match (command, argument) {
+            (_, Some(option)) if option.starts_with('-') => {
+                return Err(CliError::Usage(format!("put {option} before the command")));
+            }
             (Command::Remove | Command::Restore, None) => {
                 return Err(CliError::Usage(format!("{name} takes one argument")));
             }
@@ -107,7 +122,7 @@ impl<'a> Planner<'a> {
         if let Some(why) =
             nodes.iter().find_map(|it| checks::stolen(it, self.situation, &self.keys))
         {
-            return Err(refused(format!("{why}; nothing was changed")));
+            return Err(refused(why));
         }
         let question = match command {
             Command::Logs => {
@@ -149,39 +164,60 @@ impl<'a> Planner<'a> {
         self.look(self.hosts.iter().map(|host| host.node).collect(), question, then);
     }
 
-    /// Sorts the hosts by whether they have answered, and returns whether the command may go on.
-    fn admit(&mut self) -> bool {
+    /// Sorts the hosts by whether they have answered, and fails unless the command may go on.
+    fn admit(&mut self) -> Result {
+        let command = self.order.command;
+        let installs = [Command::Up, Command::Restore].contains(&command);
         let mut objections = Vec::new();
         for node in self.nodes() {
             let name = node.name.as_str();
-            let Some(Ok(facts)) = self.situation.facts.get(name) else {
-                let why = self.situation.facts.get(name).and_then(|it| it.clone().err());
-                let (ssh, why) = (&node.ssh, why.unwrap_or_default());
-                self.warn(format!("{name:<12} cannot be reached through {ssh}: {why}"));
-                self.absent.push(name);
-                continue;
+            let why = match self.situation.facts.get(name) {
+                Some(Ok(facts)) => {
+                    let host = Host::new(node, facts, &self.keys);
+                    let lines = [host.objections(self.situation, &self.keys), self.unmet(&host)];
+                    objections
+                        .extend(lines.concat().iter().map(|line| format!("{name:<12} {line}")));
+                    // The member of this name may still be running on another host.
+                    if host.is_installed() || installs || command == Command::Uninstall {
+                        self.hosts.push(host);
+                        continue;
+                    }
+                    "is not installed".to_owned()
+                }
+                Some(Err(why)) => format!("cannot be reached through {}: {why}", node.ssh),
+                None => "was not looked at".to_owned(),
             };
-            let host = Host::new(node, facts, &self.keys);
-            let lines = [host.objections(self.situation, &self.keys), self.unmet(&host)].concat();
-            objections.extend(lines.iter().map(|line| Step::Warn(format!("{name:<12} {line}"))));
-            self.hosts.push(host);
+            self.warn(format!("{name:<12} {why}"));
+            self.absent.push(name);
         }
-        let verdict = if self.hosts.is_empty() {
-            "no host can be reached"
-        } else if objections.is_empty() {
-            for host in self.hosts.iter().filter(|it| self.order.overwrite.contains(&it.node.name))
-            {
-                self.keys.ledger.overrule(&host.record, host.credentials());
+        if !objections.is_empty() {
+            self.steps.extend(objections.into_iter().map(Step::Warn));
+            return Err(refused("see above"));
+        }
+        if self.hosts.is_empty() {
+            return Err(refused("no member can be reached"));
+        }
+        for host in self.hosts.iter().filter(|it| self.order.overwrite.contains(&it.node.name)) {
+            self.keys.overrule(&host.record, host.credentials(), self.clock)?;
+        }
+        if installs {
+            checks::elsewhere(self.situation, &self.keys, &self.hosts)
+                .map(refused)
+                .map_or(Ok(()), Err)?;
+        }
+        // A lockout has to work while the lines of other stolen nodes are gone.
+        let is_lockout = command == Command::Remove && self.order.force;
+        for name in checks::unlisted(self.situation, &self.keys) {
+            if installs && self.order.force {
+                self.keys.remove_node(&name);
+            } else if !is_lockout && command != Command::Backup {
+                return Err(refused(format!(
+                    "the inventory lacks the member {name}. Add its line or, if it is lost or stolen, \
+                     run: deploy/cluster.sh --force remove {name}"
+                )));
             }
-            return true;
-        } else {
-            "refused, for the reasons above. If a host may be stolen, copy nothing from it: delete \
-             its line, and run `deploy/cluster.sh --force remove NODE`"
-        };
-        let has_begun = [Command::Conclude, Command::SwitchCa].contains(&self.order.command);
-        self.steps.extend(objections);
-        self.fail(format!("{}{verdict}", if has_begun { "" } else { "nothing was changed: " }));
-        false
+        }
+        Ok(())
     }
 
     fn carry_on(&mut self) -> Result {
@@ -225,6 +261,10 @@ impl<'a> Planner<'a> {
         ));
     }
 
+    fn ask(&mut self, host: &Host<'_>, action: Action, text: &str) {
+        self.together(vec![Call::new(&host.node.name, action, text)]);
+    }
+
     fn together(&mut self, calls: Vec<Call>) {
         if !calls.is_empty() {
             self.steps.push(Step::Together(calls));
@@ -256,6 +296,9 @@ impl<'a> Planner<'a> {
         self.keys.record(&format!("{} at {}", self.order.command.name(), self.now()))?;
         let changes = self.keys.changes_since(&self.saved);
         if !changes.is_empty() {
+            // The copies that `kvs cluster init` has made for the hosts would now be out of date.
+            let copies = self.saved.nodes().map(|name| (format!("hosts/{name}"), None));
+            let changes = copies.chain(changes).collect();
             self.claim();
             self.steps.push(Step::Save { text: text.to_owned(), changes });
             self.saved = self.keys.clone();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::Planner;
-use crate::cluster::deploy::checks::{self, Host};
+use crate::cluster::deploy::checks::Host;
 use crate::cluster::deploy::facts::{Facts, Quorum};
 use crate::cluster::deploy::step::{Action, Call, Question, Step};
 use crate::cluster::deploy::{Command, Files, Situation, refused, report};
@@ -46,7 +46,16 @@ impl Host<'_> {
     }
 
     fn quorum(&self) -> Option<&QuorumStatus> {
-        if let Quorum::Known(status) = &self.facts.quorum { Some(status) } else { None }
+        self.facts.quorum.known()
+    }
+
+    /// Returns the state of the voter `name`, as this host's node sees it.
+    fn vote_of(&self, name: &str) -> Option<VoterState> {
+        Some(self.quorum()?.voters.iter().find(|voter| voter.name == name)?.state)
+    }
+
+    fn lists(&self, name: &str) -> bool {
+        self.facts.node.iter().flat_map(|node| &node.members).any(|member| member == name)
     }
 }
 
@@ -62,19 +71,17 @@ impl Planner<'_> {
         unmet
     }
 
-    /// Refuses to install unless the keys are these hosts', and the `needed` hosts have answered.
-    fn check_hosts(&self, is_needed: impl Fn(&str) -> bool) -> Result {
-        let missing = self.absent.iter().find(|name| is_needed(name));
-        let missing =
-            missing.map(|name| format!("{name} has to be installed, but cannot be reached"));
-        match missing.or_else(|| checks::elsewhere(self.situation, &self.keys, &self.hosts)) {
-            Some(why) => Err(refused(format!("nothing was changed: {why}"))),
+    fn require_hosts(&self, is_needed: impl Fn(&str) -> bool) -> Result {
+        match self.absent.iter().find(|name| is_needed(name)) {
+            Some(name) => {
+                Err(refused(format!("{name} has to be installed, but cannot be reached")))
+            }
             None => Ok(()),
         }
     }
 
     pub(super) fn up(&mut self) -> Result {
-        self.check_hosts(|name| !self.keys.has_node(name))?;
+        self.require_hosts(|name| !self.keys.has_node(name))?;
         self.install_keys()?;
         self.start_and_update();
         Ok(())
@@ -134,10 +141,8 @@ impl Planner<'_> {
     /// A running node that does not answer cannot say whether the majority needs it. It is restarted
     /// without asking, but only if no other node counts on it.
     fn may_vote(&self, host: &Host<'_>) -> bool {
-        let mut voters = self.hosts.iter().filter_map(Host::quorum).flat_map(|it| &it.voters);
-        host.answers()
-            || !host.facts.is_active
-            || voters.any(|it| it.name == host.node.name && it.state == VoterState::Voting)
+        let counts_on_it = |it: &Host<'_>| it.vote_of(&host.node.name) == Some(VoterState::Voting);
+        host.answers() || !host.facts.is_active || self.hosts.iter().any(counts_on_it)
     }
 
     /// Returns the nodes that a node syncs with now, and so has to sync with after an update.
@@ -151,10 +156,9 @@ impl Planner<'_> {
         let Some(asked) = self.hosts.iter().find(|host| host.answers()).cloned() else {
             return Err(refused("no node answers; run this command again"));
         };
-        let ask = |action, text: &str| vec![Call::new(&asked.node.name, action, text)];
         let members = asked.facts.node.iter().flat_map(|node| node.members.clone());
         for member in members.filter(|it| inventory.node(it).is_none()).collect::<BTreeSet<_>>() {
-            self.together(ask(Action::Forget { member, seconds: DOWN_SECONDS }, ""));
+            self.ask(&asked, Action::Forget { member, seconds: DOWN_SECONDS }, "");
         }
         // A node that has been emptied must not begin a second quorum, so all have to know of none.
         let knows_none = |host: &Host<'_>| match &host.facts.quorum {
@@ -165,7 +169,7 @@ impl Planner<'_> {
             if !self.absent.is_empty() {
                 let absent = self.absent.join(", ");
                 self.fail(format!(
-                    "strong keys do not work: only {absent} could know their voters"
+                    "strong keys do not work: no node that answers knows the voters, and {absent} may"
                 ));
                 return Ok(());
             }
@@ -173,18 +177,13 @@ impl Planner<'_> {
             let mut voters = self.names(|_| true);
             voters.truncate(if voters.len() < 3 { 1 } else { 3 });
             let text = format!("begin the quorum with the voters {}", voters.join(", "));
-            self.together(ask(Action::BeginQuorum(voters), &text));
+            self.ask(&asked, Action::BeginQuorum(voters), &text);
         }
-        self.together(ask(Action::StrongRead, ""));
-        let voters = asked.quorum().into_iter().flat_map(|status| &status.voters);
-        for name in voters.map(|it| &it.name).filter(|name| inventory.node(name).is_none()) {
-            self.warn(format!(
-                "{name} is still a voter; run: deploy/cluster.sh --force remove {name}"
-            ));
-        }
+        self.ask(&asked, Action::StrongRead, "");
+        self.steps.extend(report::odd_voters(self.situation).into_iter().map(Step::Warn));
         self.steps.extend(report::unfinished(&self.keys).map(Step::Warn));
         self.steps.extend(report::ca_warning(&self.keys, self.clock));
-        self.finish(&format!("all {} nodes are ready and have converged", inventory.nodes.len()));
+        self.finish("all nodes are ready and have converged");
         self.steps.extend(report::first_request(self.situation, &self.keys, self.clock));
         Ok(())
     }
@@ -222,23 +221,43 @@ impl Planner<'_> {
         Ok(Some(Call::new(&asked.node.name, Action::SetVoters(next), text)))
     }
 
+    /// Such a node has no keys to lock out.
+    fn drop_if_never_installed(&mut self) -> bool {
+        let name = self.argument();
+        let is_new = self.situation.inventory.node(name).is_some() && !self.is_known(name);
+        if is_new {
+            self.steps.push(Step::Drop(name.to_owned()));
+        }
+        is_new
+    }
+
+    fn is_known(&self, name: &str) -> bool {
+        let knows = |host: &Host<'_>| {
+            host.node.name == name || host.lists(name) || host.vote_of(name).is_some()
+        };
+        self.keys.ledger.knows(name) || self.hosts.iter().any(knows)
+    }
+
     pub(super) fn remove(&mut self) -> Result {
         let name = self.argument();
+        if self.drop_if_never_installed() {
+            return Ok(());
+        }
         let Some(host) = self.hosts.iter().find(|host| host.node.name == name) else {
             return Err(refused(format!(
-                "nothing was changed: {name} cannot be reached. If it is lost or stolen, run: \
+                "{name} cannot leave. If it is lost or stolen, run: \
                  deploy/cluster.sh --force remove {name}"
             )));
         };
         if !host.answers() && !host.facts.has_left {
             return Err(refused(format!(
-                "nothing was changed: {name} is not running, so it cannot hand over its writes. \
+                "{name} is not running, so it cannot hand over its writes. \
                  Start it with up, or give them up with: deploy/cluster.sh --force remove {name}"
             )));
         }
-        let handover = self.handover(name).map_err(|why| {
-            refused(format!("nothing was changed: {name} cannot hand over its vote, because {why}"))
-        })?;
+        let handover = self
+            .handover(name)
+            .map_err(|why| refused(format!("{name} cannot hand over its vote, because {why}")))?;
         self.claim();
         self.together(Vec::from_iter(handover));
         let leave = Call::new(name, Action::Leave, "leave the cluster and disable the service");
@@ -256,23 +275,22 @@ impl Planner<'_> {
     pub(super) fn lock_out(&mut self) -> Result {
         let name = self.argument();
         let is_listed = self.situation.inventory.node(name).is_some();
-        let is_member = |host: &Host<'_>| {
-            host.quorum().is_some_and(|it| it.voters.iter().any(|voter| voter.name == name))
-        };
-        if !is_listed && !self.keys.ledger.knows(name) && !self.hosts.iter().any(is_member) {
+        if self.drop_if_never_installed() {
+            return Ok(());
+        }
+        if !self.is_known(name) {
             return Err(self.no_such_node(name));
         }
         if self.keys.has_node(name) || !self.keys.ledger.was_stolen(name) {
             self.keys.report_theft(name, self.clock)?;
         }
-        self.keys.remove_node(name);
         self.save("delete its certificate, and create the CA that will lock it out")?;
         self.steps.extend(is_listed.then(|| Step::Drop(name.to_owned())));
         self.publish("", "")?;
         self.finish(&format!("removed {name}"));
         if !self.keys.stolen().is_empty() {
             self.say(format!(
-                "its keys still work. To lock it out, give {}/new/ca.pem to your HTTPS clients, and \
+                "its keys still work. To lock it out, give {}new/ca.pem to your HTTPS clients, and \
                  run: deploy/cluster.sh rotate-certs, and then rotate-gossip-key",
                 self.keys.place
             ));
@@ -292,9 +310,7 @@ impl Planner<'_> {
             )),
         }
         let forget = Action::Forget { member: name.to_owned(), seconds: 0 };
-        let lists =
-            |it: &Host<'_>| it.facts.node.iter().flat_map(|it| &it.members).any(|it| it == name);
-        let asked = self.names(lists).into_iter().take(1);
+        let asked = self.names(|host| host.lists(name)).into_iter().take(1);
         self.together(asked.map(|asked| Call::new(&asked, forget.clone(), "")).collect());
         Ok(())
     }
@@ -303,27 +319,23 @@ impl Planner<'_> {
         let Some(from) = self.hosts.iter().find(|host| host.is_ready()).cloned() else {
             return Err(refused("no node is ready"));
         };
-        let ask = |action, text: &str| vec![Call::new(&from.node.name, action, text)];
         if !self.order.force {
             // A host that ssh has missed may be running all the same.
             let mut running = self.names(|host| host.facts.is_active);
             running.extend(from.facts.node.iter().flat_map(|node| node.connected.clone()));
-            self.together(ask(
-                Action::Sync(running),
-                "sync with all running nodes (unless --force)",
-            ));
+            self.ask(&from, Action::Sync(running), "sync with all running nodes (unless --force)");
         }
         let name = format!("download-{}", self.clock.now().rfc3339().replace(':', ""));
         let to = Path::new(self.order.argument.as_deref().unwrap_or("backups")).join(&name);
         let done = format!("downloaded and verified {} from {}", to.display(), from.node.name);
-        self.together(ask(Action::Backup { name, to }, "make a backup and move it here"));
+        self.ask(&from, Action::Backup { name, to }, "make a backup and move it here");
         self.say(done);
         Ok(())
     }
 
     pub(super) fn restore(&mut self) -> Result {
         let (situation, backup) = (self.situation, PathBuf::from(self.argument()));
-        self.check_hosts(|_| true)?;
+        self.require_hosts(|_| true)?;
         self.steps.push(Step::Verify(backup.clone()));
         let aside = format!("before-restore-{}", self.now().replace(':', ""));
         let with_data = self.names(|host| host.facts.has_data).join(", ");
@@ -358,7 +370,9 @@ impl Planner<'_> {
     #[expect(clippy::unnecessary_wraps, reason = "all commands have the same signature")]
     pub(super) fn uninstall(&mut self) -> Result {
         let names = self.names(|_| true).join(", ");
-        let warning = format!("This deletes all data on {names}, except for backups.");
+        let warning = format!(
+            "This deletes all data on {names}, also what a restore has moved aside. Backups stay."
+        );
         self.steps.push(Step::Confirm { word: "delete", warning });
         let text = "stop the node, and delete its binary, configuration and data";
         self.change(|host, _| Some(Call::new(&host.node.name, Action::Uninstall, text)));
@@ -366,6 +380,7 @@ impl Planner<'_> {
             let absent = self.absent.join(", ");
             self.fail(format!("the data and keys are still on {absent}; run this command again"));
         }
+        self.say(format!("uninstalled kvs from {names}"));
         Ok(())
     }
 }

@@ -138,7 +138,7 @@ fn an_older_copy_is_refused_after_any_change_and_a_rotation_cannot_be_overruled(
     }
     let mut world = World::new(1);
     world.must(0, "renew-certs");
-    world.refuses(1, "up", "+ a certificate of n3");
+    world.refuses(1, "up", "replaced the certificate of n3");
     world.must(1, OVERWRITE_ALL);
 }
 
@@ -176,9 +176,10 @@ fn a_change_by_hand_stands_until_the_keys_follow_it_even_on_the_hosts_of_0_1_0()
             world.machine(name).edit("keys/ops.pub.pem", None);
         }
         for command in ROUTINE {
-            world.refuses(0, command, "- the token key ops.pub.pem");
+            world.refuses(0, command, "removed the token key ops.pub.pem");
         }
-        world.clone().must(0, OVERWRITE_ALL);
+        let is_accident = world.clone().run(0, OVERWRITE_ALL).is_ok();
+        assert_eq!(is_accident, has_record, "only a key that some host still has may return");
         let leaked = world.operators[0].keys.remove("ops.pub.pem").unwrap();
         world.must(0, "up");
         assert!(world.machines.values().all(|machine| !machine.trusted().contains(&leaked)));
@@ -231,6 +232,12 @@ fn the_keys_belong_to_one_cluster_and_a_host_to_one_member() {
     for command in ["up", "restore backup"] {
         world.refuses(1, command, "For a drill");
     }
+    world.operators[1].nodes = vec!["n1".to_owned(), "n2".to_owned()];
+    for command in ROUTINE.into_iter().chain(["--force rotate-certs", "remove n1"]) {
+        world.refuses(1, command, "lacks the member n3");
+    }
+    world.operators[1].nodes = vec!["n5".to_owned()];
+    world.refuses(1, "renew-certs", "n5           is not installed");
     world.operators[1].keys.clear();
     world.machine("n5").facts.has_data = true;
     world.refuses(1, "up", "has other data");
@@ -261,4 +268,41 @@ fn a_ca_that_ends_is_named_a_year_ahead_and_can_be_replaced_even_afterwards() {
     world.refuses(0, "up", "has expired; no certificate outlasts it");
     world.must(0, "rotate-certs");
     world.must(0, "up");
+}
+
+#[test]
+fn what_an_interrupted_command_has_begun_binds_the_next() {
+    let interrupted = |command, has_begun: fn(&World) -> bool| {
+        let (mut world, mut run) = (World::new(1), World::begin(0, command));
+        while !has_begun(&world) {
+            assert_eq!(world.advance(&mut run, None), None);
+        }
+        world
+    };
+    let mut world = interrupted("restore backup", |it| it.machines["n4"].facts.is_cleared);
+    world.refuses(0, "up", "run restore again");
+    let is_rotating = |it: &World| it.operators[0].keys.contains_key("new/ca.pem");
+    let mut world = interrupted("--force rotate-certs", is_rotating);
+    assert!(!world.must(0, "rotate-certs").contains("can return"), "the old CA must not vouch");
+
+    let mut world = World::new(1);
+    world.must(0, "--force remove n4");
+    world.operators[1].nodes.pop();
+    let said = world.must(1, "--overwrite n1 --overwrite n2 --overwrite n3 up");
+    assert!(said.contains("the keys of n4 still work"), "{said}");
+    world.refuses(1, "rotate-gossip-key", "rotate-certs");
+}
+
+#[test]
+fn a_node_that_was_never_installed_is_just_dropped_and_a_sole_voter_is_named() {
+    let mut world = World::new(1);
+    for command in ["remove n5", "--force remove n5"] {
+        world.operators[0].nodes.push("n5".to_owned());
+        world.must(0, command);
+        assert!(world.operators[0].keys == world.operators[1].keys);
+    }
+    world.must(0, "remove n4");
+    world.must(0, "remove n3");
+    world.operators[0].nodes.push("n5".to_owned());
+    assert!(world.must(0, "up").contains("kvs quorum set n1,n2,n5"));
 }

@@ -229,7 +229,7 @@ impl World {
         let situation = Situation {
             order: run.order.clone(),
             inventory: Inventory::parse(Path::new("cluster.conf"), &lines.collect::<String>())?,
-            keys: Keys::new("keys".to_owned(), keys)?,
+            keys: Keys::new("keys/".to_owned(), keys)?,
             programs: [(
                 String::new(),
                 Program { file: program.clone().into(), checksum: program },
@@ -332,10 +332,13 @@ impl World {
                 facts.program = facts.program.take().or(program);
                 (facts.is_active, facts.has_data) = (*action == Action::Start, true);
                 facts.has_left = false;
+                facts.is_cleared &= !facts.is_active;
             }
             Action::Update { .. } => facts.program = program.or(facts.program.take()),
             Action::Leave => (facts.is_active, facts.has_left) = (false, true),
-            Action::Clear(_) => *facts = Facts { files: facts.files.clone(), ..Facts::default() },
+            Action::Clear(_) => {
+                *facts = Facts { files: facts.files.clone(), is_cleared: true, ..Facts::default() }
+            }
             Action::Uninstall => *facts = Facts::default(),
             _ => {}
         }
