@@ -13,5 +13,14 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 options=(-q -p no:cacheprovider --tb=short)
 # One process for each client, and one for the command line.
 if [[ $2 == programs* ]]; then options+=(--numprocesses 5 --dist loadgroup); fi
-if [[ $2 == deploy* ]]; then options+=(--numprocesses 3); fi
-exec pytest "${options[@]}" "${@:2}"
+if [[ $2 == deploy* ]]; then
+    options+=(--numprocesses 3 --maxschedchunk 1)
+    # Each host syncs its own copy of the binary, which would stall every other test on that disk.
+    free=$(findmnt --noheadings --bytes --output AVAIL,OPTIONS /dev/shm | awk '!/noexec/ { free = $1 } END { print free }') || true
+    if ((${free:-0} > 4 << 30)); then
+        memory=$(mktemp -d -p /dev/shm)
+        trap 'rm -rf "$memory"' EXIT
+        options+=(--basetemp "$memory")
+    fi
+fi
+pytest "${options[@]}" "${@:2}"

@@ -84,8 +84,8 @@ impl<'a> Host<'a> {
             return Vec::new();
         } else if self.is_foreign(keys) {
             format!(
-                "belongs to another cluster than {place} does; correct `keys` in the inventory. To \
-                 reuse the host, stop kvs there, and move /etc/kvs and /var/lib/kvs/data away"
+                "belongs to another cluster, not that of {place}; correct `keys` in the inventory. \
+                 To reuse the host, stop kvs there, and move /etc/kvs and /var/lib/kvs/data away"
             )
         } else if self.has_other_data() && order.command != Command::Restore {
             format!(
@@ -144,14 +144,10 @@ impl<'a> Host<'a> {
         };
         let line = |one: &Difference| {
             let mut same = differences.iter().filter(|it| it.credential() == one.credential());
-            let (added, dropped) =
-                (same.clone().any(Difference::is_added), !same.all(Difference::is_added));
-            let verb = if added && dropped {
-                "replaced"
-            } else if added {
-                "added"
-            } else {
-                "removed"
+            let verb = match (same.any(|it| it.is_added() != one.is_added()), one.is_added()) {
+                (true, _) => "replaced",
+                (false, true) => "added",
+                (false, false) => "removed",
             };
             format!("  {verb} {}", one.credential())
         };
@@ -165,7 +161,8 @@ impl<'a> Host<'a> {
             format!("{way_on}; to discard them, add --overwrite {name}")
         });
         lines.push(format!(
-            "if the host may be stolen, copy nothing from it, and run: deploy/cluster.sh --force remove {name}"
+            "if the host may be stolen, copy nothing from it, and run: deploy/cluster.sh --force \
+             remove {name}"
         ));
         lines
     }
@@ -187,7 +184,10 @@ pub fn stolen(node: &Node, situation: &Situation, keys: &Keys) -> Option<String>
 pub fn elsewhere(situation: &Situation, keys: &Keys, hosts: &[Host<'_>]) -> Option<String> {
     let Situation { order, inventory, .. } = situation;
     let has_witness = hosts.iter().any(|it| it.is_installed() || it.record.ledger.revision > 0);
-    if order.force || keys.cluster().is_none() || (has_witness && order.command == Command::Up) {
+    // One member vouches for `up`, but a restore replaces the secret of all.
+    let needs_all =
+        order.command == Command::Restore || (order.command == Command::Up && !has_witness);
+    if !needs_all || order.force || keys.cluster().is_none() {
         return None;
     }
     let is_here = |name: &&str| {

@@ -103,7 +103,19 @@ enum Command {
     SwitchCa,
 }
 
+impl Order {
+    /// Whether it removes a node that is lost or stolen.
+    fn is_lockout(&self) -> bool {
+        self.command == Command::Remove && self.force
+    }
+}
+
 impl Command {
+    /// Whether it may turn a bare host into a member.
+    fn installs(self) -> bool {
+        matches!(self, Self::Up | Self::Restore)
+    }
+
     fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
@@ -137,7 +149,7 @@ pub fn plan(args: &Plan) -> Result {
     };
     let facts: BTreeMap<_, _> = inventory.nodes.iter().filter_map(|it| read(&it.name)).collect();
     let mut programs = BTreeMap::new();
-    if matches!(args.order.command, Command::Up | Command::Restore) && !facts.is_empty() {
+    if args.order.command.installs() && !facts.is_empty() {
         for (architecture, file) in &args.programs {
             let file = absolute(Path::new(file))?;
             let checksum = checksum(&fs::read(&file).map_err(CliError::file("read", &file))?);

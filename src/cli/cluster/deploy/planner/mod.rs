@@ -27,7 +27,7 @@ struct Planner<'a> {
     keys: Keys,
     saved: Keys,
     hosts: Vec<Host<'a>>,
-    /// The nodes whose hosts could not be looked at.
+    /// The nodes that the command skips, because their hosts have not answered or are not installed.
     absent: Vec<&'a str>,
     steps: Vec<Step>,
 }
@@ -82,9 +82,8 @@ impl<'a> Planner<'a> {
 
     /// Returns the nodes that may be contacted. Whoever has a stolen one must not get a say.
     fn nodes(&self) -> Vec<&'a Node> {
-        let is_lockout = self.order.command == Command::Remove && self.order.force;
         let nodes = self.situation.inventory.nodes.iter();
-        nodes.filter(|node| !(is_lockout && node.name == self.argument())).collect()
+        nodes.filter(|node| !(self.order.is_lockout() && node.name == self.argument())).collect()
     }
 
     fn check_order(&self) -> Result {
@@ -167,7 +166,6 @@ impl<'a> Planner<'a> {
     /// Sorts the hosts by whether they have answered, and fails unless the command may go on.
     fn admit(&mut self) -> Result {
         let command = self.order.command;
-        let installs = [Command::Up, Command::Restore].contains(&command);
         let mut objections = Vec::new();
         for node in self.nodes() {
             let name = node.name.as_str();
@@ -178,7 +176,7 @@ impl<'a> Planner<'a> {
                     objections
                         .extend(lines.concat().iter().map(|line| format!("{name:<12} {line}")));
                     // The member of this name may still be running on another host.
-                    if host.is_installed() || installs || command == Command::Uninstall {
+                    if host.is_installed() || command.installs() || command == Command::Uninstall {
                         self.hosts.push(host);
                         continue;
                     }
@@ -200,22 +198,27 @@ impl<'a> Planner<'a> {
         for host in self.hosts.iter().filter(|it| self.order.overwrite.contains(&it.node.name)) {
             self.keys.overrule(&host.record, host.credentials(), self.clock)?;
         }
-        if installs {
-            checks::elsewhere(self.situation, &self.keys, &self.hosts)
-                .map(refused)
-                .map_or(Ok(()), Err)?;
+        self.check_inventory()
+    }
+
+    /// Fails unless the inventory describes the cluster that the keys are for.
+    fn check_inventory(&mut self) -> Result {
+        let Order { command, force, .. } = *self.order;
+        if let Some(why) = checks::elsewhere(self.situation, &self.keys, &self.hosts) {
+            return Err(refused(why));
         }
         // A lockout has to work while the lines of other stolen nodes are gone.
-        let is_lockout = command == Command::Remove && self.order.force;
+        if self.order.is_lockout() || command == Command::Backup {
+            return Ok(());
+        }
         for name in checks::unlisted(self.situation, &self.keys) {
-            if installs && self.order.force {
-                self.keys.remove_node(&name);
-            } else if !is_lockout && command != Command::Backup {
+            if !(force && command.installs()) {
                 return Err(refused(format!(
-                    "the inventory lacks the member {name}. Add its line or, if it is lost or stolen, \
-                     run: deploy/cluster.sh --force remove {name}"
+                    "the inventory lacks the member {name}. Add its line or, if it is lost or \
+                     stolen, run: deploy/cluster.sh --force remove {name}"
                 )));
             }
+            self.keys.remove_node(&name);
         }
         Ok(())
     }
@@ -224,7 +227,7 @@ impl<'a> Planner<'a> {
         match self.order.command {
             Command::Up => self.up(),
             Command::Conclude => self.conclude(),
-            Command::Remove if self.order.force => self.lock_out(),
+            Command::Remove if self.order.is_lockout() => self.lock_out(),
             Command::Remove => self.remove(),
             Command::RenewCerts => self.renew_certs(),
             Command::RotateCerts => self.rotate_certs(),

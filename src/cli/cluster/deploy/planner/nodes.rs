@@ -63,9 +63,8 @@ impl Planner<'_> {
     /// Says why no node can be installed on the host.
     pub(super) fn unmet(&self, host: &Host<'_>) -> Vec<String> {
         let Facts { problems, architecture, .. } = &host.facts;
-        let installs = [Command::Up, Command::Restore].contains(&self.order.command);
         let mut unmet = problems.clone();
-        if installs && !self.situation.programs.contains_key(architecture) {
+        if self.order.command.installs() && !self.situation.programs.contains_key(architecture) {
             unmet.push(format!("needs another binary; add a line: program FILE {architecture}"));
         }
         unmet
