@@ -124,6 +124,12 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
         let writes = cluster.unreplicated.map_or("unknown".to_owned(), |n| n.to_string());
         lines.push(("unreplicated", writes));
     }
+    for MemberBody { name, http, lost_writes, .. } in &cluster.members {
+        let Some(count @ 1..) = lost_writes else { continue };
+        let more = if *count < 1000 { "" } else { " or more" };
+        let advice = format!("run `kvs superseded` against {http}");
+        lines.push(("lost writes", format!("{count}{more} on {name}; {advice}")));
+    }
     for member in peers(cluster).filter(|member| !member.state.is_up()) {
         let mut text = format!("{} since {}", member.name, short_time(&member.since, false));
         if let Some(writes @ 1..) = member.unseen {

@@ -64,6 +64,8 @@ struct Pusher<'a> {
     last_summary: StoreSummary,
     /// The earliest time for the next summary with a new fingerprint.
     paused_until: Instant,
+    /// The version of the reports that the peer has been told about, and when the next may follow.
+    reports_told: Option<((u64, u64), Instant)>,
 }
 
 impl<'a> Pusher<'a> {
@@ -81,6 +83,7 @@ impl<'a> Pusher<'a> {
             in_flight: VecDeque::new(),
             last_summary: shared.summary(),
             paused_until: shared.clock.instant(),
+            reports_told: None,
         };
         connection.pacer().push_stream_opened();
         shared.statuses.change_lag(id, Lag::cut);
@@ -115,6 +118,7 @@ impl<'a> Pusher<'a> {
                 // This comes before the writes, which are always ready under load.
                 () = sleep_until(summary_at) => {
                     self.send_summary().await?;
+                    self.send_lost_writes().await?;
                     summary_at = clock.instant() + clock.until_tick(poll_interval);
                     continue;
                 }
@@ -154,6 +158,19 @@ impl<'a> Pusher<'a> {
         self.paused_until = now + LONG_PAUSE.min(SUMMARY_PAUSE * peers.saturating_mul(peers));
         self.last_summary = summary;
         Ok(send(&mut self.stream, &Push::Summary(summary)).await?)
+    }
+
+    /// Lets the peer's status say that this node has reports, which are not replicated.
+    async fn send_lost_writes(&mut self) -> Result<(), StreamError> {
+        let (reports, now) = (self.shared.store.reports(), self.shared.clock.instant());
+        let version = reports.version();
+        let is_due = self.reports_told.is_none_or(|(told, next)| told != version && now >= next);
+        if is_due && self.connection.link.protocol() >= 10 {
+            let Ok(count) = reports.count_some().await else { return Ok(()) };
+            self.reports_told = Some((version, now + PAUSE));
+            send(&mut self.stream, &Push::LostWrites(count)).await?;
+        }
+        Ok(())
     }
 
     async fn send_records(
@@ -331,6 +348,7 @@ pub(super) async fn merge_pushes(
                 }
             }
             Push::Heartbeat => {}
+            Push::LostWrites(count) => shared.statuses.note_lost_writes(from.id, count),
         }
     }
     Ok(())

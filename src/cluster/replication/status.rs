@@ -99,6 +99,10 @@ impl Statuses {
         self.change(id, |status| status.error = Some(error.to_owned()));
     }
 
+    pub(super) fn note_lost_writes(&self, id: NodeId, count: u32) {
+        self.change(id, |status| status.lost_writes = Some(count));
+    }
+
     /// Records that a peer was heard, so that its latest summary is still current.
     pub(super) fn heard(&self, id: NodeId) {
         self.peers.send_if_modified(|peers| {

@@ -45,6 +45,14 @@ impl<'a> NodeStatus<'a> {
         let mut cluster = status(&self.ops.node).await;
         if caller.may_read_metrics() {
             cluster.node.tokens = self.ops.access.tokens();
+            cluster.node.member.lost_writes = self.ops.store().count_some_lost_writes().await;
+            let peers = self.ops.node.peers.borrow();
+            for member in &mut cluster.members {
+                let peer = peers.get(&NodeId::from_u128(member.id.as_u128()));
+                let own =
+                    cluster.node.member.lost_writes.filter(|_| member.id == cluster.node.member.id);
+                member.lost_writes = own.or(peer.and_then(|peer| peer.lost_writes));
+            }
         } else {
             // The growth of the disk would tell a write-only token about values.
             cluster.node.storage.free_bytes = None;
@@ -323,6 +331,7 @@ fn member_body(
         unseen: None,
         last_sync_at: peer.and_then(|peer| peer.last_sync_at).map(Timestamp::rfc3339),
         clock_skew_ms: peer.and_then(|peer| peer.clock_skew_ms),
+        lost_writes: None,
         connected: peer.is_some_and(|peer| peer.reach == Reach::Reached),
         error: peer.and_then(|peer| peer.error.clone()).or(silence),
     }

@@ -27,6 +27,7 @@ use crate::{
 use kvs_core::model::{Content, Header, Key, Prefix, Record, Timestamp};
 
 const FAMILY: Family = Family::Superseded;
+const COUNTED_MAX: u32 = 1000;
 /// How often to check for lost writes, and the pause after a warning about them.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const WARN_EVERY: Duration = Duration::from_secs(60);
@@ -239,6 +240,29 @@ impl LossReports<'_> {
     pub async fn count(self) -> u64 {
         let all = self.store.blocking(|store| store.shared.find_reports(|_| true)).await;
         all.map_or_else(|_| self.store.shared.cached_meta().reports.len(), |all| all.len() as u64)
+    }
+
+    /// Like [`Self::count`], but it stops at 1,000, and so is cheap enough for a status.
+    ///
+    /// # Errors
+    /// Fails on a storage error.
+    pub async fn count_some(self) -> Result<u32, StorageError> {
+        let count = |store: &Store| {
+            let (mut count, first) = (0, store.shared.cached_meta().reports.first);
+            log::read(store.shared.engine.as_ref(), FAMILY, first, |_, raw| {
+                count += u32::from(!raw.is_empty());
+                Ok(count < COUNTED_MAX)
+            })?;
+            Ok(count)
+        };
+        self.store.blocking(count).await
+    }
+
+    /// Returns a value that changes whenever a report is added or removed.
+    #[must_use]
+    pub fn version(self) -> (u64, u64) {
+        let log = self.store.shared.cached_meta().reports;
+        (log.next, log.bytes)
     }
 
     /// Removes the report of the lost write `uuid` to `key`. Returns how many were removed.

@@ -304,12 +304,13 @@ fn pushed(WireRecord { key, header, body }: WireRecord) -> Pushed {
     Pushed { key, header, body: Some(body), replaced: Some(Dot::new(7, 2)) }
 }
 
-fn pushes() -> [Push; 3] {
+fn pushes() -> [Push; 4] {
     let without_values = Pushed { body: None, replaced: None, ..pushed(record::sample(&[7; 40])) };
     [
         Push::Records { now: NOW, records: vec![pushed(record::sample(b"{}")), without_values] },
         Push::Summary(super::session::summary(2)),
         Push::Heartbeat,
+        Push::LostWrites(2),
     ]
 }
 

@@ -331,7 +331,7 @@ async fn a_single_node_is_a_cluster_of_one() {
     };
     let of_cluster = "cluster_id converged fingerprint keys members node tombstones unreplicated";
     let of_member = "clock_skew_ms fingerprint fingerprint_at gossip http id joined_at \
-                     last_sync_at name peer since software state unseen";
+                     last_sync_at lost_writes name peer since software state unseen";
     assert_eq!([fields(&cluster), fields(&members[0])], [of_cluster, of_member]);
     assert_eq!(members[0]["http"], json!(node.http.to_string()));
     assert_eq!(node.client.sync().await, json!({ "peers": [] }));

@@ -91,6 +91,13 @@ async fn after_a_partition_each_node_reports_its_lost_writes() {
     assert_eq!(a.client.metric("kvs_superseded_total", &metric).await, 4);
     assert_eq!(b.client.metric("kvs_superseded_total", &metric).await, 1);
 
+    eventually(SOON, "the other member says where to look", async || {
+        let shown = on(&b, &["status"]).expect(0).text();
+        ensure(shown.contains("4 on n1; run `kvs superseded`") && shown.contains("1 on n2"), || {
+            shown
+        })
+    })
+    .await;
     a.logs(&["WARN", "acknowledged writes lost a merge"]).await;
     assert_eq!(a.log().matches("lost a merge").count(), 1, "four writes share one line");
 

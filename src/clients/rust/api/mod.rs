@@ -554,6 +554,11 @@ pub struct MemberBody {
     pub last_sync_at: Option<String>,
     /// How far the member's clock is ahead of this node's, or `null` if it is unreachable.
     pub clock_skew_ms: Option<i64>,
+    /// How many reports of its own the member has in `/superseded`, counted up to 1,000. Absent if it
+    /// has not said so, or without the `admin` or `metrics` scope.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u32")]
+    pub lost_writes: Option<u32>,
     /// Whether this node has a connection of its own to the member.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub connected: bool,

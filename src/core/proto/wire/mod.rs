@@ -258,6 +258,8 @@ pub enum Push {
     Summary(StoreSummary),
     /// Makes the transport send an acknowledgement.
     Heartbeat,
+    /// How many reports of lost writes the sender has, whenever that changes. Since protocol 10.
+    LostWrites(u32),
 }
 
 /// A write in a [`Push::Records`].

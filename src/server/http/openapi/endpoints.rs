@@ -529,6 +529,7 @@ static CLUSTER: ApiEndpoint = ApiEndpoint {
         "software":"kvs 0.1.0",
         "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
         "fingerprint_at":"2023-11-14T22:13:20.000001Z","unseen":0,"last_sync_at":null,
+        "lost_writes":0,
         "clock_skew_ms":null,"syncing":false,
         "seeds":[],"certificates":[],"mode":"normal",
         "storage":{"writable":true,"free_bytes":null,"used_bytes":null}},"members":[{
@@ -538,6 +539,7 @@ static CLUSTER: ApiEndpoint = ApiEndpoint {
         "peer":"127.0.0.1:7947","http":"127.0.0.1:8080","software":"kvs 0.1.0",
         "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
         "fingerprint_at":"2023-11-14T22:13:20.000001Z","unseen":0,"last_sync_at":null,
+        "lost_writes":0,
         "clock_skew_ms":null}],
         "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
         "keys":1,"tombstones":0,"converged":true,"unreplicated":1}"#,

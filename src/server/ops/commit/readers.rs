@@ -147,6 +147,10 @@ impl StoreReader {
         self.0.reports().count().await
     }
 
+    pub(in crate::ops) async fn count_some_lost_writes(&self) -> Option<u32> {
+        self.0.reports().count_some().await.ok()
+    }
+
     pub(in crate::ops) fn update_site_reports(&self, index: &mut SiteReports) -> Read<()> {
         index.update(&self.0)
     }
