@@ -116,7 +116,6 @@ fingerprints_agree() {
         [[ $one == "$(cluster_field 3 fingerprint)" ]]
 }
 has_value() { [[ $(curl -fs -m 2 "$(url "$1")/kv/$2" 2>/dev/null) == "$3" ]]; }
-sees_one_down() { at "$1" members -o json | grep -qE '"state" *: *"down"'; }
 
 # metric NODE NAME LABEL: prints the sum of a metric over all series with that label.
 metric() {
@@ -125,7 +124,6 @@ metric() {
             index($0, name "{") == 1 && index($0, label) { sum += $NF }
             END { printf "%d", sum }'
 }
-session_bytes() { metric "$1" kvs_peer_bytes_total 'stream="session"'; }
 pushed_records() { metric "$1" kvs_push_records_total 'direction="received"'; }
 
 show_fingerprints() {
@@ -157,7 +155,7 @@ build() {
     heartbeat &
     beat=$!
     # With a test among its targets, cargo builds the dependencies so that the tests can reuse them.
-    (cd "$root" && cargo build --locked --bin kvs --test tidy) || status=$?
+    (cd "$root" && cargo build --locked --bins --test tidy) || status=$?
     kill "$beat" 2>/dev/null || true
     wait "$beat" 2>/dev/null || true
     ((status == 0)) || {
@@ -198,10 +196,12 @@ import_step() {
     say "$(($(pushed_records 3) - before)) of them."
 }
 
+version_of() { curl -fsI "$(url "$1")/kv/$2" | tr -d '\r' | sed -nE 's/^[Ee][Tt]ag: "(.*)"$/\1/p'; }
+
 # race KEY NODE...: spreads the clients over the nodes, and has them all swap the key's version.
 race() {
     local key=$1 nodes=("${@:2}") uuid won lost i
-    uuid=$(curl -fsI "$(url "$2")/kv/$key" | tr -d '\r' | sed -nE 's/^[Ee][Tt]ag: "(.*)"$/\1/p')
+    uuid=$(version_of "$2" "$key")
     [[ -n $uuid ]] || fail "node $2 returned no ETag for $key"
     say "$key is at version $uuid."
     show "POST /cas/$key {\"expected\":{\"uuid\":\"...\"},\"data\":\"client N\"}"
@@ -230,43 +230,54 @@ swap_step() {
     printf '\n'
 }
 
-pause_step() {
-    local run=$1 i begin before bytes
-    step "3. A node goes offline, the others keep serving, and it catches up later"
-    before=$(session_bytes 3)
-    show "deploy/local.sh pause 3"
-    cluster pause 3 >/dev/null
-    begin=$(now_ms)
-    show "kvs put demo/while-away $run        (on node 1)"
-    at 1 put demo/while-away "$run" >/dev/null || fail "node 1 rejected a write while node 3 was offline"
-    wait_for has_value 2 demo/while-away "$run" || fail "node 2 did not get the write"
-    say "Node 1 accepted the write and node 2 already has it. Neither waited for node 3."
-    if has_value 3 demo/while-away "$run"; then fail "node 3 responded while paused"; fi
-    say "Node 3 is not responding. Waiting for the others to notice ..."
-    for i in 1 2; do
-        wait_for sees_one_down "$i" || fail "node $i does not report node 3 as down within $deadline_s s"
+# swap NODE KEY UUID VALUE: prints the response's status.
+swap() {
+    curl -s -m 30 -o /dev/null -w '%{http_code}' "$(url "$1")/cas/$2" \
+        -d "{\"expected\":{\"uuid\":\"$3\"},\"text\":\"$4\"}"
+}
+
+knows_of_report() { [[ $(curl -fs -m 5 "$(url 1)/cluster") =~ \"lost_writes\":[1-9] ]]; }
+
+partition_step() {
+    local i key uuid begin statuses=''
+    step "3. The network splits, both sides swap the same version, and they merge"
+    for i in 1 2 3; do wait_for all_vote "$i" || fail "node $i does not see all voters"; done
+    # An earlier run may have left its report.
+    at 3 superseded --resolve demo/price --dismiss &>/dev/null || true
+    for key in demo/price strong/demo/price; do
+        at 1 put "$key" 10 >/dev/null || fail "$key could not be written"
     done
-    say "After $(since "$begin") s nodes 1 and 2 report node 3 as down. They still accept writes:"
-    show "kvs import deploy --prefix demo/deploy; kvs del demo/stage        (on node 2)"
-    at 2 import "$root/deploy" --prefix demo/deploy >/dev/null || fail "node 2 rejected a write"
-    at 2 del demo/stage >/dev/null || fail "node 2 rejected a delete"
-    at 2 put demo/still-away "$run" >/dev/null || fail "node 2 rejected a write"
-    show "deploy/local.sh resume 3"
-    cluster resume 3 >/dev/null
+    wait_for has_value 3 demo/price 10 || fail "node 3 did not get the price"
+    show "deploy/local.sh cut 3"
+    cluster cut 3 >/dev/null || fail "the nodes could not be cut apart"
+    for key in demo/price strong/demo/price; do
+        uuid=$(version_of 1 "$key")
+        for i in 3 1; do
+            statuses+=" $(swap "$i" "$key" "$uuid" "1$i")"
+            say "node $i, swap $key from 10 to 1$i: ${statuses##* }"
+        done
+    done
+    [[ $statuses =~ ^\ 200\ 200\ 50[34]\ 200$ ]] || fail "only the strong swap on node 3 should fail"
+    say "Both sides accepted the local swap. The strong one needs a majority, which node 3 lacks."
+    show "deploy/local.sh heal"
     begin=$(now_ms)
-    wait_for has_value 3 demo/still-away "$run" || fail "node 3 did not catch up within $deadline_s s"
-    wait_for has_value 3 demo/while-away "$run" || fail "node 3 did not catch up within $deadline_s s"
+    cluster heal >/dev/null || fail "the nodes did not find each other"
     wait_for fingerprints_agree || fail "the fingerprints differ after $deadline_s s"
-    say "Node 3 caught up within $(since "$begin") s of its return, including the delete:"
+    has_value 3 demo/price 11 || fail "the later write did not win"
+    say "After $(since "$begin") s all nodes agree. The later write has won, so demo/price is 11:"
     show_fingerprints
-    bytes=$(($(session_bytes 3) - before))
-    say "It compared digests with nodes 1 and 2 and fetched what it had missed, exchanging $bytes bytes."
+    say "The other write is not gone. Every member says which one has the report:"
+    wait_for knows_of_report || fail "node 1 has not heard of the report"
+    show "kvs status | grep lost        (on node 1)"
+    at 1 status | sed -n 's/^lost/   &/p'
+    show "kvs superseded        (on node 3)"
+    at 3 superseded 2>&1 | sed 's/^/   /'
 }
 
 all_vote() { (($(at "$1" quorum -o json | grep -oE '"state" *: *"voting"' | wc -l) == 3)); }
 
 strong_step() {
-    local i status=
+    local i
     step "4. Under strong/, the same race through all three nodes has one winner"
     for i in 1 2 3; do wait_for all_vote "$i" || fail "node $i does not see all voters"; done
     at 1 put strong/demo/stage green >/dev/null || fail "the strong value could not be written"
@@ -275,15 +286,7 @@ strong_step() {
     show "deploy/local.sh kill 1"
     cluster kill 1 >/dev/null
     race strong/demo/stage 2 3
-    say "Without a majority, a node refuses strong writes after 5 s, and still takes local ones:"
-    show "deploy/local.sh kill 2; PUT /kv/strong/demo/alone; PUT /kv/demo/alone        (on node 3)"
-    cluster kill 2 >/dev/null
-    for i in strong/demo/alone demo/alone; do
-        status+=" $(curl -s -m 30 -o /dev/null -w '%{http_code}' -X PUT -d x "$(url 3)/kv/$i")"
-    done
-    say "The responses are$status."
-    [[ $status == ' 503 20'[01] ]] || fail "expected a 503 and a success"
-    for i in 1 2; do cluster start "$i" >/dev/null || fail "node $i failed to restart"; done
+    cluster start 1 >/dev/null || fail "node 1 failed to restart"
 }
 
 kill_step() {
@@ -444,7 +447,7 @@ main() {
     run="run-$(date +%s)-$$"
     import_step
     swap_step
-    pause_step "$run"
+    partition_step
     strong_step
     kill_step "$run"
     site_step "$run"

@@ -3,6 +3,7 @@
 #
 #   deploy/local.sh up [--nodes 3] [--dir DIR] [--http-base 8081] [--bin PATH]
 #   deploy/local.sh status | down | wipe | pause I | resume I | kill I | start I   [--dir DIR]
+#   deploy/local.sh cut I[,J...] | heal   [--dir DIR]
 #
 #   up        create missing keys and certificates, start the nodes, and wait until they are ready
 #             and see each other; raise --nodes to grow an existing cluster. The first three nodes
@@ -14,9 +15,12 @@
 #   resume I  unfreeze node I (SIGCONT)
 #   kill I    kill node I immediately (SIGKILL)
 #   start I   restart stopped node I
+#   cut I,J   drop all traffic between these nodes and the others. Clients and sites still reach
+#             every node. This needs kvs-relay, which the build puts beside kvs
+#   heal      end the cut, as `up` does too
 #
 # Node I serves HTTP on port http-base + I - 1. Each node also uses two UDP ports, starting at
-# http-base + 1000. All ports are bound to 127.0.0.1.
+# http-base + 1000. All ports are bound to loopback addresses.
 # DIR defaults to $XDG_STATE_HOME/kvs-local (~/.local/state/kvs-local). --bin defaults to the
 # binary that this cluster last used, then the release build, the debug build and the kvs on PATH.
 # The nodes ignore your KVS_* variables.
@@ -31,7 +35,7 @@ quorum_deadline_s=20
 stop_deadline_s=20
 nodes_max=50
 
-dir='' bin='' nodes='' http_base=''
+dir='' bin='' relay='' nodes='' http_base=''
 
 say() { printf '%s\n' "$*"; }
 fail() {
@@ -54,7 +58,7 @@ peer_port() { printf '%d' "$((http_base + 1000 + 2 * ($1 - 1) + 1))"; }
 remembered() { sed -n "s/^$1=//p" "$dir/cluster" 2>/dev/null | head -n 1 || true; }
 
 remember() {
-    printf 'nodes=%s\nhttp_base=%s\nbin=%s\n' "$nodes" "$http_base" "$bin" >"$dir/cluster.new"
+    printf 'nodes=%s\nhttp_base=%s\nbin=%s\nrelay=%s\n' "$nodes" "$http_base" "$bin" "$relay" >"$dir/cluster.new"
     mv "$dir/cluster.new" "$dir/cluster"
 }
 
@@ -63,6 +67,7 @@ load_cluster() {
         fail "no cluster in $dir; start one with deploy/local.sh up, or pass a different --dir"
     nodes=$(remembered nodes)
     http_base=$(remembered http_base)
+    relay=$(remembered relay)
     [[ -n $bin ]] || bin=$(remembered bin)
 }
 
@@ -80,16 +85,17 @@ find_bin() {
 
 # --- processes ------------------------------------------------------------------------------------
 
-# Prints the pid of node $1 if it is running. Checks the command line in case the pid has been
-# reused by an unrelated process.
-node_pid() {
+# pid_in FILE ARGUMENT: prints the pid if that process is running. Checks the command line in case the
+# pid has been reused by an unrelated process.
+pid_in() {
     local pid
-    pid=$(cat "$(node_dir "$1")/pid" 2>/dev/null) || return 1
+    pid=$(cat "$1" 2>/dev/null) || return 1
     [[ $pid =~ ^[0-9]+$ ]] || return 1
-    { tr '\0' '\n' <"/proc/$pid/cmdline"; } 2>/dev/null |
-        grep -Fxq -- "$(node_dir "$1")/kvs.toml" || return 1
+    { tr '\0' '\n' <"/proc/$pid/cmdline"; } 2>/dev/null | grep -Fxq -- "$2" || return 1
     printf '%s' "$pid"
 }
+
+node_pid() { pid_in "$(node_dir "$1")/pid" "$(node_dir "$1")/kvs.toml"; }
 
 # Prints running, paused or stopped.
 node_state() {
@@ -127,8 +133,9 @@ port_taken() {
 }
 
 check_ports() {
-    local spec
-    for spec in "tcp $((http_base + $1 - 1))" "udp $(gossip_port "$1")" "udp $(peer_port "$1")"; do
+    local spec specs=("tcp $((http_base + $1 - 1))")
+    relay_is_running || specs+=("udp $(gossip_port "$1")" "udp $(peer_port "$1")")
+    for spec in "${specs[@]}"; do
         # shellcheck disable=SC2086 # two words on purpose
         if port_taken $spec; then
             fail "node $1 needs port ${spec#* } (${spec% *}), which is in use; stop the process that uses \
@@ -143,6 +150,35 @@ show_log() {
     printf -- '---\n' >&2
 }
 
+# --- the relay ------------------------------------------------------------------------------------
+
+# If there is a relay, all traffic between the nodes passes through it. DIR/cut tells it what to drop.
+
+relay_is_running() { pid_in "$dir/relay.pid" "$dir/cut" >/dev/null; }
+relay_is_stopped() { ! relay_is_running; }
+cut_is_applied() { cmp -s "$dir/cut" "$dir/cut.applied"; }
+current_cut() { cat "$dir/cut" 2>/dev/null || true; }
+
+# set_cut NODES: also starts the relay if necessary.
+set_cut() {
+    [[ $relay ]] || return 0
+    printf '%s' "$1" >"$dir/cut.new"
+    mv "$dir/cut.new" "$dir/cut"
+    if ! relay_is_running; then
+        rm -f "$dir/cut.applied"
+        setsid "$relay" "$(gossip_port 1)" "$nodes" "$dir/cut" </dev/null &>"$dir/relay.log" 9>&- &
+        printf '%s\n' "$!" >"$dir/relay.pid"
+    fi
+    wait_for "$stop_deadline_s" cut_is_applied || fail "the relay does not work: $(<"$dir/relay.log")"
+}
+
+stop_relay() {
+    # It ends when its file is gone.
+    rm -f "$dir/cut"
+    wait_for "$stop_deadline_s" relay_is_stopped || fail "the relay did not exit"
+    rm -f "$dir"/{cut.applied,relay.log,relay.pid}
+}
+
 # --- node files -----------------------------------------------------------------------------------
 
 # Creates any missing keys and certificates.
@@ -155,7 +191,8 @@ make_secrets() {
 
 # `cluster init` also writes configurations, but those assume one node per host, HTTPS and tokens.
 write_config() {
-    local i=$1 j seeds=''
+    local i=$1 j seeds='' home=127.0.0.1
+    [[ -z $relay ]] || home=127.0.0.2
     for ((j = 1; j <= nodes; j++)); do
         seeds+="${seeds:+, }\"127.0.0.1:$(gossip_port "$j")\""
     done
@@ -171,13 +208,15 @@ data_dir = '$(node_dir "$i")/data'
 listen = "127.0.0.1:$((http_base + i - 1))"
 
 [gossip]
-listen = "127.0.0.1:$(gossip_port "$i")"
+listen = "$home:$(gossip_port "$i")"
+advertise = "127.0.0.1:$(gossip_port "$i")"
 # List every node, including this one, so that any of them can rejoin after a restart.
 seeds = [$seeds]
 key_file = '$dir/secrets/gossip.key'
 
 [peer]
-listen = "127.0.0.1:$(peer_port "$i")"
+listen = "$home:$(peer_port "$i")"
+advertise = "127.0.0.1:$(peer_port "$i")"
 ca = '$dir/secrets/ca.pem'
 cert = '$dir/secrets/n$i.pem'
 key = '$dir/secrets/n$i-key.pem'
@@ -224,10 +263,13 @@ wait_ready() {
     fi
 }
 
-# Prints the number of live members that node $1 sees, including itself.
-members_alive() {
-    KVS_URL=$(node_url "$1") timeout 5 "$bin" members -o json 2>/dev/null |
-        grep -oE '"state" *: *"alive"' | wc -l
+# Prints the number of members that node $1 is connected to, including itself. A node that was killed
+# and restarted counts as alive before that.
+members_connected() {
+    local peers
+    peers=$(KVS_URL=$(node_url "$1") timeout 5 "$bin" members -o json 2>/dev/null |
+        grep -oE '"connected" *: *true' | wc -l) || true
+    echo $((peers + 1))
 }
 
 running_nodes() {
@@ -241,7 +283,7 @@ see_each_other() {
     local i running=()
     mapfile -t running < <(running_nodes)
     for i in "${running[@]}"; do
-        (($(members_alive "$i") >= ${#running[@]})) || return 1
+        (($(members_connected "$i") >= ${#running[@]})) || return 1
     done
 }
 
@@ -249,7 +291,7 @@ wait_members() {
     local i
     wait_for "$ready_deadline_s" see_each_other && return
     for i in $(running_nodes); do
-        printf 'node %d sees %d alive\n' "$i" "$(members_alive "$i")" >&2
+        printf 'node %d reaches %d nodes\n' "$i" "$(members_connected "$i")" >&2
         show_log "$i"
     done
     fail "the running nodes do not all see each other after $ready_deadline_s s; see their logs above"
@@ -290,9 +332,14 @@ cmd_up() {
             paused) kill -CONT "$(node_pid "$i")" ;;
         esac
     done
+    relay=$(remembered relay)
+    if ((${#started[@]} == nodes)); then relay=$(command -v "${bin%/*}/kvs-relay" || true); fi
+    # New nodes need more of the relay's ports.
+    [[ ${#started[@]} != "$nodes" && $nodes == "$(remembered nodes)" ]] || stop_relay
     for i in "${started[@]}"; do check_ports "$i"; done
     remember
     make_secrets
+    set_cut ''
     for i in "${started[@]}"; do
         write_config "$i"
         spawn_node "$i"
@@ -318,6 +365,7 @@ cmd_status() {
             "$(node_url "$i")"
         if [[ -z $asked && $(node_state "$i") == running ]]; then asked=$i; fi
     done
+    [[ -z $(current_cut) ]] || say "cut off from the others: $(current_cut)"
     if [[ -z $asked ]]; then return; fi
     printf '\nkvs status of n%d:\n' "$asked"
     KVS_URL=$(node_url "$asked") timeout 15 "$bin" status || say "n$asked did not respond"
@@ -347,6 +395,7 @@ cmd_down() {
         fi
         rm -f "$(node_dir "$i")/pid"
     done
+    stop_relay
     say "stopped all $nodes nodes; their data is still in $dir"
 }
 
@@ -403,12 +452,26 @@ cmd_start() {
         *)
             check_ports "$1"
             [[ -f $(node_dir "$1")/kvs.toml ]] || fail "node $1 was never started; run: deploy/local.sh up"
+            set_cut "$(current_cut)"
             spawn_node "$1"
             ;;
     esac
     wait_ready "$1"
-    wait_members
+    [[ $(current_cut) ]] || wait_members
     say "node $1 is ready: $(node_url "$1")"
+}
+
+cmd_cut() {
+    [[ $relay ]] || fail "this cluster has no relay; build it with \`cargo build --bin kvs-relay\`, so \
+that it is beside $bin, then run: deploy/local.sh down; deploy/local.sh up"
+    set_cut "$1"
+    say "cut off from the other nodes: $1. Both sides keep serving; to end this, run: deploy/local.sh heal"
+}
+
+cmd_heal() {
+    set_cut ''
+    wait_members
+    say "all running nodes see each other again"
 }
 
 # --- arguments ------------------------------------------------------------------------------------
@@ -416,14 +479,14 @@ cmd_start() {
 whole_number() { [[ $2 =~ ^[1-9][0-9]{0,4}$ ]] || usage "$1 takes a whole number, not \`$2\`"; }
 
 main() {
-    local command=${1:-} index=
+    local command=${1:-} index='' i listed
     case $command in
         -h | --help)
             sed -n '2,/^set /p' "$0" | sed '$d; s/^# \{0,1\}//'
             exit 0
             ;;
-        up | status | down | wipe | pause | resume | kill | start) shift ;;
-        '') usage "missing command: up, status, down, wipe, pause, resume, kill or start" ;;
+        up | status | down | wipe | pause | resume | kill | start | cut | heal) shift ;;
+        '') usage "missing command: up, status, down, wipe, pause, resume, kill, start, cut or heal" ;;
         *) usage "unknown command \`$command\`" ;;
     esac
     while (($# > 0)); do
@@ -471,16 +534,22 @@ main() {
         load_cluster
     fi
     case $command in
-        pause | resume | kill | start)
+        pause | resume | kill | start | cut)
             [[ -n $index ]] || usage "$command needs a node number from 1 to $nodes"
-            whole_number "$command" "$index"
-            ((index <= nodes)) || usage "there is no node $index; the cluster has $nodes"
+            listed=("$index")
+            [[ $command != cut ]] || IFS=, read -r -a listed <<<"$index"
+            for i in "${listed[@]}"; do
+                whole_number "$command" "$i"
+                ((i <= nodes)) || usage "there is no node $i; the cluster has $nodes"
+            done
+            [[ $command != cut ]] || (($(printf '%s\n' "${listed[@]}" | sort -u | wc -l) < nodes)) ||
+                usage "cut needs at least one node on the other side"
             ;;
         *) [[ -z $index ]] || usage "$command: unexpected argument \`$index\`" ;;
     esac
     # Serialise the commands that start or stop nodes.
     case $command in
-        up | start | down | wipe)
+        up | start | down | wipe | cut | heal)
             exec 9>"$dir/lock"
             flock -w $((2 * ready_deadline_s)) 9 || fail "another local.sh is using $dir; wait for it to finish"
             ;;

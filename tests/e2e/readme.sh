@@ -156,6 +156,7 @@ main() {
     # copy the binary, so that a concurrent build cannot change it
     mkdir -p "$work/clone/target/debug" "$work/user"
     cp "$bin" "$work/clone/target/debug/kvs"
+    [[ ! -e ${bin%/*}/kvs-relay ]] || cp "${bin%/*}/kvs-relay" "$work/clone/target/debug"
     bin=$work/clone/target/debug/kvs
     cp -r deploy src "$work/clone"
     mkdir "$work/clone/certs"
