@@ -61,6 +61,13 @@ pub enum OpenError {
          data; give the site an empty directory with --data-dir"
     )]
     IsMember,
+    /// The directory is that of the voter with this name, and the node has another.
+    #[error(
+        "the data directory belongs to the voter {0}, whose votes would be lost under another name. \
+         Start it as {0}, replace it with `kvs quorum set`, and then rename it. If this is a copy, \
+         run `kvs repair` on it first"
+    )]
+    RenamedVoter(String),
     /// The directory belongs to a different cluster.
     #[error(
         "the data directory belongs to cluster {found}, but gossip.key_file or the join string is \
@@ -77,7 +84,8 @@ pub enum OpenError {
 /// Reads or creates the identity, and checks that the cluster matches.
 ///
 /// A directory last used under a different `name` gets a new id, because it may be a copy of a node
-/// that is still running. An empty `name` is ignored.
+/// that is still running. A voter's is refused, since renaming voters in turn would end the quorum.
+/// An empty `name` is ignored.
 ///
 /// # Errors
 /// See [`OpenError`].
@@ -109,6 +117,14 @@ pub fn open(
     let named: Option<String> = meta::get(engine, NAME)?;
     let is_new_name = !name.is_empty() && named.as_deref() != Some(name);
     let old_name = if is_new_name { named } else { None };
+    if let (Some(stored), Some(old_name), Some(_)) =
+        (stored, &old_name, found.and(settings.cluster))
+    {
+        let VoterConfig { voters, .. } = meta::get(engine, votes::CONFIG)?.unwrap_or_default();
+        if voters.iter().any(|voter| voter.id == stored.node && voter.name == *old_name) {
+            return Err(OpenError::RenamedVoter(old_name.clone()));
+        }
+    }
     let identity = match stored {
         Some(stored) if old_name.is_none() => Identity { cluster, ..stored },
         _ => Identity::draw(clock, cluster),

@@ -1,6 +1,7 @@
 //! A copied data directory can run alongside the original, but only under another name.
 
 use crate::support::cluster::converged;
+use crate::support::command::{kvs, on};
 use crate::support::node::copy_directory;
 use crate::support::{Node, SOON, Testbed};
 
@@ -24,6 +25,32 @@ async fn a_copy_under_another_name_takes_a_new_id_once_and_reports_what_its_form
     let reports = copy.client.get("/superseded/").await.expect(200).json();
     assert_eq!(reports["items"][0]["lost"]["uuid"], lost, "{reports}");
     assert_eq!(copy.kill_and_restart().await.id, id);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_voter_refuses_another_name_until_it_is_replaced_or_repaired() {
+    let mut cluster = Testbed::clustered().steady().set("quorum.timeout", "20s").cluster(3).await;
+    cluster.nodes[0].init_quorum().await;
+    cluster.nodes[1].sees_all_vote().await;
+    cluster.nodes[1].stop().await;
+    let data = cluster.nodes[1].place.data_dir();
+    let [mut renamed, copy] =
+        ["m2", "m3"].map(|it| cluster.testbed.place(it, &[&cluster.nodes[0]]));
+    renamed.set("node.data_dir", data.to_str().expect("text"));
+    renamed.start_in_vain().failed(2, &["the voter n2", "kvs quorum set", "kvs repair"]);
+
+    copy_directory(&data, &copy.data_dir());
+    kvs(["repair", "--data-dir", copy.data_dir().to_str().expect("text")]).expect(0);
+    let _copy = copy.start().await;
+
+    let id = cluster.nodes[1].id.clone();
+    cluster.replace(1, Node::restart).await;
+    assert_eq!(cluster.nodes[1].id, id, "the refusal has changed nothing");
+    cluster.nodes[1].sees_all_vote().await;
+    on(&cluster.nodes[1], &["quorum", "set", "n1"]).expect(0);
+    cluster.nodes[1].stop().await;
+    renamed.start().await.client.put("/kv/strong/a", "x").await.expect(201);
 }
 
 #[tokio::test]
