@@ -271,7 +271,7 @@ fn short(value: &str) -> &str {
     value.trim_end_matches('x')
 }
 
-fn told_of(event: &Event) -> String {
+pub fn told_of(event: &Event) -> String {
     let asked = match &event.asked {
         Asked::Read => "read".to_owned(),
         Asked::Write { made, over, .. } => {

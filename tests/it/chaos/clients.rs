@@ -2,8 +2,8 @@
 //! request starts and finishes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -65,11 +65,46 @@ pub enum Told {
     SawNothing,
 }
 
+/// How one request went, whatever it was about.
+#[derive(Clone, Copy)]
+pub struct Sample {
+    pub is_strong: bool,
+    pub node: usize,
+    pub from: Duration,
+    pub to: Duration,
+    /// A failed condition and a missing key are answers too.
+    pub is_answered: bool,
+}
+
+/// What all clients of a run share.
+pub struct Clients {
+    pub began: Instant,
+    pub samples: Mutex<Vec<Sample>>,
+    /// While this is set, no client begins a request.
+    pub rest: watch::Sender<bool>,
+    answered: AtomicUsize,
+    stop: AtomicBool,
+}
+
+impl Clients {
+    /// Pauses between two requests, for this share of the longest pause.
+    pub async fn pause(&self, share: f64) {
+        sleep(REST_MAX.mul_f64(share)).await;
+        self.rest.subscribe().wait_for(|rest| !rest).await.expect("the sender is here");
+    }
+
+    /// Notes a request that has just ended.
+    pub fn note(&self, is_strong: bool, node: usize, from: Duration, is_answered: bool) {
+        let sample = Sample { is_strong, node, from, to: self.began.elapsed(), is_answered };
+        self.samples.lock().expect("not poisoned").push(sample);
+    }
+}
+
 pub struct Crowd {
     tasks: JoinSet<Vec<Event>>,
-    answered: Arc<AtomicUsize>,
-    stop: Arc<AtomicBool>,
-    began: Instant,
+    pub clients: Arc<Clients>,
+    /// The least time that [`Self::goes_on`] takes for each request.
+    pub pace: Duration,
 }
 
 impl Crowd {
@@ -77,8 +112,13 @@ impl Crowd {
     ///
     /// If `always_up` is set, a connection failure fails the test.
     pub fn start(nodes: &[watch::Receiver<Client>], seed: u64, always_up: bool) -> Self {
-        let (answered, stop) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
-        let began = Instant::now();
+        let clients = Arc::new(Clients {
+            began: Instant::now(),
+            samples: Mutex::default(),
+            rest: watch::Sender::new(false),
+            answered: AtomicUsize::new(0),
+            stop: AtomicBool::new(false),
+        });
         let mut tasks = JoinSet::new();
         for number in 0..CLIENTS {
             let one = One {
@@ -86,29 +126,31 @@ impl Crowd {
                 nodes: nodes.to_vec(),
                 always_up,
                 rng: StdRng::seed_from_u64(seed.wrapping_add(number as u64)),
-                began,
+                began: clients.began,
                 known: BTreeMap::new(),
                 events: Vec::new(),
             };
-            tasks.spawn(one.run(answered.clone(), stop.clone()));
+            tasks.spawn(one.run(clients.clone()));
         }
-        Self { tasks, answered, stop, began }
+        Self { tasks, clients, pace: Duration::ZERO }
     }
 
     /// Returns the current time on the clock used for [`Event`]s.
     pub fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.clients.began.elapsed()
     }
 
     /// Waits until `count` more requests have been answered.
     pub async fn goes_on(&self, count: usize) {
-        let enough = self.answered.load(SeqCst) + count;
-        counts_to("clients get answers", &self.answered, enough).await;
+        let answered = &self.clients.answered;
+        let enough = answered.load(SeqCst) + count;
+        sleep(self.pace * u32::try_from(count).expect("a few")).await;
+        counts_to("clients get answers", answered, enough).await;
     }
 
     /// Stops the clients and returns all events.
     pub async fn end(self) -> Vec<Event> {
-        self.stop.store(true, SeqCst);
+        self.clients.stop.store(true, SeqCst);
         self.tasks.join_all().await.into_iter().flatten().collect()
     }
 }
@@ -125,8 +167,8 @@ struct One {
 }
 
 impl One {
-    async fn run(mut self, answered: Arc<AtomicUsize>, stop: Arc<AtomicBool>) -> Vec<Event> {
-        while !stop.load(SeqCst) {
+    async fn run(mut self, clients: Arc<Clients>) -> Vec<Event> {
+        while !clients.stop.load(SeqCst) {
             // Prefer one node per client so that every side of a partition gets requests.
             let own = self.number % self.nodes.len();
             let any = self.rng.random_range(0..self.nodes.len());
@@ -136,10 +178,11 @@ impl One {
                 _ => format!("wide/{}", self.rng.random_range(0..WIDE_KEYS)),
             };
             let asked = self.choose(node, &key);
-            if self.ask(node, key, asked).await {
-                answered.fetch_add(1, SeqCst);
-            }
-            sleep(REST_MAX.mul_f64(self.rng.random_range(0.0..1.0))).await;
+            let from = self.began.elapsed();
+            let is_answered = self.ask(node, key, asked).await;
+            clients.note(false, node, from, is_answered);
+            clients.answered.fetch_add(is_answered.into(), SeqCst);
+            clients.pause(self.rng.random_range(0.0..1.0)).await;
         }
         self.events
     }

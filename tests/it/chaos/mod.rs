@@ -1,13 +1,16 @@
 //! Injects network, process, disk and clock faults into a real cluster while 16 clients use it.
 //! Afterwards the nodes must converge, and the auditor checks everything the clients saw.
 //!
-//! A failing run prints its seed. Set `KVS_CHAOS_SEED=N` to repeat the same faults and requests,
-//! although the timing will differ. If network namespaces are unavailable (see `support/netns.rs`),
-//! the run reports the skip and relies on the proxy for network faults.
+//! `tests/chaos.sh` runs [`experiment`], which shows what each fault does. A failing run prints its
+//! seed. Set `KVS_CHAOS_SEED=N` to repeat the same faults and requests, although the timing will
+//! differ. If network namespaces are unavailable (see `support/netns.rs`), the run reports the skip
+//! and relies on the proxy for network faults.
 
 mod audit;
 mod clients;
+mod experiment;
 mod linear;
+mod plot;
 mod rig;
 mod rotation;
 mod schedule;
@@ -65,16 +68,21 @@ async fn judged_on(
     let crowd = rig.crowd(rng.random());
     faults(&mut rig, &crowd, &mut rng).await;
     rig.heal();
-    let events = crowd.end().await;
-    let mut audit = Audit::new(seed, rig.origins.clone(), &events);
+    judge(rig, seed, &crowd.end().await).await;
+}
+
+/// Audits what the clients have seen, and what the nodes hold in the end.
+async fn judge(rig: Rig, seed: u64, events: &[clients::Event]) {
+    let mut audit = Audit::new(seed, rig.origins.clone(), events);
     let operations = audit.check_histories();
     let held = rig.end(&audit.keys()).await;
     audit.check_end(&held);
     let (acknowledged, unknown) = audit.counts();
-    eprintln!(
-        "{operations} operations judged; {acknowledged} writes acknowledged, {unknown} unknown"
-    );
     assert!(acknowledged > 200, "only {acknowledged} writes: this run proves nothing");
+    eprintln!(
+        "Local keys: {operations} responses are linearizable on their nodes, and all nodes agree. \
+         None of {acknowledged} acknowledged writes is lost; {unknown} more got no response."
+    );
 }
 
 async fn one_by_one(seed: u64, faults: &[Fault]) {

@@ -1,5 +1,6 @@
 //! Generates the faults for a chaos run from its seed.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -7,11 +8,11 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use super::clients::Crowd;
-use super::rig::{NODES, Rig};
+use super::rig::{NODES, Rig, SMALL_DISK};
 use crate::support::skip;
 
 /// The duration of a fault, measured in responses.
-const HOLD: usize = 250;
+pub const HOLD: usize = 250;
 /// Maximum clock offset in milliseconds, chosen so that any two nodes stay within
 /// `sync.clock_drift_max`.
 const CLOCK_OFF_MAX: i64 = 20_000;
@@ -76,11 +77,51 @@ fn cut(link: &mut crate::support::proxy::Link) {
     link.loss = 1.0;
 }
 
+/// Which nodes a fault has hit, and when.
+pub struct Hit {
+    pub nodes: Vec<usize>,
+    pub during: Range<Duration>,
+}
+
 impl Fault {
-    /// Injects the fault, lets the clients run, then clears it.
+    /// Injects the fault, clears it, and lets the clients run for a while after that.
     pub async fn happen(self, rig: &mut Rig, crowd: &Crowd, rng: &mut StdRng) {
         let at = rng.random_range(0..NODES);
+        self.hit(at, rig, crowd, rng).await;
+        crowd.goes_on(HOLD).await;
+    }
+
+    /// Injects the fault at or around the node `at`, lets the clients run, then clears it.
+    pub async fn hit(self, at: usize, rig: &mut Rig, crowd: &Crowd, rng: &mut StdRng) -> Hit {
         let other = (at + rng.random_range(1..NODES)) % NODES;
+        let is_of_links = OF_LINKS.contains(&self);
+        if !is_of_links {
+            crowd.goes_on(rng.random_range(1..HOLD)).await;
+        }
+        let from = crowd.now();
+        if is_of_links {
+            self.hit_links([at, other], rig, crowd, rng).await;
+            rig.heal();
+        } else {
+            self.hit_node(at, rig, crowd, rng).await;
+        }
+        let is_hit = |node: &usize| match self {
+            Self::Halves | Self::OneWay => [at, other].contains(node),
+            Self::Rolling | Self::Lossy | Self::Slow => true,
+            Self::KillMost => *node != at,
+            Self::FullDisk => *node == SMALL_DISK,
+            _ => *node == at,
+        };
+        Hit { nodes: (0..NODES).filter(is_hit).collect(), during: from..crowd.now() }
+    }
+
+    async fn hit_links(
+        self,
+        [at, other]: [usize; 2],
+        rig: &mut Rig,
+        crowd: &Crowd,
+        rng: &mut StdRng,
+    ) {
         match self {
             Self::Halves => {
                 let first = [at, other];
@@ -106,14 +147,11 @@ impl Fault {
                 rig.nodes[other].shows(&rig.nodes[at].id, "down").await;
                 crowd.goes_on(HOLD).await;
             }
-            Self::Lossy | Self::Slow => {
+            _ => {
                 self.begin(rig, rng);
                 crowd.goes_on(2 * HOLD).await;
             }
-            _ => return self.happen_to(at, rig, crowd, rng).await,
         }
-        rig.heal();
-        crowd.goes_on(HOLD).await;
     }
 
     /// Degrades every link until the rig heals it.
@@ -133,8 +171,7 @@ impl Fault {
     }
 
     /// Applies the fault to the node `at`.
-    async fn happen_to(self, at: usize, rig: &mut Rig, crowd: &Crowd, rng: &mut StdRng) {
-        crowd.goes_on(rng.random_range(1..HOLD)).await;
+    async fn hit_node(self, at: usize, rig: &mut Rig, crowd: &Crowd, rng: &mut StdRng) {
         match self {
             Self::Kill => rig.kill_and_restart(at).await,
             Self::KillAlone => {
@@ -168,7 +205,6 @@ impl Fault {
                 let _ = rig.set_clock(at, rng.random_range(-CLOCK_OFF_MAX..=CLOCK_OFF_MAX));
             }
         }
-        crowd.goes_on(HOLD).await;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
+use super::clients::{Clients, Crowd};
 use super::rig::{Rig, VOTERS};
 use super::schedule::{self, Fault, cut_between};
 use super::{judged, run};
@@ -23,12 +24,91 @@ use crate::support::{Answer, Client, SOON, ensure, eventually, scale};
 
 /// A paused node never responds.
 const ANSWER_WAIT: Duration = Duration::from_secs(8);
-const REST_MAX: Duration = Duration::from_millis(40);
 const LEASE: Duration = Duration::from_secs(2);
+/// How many calls explain a violation.
+const STORY_CALLS_MAX: usize = 16;
+
+/// Two clients of strong keys for each node.
+pub struct StrongCrowd {
+    tasks: JoinSet<()>,
+    histories: Arc<Histories>,
+}
+
+impl StrongCrowd {
+    pub fn start(rig: &Rig, crowd: &Crowd, rng: &mut StdRng) -> Self {
+        let clients = crowd.clients.clone();
+        let histories = Arc::new(Histories { clients, calls: Mutex::default() });
+        let mut tasks = JoinSet::new();
+        for node in rig.targets().into_iter().enumerate() {
+            for _ in 0..2 {
+                tasks.spawn(use_keys(node.clone(), histories.clone(), StdRng::from_rng(rng)));
+            }
+        }
+        Self { tasks, histories }
+    }
+
+    /// Stops the clients, and returns their calls by key.
+    pub async fn end(mut self) -> BTreeMap<String, Vec<Call>> {
+        self.tasks.abort_all();
+        while let Some(ended) = self.tasks.join_next().await {
+            assert!(ended.is_err_and(|error| error.is_cancelled()), "a client failed");
+        }
+        std::mem::take(&mut self.histories.calls.lock().expect("not poisoned"))
+    }
+}
+
+pub fn judge(histories: &BTreeMap<String, Vec<Call>>) {
+    for (key, calls) in histories {
+        assert!(is_linearizable(calls), "no order explains {key}:\n{}", story(calls));
+    }
+    let calls = histories.values().flatten();
+    let writes = calls.clone().filter(|it| matches!(it.response, Response::Wrote(..))).count();
+    assert!(writes > 100, "only {writes} strong writes: this run proves nothing");
+    eprintln!("Strong keys: {} requests with {writes} writes are linearizable.", calls.count());
+}
+
+/// Lists the last calls up to the first response that no order explains.
+fn story(calls: &[Call]) -> String {
+    let known_at = |time: Duration| -> Vec<_> {
+        let pending =
+            |call: &Call| Call { response: Response::InDoubt, ended: Duration::MAX, ..*call };
+        let begun = calls.iter().filter(|call| call.began <= time);
+        begun.map(|call| if call.ended <= time { *call } else { pending(call) }).collect()
+    };
+    let mut ends: Vec<_> = calls.iter().map(|call| call.ended).collect();
+    ends.sort();
+    let first = ends.into_iter().find(|end| !is_linearizable(&known_at(*end)));
+    let first = first.unwrap_or(Duration::MAX);
+    let known = known_at(first);
+    let lines = known.iter().skip(known.len().saturating_sub(STORY_CALLS_MAX)).map(|call| {
+        let mark = if call.ended == first { "  <- impossible" } else { "" };
+        format!("  {:>11.6?}  {}{mark}", call.began, told_of(call))
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+pub fn told_of(call: &Call) -> String {
+    let asked = match call.operation {
+        Operation::Get => "read".to_owned(),
+        Operation::Put(number) => format!("put {number}"),
+        Operation::Swap(None, number) => format!("put {number} if absent"),
+        Operation::Swap(Some(at), number) => format!("put {number} if at {at}"),
+        Operation::Increment => "increment".to_owned(),
+        Operation::Delete(at) => format!("delete if at {}", at.unwrap_or_default()),
+    };
+    let told = match call.response {
+        Response::Wrote(at, Some(number)) => format!("wrote {number} at {at}"),
+        Response::Wrote(at, None) => format!("deleted at {at}"),
+        Response::Saw(Some((at, number))) => format!("saw {number} at {at}"),
+        Response::Saw(None) => "saw nothing".to_owned(),
+        Response::InDoubt => "no answer".to_owned(),
+    };
+    format!("{asked}; {told}")
+}
 
 /// The calls of all clients, by key.
 struct Histories {
-    began: Instant,
+    clients: Arc<Clients>,
     calls: Mutex<BTreeMap<String, Vec<Call>>>,
 }
 
@@ -48,7 +128,7 @@ impl Histories {
             request: calls.len() as u64,
             operation: choose(calls),
             lifetime: (kind == "lock").then_some(LEASE),
-            began: self.began.elapsed(),
+            began: self.clients.began.elapsed(),
             ended: Duration::MAX,
             response: Response::InDoubt,
         };
@@ -68,7 +148,11 @@ fn latest(calls: &[Call]) -> Option<u64> {
 }
 
 /// Uses a register, a counter and a lock through one node, until the task is aborted.
-async fn use_keys(node: watch::Receiver<Client>, histories: Arc<Histories>, mut rng: StdRng) {
+async fn use_keys(
+    (place, node): (usize, watch::Receiver<Client>),
+    histories: Arc<Histories>,
+    mut rng: StdRng,
+) {
     loop {
         let kind = ["register", "counter", "lock"][rng.random_range(0..3)];
         let (number, dice) = (rng.random_range(0..1 << 40), rng.random_range(0..3));
@@ -84,7 +168,7 @@ async fn use_keys(node: watch::Receiver<Client>, histories: Arc<Histories>, mut 
         match timeout(ANSWER_WAIT, send(&client, &key, &call)).await {
             Ok(Ok(answer)) => match interpret(call.operation, &answer) {
                 Some(response) => {
-                    (call.response, call.ended) = (response, histories.began.elapsed())
+                    (call.response, call.ended) = (response, histories.clients.began.elapsed())
                 }
                 // A read without a response says nothing and does nothing.
                 None => call.operation = Operation::Get,
@@ -93,7 +177,8 @@ async fn use_keys(node: watch::Receiver<Client>, histories: Arc<Histories>, mut 
             Ok(Err(_)) | Err(_) => {}
         }
         histories.calls.lock().expect("not poisoned").get_mut(&key).expect("begun")[at] = call;
-        sleep(REST_MAX.mul_f64(rng.random())).await;
+        histories.clients.note(true, place, call.began, call.response != Response::InDoubt);
+        histories.clients.pause(rng.random()).await;
     }
 }
 
@@ -148,11 +233,7 @@ fn a_register_a_counter_and_a_lock_are_linearizable() {
     use Fault::{EmptyDisk, Halves, Isolation, Kill, KillMost, Lossy, OneWay, Pause};
     run("strong::a_register_a_counter_and_a_lock_are_linearizable", async |seed| {
         judged(seed, async |rig, crowd, rng| {
-            let histories = Arc::new(Histories { began: Instant::now(), calls: Mutex::default() });
-            let mut clients = JoinSet::new();
-            for node in [rig.targets(), rig.targets()].concat() {
-                clients.spawn(use_keys(node, histories.clone(), StdRng::from_rng(rng)));
-            }
+            let clients = StrongCrowd::start(rig, crowd, rng);
             let faults = [Halves, OneWay, Isolation, Lossy, Kill, KillMost, Pause, EmptyDisk];
             for fault in schedule::plan(&faults, scale(), rng) {
                 // Losing a second disk before the first is replaced would end the quorum.
@@ -160,22 +241,7 @@ fn a_register_a_counter_and_a_lock_are_linearizable() {
                 eprintln!("{:>9.3?} {fault:?}", crowd.now());
                 fault.happen(rig, crowd, rng).await;
             }
-            clients.abort_all();
-            while let Some(ended) = clients.join_next().await {
-                assert!(ended.is_err_and(|error| error.is_cancelled()), "a client failed");
-            }
-            let histories = histories.calls.lock().expect("not poisoned");
-            for (key, calls) in histories.iter() {
-                assert!(is_linearizable(calls), "no order explains {key}: {calls:#?}");
-            }
-            let calls = histories.values().flatten();
-            let writes = calls.clone().filter(|it| matches!(it.response, Response::Wrote(..)));
-            eprintln!(
-                "{} strong requests judged, {} writes",
-                calls.count(),
-                writes.clone().count()
-            );
-            assert!(writes.count() > 100, "this run proves nothing");
+            judge(&clients.end().await);
         })
         .await;
     });
