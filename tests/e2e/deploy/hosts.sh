@@ -154,7 +154,7 @@ for n in 1 2 3 4; do load_token=$leaked in_vain 401 request "$n" cluster; done
 on 5 'systemctl start kvs'
 site_syncs 'after a routine rotation'
 sed 's/^keys .*/keys older-keys/' cluster.conf >older.conf
-in_vain 'older-keys is older' cluster --inventory older.conf up
+in_vain 'older-keys/ is older' cluster --inventory older.conf up
 did "rotated all keys while a site was away"
 
 sed -n '/^## A restore drill/,/^```sh/ { /^\(keys\|program\|node\) /p }' deploy/docs/RUNBOOKS.md >drill.conf
