@@ -84,17 +84,19 @@ impl Cluster {
                 let action = entry.remove();
                 self.world.act(action).await;
             }
-            self.start_apis();
+            self.find_apis();
             self.world.check_panics();
             sleep(STEP).await;
         }
     }
 
-    fn start_apis(&mut self) {
+    fn find_apis(&self) {
         let mut apis = self.apis.lock().expect("one thread");
         apis.retain(|_, api| !api.ended.is_cancelled());
-        for node in self.world.nodes.iter_mut().filter(|node| node.up.is_some()) {
-            apis.entry(node.slot).or_insert_with(|| node.start_api(&self.world.common));
+        for node in &self.world.nodes {
+            if let Some(up) = &node.up {
+                apis.entry(node.slot).or_insert_with(|| up.api());
+            }
         }
     }
 

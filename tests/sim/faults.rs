@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kvs_cluster::replication::leave;
-use kvs_runtime::clock::Clock;
+use kvs_server::ops::LeaveRequest;
 use rand::RngExt;
 use tokio::time::Instant;
 
@@ -298,15 +297,9 @@ impl World {
 
     /// Asks the node to leave the cluster.
     fn leave(&mut self, slot: usize, absent: Duration) {
-        let clock = Clock::from_source(self.nodes[slot].clock.clone());
-        let Some(up) = self.nodes[slot].up.as_mut() else { return };
-        let (store, sync) = (up.store.clone(), up.sync.clone());
-        let quorum = up.quorum.clone();
-        let left = up.left.clone();
-        up.spawn(async move {
-            if leave(&store, &quorum, &sync, &clock, false).await.is_ok() {
-                *left.lock().expect("one thread") = Some(absent);
-            }
-        });
+        self.nodes[slot].absence = absent;
+        let Some(up) = &self.nodes[slot].up else { return };
+        let reply = tokio::sync::oneshot::channel().0;
+        let _ = up.leave.try_send(LeaveRequest { force: false, reply });
     }
 }

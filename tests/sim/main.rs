@@ -1,7 +1,7 @@
 //! Deterministic cluster simulation. Each run uses one thread, one seed and virtual time.
 //!
-//! The real writer, feed, replication and membership code runs on the in-memory engine. Only
-//! sockets, disks, HTTP, time and randomness are replaced. The seed generates a [`plan::Plan`] of
+//! The nodes are assembled as `kvs serve` does it, on the in-memory engine. Only sockets, disks,
+//! time and randomness are replaced. The seed generates a [`plan::Plan`] of
 //! faults, and an [`audit::Audit`] tracks every write and prints a timeline if it finds a
 //! violation. Replay a seed with `KVS_SIM_SEED=N cargo test --test sim one_seed`, and add
 //! regression tests to `regressions`.

@@ -1,42 +1,38 @@
-//! A simulated node: its persistent state and its running process.
+//! A simulated machine, and the real [`node::Node`] that runs on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use kvs_cluster::gossip::Gossip;
 use kvs_cluster::quorum::Quorum;
-use kvs_cluster::replication::{Replication, SyncRequest};
-use kvs_cluster::site::{Hub, HubParts};
-use kvs_core::model::member::PeerStatus;
-use kvs_core::model::{CaHash, Key, Member, MemberState, NodeId, Version};
+use kvs_core::model::{CaHash, Key, Member, MemberState, NodeId, SiteKey, Version};
 use kvs_core::proto::reconcile::SessionLimits;
-use kvs_core::proto::seal::Keyring;
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::site::Join;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
-use kvs_server::node::members;
-use kvs_server::ops::{Consul, Handles, Ops};
+use kvs_server::node::{self, Ending, MemberTransport, NodeError, NodeParts, Tasks, Transport};
+use kvs_server::ops::{Handles, Ops};
 use kvs_store::engine::Engine;
-use kvs_store::identity::Identity;
-use kvs_store::identity::OpenError;
+use kvs_store::identity::{Identity, OpenError};
 use kvs_store::repair::repair;
 use kvs_store::writer::{Moment, Writer};
 use kvs_store::{Settings, Store};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinHandle, JoinSet};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock::SimClock;
 use crate::disk::Disk;
 use crate::mirror::Mirror;
-use crate::network::{Network, Sockets};
+use crate::network::{Network, SimSiteDialer, Sockets};
 use crate::topology::{GOSSIP_PORT, PEER_PORT, Topology};
 
 /// Values of at least this size are stored as blobs.
@@ -62,36 +58,42 @@ pub struct Node {
     pub power_losses: u64,
     /// The watching client, if the plan has one.
     pub mirror: Option<Mirror>,
+    /// How long it stays away once it has left the cluster.
+    pub absence: Duration,
+}
+
+/// How a machine is set up as a site.
+#[derive(Clone)]
+pub struct Install {
+    pub join: Join,
+    pub is_metered: bool,
 }
 
 /// A running process.
 pub struct Up {
+    /// Dropped first, so that a killed process tells nobody.
+    _on_kill: DropGuard,
     pub store: Store,
     pub quorum: Quorum,
     pub identity: Identity,
-    pub metrics: Arc<Metrics>,
-    pub syncing: watch::Receiver<bool>,
-    /// Describes what the node is waiting for.
-    pub waits_for: watch::Receiver<String>,
-    pub members: watch::Receiver<Vec<(Member, MemberState)>>,
     /// The serving members that this node saw when its initial sync ended. Consumed by the auditor.
     pub full: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
-    pub peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
-    /// Triggers a sync with all peers.
-    pub sync: mpsc::Sender<SyncRequest>,
-    /// Set to the planned downtime once the node has left.
-    pub left: Arc<Mutex<Option<Duration>>>,
     /// Snapshots of the serving nodes from when this node began its initial sync.
     pub sources: Vec<Source>,
     pub clients: JoinSet<()>,
     /// Stops the clients.
     pub no_more: CancellationToken,
+    ops: Arc<Ops>,
     /// Set between a commit and the matching Merkle tree update.
     between: Arc<AtomicBool>,
-    writer: JoinHandle<()>,
+    writer: AbortOnDropHandle<()>,
+    process: AbortOnDropHandle<()>,
+    /// Set once the process has ended by itself.
+    exit: Arc<OnceLock<Result<Ending, NodeError>>>,
     tasks: JoinSet<()>,
     /// Triggers a graceful shutdown.
     stop: CancellationToken,
+    killed: CancellationToken,
 }
 
 /// The HTTP API of a process, without a socket.
@@ -109,9 +111,11 @@ pub struct Source {
     pub held: BTreeMap<Key, Version>,
 }
 
-impl Drop for Up {
-    fn drop(&mut self) {
-        self.writer.abort();
+impl Deref for Up {
+    type Target = Handles;
+
+    fn deref(&self) -> &Handles {
+        self.ops.handles()
     }
 }
 
@@ -123,7 +127,9 @@ pub struct Common {
     pub config: Config,
     pub limits: SessionLimits,
     pub site_runs_max: usize,
-    pub secret: Arc<Secret>,
+    /// What every member has in its `gossip.key_file`.
+    pub secret: watch::Sender<Secret>,
+    pub authorities: watch::Sender<Vec<CaHash>>,
     pub topology: Topology,
 }
 
@@ -131,6 +137,15 @@ impl Up {
     /// Returns whether the writer has exited unexpectedly.
     pub fn has_ended(&self) -> bool {
         self.writer.is_finished()
+    }
+
+    /// Returns why the process has ended by itself, if it has.
+    pub fn exit(&self) -> Option<&Result<Ending, NodeError>> {
+        self.exit.get()
+    }
+
+    pub fn api(&self) -> Api {
+        Api { router: kvs_server::http::router(self.ops.clone()), ended: self.killed.clone() }
     }
 
     /// Returns whether the initial sync is over.
@@ -161,11 +176,11 @@ impl Up {
         while self.clients.join_next().await.is_some() {}
     }
 
-    /// Shuts down in the same order as a real node: clients, then gossip, then the store.
+    /// Stops the clients, and does what SIGTERM does.
     pub async fn stop(mut self) {
         self.stop_clients().await;
         self.stop.cancel();
-        while self.tasks.join_next().await.is_some() {}
+        self.process.await.expect("it has not panicked");
     }
 }
 
@@ -183,24 +198,137 @@ impl Node {
             was_started: false,
             power_losses: 0,
             mirror: None,
+            absence: Duration::ZERO,
         }
     }
 
-    /// Opens the store and starts its writer. Returns `None` on a disk error.
-    pub fn start_store(
+    /// Starts the process of a member. Returns `false` if that fails, as a real one would.
+    pub fn start(&mut self, common: &Common, rng: &mut StdRng) -> bool {
+        self.up = self.launch(common, None, rng);
+        self.up.is_some()
+    }
+
+    /// Starts the process of a member or of a `site`.
+    pub fn launch(
         &mut self,
         common: &Common,
+        site: Option<&Install>,
+        rng: &mut StdRng,
+    ) -> Option<Up> {
+        let mut config = common.config.clone();
+        config.node.name.clone_from(&self.name);
+        config.clustering_enabled = site.is_none();
+        config.sync.metered = site.is_some_and(|site| site.is_metered);
+        let (metrics, clock) = (Metrics::new(), Clock::from_source(self.clock.clone()));
+        let join = site.map(|site| &site.join);
+        let (store, writer) = self.open(&self.settings(common, &config, join), &metrics, &clock)?;
+        let (between, writer) = self.spawn_writer(writer, common.network.clone(), rng);
+        let identity = store.identity();
+        let me = member(&self.name, common.topology.advertised_ip(self.slot), identity, &clock);
+        let killed = CancellationToken::new();
+        let parts = NodeParts {
+            transport: self.transport(common, &me, join, &killed),
+            config: Arc::new(config),
+            clock,
+            metrics,
+            store: store.clone(),
+            me,
+            keys: None,
+            certificates: Vec::new(),
+        };
+        let mut node = node::Node::start(parts, Tasks::default());
+        let (ops, quorum) = (node.ops.clone(), node.quorum.clone());
+        if let Some(hub) = &ops.handles().hub {
+            common.network.serve_sites(self.slot, Arc::new(hub.clone()));
+        }
+        let (stop, exit) = (CancellationToken::new(), Arc::new(OnceLock::new()));
+        let (signal, outcome) = (stop.clone(), exit.clone());
+        let process = tokio::spawn(async move {
+            let ended = signal.run_until_cancelled(node.ended()).await;
+            node.shut_down().await;
+            ended.map(|ended| outcome.set(ended));
+        });
+        let (mut tasks, full) = (JoinSet::new(), Arc::default());
+        tasks.spawn(note_end_of_sync(ops.clone(), Arc::clone(&full)));
+        if let Some(mirror) = self.mirror.clone() {
+            tasks.spawn(mirror.follow(store.clone()));
+        }
+        Some(Up {
+            _on_kill: killed.clone().drop_guard(),
+            store,
+            quorum,
+            identity,
+            full,
+            sources: Vec::new(),
+            clients: JoinSet::new(),
+            no_more: CancellationToken::new(),
+            ops,
+            between,
+            writer,
+            process: AbortOnDropHandle::new(process),
+            exit,
+            tasks,
+            stop,
+            killed,
+        })
+    }
+
+    fn transport(
+        &self,
+        common: &Common,
+        me: &Member,
         join: Option<&Join>,
+        killed: &CancellationToken,
+    ) -> Transport {
+        if let Some(join) = join {
+            let (network, key) = (common.network.clone(), SiteKey(join.secret));
+            let dialer = SimSiteDialer { network, slot: self.slot, key, ended: killed.clone() };
+            return Transport::Site(join.clone(), Arc::new(dialer));
+        }
+        let Sockets { gossip, dialer, incoming } = common.network.attach(self.slot, me);
+        let file = common.secret.subscribe();
+        Transport::Member(Box::new(MemberTransport {
+            secret: common.secret.borrow().clone(),
+            gossip,
+            dialer,
+            incoming,
+            connected: watch::Sender::default(),
+            authorities: common.authorities.subscribe(),
+            secret_file: Box::new(move || Ok(file.borrow().clone())),
+            site_listener: None,
+            limits: common.limits,
+        }))
+    }
+
+    /// Small limits let small data sets reach the rare paths.
+    fn settings(&self, common: &Common, config: &Config, join: Option<&Join>) -> Settings {
+        let secret = common.secret.borrow();
+        Settings {
+            blob_threshold_bytes: BLOB_THRESHOLD_BYTES,
+            feed_entries_max: common.push_queue_max,
+            feed_bytes_max: 16 << 10,
+            boot: (!self.disk.host.synced).then(|| self.power_losses.to_string()),
+            recent_bytes_max: 8192,
+            unsaved_records_max: 0,
+            site_runs_max: common.site_runs_max,
+            ..node::store_settings(config, join.is_none().then_some(&secret), join)
+        }
+    }
+
+    fn open(
+        &mut self,
+        settings: &Settings,
         metrics: &Arc<Metrics>,
         clock: &Clock,
-        rng: &mut StdRng,
-    ) -> Option<(Store, Arc<AtomicBool>, JoinHandle<()>)> {
+    ) -> Option<(Store, Writer)> {
         self.disk.reopen().ok()?;
+        self.disk.use_clock(clock);
         let failures = self.disk.failures();
-        let opened = match self.open(common, join, metrics, clock) {
+        let open = || Store::open(self.disk.clone(), clock.clone(), metrics.clone(), settings);
+        let opened = match open() {
             Err(OpenError::Storage(why)) if why.is_damage() && self.disk.is_damaged() => {
                 repair(self.disk.as_ref(), clock).expect("the disk can be repaired");
-                self.open(common, join, metrics, clock)
+                open()
             }
             opened => opened,
         };
@@ -212,138 +340,7 @@ impl Node {
         self.was_started = true;
         let recomputed = store.recomputed_fingerprint().expect("the disk can be read");
         assert_eq!(store.fingerprint(), recomputed, "VIOLATION: the Merkle tree after a restart");
-        let (between, writer) = self.spawn_writer(writer, common.network.clone(), rng);
-        Some((store, between, writer))
-    }
-
-    /// Starts the process. Returns `false` on a disk error, which would also stop a real node.
-    pub fn start(&mut self, common: &Common, rng: &mut StdRng) -> bool {
-        let (metrics, clock) = (Metrics::new(), Clock::from_source(self.clock.clone()));
-        let Some((store, between, writer)) = self.start_store(common, None, &metrics, &clock, rng)
-        else {
-            return false;
-        };
-        let identity = store.identity();
-        let me = member(&self.name, common.topology.advertised_ip(self.slot), identity, &clock);
-        let stop = CancellationToken::new();
-        let mut tasks = JoinSet::new();
-        let parts = Parts { slot: self.slot, store: &store, me, clock, metrics: metrics.clone() };
-        let Views { quorum, syncing, waits_for, members, full, peers, sync } =
-            parts.spawn(common, &stop, &mut tasks);
-        if let Some(mirror) = self.mirror.clone() {
-            tasks.spawn(store.maintenance().run_watch_dispatcher(stop.clone()));
-            let (store, stop) = (store.clone(), stop.clone());
-            tasks.spawn(async move {
-                stop.run_until_cancelled(mirror.follow(store)).await;
-            });
-        }
-        self.up = Some(Up {
-            store,
-            quorum,
-            identity,
-            metrics,
-            syncing,
-            waits_for,
-            members,
-            full,
-            peers,
-            sync,
-            left: Arc::default(),
-            sources: Vec::new(),
-            clients: JoinSet::new(),
-            no_more: CancellationToken::new(),
-            between,
-            writer,
-            tasks,
-            stop,
-        });
-        true
-    }
-
-    /// Gives the running process its HTTP API, and the timers of Consul's sessions.
-    pub fn start_api(&mut self, common: &Common) -> Api {
-        let up = self.up.as_mut().expect("it is up");
-        let clock = Clock::from_source(self.clock.clone());
-        let me = member(&self.name, common.topology.advertised_ip(self.slot), up.identity, &clock);
-        let config = Arc::new(common.config.clone());
-        let metrics = up.metrics.clone();
-        let handles = Handles {
-            syncing: up.syncing.clone(),
-            ..Handles::standalone(up.store.clone(), up.quorum.clone(), config, metrics, clock, me)
-        };
-        if self.mirror.is_none() {
-            up.spawn(up.store.maintenance().run_watch_dispatcher(up.stop.clone()));
-        }
-        let ended = up.stop.child_token();
-        let ops = Ops::new(handles, ended.clone());
-        let api = Api { router: kvs_server::http::router(ops.clone()), ended: ended.clone() };
-        let on_kill = ended.clone().drop_guard();
-        up.spawn(async move {
-            ended.run_until_cancelled(Consul::new(&ops).tend_sessions()).await;
-            drop(on_kill);
-        });
-        api
-    }
-
-    /// Makes the process that has just started a hub for sites.
-    pub fn start_hub(&mut self, common: &Common) -> Hub {
-        let up = self.up.as_mut().expect("it is up");
-        let clock = Clock::from_source(self.clock.clone());
-        let authorities = watch::Sender::new(vec![CaHash::default()]);
-        let (hub, runner) = Hub::new(HubParts {
-            store: up.store.clone(),
-            me: member(&self.name, common.topology.advertised_ip(self.slot), up.identity, &clock),
-            clock,
-            metrics: up.metrics.clone(),
-            settings: common.config.sync.clone(),
-            members: up.members.clone(),
-            peers: up.peers.clone(),
-            syncing: up.syncing.clone(),
-            sync: up.sync.clone(),
-            authorities: authorities.subscribe(),
-            forwarded: mpsc::channel(1).0,
-        });
-        let stop = up.stop.clone();
-        up.spawn(async move {
-            runner.run(stop).await;
-            drop(authorities);
-        });
-        common.network.serve_sites(self.slot, Arc::new(hub.clone()));
-        hub
-    }
-
-    fn open(
-        &self,
-        common: &Common,
-        join: Option<&Join>,
-        metrics: &Arc<Metrics>,
-        clock: &Clock,
-    ) -> Result<(Store, Writer), OpenError> {
-        let settings = Settings {
-            blob_threshold_bytes: BLOB_THRESHOLD_BYTES,
-            clock_drift_max: common.config.sync.clock_drift_max,
-            clock_min: kvs_runtime::clock::EARLIEST,
-            tombstones_kept: common.config.storage.tombstones_kept,
-            dead_bytes_max: common.config.storage.dead_bytes_max,
-            name: self.name.clone(),
-            feed_entries_max: common.push_queue_max,
-            feed_bytes_max: 16 << 10,
-            superseded_bytes_max: 64 << 20,
-            free_bytes_min: 0,
-            boot: (!self.disk.host.synced).then(|| self.power_losses.to_string()),
-            recent_bytes_max: 8192,
-            unsaved_records_max: 0,
-            site: join.map(|join| join.id),
-            site_runs_max: common.site_runs_max,
-            merkle_key: join.map_or(common.secret.merkle_key(), Join::merkle_key),
-            cluster: Some(common.secret.cluster_id()),
-            history_depth: common.config.revision_history_depth,
-            idempotency_bytes_max: common.config.limits.idempotency_bytes_max,
-            audit: None,
-            compared_bytes_max: common.config.limits.body_bytes_max,
-        };
-        self.disk.use_clock(clock);
-        Store::open(self.disk.clone(), clock.clone(), metrics.clone(), &settings)
+        Some((store, writer))
     }
 
     /// Runs the writer with simulated disk latency.
@@ -352,7 +349,7 @@ impl Node {
         writer: Writer,
         network: Network,
         rng: &mut StdRng,
-    ) -> (Arc<AtomicBool>, JoinHandle<()>) {
+    ) -> (Arc<AtomicBool>, AbortOnDropHandle<()>) {
         let between = Arc::new(AtomicBool::new(false));
         let (settling, ms_max, own) = (between.clone(), self.disk_ms_max.clone(), self.slot);
         let mut rng = StdRng::from_rng(rng);
@@ -367,7 +364,7 @@ impl Node {
                 tokio::time::sleep(LOOK_AGAIN).await;
             }
         };
-        (between, tokio::spawn(writer.run(hold)))
+        (between, AbortOnDropHandle::new(tokio::spawn(writer.run(hold))))
     }
 }
 
@@ -385,134 +382,29 @@ fn member(name: &str, ip: IpAddr, identity: Identity, clock: &Clock) -> Member {
     }
 }
 
-/// The components that `node` wires together, minus sockets and HTTP.
-struct Parts<'a> {
-    slot: usize,
-    store: &'a Store,
-    me: Member,
-    clock: Clock,
-    metrics: Arc<Metrics>,
-}
-
-/// Channels to the running components.
-struct Views {
-    quorum: Quorum,
-    /// Whether the node is waiting for its initial data.
-    syncing: watch::Receiver<bool>,
-    /// Describes what the node is waiting for.
-    waits_for: watch::Receiver<String>,
-    members: watch::Receiver<Vec<(Member, MemberState)>>,
-    full: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
-    peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
-    /// Triggers a sync with all peers.
-    sync: mpsc::Sender<SyncRequest>,
-}
-
-impl Views {
-    /// Records which members this node sees serving when its initial sync ends.
-    async fn note_end(
-        me: Member,
-        mut waits: watch::Receiver<bool>,
-        members: watch::Receiver<Vec<(Member, MemberState)>>,
-        syncing: watch::Receiver<BTreeSet<NodeId>>,
-        full: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
-    ) {
-        let serving = || -> BTreeSet<_> {
-            let (members, syncing) = (members.borrow(), syncing.borrow());
-            let others = members.iter().filter(|(member, state)| {
-                member.name != me.name && state.is_up() && !syncing.contains(&member.id)
-            });
-            others.map(|(member, _)| member.id).collect()
-        };
-        // A node may decide to serve alone, then discover peers while it is persisting that
-        // decision.
-        let alone = async {
-            tokio::time::sleep(BOOTSTRAP_WAIT).await;
-            while !serving().is_empty() {
-                tokio::time::sleep(LOOK_AGAIN).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            () = alone => {}
-            ended = waits.wait_for(|waits| !waits) => {
-                *full.lock().expect("one thread") = ended.is_ok().then(serving);
-            }
-        }
-    }
-}
-
-impl Parts<'_> {
-    /// Starts gossip, the member table, replication and the quorum.
-    fn spawn(self, common: &Common, stop: &CancellationToken, tasks: &mut JoinSet<()>) -> Views {
-        let Self { slot, store, me, clock, metrics } = self;
-        let Sockets { gossip: socket, dialer, incoming } = common.network.attach(slot, &me);
-        let (connected, connected_seen) = watch::channel(BTreeMap::new());
-        let (found_sender, found) = mpsc::channel(64);
-        let (peers, peers_seen) = watch::channel(BTreeMap::new());
-        let (syncing_sender, syncing) = watch::channel(!store.sessions().is_filled());
-        let known = store.members().expect("the disk can be read");
-        let (members_sender, members) = watch::channel(members::at_start(&me, &known));
-        let (syncing_members_sender, syncing_members) = watch::channel(BTreeSet::new());
-        let (known, to_store) = watch::channel(known);
-        let (answers_sender, answers) = watch::channel(Vec::new());
-        let gossip = Gossip {
-            socket,
-            me: me.clone(),
-            keys: watch::channel(Arc::new(Keyring::first(&common.secret))).1,
-            settings: common.config.gossip.clone(),
-            connected: connected_seen,
-            found: found_sender,
-            retired: mpsc::channel(1).1,
-            known,
-            since: watch::Sender::default(),
-            clock: clock.clone(),
-            metrics: metrics.clone(),
-            members: members_sender,
-            syncing: syncing.clone(),
-            syncing_members: syncing_members_sender,
-            seeds: answers_sender,
-        };
-        let (sync, requests) = mpsc::channel(1);
-        let (waits_for_sender, waits_for) = watch::channel(String::new());
-        let (quorum, runner) =
-            Quorum::new(store, &me, &common.config, &clock, &metrics, syncing.clone());
-        tasks.spawn(runner.run(stop.clone()));
-        let replication = Replication {
-            store: store.clone(),
-            quorum: quorum.clone(),
-            dialer,
-            incoming,
-            found,
-            connected,
-            probe_period: common.config.gossip.probe_period,
-            members: members.clone(),
-            me: me.clone(),
-            settings: common.config.sync.clone(),
-            limits: common.limits,
-            clock,
-            metrics,
-            peers,
-            requests,
-            seeds: answers,
-            syncing: syncing_sender,
-            syncing_members: syncing_members.clone(),
-            waits_for: waits_for_sender,
-            is_duplicate: CancellationToken::new(),
-        };
-        let is_duplicate = replication.is_duplicate.clone().cancelled_owned();
-        let is_duplicate = stop.clone().run_until_cancelled_owned(is_duplicate);
-        tasks.spawn(async {
-            assert!(is_duplicate.await.is_none(), "VIOLATION: a restart was refused")
+/// Records which members this node sees serving when its initial sync ends.
+async fn note_end_of_sync(ops: Arc<Ops>, full: Arc<Mutex<Option<BTreeSet<NodeId>>>>) {
+    let Handles { me, members, syncing, syncing_members, .. } = ops.handles();
+    let serving = || -> BTreeSet<_> {
+        let (members, syncing) = (members.borrow(), syncing_members.borrow());
+        let others = members.iter().filter(|(member, state)| {
+            member.name != me.name && state.is_up() && !syncing.contains(&member.id)
         });
-        tasks.spawn(gossip.run(stop.clone()));
-        tasks.spawn(store.maintenance().run_gc(stop.clone()));
-        tasks.spawn(store.maintenance().run_tree_saver(stop.clone()));
-        tasks.spawn(members::persist(store.clone(), to_store, stop.clone()));
-        tasks.spawn(replication.run(stop.clone()));
-        let full = Arc::default();
-        let (waits, noted) = (syncing.clone(), Arc::clone(&full));
-        tasks.spawn(Views::note_end(me, waits, members.clone(), syncing_members, noted));
-        Views { quorum, syncing, waits_for, members, full, peers: peers_seen, sync }
+        others.map(|(member, _)| member.id).collect()
+    };
+    // A node may decide to serve alone, then discover peers while it is persisting that decision.
+    let alone = async {
+        tokio::time::sleep(BOOTSTRAP_WAIT).await;
+        while !serving().is_empty() {
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+    };
+    let mut syncing = syncing.clone();
+    tokio::select! {
+        biased;
+        () = alone => {}
+        ended = syncing.wait_for(|syncing| !syncing) => {
+            *full.lock().expect("one thread") = ended.is_ok().then(serving);
+        }
     }
 }

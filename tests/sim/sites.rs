@@ -123,12 +123,6 @@ fn fresh_seeds_keep_the_promises() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn a_large_value_that_would_join_two_runs_is_sent_at_the_cap() {
-    play(1390);
-}
-
-#[test]
 fn one_seed() {
     let seed = number("KVS_SIM_SEED").unwrap_or(1);
     let outcome = play(seed);

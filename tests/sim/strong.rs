@@ -401,11 +401,6 @@ fn fresh_seeds_are_linearizable() {
 }
 
 #[test]
-fn a_read_through_slow_voters_is_not_abandoned_for_ever() {
-    play(123_000_614);
-}
-
-#[test]
 fn one_seed() {
     println!("{:#?}", play(number("KVS_SIM_SEED").unwrap_or(1)));
 }

@@ -7,14 +7,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kvs_core::model::{Content, Header, Key, MemberState, Timestamp, Version};
+use kvs_core::model::{CaHash, Content, Header, Key, MemberState, Timestamp, Version};
 use kvs_core::proto::context::SITE_RUNS_MAX;
 use kvs_core::proto::reconcile::SessionLimits;
 use kvs_core::proto::secret::Secret;
 use kvs_runtime::clock::Source as _;
 use kvs_runtime::config::Config;
+use kvs_server::node::Ending;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::audit::{Audit, Replay, Rules, Tally as Audited};
@@ -174,7 +176,8 @@ impl World {
             config,
             limits: if plan.seed.is_multiple_of(2) { SMALL } else { SessionLimits::STANDARD },
             site_runs_max: if plan.seed.is_multiple_of(2) { 4 } else { SITE_RUNS_MAX },
-            secret: Arc::new(Secret::from_entropy(entropy)),
+            secret: watch::Sender::new(Secret::from_entropy(entropy)),
+            authorities: watch::Sender::new(vec![CaHash::default()]),
             topology: plan.topology.clone(),
         };
         let mut timeline = Timeline::new(start);
@@ -264,13 +267,12 @@ impl World {
     /// Stops the nodes that have left the cluster.
     fn end_leavers(&mut self) {
         for slot in 0..self.plan.nodes {
-            let left = |up: &Up| up.left.lock().expect("one thread").take();
-            if let Some(absent) = self.nodes[slot].up.as_ref().and_then(left) {
+            if let Some(Ok(Ending::Left)) = self.nodes[slot].up.as_ref().and_then(Up::exit) {
                 self.take_down(slot);
                 self.report(format!("node {slot} has left"));
                 *self.faults.entry("left in order").or_default() += 1;
                 if Instant::now() < self.start + self.plan.lasting {
-                    self.plan_after(absent, Action::Start(slot));
+                    self.plan_after(self.nodes[slot].absence, Action::Start(slot));
                 } else {
                     self.start_with(slot, 0);
                 }
@@ -536,6 +538,9 @@ impl World {
         // A node must survive a storage failure.
         if self.up().any(Up::has_ended) {
             lock(&self.audit).violated(None, "the writer of a node has ended");
+        }
+        if let Some(error) = self.up().find_map(|up| up.exit()?.as_ref().err()) {
+            lock(&self.audit).violated(None, &format!("a node has exited: {error}"));
         }
     }
 

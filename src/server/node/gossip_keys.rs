@@ -24,8 +24,11 @@ use kvs_store::{Store, WriteError};
 /// How often to reread the secret file.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Reads the cluster's secret as it is now.
+pub type SecretFile = Box<dyn Fn() -> Result<Secret, NodeError> + Send + Sync>;
+
 pub(super) struct KeyRotation {
-    config: Arc<Config>,
+    secret_file: SecretFile,
     store: Store,
     clock: Clock,
     metrics: Arc<Metrics>,
@@ -47,14 +50,15 @@ impl KeyRotation {
         state: &Handles,
         store: &Store,
         secret: &Secret,
+        secret_file: SecretFile,
         connected: watch::Receiver<Connected>,
     ) -> Self {
-        let Handles { config, clock, metrics, .. } = state;
+        let Handles { clock, metrics, .. } = state;
         let file = secret.gossip_key();
         let cluster_id = secret.cluster_id();
         let in_use = KeysInUse::only(file);
         let mut rotation = Self {
-            config: config.clone(),
+            secret_file,
             store: store.clone(),
             clock: clock.clone(),
             metrics: metrics.clone(),
@@ -138,7 +142,7 @@ impl KeyRotation {
     }
 
     fn read_file(&mut self) {
-        self.problem = match secret_in_file(&self.config) {
+        self.problem = match (self.secret_file)() {
             Ok(secret) if secret.cluster_id() == self.cluster_id => {
                 self.file = secret.gossip_key();
                 String::new()
@@ -197,7 +201,7 @@ pub fn read_secret(config: &Config) -> Result<Secret, NodeError> {
     Ok(secret)
 }
 
-fn secret_in_file(config: &Config) -> Result<Secret, NodeError> {
+pub(super) fn secret_in_file(config: &Config) -> Result<Secret, NodeError> {
     let path = key_file(config);
     let failed = |why| NodeError::Start(format!("gossip.key_file {}: {why}", path.display()));
     let text = std::fs::read_to_string(path)

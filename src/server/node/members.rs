@@ -35,8 +35,7 @@ pub(super) fn known(store: &Store) -> Vec<KnownMember> {
 
 /// Returns the member list to use until gossip starts. It includes the `known` members so that the
 /// node doesn't briefly assume it is the only one.
-#[must_use]
-pub fn at_start(me: &Member, known: &[KnownMember]) -> Vec<(Member, MemberState)> {
+pub(super) fn at_start(me: &Member, known: &[KnownMember]) -> Vec<(Member, MemberState)> {
     let others = known.iter().filter(|known| known.member.id != me.id);
     let state = |known: &KnownMember| if known.state.is_up() { Down } else { known.state };
     let others = others.map(|known| (known.member.clone(), state(known)));
@@ -44,7 +43,7 @@ pub fn at_start(me: &Member, known: &[KnownMember]) -> Vec<(Member, MemberState)
 }
 
 /// Saves `known` whenever it changes, retrying on failure. Runs until `stop`.
-pub async fn persist(
+pub(super) async fn persist(
     store: Store,
     mut known: watch::Receiver<Vec<KnownMember>>,
     stop: CancellationToken,

@@ -1,6 +1,6 @@
 //! How the operations reach the rest of the node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -43,6 +43,8 @@ pub struct Handles {
     pub sync: mpsc::Sender<oneshot::Sender<Vec<SyncResult>>>,
     /// `true` until the initial sync completes. Reads and writes are rejected in the meantime.
     pub syncing: watch::Receiver<bool>,
+    /// The members that are in their initial sync, according to gossip.
+    pub syncing_members: watch::Receiver<BTreeSet<NodeId>>,
     /// Asks the node to leave the cluster.
     pub leave: mpsc::Sender<LeaveRequest>,
     /// Tells gossip that a member is not expected back.
@@ -115,6 +117,7 @@ impl Handles {
             peers: watch::channel(BTreeMap::new()).1,
             sync: mpsc::channel(1).0,
             syncing: watch::channel(false).1,
+            syncing_members: watch::channel(BTreeSet::new()).1,
             leave: mpsc::channel(1).0,
             retire: mpsc::channel(1).0,
             waits_for: watch::channel(String::new()).1,

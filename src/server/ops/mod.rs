@@ -149,6 +149,12 @@ impl Ops {
         })
     }
 
+    /// The rest of the node. No key can be written through these.
+    #[must_use]
+    pub fn handles(&self) -> &Handles {
+        &self.node
+    }
+
     pub(crate) fn config(&self) -> &Arc<Config> {
         &self.node.config
     }
@@ -216,10 +222,6 @@ impl Ops {
     /// Takes `bytes` of the memory for responses until the result is dropped.
     pub(crate) async fn occupy_response_memory(&self, bytes: usize) -> Result<impl Sized, Error> {
         self.memory.responses.permit(None, bytes).await
-    }
-
-    pub(crate) fn handles(&self) -> &Handles {
-        &self.node
     }
 
     pub(crate) fn stop(&self) {

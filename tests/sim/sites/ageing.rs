@@ -7,10 +7,11 @@ use kvs_core::model::{ContentType, Key};
 use kvs_runtime::clock::Source as _;
 use kvs_store::{Change, Lifetime, Write};
 
-use super::fleet::{AMPLE_BYTES, AT_CAP, Fleet, Install, scope};
+use super::fleet::{AMPLE_BYTES, AT_CAP, Fleet, scope};
 use super::scripts::{MEMBERS, SITE, SPARE, Script};
 use super::{SECOND, faults};
 use crate::clock::EPOCH_US;
+use crate::node::Install;
 use crate::plan::{Plan, YEAR_US};
 use crate::regressions;
 use crate::world::in_virtual_time;
@@ -128,6 +129,23 @@ fn writes_wait_at_the_cap_until_the_hub_has_caught_up() {
         assert_eq!((script.fleet.runs(0, SITE).len(), orders_on(&script.fleet, 0)), (4, 4));
         script.end_with(None).await;
         assert_eq!((orders_on(&script.fleet, 0), script.reports()), (20, 0));
+    });
+}
+
+/// Small values overtake large ones, which leaves gaps that only the large ones can close.
+#[test]
+fn a_large_value_that_would_join_two_runs_is_sent_at_the_cap() {
+    in_virtual_time(1, async {
+        let mut script = Script::with_tiny_cap().await;
+        script.leave().await;
+        script.fleet.cut(&[2], &MEMBERS);
+        for number in 0..20 {
+            let body = vec![b'x'; [1, 100_000][number % 2]];
+            let change = Change::put(ContentType::text(), body.into(), Lifetime::Unbounded);
+            script.write_at(SITE, order(number), change).await;
+        }
+        script.visit(0).await;
+        script.fleet.until("all orders have arrived", |it| orders_on(it, 0) == 20).await;
     });
 }
 

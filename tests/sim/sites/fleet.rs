@@ -3,31 +3,26 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kvs_cluster::site::{Hub, Site, SiteChange, SiteParts};
+use kvs_cluster::site::{Hub, Site, SiteChange};
 use kvs_core::model::{CaHash, Header, HubAddress, Key, Prefix, SiteKey, SiteNumber, SiteScope};
 use kvs_core::proto::context::Run;
 use kvs_core::proto::site::Join;
-use kvs_runtime::clock::{Clock, Source as _};
-use kvs_runtime::config::SyncConfig;
-use kvs_runtime::telemetry::Metrics;
+use kvs_runtime::clock::Source as _;
 use kvs_store::{LostWrite, Store};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::sync::CancellationToken;
 
 use super::SECOND;
 use super::audit::{Audit, Seat, described};
 use super::client::Client;
 use crate::disk::Disk;
-use crate::network::{Network, SimSiteDialer};
-use crate::node::{Common, Node};
+use crate::network::Network;
+use crate::node::{Common, Install, Node, Up};
 use crate::panics;
 use crate::plan::Plan;
 use crate::topology::{PEER_PORT, public_ip};
@@ -44,25 +39,11 @@ pub const AMPLE_BYTES: u64 = 1 << 30;
 /// Part of the error of a site whose hub has too many of its runs.
 pub const AT_CAP: &str = "compact";
 
-/// How a machine is set up as a site.
-#[derive(Clone)]
-pub struct Install {
-    pub join: Join,
-    pub is_metered: bool,
-}
-
 /// A site's running process.
 pub struct SiteUp {
-    /// Dropped first, so that a killed process tells nobody.
-    _ended: DropGuard,
     pub site: Site,
-    store: Store,
-    syncing: watch::Receiver<bool>,
-    /// Set between a commit and the matching Merkle tree update.
-    between: Arc<AtomicBool>,
+    pub up: Up,
     last_hub: Option<String>,
-    writer: AbortOnDropHandle<()>,
-    tasks: JoinSet<()>,
 }
 
 pub struct Fleet {
@@ -132,9 +113,12 @@ impl Fleet {
         (0..self.plan.founders).chain(self.installs.keys().copied()).collect()
     }
 
+    pub fn up(&self, slot: usize) -> Option<&Up> {
+        self.nodes[slot].up.as_ref().or(self.sites.get(&slot).map(|site| &site.up))
+    }
+
     pub fn store(&self, slot: usize) -> Option<&Store> {
-        let member = self.nodes[slot].up.as_ref().map(|up| &up.store);
-        member.or(self.sites.get(&slot).map(|up| &up.store))
+        self.up(slot).map(|up| &up.store)
     }
 
     /// Does what `kvs site add` does, and waits until all members know of it.
@@ -148,7 +132,7 @@ impl Fleet {
         let is_known =
             |it: &Self| it.hubs.values().all(|hub| hub.record(record.number()).is_some());
         self.until("all members know the site", is_known).await;
-        let (cluster, hubs) = (self.common.secret.cluster_id(), hub.hubs_for(&record));
+        let (cluster, hubs) = (self.common.secret.borrow().cluster_id(), hub.hubs_for(&record));
         Join { name, id: record.id, cluster, secret, hubs, authorities: vec![CaHash::default()] }
     }
 
@@ -190,7 +174,8 @@ impl Fleet {
         self.nodes[slot].disk.heal();
         if slot < self.plan.founders {
             assert!(self.nodes[slot].start(&self.common, &mut self.rng), "the disk is good");
-            self.hubs.insert(slot, self.nodes[slot].start_hub(&self.common));
+            self.hubs
+                .extend(self.nodes[slot].up.as_ref().and_then(|up| Some((slot, up.hub.clone()?))));
         } else {
             self.start_site(slot);
         }
@@ -201,32 +186,10 @@ impl Fleet {
     }
 
     fn start_site(&mut self, slot: usize) {
-        let Install { join, is_metered } = self.installs[&slot].clone();
-        let (node, metrics, ended) =
-            (&mut self.nodes[slot], Metrics::new(), CancellationToken::new());
-        let clock = Clock::from_source(node.clock.clone());
-        let started = node.start_store(&self.common, Some(&join), &metrics, &clock, &mut self.rng);
-        let (store, between, writer) = started.expect("the disk is good");
-        let (network, key) = (self.common.network.clone(), SiteKey(join.secret));
-        let (syncing_sender, syncing) = watch::channel(!store.sessions().is_filled());
-        let (site, runner) = Site::new(SiteParts {
-            store: store.clone(),
-            join,
-            dialer: Arc::new(SimSiteDialer { network, slot, key, ended: ended.clone() }),
-            clock,
-            metrics,
-            settings: SyncConfig { metered: is_metered, ..self.common.config.sync.clone() },
-            software: "sim".to_owned(),
-            syncing: syncing_sender,
-            waits_for: watch::Sender::default(),
-        });
-        let mut tasks = JoinSet::new();
-        tasks.spawn(runner.run(ended.clone()));
-        tasks.spawn(store.maintenance().run_gc(ended.clone()));
-        tasks.spawn(store.maintenance().run_tree_saver(ended.clone()));
-        let (_ended, writer) = (ended.drop_guard(), AbortOnDropHandle::new(writer));
-        let up = SiteUp { _ended, site, store, syncing, between, last_hub: None, writer, tasks };
-        self.sites.insert(slot, up);
+        let up = self.nodes[slot].launch(&self.common, self.installs.get(&slot), &mut self.rng);
+        let up = up.expect("the disk is good");
+        let site = up.site.clone().expect("it is a site");
+        self.sites.insert(slot, SiteUp { site, up, last_hub: None });
     }
 
     pub fn start_clients(&mut self) {
@@ -235,18 +198,17 @@ impl Fleet {
     }
 
     fn start_clients_of(&mut self, slot: usize) {
-        let (store, syncing, tasks, count) =
-            match (&mut self.nodes[slot].up, self.sites.get_mut(&slot)) {
-                _ if !self.has_clients => return,
-                (Some(up), _) => (&up.store, &up.syncing, &mut up.clients, 1),
-                (_, Some(up)) => (&up.store, &up.syncing, &mut up.tasks, self.plan.load.clients),
-                _ => return,
-            };
+        let (up, count) = match (&mut self.nodes[slot].up, self.sites.get_mut(&slot)) {
+            _ if !self.has_clients => return,
+            (Some(up), _) => (up, 1),
+            (_, Some(site)) => (&mut site.up, self.plan.load.clients),
+            _ => return,
+        };
         for _ in 0..count {
             let (load, rng) = (self.plan.load.clone(), StdRng::from_rng(&mut self.rng));
-            let client = Client { store: store.clone(), syncing: syncing.clone(), load, rng };
+            let client = Client { store: up.store.clone(), syncing: up.syncing.clone(), load, rng };
             let run = self.no_more.clone().run_until_cancelled_owned(client.run());
-            tasks.spawn(async { run.await.unwrap_or_default() });
+            up.clients.spawn(async { run.await.unwrap_or_default() });
         }
     }
 
@@ -280,7 +242,7 @@ impl Fleet {
 
     /// Shows the auditor what has happened.
     fn look(&mut self) {
-        for (slot, up) in &mut self.sites {
+        for (slot, SiteUp { site, up, last_hub }) in &mut self.sites {
             let scope = up.store.site().scope().expect("it is a site");
             let scopes = &mut self.audit.seats.get_mut(slot).expect("it has a seat").scopes;
             *scopes = vec![scope.clone(), scopes[0].clone()];
@@ -290,19 +252,20 @@ impl Fleet {
                 self.audit.count(if is_first { "first contacts" } else { "changes of scope" });
                 self.audit.timeline.add(None, format!("node {slot} has {scope:?}"));
             }
-            let status = up.site.status();
+            let status = site.status();
             if status.error.is_some_and(|error| error.contains(AT_CAP)) {
                 self.audit.count("moments at the cap");
             }
-            if let Some(hub) = status.hub.filter(|hub| Some(hub) != up.last_hub.as_ref()) {
+            if let Some(hub) = status.hub.filter(|hub| Some(hub) != last_hub.as_ref()) {
                 self.audit.timeline.add(None, format!("node {slot} has the hub {hub}"));
-                if up.last_hub.replace(hub).is_some() {
+                if last_hub.replace(hub).is_some() {
                     self.audit.count("changes of hub");
                 }
             }
         }
         self.audit.follow_commits();
-        if panics::seen() || self.sites.values().any(|up| up.writer.is_finished()) {
+        let mut running = (0..self.plan.nodes).filter_map(|slot| self.up(slot));
+        if panics::seen() || running.any(|up| up.has_ended() || up.exit().is_some()) {
             self.audit.violated(None, "a task has panicked or ended, see above");
         }
     }
@@ -403,7 +366,7 @@ impl Fleet {
                 due.is_none() && held.is_some_and(|it| !it.is_live(now))
             }) {
                 let site = up.site.clone();
-                up.tasks.spawn(async move { drop(site.sync().await) });
+                up.up.spawn(async move { drop(site.sync().await) });
             }
         }
     }
@@ -428,7 +391,7 @@ impl Fleet {
                 ));
             }
         }
-        let up = self.sites.get(&slot)?;
+        let up = &self.sites.get(&slot)?.up;
         let (unsent, is_syncing) = (up.store.site().unsent(), *up.syncing.borrow());
         let what =
             format!("not done: node {slot} has {unsent} unsent writes, syncing: {is_syncing}");
@@ -444,10 +407,7 @@ impl Fleet {
                 self.audit.count("floors");
             }
             let store = self.store(slot).expect("all are up").clone();
-            store.check_invariants(match &self.nodes[slot].up {
-                Some(up) => up.is_settled(),
-                None => !self.sites[&slot].between.load(Ordering::Relaxed),
-            });
+            store.check_invariants(self.up(slot).is_some_and(Up::is_settled));
             for (key, Header { origin, .. }) in self.nodes[slot].disk.records() {
                 let Some(record) = store.record_now(&key).expect("the disk is good") else {
                     continue;

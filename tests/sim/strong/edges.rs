@@ -158,6 +158,19 @@ fn a_write_avoids_a_voter_that_has_just_fallen_silent() {
 }
 
 #[test]
+fn a_read_through_slow_voters_is_not_abandoned_for_ever() {
+    // Node 3 is near the first two voters, but each of them needs a far one.
+    let mut locations = vec![Location::default(); 4];
+    locations[2].distance = SECOND / 5;
+    with_quorum(3, Plan { topology: Topology { locations }, ..calm() }, async |cluster| {
+        cluster.put(3, LOCK, 1).await.expect("all are up");
+        cluster.cut(|a, b| (a, b) == (0, 1) || (a, b) == (2, 3));
+        sleep(30 * SECOND).await;
+        cluster.node(3).quorum.read(&key(LOCK)).await.expect("a majority is in reach");
+    });
+}
+
+#[test]
 fn a_single_voter_that_is_a_day_ahead_gives_no_lock_away() {
     with_quorum(1, calm(), async |cluster| {
         // One peer cannot outnumber its clock.

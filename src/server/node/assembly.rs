@@ -1,0 +1,392 @@
+//! Connects the parts of a node with bounded channels, and owns their tasks.
+//!
+//! The store, the clock and the transport come from the caller, so `kvs serve` and the simulator run
+//! the same node.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::gossip_keys::{KeyRotation, SecretFile};
+use super::{NodeError, members, tasks};
+use crate::http;
+use crate::ops::{Consul, Handles, Ops, PublicKeys};
+use kvs_cluster::gossip::{Datagrams, Gossip};
+use kvs_cluster::peer::{Dialer, HubDialer, Link, SiteListener};
+use kvs_cluster::quorum::Quorum;
+use kvs_cluster::replication::{Replication, SyncRequest};
+use kvs_cluster::site::{Forwarded, Hub, HubParts, Site, SiteParts};
+use kvs_core::model::member::{CertificateLife, Connected};
+use kvs_core::model::{CaHash, Member, MemberState};
+use kvs_core::proto::reconcile::SessionLimits;
+use kvs_core::proto::secret::Secret;
+use kvs_core::proto::site::Join;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::Config;
+use kvs_runtime::telemetry::Metrics;
+use kvs_store::Store;
+
+/// The capacity of the queues of accepted connections and of members to dial.
+pub(super) const INCOMING_MAX: usize = 64;
+/// The capacity of the queue of sync requests.
+const SYNC_REQUESTS_MAX: usize = 16;
+/// The capacity of the queue of requests that sites have forwarded.
+const FORWARDED_MAX: usize = 1024;
+const GOSSIP: &str = "gossip";
+
+/// What a node is made from.
+pub struct NodeParts {
+    /// The node's configuration.
+    pub config: Arc<Config>,
+    /// The source of time and randomness.
+    pub clock: Clock,
+    /// The registry behind `/metrics`.
+    pub metrics: Arc<Metrics>,
+    /// The open store. The caller runs its writer.
+    pub store: Store,
+    /// The node's membership record.
+    pub me: Member,
+    /// How it reaches other nodes.
+    pub transport: Transport,
+    /// The keys that verify tokens, if it asks for any.
+    pub keys: Option<watch::Receiver<Arc<PublicKeys>>>,
+    /// The certificates whose expiry it reports.
+    pub certificates: Vec<watch::Receiver<CertificateLife>>,
+}
+
+/// How a node reaches others. This also decides what kind of node it is.
+pub enum Transport {
+    /// It is on its own.
+    Standalone,
+    /// It is a member of a cluster.
+    Member(Box<MemberTransport>),
+    /// It is the site with this join string.
+    Site(Join, Arc<dyn HubDialer>),
+}
+
+/// The sockets of a member, and the secret that protects them.
+pub struct MemberTransport {
+    /// The secret at the start.
+    pub secret: Secret,
+    /// Reads it again, to find a new gossip key.
+    pub secret_file: SecretFile,
+    /// Carries the gossip.
+    pub gossip: Box<dyn Datagrams>,
+    /// Opens connections to members.
+    pub dialer: Arc<dyn Dialer>,
+    /// The connections that members have opened.
+    pub incoming: mpsc::Receiver<Arc<dyn Link>>,
+    /// Tells the transport who is connected.
+    pub connected: watch::Sender<Connected>,
+    /// The CAs that sites should trust.
+    pub authorities: watch::Receiver<Vec<CaHash>>,
+    /// Lets sites in over a WebSocket.
+    pub site_listener: Option<Arc<SiteListener>>,
+    /// Batch sizes for sessions.
+    pub limits: SessionLimits,
+}
+
+/// Why a node has to stop, although nothing has gone wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// It has left its cluster.
+    Left,
+    /// A repair has replaced its database. It should start again.
+    Repaired,
+}
+
+/// A running node, without its HTTP server. Dropping it aborts all its tasks.
+pub struct Node {
+    /// What clients can do.
+    pub ops: Arc<Ops>,
+    /// The strong keys, without any check of rights.
+    pub quorum: Quorum,
+    /// The running parts. A caller can add its own.
+    pub tasks: Tasks,
+    departure: mpsc::Receiver<Result<(), NodeError>>,
+    repaired: BoxFuture<'static, ()>,
+    stop_waiting: CancellationToken,
+}
+
+impl Node {
+    /// Starts a node's parts. They stop before those that are already among the `tasks`.
+    #[must_use]
+    pub fn start(parts: NodeParts, mut tasks: Tasks) -> Self {
+        let NodeParts { config, clock, metrics, store, me, transport, keys, certificates } = parts;
+        start_maintenance(&config, &store, &mut tasks);
+        let members = watch::Sender::new(vec![(me.clone(), MemberState::Alive)]);
+        let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
+        let (depart, departure) = mpsc::channel(1);
+        let has_sources = !config.gossip.seeds.is_empty() || store.sessions().must_sync();
+        let is_member = matches!(transport, Transport::Member(_));
+        let syncing = watch::Sender::new(is_member && has_sources && !store.sessions().is_filled());
+        let (quorum, runner) =
+            Quorum::new(&store, &me, &config, &clock, &metrics, syncing.subscribe());
+        if !matches!(transport, Transport::Site(..)) {
+            tasks.start("the quorum", |stop| runner.run(stop));
+        }
+        // This describes a standalone node until `start_member` or `start_site` connects the rest.
+        let mut state = Handles {
+            members: members.subscribe(),
+            sync,
+            certificates,
+            keys,
+            ..Handles::standalone(store.clone(), quorum.clone(), config, metrics, clock, me)
+        };
+        let (forward, forwarded) = mpsc::channel(FORWARDED_MAX);
+        match transport {
+            Transport::Standalone => drop(tokio::spawn(tasks::sync_without_peers(requests))),
+            Transport::Member(transport) => {
+                let authorities = transport.authorities.clone();
+                let channels = MemberChannels { members, syncing, requests, depart };
+                start_member(&mut state, &store, &quorum, *transport, channels, &mut tasks);
+                start_hub(&mut state, &store, authorities, forward, &mut tasks);
+            }
+            Transport::Site(join, dialer) => {
+                start_site(&mut state, &store, join, dialer, &mut tasks);
+            }
+        }
+        tasks.start("the backups", |stop| tasks::back_up(&state, store.clone(), stop));
+        let stop_waiting = CancellationToken::new();
+        let ops = Ops::new(state, stop_waiting.clone());
+        let shared = ops.clone();
+        tasks.start("the timers of Consul's sessions", |stop| async move {
+            stop.run_until_cancelled(Consul::new(&shared).tend_sessions()).await;
+        });
+        tasks.start("the sites' requests", |stop| http::serve_sites(forwarded, ops.clone(), stop));
+        Self { ops, quorum, tasks, departure, repaired: store.id_changed().boxed(), stop_waiting }
+    }
+
+    /// Waits until the node cannot go on. The caller must then [shut it down](Self::shut_down).
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if it is a duplicate, or if one of its parts has exited.
+    pub async fn ended(&mut self) -> Result<Ending, NodeError> {
+        tokio::select! {
+            biased;
+            Some(departure) = self.departure.recv() => departure.map(|()| Ending::Left),
+            () = &mut self.repaired => Ok(Ending::Repaired),
+            name = self.tasks.first_ended() => Err(NodeError::Ended(name)),
+        }
+    }
+
+    /// Stops the parts in reverse start order, so that requests can drain while what they need is
+    /// still running.
+    pub async fn shut_down(self) {
+        let Self { ops, tasks: Tasks(mut tasks), stop_waiting, .. } = self;
+        // Blocking requests end first, because a site only leaves once it has all its responses.
+        stop_waiting.cancel();
+        if let Some(hub) = &ops.handles().hub {
+            hub.clone().hand_over().await;
+        }
+        // Announce the departure now instead of after the last request.
+        tasks.iter().filter(|part| part.name == GOSSIP).for_each(|part| part.stop.cancel());
+        while let Some(part) = tasks.pop() {
+            part.stop.cancel();
+            if part.task.is_finished() {
+                // `ended` may have awaited this task already, and awaiting it twice would panic.
+                continue;
+            }
+            if let Err(error) = part.task.await
+                && error.is_panic()
+            {
+                tracing::error!(%error, "{} panicked; this is a bug, please report it", part.name);
+            }
+        }
+    }
+}
+
+/// The running parts of a node, in the order in which they were started.
+#[derive(Default)]
+pub struct Tasks(Vec<RunningPart>);
+
+struct RunningPart {
+    name: &'static str,
+    task: AbortOnDropHandle<()>,
+    stop: CancellationToken,
+}
+
+impl Tasks {
+    /// Starts a part that runs until its token is cancelled.
+    pub(super) fn start<F: Future<Output = ()> + Send + 'static>(
+        &mut self,
+        name: &'static str,
+        run: impl FnOnce(CancellationToken) -> F,
+    ) {
+        let stop = CancellationToken::new();
+        let task = AbortOnDropHandle::new(tokio::spawn(run(stop.clone())));
+        self.0.push(RunningPart { name, task, stop });
+    }
+
+    /// Waits until one of the parts ends, and returns its name.
+    async fn first_ended(&mut self) -> &'static str {
+        let tasks = self.0.iter_mut().map(|RunningPart { name, task, .. }| task.map(|_| *name));
+        futures_util::future::select_all(tasks).await.0
+    }
+}
+
+fn start_maintenance(config: &Arc<Config>, store: &Store, tasks: &mut Tasks) {
+    tasks.start("the audit log", |stop| store.maintenance().run_audit_log(stop));
+    tasks.start("the sweep", |stop| store.maintenance().run_gc(stop));
+    tasks.start("the Merkle tree saver", |stop| store.maintenance().run_tree_saver(stop));
+    tasks.start("the conflict log", |stop| store.maintenance().log_lost_writes(stop));
+    tasks.start("the watchers", |stop| store.maintenance().run_watch_dispatcher(stop));
+    tasks.start("the space reclaimer", |stop| store.maintenance().run_reclaimer(stop));
+    tasks.start("the scrub", |stop| store.maintenance().run_scrubber(stop));
+    tasks.start("the disk monitor", |stop| store.maintenance().watch_disk(stop));
+    tasks.start("the revocation cleanup", |stop| {
+        tasks::forget_revocations(config.clone(), store.clone(), stop)
+    });
+}
+
+/// A member's ends of the channels that every node has.
+struct MemberChannels {
+    members: watch::Sender<Vec<(Member, MemberState)>>,
+    syncing: watch::Sender<bool>,
+    requests: mpsc::Receiver<SyncRequest>,
+    depart: mpsc::Sender<Result<(), NodeError>>,
+}
+
+/// Starts gossip and replication, and subscribes `state` to their outputs.
+fn start_member(
+    state: &mut Handles,
+    store: &Store,
+    quorum: &Quorum,
+    transport: MemberTransport,
+    MemberChannels { members, syncing, requests, depart }: MemberChannels,
+    tasks: &mut Tasks,
+) {
+    let MemberTransport { secret, secret_file, connected, .. } = transport;
+    let Handles { config, clock, metrics, me, .. } = &*state;
+    let (known_sender, known) = watch::channel(members::known(store));
+    members.send_replace(members::at_start(me, &known.borrow()));
+    let keys = KeyRotation::new(state, store, &secret, secret_file, connected.subscribe());
+    let (found_sender, found) = mpsc::channel(INCOMING_MAX);
+    let (retire, retired) = mpsc::channel(INCOMING_MAX);
+    let gossip = Gossip {
+        retired,
+        connected: connected.subscribe(),
+        found: found_sender,
+        socket: transport.gossip,
+        me: me.clone(),
+        keys: keys.shown(),
+        settings: config.gossip.clone(),
+        known: known_sender,
+        clock: clock.clone(),
+        metrics: metrics.clone(),
+        members: members.clone(),
+        since: watch::Sender::default(),
+        syncing: syncing.subscribe(),
+        syncing_members: watch::Sender::default(),
+        seeds: watch::Sender::default(),
+    };
+    let replication = Replication {
+        store: store.clone(),
+        quorum: quorum.clone(),
+        dialer: transport.dialer,
+        incoming: transport.incoming,
+        found,
+        connected,
+        probe_period: config.gossip.probe_period,
+        members: state.members.clone(),
+        me: me.clone(),
+        settings: config.sync.clone(),
+        limits: transport.limits,
+        clock: clock.clone(),
+        metrics: metrics.clone(),
+        peers: watch::Sender::default(),
+        requests,
+        seeds: gossip.seeds.subscribe(),
+        syncing,
+        syncing_members: gossip.syncing_members.subscribe(),
+        waits_for: watch::Sender::default(),
+        is_duplicate: CancellationToken::new(),
+    };
+    tasks.start("the watch for duplicates", |stop| {
+        let found = replication.is_duplicate.clone();
+        tasks::yield_name(store.clone(), me.name.clone(), found, depart.clone(), stop)
+    });
+
+    let (leave, leave_requests) = mpsc::channel(1);
+    state.cluster_id = Some(secret.cluster_id());
+    state.site_listener = transport.site_listener;
+    state.leave = leave;
+    state.retire = retire;
+    state.peers = replication.peers.subscribe();
+    state.syncing = replication.syncing.subscribe();
+    state.syncing_members = gossip.syncing_members.subscribe();
+    state.waits_for = replication.waits_for.subscribe();
+    state.since = gossip.since.subscribe();
+    state.seeds = gossip.seeds.subscribe();
+    state.gossip_key = keys.news();
+
+    tasks.start(GOSSIP, |stop| gossip.run(stop));
+    tasks.start("gossip key rotation", |stop| keys.run(stop));
+    tasks.start("replication", |stop| async move {
+        replication.run(stop).await;
+        // Replication would end if the channel closed with gossip, which stops first.
+        drop(members);
+    });
+    tasks.start("the member table", |stop| members::persist(store.clone(), known, stop));
+    tasks.start("the leave handler", |stop| {
+        tasks::serve_leave(state, store.clone(), quorum.clone(), leave_requests, depart, stop)
+    });
+    tasks.start("the membership log", |stop| members::log_changes(state, store.clone(), stop));
+}
+
+/// Makes this member a hub. The caller has its transport let sites in.
+fn start_hub(
+    state: &mut Handles,
+    store: &Store,
+    authorities: watch::Receiver<Vec<CaHash>>,
+    forwarded: mpsc::Sender<Forwarded>,
+    tasks: &mut Tasks,
+) {
+    let (hub, runner) = Hub::new(HubParts {
+        store: store.clone(),
+        me: state.me.clone(),
+        clock: state.clock.clone(),
+        metrics: state.metrics.clone(),
+        settings: state.config.sync.clone(),
+        members: state.members.clone(),
+        peers: state.peers.clone(),
+        syncing: state.syncing.clone(),
+        sync: state.sync.clone(),
+        authorities,
+        forwarded,
+    });
+    state.hub = Some(hub);
+    tasks.start("the hub", |stop| runner.run(stop));
+}
+
+/// Starts to dial this site's hubs.
+fn start_site(
+    state: &mut Handles,
+    store: &Store,
+    join: Join,
+    dialer: Arc<dyn HubDialer>,
+    tasks: &mut Tasks,
+) {
+    state.cluster_id = Some(join.cluster);
+    let site = SiteParts {
+        store: store.clone(),
+        join,
+        dialer,
+        clock: state.clock.clone(),
+        metrics: state.metrics.clone(),
+        settings: state.config.sync.clone(),
+        software: state.me.software.clone(),
+        syncing: watch::Sender::new(!store.sessions().is_filled()),
+        waits_for: watch::Sender::default(),
+    };
+    state.syncing = site.syncing.subscribe();
+    state.waits_for = site.waits_for.subscribe();
+    let (site, runner) = Site::new(site);
+    state.site = Some(site);
+    tasks.start("the connection to the hub", |stop| runner.run(stop));
+}
