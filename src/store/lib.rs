@@ -171,7 +171,8 @@ struct Shared {
     due_earlier: Notify,
 
     // These limit how many operations of each kind run at once.
-    backups: Mutex<()>,
+    backups: backup::Worker,
+    backup_lists: backup::Worker,
     comparisons: Semaphore,
     read_only_comparisons: Semaphore,
     large_reads: LargeReads,
@@ -242,7 +243,8 @@ impl Store {
             votes: VoteState::load(engine.as_ref())?,
             id_changed: CancellationToken::new(),
             due_earlier: Notify::new(),
-            backups: Mutex::default(),
+            backups: backup::Worker::default(),
+            backup_lists: backup::Worker::default(),
             comparisons: Semaphore::new(write::COMPARISONS_MAX),
             read_only_comparisons: Semaphore::new(1),
             large_reads: LargeReads::default(),

@@ -137,7 +137,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is not making its scheduled backups"
+          summary: "{{ $labels.instance }} is not making its backups"
           description: "Run 'kvs status' on that node to see the cause."
 
       - alert: KvsDiskFills

@@ -64,20 +64,25 @@ pub async fn backup(
     };
     let request = NodeRequest::for_this_node(method, "/admin/backup").body(body);
     let body = client.fetch(request, LONG_TIMEOUT).await?;
-    if out.is_json() {
-        return out.json(&body);
-    }
     let made = if list {
         client.parse::<api::Backups>(&body)?.backups
     } else {
         vec![client.parse(&body)?]
     };
+    if !list && made.iter().any(|backup| backup.unconfirmed) {
+        note(&format!("warning: {}", api::BackupBody::UNCONFIRMED));
+    }
+    if out.is_json() {
+        return out.json(&body);
+    }
     if made.is_empty() {
         return out.line("no backups yet; run `kvs backup` to create one");
     }
-    for api::BackupBody { path, at, keys, bytes, .. } in made {
+    for api::BackupBody { path, at, keys, bytes, unconfirmed, .. } in made {
         let keys = count(keys, "live record");
-        out.line(&printable(&format!("{path}  {at}  {keys}, {} MB", bytes.div_ceil(1_000_000))))?;
+        let megabytes = bytes.div_ceil(1_000_000);
+        let doubt = if unconfirmed { ", strong keys unconfirmed" } else { "" };
+        out.line(&printable(&format!("{path}  {at}  {keys}, {megabytes} MB{doubt}")))?;
     }
     Ok(())
 }
@@ -101,6 +106,9 @@ pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     out.json_or_text(json!({ "data_dir": dir, "keys": keys, "at": at }).to_string(), &text)?;
     if command.key_file.is_none() {
         warn_about_deletes(backup_dir, out)?;
+    }
+    if backup.unconfirmed {
+        note(&format!("warning: {}", api::BackupBody::UNCONFIRMED));
     }
     if rustix::process::geteuid().is_root() {
         out.text_only(&format!(

@@ -13,7 +13,7 @@ use crate::note;
 use crate::offline::verify;
 use crate::output::{Counter, Output, printable};
 use crate::words::count;
-use kvs_client::api::EndLine;
+use kvs_client::api::{BackupBody, EndLine};
 use kvs_core::model::{Key, Prefix, Timestamp};
 use kvs_server::envelope::{self, ContentForm};
 use kvs_store::backup::Backup;
@@ -97,7 +97,11 @@ pub fn export_dir(dir: &Path, prefix: &Prefix, now: Timestamp, out: &mut Output<
         Ok(damage) => problems.extend(damage.parts().map(|part| format!("cannot read {part}"))),
         Err(error) => problems.push(error.to_string()),
     }
-    for file in Backup::of(dir).map(|backup| backup.damaged_logs(dir)).unwrap_or_default() {
+    let backup = Backup::of(dir);
+    if backup.as_ref().is_some_and(|backup| backup.unconfirmed) {
+        note(&format!("warning: {}", BackupBody::UNCONFIRMED));
+    }
+    for file in backup.map(|backup| backup.damaged_logs(dir)).unwrap_or_default() {
         problems
             .push(format!("{} is damaged, so values may be missing or outdated", file.display()));
     }

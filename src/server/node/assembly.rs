@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::gossip_keys::{KeyRotation, SecretFile};
 use super::{NodeError, members, tasks};
 use crate::http;
-use crate::ops::{Consul, Handles, Ops, PublicKeys};
+use crate::ops::{Backups, Consul, Handles, Ops, PublicKeys};
 use kvs_cluster::gossip::{Datagrams, Gossip};
 use kvs_cluster::peer::{Dialer, HubDialer, Link, SiteListener};
 use kvs_cluster::quorum::Quorum;
@@ -150,9 +150,12 @@ impl Node {
                 start_site(&mut state, &store, join, dialer, &mut tasks);
             }
         }
-        tasks.start("the backups", |stop| tasks::back_up(&state, store.clone(), stop));
         let stop_waiting = CancellationToken::new();
         let ops = Ops::new(state, stop_waiting.clone());
+        let shared = ops.clone();
+        tasks.start("the backups", |stop| async move {
+            stop.run_until_cancelled(Backups::new(&shared).run_schedule()).await;
+        });
         let shared = ops.clone();
         tasks.start("the timers of Consul's sessions", |stop| async move {
             stop.run_until_cancelled(Consul::new(&shared).tend_sessions()).await;

@@ -13,7 +13,7 @@
 //! - `Gate` turns a token into a `Caller`.
 //! - `Lists` reads prefixes, and `LostWrites` the writes that were superseded.
 //! - `RolloutReader` compares a prefix with its manifest and the sites' reports.
-//! - `NodeStatus` describes the node, and `Admin` changes it.
+//! - `NodeStatus` describes the node, `Admin` changes it, and `Backups` copies it.
 //! - [`Consul`] has the operations of Consul's API.
 //!
 //! The shared rules are in `access`, `budget`, `memory`, `gather`, `waiting`, `detached` and
@@ -21,6 +21,7 @@
 
 mod access;
 mod admin;
+mod backup;
 mod budget;
 mod commit;
 pub mod consul;
@@ -57,6 +58,7 @@ use access::{AccessControl, WritesInFlight};
 pub(crate) use access::{Caller, ClientConnection, Right, Rights};
 pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
 pub(crate) use admin::Admin;
+pub(crate) use backup::Backups;
 use commit::Turns;
 pub use commit::{QuorumReader, StoreReader};
 pub use consul::Consul;

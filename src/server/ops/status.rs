@@ -20,6 +20,7 @@ use kvs_core::model::status::{QuorumStatus, StorageRoom};
 use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::{NodeStats, PeerStats, SiteStats, TokenStats};
+use kvs_store::backup::BackupError;
 use kvs_store::{Duty, NodeMode, Obstacle, Unfit};
 
 #[derive(Clone, Copy)]
@@ -286,6 +287,7 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
     let clock_error = clock_error(node);
     // A wrong clock says nothing about the timestamps.
     let high_ahead = if clock_error.is_none() { node.store.high_ahead() } else { None };
+    let stalled = node.store.disk().is_backup_stalled().then(|| BackupError::Stalled.to_string());
     Node {
         member,
         unready: node.check_fitness(Duty::Serve).err().map(|error| error.detail.into_owned()),
@@ -293,7 +295,7 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
         waits_for: if syncing { waits_for.borrow().clone() } else { String::new() },
         clock_error,
         high_ahead_ms: high_ahead.and_then(|ahead| u64::try_from(ahead.as_millis()).ok()),
-        backup_overdue: node.backups.borrow().overdue.clone(),
+        backup_overdue: stalled.or(node.backups.borrow().overdue.clone()),
         seeds,
         gossip_key: gossip_key.borrow().clone(),
         certificates: certificates.iter().map(|life| life.borrow().clone()).collect(),

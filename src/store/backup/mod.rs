@@ -6,26 +6,29 @@
 //! ```
 //!
 //! The manifest is written last, after the copy has been verified, and only then is the directory
-//! renamed into place. A directory with a manifest is therefore always a complete backup. Files are
-//! hard-linked where possible, so a backup on the same file system initially uses little space.
+//! renamed into place. A directory with a manifest is therefore always a complete backup. It shares
+//! no file with the node or with another backup, so one flipped bit spoils at most one of them.
 
+mod make;
 mod restore;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub use make::{Groups, Snapshot};
 pub use restore::restore;
+pub(crate) use worker::Worker;
 
 use super::engine::StorageError;
 use super::identity::OpenError;
-use super::rocks::{DATABASE_DIR, Rocks, RocksSettings};
-use super::verify::verify;
-use crate::{Disk, Unfit};
+use super::rocks::{DATABASE_DIR, RocksSettings};
+use crate::Unfit;
 use kvs_core::model::Timestamp;
 use kvs_runtime::clock::Clock;
 
@@ -57,6 +60,10 @@ pub struct Backup {
     pub scheduled: bool,
     /// The number of live records.
     pub keys: u64,
+    /// Whether the voters did not confirm the strong keys. They may then be out of date, and a group
+    /// may have only a part of a transaction.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unconfirmed: bool,
     files: BTreeMap<String, FileSum>,
 }
 
@@ -100,6 +107,15 @@ pub enum BackupError {
     /// A backup with this name already exists.
     #[error("{0} already exists; choose another name")]
     Exists(PathBuf),
+    /// The backup's disk has stopped answering.
+    #[error("backup.dir is not responding; check its device or its mount")]
+    Stalled,
+    /// The backup would stop the node's writes.
+    #[error(
+        "a backup would leave less than storage.free_bytes_min on the data's disk; make room, lower \
+         backup.keep, or put backup.dir on another disk"
+    )]
+    NoRoom,
     /// The database cannot be copied, or its copy cannot be read.
     #[error("cannot copy the database: {0}")]
     Engine(#[from] StorageError),
@@ -175,6 +191,13 @@ impl Backup {
     }
 }
 
+/// Whether a directory with this name would be taken for a part of another backup, or for an
+/// unfinished one.
+#[must_use]
+pub fn is_reserved(name: &str) -> bool {
+    name == DATABASE_DIR || name.ends_with(PARTIAL)
+}
+
 /// Checks that a directory may be opened for writing.
 ///
 /// # Errors
@@ -196,8 +219,7 @@ pub fn check_manifest(dir: &Path) -> Result<(), BackupError> {
 }
 
 /// Lists the backups in `dir` with their names, newest first.
-#[must_use]
-pub fn list(dir: &Path) -> Vec<(String, Backup)> {
+fn list(dir: &Path) -> Vec<(String, Backup)> {
     let mut found = Vec::new();
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     for entry in entries.take(LISTED_MAX) {
@@ -214,19 +236,26 @@ pub fn list(dir: &Path) -> Vec<(String, Backup)> {
 const LISTED_MAX: usize = 10_000;
 
 /// Deletes all but the newest `keep` scheduled backups in `dir`.
-///
-/// # Errors
-/// Fails if a backup cannot be deleted.
-pub fn delete_old(dir: &Path, keep: usize) -> Result<(), BackupError> {
+fn delete_old(dir: &Path, keep: usize, step: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
     assert!(keep > 0, "the latest backup must be kept");
     let scheduled = list(dir).into_iter().filter(|(_, backup)| backup.scheduled);
     for (name, _) in scheduled.skip(keep) {
         let path = dir.join(name);
         // Remove the manifest first, so a half-deleted backup never looks complete.
         remove(&path.join(MANIFEST), |path| fs::remove_file(path))?;
-        remove(&path, |path| fs::remove_dir_all(path))?;
+        remove_backup(&path, step)?;
     }
     Ok(())
+}
+
+/// Removes a backup, if there is one. That can take long, so each file is a `step`.
+fn remove_backup(dir: &Path, step: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+    for file in fs::read_dir(dir.join(DATABASE_DIR)).into_iter().flatten().flatten() {
+        // If this fails, so does the last call.
+        let _ = fs::remove_file(file.path());
+        step()?;
+    }
+    remove(dir, |path| fs::remove_dir_all(path))
 }
 
 fn remove(path: &Path, how: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
@@ -234,111 +263,6 @@ fn remove(path: &Path, how: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> 
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result.map_err(at(path)),
     }
-}
-
-impl Disk<'_> {
-    /// Creates and verifies a backup in the new directory `dir`. This reads all the data but does
-    /// not block reads or writes. Concurrent backups run one after another.
-    ///
-    /// # Errors
-    /// See [`BackupError`].
-    pub async fn back_up(self, dir: PathBuf, scheduled: bool) -> Result<Backup, BackupError> {
-        self.store.blocking(move |store| store.disk().make_backup(&dir, scheduled)).await
-    }
-
-    fn make_backup(self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
-        let _one_at_a_time = self.store.shared.backups.lock();
-        // `dir` may now be on another node's disk, whose backups this one would push out.
-        self.store.shared.check_disk()?;
-        if fs::symlink_metadata(dir).is_ok() {
-            return Err(BackupError::Exists(dir.to_owned()));
-        }
-        // Each scheduled backup has a new name, so no later one would remove an interrupted one.
-        let stem = if scheduled {
-            dir.with_file_name(format!("scheduled-{}", self.store.shared.settings.name))
-        } else {
-            dir.to_owned()
-        };
-        let mut partial = stem.into_os_string();
-        partial.push(PARTIAL);
-        let partial = PathBuf::from(partial);
-        remove(&partial, |path| fs::remove_dir_all(path))?;
-        let made = self.fill(&partial, scheduled).and_then(|backup| {
-            let named = fs::rename(&partial, dir).and_then(|()| sync_dir(&partial));
-            named.map_err(at(dir))?;
-            Ok(backup)
-        });
-        if made.is_err() {
-            // Don't leave this to the next attempt, because the disk may be full.
-            let _ = fs::remove_dir_all(&partial);
-        }
-        made
-    }
-
-    /// Copies the database into `dir`, verifies the copy and writes the manifest.
-    fn fill(self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
-        fs::create_dir_all(dir).map_err(at(dir))?;
-        let database = dir.join(DATABASE_DIR);
-        let made_at = self.store.shared.clock.now();
-        self.store.shared.engine.copy_to(&database)?;
-        let keys = verified(&database)?;
-        let identity = self.store.identity();
-        let earlier = dir.parent().map(list).unwrap_or_default();
-        let backup = Backup {
-            format: FORMAT,
-            sequence: earlier.first().map_or(1, |(_, latest)| latest.sequence.saturating_add(1)),
-            made_at,
-            node: identity.node.uuid(),
-            cluster: identity.cluster,
-            scheduled,
-            keys,
-            files: sums(&database).map_err(at(&database))?,
-        };
-        let manifest = dir.join(MANIFEST);
-        let text = serde_json::to_vec_pretty(&backup).unwrap_or_default();
-        let written = File::create(&manifest).and_then(|mut file| {
-            file.write_all(&text)?;
-            file.sync_all()?;
-            sync_dir(&manifest)
-        });
-        written.map_err(at(&manifest))?;
-        Ok(backup)
-    }
-}
-
-/// Verifies a copy and returns the number of live records.
-fn verified(database: &Path) -> Result<u64, BackupError> {
-    let engine = Rocks::open_backup(database, COPY)?;
-    let mut first = None;
-    let done = verify(&engine, None, &|_| {}, &mut |found| {
-        let family = found.family.name();
-        first.get_or_insert(format!("{family} {}: {}", found.key, found.problem));
-    })?;
-    match first {
-        Some(first) => Err(BackupError::Disagrees { found: done.found, first }),
-        None => Ok(done.counts.keys),
-    }
-}
-
-/// Syncs and hashes the database's files.
-fn sums(database: &Path) -> io::Result<BTreeMap<String, FileSum>> {
-    let mut sums = BTreeMap::new();
-    for entry in fs::read_dir(database)? {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        // RocksDB's lock file and info logs contain no data.
-        if name == "LOCK" || name.starts_with("LOG") {
-            continue;
-        }
-        sums.insert(name, sync_and_hash(&entry.path())?);
-    }
-    sync_dir(&database.join("CURRENT"))?;
-    Ok(sums)
-}
-
-fn sync_and_hash(path: &Path) -> io::Result<FileSum> {
-    File::open(path)?.sync_all()?;
-    hash(path)
 }
 
 fn hash(path: &Path) -> io::Result<FileSum> {

@@ -10,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 use uuid::Uuid;
 
-use super::{Backup, BackupError, COPY, FileSum, MANIFEST, PARTIAL, at, sync_and_hash, sync_dir};
+use super::{Backup, BackupError, COPY, FileSum, MANIFEST, PARTIAL, at, hash, sync_dir};
 use crate::engine::Engine;
 use crate::families::commits::commit_meta;
 use crate::families::context::Totals;
@@ -71,9 +71,9 @@ fn copy(from: &Path, to: &Path, sum: &FileSum) -> Result<(), BackupError> {
         opened => opened.map_err(at(from))?,
     };
     let mut target = File::create_new(to).map_err(at(to))?;
-    io::copy(&mut source, &mut target).map_err(at(to))?;
+    io::copy(&mut source, &mut target).and_then(|_| target.sync_all()).map_err(at(to))?;
     // Hash the copy rather than the source, which also catches write errors.
-    match sync_and_hash(to).map_err(at(to))? {
+    match hash(to).map_err(at(to))? {
         copy if copy == *sum => Ok(()),
         copy if copy.bytes < sum.bytes => Err(damaged("truncated")),
         _ => Err(damaged("damaged")),

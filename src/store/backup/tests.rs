@@ -7,6 +7,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::Store;
+use crate::rocks::Rocks;
 use crate::tests::{Opened, put, rocks};
 use kvs_core::model::Key;
 use kvs_runtime::clock::Fixed;
@@ -20,6 +21,10 @@ async fn filled(home: &TempDir, source: &Arc<Fixed>) -> Opened {
     opened
 }
 
+async fn back_up(store: &Store, dir: PathBuf, scheduled: bool) -> Result<Backup, BackupError> {
+    store.disk().snapshot().await?.save(dir, scheduled, Groups::Own).await
+}
+
 fn value(store: &Store, key: &str) -> Option<Vec<u8>> {
     let record = store.record_now(&Key::parse(key).unwrap()).unwrap();
     record.map(|record| record.body.to_vec())
@@ -31,10 +36,10 @@ async fn a_restored_backup_has_the_same_data_and_a_new_node_id() {
     let opened = filled(&home, &source).await;
     let store = &opened.store;
     let dir = home.path().join("backups/first");
-    let backup = store.disk().back_up(dir.clone(), false).await.unwrap();
+    let backup = back_up(store, dir.clone(), false).await.unwrap();
     assert_eq!((backup.keys, backup.cluster), (1, None));
     store.write(put("b", b"later")).await.unwrap();
-    let again = store.disk().back_up(dir.clone(), false).await;
+    let again = back_up(store, dir.clone(), false).await;
     assert!(matches!(again, Err(BackupError::Exists(_))), "{again:?}");
     assert_eq!(list(&home.path().join("backups")), [("first".to_owned(), backup.clone())]);
 
@@ -46,7 +51,10 @@ async fn a_restored_backup_has_the_same_data_and_a_new_node_id() {
     assert_eq!(copied, backup.bytes());
     let second = restore(&dir, &data, None, &clock, &mut |_| ()).unwrap_err();
     assert!(matches!(second, BackupError::NotEmpty(_)), "{second}");
-    assert_eq!(verified(&data.join(DATABASE_DIR)).unwrap(), 1);
+    assert_eq!(
+        make::verified(&Rocks::open_backup(&data.join(DATABASE_DIR), COPY).unwrap()).unwrap(),
+        1
+    );
     let reopened = Opened::new(rocks(&data.join(DATABASE_DIR)), &source);
     let other = &reopened.store;
     assert_ne!(other.identity().node, store.identity().node);
@@ -61,7 +69,7 @@ async fn a_damaged_truncated_or_missing_backup_is_rejected() {
     let opened = filled(&home, &source).await;
     let store = &opened.store;
     let (good, clock) = (home.path().join("good"), Clock::from_source(source.clone()));
-    let backup = store.disk().back_up(good.clone(), false).await.unwrap();
+    let backup = back_up(store, good.clone(), false).await.unwrap();
     let table = backup.files.keys().find(|name| name.contains(".sst")).unwrap();
     let data = home.path().join("restored");
     let refused = |harm: &dyn Fn(&Path), words: &str| {
@@ -81,8 +89,6 @@ async fn a_damaged_truncated_or_missing_backup_is_rejected() {
         let mut bytes = fs::read(file(dir)).unwrap();
         let last = bytes.len() / 2;
         bytes[last] ^= 1;
-        // Unlink first, in case this is a hard link to the store's file.
-        fs::remove_file(file(dir)).unwrap();
         fs::write(file(dir), bytes).unwrap();
     };
     refused(&change, "is damaged");
@@ -104,10 +110,35 @@ async fn only_the_oldest_scheduled_backups_are_deleted() {
     let store = &opened.store;
     let dir = home.path().join("backups");
     for (name, scheduled) in [("asked", false), ("1", true), ("2", true), ("3", true)] {
-        store.disk().back_up(dir.join(name), scheduled).await.unwrap();
+        back_up(store, dir.join(name), scheduled).await.unwrap();
         source.pass(HOUR);
     }
-    delete_old(&dir, 2).unwrap();
+    store.disk().delete_old_backups(dir.clone(), 2).await.unwrap();
     let names: Vec<_> = list(&dir).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["3", "2", "asked"]);
+}
+
+#[tokio::test]
+async fn a_group_is_confirmed_only_if_it_is_what_the_voters_have() {
+    let (home, source) = (tempfile::tempdir().unwrap(), Fixed::new(1_000_000_000, 1));
+    let opened = filled(&home, &source).await;
+    let store = &opened.store;
+    let [left, right, lock] = ["strong/@bank/left", "strong/@bank/right", "strong/@job/lock"];
+    let record = |number: u128| crate::tests::foreign(1_000_000_000, number, Some(b"v"));
+    let held = [(left, 1), (lock, 3)].map(|(at, number)| (Key::parse(at).unwrap(), record(number)));
+    store.votes().take_published(held.into()).await.unwrap();
+    let cases: [(&[(&str, u128)], bool); 4] = [
+        (&[(left, 1), (lock, 3)], false),
+        (&[(left, 1), (lock, 4)], false),
+        (&[(left, 1), (right, 2), (lock, 3)], true),
+        (&[(right, 2), (lock, 3)], true),
+    ];
+    for (case, (chosen, is_unconfirmed)) in cases.into_iter().enumerate() {
+        let version = |(at, n): &(&str, u128)| (Key::parse(at).unwrap(), record(*n).header.version);
+        let groups = Groups::Chosen(chosen.iter().map(version).collect());
+        let snapshot = store.disk().snapshot().await.unwrap();
+        let backup =
+            snapshot.save(home.path().join(case.to_string()), false, groups).await.unwrap();
+        assert_eq!(backup.unconfirmed, is_unconfirmed, "{chosen:?}");
+    }
 }

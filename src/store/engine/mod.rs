@@ -7,7 +7,7 @@ pub mod memory;
 pub mod rocks;
 
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 
@@ -310,13 +310,13 @@ pub trait Engine: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Creates a point-in-time copy of the database in the new directory `dir`, using hard links
-    /// where possible. Does not block writes.
+    /// Creates a point-in-time copy beside the database, in place of any earlier one. Does not block
+    /// writes.
     ///
     /// # Errors
     /// Fails on a full disk or a storage error, or if the engine is not backed by files.
-    fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {
-        Err(StorageError::Engine(format!("there are no files to copy to {}", dir.display())))
+    fn checkpoint(&self) -> Result<rocks::Checkpoint, StorageError> {
+        Err(StorageError::Engine("there are no files to copy".to_owned()))
     }
 
     /// The free disk space, if known.

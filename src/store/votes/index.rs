@@ -51,7 +51,7 @@ impl Index {
     }
 }
 
-fn visit_strong(
+pub fn visit_strong(
     engine: &dyn Engine,
     mut visit: impl FnMut(&Key, &Header),
 ) -> Result<(), StorageError> {

@@ -24,6 +24,7 @@ use super::families::votes::{QuorumView, read_votes};
 use super::{StorageError, Store};
 pub use attempt::NewRecords;
 use index::StrongKeys;
+pub(super) use index::visit_strong;
 use kvs_core::model::{Header, Key, NodeId};
 use kvs_core::proto::quorum::{ConfigId, Register, Vote};
 pub use propose::{Decision, StrongAttempt};

@@ -1,14 +1,16 @@
 //! Online backup and restore.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::command::{clean, kvs};
+use crate::support::command::{clean, kvs, on};
 use crate::support::node::Surroundings;
 use crate::support::skew::Skew;
-use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually, skip};
+use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually};
 
 /// A testbed whose nodes keep their backups in one directory.
 fn testbed() -> (Testbed, String) {
@@ -141,29 +143,75 @@ async fn a_failing_backup_is_overdue_until_one_succeeds() {
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
 }
 
+fn files_under(dir: &Path) -> Vec<fs::Metadata> {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    entries
+        .flat_map(|it| if it.is_dir() { files_under(&it) } else { Vec::from_iter(it.metadata()) })
+        .collect()
+}
+
+fn shared_files(dir: &Path) -> usize {
+    files_under(dir).iter().filter(|file| file.nlink() > 1).count()
+}
+
+#[tokio::test]
+async fn a_backup_shares_no_file_with_the_node_or_another_backup() {
+    let testbed = Testbed::alone();
+    let dir = testbed.file("backups");
+    let node = testbed.set("backup.dir", dir.as_str()).node("n1", &[]).await;
+    node.client.put("/kv/a", "x".repeat(1000)).await.expect(201);
+    for name in ["monday", "tuesday"] {
+        on(&node, &["backup", name]).expect(0);
+    }
+    assert_eq!((shared_files(dir.as_ref()), shared_files(&node.place.data_dir())), (0, 0));
+}
+
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_hanging_backup_is_overdue_and_blocks_neither_the_metrics_nor_a_second_signal() {
-    let testbed = Testbed::alone().set("backup.every", "10s");
+async fn a_hanging_backup_is_reported_and_holds_neither_space_nor_a_stop() {
+    let testbed = Testbed::alone();
     let dir = testbed.file("backups");
-    fs::create_dir_all(format!("{dir}/old")).unwrap();
+    let mut node = testbed.set("backup.dir", dir.as_str()).node("n1", &[]).await;
+    node.client.put("/kv/a", "x").await.expect(201);
+    on(&node, &["backup", "old"]).expect(0);
     // Opening a pipe that has no writer blocks, like a file on a dead NFS server.
-    assert!(clean("mkfifo").arg(format!("{dir}/old/backup.json")).status().unwrap().success());
-    let mut place = testbed.set("backup.dir", dir).place("n1", &[]);
-    // This makes glibc log the constructors and destructors of each library.
-    let environment = vec![("LD_DEBUG".to_owned(), "files".to_owned())];
-    place.surround(Surroundings { environment, ..Surroundings::default() });
-    let mut node = place.start().await;
-    is_overdue(&node, "still running after 10s").await;
-    node.signal("TERM");
-    node.logs(&["stopping", "second signal"]).await;
-    node.stop().await;
-    let log = node.log();
-    if log.contains("calling init") {
-        assert!(!log.contains("calling fini"), "destructors ran while the database was open");
-    } else {
-        skip("only glibc shows whether destructors ran");
+    let manifest = format!("{dir}/old/backup.json");
+    fs::remove_file(&manifest).unwrap();
+    assert!(clean("mkfifo").arg(&manifest).status().unwrap().success());
+    for _ in 0..2 {
+        let said = on(&node, &["backup"]);
+        assert!(
+            said.code != 0 && said.err.contains("backup.dir is not responding"),
+            "{}",
+            said.err
+        );
     }
+    is_overdue(&node, "backup.dir is not responding").await;
+    assert_eq!(shared_files(&node.place.data_dir()), 0, "the data's disk would fill up");
+    node.stop().await;
+
+    // This time the stop comes while the node is still waiting.
+    node.place.set("backup.every", "1d");
+    node.restart().await.stop().await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_backup_that_no_majority_confirms_warns_of_its_strong_keys() {
+    let (testbed, dir) = testbed();
+    let mut cluster = testbed.set("quorum.timeout", "2s").cluster(2).await;
+    on(&cluster.nodes[0], &["quorum", "init", "n1"]).expect(0);
+    let put = |key| json!({"put": {"key": key, "data_base64": "eA=="}});
+    let txn = json!({"success": [put("strong/@bank/a"), put("strong/@bank/b")]});
+    cluster.nodes[1].client.post_json("/txn", &txn).await.expect(200);
+    let warnings = |node: &Node, name: &str| {
+        let (from, to) = (format!("{dir}/{name}"), format!("{dir}/restored-{name}"));
+        let said = [on(node, &["backup", name]), kvs(["restore", &from, "--data-dir", &to])];
+        said.map(|said| said.expect(0).err.contains("strong keys are unconfirmed"))
+    };
+    assert_eq!(warnings(&cluster.nodes[1], "connected"), [false; 2]);
+    cluster.nodes[0].stop().await;
+    assert_eq!(warnings(&cluster.nodes[1], "cut-off"), [true; 2]);
 }
 
 #[tokio::test]

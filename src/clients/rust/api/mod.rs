@@ -600,15 +600,26 @@ pub struct BackupBody {
     pub at: String,
     /// The number of live values.
     pub keys: u64,
-    /// The total size of its files. Files shared with the database use no extra disk space.
+    /// The total size of its files.
     pub bytes: u64,
     /// Whether `backup.every` triggered the backup. Old scheduled backups are deleted
     /// automatically.
     pub scheduled: bool,
+    /// Present if the voters did not confirm its strong keys. They may be out of date, and a group may
+    /// have only a part of a transaction.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unconfirmed: bool,
     /// How long the backup took. Only returned when creating a backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     pub duration_ms: Option<u64>,
+}
+
+impl BackupBody {
+    /// The warning about a backup that is [`Self::unconfirmed`].
+    pub const UNCONFIRMED: &str = "the backup's strong keys are unconfirmed, so they may be out of \
+        date or show only a part of a transaction; that happens on a site, on a full disk, without \
+        a majority of the voters, or if a group changes just then";
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -97,7 +97,7 @@ async fn with_backup(home: &TempDir) -> Arc<Ops> {
     let data = tempfile::tempdir_in(home.path()).unwrap().keep();
     let engine = Arc::new(Rocks::open(&data, 1 << 20, false).unwrap());
     let ops = rig::ops(engine, |config| config.backup.dir = Some(dir.clone()));
-    ops.handles().store.whole().disk().back_up(dir.join("first"), false).await.unwrap();
+    crate::ops::Backups::new(&ops).make(&dir, "first", false).await.unwrap();
     ops
 }
 

@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::Ops;
 use super::access::Caller;
 use super::detached::run_to_completion;
 use super::error::Error;
 use super::handles::LeaveRequest;
+use super::{Backups, Ops};
 use kvs_client::api::code::Code;
 use kvs_client::api::{BackupBody, Left, Revocation};
 use kvs_cluster::site::Site;
@@ -119,7 +119,7 @@ impl Admin {
     /// Lists the most recent backups, newest first.
     pub(crate) async fn backups(&self) -> Result<Vec<BackupBody>, Error> {
         let dir = self.backup_dir()?.to_owned();
-        let found = self.ops.store().blocking(move |_| backup::list(&dir)).await;
+        let found = self.ops.store().disk().backups(dir).await.map_err(backup_error)?;
         let recent = found.into_iter().take(BACKUPS_LISTED_MAX);
         Ok(recent.map(|(path, backup)| describe_backup(path, &backup)).collect())
     }
@@ -134,25 +134,13 @@ impl Admin {
         }
         self.ops.check_serving()?;
         self.ops.node.check_fitness(Duty::Hold)?;
-        let store = self.ops.store().clone();
-        let target = dir.join(&path);
+        let (ops, dir, name) = (self.ops.clone(), dir.to_owned(), path.clone());
         let began = self.ops.clock().instant();
         let made = run_to_completion(&self.ops.detached, async move {
-            store.disk().back_up(target, false).await
+            ops.stop.run_until_cancelled(Backups::new(&ops).make(&dir, &name, false)).await
         });
-        let made = made.await.map_err(|error| match error {
-            BackupError::Exists(_) => {
-                Error::bad("a backup already exists at `path`; choose another one")
-            }
-            BackupError::Engine(StorageError::Full(_)) => Error::STORAGE_FULL,
-            BackupError::File(error) if error.kind() == ErrorKind::StorageFull => {
-                Error::STORAGE_FULL
-            }
-            other => Error::internal(format!("backup failed: {other}")),
-        })?;
-        self.ops.node.backups.send_modify(|state| state.made_at = Some(made.made_at));
+        let made = made.await.ok_or(Error::SHUTTING_DOWN)?.map_err(backup_error)?;
         let took = self.ops.clock().instant() - began;
-        tracing::info!(path, keys = made.keys, bytes = made.bytes(), ?took, "made a backup");
         let duration_ms = u64::try_from(took.as_millis()).ok();
         Ok(BackupBody { duration_ms, ..describe_backup(path, &made) })
     }
@@ -212,6 +200,20 @@ fn is_backup_path(path: &str) -> bool {
         && parts().as_path().as_os_str() == path
         && (1..=BACKUP_PATH_BYTES_MAX).contains(&path.len())
         && !path.contains('\0')
+        && !path.split('/').any(backup::is_reserved)
+}
+
+fn backup_error(error: BackupError) -> Error {
+    match error {
+        BackupError::Exists(_) => {
+            Error::bad("a backup already exists at `path`; choose another one")
+        }
+        BackupError::NoRoom => Error::new(Code::StorageFull, error.to_string()),
+        BackupError::Engine(StorageError::Full(_)) => Error::STORAGE_FULL,
+        BackupError::File(error) if error.kind() == ErrorKind::StorageFull => Error::STORAGE_FULL,
+        BackupError::Stalled => Error::new(Code::Overloaded, error.to_string()),
+        other => Error::internal(format!("backup failed: {other}")),
+    }
 }
 
 fn describe_backup(path: String, backup: &backup::Backup) -> BackupBody {
@@ -221,6 +223,7 @@ fn describe_backup(path: String, backup: &backup::Backup) -> BackupBody {
         keys: backup.keys,
         bytes: backup.bytes(),
         scheduled: backup.scheduled,
+        unconfirmed: backup.unconfirmed,
         duration_ms: None,
     }
 }

@@ -189,6 +189,11 @@ impl StoreReader {
         self.0.votes().view().config.is_founded()
     }
 
+    pub(in crate::ops) fn has_other_voters(&self) -> bool {
+        let me = self.0.identity().node;
+        self.0.votes().view().config.voters.iter().any(|voter| voter.id != me)
+    }
+
     pub(in crate::ops) fn over_quota(
         &self,
         site: &SiteRecord,

@@ -135,7 +135,7 @@ pub(super) fn check_space_to_compact(dir: &Path) -> Result<(), StorageError> {
     let why = if check_space(dir).is_err() {
         "there is no room to flush the write-ahead logs"
     } else if free_bytes(dir).is_some_and(|free| shared > free / 2) {
-        "backups on this disk share the data files; move or delete the backups"
+        "a backup shares the data files; wait until it is done, or move it if 0.1.0 made it"
     } else {
         return Ok(());
     };

@@ -3,6 +3,7 @@
 //! Small records are stored in compressed tables. Large values are stored in blob files, so that
 //! routine compactions don't have to rewrite them.
 
+mod checkpoint;
 mod compact;
 mod dir;
 mod open;
@@ -18,7 +19,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     CStrLike, Cache, ColumnFamily, DB, DBAccess, DBRawIteratorWithThreadMode, ErrorKind,
     OptimisticTransactionDB, OptimisticTransactionOptions, Options, Range, ReadOptions,
@@ -30,6 +30,7 @@ use crate::engine::{
 };
 use crate::identity::OpenError;
 use crate::pinned::{Pinned, unpin};
+pub use checkpoint::Checkpoint;
 use kvs_runtime::telemetry::EngineStats;
 pub use open::RocksSettings;
 use replace::DatabasePlace;
@@ -184,6 +185,7 @@ impl Rocks {
         let rocks = Self::closed(dir, settings)?;
         let dir = &rocks.dir();
         dir::remove_probe(dir);
+        Checkpoint::beside(&rocks.place).remove();
         // Opening for writing deletes the files that the manifest does not list. If commits are
         // missing, a repair needs those, which is worth replaying the logs twice after a crash.
         if dir::has_data(dir) {
@@ -556,11 +558,9 @@ impl Engine for Rocks {
         Ok(Some(Box::new(Salvaged::gather(self, self.place.beside(".scratch"), wanted)?)))
     }
 
-    fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {
-        let database = self.database()?;
+    fn checkpoint(&self) -> Result<Checkpoint, StorageError> {
         // A checkpoint has to flush the write-ahead logs first.
-        let db = database.writable()?;
-        Ok(Checkpoint::new(db)?.create_checkpoint(dir)?)
+        Checkpoint::take(self.database()?.writable()?, &self.place)
     }
 
     fn free_bytes(&self) -> Result<Option<u64>, StorageError> {
