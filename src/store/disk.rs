@@ -85,6 +85,10 @@ pub(super) struct DiskState {
     pub headroom: u64,
     /// Set when dead records were dropped to make room, which takes a compaction too.
     pub has_garbage: bool,
+    /// Whether this node is connected to another member.
+    pub has_peer: bool,
+    /// Whether it has damage that only a peer can make up for.
+    pub postpones_repair: bool,
     /// When the writer began the batch that it is working on.
     pub busy_since: Option<Instant>,
     metrics: Arc<Metrics>,
@@ -98,6 +102,8 @@ impl DiskState {
             recovering: None,
             headroom: u64::MAX,
             has_garbage: false,
+            has_peer: false,
+            postpones_repair: false,
             busy_since: None,
             metrics,
         }
@@ -120,13 +126,18 @@ impl DiskState {
         self.obstacle().is_none() && self.headroom >= self.free_bytes_min
     }
 
+    pub fn awaits_peer(&self) -> bool {
+        self.postpones_repair && !self.has_peer
+    }
+
     pub fn set_recovering(&mut self, why: Option<&StorageError>) {
         self.recovering = why.map(|why| match why {
             StorageError::Full(_) => Obstacle::Full,
             why if why.is_damage() => Obstacle::Damaged,
             _ => Obstacle::Failed,
         });
-        self.metrics.storage_damaged.set((self.recovering == Some(Obstacle::Damaged)).into());
+        let is_damaged = self.postpones_repair || self.recovering == Some(Obstacle::Damaged);
+        self.metrics.storage_damaged.set(is_damaged.into());
         self.metrics.storage_writable.set(self.obstacle().is_none().into());
     }
 
@@ -193,6 +204,11 @@ impl Disk<'_> {
     #[must_use]
     pub fn obstacle(self) -> Option<Obstacle> {
         self.store.shared.disk().obstacle()
+    }
+
+    /// Tells the store whether a peer could send it what a repair loses.
+    pub fn note_peers(self, has_any: bool) {
+        self.store.shared.disk().has_peer = has_any;
     }
 
     /// How long the writer has been working on its current batch.

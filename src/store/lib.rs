@@ -165,8 +165,8 @@ struct Shared {
     system: SystemState,
     votes: VoteState,
 
-    /// Cancelled once a repair has given the data a new id.
-    id_changed: CancellationToken,
+    /// See [`Store::repaired`].
+    repaired: CancellationToken,
     /// Wakes the sweep when a new value expires sooner than any it knew about.
     due_earlier: Notify,
 
@@ -241,7 +241,7 @@ impl Store {
             sync: SyncState::load(engine.as_ref())?,
             system: SystemState::load(engine.as_ref())?,
             votes: VoteState::load(engine.as_ref())?,
-            id_changed: CancellationToken::new(),
+            repaired: CancellationToken::new(),
             due_earlier: Notify::new(),
             backups: backup::Worker::default(),
             backup_lists: backup::Worker::default(),
@@ -278,10 +278,10 @@ impl Store {
         Self { is_retry: true, ..self }
     }
 
-    /// Waits until a repair has given the data a new id. This store then stays closed, and the node
-    /// has to open a new one.
-    pub fn id_changed(&self) -> impl Future<Output = ()> + use<> {
-        self.shared.id_changed.clone().cancelled_owned()
+    /// Waits until a repair has cost the data its id or its context. This store then stays closed,
+    /// and the node has to open a new one.
+    pub fn repaired(&self) -> impl Future<Output = ()> + use<> {
+        self.shared.repaired.clone().cancelled_owned()
     }
 
     /// The fingerprint of the whole store.

@@ -7,7 +7,8 @@
 //! - The context stays only if the records that were copied, with their values, add up to the sum in
 //!   the last commit. Without it, the node's peers send it what it lacks, instead of deleting their
 //!   own copies. That can bring back a value that only this node knew to be deleted or replaced.
-//! - The id and the votes stay only if, in addition, the watermark confirms that commit as the last.
+//! - The id and the votes stay only if they can be read, and the watermark confirms that commit as the
+//!   last. If records are missing, damage to their own files must account for that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -46,6 +47,8 @@ pub enum Kept {
     /// The records that could be read. It has a new id, and must sync before it serves.
     #[default]
     Records,
+    /// The same, but with its id and votes.
+    Votes,
     /// All records of some commit, and their context. Later commits may be lost, so it also has a
     /// new id and must sync.
     CausalContext,
@@ -116,6 +119,9 @@ pub fn heal(engine: &dyn Engine, clock: &Clock, has_peers: bool) -> Result<Kept,
         Kept::CausalContext => {
             "the latest commits may be lost, so this node takes a new id and syncs with a peer"
         }
+        Kept::Votes => {
+            "this node has lost records but no votes, so it forgets its context and syncs with a peer"
+        }
         Kept::Records => {
             "this node has lost data, so it forgets its context and id and syncs with a peer"
         }
@@ -158,6 +164,10 @@ fn rebuild(
             && let Some(marker) = marker
         {
             copy.done.kept = copy.judge(source, marker, watermark)?;
+        }
+        // Salvage skips a table that it cannot read, and that may have had votes.
+        if copy.done.kept == Kept::Votes && salvaged.is_some() {
+            copy.done.kept = Kept::Records;
         }
         if copy.done.kept < least {
             let loss = copy.done.losses().next();
@@ -205,25 +215,29 @@ impl<'a> NewDatabase<'a> {
         marker: CommitMarker,
         watermark: Option<u64>,
     ) -> Result<Kept, StorageError> {
-        let summed: Result<(), StorageError> = marker.check(Some(&self.element_key), self.sum);
-        if let Err(why) = summed {
-            if self.done.damage.is_empty() {
-                self.done.doubt.get_or_insert(why);
-            }
-            return Ok(Kept::Records);
-        }
-        // Whatever could not be read was out of date, or has turned up elsewhere.
-        self.done.damage = Damage::default();
-        if or_damage(CausalState::load(source))?.is_err() {
-            self.done.dropped.insert(Family::CausalContext);
-            return Ok(Kept::Records);
-        }
         let mut is_sound = true;
         for verify in [meta::verify, votes::verify] {
             let read = verify(&mut Check::new(source, &|_| {}, &mut |_| is_sound = false));
             is_sound &= or_damage(read)?.is_ok();
         }
-        if is_sound && watermark == Some(marker.number) {
+        let has_votes = is_sound && watermark == Some(marker.number);
+        let without_context = if has_votes { Kept::Votes } else { Kept::Records };
+        let summed: Result<(), StorageError> = marker.check(Some(&self.element_key), self.sum);
+        if let Err(why) = summed {
+            if self.done.damage.is_empty() {
+                // Whatever has taken records without a trace may have taken votes too.
+                self.done.doubt.get_or_insert(why);
+                return Ok(Kept::Records);
+            }
+            return Ok(without_context);
+        }
+        // Whatever could not be read was out of date, or has turned up elsewhere.
+        self.done.damage = Damage::default();
+        if or_damage(CausalState::load(source))?.is_err() {
+            self.done.dropped.insert(Family::CausalContext);
+            return Ok(without_context);
+        }
+        if has_votes {
             self.done.doubt = None;
             return Ok(Kept::Everything);
         }
@@ -232,8 +246,8 @@ impl<'a> NewDatabase<'a> {
 
     /// Completes the copy with all the metadata and the context.
     fn old_self(&mut self, source: &dyn Engine) -> Result<(), StorageError> {
-        self.family(source, Family::Meta)?;
-        self.family(source, Family::CausalContext)?;
+        self.entries(source, Family::Meta, "")?;
+        self.entries(source, Family::CausalContext, "")?;
         let mut last = Overlay::new(self.target);
         last.delete(Family::Meta, meta::FEED_EPOCH.as_bytes());
         self.logs(source, &mut last)?;
@@ -241,7 +255,7 @@ impl<'a> NewDatabase<'a> {
         last.commit()
     }
 
-    /// Completes the copy with a new id, and with the context if it is kept.
+    /// Completes the copy with the votes or a new id, and with the context if it is kept.
     fn new_self(
         &mut self,
         source: &dyn Engine,
@@ -256,7 +270,15 @@ impl<'a> NewDatabase<'a> {
         last.commit()?;
         let old = meta::get::<Identity>(target, meta::IDENTITY)?;
         let cluster = old.and_then(|old| old.cluster);
-        commit_meta(target, Identity::renew(old, clock, cluster).entries(target)?)?;
+        let identity = match old {
+            Some(old) if self.done.kept == Kept::Votes => {
+                self.entries(source, Family::Meta, votes::ALL_VOTES)?;
+                self.entries(source, Family::Meta, votes::START)?;
+                old
+            }
+            _ => Identity::renew(old, clock, cluster),
+        };
+        commit_meta(target, identity.entries(target)?)?;
         if self.done.kept == Kept::CausalContext {
             for run in CausalState::load(source)?.context.runs() {
                 context::put_run(&mut self.overlay, run);
@@ -268,8 +290,17 @@ impl<'a> NewDatabase<'a> {
         self.step()
     }
 
-    fn family(&mut self, source: &dyn Engine, family: Family) -> Result<(), StorageError> {
-        scan_while(source, family, &[], None, |key, value| {
+    /// Copies the entries whose keys start with `prefix`.
+    fn entries(
+        &mut self,
+        source: &dyn Engine,
+        family: Family,
+        prefix: &str,
+    ) -> Result<(), StorageError> {
+        scan_while(source, family, prefix.as_bytes(), None, |key, value| {
+            if !key.starts_with(prefix.as_bytes()) {
+                return Ok(false);
+            }
             self.overlay.put(family, key, value);
             self.step_if_full().map(|()| true)
         })
@@ -377,7 +408,7 @@ impl<'a> NewDatabase<'a> {
         let mut is_sound = true;
         let read = requests::verify(&mut Check::new(source, &|_| {}, &mut |_| is_sound = false));
         if or_damage(read)?.is_ok() && is_sound {
-            self.family(source, Family::Requests)?;
+            self.entries(source, Family::Requests, "")?;
             copy_meta(source, last, meta::REQUESTS)?;
         } else {
             self.done.dropped.insert(Family::Requests);

@@ -225,6 +225,7 @@ async fn publish_connected(shared: Arc<Shared>) {
             shared.connections().live().map(|it| (it.peer().id, it.peer().clone())).collect();
         if *shared.connected.borrow() != connected {
             shared.statuses.show_connected(&connected);
+            shared.store.disk().note_peers(!connected.is_empty());
             shared.connected.send_replace(connected);
             shared.connected_published.notify_one();
             shared.wake_pushers();

@@ -161,7 +161,7 @@ impl Node {
             stop.run_until_cancelled(Consul::new(&shared).tend_sessions()).await;
         });
         tasks.start("the sites' requests", |stop| http::serve_sites(forwarded, ops.clone(), stop));
-        Self { ops, quorum, tasks, departure, repaired: store.id_changed().boxed(), stop_waiting }
+        Self { ops, quorum, tasks, departure, repaired: store.repaired().boxed(), stop_waiting }
     }
 
     /// Waits until the node cannot go on. The caller must then [shut it down](Self::shut_down).

@@ -29,7 +29,7 @@ use kvs_core::proto::quorum::{Ballot, ConfigId, Proposal, Register, Row, Vote, V
 
 pub const CONFIG: &str = "voters";
 pub const START: &str = "start";
-const ALL_VOTES: &str = "vote/";
+pub const ALL_VOTES: &str = "vote/";
 const READY: &str = "vote/ready";
 const BALLOTS: &str = "vote/ballots/";
 const ROWS: &str = "vote/rows/";

@@ -4,7 +4,9 @@
 //! Clients whose commit failed are told that the outcome is unknown. If their writes did reach the
 //! disk, they become visible after recovery, and the next session replicates them.
 //!
-//! If the failure was caused by [damage](crate::damage), the database is repaired first.
+//! If the failure was caused by [damage](crate::damage), the database is repaired first. A member
+//! that would lose records by that waits until it has a peer to fetch them from, because it serves
+//! nothing in between.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::writer::Writer;
+use crate::disk::CHECK_EVERY;
 use crate::engine::Family;
 use crate::families::context::CausalState;
 use crate::families::feed::Window;
@@ -88,8 +91,14 @@ impl Writer {
     }
 
     /// Fails if a read has run into damage that recovery should look at.
-    pub(super) fn check_damage(&self) -> Result<(), StorageError> {
-        self.shared.engine.damage().map_or(Ok(()), Err)
+    pub(super) fn check_damage(&mut self) -> Result<(), StorageError> {
+        match self.shared.engine.damage() {
+            Some(damage) if !self.shared.disk().awaits_peer() => {
+                self.can_commit = true;
+                Err(damage)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Like [`Self::attempt`], but first pauses if the last recovery did not last.
@@ -109,9 +118,14 @@ impl Writer {
     /// Tries to reopen storage. On failure, updates `why` and returns when to try again.
     fn attempt(&mut self, why: &mut StorageError) -> Option<Instant> {
         self.shared.disk().set_recovering(Some(why));
+        let can_commit = std::mem::take(&mut self.can_commit);
         if why.is_damage()
             && let Some(pause) = self.repair()
         {
+            if can_commit && self.shared.disk().postpones_repair {
+                self.shared.disk().set_recovering(None);
+                return None;
+            }
             return Some(self.shared.clock.instant() + pause);
         }
         let failure = self.reopen().err();
@@ -185,11 +199,27 @@ impl Writer {
     /// Repairs the database. Returns how long to wait if this store cannot go on with it.
     fn repair(&self) -> Option<Duration> {
         let shared = &self.shared;
-        match heal(shared.engine.as_ref(), &shared.clock, shared.settings.cluster.is_some()) {
+        if shared.disk().awaits_peer() {
+            return Some(CHECK_EVERY);
+        }
+        let is_member = shared.settings.cluster.is_some() && !shared.is_site();
+        // A site goes on serving after any repair.
+        let has_peers = shared.is_site() || shared.disk().has_peer;
+        shared.disk().postpones_repair = false;
+        match heal(shared.engine.as_ref(), &shared.clock, has_peers) {
             Ok(Kept::Everything) => None,
-            Ok(Kept::CausalContext | Kept::Records) => {
-                shared.id_changed.cancel();
+            Ok(Kept::CausalContext | Kept::Votes | Kept::Records) => {
+                shared.repaired.cancel();
                 Some(UNTIL_STOPPED)
+            }
+            Err(error) if error.is_damage() && is_member && !has_peers => {
+                tracing::error!(
+                    "{error}; this node serves the other keys, and repairs itself once it reaches \
+                     a peer; if it has none, stop it and run `kvs repair --data-dir DIR`, or restore \
+                     a backup"
+                );
+                shared.disk().postpones_repair = true;
+                Some(CHECK_EVERY)
             }
             Err(error) if error.is_damage() => {
                 tracing::error!(
@@ -203,7 +233,7 @@ impl Writer {
                 if matches!(shared.engine.get(Family::Meta, b""), Err(StorageError::Reopening)) =>
             {
                 tracing::error!(%error, "cannot switch to the repaired database");
-                shared.id_changed.cancel();
+                shared.repaired.cancel();
                 Some(UNTIL_STOPPED)
             }
             Err(error) => {

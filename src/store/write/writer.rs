@@ -53,6 +53,8 @@ pub struct Writer {
     pub(super) recovery_pause: Duration,
     /// When the last recovery ended, and the number of the last commit then.
     pub(super) recovered_at: Option<(Instant, u64)>,
+    /// Whether the recovery that is about to begin is for damage that only a read has met.
+    pub(super) can_commit: bool,
     /// Responses that are waiting for the current batch's commit.
     responses: Vec<HeldResponse>,
     shedder: WriteShedder,
@@ -74,6 +76,7 @@ impl Writer {
             parked: Parked::default(),
             recovery_pause: Duration::ZERO,
             recovered_at: None,
+            can_commit: false,
             responses: Vec::new(),
             shedder: WriteShedder::default(),
             counters: BTreeMap::new(),

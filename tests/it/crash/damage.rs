@@ -12,8 +12,9 @@ use kvs_store::rocks::DATABASE_DIR;
 use reqwest::Method;
 use serde_json::json;
 
+use super::disk_faults::SmallDisk;
 use crate::support::client::noise;
-use crate::support::command::{Ended, kvs};
+use crate::support::command::{Ended, kvs, on};
 use crate::support::node::{Surroundings, copy_directory};
 use crate::support::{Cluster, Node, SOON, Testbed, ensure, eventually, scale};
 
@@ -365,6 +366,65 @@ async fn a_running_member_heals_by_itself() {
     }
     let kept = [database(&cluster.nodes[1]), database(&cluster.nodes[1]).with_extension("damaged")];
     assert_eq!(files(&cluster.nodes[1].place.data_dir()), kept);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn one_flipped_bit_costs_a_cut_off_voter_only_that_key_until_a_peer_returns() {
+    let mut cluster = Testbed::clustered().cluster(2).await;
+    on(&cluster.nodes[0], &["quorum", "init", "n1"]).expect(0);
+    cluster.nodes[0].client.put("/kv/strong/a", "kept").await.expect(201);
+    fill(&cluster.nodes[0], "large", 5, LARGE).await;
+    cluster.converged().await;
+    for node in &mut cluster.nodes {
+        node.place.bear("cannot sync with");
+        node.stop().await;
+    }
+    flip_middle(&largest(&cluster.nodes[0], ".blob"));
+    expect_damage(&mut cluster.nodes[0]);
+    let id = cluster.nodes[0].id.clone();
+    cluster.replace(0, Node::restart).await;
+    let voter = &cluster.nodes[0];
+    voter.logs(&["ERROR", "the value of `large/00002`"]).await;
+    voter.client.get("/kv/large/00002").await.expect(500);
+    voter.client.get("/kv/large/00001").await.expect(200);
+    voter.client.put("/kv/meanwhile", "x").await.expect(201);
+    voter.client.put("/kv/strong/b", "x").await.expect(201);
+    assert_eq!(voter.client.metric("kvs_storage_damaged", &[]).await, 1);
+
+    cluster.replace(1, Node::restart).await;
+    let voter = &cluster.nodes[0];
+    voter.logs(&["ERROR", "lost records but no votes"]).await;
+    eventually(SOON, "the value is back", async || {
+        let read = voter.client.try_send(Method::GET, "/kv/large/00002", &[], "").await;
+        ensure(read.is_ok_and(|read| read.status == 200), || voter.log())
+    })
+    .await;
+    assert_eq!(voter.client.cluster().await["node"]["id"], id);
+    cluster.nodes[1].reads("/kv/strong/a", "kept").await;
+    cluster.nodes[1].reads("/kv/meanwhile", "x").await;
+}
+
+/// The disk is as large as "Sizing" in OPERATE.md says, but for a smaller reserve.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_disk_of_the_size_that_the_guide_gives_has_room_for_a_repair() {
+    const DATA_MIB: u32 = 64;
+    let guide = include_str!("../../../deploy/docs/OPERATE.md");
+    let factor = guide.split_once("** plan for ").and_then(|(_, rest)| rest.split_once(" times"));
+    let factor: u32 = factor.and_then(|(number, _)| number.parse().ok()).expect("a factor");
+    let mut place = Testbed::alone().place("n1", &[]);
+    let Ok(disk) = SmallDisk::new(place.dir.join("disk"), factor * DATA_MIB + 16) else { return };
+    let data = disk.0.join("data").to_str().expect("text").to_owned();
+    place.set("node.data_dir", data.as_str());
+    place.set("storage.free_bytes_min", 16_i64 << 20);
+    let mut node = place.start().await;
+    for batch in 0..DATA_MIB {
+        node.client.put(&format!("/kv/{batch}"), noise(1 << 20, batch.into())).await.expect(201);
+    }
+    node.stop().await;
+    kvs(["repair", "--data-dir", &data]).expect(0);
+    node.restart().await.client.put("/kv/after", "x").await.expect(201);
 }
 
 #[tokio::test]

@@ -155,6 +155,14 @@ impl World {
         }
     }
 
+    /// Repairs a node that has lost a record, but no vote.
+    pub fn lose_record(&mut self, node: usize, key: usize) {
+        self.crash(node);
+        let store = &mut self.nodes[node].disk.store;
+        store.records[key] = None;
+        store.context.clear();
+    }
+
     /// Empties a node, or restores it from its backup.
     pub fn lose_disk(&mut self, node: usize) {
         self.crash(node);

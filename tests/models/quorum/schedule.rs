@@ -143,6 +143,10 @@ impl World {
             Event::SpreadConfig => self.send((node, other), 0, 0, Body::VoterConfig),
             Event::Crash => self.crash(node),
             Event::BackUp => self.nodes[node].backup = Some(self.nodes[node].disk.clone()),
+            Event::LoseDisk if other == 0 => {
+                let key = self.below(KEYS);
+                self.lose_record(node, key);
+            }
             Event::LoseDisk if weather.is_reckless || self.can_work(Some(node)) => {
                 self.lose_disk(node)
             }
