@@ -85,6 +85,8 @@ pub(super) struct DiskState {
     pub headroom: u64,
     /// Set when dead records were dropped to make room, which takes a compaction too.
     pub has_garbage: bool,
+    /// How many bytes of large values were dropped, and not made up for by new ones.
+    pub shrunk_by: u64,
     /// Whether this node is connected to another member.
     pub has_peer: bool,
     /// Whether it has damage that only a peer can make up for.
@@ -102,6 +104,7 @@ impl DiskState {
             recovering: None,
             headroom: u64::MAX,
             has_garbage: false,
+            shrunk_by: 0,
             has_peer: false,
             postpones_repair: false,
             busy_since: None,
@@ -124,6 +127,10 @@ impl DiskState {
     /// Whether optional work may use a third of the free space, and leave the reserve alone.
     pub fn has_room_to_spare(&self) -> bool {
         self.obstacle().is_none() && self.headroom >= self.free_bytes_min
+    }
+
+    pub fn note_values(&mut self, (added, dropped): (u64, u64)) {
+        self.shrunk_by = (self.shrunk_by + dropped).saturating_sub(added);
     }
 
     pub fn awaits_peer(&self) -> bool {

@@ -6,10 +6,13 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::disk::CHECK_EVERY;
-use super::{Obstacle, Store, WriteError};
+use super::{Obstacle, StorageError, Store, WriteError};
 
 /// The limit of the exponential backoff after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// While the disk has room, a compaction has to free this much, and 1/64 of the database.
+const SHRUNK_BYTES_MIN: u64 = 8 << 20;
+const SHRUNK_PART: u64 = 64;
 
 /// The store's background tasks. Unlike the other handles it owns its store, so they can be spawned.
 #[derive(Debug)]
@@ -45,6 +48,40 @@ impl Maintenance {
                     // Steady deletes must not keep the node compacting all the time.
                     tokio::time::sleep(PAUSE_MAX.min(self.store.shared.clock.instant() - began))
                         .await;
+                }
+            }
+        };
+        stop.run_until_cancelled(work).await;
+    }
+
+    /// Returns the space of large values once they are gone and nothing more happens, until `stop`
+    /// is cancelled. The engine only does that while writes keep coming.
+    pub async fn run_idle_compactor(self, stop: CancellationToken) {
+        let work = async {
+            let (mut before, mut judged) = (0, 0);
+            loop {
+                self.store.shared.clock.tick(CHECK_EVERY).await;
+                let shrunk_by = self.store.shared.disk().shrunk_by;
+                let is_idle = std::mem::replace(&mut before, shrunk_by) == shrunk_by;
+                if !is_idle || shrunk_by < SHRUNK_BYTES_MIN || shrunk_by == judged {
+                    continue;
+                }
+                let stop = stop.clone();
+                let compact = self.store.blocking(move |store| {
+                    let engine = &store.shared.engine;
+                    if shrunk_by < engine.used_bytes()?.unwrap_or_default() / SHRUNK_PART {
+                        return Ok(shrunk_by);
+                    }
+                    engine.compact_values(&|| stop.is_cancelled())?;
+                    store.shared.disk().note_values((shrunk_by, 0));
+                    Ok::<_, StorageError>(0)
+                });
+                match compact.await {
+                    Ok(left) => judged = left,
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot free the space of dropped values");
+                        tokio::time::sleep(PAUSE_MAX).await;
+                    }
                 }
             }
         };

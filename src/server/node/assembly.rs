@@ -240,6 +240,7 @@ fn start_maintenance(config: &Arc<Config>, store: &Store, tasks: &mut Tasks) {
     tasks.start("the conflict log", |stop| store.maintenance().log_lost_writes(stop));
     tasks.start("the watchers", |stop| store.maintenance().run_watch_dispatcher(stop));
     tasks.start("the space reclaimer", |stop| store.maintenance().run_reclaimer(stop));
+    tasks.start("the idle compactor", |stop| store.maintenance().run_idle_compactor(stop));
     tasks.start("the scrub", |stop| store.maintenance().run_scrubber(stop));
     tasks.start("the disk monitor", |stop| store.maintenance().watch_disk(stop));
     tasks.start("the revocation cleanup", |stop| {

@@ -347,6 +347,14 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Like [`Self::compact`], for only the families that hold large values.
+    ///
+    /// # Errors
+    /// See [`Self::compact`].
+    fn compact_values(&self, _is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// The part of [`Self::compact`] that writes may never bring about. It does nothing unless much
     /// space is wasted.
     ///

@@ -247,6 +247,7 @@ impl<'a> WriteBatch<'a> {
         }
         if self.overlay.has_changes() {
             self.finish_commit();
+            self.shared.disk().note_values(self.overlay.value_bytes);
             // Readers can see the changes before the engine returns, so warn them first.
             self.shared.commits_begun.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
             self.shared.recent.begin_change(self.pending.records.keys());

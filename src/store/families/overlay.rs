@@ -16,6 +16,8 @@ pub struct Overlay<'a> {
     indexed: usize,
     /// Approximate number of bytes read and written so far.
     pub bytes: usize,
+    /// The size of the large values that were added, and of those that were dropped.
+    pub value_bytes: (u64, u64),
     /// The first error during a write. Once this is set, the overlay must not be committed.
     pub failure: Option<StorageError>,
 }
@@ -23,7 +25,7 @@ pub struct Overlay<'a> {
 impl<'a> Overlay<'a> {
     pub fn new(engine: &'a dyn Engine) -> Self {
         let (changes, index) = Default::default();
-        Self { engine, changes, index, indexed: 0, bytes: 0, failure: None }
+        Self { engine, changes, index, indexed: 0, bytes: 0, value_bytes: (0, 0), failure: None }
     }
 
     /// Reads an entry, taking the overlay's own changes into account.

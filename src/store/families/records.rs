@@ -240,6 +240,7 @@ impl WriteBatch<'_> {
         {
             name = self.shared.clock.random();
         }
+        self.overlay.value_bytes.0 += value.len() as u64;
         self.overlay.set(Family::Values, blob_key(key, &name), Some(value));
         Body::Apart(name)
     }
@@ -267,6 +268,7 @@ impl WriteBatch<'_> {
 
 pub(super) fn drop_value(overlay: &mut Overlay<'_>, key: &Key, stored: &Stored) {
     if let Body::Apart(name) = &stored.body {
+        overlay.value_bytes.1 += stored.header.content.size();
         overlay.delete(Family::Values, &blob_key(key, name));
     }
 }

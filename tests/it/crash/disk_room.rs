@@ -149,6 +149,28 @@ async fn deleting_makes_room(value_bytes: usize, deletes_first: bool) {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn deleted_values_leave_an_idle_disk_with_their_tombstones() {
+    let mut node = Testbed::alone().set("storage.tombstones_kept", "1s").node("n1", &[]).await;
+    for number in 0..48 {
+        let prefix = if number % 4 == 0 { "kept" } else { "doomed" };
+        node.client
+            .put(&format!("/kv/{prefix}/{number}"), noise(1 << 20, number))
+            .await
+            .expect(201);
+    }
+    // This flushes the values, so that only a compaction can free any space.
+    node.stop().await;
+    let node = node.restart().await;
+    node.client.delete("/scan/doomed").await.expect(200);
+    eventually(SOON, "the space has returned", async || {
+        let used = node.client.cluster().await["node"]["storage"]["used_bytes"].as_u64();
+        ensure(used.expect("a size") < 24 << 20, || format!("{used:?} bytes are used"))
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn expired_values_make_room_for_new_ones() {
     let mut place = Testbed::alone().place("n1", &[]);
     let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 300) else { return };

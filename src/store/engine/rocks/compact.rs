@@ -32,13 +32,14 @@ const BLOB_GARBAGE: &str = "rocksdb.live-blob-file-garbage-size";
 const BLOB_BYTES: &str = "rocksdb.live-blob-file-size";
 
 impl Rocks {
-    pub(super) fn compact_all(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
+    pub(super) fn compact_families(
+        &self,
+        families: &[Family],
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<(), StorageError> {
         dir::check_space_to_compact(&self.dir())?;
         self.flush_all()?;
-        // Start with the families that tend to free the most space for the least work.
-        let mut families = Family::ALL;
-        families.sort_by_key(|family| !matches!(family, Family::Values | Family::History));
-        for family in families {
+        for &family in families {
             self.compact_family(family, BottommostLevelCompaction::Skip, is_cancelled)?;
         }
         self.rewrite_blobs(is_cancelled)?;

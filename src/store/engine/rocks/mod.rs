@@ -591,7 +591,15 @@ impl Engine for Rocks {
     }
 
     fn compact(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
-        self.compact_all(is_cancelled)
+        // Start with the families that tend to free the most space for the least work.
+        let mut families = Family::ALL;
+        families.sort_by_key(|family| !matches!(family, Family::Values | Family::History));
+        self.compact_families(&families, is_cancelled)
+    }
+
+    fn compact_values(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        // A voter has a second copy of each strong value.
+        self.compact_families(&[Family::Values, Family::Meta], is_cancelled)
     }
 
     fn defragment(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
