@@ -63,15 +63,16 @@ impl Store {
         if let Some(why) = self.votes().foreign() {
             return Err(Unfit::Foreign(why));
         }
-        let obstacle = self.disk().obstacle().filter(|obstacle| match obstacle {
+        let is_for_writes = matches!(duty, Serve | Hub | Propose(_));
+        let obstacle = self.disk().obstacle();
+        let failure = obstacle.filter(|obstacle| match obstacle {
             Obstacle::Gone => true,
             Obstacle::Failed | Obstacle::Damaged => duty != Read,
-            Obstacle::Full => matches!(duty, Serve | Hub | Propose(_)),
-            // The reserve has room for votes.
-            Obstacle::Low { .. } => matches!(duty, Serve | Hub),
+            Obstacle::Full => is_for_writes,
+            Obstacle::Low { .. } => false,
         });
-        if let Some(obstacle) = obstacle {
-            return Err(Unfit::Storage(obstacle));
+        if let Some(failure) = failure {
+            return Err(Unfit::Storage(failure));
         }
         let hang_max = match duty {
             Read => Duration::MAX,
@@ -82,9 +83,7 @@ impl Store {
         if self.disk().busy_for() > hang_max {
             return Err(Unfit::Hanging);
         }
-        if matches!(duty, Serve | Hub | Propose(_))
-            && let Some(why) = self.clocks().error()
-        {
+        if is_for_writes && let Some(why) = self.clocks().error() {
             return Err(Unfit::Clock(why));
         }
         // Of two members that disagree, each may serve its clients, but no site may settle it.
@@ -94,6 +93,11 @@ impl Store {
         if matches!(duty, Serve | Hub) && self.shared.admission.is_leaving() {
             return Err(Unfit::Leaving);
         }
-        Ok(())
+        // This comes last, because such a node still deletes if nothing else is wrong. Its reserve
+        // has room for votes, but a proposer also has to publish what it decides.
+        match obstacle {
+            Some(low @ Obstacle::Low { .. }) if is_for_writes => Err(Unfit::Storage(low)),
+            _ => Ok(()),
+        }
     }
 }

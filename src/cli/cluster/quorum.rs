@@ -105,6 +105,7 @@ fn is_available(status: &QuorumStatus) -> bool {
 }
 
 fn verdict(status: &QuorumStatus) -> &'static str {
+    let unfit = status.voters.iter().filter(|voter| voter.state == VoterState::Unfit).count();
     match status {
         QuorumStatus { epoch: 0, .. } => {
             "being founded: if that was interrupted, repeat `kvs quorum init` or `recover`"
@@ -113,6 +114,9 @@ fn verdict(status: &QuorumStatus) -> &'static str {
             "votes were lost: see \"Votes were lost\" in deploy/docs/RUNBOOKS.md"
         }
         _ if is_available(status) => "strong keys are available",
+        _ if 2 * (status.voting() + unfit) > status.voters.len() => {
+            "strong requests may fail: run `kvs status` on the unfit voters"
+        }
         _ => {
             "no majority: start or reconnect the absent voters, and run `kvs status` on unfit ones"
         }

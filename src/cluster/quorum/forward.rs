@@ -25,7 +25,7 @@ use crate::peer::{Link, Stream, StreamKind, printable};
 use kvs_core::model::{NodeId, TextPrefix};
 use kvs_core::proto::quorum::{ConfigId, Register, RequestKind, Voter, VoterRequest};
 use kvs_core::proto::wire;
-use kvs_store::{Answer, QuorumView, StrongBatch, StrongRequest};
+use kvs_store::{Answer, QuorumView, StrongBatch, StrongRefusal, StrongRequest, Verdict};
 
 /// How many RPCs a node runs for one peer at a time.
 const RPCS_MAX: usize = 8192;
@@ -325,6 +325,32 @@ impl QuorumShared {
         Ok(())
     }
 
+    async fn decide_relayed(
+        &self,
+        view: &QuorumView,
+        register: Register,
+        mut request: StrongRequest,
+        deadline: Instant,
+    ) -> RpcReply {
+        // Without room, no fitter voter is left. Nobody could publish a new write, so no watcher or
+        // backup would get it. A retry is still answered.
+        let no_room =
+            self.store.votes().check_room(&request.task).err().filter(|_| request.is_admitted);
+        request.is_admitted &= no_room.is_none();
+        let start_by = self.latest_start(deadline);
+        match (self.decide_here(view, register, &request, start_by, deadline).await, no_room) {
+            (
+                Ok(Some(Answer {
+                    verdict: Verdict::Refused(_, StrongRefusal::NotAdmitted), ..
+                })),
+                Some(why),
+            ) => RpcReply::NoQuorum(format!("no voter has room; on {}, {why}", self.name)),
+            (Ok(Some(answer)), _) => RpcReply::Answers(vec![Some(answer)]),
+            (Ok(None), _) => RpcReply::Declined,
+            (Err(error), _) => error.into(),
+        }
+    }
+
     pub(super) async fn run_rpc(&self, config: ConfigId, rpc: Rpc, deadline: Instant) -> RpcReply {
         let view = self.store.votes().view();
         let has_config = view.config_id == config;
@@ -333,12 +359,7 @@ impl QuorumShared {
         let may_decide = may_propose && self.voters_in_reach(&view.config) >= view.config.needed();
         match rpc {
             Rpc::Request(register, request) if may_decide => {
-                let start_by = self.latest_start(deadline);
-                match self.decide_here(&view, register, &request, start_by, deadline).await {
-                    Ok(Some(answer)) => RpcReply::Answers(vec![Some(answer)]),
-                    Ok(None) => RpcReply::Declined,
-                    Err(error) => error.into(),
-                }
+                self.decide_relayed(&view, register, *request, deadline).await
             }
             Rpc::Batch(register, batch) if may_propose => {
                 let answers = self.decide_forwarded(register, batch, deadline).await;

@@ -40,8 +40,8 @@ use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::audit::Author;
 use kvs_store::{
-    Answer, Duty, Entry, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task, Txn,
-    TxnDone, Unfit, Verdict, Write, WriteError,
+    Answer, Duty, Entry, Obstacle, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task,
+    Txn, TxnDone, Unfit, Verdict, Write, WriteError,
 };
 pub use queue::QuorumRunner;
 use queue::RoundInput;
@@ -428,8 +428,9 @@ impl QuorumShared {
     fn is_willing(&self, config: &VoterConfig) -> bool {
         match self.fitness() {
             Ok(()) => true,
-            // If no voter is better off, a slow disk may yet finish, and a read needs no clock.
-            Err(Unfit::Hanging | Unfit::Clock(_)) => config
+            // If no voter is better off, a slow disk may yet finish, a read needs no clock, and a
+            // delete needs no room.
+            Err(Unfit::Hanging | Unfit::Clock(_) | Unfit::Storage(Obstacle::Low { .. })) => config
                 .voters
                 .iter()
                 .filter_map(|it| self.peer(it.id))

@@ -175,6 +175,16 @@ impl Votes<'_> {
         self.store.shared.admit(self.store.shared.cached_meta().mode, changes)
     }
 
+    /// Fails if this node could not publish the changes of `task`.
+    ///
+    /// # Errors
+    /// Fails if it is short of disk space, unless they are all deletes.
+    pub fn check_room(self, task: &Task) -> Result<(), WriteError> {
+        let only_deletes =
+            task.changes().iter().all(|(_, change)| matches!(change, Change::Delete));
+        if only_deletes { Ok(()) } else { self.store.shared.require_space() }
+    }
+
     /// Merges records that another voter has published, so that the client who wrote them finds them
     /// in this node's replica.
     ///

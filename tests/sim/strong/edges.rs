@@ -353,6 +353,24 @@ fn others_move_on_from_a_voter_whose_disk_hangs() {
 }
 
 #[test]
+fn every_acknowledged_write_reaches_the_copies_however_many_voters_are_full() {
+    for full in 1..=3 {
+        with_quorum(3, calm(), async |cluster| {
+            cluster.put(0, LOCK, 1).await.expect("all are well");
+            cluster.0.nodes[..full].iter().for_each(|node| node.disk.set_free_bytes(1));
+            sleep(3 * SECOND).await;
+            let written = cluster.put(3, LOCK, 2).await;
+            sleep(SECOND).await;
+            let copy = cluster.node(3).store.record_now(&key(LOCK)).expect("a good disk");
+            let is_new = copy.expect("a value").body.len() == 2;
+            assert_eq!((written.is_ok(), is_new), (full < 3, full < 3), "{full}: {written:?}");
+            let delete = Write { change: Change::Delete, ..put(LOCK, 0, Lifetime::Unbounded) };
+            cluster.write(3, delete).await.expect("a delete needs no room");
+        });
+    }
+}
+
+#[test]
 fn others_move_on_from_a_voter_whose_clock_is_wrong() {
     for by_us in [HOUR_US, -HOUR_US, -EPOCH_US] {
         others_move_on(|node| node.clock.step(by_us));
