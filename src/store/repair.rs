@@ -23,7 +23,7 @@ use super::engine::{Engine, Family, or_damage};
 use super::families::check::Check;
 use super::families::commits::{CommitMarker, commit_meta};
 use super::families::context::{self, CausalState, Totals};
-use super::families::identity::Identity;
+use super::families::identity::{DUPLICATE, Identity};
 use super::families::meta;
 use super::families::overlay::Overlay;
 use super::families::stored::{Body, Revisions, Stored};
@@ -42,7 +42,7 @@ use kvs_runtime::clock::Clock;
 const STEP_BYTES: usize = 1 << 20;
 
 /// How much of its former self a repaired node has.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kept {
     /// The records that could be read. It has a new id, and must sync before it serves.
     #[default]
@@ -112,8 +112,7 @@ pub fn check_commits(engine: &dyn Engine) -> Result<(), StorageError> {
 /// # Errors
 /// Like [`repair`]. Also fails with [`StorageError::is_damage`] if the repair is left to a person.
 pub fn heal(engine: &dyn Engine, clock: &Clock, has_peers: bool) -> Result<Kept, StorageError> {
-    let least = if has_peers { Kept::Records } else { Kept::Everything };
-    let done = rebuild(engine, clock, engine.watermark(), least)?;
+    let done = rebuild(engine, clock, Cause::Damage { has_peers })?;
     let outcome = match done.kept {
         Kept::Everything => "rebuilt the database with all its records",
         Kept::CausalContext => {
@@ -132,21 +131,23 @@ pub fn heal(engine: &dyn Engine, clock: &Clock, has_peers: bool) -> Result<Kept,
 }
 
 /// The repair that a person orders. It never keeps the id, because the whole directory may have been
-/// rolled back, together with its watermark.
+/// rolled back, together with its watermark. It also releases a directory that was sent away.
 ///
 /// # Errors
 /// Fails on a full disk or a storage error other than damage, and changes nothing then.
 pub fn repair(engine: &dyn Engine, clock: &Clock) -> Result<Repaired, StorageError> {
-    rebuild(engine, clock, None, Kept::Records)
+    rebuild(engine, clock, Cause::Order)
 }
 
-/// Changes nothing unless at `least` that much can be kept.
-fn rebuild(
-    engine: &dyn Engine,
-    clock: &Clock,
-    watermark: Option<u64>,
-    least: Kept,
-) -> Result<Repaired, StorageError> {
+/// Why a repair is made.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Damage { has_peers: bool },
+    Order,
+}
+
+fn rebuild(engine: &dyn Engine, clock: &Clock, cause: Cause) -> Result<Repaired, StorageError> {
+    let watermark = engine.watermark().filter(|_| cause != Cause::Order);
     let mut done = Repaired::default();
     done.old_files = engine.replace(&mut |target| {
         let mut marker = or_damage(CommitMarker::load(engine))?;
@@ -169,14 +170,14 @@ fn rebuild(
         if copy.done.kept == Kept::Votes && salvaged.is_some() {
             copy.done.kept = Kept::Records;
         }
-        if copy.done.kept < least {
+        if copy.done.kept != Kept::Everything && cause == (Cause::Damage { has_peers: false }) {
             let loss = copy.done.losses().next();
             return Err(StorageError::Corrupt(loss.unwrap_or("writes may be missing".to_owned())));
         }
         if copy.done.kept == Kept::Everything {
             return copy.old_self(source).map(|()| false);
         }
-        copy.new_self(source, clock, merkle_key).map(|()| true)
+        copy.new_self(source, clock, merkle_key, cause).map(|()| true)
     })?;
     Ok(done)
 }
@@ -261,11 +262,16 @@ impl<'a> NewDatabase<'a> {
         source: &dyn Engine,
         clock: &Clock,
         merkle_key: Option<[u8; 32]>,
+        cause: Cause,
     ) -> Result<(), StorageError> {
         let target = self.target;
         let mut last = Overlay::new(target);
         self.logs(source, &mut last)?;
         self.metadata(source, &mut last)?;
+        let name = last.meta::<String>(meta::NAME)?;
+        if cause == Cause::Order && name.is_some_and(|name| name.starts_with(DUPLICATE)) {
+            last.delete(Family::Meta, meta::NAME.as_bytes());
+        }
         self.step()?;
         last.commit()?;
         let old = meta::get::<Identity>(target, meta::IDENTITY)?;

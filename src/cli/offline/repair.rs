@@ -24,7 +24,9 @@ repair replaces them.
 
 The node gets a new id. In a cluster, it fetches what it lost from a peer before it serves again,
 and nothing is deleted elsewhere. If records were lost, values that only this node knew to be deleted
-may come back.";
+may come back.
+
+This also releases a node that was sent away as a duplicate. Stop the other one first.";
 
 pub fn repair(data_dir: &Path, out: &mut Output<'_>) -> Result {
     let fail = |problem: String| CliError::Usage(format!("cannot repair: {problem}"));

@@ -68,6 +68,12 @@ pub enum OpenError {
          run `kvs repair` on it first"
     )]
     RenamedVoter(String),
+    /// The directory was that of a duplicate, and nobody has released it.
+    #[error(
+        "this node was sent away because another {0} was already running. To keep that one, remove \
+         or rename this one. To use this one, stop both, and run `kvs repair` on this directory"
+    )]
+    SentAway(String),
     /// The directory belongs to a different cluster.
     #[error(
         "the data directory belongs to cluster {found}, but gossip.key_file or the join string is \
@@ -85,7 +91,7 @@ pub enum OpenError {
 ///
 /// A directory last used under a different `name` gets a new id, because it may be a copy of a node
 /// that is still running. A voter's is refused, since renaming voters in turn would end the quorum.
-/// An empty `name` is ignored.
+/// A duplicate's directory is refused too. An empty `name` is ignored.
 ///
 /// # Errors
 /// See [`OpenError`].
@@ -115,7 +121,11 @@ pub fn open(
         return Err(OpenError::IsSite);
     }
     let named: Option<String> = meta::get(engine, NAME)?;
-    let is_new_name = !name.is_empty() && named.as_deref() != Some(name);
+    let was_sent_away = named == Some(mark_of_duplicate(name));
+    if was_sent_away && settings.cluster.is_some() {
+        return Err(OpenError::SentAway(name.to_owned()));
+    }
+    let is_new_name = !was_sent_away && !name.is_empty() && named.as_deref() != Some(name);
     let old_name = if is_new_name { named } else { None };
     if let (Some(stored), Some(old_name), Some(_)) =
         (stored, &old_name, found.and(settings.cluster))
@@ -227,14 +237,21 @@ impl Identity {
     }
 }
 
+/// What a duplicate's directory has in place of its name. No name contains a space.
+pub(crate) const DUPLICATE: &str = "a second ";
+
+fn mark_of_duplicate(name: &str) -> String {
+    format!("{DUPLICATE}{name}")
+}
+
 impl Store {
-    /// Makes the next start take a new id, as after a change of name. Otherwise a copy would take the
-    /// original's place with outdated votes, as soon as that was down.
+    /// Keeps this directory out of its cluster until it is repaired or renamed, both of which give it
+    /// a new id. Otherwise its supervisor would restart it until the original was away for a moment.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn give_up_identity(&self) -> Result<(), WriteError> {
-        self.put_meta(NAME, meta::encode(&format!("a second {}", self.shared.settings.name))).await
+        self.put_meta(NAME, meta::encode(&mark_of_duplicate(&self.shared.settings.name))).await
     }
 }
 

@@ -55,7 +55,7 @@ async fn a_voter_refuses_another_name_until_it_is_replaced_or_repaired() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_second_process_with_a_running_name_exits_and_loses_its_id() {
+async fn a_second_process_with_a_running_name_exits_and_stays_out_until_it_is_released() {
     // The original keeps its name only while it is heard, so a stall must not count as silence.
     // The timeout leaves the successor time to ask for its vote again, if a connection is replaced.
     let mut cluster = Testbed::clustered().steady().set("quorum.timeout", "20s").cluster(3).await;
@@ -69,14 +69,13 @@ async fn a_second_process_with_a_running_name_exits_and_loses_its_id() {
     cluster.replace(1, Node::restart).await;
     cluster.nodes[1].sees_all_vote().await;
     cluster.nodes[1].client.put("/kv/strong/a", "x").await.expect(201);
-    // First as a copy, and then under a new id.
-    for _ in 0..2 {
-        let said = place.start_in_vain().expect(2).err;
-        assert!(said.contains("another n2 is already running"), "{said}");
-    }
+    let said = place.start_in_vain().expect(2).err;
+    assert!(said.contains("another n2 is already running"), "{said}");
     cluster.nodes[1].client.put("/kv/strong/a", "y").await.expect(200);
 
     cluster.nodes[1].stop().await;
+    place.start_in_vain().failed(2, &["sent away", "kvs repair"]);
+    kvs(["repair", "--data-dir", place.data_dir().to_str().expect("text")]).expect(0);
     let successor = place.start().await;
     assert_ne!(successor.id, cluster.nodes[1].id);
     successor.sees_all_vote().await;
