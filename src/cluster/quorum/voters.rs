@@ -447,7 +447,7 @@ impl QuorumShared {
             self.log_view(&view);
             let maintenance = async {
                 loop {
-                    if let Err(error) = self.maintain_vote(&view, &mut may_regain_at).await {
+                    if let Err(error) = self.maintain_vote(&view, may_regain_at).await {
                         tracing::debug!(%error, "a voter's maintenance failed; trying again");
                     }
                     sleep(RETRY_DELAY).await;
@@ -458,6 +458,11 @@ impl QuorumShared {
                 next = self.store.votes().await_view(|now| *now != view) => next,
                 never = maintenance => never,
             };
+            let has_seat = |view: &QuorumView| view.config.seat(self.id).is_some();
+            let was_named = view.config.voters.iter().any(|voter| voter.name == self.name);
+            if was_named && !has_seat(&view) && has_seat(&next) {
+                may_regain_at = self.clock.instant() + REGAIN_EVERY;
+            }
             if view.votes(self.id) && next.config.seed != view.config.seed {
                 tracing::warn!(
                     "`kvs quorum recover` has replaced the voters; strong writes that it did not \
@@ -479,7 +484,7 @@ impl QuorumShared {
     async fn maintain_vote(
         &self,
         view: &QuorumView,
-        may_regain_at: &mut Instant,
+        may_regain_at: Instant,
     ) -> Result<(), QuorumError> {
         let config = &view.config;
         let seat = match config.voters.iter().find(|voter| voter.name == self.name) {
@@ -487,11 +492,8 @@ impl QuorumShared {
             _ => return std::future::pending().await,
         };
         if seat.id != self.id {
-            sleep_until(*may_regain_at).await;
-            // The new configuration cancels this future, so assume success until it has failed.
-            *may_regain_at = self.clock.instant() + REGAIN_EVERY;
-            let regained = self.regain(view).await;
-            return regained.inspect_err(|_| *may_regain_at = self.clock.instant());
+            sleep_until(may_regain_at).await;
+            return self.regain(view).await;
         }
         if view.votes(self.id) { self.run_settler().await } else { Ok(self.fetch(view).await?) }
     }

@@ -7,6 +7,8 @@ use std::time::Duration;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::status::VoterState;
 use kvs_core::model::{Condition, ContentType, Expected, Key, Receipt};
+use kvs_runtime::clock::Clock;
+use kvs_store::repair::repair;
 use kvs_store::{Change, Duty, Lifetime, StorageError, Write, WriteError};
 use tokio::time::{Instant, sleep};
 
@@ -253,6 +255,29 @@ fn a_voter_that_was_away_catches_up_without_a_request() {
         sleep(60 * SECOND).await;
         assert_eq!(cluster.voted(2, "strong/n"), 4);
     });
+}
+
+#[test]
+fn a_restored_voter_votes_within_seconds() {
+    // The backup is from the current epoch, or from an earlier one.
+    for changes in 0..2 {
+        with_quorum(3, calm(), async |cluster| {
+            cluster.put(0, LOCK, 1).await.expect("all are up");
+            let host = cluster.0.nodes[2].disk.host.clone();
+            let backup = cluster.0.nodes[2].disk.copy(host);
+            for voters in [[0, 1, 3], [0, 1, 2]].into_iter().take(2 * changes) {
+                cluster.node(0).quorum.set_voters(&names(voters)).await.expect("all are up");
+            }
+            cluster.0.take_down(2);
+            let clock = Clock::from_source(cluster.0.nodes[2].clock.clone());
+            repair(&backup, &clock).expect("it gets a new id, as in a restore");
+            cluster.0.nodes[2].disk = backup.into();
+            assert!(cluster.0.nodes[2].start(&cluster.0.common, &mut cluster.0.rng));
+            sleep(5 * SECOND).await;
+            let Up { store, identity, .. } = cluster.node(2);
+            assert!(store.votes().view().votes(identity.node), "after {changes} changes");
+        });
+    }
 }
 
 #[test]
