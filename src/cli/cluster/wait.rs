@@ -11,7 +11,7 @@ use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::error::{CliError, Result};
 use crate::offline::files;
 use crate::words::parse_duration;
-use kvs_client::api::{Cluster, Sessions};
+use kvs_client::api::{Cluster, Health, Sessions};
 use kvs_runtime::certificate::{describe, describe_all};
 use kvs_runtime::clock::Clock;
 use kvs_server::ops::PublicKeys;
@@ -62,7 +62,10 @@ async fn obstacles(client: &Client, wait: &Wait) -> Result<Vec<String>> {
     } else if wait.gossip_key {
         Ok(Vec::from_iter(Some(cluster.node.gossip_key).filter(|text| !text.is_empty())))
     } else {
-        client.get_from_this_node("/health/ready").await?;
+        let health: Health = client.parse(&client.get_from_this_node("/health/ready").await?)?;
+        if let Some(unready) = health.unready {
+            return Ok(vec![unready.detail]);
+        }
         unsynced(client, &cluster, wait).await
     }
 }

@@ -1,7 +1,7 @@
 //! Reconfiguration: how the quorum is founded, changed and recovered, and what a voter does by
 //! itself to keep its vote.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,6 +92,13 @@ impl Quorum {
     /// Returns whether a connected node, which need not be a voter, confirms that it is not leaving.
     pub async fn is_staying(&self, id: NodeId) -> bool {
         self.0.probe(id, STAYING_WAIT).await.is_some()
+    }
+
+    /// Returns whether a connected member is fit, and not among those that are `syncing`.
+    #[must_use]
+    pub fn has_fit_peer(&self, syncing: &BTreeSet<NodeId>) -> bool {
+        let peers = self.0.peers.lock();
+        peers.iter().any(|peer| !peer.channel.is_unfit() && !syncing.contains(&peer.channel.id))
     }
 
     /// Updates the gauges from what the voters have last told. This sends nothing.

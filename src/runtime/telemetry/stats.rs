@@ -15,7 +15,7 @@ pub struct NodeStats {
     pub version: &'static str,
     /// The number of this node's writes that no other member has seen, if known.
     pub unreplicated: Option<u64>,
-    /// Whether `/health/ready` would succeed.
+    /// Whether the node accepts reads and writes.
     pub is_ready: bool,
     /// Whether no member is down and all alive ones have the same data, if known.
     pub has_converged: Option<bool>,

@@ -79,24 +79,40 @@ impl<'a> NodeStatus<'a> {
         Ok(self.ops.node.quorum.status().await?)
     }
 
-    /// Fails unless this node can serve reads and writes.
+    /// Fails unless this node can serve reads and writes, or only lacks the room that its peers lack too.
     pub(crate) fn ready(self) -> Result<Health, Error> {
         self.ops.check_running()?;
+        if self.is_last_resort() {
+            return Ok(self.health("readable", self.unready()));
+        }
         self.ops.node.check_fitness(Duty::Serve)?;
         Ok(self.health("ready", None))
+    }
+
+    /// Whether this member is below its reserve, and none that it reaches is fit. Equal disks fill
+    /// together, and a balancer must not block the deletes that cure that.
+    fn is_last_resort(self) -> bool {
+        let node = &self.ops.node;
+        let verdict = node.store.check_fitness(Duty::Serve, *node.syncing.borrow());
+        matches!(verdict, Err(Unfit::Storage(Obstacle::Low { .. })))
+            && node.config.clustering_enabled
+            && !node.quorum.has_fit_peer(&node.syncing_members.borrow())
     }
 
     /// Fails unless this node can serve reads.
     pub(crate) fn readable(self) -> Result<Health, Error> {
         self.ops.check_running()?;
         self.ops.node.check_fitness(Duty::Read)?;
-        let unready = self.ops.node.check_fitness(Duty::Serve).err().map(|error| Unready {
-            code: error.code.info().name.to_owned(),
-            detail: error.detail.into_owned(),
-        });
         // Reads fail while storage is being reopened.
         self.ops.store().disk().check_readable()?;
-        Ok(self.health("readable", unready))
+        Ok(self.health("readable", self.unready()))
+    }
+
+    fn unready(self) -> Option<Unready> {
+        self.ops.node.check_fitness(Duty::Serve).err().map(|error| Unready {
+            code: error.code.info().name.to_owned(),
+            detail: error.detail.into_owned(),
+        })
     }
 
     fn health(self, status: &str, unready: Option<Unready>) -> Health {
@@ -151,7 +167,7 @@ impl<'a> NodeStatus<'a> {
         let expiring = self.ops.access.tokens().into_iter().flat_map(|tokens| tokens.expiring);
         NodeStats {
             version: crate::VERSION,
-            is_ready: self.ready().is_ok(),
+            is_ready: self.ready().is_ok_and(|health| health.unready.is_none()),
             unreplicated: cluster.unreplicated,
             has_converged: if any_down { Some(false) } else { cluster.converged },
             peers: others.map(|member| peer_stats(&self.ops.node, member)).collect(),

@@ -390,3 +390,38 @@ async fn a_member_below_its_reserve_accepts_deletes_from_peers() {
     second.reads("/kv/missed", "x").await;
     second.reads("/kv/late", "x").await;
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_balancer_still_reaches_a_cluster_whose_disks_are_all_low() {
+    let mut cluster = Testbed::clustered().cluster(3).await;
+    cluster.nodes[0].init_quorum().await;
+    for key in ["a", "strong/a"] {
+        cluster.nodes[0].client.put(&format!("/kv/{key}"), "x").await.expect(201);
+    }
+    cluster.converged().await;
+    for at in 0..3 {
+        let node = &mut cluster.nodes[at];
+        node.stop().await;
+        node.place.set("storage.free_bytes_min", 1_i64 << 50);
+        cluster.nodes.iter_mut().for_each(|node| node.place.bear("cannot sync with"));
+        cluster.nodes[at].place.bear("the disk is almost full");
+        cluster.replace(at, Node::restart).await;
+        if at == 0 {
+            is_full_and_readable(&cluster.nodes[0], "storage.free_bytes_min").await;
+        }
+    }
+    for node in &cluster.nodes {
+        eventually(SOON, "it passes for ready, and says what is wrong", async || {
+            let [ready, _] = health(node).await;
+            ensure(ready.0 == 200 && ready.1["unready"]["code"] == "storage_full", || {
+                ready.1.to_string()
+            })
+        })
+        .await;
+        assert_eq!(node.client.metric("kvs_ready", &[]).await, 0);
+    }
+    for key in ["a", "strong/a"] {
+        cluster.nodes[0].client.delete(&format!("/kv/{key}")).await.expect(200);
+    }
+}

@@ -654,7 +654,7 @@ pub struct Health {
     pub mode: Option<NodeMode>,
 }
 
-/// The error that `/health/ready` returns.
+/// Why a node does not accept writes.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Unready {
     pub code: String,

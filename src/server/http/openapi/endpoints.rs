@@ -561,7 +561,10 @@ static LIVE: ApiEndpoint = ApiEndpoint {
 
 static READY: ApiEndpoint = ApiEndpoint {
     summary: "Checks that this node can serve reads and writes.",
-    replies: &[Success::json::<Health>("The node is ready, though it may be in `read_only` mode.")],
+    replies: &[Success::json::<Health>(
+        "The node is ready, though it may be in `read_only` mode. With `unready`, it is low on space \
+         and no peer is better off, so it should still get reads and deletes.",
+    )],
     errors: &[READ_ERRORS],
     example: r#"{"status":"ready"}"#,
     ..endpoint("health_ready", Right::Open)

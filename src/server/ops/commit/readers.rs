@@ -2,6 +2,7 @@
 //!
 //! Most methods only pass the call on, and are described where they lead.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -293,6 +294,10 @@ impl QuorumReader {
 
     pub(in crate::ops) async fn status(&self) -> Result<QuorumStatus, QuorumError> {
         self.0.status().await
+    }
+
+    pub(in crate::ops) fn has_fit_peer(&self, syncing: &BTreeSet<NodeId>) -> bool {
+        self.0.has_fit_peer(syncing)
     }
 
     pub(in crate::ops) fn update_metrics(&self) {

@@ -83,10 +83,11 @@ impl Consul<'_> {
         }
         drop(current);
         let free = self.locks().free_all(caller, orphans);
-        match consistency {
-            Consistency::Quorum => free.await?,
-            // A local read must work without a majority, too.
-            Consistency::Local => drop(tokio::time::timeout(FREEING_WAIT, free).await),
+        // A local read must work without a majority, and any read on a full disk.
+        if consistency == Consistency::Local || self.ops.store().disk().merge_pause().is_some() {
+            drop(tokio::time::timeout(FREEING_WAIT, free).await);
+        } else {
+            free.await?;
         }
         self.look(caller, query, consistency, options).await
     }
