@@ -9,6 +9,7 @@
 #   strong      The same for the strong keys, with changes of voters and a linearizability checker.
 #   sites       The same for sites, with changes of hub and scope, stale hubs and a thief.
 #   sessions    The same for Consul's sessions and locks.
+#   liveness    The same with faults that never heal. A healthy majority must go on serving.
 #   decade      Plays ten years of two vans and three members in virtual time.
 #   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
 #               killed, then 10,000 strong increments while each voter in turn is emptied.
@@ -117,6 +118,7 @@ fresh_seed() { echo $((RANDOM << 30 | RANDOM << 15 | RANDOM)); }
 run_sim() { simulate fresh_seeds_violate_no_promise; }
 run_strong() { simulate strong::fresh_seeds_are_linearizable; }
 run_sites() { simulate sites::fresh_seeds_keep_the_promises; }
+run_liveness() { simulate liveness::fresh_seeds_make_progress; }
 run_sessions() { simulate consul::fresh_seeds_keep_the_promises; }
 
 run_decade() {

@@ -78,6 +78,8 @@ struct State {
     /// If set, the next commit fails. `true` means that it is applied anyway.
     commit_fails: Option<bool>,
     unreadable: bool,
+    /// `None` if there is plenty.
+    free_bytes: Option<u64>,
     /// What every write fails with from now on.
     lasting_error: Option<StorageError>,
     /// Set after a failed commit until the disk is opened again.
@@ -171,6 +173,10 @@ impl Disk {
 
     fn writable(&self) -> Result<(), StorageError> {
         self.state().lasting_error.clone().map_or(Ok(()), Err)
+    }
+
+    pub fn set_free_bytes(&self, free_bytes: u64) {
+        self.state().free_bytes = Some(free_bytes);
     }
 
     pub fn set_readable(&self, readable: bool) {
@@ -374,6 +380,12 @@ impl Engine for Disk {
         state.log.push((commit.number, changes.writes.clone()));
         self.publish(&mut state, commit);
         Ok(())
+    }
+
+    fn free_bytes(&self) -> Result<Option<u64>, StorageError> {
+        // A device that takes neither reads nor writes is gone.
+        self.writable().or_else(|_| self.readable())?;
+        Ok(self.state().free_bytes)
     }
 
     fn replace(&self, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {

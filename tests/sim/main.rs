@@ -21,6 +21,7 @@ mod consul;
 mod disk;
 mod faults;
 mod links;
+mod liveness;
 mod many;
 mod membership;
 mod mirror;

@@ -20,6 +20,8 @@ struct Copy {
     /// The position that `values` reflects, or `None` if a rescan is needed.
     position: Option<FeedPosition>,
     changes: u64,
+    /// Whether some positions are those of internal keys, which no watcher is shown.
+    has_gaps: bool,
 }
 
 /// The mirror, updated by a task in the node's process.
@@ -27,6 +29,10 @@ struct Copy {
 pub struct Mirror(Arc<Mutex<Copy>>);
 
 impl Mirror {
+    pub fn for_cluster_with_sites() -> Self {
+        Self(Arc::new(Mutex::new(Copy { has_gaps: true, ..Copy::default() })))
+    }
+
     fn copy(&self) -> MutexGuard<'_, Copy> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -40,6 +46,10 @@ impl Mirror {
     pub fn is_equal(&self, values: &BTreeMap<Key, Version>) -> bool {
         let copy = self.copy();
         copy.position.is_some() && copy.values == *values
+    }
+
+    pub fn version(&self, key: &Key) -> Option<Version> {
+        self.copy().values.get(key).copied()
     }
 
     /// Forces a rescan.
@@ -84,7 +94,8 @@ impl Mirror {
         let mut copy = self.copy();
         let (entry, before) = (&change.entry, copy.position.expect("it has read the values"));
         assert_eq!(change.at.epoch, before.epoch, "a watcher is told of a new epoch");
-        assert_eq!(change.at.position, before.position + 1, "a watcher misses no change");
+        let step = change.at.position - before.position;
+        assert!(step == 1 || (step > 1 && copy.has_gaps), "a watcher misses no change");
         (copy.position, copy.changes) = (Some(change.at), copy.changes + 1);
         let is_dead = matches!(entry.cause, Cause::Expiry | Cause::ObservedRemove)
             || entry.header.content == Content::Tombstone;

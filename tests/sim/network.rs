@@ -26,7 +26,7 @@ use self::dial::SimDialer;
 pub use self::dial::SimSiteDialer;
 use self::socket::Socket;
 use crate::plan::Noise;
-use crate::topology::{GOSSIP_PORT, Ingress, PEER_PORT, Rate, Topology, public_ip};
+use crate::topology::{GOSSIP_PORT, Ingress, Location, PEER_PORT, Rate, Topology, public_ip};
 
 /// Polling interval for a paused node.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
@@ -236,6 +236,13 @@ impl Network {
         let host = &mut self.state().hosts[slot];
         host.lease = host.lease.wrapping_add(1);
         host.flows.clear();
+    }
+
+    /// Changes a node's link. Its address must stay the same.
+    pub fn relocate(&self, slot: usize, location: Location) {
+        let state = &mut *self.state();
+        state.topology.locations.resize(state.hosts.len(), Location::default());
+        state.topology.locations[slot] = location;
     }
 
     pub fn set_noise(&self, noise: Noise) {

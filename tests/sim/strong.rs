@@ -6,7 +6,7 @@
 //! a seed with `KVS_SIM_SEED=N cargo test --test sim strong::one_seed`.
 
 mod checker;
-mod clients;
+pub mod clients;
 mod edges;
 #[path = "../support/history.rs"]
 mod history;
@@ -362,12 +362,9 @@ impl Run {
     }
 
     fn check_histories(&self) {
-        let histories = self.book().histories();
-        for (key, calls) in histories {
-            if !history::is_linearizable(&calls) {
-                let calls: Vec<_> = calls.iter().map(|call| format!("{call:?}")).collect();
-                self.violated(Some(&key), &format!("no order explains\n{}", calls.join("\n")));
-            }
+        let violation = self.book().find_violation();
+        if let Some((key, what)) = violation {
+            self.violated(Some(&key), &what);
         }
     }
 }

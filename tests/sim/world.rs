@@ -597,7 +597,8 @@ impl World {
         };
         let mut lines: Vec<_> = self.nodes.iter().map(describe).collect();
         let versions = |key: &Key| {
-            let held = self.nodes.iter().map(|node| self.held_by(node, key));
+            let readable = self.nodes.iter().filter(|node| node.disk.is_readable());
+            let held = readable.map(|node| self.held_by(node, key));
             held.map(|held| held.map(|header| header.version)).collect::<Vec<_>>()
         };
         let shown = lock(&self.audit).keys().into_iter().map(|key| (versions(&key), key));

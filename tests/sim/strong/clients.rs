@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::Counts;
-use super::history::{CALLS_MAX, Call, Operation, Response};
+use super::history::{CALLS_MAX, Call, Operation, Response, is_linearizable};
 use crate::clock::EPOCH_US;
 use crate::plan::pick;
 
@@ -103,7 +103,14 @@ impl Book {
         self.calls.keys().cloned().collect()
     }
 
-    pub fn histories(&self) -> BTreeMap<Key, Vec<Call>> {
+    /// Returns a key whose history is not linearizable, and describes that.
+    pub fn find_violation(&self) -> Option<(Key, String)> {
+        let (key, calls) = self.histories().into_iter().find(|(_, it)| !is_linearizable(it))?;
+        let calls: Vec<_> = calls.iter().map(|call| format!("{call:?}")).collect();
+        Some((key, format!("no order explains\n{}", calls.join("\n"))))
+    }
+
+    fn histories(&self) -> BTreeMap<Key, Vec<Call>> {
         let mut histories = self.calls.clone();
         for calls in histories.values_mut() {
             calls.retain(|call| call.operation != Operation::Get || call.ended < Duration::MAX);

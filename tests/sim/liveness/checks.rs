@@ -1,0 +1,165 @@
+//! What the nodes owe their clients while the faults last. Requests go through the real router.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::Request;
+use http_body_util::BodyExt as _;
+use kvs_core::model::Key;
+use kvs_store::Duty;
+use serde_json::Value;
+use tokio::time::Instant;
+use tower::ServiceExt as _;
+
+use super::faults::Fault;
+use super::{Run, STEP};
+
+/// How many keys are written through each member before the faults.
+const KEYS_EACH: usize = 3;
+/// A client gives up on a request after this long.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// A client tries this often. A request can still go to a voter just as that crashes.
+const ATTEMPTS: usize = 3;
+
+#[derive(Debug)]
+struct Response {
+    /// 0 if there was none.
+    status: u16,
+    text: String,
+}
+
+impl Response {
+    fn is_success(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
+
+    /// Whether it explains a problem.
+    fn says_why(&self) -> bool {
+        let body: Value = serde_json::from_str(&self.text).unwrap_or_default();
+        let detail = body.pointer("/detail").or(body.pointer("/unready/detail"));
+        detail.and_then(Value::as_str).is_some_and(|it| !it.is_empty())
+    }
+}
+
+impl Run {
+    async fn send(&mut self, slot: usize, method: &str, path: &str, body: &str) -> Response {
+        let mut response = Response { status: 0, text: String::new() };
+        let Some(api) = self.world.nodes[slot].up.as_ref().map(|up| up.api()) else {
+            return response;
+        };
+        let request = Request::builder().method(method).uri(path).header("host", "localhost");
+        let request = request.body(Body::from(body.to_owned())).expect("a valid request");
+        let answer = tokio::spawn(api.ended.run_until_cancelled_owned(async {
+            let Ok(response) = api.router.oneshot(request).await;
+            let status = response.status().as_u16();
+            let bytes = response.into_body().collect().await.expect("it is whole").to_bytes();
+            Response { status, text: String::from_utf8_lossy(&bytes).into_owned() }
+        }));
+        let deadline = Instant::now() + PATIENCE;
+        while !answer.is_finished() && Instant::now() < deadline {
+            self.pass(STEP).await;
+        }
+        answer.abort();
+        response = answer.await.ok().flatten().unwrap_or(response);
+        if !response.is_success() {
+            self.world.report(format!("node {slot}: {method} {path}: {response:?}"));
+        }
+        response
+    }
+
+    async fn demand(&mut self, slot: usize, method: &str, path: &str, body: &str) -> String {
+        self.count("requests");
+        for _ in 0..ATTEMPTS {
+            let response = self.send(slot, method, path, body).await;
+            if response.is_success() {
+                return response.text;
+            }
+            self.count("retries");
+        }
+        self.violated(&format!("node {slot} is healthy, but cannot answer {method} {path}"))
+    }
+
+    /// Makes each voter the distinguished proposer of some keys, and returns those.
+    pub(super) async fn write_through_each_member(&mut self) -> Vec<String> {
+        let mut keys = Vec::new();
+        for number in 0..KEYS_EACH * self.members() {
+            let key = format!("strong/probes/{number}");
+            self.demand(number % self.members(), "PUT", &format!("/kv/{key}"), "old").await;
+            keys.push(key);
+        }
+        keys
+    }
+
+    /// Judges the core and the site.
+    pub(super) async fn check_progress(&mut self, strong: &[String]) {
+        let healthy = [self.core(), vec![self.members()]].concat();
+        let ids: Vec<_> = healthy.iter().map(|slot| self.up(*slot).identity.node).collect();
+        let mut keys = strong.to_vec();
+        for (number, key) in strong.iter().enumerate() {
+            let [writer, reader] = [number, number + 1].map(|at| healthy[at % healthy.len()]);
+            self.demand(writer, "GET", "/health/ready", "").await;
+            self.demand(writer, "PUT", &format!("/kv/{key}"), "new").await;
+            if self.demand(reader, "GET", &format!("/kv/{key}"), "").await != "new" {
+                self.violated(&format!("node {reader} reads an old value of {key}"));
+            }
+            self.demand(writer, "PUT", &format!("/kv/local/{number}"), "new").await;
+            keys.push(format!("local/{number}"));
+        }
+        self.has_clients = false;
+        self.world.up().for_each(|up| up.no_more.cancel());
+        let keys: Vec<_> = keys.iter().map(|key| Key::parse(key).expect("a key")).collect();
+        let flaw = |run: &Self| healthy.iter().find_map(|slot| run.flaw(*slot, &keys));
+        self.until("the healthy nodes have all writes", flaw).await;
+        if !healthy.iter().map(|slot| self.up(*slot).identity.node).eq(ids) {
+            self.violated("a healthy node has given up its id");
+        }
+    }
+
+    /// Describes how a node's copies, its watcher or its backup would fall short.
+    fn flaw(&self, slot: usize, keys: &[Key]) -> Option<String> {
+        let (up, node) = (self.up(slot), &self.world.nodes[slot]);
+        // A backup is a copy of the disk.
+        if let Err(unfit) = up.store.check_fitness(Duty::Hold, !up.serves()) {
+            return Some(format!("node {slot} makes no backup: {unfit}"));
+        }
+        let watcher = node.mirror.as_ref().expect("each node has a watcher");
+        keys.iter().find_map(|key| {
+            let copy = up.store.record_now(key).expect("a good disk");
+            let Some(copy) = copy.filter(|copy| copy.body == "new") else {
+                return Some(format!("the copy of {key} on node {slot} is out of date"));
+            };
+            let has_missed = watcher.version(key) != Some(copy.header.version);
+            has_missed.then(|| format!("the watcher of node {slot} has missed a write of {key}"))
+        })
+    }
+
+    /// Judges the members of a cluster that may be unable to serve.
+    pub(super) async fn check_excuses(&mut self, strong: &[String]) {
+        for slot in 0..self.members() {
+            let is_running = !matches!(
+                self.faults.get(&slot),
+                Some(Fault::Frozen | Fault::Off | Fault::Crashing { .. })
+            );
+            if !is_running {
+                continue;
+            }
+            let local = self.send(slot, "PUT", "/kv/local/a", "new").await;
+            let ready = self.send(slot, "GET", "/health/ready", "").await;
+            let read = self.send(slot, "GET", &format!("/kv/{}", strong[0]), "").await;
+            if !local.is_success() && !ready.says_why() {
+                self.violated(&format!("node {slot} cannot write, but seems to be ready"));
+            }
+            if !read.is_success() && !read.says_why() {
+                self.violated(&format!("node {slot} fails a strong read without saying why"));
+            }
+            if !local.is_success() || !read.is_success() {
+                self.count("excuses");
+            }
+        }
+        if self.core().is_empty() && self.faults[&0] == Fault::LowDisk {
+            self.count("cures of a full cluster");
+            self.demand(0, "GET", "/health/ready", "").await;
+            self.demand(0, "DELETE", &format!("/kv/{}", strong[0]), "").await;
+        }
+    }
+}

@@ -1,0 +1,368 @@
+//! Faults that never heal, as in
+//! [TigerBeetle's liveness mode](https://tigerbeetle.com/blog/2023-07-06-simulation-testing-for-liveness).
+//!
+//! After a spell of ordinary faults, a majority of the voters becomes healthy: the *core*. Each
+//! other member gets a lasting fault, and whatever exits is restarted. The core and a site must then
+//! serve, agree with the quorum, notify their watchers and have all the data for a backup.
+//!
+//! In one run of four, most members share a fault instead. A node may then fail, but has to say why.
+//! In every run, the strong keys must be linearizable. Replay a seed with
+//! `KVS_SIM_SEED=N cargo test --test sim liveness::one_seed -- --ignored`.
+
+mod checks;
+mod faults;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use kvs_cluster::site::SiteChange;
+use kvs_core::model::{CaHash, Prefix, SiteKey};
+use kvs_core::proto::secret::Secret;
+use kvs_core::proto::site::Join;
+use kvs_server::node::NodeError;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+use tokio::time::{Instant, sleep};
+
+use crate::client::lock;
+use crate::disk::{Disk, Host, Journal};
+use crate::faults::Action;
+use crate::mirror::Mirror;
+use crate::node::{Install, Up};
+use crate::plan::{DAY, Event, Noise, Plan, pick};
+use crate::strong::clients::{Book, Client};
+use crate::world::{World, in_virtual_time};
+use crate::{many, number, regressions};
+use faults::Fault;
+
+const SECOND: Duration = Duration::from_secs(1);
+const STEP: Duration = Duration::from_millis(100);
+/// `RestartSec` in the systemd unit.
+const RESTART_AFTER: Duration = Duration::from_secs(2);
+/// How long the core may take to get used to the others' faults.
+const GRACE: Duration = Duration::from_secs(40);
+
+/// How often each thing of interest has happened.
+type Counts = BTreeMap<String, u64>;
+
+/// The founders are the members. After them come a site and a spare machine.
+struct Run {
+    world: World,
+    rng: StdRng,
+    voters: usize,
+    site: Option<Install>,
+    faults: BTreeMap<usize, Fault>,
+    /// When the supervisor starts each node, and when each that keeps crashing does so next.
+    starts: BTreeMap<usize, Instant>,
+    crashes: BTreeMap<usize, Instant>,
+    /// What the clients of the strong keys were told. They run on every member while `has_clients`.
+    book: Arc<Mutex<Book>>,
+    has_clients: bool,
+    counts: Counts,
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        // The network and the hubs refer to each other, and would never be freed.
+        (0..self.world.plan.nodes).for_each(|slot| self.world.network().detach(slot));
+    }
+}
+
+fn play(seed: u64) -> (Counts, String) {
+    in_virtual_time(seed, async {
+        let mut run = Run::found(seed).await;
+        run.passing_faults().await;
+        let keys = run.write_through_each_member().await;
+        let mut sick: Vec<_> = (0..run.voters).collect();
+        sick.shuffle(&mut run.rng);
+        if seed.is_multiple_of(4) {
+            sick.truncate(*pick(&mut run.rng, &[run.voters / 2 + 1, run.voters]));
+            sick.extend(run.voters..run.members());
+            let fault = Fault::draw(&mut run.rng);
+            run.book().may_expire_early = matches!(fault, Fault::WrongClock { .. });
+            sick.into_iter().for_each(|slot| run.inject(slot, fault));
+            run.pass(GRACE).await;
+            run.check_excuses(&keys).await;
+        } else {
+            sick.truncate(run.voters / 2);
+            sick.extend((run.voters..run.members()).filter(|_| run.rng.random_bool(0.3)));
+            run.lasting_faults(sick).await;
+            run.check_progress(&keys).await;
+        }
+        if let Some((key, what)) = run.book().find_violation() {
+            lock(&run.world.audit).violated(Some(&key), &what);
+        }
+        (run.counts.clone(), run.world.network().trace())
+    })
+}
+
+impl Run {
+    /// Starts the members, the quorum and the site. If the number of members is even, one does not
+    /// vote.
+    async fn found(seed: u64) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed.wrapping_mul(47).wrapping_add(19));
+        let founders = *pick(&mut rng, &[3, 3, 4, 4, 5]);
+        let mut plan = Plan {
+            seed,
+            founders,
+            tombstones_kept: DAY,
+            lasting: 10 * SECOND,
+            ..regressions::plan(founders + 2, [])
+        };
+        plan.load.clients = 0;
+        let mut world = World::new(plan);
+        for node in &mut world.nodes {
+            // The auditor of local keys has runs of its own, and knows neither sites nor duplicates.
+            let host = Host { journal: Journal::default(), ..node.disk.host.clone() };
+            node.disk = Arc::new(Disk::new(host));
+            node.mirror = Some(Mirror::for_cluster_with_sites());
+        }
+        let mut run = Self {
+            book: Arc::new(Mutex::new(Book::new(world.start))),
+            voters: founders - (founders + 1) % 2,
+            starts: (0..founders).map(|slot| (slot, world.start)).collect(),
+            world,
+            rng,
+            site: None,
+            faults: BTreeMap::new(),
+            crashes: BTreeMap::new(),
+            has_clients: true,
+            counts: Counts::new(),
+        };
+        run.pass(STEP).await;
+        run.await_health().await;
+        let names: Vec<_> = (0..run.voters).map(|slot| format!("n{slot}")).collect();
+        run.up(0).quorum.init(&names, false, || async { Ok(()) }).await.expect("all are up");
+        run.add_site().await;
+        run
+    }
+
+    async fn add_site(&mut self) {
+        let (name, secret) = ("shop".to_owned(), self.rng.random());
+        let change = SiteChange {
+            key: Some(SiteKey(secret)),
+            write: ["local", "strong/probes"].iter().map(|it| Prefix::parse(it).ok()).collect(),
+            ..SiteChange::default()
+        };
+        let hub = self.up(0).hub.clone().expect("it is a member");
+        hub.put(&self.up(0).store, &name, change).await.expect("a valid site");
+        let record = hub.site(&name).await.expect("it was added").record;
+        let (cluster, hubs) =
+            (self.world.common.secret.borrow().cluster_id(), hub.hubs_for(&record));
+        let authorities = vec![CaHash::default()];
+        let join = Join { name, id: record.id, cluster, secret, hubs, authorities };
+        self.site = Some(Install { join, is_metered: false });
+        self.start_at(self.members(), SECOND);
+    }
+
+    fn members(&self) -> usize {
+        self.world.plan.founders
+    }
+
+    fn spare(&self) -> usize {
+        self.members() + 1
+    }
+
+    /// The members without a lasting fault.
+    fn core(&self) -> Vec<usize> {
+        (0..self.members()).filter(|slot| !self.faults.contains_key(slot)).collect()
+    }
+
+    fn up(&self, slot: usize) -> &Up {
+        let up = self.world.nodes[slot].up.as_ref();
+        up.unwrap_or_else(|| self.violated(&format!("node {slot} is healthy, but is not running")))
+    }
+
+    fn book(&self) -> std::sync::MutexGuard<'_, Book> {
+        self.book.lock().expect("one thread")
+    }
+
+    fn count(&mut self, kind: &str) {
+        *self.counts.entry(kind.to_owned()).or_default() += 1;
+    }
+
+    fn violated(&self, what: &str) -> ! {
+        let site = self.world.up().find_map(|up| Some(up.site.as_ref()?.status()));
+        let what = format!("{what}\n{:?}\n{site:?}\n{}", self.faults, self.world.describe());
+        lock(&self.world.audit).violated(None, &what)
+    }
+
+    /// Plays faults that heal and cost no disk, so that the lasting ones meet a used cluster.
+    async fn passing_faults(&mut self) {
+        let plan = Plan { nodes: self.members(), ..self.world.plan.clone() };
+        for (at, event) in plan.draw_events(&mut self.rng) {
+            use Event::{CommitFails, Halves, Isolated, Killed, OneWay, Paused, Slow, Stopped};
+            if let CommitFails { .. }
+            | Halves { .. }
+            | Isolated { .. }
+            | Killed { .. }
+            | OneWay { .. }
+            | Paused { .. }
+            | Slow { .. }
+            | Stopped { .. } = event
+            {
+                self.world.plan_after(at, Action::Begin(event));
+            }
+        }
+        self.world.network().set_noise(Noise::draw(&mut self.rng));
+        while !self.world.agenda.is_empty() {
+            self.pass(SECOND).await;
+        }
+        self.world.network().heal();
+        self.world.nodes.iter().for_each(|node| node.disk.heal());
+        self.await_health().await;
+    }
+
+    async fn await_health(&mut self) {
+        let is_well = |run: &Self| {
+            let is_connected = |up: &Up| {
+                let peers = up.peers.borrow();
+                peers.values().filter(|it| it.last_sync_at.is_some() && it.error.is_none()).count()
+            };
+            let is_ready = |up: &Up| up.serves() && is_connected(up) + 1 == run.members();
+            (0..run.members()).all(|slot| run.world.nodes[slot].up.as_ref().is_some_and(is_ready))
+        };
+        self.until("all members are well", |run| (!is_well(run)).then(String::new)).await;
+    }
+
+    /// Makes the `sick` members so for good. Meanwhile an operator may rotate the gossip key, restart
+    /// a healthy member, or start a duplicate of one by mistake.
+    async fn lasting_faults(&mut self, sick: Vec<usize>) {
+        for slot in sick {
+            let fault = Fault::draw(&mut self.rng);
+            self.inject(slot, fault);
+        }
+        let core = self.core();
+        let chosen = *pick(&mut self.rng, &core);
+        let has_duplicate = self.rng.random_bool(0.2);
+        if has_duplicate {
+            self.duplicate(chosen);
+        }
+        if self.rng.random_bool(0.2) {
+            self.count("rotations");
+            let key = Secret::from_entropy([self.rng.random(); 64]).gossip_key();
+            self.world.common.secret.send_modify(|it| *it = it.clone().with_gossip_key(key));
+        }
+        if has_duplicate || self.rng.random_bool(0.3) {
+            self.count("restarts in the core");
+            self.pass(10 * SECOND).await;
+            let id = self.up(chosen).identity.node;
+            let absent = SECOND.mul_f64(self.rng.random_range(1.0..12.0));
+            let restarts =
+                [Event::Stopped { at: chosen, absent }, Event::Killed { at: chosen, absent }];
+            self.world.act(Action::Begin(*pick(&mut self.rng, &restarts))).await;
+            self.pass(absent + SECOND).await;
+            if self.up(chosen).identity.node != id {
+                self.violated(&format!("node {chosen} has given up its id and its votes"));
+            }
+        }
+        self.pass(GRACE).await;
+    }
+
+    fn start_at(&mut self, slot: usize, pause: Duration) {
+        self.starts.insert(slot, Instant::now() + pause);
+    }
+
+    /// Lets time pass, with the faults and restarts that are due.
+    async fn pass(&mut self, span: Duration) {
+        let end = Instant::now() + span;
+        while Instant::now() < end {
+            while let Some(entry) = self.world.agenda.first_entry()
+                && entry.key().0 <= Instant::now()
+            {
+                let action = entry.remove();
+                self.world.act(action).await;
+            }
+            (0..self.world.plan.nodes).for_each(|slot| self.supervise(slot));
+            self.world.check_panics();
+            self.start_clients();
+            sleep(STEP).await;
+        }
+    }
+
+    /// Waits until `flaw` describes none.
+    async fn until(&mut self, what: &str, flaw: impl Fn(&Self) -> Option<String>) {
+        let deadline = Instant::now() + GRACE;
+        while let Some(flaw) = flaw(self) {
+            if Instant::now() > deadline {
+                self.violated(&format!("waited in vain until {what}: {flaw}"));
+            }
+            self.pass(5 * STEP).await;
+        }
+    }
+
+    /// Does what systemd would.
+    fn supervise(&mut self, slot: usize) {
+        let now = Instant::now();
+        let exit = self.world.nodes[slot].up.as_ref().and_then(Up::exit);
+        if let Some(Err(NodeError::Duplicate(_))) = exit {
+            if slot != self.spare() {
+                self.violated(&format!("node {slot} was sent away as a duplicate"));
+            }
+            self.world.report(format!("node {slot} is sent away"));
+            self.world.take_down(slot);
+            self.start_at(slot, RESTART_AFTER);
+        }
+        if let Some(Fault::Crashing { every, .. }) = self.faults.get(&slot).copied()
+            && self.crashes.get(&slot).is_none_or(|at| *at <= now)
+        {
+            self.crash(slot);
+            self.crashes.insert(slot, now + every);
+            self.start_at(slot, RESTART_AFTER);
+        }
+        if self.starts.get(&slot).is_some_and(|at| *at <= now) {
+            self.starts.remove(&slot);
+            let site = self.site.as_ref().filter(|_| slot == self.world.plan.founders);
+            let node = &mut self.world.nodes[slot];
+            node.up = node.launch(&self.world.common, site, &mut self.rng);
+            if node.up.is_none() {
+                self.start_at(slot, RESTART_AFTER);
+            }
+        }
+    }
+
+    fn start_clients(&mut self) {
+        let members = self.world.plan.founders;
+        for node in self.world.nodes.iter_mut().take(members).filter(|_| self.has_clients) {
+            let Some(up) = node.up.as_mut().filter(|up| up.clients.is_empty()) else { continue };
+            let client = Client {
+                quorum: up.quorum.clone(),
+                store: up.store.clone(),
+                book: self.book.clone(),
+                rng: StdRng::from_rng(&mut self.rng),
+                pause_ms_max: 4_000,
+            };
+            up.clients.spawn(client.run(up.no_more.clone()));
+        }
+    }
+}
+
+#[test]
+fn a_few_fresh_seeds_make_progress() {
+    many::play_seeds(2, play);
+}
+
+#[test]
+#[ignore = "slow"]
+fn fresh_seeds_make_progress() {
+    let mut counts = Counts::new();
+    let outcomes = many::play_seeds(40, |seed| play(seed).0);
+    for (kind, count) in outcomes.iter().flatten() {
+        *counts.entry(kind.clone()).or_default() += count;
+    }
+    println!("{counts:?}");
+    let has = |kind: &&str| counts.contains_key(*kind);
+    let is_enough = ["LowDisk", "SlowDisk", "Cut", "Duplicate", "excuses"].iter().all(has);
+    assert!(outcomes.len() < 40 || is_enough, "too little happened to prove anything");
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_seed() {
+    let seed = number("KVS_SIM_SEED").unwrap_or(1);
+    let outcome = play(seed);
+    println!("{outcome:#?}");
+    assert_eq!(play(seed), outcome, "time or entropy leaks into the simulation");
+}
