@@ -87,8 +87,8 @@ pub(super) struct DiskState {
     pub has_garbage: bool,
     /// How many bytes of large values were dropped, and not made up for by new ones.
     pub shrunk_by: u64,
-    /// Whether this node is connected to another member.
-    pub has_peer: bool,
+    /// See [`Disk::allow_lossy_repair`].
+    pub may_lose_records: bool,
     /// Whether it has damage that only a peer can make up for.
     pub postpones_repair: bool,
     /// When the writer began the batch that it is working on.
@@ -105,7 +105,7 @@ impl DiskState {
             headroom: u64::MAX,
             has_garbage: false,
             shrunk_by: 0,
-            has_peer: false,
+            may_lose_records: false,
             postpones_repair: false,
             busy_since: None,
             metrics,
@@ -134,7 +134,7 @@ impl DiskState {
     }
 
     pub fn awaits_peer(&self) -> bool {
-        self.postpones_repair && !self.has_peer
+        self.postpones_repair && !self.may_lose_records
     }
 
     pub fn set_recovering(&mut self, why: Option<&StorageError>) {
@@ -213,9 +213,15 @@ impl Disk<'_> {
         self.store.shared.disk().obstacle()
     }
 
-    /// Tells the store whether a peer could send it what a repair loses.
-    pub fn note_peers(self, has_any: bool) {
-        self.store.shared.disk().has_peer = has_any;
+    /// Tells the store whether this member would soon serve again after a repair that loses records.
+    pub fn allow_lossy_repair(self, is_allowed: bool) {
+        self.store.shared.disk().may_lose_records = is_allowed;
+    }
+
+    /// Whether this member has damage that it will repair once it reaches a peer.
+    #[must_use]
+    pub fn postpones_repair(self) -> bool {
+        self.store.shared.disk().postpones_repair
     }
 
     /// How long the writer has been working on its current batch.

@@ -8,7 +8,7 @@
 //!   the last commit. Without it, the node's peers send it what it lacks, instead of deleting their
 //!   own copies. That can bring back a value that only this node knew to be deleted or replaced.
 //! - The id and the votes stay only if they can be read, and the watermark confirms that commit as the
-//!   last. If records are missing, damage to their own files must account for that.
+//!   last. If records are missing, some of their files must be unreadable too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

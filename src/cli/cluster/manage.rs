@@ -245,6 +245,7 @@ pub(super) fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
         };
         lines.push(("seeds", text));
     }
+    lines.extend(node.damage.clone().map(|text| ("damage", text)));
     lines.extend(node.backup_overdue.as_ref().map(|why| ("backup", format!("overdue: {why}"))));
     lines.push(("gossip key", node.gossip_key.clone()));
     lines.extend(node.open.clone().map(|warning| ("tokens", warning)));

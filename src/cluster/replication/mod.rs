@@ -220,12 +220,13 @@ impl Replication {
 /// Publishes who is connected whenever that changes.
 async fn publish_connected(shared: Arc<Shared>) {
     loop {
+        let has_peer = !shared.connected.borrow().is_empty();
+        shared.store.disk().allow_lossy_repair(has_peer || shared.settings.serve_alone);
         shared.connections_changed.notified().await;
         let connected: Connected =
             shared.connections().live().map(|it| (it.peer().id, it.peer().clone())).collect();
         if *shared.connected.borrow() != connected {
             shared.statuses.show_connected(&connected);
-            shared.store.disk().note_peers(!connected.is_empty());
             shared.connected.send_replace(connected);
             shared.connected_published.notify_one();
             shared.wake_pushers();

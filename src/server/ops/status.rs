@@ -23,6 +23,9 @@ use kvs_runtime::telemetry::{NodeStats, PeerStats, SiteStats, TokenStats};
 use kvs_store::backup::BackupError;
 use kvs_store::{Duty, NodeMode, Obstacle, Unfit};
 
+/// The damage itself would name keys to any token.
+const UNREPAIRED: &str = "some keys cannot be read until this node reaches a peer; see its log";
+
 #[derive(Clone, Copy)]
 pub(crate) enum MetricsFormat {
     Prometheus,
@@ -311,6 +314,7 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
         waits_for: if syncing { waits_for.borrow().clone() } else { String::new() },
         clock_error,
         high_ahead_ms: high_ahead.and_then(|ahead| u64::try_from(ahead.as_millis()).ok()),
+        damage: node.store.disk().postpones_repair().then(|| UNREPAIRED.to_owned()),
         backup_overdue: stalled.or(node.backups.borrow().overdue.clone()),
         seeds,
         gossip_key: gossip_key.borrow().clone(),

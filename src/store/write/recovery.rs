@@ -204,19 +204,19 @@ impl Writer {
         }
         let is_member = shared.settings.cluster.is_some() && !shared.is_site();
         // A site goes on serving after any repair.
-        let has_peers = shared.is_site() || shared.disk().has_peer;
+        let may_lose = shared.is_site() || shared.disk().may_lose_records;
         shared.disk().postpones_repair = false;
-        match heal(shared.engine.as_ref(), &shared.clock, has_peers) {
+        match heal(shared.engine.as_ref(), &shared.clock, may_lose) {
             Ok(Kept::Everything) => None,
             Ok(Kept::CausalContext | Kept::Votes | Kept::Records) => {
                 shared.repaired.cancel();
                 Some(UNTIL_STOPPED)
             }
-            Err(error) if error.is_damage() && is_member && !has_peers => {
+            Err(error) if error.is_damage() && is_member && !may_lose => {
                 tracing::error!(
                     "{error}; this node serves the other keys, and repairs itself once it reaches \
-                     a peer; if it has none, stop it and run `kvs repair --data-dir DIR`, or restore \
-                     a backup"
+                     a peer; if it has none, restore a backup, or start it with sync.serve_alone = \
+                     true to give up the damaged keys"
                 );
                 shared.disk().postpones_repair = true;
                 Some(CHECK_EVERY)

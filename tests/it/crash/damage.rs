@@ -391,6 +391,7 @@ async fn one_flipped_bit_costs_a_cut_off_voter_only_that_key_until_a_peer_return
     voter.client.put("/kv/meanwhile", "x").await.expect(201);
     voter.client.put("/kv/strong/b", "x").await.expect(201);
     assert_eq!(voter.client.metric("kvs_storage_damaged", &[]).await, 1);
+    assert!(on(voter, &["status"]).text().contains("until this node reaches a peer"));
 
     cluster.replace(1, Node::restart).await;
     let voter = &cluster.nodes[0];

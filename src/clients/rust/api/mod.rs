@@ -485,7 +485,11 @@ pub struct Node {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     pub high_ahead_ms: Option<u64>,
-    /// Why the scheduled backup is overdue, if it is.
+    /// Describes damage to the data files that this member will repair once it reaches a peer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub damage: Option<String>,
+    /// Why a backup is overdue, if one is.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub backup_overdue: Option<String>,

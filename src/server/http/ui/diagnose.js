@@ -139,6 +139,9 @@ function* ofNode({ node, site }, unready) {
       command: command('journalctl -u kvs -n 50'),
     };
   }
+  if (node.damage) {
+    yield { tone: 'bad', title: 'The data files are damaged', text: `Effect: ${node.damage}.` };
+  }
   if (node.backup_overdue) {
     yield { tone: 'warn', title: 'A backup is overdue', text: `Cause: ${node.backup_overdue}.` };
   }

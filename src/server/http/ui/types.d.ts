@@ -141,6 +141,7 @@ declare namespace Api {
         waits_for?: string;
         clock_error?: string;
         high_ahead_ms?: number;
+        damage?: string;
         backup_overdue?: string;
         seeds: { seed: string; error?: string }[];
         gossip_key?: string;
