@@ -295,7 +295,7 @@ impl Node {
             connected: watch::Sender::default(),
             authorities: common.authorities.subscribe(),
             secret_file: Box::new(move || Ok(file.borrow().clone())),
-            site_listener: None,
+            endpoint: None,
             limits: common.limits,
         }))
     }

@@ -16,7 +16,7 @@ use super::{NodeError, members, tasks};
 use crate::http;
 use crate::ops::{Backups, Consul, Handles, Ops, PublicKeys};
 use kvs_cluster::gossip::{Datagrams, Gossip};
-use kvs_cluster::peer::{Dialer, HubDialer, Link, SiteListener};
+use kvs_cluster::peer::{Dialer, Endpoint, HubDialer, Link};
 use kvs_cluster::quorum::Quorum;
 use kvs_cluster::replication::{Replication, SyncRequest};
 use kvs_cluster::site::{Forwarded, Hub, HubParts, Site, SiteParts};
@@ -36,7 +36,10 @@ pub(super) const INCOMING_MAX: usize = 64;
 const SYNC_REQUESTS_MAX: usize = 16;
 /// The capacity of the queue of requests that sites have forwarded.
 const FORWARDED_MAX: usize = 1024;
+/// These parts are told to stop at once. Gossip then announces the departure before the last request,
+/// and the sites' requests drain at the same time as the clients'.
 const GOSSIP: &str = "gossip";
+const SITE_REQUESTS: &str = "the sites' requests";
 
 /// What a node is made from.
 pub struct NodeParts {
@@ -84,8 +87,8 @@ pub struct MemberTransport {
     pub connected: watch::Sender<Connected>,
     /// The CAs that sites should trust.
     pub authorities: watch::Receiver<Vec<CaHash>>,
-    /// Lets sites in over a WebSocket.
-    pub site_listener: Option<Arc<SiteListener>>,
+    /// What is behind the above, unless it is simulated. The node runs it, and lets its sites in.
+    pub endpoint: Option<Arc<Endpoint>>,
     /// Batch sizes for sessions.
     pub limits: SessionLimits,
 }
@@ -141,10 +144,18 @@ impl Node {
         match transport {
             Transport::Standalone => drop(tokio::spawn(tasks::sync_without_peers(requests))),
             Transport::Member(transport) => {
-                let authorities = transport.authorities.clone();
+                let (authorities, endpoint) =
+                    (transport.authorities.clone(), transport.endpoint.clone());
                 let channels = MemberChannels { members, syncing, requests, depart };
                 start_member(&mut state, &store, &quorum, *transport, channels, &mut tasks);
-                start_hub(&mut state, &store, authorities, forward, &mut tasks);
+                start_hub(
+                    &mut state,
+                    &store,
+                    endpoint.as_deref(),
+                    authorities,
+                    forward,
+                    &mut tasks,
+                );
             }
             Transport::Site(join, dialer) => {
                 start_site(&mut state, &store, join, dialer, &mut tasks);
@@ -160,7 +171,7 @@ impl Node {
         tasks.start("the timers of Consul's sessions", |stop| async move {
             stop.run_until_cancelled(Consul::new(&shared).tend_sessions()).await;
         });
-        tasks.start("the sites' requests", |stop| http::serve_sites(forwarded, ops.clone(), stop));
+        tasks.start(SITE_REQUESTS, |stop| http::serve_sites(forwarded, ops.clone(), stop));
         Self { ops, quorum, tasks, departure, repaired: store.repaired().boxed(), stop_waiting }
     }
 
@@ -187,8 +198,8 @@ impl Node {
         if let Some(hub) = &ops.handles().hub {
             hub.clone().hand_over().await;
         }
-        // Announce the departure now instead of after the last request.
-        tasks.iter().filter(|part| part.name == GOSSIP).for_each(|part| part.stop.cancel());
+        let first = tasks.iter().filter(|part| [GOSSIP, SITE_REQUESTS].contains(&part.name));
+        first.for_each(|part| part.stop.cancel());
         while let Some(part) = tasks.pop() {
             part.stop.cancel();
             if part.task.is_finished() {
@@ -318,7 +329,6 @@ fn start_member(
 
     let (leave, leave_requests) = mpsc::channel(1);
     state.cluster_id = Some(secret.cluster_id());
-    state.site_listener = transport.site_listener;
     state.leave = leave;
     state.retire = retire;
     state.peers = replication.peers.subscribe();
@@ -331,6 +341,9 @@ fn start_member(
 
     tasks.start(GOSSIP, |stop| gossip.run(stop));
     tasks.start("gossip key rotation", |stop| keys.run(stop));
+    if let Some(endpoint) = transport.endpoint {
+        tasks.start("the peer endpoint", |stop| async move { endpoint.run(stop).await });
+    }
     tasks.start("replication", |stop| async move {
         replication.run(stop).await;
         // Replication would end if the channel closed with gossip, which stops first.
@@ -343,10 +356,11 @@ fn start_member(
     tasks.start("the membership log", |stop| members::log_changes(state, store.clone(), stop));
 }
 
-/// Makes this member a hub. The caller has its transport let sites in.
+/// Lets sites connect to this member.
 fn start_hub(
     state: &mut Handles,
     store: &Store,
+    endpoint: Option<&Endpoint>,
     authorities: watch::Receiver<Vec<CaHash>>,
     forwarded: mpsc::Sender<Forwarded>,
     tasks: &mut Tasks,
@@ -364,6 +378,10 @@ fn start_hub(
         authorities,
         forwarded,
     });
+    if let Some(endpoint) = endpoint {
+        endpoint.serve_sites(Arc::new(hub.clone()));
+        state.site_listener = Some(endpoint.site_listener());
+    }
     state.hub = Some(hub);
     tasks.start("the hub", |stop| runner.run(stop));
 }

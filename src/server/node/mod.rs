@@ -224,28 +224,26 @@ async fn serve(
     });
     let (reload, certificates): (Vec<_>, _) =
         certificates.into_iter().map(|view| (view.reload, view.life)).unzip();
-    let mut parts = NodeParts {
+    let transport = match (sockets, join) {
+        (Some(sockets), _) => member_transport(sockets, config, &me, &clock, &metrics)?,
+        (None, Some(join)) => {
+            let dialer =
+                SiteDialer::new(join.secret, config.sync.metered, clock.clone(), metrics.clone());
+            Transport::Site(join.clone(), Arc::new(dialer.map_err(NodeError::Start)?))
+        }
+        (None, None) => Transport::Standalone,
+    };
+    let parts = NodeParts {
         keys: watch_token_keys(config, &mut tasks)?,
         config: config.clone(),
         clock,
         metrics,
         store,
         me: me.clone(),
-        transport: Transport::Standalone,
+        transport,
         certificates,
     };
-    let mut node = if let Some(sockets) = sockets {
-        start_member(parts, sockets, tasks)?
-    } else {
-        if let Some(join) = join {
-            let NodeParts { clock, metrics, .. } = &parts;
-            let dialer =
-                SiteDialer::new(join.secret, config.sync.metered, clock.clone(), metrics.clone());
-            parts.transport =
-                Transport::Site(join.clone(), Arc::new(dialer.map_err(NodeError::Start)?));
-        }
-        Node::start(parts, tasks)
-    };
+    let mut node = Node::start(parts, tasks);
     let Node { ops, tasks, .. } = &mut node;
     let syncing = &ops.handles().syncing;
     tasks.start("the HTTP server", |stop| http::serve(listener, socket, ops.clone(), https, stop));
@@ -285,13 +283,13 @@ async fn serve(
     }
 }
 
-/// Starts the peer endpoint, and a member that uses it.
-fn start_member(
-    parts: NodeParts,
+fn member_transport(
     ClusterSockets { secret, gossip, peer }: ClusterSockets,
-    mut tasks: Tasks,
-) -> Result<Node, NodeError> {
-    let NodeParts { config, clock, metrics, me, .. } = &parts;
+    config: &Arc<Config>,
+    me: &Member,
+    clock: &Clock,
+    metrics: &Arc<Metrics>,
+) -> Result<Transport, NodeError> {
     let connected = watch::Sender::default();
     let (accepted, incoming) = mpsc::channel(INCOMING_MAX);
     let endpoint = Endpoint::new(
@@ -304,10 +302,8 @@ fn start_member(
         connected.subscribe(),
     );
     let endpoint = Arc::new(endpoint.map_err(NodeError::Start)?);
-    let running = endpoint.clone();
-    tasks.start("the peer endpoint", |stop| async move { running.run(stop).await });
     let config = config.clone();
-    let transport = Transport::Member(Box::new(MemberTransport {
+    Ok(Transport::Member(Box::new(MemberTransport {
         secret,
         secret_file: Box::new(move || gossip_keys::secret_in_file(&config)),
         gossip: Box::new(gossip),
@@ -315,14 +311,9 @@ fn start_member(
         incoming,
         connected,
         authorities: endpoint.authorities(),
-        site_listener: Some(endpoint.site_listener()),
+        endpoint: Some(endpoint),
         limits: SessionLimits::STANDARD,
-    }));
-    let node = Node::start(NodeParts { transport, ..parts }, tasks);
-    if let Some(hub) = &node.ops.handles().hub {
-        endpoint.serve_sites(Arc::new(hub.clone()));
-    }
-    Ok(node)
+    })))
 }
 
 fn pin_data_dir(dir: &Path) -> Result<Pinned, NodeError> {
