@@ -594,13 +594,20 @@ impl QuorumShared {
         let mut unsettled_before = BTreeMap::new();
         let mut orphans_before = BTreeMap::new();
         loop {
-            self.clock.tick(self.interval).await;
+            let was_syncing = *self.syncing.borrow();
+            if !was_syncing || self.syncing.clone().wait_for(|syncing| !syncing).await.is_err() {
+                self.clock.tick(self.interval).await;
+            }
             if self.store.check_fitness(Duty::Serve, *self.syncing.borrow()).is_err() {
                 continue;
             }
             let mut unsettled = self.store.votes().unsettled();
             if self.store.votes().has_accepted_config().map_err(WriteError::Failed)? {
                 unsettled.insert(Register::CONFIG, None);
+            }
+            if was_syncing {
+                // After a repair, the votes may have values that no replica has any more.
+                unsettled_before.clone_from(&unsettled);
             }
             let orphans = self.store.votes().orphans(ORPHANS_MAX).await?;
             // Whatever has changed since the last look is being taken care of.
