@@ -64,11 +64,11 @@ fail() {
 }
 
 # Prints the blocks with info string $1, substituting this run's ports and directories. For `sh`,
-# also prints the lines of expected output.
+# also prints their lines of expected output.
 blocks() {
     awk -v wanted="\`\`\`$1" '
-        /^```/ { inside = !inside; mine = inside && $0 == wanted; next }
-        inside ? mine : wanted == "```sh" && /^→ /' "$readme" |
+        /^```/ { if (inside = !inside) mine = $0 == wanted; next }
+        mine && (inside || wanted == "```sh" && /^→ /)' "$readme" |
         sed -e "s/127\.0\.0\.1:8080/127.0.0.1:$((http_base + 3))/g" \
             -e "s/127\.0\.0\.1:8081/127.0.0.1:$http_base/g" \
             -e "s/127\.0\.0\.1:8082/127.0.0.1:$((http_base + 1))/g" \
