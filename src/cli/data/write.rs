@@ -93,7 +93,9 @@ pub fn check_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
     if !type_of(path).is_some_and(|it| it.is_json()) {
         return Ok(());
     }
-    json::check(bytes).map_err(|why| format!("{} is not valid JSON: {why}", path.display()))
+    // Visual Studio writes a byte-order mark, and RFC 8259 lets parsers skip it.
+    let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    json::check(text).map_err(|why| format!("{} is not valid JSON: {why}", path.display()))
 }
 
 /// A value supplied by the user.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,10 +12,11 @@ use reqwest::header::CONTENT_TYPE;
 use serde_json::json;
 use similar::TextDiff;
 
+use super::git::{self, Tracked};
 use super::{StoredHead, failure, hash_of, key_of, parse_prefix, read_file, read_head, read_keys};
 use crate::client::retry::with_retries;
 use crate::client::{Client, LONG_TIMEOUT, NodeRequest, key_path};
-use crate::data::import::tree::{TreeFile, walk};
+use crate::data::import::tree::{TreeFile, walk, walk_selected};
 use crate::data::txn::TXN_BYTES_MAX;
 use crate::error::{CliError, Result};
 use crate::note;
@@ -52,9 +52,9 @@ Each file becomes a key, and all other keys under the prefix are deleted. The sa
 writes a manifest, by which `kvs follow` knows when it has all the files. To roll back, apply the
 older commit. Send all applies of a prefix to the same member, never to a site.
 
-`.git` is left out, and so is whatever .gitignore, .ignore or .kvsignore names. If any other file
-cannot be sent, or a .json file is invalid, nothing is written. The token needs the `read` and
-`write` scopes for the prefix.";
+`.git` is left out, and so is whatever .kvsignore names. So is what .gitignore or .ignore names,
+unless git tracks it. If any other file cannot be sent, a submodule is not checked out, or a .json
+file is invalid, nothing is written. The token needs the `read` and `write` scopes for the prefix.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -80,6 +80,9 @@ pub struct Apply {
     /// and only the follower's user can read its copies
     #[arg(long)]
     private: bool,
+    /// Send .json files even if they are not valid JSON, such as those with comments
+    #[arg(long)]
+    no_json_check: bool,
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {
@@ -217,9 +220,7 @@ fn private_keys(
 /// Fails if another apply or the sites' reports have keys in common with this one.
 async fn check_overlap(client: &Client, prefix: &Prefix, keys: &[AppliedKey]) -> Result {
     let refuse = |what: String| {
-        Err(CliError::Usage(format!(
-            "nothing was applied: {what}; choose another prefix, or delete that first"
-        )))
+        Err(refusal(&format!("{what}; choose another prefix, or delete that first")))
     };
     for AppliedKey { name, .. } in keys.iter().filter(|key| key.unlisted && !is_manifest(&key.name))
     {
@@ -243,52 +244,86 @@ async fn check_overlap(client: &Client, prefix: &Prefix, keys: &[AppliedKey]) ->
     Ok(())
 }
 
-/// Returns the tracked files that git ignores only on this machine.
-fn ignored_personally(dir: &Path) -> Vec<String> {
-    let list = |rules: &str| git(dir, &format!("ls-files -z --cached --ignored {rules}"));
-    let Some(all) = list("--exclude-standard") else { return Vec::new() };
-    let shared = list("--exclude-per-directory=.gitignore").unwrap_or_default();
-    let shared: BTreeSet<_> = shared.split('\0').collect();
-    all.split('\0').filter(|name| !shared.contains(name)).map(str::to_owned).collect()
-}
-
 /// Unlike an import, this skips nothing, because the sites would delete a file that was left out.
-fn read_tree(Apply { dir, prefix, private, .. }: &Apply) -> Result<BTreeMap<Key, Wanted>> {
+fn read_tree(args: &Apply) -> Result<BTreeMap<Key, Wanted>> {
+    let Apply { dir, private, .. } = args;
     dir.read_dir().map_err(CliError::file("read the directory", dir))?;
-    let refuse = |why: &str| CliError::Usage(format!("nothing was applied: {why}"));
-    let mut files = BTreeMap::new();
-    let mut bytes = 0;
-    for file in walk(dir, *private) {
-        let TreeFile { record, is_executable, is_private } = file
-            .and_then(|file| file.check(dir).map(|()| file))
-            .map_err(|why| refuse(&format!("{why}; fix that, or list it in .kvsignore")))?;
-        key_of(prefix, record.key.as_str())?;
-        if is_manifest(&record.key) {
-            return Err(refuse("the name .kvs-manifest is reserved; list it in .kvsignore"));
-        }
-        bytes += record.value.len();
-        let file = Wanted::new(record.value, record.content_type, is_executable);
-        files.insert(record.key, Wanted { is_private, ..file });
-        if files.len() > FILES_MAX || bytes > TREE_BYTES_MAX {
-            return Err(refuse("a prefix can have at most 10,000 files and 256 MiB; use several"));
-        }
+    let mut tree = Tree::default();
+    walk(dir, *private).try_for_each(|file| tree.add(args, file))?;
+    if let Some(top) = git::work_tree(dir) {
+        add_tracked(args, &top, &mut tree)?;
     }
-    for name in ignored_personally(dir) {
-        if Key::parse(&name).is_ok_and(|key| !files.contains_key(&key)) && dir.join(&name).exists()
-        {
-            return Err(refuse(&format!(
-                "git tracks {name}, but your personal ignore rules leave it out; add `!{name}` to \
-                 .kvsignore to send it, or list it in .gitignore"
-            )));
-        }
-    }
-    if files.is_empty() {
-        return Err(refuse(&format!(
+    if tree.files.is_empty() {
+        return Err(refusal(&format!(
             "{} is empty, or all of its files are ignored",
             dir.display()
         )));
     }
-    Ok(files)
+    Ok(tree.files)
+}
+
+fn refusal(why: &str) -> CliError {
+    CliError::Usage(format!("nothing was applied: {why}"))
+}
+
+#[derive(Default)]
+struct Tree {
+    files: BTreeMap<Key, Wanted>,
+    bytes: usize,
+}
+
+impl Tree {
+    fn add(&mut self, args: &Apply, file: Result<TreeFile, String>) -> Result {
+        let file =
+            file.map_err(|why| refusal(&format!("{why}; fix that, or list it in .kvsignore")))?;
+        if !args.no_json_check {
+            file.check(&args.dir)
+                .map_err(|why| refusal(&format!("{why}; fix that, or pass --no-json-check")))?;
+        }
+        let TreeFile { record, is_executable, is_private } = file;
+        key_of(&args.prefix, record.key.as_str())?;
+        if is_manifest(&record.key) {
+            return Err(refusal("the name .kvs-manifest is reserved; list it in .kvsignore"));
+        }
+        self.bytes += record.value.len();
+        let file = Wanted::new(record.value, record.content_type, is_executable);
+        self.files.insert(record.key, Wanted { is_private, ..file });
+        if self.files.len() > FILES_MAX || self.bytes > TREE_BYTES_MAX {
+            return Err(refusal("a prefix can have at most 10,000 files and 256 MiB; use several"));
+        }
+        Ok(())
+    }
+}
+
+/// Adds the files that git tracks although its rules ignore them. `top` is the work tree's.
+fn add_tracked(args: &Apply, top: &Path, tree: &mut Tree) -> Result {
+    let Apply { dir, private, .. } = args;
+    let sent: BTreeSet<_> = tree.files.keys().map(|name| PathBuf::from(name.as_str())).collect();
+    let Tracked { files, absent } = match Tracked::under(dir) {
+        Ok(tracked) => tracked,
+        Err(why) => {
+            let mut ignored = walk_selected(dir, *private, move |path| !sent.contains(path));
+            if ignored.next().is_none() && !top.join(".gitmodules").exists() {
+                return Ok(());
+            }
+            return Err(refusal(&format!(
+                "some files are ignored or in submodules, and git cannot say which it tracks \
+                 ({why}); fix that, or apply a copy without .git"
+            )));
+        }
+    };
+    if let Some(path) = absent.first() {
+        return Err(refusal(&format!(
+            "git tracks {}, but it is not checked out, so the sites would lose it; run `git \
+             submodule update --init --recursive` or widen the sparse checkout, or list it in \
+             .kvsignore",
+            path.display()
+        )));
+    }
+    let wanted: BTreeSet<_> =
+        files.difference(&sent).flat_map(|it| it.ancestors()).map(Path::to_owned).collect();
+    walk_selected(dir, *private, move |path| wanted.contains(path))
+        .try_for_each(|file| tree.add(args, file))
 }
 
 fn add_manifest(args: &Apply, wanted: &mut BTreeMap<Key, Wanted>) -> Result<ManifestHead> {
@@ -297,10 +332,10 @@ fn add_manifest(args: &Apply, wanted: &mut BTreeMap<Key, Wanted>) -> Result<Mani
     let parts = split_list(&files);
     let hash = list_hash(&files);
     let label = args.label.clone().or_else(|| {
-        let commit = git(&args.dir, "rev-parse --short HEAD")?;
-        Some(commit + git(&args.dir, "status --porcelain .").map_or("", |_| "-dirty"))
+        let commit = git::ask(&args.dir, "rev-parse --short HEAD")?;
+        Some(commit + git::ask(&args.dir, "status --porcelain .").map_or("", |_| "-dirty"))
     });
-    let author = args.author.clone().or_else(|| git(&args.dir, "config user.name"));
+    let author = args.author.clone().or_else(|| git::ask(&args.dir, "config user.name"));
     let author = author.or_else(|| std::env::var("USER").ok());
     let private = wanted.iter().filter(|(_, it)| it.is_private).map(|(name, _)| name.clone());
     let head = ManifestHead {
@@ -322,18 +357,6 @@ fn add_manifest(args: &Apply, wanted: &mut BTreeMap<Key, Wanted>) -> Result<Mani
         return Err(CliError::usage("the list of files exceeds 4 MiB; use several prefixes"));
     }
     Ok(head)
-}
-
-/// Returns what git prints, unless it fails or prints nothing.
-fn git(dir: &Path, words: &str) -> Option<String> {
-    let ended = Command::new("git")
-        .arg("--no-optional-locks")
-        .args(words.split(' '))
-        .current_dir(dir)
-        .output()
-        .ok()?;
-    let text = String::from_utf8_lossy(&ended.stdout).trim().to_owned();
-    Some(text).filter(|text| ended.status.success() && !text.is_empty())
 }
 
 async fn show(

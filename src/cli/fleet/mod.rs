@@ -1,9 +1,11 @@
 //! The commands that take a directory to every site: `apply`, `follow` and `rollout`.
 //!
-//! A follower keeps its files in `versions`, and runs the user's commands through `hook`.
+//! A follower keeps its files in `versions`, and runs the user's commands through `hook`. An apply
+//! asks `git` which files belong to the directory.
 
 pub mod apply;
 pub mod follow;
+mod git;
 mod hook;
 pub mod rollout;
 mod versions;

@@ -7,9 +7,9 @@ use std::process::Stdio;
 
 use serde_json::json;
 
-use crate::support::Testbed;
-use crate::support::command::{in_terminal, on};
+use crate::support::command::{clean, in_terminal, on};
 use crate::support::fleet::Source;
+use crate::support::{Testbed, skip};
 
 #[tokio::test]
 async fn a_prefix_becomes_equal_to_the_directory() {
@@ -105,21 +105,65 @@ async fn a_json_file_with_a_mistake_is_refused_with_its_line() {
 }
 
 #[tokio::test]
-async fn an_apply_deletes_nothing_of_another_one_or_for_a_personal_reason() {
+async fn an_apply_deletes_nothing_of_another_one() {
     let node = Testbed::alone().node("n1", &[]).await;
-    let source = Source::new(&[("a", ""), ("site.local", "")]);
+    let source = Source::new(&[("a", "")]);
     let apply = |prefix| on(&node, &["apply", &source.path(""), prefix, "--private", "--yes"]);
     apply("app/one").expect(0);
     apply("app").failed(2, &["app/one/", "another rollout"]);
     apply("app/one/deep/er").failed(2, &["all of app/one/"]);
-    for words in [["init", "-q"], ["add", "."]] {
-        let mut git = crate::support::command::clean("git");
-        if git.args(words).current_dir(source.path("")).status().is_err() {
-            return crate::support::skip("git is not installed");
-        }
+}
+
+#[tokio::test]
+async fn a_byte_order_mark_is_accepted_and_the_check_of_json_can_be_waived() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    let source = Source::new(&[("marked.json", "\u{feff}{}")]);
+    source.apply(&node, &[]).expect(0);
+    assert_eq!(node.client.get("/kv/app/marked.json").await.body, "\u{feff}{}".as_bytes());
+    source.write("commented.json", "{} // why");
+    source.apply(&node, &[]).failed(2, &["commented.json", "--no-json-check"]);
+    source.apply(&node, &["--no-json-check"]).expect(0);
+    node.reads("/kv/app/commented.json", "{} // why").await;
+}
+
+#[tokio::test]
+async fn what_git_tracks_is_sent_or_the_apply_is_refused() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    let names = ["a", "build/kept", "build/stray", "kept.log", "mine", "searched", "sub/kept.log"];
+    let source = Source::new(&names.map(|name| (name, "")));
+    let git = |dir: &str, words: &str| {
+        let mut git = clean("git");
+        git.args(["-c", "user.name=A", "-c", "user.email=a@example.com"]).args(words.split(' '));
+        git.current_dir(source.path(dir)).output().is_ok_and(|ended| ended.status.success())
+    };
+    if !git("", "init -q") {
+        return skip("git is not installed");
     }
-    source.write(".git/info/exclude", "*.local");
-    apply("app/one").failed(2, &["git tracks site.local"]);
-    source.write(".kvsignore", "!site.local");
-    apply("app/one").expect(0);
+    for words in ["init -q", "add .", "commit -m first"] {
+        assert!(git("sub", words));
+    }
+    assert!(git("", "add a build/kept kept.log mine searched sub"));
+    source.write(".gitignore", "*.log\nbuild/");
+    source.write("sub/.gitignore", "*.log");
+    source.write(".git/info/exclude", "mine");
+    source.write(".ignore", "searched");
+    let sent =
+        || source.apply(&node, &["--dry-run", "-o", "json"]).expect(0).json()["added"].take();
+    assert_eq!(sent(), json!(["a", "build/kept", "kept.log", "mine", "searched", "sub/kept.log"]));
+    source.write(".kvsignore", "*.log\nbuild/\nsearched");
+    assert_eq!(sent(), json!(["a", "mine"]));
+
+    // A clone without its submodule, and then a sparse checkout.
+    fs::remove_dir_all(source.path("sub")).unwrap();
+    source.write("sub/stray.log", "");
+    source.apply(&node, &[]).failed(2, &["git tracks sub", "git submodule update"]);
+    source.write(".kvsignore", "sub/");
+    assert!(git("", "update-index --skip-worktree a"));
+    fs::remove_file(source.path("a")).unwrap();
+    source.apply(&node, &[]).failed(2, &["git tracks a"]);
+    source.write(".kvsignore", "sub/\n/a");
+    assert_eq!(sent(), json!(["build/kept", "kept.log", "mine", "searched"]));
+
+    source.write(".git/index", "damaged");
+    source.apply(&node, &[]).failed(2, &["git cannot say"]);
 }

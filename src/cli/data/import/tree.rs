@@ -42,16 +42,38 @@ impl TreeFile {
 
 /// Yields each file under `root` that is not ignored, in name order, or why it cannot be used.
 pub fn walk(root: &Path, private: bool) -> impl Iterator<Item = Result<TreeFile, String>> {
+    walk_by(root, private, true, |_| true)
+}
+
+/// Like [`walk`], but it only visits the relative paths that are wanted, and obeys only `.kvsignore`.
+pub fn walk_selected(
+    root: &Path,
+    private: bool,
+    is_wanted: impl Fn(&Path) -> bool + Send + Sync + 'static,
+) -> impl Iterator<Item = Result<TreeFile, String>> {
+    walk_by(root, private, false, is_wanted)
+}
+
+fn walk_by(
+    root: &Path,
+    private: bool,
+    obeys_others: bool,
+    is_wanted: impl Fn(&Path) -> bool + Send + Sync + 'static,
+) -> impl Iterator<Item = Result<TreeFile, String>> {
     let is_in_git =
         root.canonicalize().is_ok_and(|it| it.ancestors().any(|dir| dir.join(".git").exists()));
     let (skip, skipped) = mpsc::channel();
     // The walker would take `-` for standard input.
     let root = if root == Path::new("-") { Path::new("./-") } else { root };
     let mut builder = WalkBuilder::new(root);
-    builder.hidden(false).parents(is_in_git).require_git(is_in_git).git_global(is_in_git);
+    builder.standard_filters(obeys_others).hidden(false).parents(is_in_git);
+    builder.require_git(is_in_git).git_global(obeys_others && is_in_git);
     builder.add_custom_ignore_filename(".kvsignore").sort_by_file_name(Ord::cmp);
+    let top = root.to_owned();
     builder.filter_entry(move |entry| {
-        let why = if is_never_sent(entry.file_name()) {
+        let why = if is_never_sent(entry.file_name())
+            || !entry.path().strip_prefix(&top).is_ok_and(&is_wanted)
+        {
             return false;
         } else if has_two_leading_dots(entry) {
             "name begins with `..`".to_owned()
