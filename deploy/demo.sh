@@ -371,11 +371,9 @@ site_step() {
 # roll_out LABEL VAT: applies a directory with that rate, and waits for the site's verdict.
 roll_out() {
     printf 'currency = EUR\nvat = %s\n' "$2" >"$work/till/till.conf"
-    show "kvs apply till demo/config/till --label $1"
-    at 3 apply "$work/till" demo/config/till --label "$1" --author demo --private | sed 's/^/   /' ||
-        fail "the apply failed"
-    show "kvs rollout demo/config/till --wait ${deadline_s}s"
-    at 3 rollout demo/config/till --site demo-shop --wait "${deadline_s}s" 2>/dev/null | sed 's/^/   /'
+    show "kvs apply till demo/config/till --label $1 --wait ${deadline_s}s"
+    at 3 apply "$work/till" demo/config/till --label "$1" --author demo --private \
+        --site demo-shop --wait "${deadline_s}s" 2>/dev/null | sed 's/^/   /'
 }
 
 rollout_failed() {

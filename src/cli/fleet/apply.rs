@@ -11,11 +11,13 @@ use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
 use serde_json::json;
 use similar::TextDiff;
+use uuid::Uuid;
 
 use super::git::{self, Tracked};
+use super::rollout::{self, Gate};
 use super::{StoredHead, failure, hash_of, key_of, parse_prefix, read_file, read_head, read_keys};
 use crate::client::retry::with_retries;
-use crate::client::{Client, LONG_TIMEOUT, NodeRequest, key_path};
+use crate::client::{Client, LONG_TIMEOUT, NodeRequest, key_path, prefix_path};
 use crate::data::import::tree::{TreeFile, walk, walk_selected};
 use crate::data::txn::TXN_BYTES_MAX;
 use crate::error::{CliError, Result};
@@ -27,9 +29,9 @@ use kvs_client::api::manifest::{
     FILES_MAX, FileList, ListedFile, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
     ManifestHead, NAME_CHARS_MAX, REPORT_FOLDER, is_manifest, list_hash, split_list,
 };
-use kvs_client::api::rollout::{AppliedKey, Rollout};
-use kvs_client::api::{Base64, TxnOutcome};
-use kvs_core::model::{ContentType, Key, Prefix};
+use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Rollout};
+use kvs_client::api::{Base64, TxnOutcome, TxnResult};
+use kvs_core::model::{ContentType, Key, Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
 
 /// All files are in memory at once.
@@ -44,13 +46,16 @@ const DRAINED_BYTES_MAX: usize = 24 << 20;
 
 const AFTER_HELP: &str = "\
 Examples:
-  kvs apply nginx/ config/nginx --dry-run    show what would change
-  kvs apply nginx/ config/nginx              change it
-  kvs rollout config/nginx --wait 10m        wait until every site runs it
+  kvs apply nginx/ config/nginx --dry-run     show what would change
+  kvs apply nginx/ config/nginx --wait 10m    change it, and wait until every site runs it
 
 Each file becomes a key, and all other keys under the prefix are deleted. The same transaction
 writes a manifest, by which `kvs follow` knows when it has all the files. To roll back, apply the
-older commit. Send all applies of a prefix to the same member, never to a site.
+older commit. If a site has failed, applying the same files makes it try again. Send all applies of
+a prefix to the same member, never to a site.
+
+With --wait, the exit status is that of `kvs rollout` for this very apply, and JSON output has a
+second document with the rollout.
 
 `.git` is left out, and so is whatever .kvsignore names. So is what .gitignore or .ignore names,
 unless git tracks it. If any other file cannot be sent, a submodule is not checked out, or a .json
@@ -58,6 +63,8 @@ file is invalid, nothing is written. The token needs the `read` and `write` scop
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
+#[command(mut_arg("sites", |it| it.requires("wait")), mut_arg("ignore_away", |it| it.requires("wait")))]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct Apply {
     /// The directory to send
     dir: PathBuf,
@@ -65,7 +72,7 @@ pub struct Apply {
     #[arg(value_parser = parse_prefix)]
     prefix: Prefix,
     /// Show the differences without writing anything
-    #[arg(long)]
+    #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
     /// Do not ask before deleting keys that no earlier apply has listed
     #[arg(short, long)]
@@ -83,6 +90,8 @@ pub struct Apply {
     /// Send .json files even if they are not valid JSON, such as those with comments
     #[arg(long)]
     no_json_check: bool,
+    #[command(flatten)]
+    gate: Gate,
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {
@@ -144,6 +153,27 @@ impl Pair<'_> {
 }
 
 pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Result {
+    let (manifest, summary) = send(client, args, out).await?;
+    let shown = out.json_or_text(summary.json, &summary.text).and_then(|()| out.flush());
+    // The verdict comes first, because a closed pipe counts as success.
+    if args.gate.wait.is_some() {
+        rollout::judge(client, &args.prefix, &args.gate, manifest, out).await?;
+    }
+    shown
+}
+
+/// The last line of an apply.
+struct Summary {
+    json: String,
+    text: String,
+}
+
+/// Shows the differences and writes them. Returns the manifest that has these files, if any.
+async fn send(
+    client: &Client,
+    args: &Apply,
+    out: &mut Output<'_>,
+) -> Result<(Option<AppliedManifest>, Summary)> {
     let prefix = &args.prefix;
     let mut wanted = read_tree(args)?;
     let head = add_manifest(args, &mut wanted)?;
@@ -162,10 +192,17 @@ pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Resul
     let pairs: Vec<_> = names.into_iter().map(pair).collect();
     let is_sound = stored.drift.is_empty() && !stored.keys.iter().any(|key| key.expires);
     // Followers ignore a site's manifest, so that is replaced even if it lists the same files.
-    let same = old_head.as_ref().filter(|it| is_sound && !it.is_from_site).map(|it| &it.head);
-    let same = same.filter(|it| it.hash == head.hash && it.private == head.private);
+    let is_same = old_head.is_some_and(|StoredHead { head: old, is_from_site, .. }| {
+        is_sound && !is_from_site && old.hash == head.hash && old.private == head.private
+    });
+    let mut same = stored.manifest.clone().filter(|it| is_same && it.hash == head.hash);
+    // Only a new head makes a follower repeat a reload that it has rolled back.
+    if same.is_some() && has_failed(client, prefix).await? {
+        note("nothing differs, but a site has failed; a new manifest makes it try again");
+        same = None;
+    }
 
-    let label = same.map_or(&head.label, |it| &it.label);
+    let label = same.as_ref().map_or(&head.label, |it| &it.label);
     let is_applied = same.is_none() && !args.dry_run;
     let mut result = BTreeMap::from([("label", json!(label)), ("applied", json!(is_applied))]);
     let counts = ["added", "changed", "deleted"].map(|change| {
@@ -174,10 +211,13 @@ pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Resul
         result.insert(change, json!(names));
         format!("{} {change}", names.len())
     });
-    let result = json!(result).to_string();
+    let json = json!(result).to_string();
     if same.is_some() {
-        return out.json_or_text(result, &format!("nothing differs: {prefix}/ stays at {label}"));
+        let text = format!("nothing differs: {prefix}/ stays at {label}");
+        return Ok((same, Summary { json, text }));
     }
+    let verb = if is_applied { "applied" } else { "would apply" };
+    let text = format!("{verb} {label} to {prefix}/: {}", counts.join(", "));
     if !out.is_json() {
         // A closed pipe usually counts as success, but nothing has been applied yet.
         show(client, prefix, &pairs, out).await.map_err(|error| match error {
@@ -187,16 +227,25 @@ pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Resul
             error => error,
         })?;
     }
-    if is_applied {
-        confirm(args, &pairs)?;
-        commit(client, prefix, &pairs).await?;
-        // The apply has succeeded, whatever becomes of this read.
-        if read_head(client, prefix).await.is_ok_and(|it| it.is_some_and(|it| it.is_from_site)) {
-            note("followers will not install this, because a site wrote it; apply it on a member");
-        }
+    if !is_applied {
+        return Ok((None, Summary { json, text }));
     }
-    let verb = if is_applied { "applied" } else { "would apply" };
-    out.json_or_text(result, &format!("{verb} {label} to {prefix}/: {}", counts.join(", ")))
+    confirm(args, &pairs)?;
+    let (uuid, timestamp) = commit(client, prefix, &pairs).await?;
+    // The apply has succeeded, whatever becomes of this read.
+    if read_head(client, prefix).await.is_ok_and(|it| it.is_some_and(|it| it.is_from_site)) {
+        note("followers will not install this, because a site wrote it; apply it on a member");
+    }
+    let ManifestHead { label, author, hash, .. } = head;
+    let manifest = AppliedManifest { uuid, label, author, applied_at: timestamp.rfc3339(), hash };
+    Ok((Some(manifest), Summary { json, text }))
+}
+
+async fn has_failed(client: &Client, prefix: &Prefix) -> Result<bool> {
+    let path = prefix_path("rollout", prefix);
+    let Rollout { sites, .. } =
+        client.parse(&with_retries(true, async || client.get(&path).await).await?)?;
+    Ok(sites.iter().any(|site| site.state == "failed"))
 }
 
 /// Returns the keys that the last apply has marked as private. If that is unclear, it returns all.
@@ -433,8 +482,8 @@ fn confirm(Apply { prefix, yes, .. }: &Apply, pairs: &[Pair<'_>]) -> Result {
     Err(failure("not_confirmed", format!("nothing was applied; pass --yes to delete {what}")))
 }
 
-/// Writes what differs, provided that every key is still as it was read.
-async fn commit(client: &Client, prefix: &Prefix, pairs: &[Pair<'_>]) -> Result {
+/// Writes what differs, provided that every key is still as it was read. Returns the head's version.
+async fn commit(client: &Client, prefix: &Prefix, pairs: &[Pair<'_>]) -> Result<(Uuid, Timestamp)> {
     let mut compare = Vec::new();
     let mut success = Vec::new();
     for pair in pairs {
@@ -487,7 +536,16 @@ async fn commit(client: &Client, prefix: &Prefix, pairs: &[Pair<'_>]) -> Result 
         _ => format!("{error}; it was applied either wholly or not at all, so run it again"),
     };
     let response = with_retries(true, send).await.map_err(|error| error.context(explain))?;
-    if client.parse::<TxnOutcome<'_>>(&response)?.succeeded { Ok(()) } else { Err(raced(prefix)) }
+    let TxnOutcome { succeeded, results, .. } = client.parse(&response)?;
+    if !succeeded {
+        return Err(raced(prefix));
+    }
+    let head = key_of(prefix, MANIFEST_HEAD)?;
+    let version = results.into_iter().find_map(|result| match result {
+        TxnResult::Put { key, uuid, timestamp } if key == head => Some((uuid, timestamp)),
+        _ => None,
+    });
+    version.ok_or_else(|| client.bad_response("the transaction has no result for the manifest"))
 }
 
 fn raced(prefix: &Prefix) -> CliError {

@@ -15,7 +15,7 @@ use crate::note;
 use crate::output::envelope::short_time;
 use crate::output::{Output, printable};
 use crate::words::{count, parse_duration};
-use kvs_client::api::rollout::{Drift, Rollout, SiteProgress};
+use kvs_client::api::rollout::{AppliedManifest, Drift, Rollout, SiteProgress};
 use kvs_core::model::Prefix;
 use kvs_runtime::clock::Clock;
 
@@ -27,14 +27,16 @@ const NAMED_MAX: usize = 20;
 const AFTER_HELP: &str = "\
 Examples:
   kvs rollout config/nginx                             see how far the last apply has come
-  kvs rollout config/nginx --wait 10m --ignore-away    wait for the sites that are connected
+  kvs rollout config/nginx --wait 10m --ignore-away    wait for the sites that were connected
 
 Every site that may read the prefix is expected to run `kvs follow`. The exit status is 0 if all of
-them run the last apply, and 1 if any has failed or not reported, or if the keys have drifted from
-the manifest. Waiting ends early once a site has failed and the other connected ones have reported.
+them run the last apply, or did when they were last connected. It is 1 if any has failed or not
+reported, or if the keys have drifted from the manifest. Waiting ends early once a site has failed
+and the other connected ones have reported.
 
-Ask the member that took the apply, since another may not have it yet. The token needs the `read`
-scope for the prefix. To show why a site has failed, it must also be able to read that site's keys.";
+In a pipeline, use `kvs apply --wait`. This command judges whichever apply its node has, which may
+not be yours. The token needs the `read` scope for the prefix. To show why a site has failed, it
+must also be able to read that site's keys.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -42,108 +44,172 @@ pub struct RolloutArgs {
     /// A prefix that `kvs apply` writes
     #[arg(value_parser = parse_prefix)]
     prefix: Prefix,
-    /// Wait up to this long for the sites
+    #[command(flatten)]
+    gate: Gate,
+}
+
+/// Which sites have to run an apply, and by when.
+#[derive(Debug, Args)]
+pub struct Gate {
+    /// Wait up to this long for the sites, and fail if another apply replaces this one
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    wait: Option<Duration>,
+    pub(super) wait: Option<Duration>,
     /// Expect only this site, if others may read the prefix but do not follow it (repeatable)
     #[arg(long = "site", value_name = "NAME", value_delimiter = ',')]
     sites: Vec<String>,
-    /// Succeed without the sites that are away, as long as one site runs it
+    /// Succeed without the sites that have been away since before the apply, as long as one runs it
     #[arg(long)]
     ignore_away: bool,
 }
 
 pub async fn rollout(client: &Client, args: &RolloutArgs, out: &mut Output<'_>) -> Result {
-    let mut rollout = with_retries(false, async || read(client, args).await).await?;
-    let mut trouble = None;
-    if let Some(most) = args.wait {
-        let waiting = wait(client, args, &mut rollout, &mut trouble, out.is_json());
-        timeout(most, waiting).await.unwrap_or(Ok(()))?;
-    }
-    let shown = show(&args.prefix, &rollout, out).and_then(|()| out.flush());
-    // The verdict comes first, because a closed pipe counts as success.
-    trouble.map_or_else(|| verdict(args, &rollout), Err).and(shown)
+    judge(client, &args.prefix, &args.gate, None, out).await
 }
 
-async fn read(client: &Client, RolloutArgs { prefix, sites, .. }: &RolloutArgs) -> Result<Rollout> {
-    let mut rollout: Rollout = client.parse(&client.get(&prefix_path("rollout", prefix)).await?)?;
-    if rollout.manifest.is_none() {
-        return Err(not_applied(prefix));
-    }
-    if let Some(name) = sites.iter().find(|name| !rollout.sites.iter().any(|it| it.name == **name))
-    {
-        return Err(failure(
-            "site_not_found",
-            format!("{name} is not a site that may read {prefix}/"),
-        ));
-    }
-    rollout.sites.retain(|site| sites.is_empty() || sites.contains(&site.name));
-    // This puts shop-9 before shop-10.
-    rollout.sites.sort_by_key(|site| site.name.len());
-    Ok(rollout)
-}
-
-/// Updates `rollout` until its outcome is clear. `trouble` is set while the node does not answer.
-async fn wait(
+/// Shows how far the `awaited` apply has come, or else the node's. Fails unless it passes the `gate`.
+pub(super) async fn judge(
     client: &Client,
-    args: &RolloutArgs,
-    rollout: &mut Rollout,
-    trouble: &mut Option<CliError>,
-    is_quiet: bool,
+    prefix: &Prefix,
+    gate: &Gate,
+    awaited: Option<AppliedManifest>,
+    out: &mut Output<'_>,
 ) -> Result {
-    let style = ProgressStyle::with_template("{bar:20} {elapsed:>3}  {wide_msg}");
-    let bar = if is_quiet { ProgressBar::hidden() } else { ProgressBar::no_length() };
-    let bar = bar.with_style(style.map_err(CliError::usage)?).with_finish(ProgressFinish::AndClear);
-    let clock = Clock::system();
-    let mut pause = POLL;
-    while number(rollout, "pending") > 0
-        || (number(rollout, "failed") == 0 && missing(args, rollout) > 0)
-    {
-        let drift = rollout.drift.first().map(|it| format!("; drift: {}", describe(it)));
-        let line = printable(&(summary(rollout) + &drift.unwrap_or_default()));
-        if bar.is_hidden() && !is_quiet && line != bar.message() {
-            note(&line);
-        }
-        bar.set_length(rollout.sites.len() as u64);
-        bar.set_position(number(rollout, "running"));
-        bar.set_message(line);
-        sleep(pause).await;
-        let began = clock.instant();
-        let uuid = |it: &Rollout| it.manifest.as_ref().map(|manifest| manifest.uuid);
-        match read(client, args).await {
-            Ok(next) if uuid(&next) != uuid(rollout) => {
-                let (old, new) = (label(rollout), label(&next));
-                return Err(failure(
-                    "replaced",
-                    format!("another apply has replaced {old} with {new}"),
-                ));
-            }
-            Ok(next) => (*rollout, *trouble) = (next, None),
-            Err(error) if retry_after(&error, true, POLL).is_some() => *trouble = Some(error),
-            Err(error) => return Err(error),
-        }
-        pause = (4 * (clock.instant() - began)).clamp(POLL, 10 * POLL);
+    let rollout = Rollout::default();
+    let mut watch = Watch { client, prefix, gate, awaited, rollout, trouble: None };
+    let first = with_retries(false, async || watch.read().await).await?;
+    watch.take(first)?;
+    if let Some(most) = gate.wait {
+        timeout(most, watch.wait(out.is_json())).await.unwrap_or(Ok(()))?;
     }
-    Ok(())
+    let Watch { rollout, trouble, .. } = watch;
+    let shown = show(prefix, &rollout, out).and_then(|()| out.flush());
+    // The verdict comes first, because a closed pipe counts as success.
+    trouble.map_or_else(|| verdict(prefix, gate, &rollout), Err).and(shown)
+}
+
+/// Follows one apply. Behind a balancer, each response may come from another member.
+struct Watch<'a> {
+    client: &'a Client,
+    prefix: &'a Prefix,
+    gate: &'a Gate,
+    awaited: Option<AppliedManifest>,
+    /// The last response that was about that apply. It has no manifest until there is one.
+    rollout: Rollout,
+    /// Set while the node does not answer.
+    trouble: Option<CliError>,
+}
+
+impl Watch<'_> {
+    async fn read(&self) -> Result<Rollout> {
+        self.client.parse(&self.client.get(&prefix_path("rollout", self.prefix)).await?)
+    }
+
+    /// Keeps a response, unless its node has yet to get the apply.
+    fn take(&mut self, mut next: Rollout) -> Result {
+        let Self { prefix, gate: Gate { sites, .. }, .. } = *self;
+        self.trouble = None;
+        let Some(found) = &next.manifest else {
+            return if self.awaited.is_some() { Ok(()) } else { Err(not_applied(prefix)) };
+        };
+        let awaited = self.awaited.get_or_insert_with(|| found.clone());
+        if found.uuid != awaited.uuid {
+            // RFC 3339 times sort as text.
+            if found.applied_at < awaited.applied_at {
+                return Ok(());
+            }
+            let (old, new) = (&awaited.label, &found.label);
+            return Err(failure(
+                "replaced",
+                format!("another apply has replaced {old} with {new}"),
+            ));
+        }
+        if let Some(name) = sites.iter().find(|name| !next.sites.iter().any(|it| it.name == **name))
+        {
+            let message = format!("{name} is not a site that may read {prefix}/");
+            return Err(failure("site_not_found", message));
+        }
+        next.sites.retain(|site| sites.is_empty() || sites.contains(&site.name));
+        // This puts shop-9 before shop-10.
+        next.sites.sort_by_key(|site| site.name.len());
+        self.rollout = next;
+        Ok(())
+    }
+
+    fn is_undecided(&self) -> bool {
+        let rollout = &self.rollout;
+        // The keys of an apply reach other members one by one.
+        let may_be_arriving = rollout.drift.iter().any(|it| it.kind != "added");
+        rollout.manifest.is_none()
+            || number(rollout, "pending") > 0
+            || (number(rollout, "failed") == 0
+                && (missing(self.gate, rollout) > 0 || may_be_arriving))
+    }
+
+    /// Reads until the outcome is clear.
+    async fn wait(&mut self, is_quiet: bool) -> Result {
+        let style = ProgressStyle::with_template("{bar:20} {elapsed:>3}  {wide_msg}");
+        let bar = if is_quiet { ProgressBar::hidden() } else { ProgressBar::no_length() };
+        let bar =
+            bar.with_style(style.map_err(CliError::usage)?).with_finish(ProgressFinish::AndClear);
+        let clock = Clock::system();
+        let mut pause = POLL;
+        while self.is_undecided() {
+            let rollout = &self.rollout;
+            let drift = rollout.drift.first().map(|it| format!("; drift: {}", describe(it)));
+            let line = printable(&(summary(rollout) + &drift.unwrap_or_default()));
+            if bar.is_hidden() && !is_quiet && line != bar.message() {
+                note(&line);
+            }
+            bar.set_length(rollout.sites.len() as u64);
+            bar.set_position(confirmed(rollout));
+            bar.set_message(line);
+            sleep(pause).await;
+            let began = clock.instant();
+            match self.read().await {
+                Ok(next) => self.take(next)?,
+                Err(error) if retry_after(&error, true, POLL).is_some() => {
+                    self.trouble = Some(error);
+                }
+                Err(error) => return Err(error),
+            }
+            pause = (4 * (clock.instant() - began)).clamp(POLL, 10 * POLL);
+        }
+        Ok(())
+    }
 }
 
 fn number(rollout: &Rollout, state: &str) -> u64 {
     rollout.sites.iter().filter(|site| site.state == state).count() as u64
 }
 
+fn confirmed(rollout: &Rollout) -> u64 {
+    number(rollout, "running") + number(rollout, "last_ran")
+}
+
+/// Whether a site has gone away since the apply was made, which may thus have cut it off.
+fn has_fallen_silent(rollout: &Rollout, site: &SiteProgress) -> bool {
+    let times = site.last_contact_at.as_ref().zip(rollout.manifest.as_ref());
+    site.state == "away" && times.is_some_and(|(heard_at, it)| *heard_at >= it.applied_at)
+}
+
 /// How many sites have yet to report.
-fn missing(args: &RolloutArgs, rollout: &Rollout) -> u64 {
-    let is_excused = args.ignore_away && number(rollout, "running") > 0;
-    number(rollout, "pending") + if is_excused { 0 } else { number(rollout, "away") }
+fn missing(gate: &Gate, rollout: &Rollout) -> u64 {
+    let away = if gate.ignore_away && confirmed(rollout) > 0 {
+        rollout.sites.iter().filter(|site| has_fallen_silent(rollout, site)).count() as u64
+    } else {
+        number(rollout, "away")
+    };
+    number(rollout, "pending") + away
 }
 
 fn label(rollout: &Rollout) -> &str {
     rollout.manifest.as_ref().map_or("", |manifest| &manifest.label)
 }
 
-fn verdict(args: &RolloutArgs, rollout: &Rollout) -> Result {
-    let (prefix, label) = (&args.prefix, label(rollout));
-    Err(match (number(rollout, "failed"), missing(args, rollout)) {
+fn verdict(prefix: &Prefix, gate: &Gate, rollout: &Rollout) -> Result {
+    let label = label(rollout);
+    Err(match (number(rollout, "failed"), missing(gate, rollout)) {
+        _ if rollout.manifest.is_none() => CliError::timed_out("this node to get the apply"),
         _ if !rollout.drift.is_empty() => failure(
             "drift",
             format!("{prefix}/ has drifted from {label}; run `kvs apply` again to repair it"),
@@ -156,7 +222,7 @@ fn verdict(args: &RolloutArgs, rollout: &Rollout) -> Result {
             ),
         ),
         (0, 0) => return Ok(()),
-        (0, sites) if args.wait.is_some() => CliError::timed_out(&count(sites, "site")),
+        (0, sites) if gate.wait.is_some() => CliError::timed_out(&count(sites, "site")),
         (0, sites) => failure("incomplete", format!("still waiting for {}", count(sites, "site"))),
         (sites, _) => {
             failure("rollout_failed", format!("{label} failed on {}", count(sites, "site")))
@@ -166,12 +232,16 @@ fn verdict(args: &RolloutArgs, rollout: &Rollout) -> Result {
 
 /// Returns e.g. `47 run a1b2c3, 1 failed, 2 are away`.
 fn summary(rollout: &Rollout) -> String {
+    if rollout.manifest.is_none() {
+        return "this node does not have the apply yet".to_owned();
+    }
     let running = number(rollout, "running");
     let verb = if running == 1 { "runs" } else { "run" };
     let mut parts = vec![format!("{running} {verb} {}", label(rollout))];
-    for state in ["failed", "pending", "away"] {
+    for state in ["last_ran", "failed", "pending", "away"] {
         match number(rollout, state) {
             0 => {}
+            sites if state == "last_ran" => parts.push(format!("{sites} last ran it")),
             sites if state == "failed" => parts.push(format!("{sites} failed")),
             1 => parts.push(format!("1 is {state}")),
             sites => parts.push(format!("{sites} are {state}")),
@@ -192,21 +262,31 @@ fn describe(Drift { name, kind }: &Drift) -> String {
 }
 
 fn show(prefix: &Prefix, rollout: &Rollout, out: &mut Output<'_>) -> Result {
-    let Some(manifest) = rollout.manifest.as_ref().filter(|_| !out.is_json()) else {
+    if out.is_json() {
         return out.json(json!(rollout).to_string().as_bytes());
-    };
+    }
+    let Some(manifest) = &rollout.manifest else { return Ok(()) };
     let when =
         |at: &str| out.relative_time(at).unwrap_or_else(|| format!("at {}", short_time(at, false)));
     let width = rollout.sites.iter().map(|site| site.name.len()).max().unwrap_or_default();
-    let straggler = |SiteProgress { name, state, reason, last_contact_at }: &SiteProgress| {
-        let contact = last_contact_at.as_ref().filter(|_| state == "away");
-        let contact = contact.map(|at| format!(" (last seen {})", when(at))).unwrap_or_default();
+    let straggler = |site: &SiteProgress| {
+        let SiteProgress { name, state, reason, last_contact_at, .. } = site;
+        let doubt = if has_fallen_silent(rollout, site) {
+            ", so this apply may have cut it off"
+        } else {
+            ""
+        };
+        let contact = last_contact_at.as_ref().filter(|_| state == "away" || state == "last_ran");
+        let contact =
+            contact.map(|at| format!(" (last seen {}{doubt})", when(at))).unwrap_or_default();
         format!("{name:<width$}  {}{contact}", reason.as_deref().unwrap_or_default())
     };
     let mut groups = vec![("drift", rollout.drift.iter().map(describe).collect::<Vec<_>>())];
-    for state in ["failed", "pending", "away"] {
+    for (state, title) in
+        [("failed", "failed"), ("pending", "pending"), ("away", "away"), ("last_ran", "away")]
+    {
         groups.push((
-            state,
+            title,
             rollout.sites.iter().filter(|it| it.state == state).map(straggler).collect(),
         ));
     }

@@ -214,7 +214,8 @@ fn progress(
     let waiting = if site.state == SiteState::Connected { "pending" } else { "away" };
     let (state, reason) = match reports.into_values().next_back() {
         Some((key, report)) if report.manifest == manifest => match report.error {
-            None => ("running", None),
+            None if site.state == SiteState::Connected => ("running", None),
+            None => ("last_ran", Some("it ran this apply when it was last connected".to_owned())),
             Some(error) if caller.may_read(key) => ("failed", Some(error)),
             Some(_) => {
                 ("failed", Some(format!("the reason is in `{key}`, which this token may not read")))

@@ -22,7 +22,7 @@ pub struct Rollout {
     pub keys: Vec<AppliedKey>,
 }
 
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AppliedManifest {
     /// Differs for each apply, even of the same files.
     pub uuid: Uuid,
@@ -48,8 +48,9 @@ pub struct Drift {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SiteProgress {
     pub name: String,
-    /// Until it has reported on this manifest, a site is `pending` or `away`.
-    #[schemars(extend("enum" = ["running", "failed", "pending", "away"]))]
+    /// Until it has reported on this manifest, a site is `pending` or `away`. One that has reported
+    /// success is `last_ran` while it is not connected.
+    #[schemars(extend("enum" = ["running", "last_ran", "failed", "pending", "away"]))]
     pub state: String,
     /// Why it is not `running`. A site's own words need the `read` scope for its report.
     pub reason: Option<String>,

@@ -14,11 +14,12 @@ const DRIFT_ROWS = 20;
 /** @type {Record<string, [Tone, string]>} */
 const STATES = {
   running: ['good', 'Running'],
+  last_ran: ['plain', 'Last ran it'],
   failed: ['bad', 'Failed'],
   pending: ['warn', 'Pending'],
   away: ['plain', 'Away'],
 };
-const URGENCY = ['failed', 'pending', 'away', 'running'];
+const URGENCY = ['failed', 'pending', 'away', 'last_ran', 'running'];
 
 /** @param {string} prefix */
 export const rolloutHref = (prefix) => `#/rollout/${encodeKey(prefix)}`;
@@ -35,9 +36,9 @@ function progress({ manifest, sites, drift }) {
     return svg('rect', { class: tone, x: x - width, width, height: 1 });
   });
   const running = inState(sites, 'running');
-  const others = ['failed', 'pending', 'away'].map((state) => {
-    const n = inState(sites, state);
-    return n > 0 && badge(STATES[state][0], `${number(n)} ${state}`);
+  const others = ['last_ran', 'failed', 'pending', 'away'].map((state) => {
+    const [n, [tone, title]] = [inState(sites, state), STATES[state]];
+    return n > 0 && badge(tone, `${number(n)} ${title.toLowerCase()}`);
   });
   const box = { viewBox: `0 0 ${x} 1`, preserveAspectRatio: 'none', 'aria-hidden': 'true' };
   const text = `${number(running)} of ${count(x, 'site')} ${running === 1 ? 'runs' : 'run'} `;
