@@ -144,9 +144,10 @@ fn the_code_for_swaps_comes_from_programs_that_are_tested() {
 #[ignore = "slow"]
 fn the_commands_for_a_fleet_work() {
     // `-e` is new in nginx 1.19.5.
-    let probe = Command::new("sh").args(["-c", "nginx -e stderr -v && git --version"]).output();
+    let probe =
+        Command::new("sh").args(["-c", "nginx -e stderr -v && git --version && pgrep -V"]).output();
     if !probe.is_ok_and(|ended| ended.status.success()) {
-        return crate::support::skip("nginx or git is missing or too old");
+        return crate::support::skip("nginx, git or pgrep is missing or too old");
     }
     run("deploy/docs/FLEET.md");
 }

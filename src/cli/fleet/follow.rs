@@ -38,8 +38,8 @@ use kvs_runtime::clock::Clock;
 const ERROR_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a change, since the other keys of an apply are usually just behind it.
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
-/// How often the report is checked while nothing changes.
-const IDLE_WAIT: Duration = Duration::from_secs(30);
+/// How often the files and the report are checked while nothing changes.
+const IDLE_WAIT: Duration = Duration::from_secs(20);
 /// The pause before a version that has failed is tried again. It doubles each time.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(600);
@@ -52,7 +52,8 @@ Point your program at DIR/current. Once all files of a `kvs apply` have arrived,
 a new directory and checked. Then that symlink is switched, and the program is reloaded. If the
 reload fails, the last good files are put back and reloaded. Both commands run in a shell, in the
 directory of the version that is being checked or loaded. Only an apply that was sent to a member
-counts, so the clients of a site cannot choose the files.
+counts, so the clients of a site cannot choose the files. If someone edits or deletes a file, all are
+installed again.
 
 On a site, the outcome is reported to `kvs rollout` in the key WRITE/.kvs-rollout/SITE/PREFIX, where
 WRITE is a prefix that the site may write. Run only one follower for each prefix on a site.
@@ -95,12 +96,20 @@ struct Follower<'a> {
     report: Option<FollowerReport>,
     /// When to try that manifest again, and the pause before that.
     retry: Option<(Instant, Duration)>,
-    /// The running files, until they have been copied to the draft.
-    to_copy: Option<Files>,
+    /// Set while that manifest's files are in use.
+    running: Option<Running>,
     /// What has been written, in case the token may not read it back.
     sent: BTreeMap<Key, String>,
     /// The prefix's `ETag` from before the last look.
     tag: Option<String>,
+}
+
+struct Running {
+    files: Files,
+    /// From when they were last known to be right.
+    fingerprint: blake3::Hash,
+    /// Whether they have been copied to the draft.
+    is_copied: bool,
 }
 
 pub async fn follow(connection: &ClientOptions, args: &Follow, out: &mut Output<'_>) -> Result {
@@ -124,7 +133,7 @@ pub async fn follow(connection: &ClientOptions, args: &Follow, out: &mut Output<
         versions: Versions::open(&args.dir)?,
         report: None,
         retry: None,
-        to_copy: None,
+        running: None,
         sent: BTreeMap::new(),
         tag: None,
     };
@@ -165,6 +174,7 @@ impl Follower<'_> {
                 self.versions = Versions::open(&self.args.dir)?;
                 self.report = None;
             }
+            self.check_files();
             let is_settled = last_problem.is_none()
                 && self.report.is_some()
                 && self.retry.is_none()
@@ -192,8 +202,9 @@ impl Follower<'_> {
 
     /// Returns when the prefix may have changed, or it is time to look anyway.
     async fn wait_for_change(&mut self) -> Result {
-        let wait =
-            if self.retry.is_some() || self.to_copy.is_some() { RETRY_MIN } else { IDLE_WAIT };
+        let has_chore =
+            self.retry.is_some() || self.running.as_ref().is_some_and(|it| !it.is_copied);
+        let wait = if has_chore { RETRY_MIN } else { IDLE_WAIT };
         let path = format!("{}?limit=1", prefix_path("ls", &self.args.prefix));
         let request = match &self.tag {
             Some(tag) => NodeRequest::get(&format!("{path}&wait={}s", wait.as_secs()))
@@ -211,11 +222,32 @@ impl Follower<'_> {
 
     /// Copies the files while there is nothing else to do, so that a change has only its own to write.
     fn prepare(&mut self) {
-        let Some(files) = self.to_copy.take().filter(|_| !self.versions.is_lost()) else { return };
+        let Some(Running { files, is_copied, .. }) = &mut self.running else { return };
+        if std::mem::replace(is_copied, true) || self.versions.is_lost() {
+            return;
+        }
         self.versions.prune();
-        if self.versions.draft(&files).and_then(|_| self.versions.sync()).is_err() {
+        if self.versions.draft(files).and_then(|_| self.versions.sync()).is_err() {
             self.versions.discard_draft();
         }
+    }
+
+    /// Counts the running version as failed if one of its files has changed, so that it is installed again.
+    fn check_files(&mut self) {
+        let Some((running, report)) = self.running.as_mut().zip(self.report.as_mut()) else {
+            return;
+        };
+        let fingerprint = self.versions.fingerprint(&running.files);
+        if std::mem::replace(&mut running.fingerprint, fingerprint) == fingerprint {
+            return;
+        }
+        let current = self.versions.current().unwrap_or_default();
+        let Some(name) = first_altered(&current, &running.files) else { return };
+        let why = format!("{name} was changed or deleted in the shop, and has yet to be restored");
+        note(&why);
+        *report = fit(FollowerReport { error: Some(why), ..report.clone() });
+        self.retry = Some((Clock::system().instant(), RETRY_MIN));
+        self.running = None;
     }
 
     /// Tries the node's version if it is whole and new. The outcome goes into `self.report`.
@@ -241,7 +273,7 @@ impl Follower<'_> {
         if stored.is_from_site {
             let why = "a site wrote this manifest, and followers only install those of members; run \
                        `kvs apply` on a member";
-            self.retry = None;
+            (self.retry, self.running) = (None, None);
             self.conclude(&manifest, Some(&failure("untrusted", why)), out);
             return Ok(());
         }
@@ -269,7 +301,8 @@ impl Follower<'_> {
             self.versions.note_in_use(&manifest.applied_at);
             self.versions.hide_earlier_copies(&files);
         }
-        self.to_copy = error.is_none().then_some(files);
+        let fingerprint = self.versions.fingerprint(&files);
+        self.running = error.is_none().then_some(Running { files, fingerprint, is_copied: false });
         // A full disk or a stopped program may recover. But if only the new files fail to reload,
         // each further try would disturb a program that works.
         let pause =
@@ -287,7 +320,12 @@ impl Follower<'_> {
         error: Option<&CliError>,
         out: &mut Output<'_>,
     ) {
-        let report = new_report(manifest.uuid, &manifest.label, self.versions.id(), error);
+        let report = fit(FollowerReport {
+            manifest: manifest.uuid,
+            label: start(&manifest.label, NAME_CHARS_MAX),
+            follower: self.versions.id(),
+            error: error.map(ToString::to_string),
+        });
         // The output of a retry often differs only in its times, which are not worth sending.
         let gist = |it: &FollowerReport| {
             (it.manifest, it.error.as_ref().and_then(|why| why.lines().next().map(str::to_owned)))
@@ -429,15 +467,8 @@ fn incomplete(name: &str, kind: &str) -> CliError {
     failure("incomplete", format!("the keys do not match the manifest ({kind}: {name}); {why}"))
 }
 
-fn new_report(
-    manifest: Uuid,
-    label: &str,
-    follower: String,
-    error: Option<&CliError>,
-) -> FollowerReport {
-    let label = start(label, NAME_CHARS_MAX);
-    let mut report =
-        FollowerReport { manifest, label, follower, error: error.map(ToString::to_string) };
+/// Shortens the error until the report is small enough.
+fn fit(mut report: FollowerReport) -> FollowerReport {
     // A file's name can be long, and full of characters that need escapes.
     while json!(report).to_string().len() as u64 > NOTE_BYTES_MAX {
         report.error = report.error.map(|it| it.chars().take(it.chars().count() / 2).collect());

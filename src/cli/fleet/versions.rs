@@ -111,6 +111,17 @@ impl Versions {
         current.is_some_and(|current| first_altered(&current, files).is_none())
     }
 
+    /// Sums up the metadata of the current `files`. That is cheap, and changes when any of them does.
+    pub fn fingerprint(&self, files: &Files) -> blake3::Hash {
+        let mut hasher = blake3::Hasher::new();
+        for name in files.keys() {
+            let found = self.root.join(CURRENT).join(name.as_str()).symlink_metadata();
+            let facts = found.ok().map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()));
+            hasher.update(format!("{facts:?}").as_bytes());
+        }
+        hasher.finalize()
+    }
+
     /// Tells this directory from others.
     pub fn id(&self) -> String {
         format!("{:.8}", hash_of(self.root.as_os_str().as_encoded_bytes()))

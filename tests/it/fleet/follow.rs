@@ -6,10 +6,10 @@ use std::os::unix::fs::symlink;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::support::command::{Ended, mode, on};
+use crate::support::command::{Ended, binary, clean, mode, on};
 use crate::support::fleet::{Files, Follower, Source, read_files};
 use crate::support::guarded::Guarded;
-use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, site, skip};
 
 fn once(node: &Node, shop: &Source, options: &[&str]) -> Ended {
     on(node, &[&["follow", "app", &shop.path("out"), "--once"], options].concat())
@@ -273,4 +273,52 @@ async fn a_private_file_is_never_shown_and_stays_private() {
     assert!(shown.contains("key (no longer private)") && !shown.contains("secret"), "{shown}");
     assert_eq!(modes(names), [open, 0o600, 0o600, open, 0o700, open]);
     assert_eq!(current(&shop), source.files());
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn files_that_are_changed_in_the_shop_are_restored_or_reported() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    let (source, shop) = (Source::new(&[("edited", "right"), ("gone", "")]), Source::new(&[]));
+    source.apply(&node, &[]).expect(0);
+    let follower = Follower::start(&node, shop.path("out"), &["--report", "state"]);
+    follower.logs("running").await;
+    shop.write("out/current/edited", "wrong");
+    fs::remove_file(shop.path("out/current/gone")).unwrap();
+    follower.has(&source.files()).await;
+    let reports = async |is_failure: bool| {
+        eventually(SOON, "it reports", async || {
+            let report = node.client.get("/kv/state").await.text();
+            ensure(report.contains("edited was changed") == is_failure, || report)
+        })
+        .await;
+    };
+
+    // It cannot restore them while the keys have drifted.
+    node.client.delete("/kv/app/gone").await.expect(200);
+    follower.logs("missing: gone").await;
+    shop.write("out/current/edited", "wrong");
+    reports(true).await;
+    source.apply(&node, &[]).expect(0);
+    follower.has(&source.files()).await;
+    reports(false).await;
+}
+
+/// A bind mount of `current` would stay with one version, which is removed in the end.
+#[tokio::test]
+async fn a_container_that_mounts_the_directory_sees_every_version() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    let shop = Source::new(&[("v1/v", "1"), ("v2/v", "2"), ("v3/v", "3"), ("mount/point", "")]);
+    let script = r#"mkdir out && mount --bind out mount && echo mounted || exit
+        for v in v1 v2 v3; do
+            "$KVS" apply $v app --private >&2 && "$KVS" follow app out --once >&2 && cat mount/current/v
+        done"#;
+    let mut command = clean("unshare");
+    command.args(["-rm", "sh", "-c", script]).env("KVS", binary()).env("KVS_URL", node.url());
+    let printed =
+        command.current_dir(shop.path("")).output().map(|it| it.stdout).unwrap_or_default();
+    match printed.strip_prefix(b"mounted\n") {
+        Some(seen) => assert_eq!(seen, b"123"),
+        None => skip("cannot make a mount namespace"),
+    }
 }
