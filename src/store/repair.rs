@@ -32,7 +32,7 @@ use super::sites::quota::Usage;
 use super::{Counts, StorageError};
 use kvs_core::model::member::KnownMember;
 use kvs_core::model::status::NodeMode;
-use kvs_core::model::{Key, NodeId, SiteNumber};
+use kvs_core::model::{Key, NodeId, SiteNumber, Timestamp};
 use kvs_core::proto::merkle::{ElementKey, Sum};
 use kvs_core::proto::quorum::VoterConfig;
 use kvs_core::proto::system::SystemSet;
@@ -267,7 +267,7 @@ impl<'a> NewDatabase<'a> {
         let target = self.target;
         let mut last = Overlay::new(target);
         self.logs(source, &mut last)?;
-        self.metadata(source, &mut last)?;
+        self.metadata(source, &mut last, cause)?;
         let name = last.meta::<String>(meta::NAME)?;
         if cause == Cause::Order && name.is_some_and(|name| name.starts_with(DUPLICATE)) {
             last.delete(Family::Meta, meta::NAME.as_bytes());
@@ -428,6 +428,7 @@ impl<'a> NewDatabase<'a> {
         &mut self,
         source: &dyn Engine,
         last: &mut Overlay<'_>,
+        cause: Cause,
     ) -> Result<(), StorageError> {
         // Without the identity, there is no telling which cluster the configuration is from.
         if self.entry::<Identity>(source, last, meta::IDENTITY)?.is_some() {
@@ -441,6 +442,12 @@ impl<'a> NewDatabase<'a> {
         // A site may be cut off for weeks, so it goes on serving what it has.
         if self.entry::<meta::Grant>(source, last, meta::GRANT)?.is_some() {
             self.entry::<()>(source, last, meta::FILLED)?;
+            // An operator's repair counts commits as lost only because nothing can vouch for them.
+            if self.done.kept != Kept::CausalContext || cause != Cause::Order {
+                last.put_meta(meta::DATA_LOST, &None::<Timestamp>);
+            } else {
+                self.entry::<Option<Timestamp>>(source, last, meta::DATA_LOST)?;
+            }
         }
         for (site, usage) in &self.usage {
             last.put(Family::Meta, Usage::meta_name(*site).as_bytes(), &meta::encode(usage));

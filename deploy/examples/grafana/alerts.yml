@@ -97,8 +97,16 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Sites with an error: {{ $value }}"
-          description: "Run `kvs site list` to see which and why, such as a wrong clock, a full quota or a cloned disk."
+          summary: "Failing sites: {{ $value }}"
+          description: "Run `kvs site list` to see which and why, such as a full disk, a stopped follower, a wrong clock or a full quota."
+
+      - alert: KvsSitesNearCap
+        expr: max(kvs_sites_near_cap) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Sites that will stop sending because a member is missing: {{ $value }}"
+          description: "Start the member that `kvs members` shows as down, or retire it with `kvs leave NAME --force`."
 
       - alert: KvsSitesNearQuota
         expr: max(kvs_sites_near_quota) > 0

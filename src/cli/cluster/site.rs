@@ -29,7 +29,7 @@ pub const AFTER_HELP: &str = "\
 Examples:
   kvs site add shop-7 --read config --write shops/7 > shop-7.join
   kvs serve --join shop-7.join --data-dir /var/lib/kvs    on the site; it needs no other file
-  kvs site list                                           see which sites are connected
+  kvs site list                                           see how the sites are, worst first
   kvs site set shop-7 --read config --read prices         replace what it may read
   kvs site remove shop-7                                  lock it out
 
@@ -57,7 +57,7 @@ pub enum SiteCommand {
     ///
     /// Settings that you leave out stay as they are. The site stops serving keys that leave its
     /// scope, but does not wipe them from its disk. Unsent writes that it may no longer make wait
-    /// there until you allow them again.
+    /// there until you allow them again, or pass --accept-loss.
     Set {
         #[command(flatten)]
         site: Name,
@@ -72,6 +72,10 @@ pub enum SiteCommand {
         /// Let it dial the addresses that the members advertise
         #[arg(long, conflicts_with = "hubs")]
         default_hubs: bool,
+        /// Turn the waiting writes that its scope forbids into reports, and clear its notice of a
+        /// damaged disk
+        #[arg(long)]
+        accept_loss: bool,
     },
     /// Print a new join string for a site, and lock out the previous one
     ///
@@ -112,7 +116,7 @@ pub struct SiteOptions {
 
 impl From<SiteOptions> for SiteBody {
     fn from(SiteOptions { read, write, hubs, quota }: SiteOptions) -> Self {
-        Self { public_key: None, read, write, hubs, quota_bytes: quota }
+        Self { public_key: None, read, write, hubs, quota_bytes: quota, accept_loss: false }
     }
 }
 
@@ -154,8 +158,15 @@ pub async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -
         SiteCommand::List { name: Some(name) } => {
             show(client, &client.get(&format!("/sites/{name}")).await?, out)
         }
-        SiteCommand::Set { site: Name { name }, settings, no_read, no_write, default_hubs } => {
-            let mut change = SiteBody::from(settings);
+        SiteCommand::Set {
+            site: Name { name },
+            settings,
+            no_read,
+            no_write,
+            default_hubs,
+            accept_loss,
+        } => {
+            let mut change = SiteBody { accept_loss, ..settings.into() };
             if no_read {
                 change.read.get_or_insert_default();
             }
@@ -328,6 +339,7 @@ fn show(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
     let mut lines = vec![
         ("site", format!("{}  {}", site.name, site.id)),
         ("state", site.state.clone()),
+        ("health", site.health.clone()),
         ("hub", or_dash(site.hub.as_ref())),
         ("last contact", out.relative_time(&contact).unwrap_or(contact)),
         ("synced", synced(&site)),
@@ -340,9 +352,9 @@ fn show(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
         ("history", size(site.history_bytes)),
         ("lost writes", site.lost_writes.to_string()),
     ]);
-    lines.extend(site.error.map(|error| ("error", error)));
+    lines.extend(problems(&site).iter().map(|problem| ("problem", problem.clone())));
     lines.iter().try_for_each(|(label, text)| {
-        out.red_if(*label == "error", &format!("{label:<13} {}", printable(text)))
+        out.red_if(*label == "problem", &format!("{label:<13} {}", printable(text)))
     })
 }
 
@@ -357,28 +369,34 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result {
         return Ok(());
     }
     let wide = out.is_wide();
-    // A terminal would cut the errors short, so there they follow the table.
-    let errors_follow = out.is_terminal() && !wide;
-    let usual = ["NAME", "STATE", "HUB", "CONTACT", "SYNCED", "VERSION", "LOST"];
+    // A terminal would cut the problems short, so there they follow the table.
+    let problems_follow = out.is_terminal() && !wide;
+    let usual = ["NAME", "STATE", "HEALTH", "HUB", "CONTACT", "SYNCED", "VERSION", "LOST"];
     let more = ["ID", "USED", "QUOTA", "READ", "WRITE"];
-    let mut grid = Grid::new(&[&usual[..], &more, &["ERROR"]].concat())
+    let mut grid = Grid::new(&[&usual[..], &more, &["PROBLEM"]].concat())
         .only_if(wide, &more)
-        .only_if(!errors_follow, &["ERROR"])
+        .only_if(!problems_follow, &["PROBLEM"])
         .right(&["LOST", "USED", "QUOTA"])
-        .whole(&["NAME", "STATE", "CONTACT"]);
+        .whole(&["NAME", "STATE", "HEALTH", "CONTACT"]);
     out.table(&mut grid, &sites.iter().map(|site| row(site, wide)).collect::<Vec<_>>())?;
-    for SiteStatus { name, error, .. } in &sites {
-        if errors_follow && let Some(error) = error {
-            out.red_if(true, &printable(&format!("{name}: {error}")))?;
+    for site in sites.iter().filter(|_| problems_follow) {
+        for problem in problems(site) {
+            out.red_if(site.error.is_some(), &printable(&format!("{}: {problem}", site.name)))?;
         }
     }
     Ok(())
+}
+
+/// A member of 0.1.0 only sends an error.
+fn problems(site: &SiteStatus) -> &[String] {
+    if site.problems.is_empty() { site.error.as_slice() } else { &site.problems }
 }
 
 fn row(site: &SiteStatus, wide: bool) -> Vec<String> {
     vec![
         site.name.clone(),
         site.state.clone(),
+        site.health.clone(),
         or_dash(site.hub.as_ref()),
         short_time(&or_dash(site.last_contact_at.as_ref()), wide),
         synced(site),
@@ -389,7 +407,7 @@ fn row(site: &SiteStatus, wide: bool) -> Vec<String> {
         size(site.quota_bytes),
         prefixes(&site.read),
         prefixes(&site.write),
-        or_dash(site.error.as_ref()),
+        or_dash(problems(site).first()),
     ]
 }
 
@@ -404,10 +422,13 @@ pub async fn summary(client: &Client) -> Option<String> {
     }
     let mut parts = vec![format!("{}: {}", sites.len(), states.join(", "))];
     if let number @ 1.. = sites.iter().filter(|site| site.error.is_some()).count() {
-        parts.push(format!("{number} with an error (`kvs site list`)"));
+        parts.push(format!("{number} failing (`kvs site list`)"));
     }
     if let number @ 1.. = sites.iter().map(|site| site.lost_writes).sum::<u64>() {
         parts.push(format!("{} (`kvs superseded`)", count(number, "lost write")));
+    }
+    if let number @ 1.. = sites.iter().filter(|site| site.health == "warning").count() {
+        parts.push(format!("{number} with a warning (`kvs site list`)"));
     }
     if sites.is_empty() { None } else { Some(parts.join("; ")) }
 }

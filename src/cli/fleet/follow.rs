@@ -26,7 +26,7 @@ use crate::output::Output;
 use crate::output::envelope::{EnvelopeExt as _, start};
 use crate::words::parse_duration;
 use kvs_client::api::manifest::{
-    FileList, FollowerReport, ListedFile, MANIFEST_HEAD, ManifestHead, NAME_CHARS_MAX,
+    FileList, FollowerReport, HEARTBEAT, ListedFile, MANIFEST_HEAD, ManifestHead, NAME_CHARS_MAX,
     NOTE_BYTES_MAX, list_hash, report_keys,
 };
 use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Rollout};
@@ -56,7 +56,8 @@ counts, so the clients of a site cannot choose the files. If someone edits or de
 installed again.
 
 On a site, the outcome is reported to `kvs rollout` in the key WRITE/.kvs-rollout/SITE/PREFIX, where
-WRITE is a prefix that the site may write. Run only one follower for each prefix on a site.
+WRITE is a prefix that the site may write. Run only one follower for each prefix on a site. Unless
+it ran with --once, the site's health shows if it stops.
 
 It keeps trying while its node is down or refuses the token, and reads --token-file again."#;
 
@@ -144,6 +145,11 @@ pub async fn follow(connection: &ClientOptions, args: &Follow, out: &mut Output<
         }
     }
     if !args.once {
+        // Writing and syncing a large version keeps this thread busy for longer than a site waits.
+        let (options, prefix) = (connection.clone(), args.prefix.clone());
+        std::thread::Builder::new()
+            .spawn(move || crate::block_on(send_heartbeats(&options, &prefix)))
+            .map_err(CliError::usage)?;
         return follower.run(connection, out).await;
     }
     follower.update(out).await?;
@@ -155,6 +161,18 @@ pub async fn follow(connection: &ClientOptions, args: &Follow, out: &mut Output<
         Ok(())
     } else {
         Err(CliError::Exit(1))
+    }
+}
+
+async fn send_heartbeats(connection: &ClientOptions, prefix: &Prefix) -> Result {
+    let mut client = Client::open(connection)?;
+    loop {
+        let request = NodeRequest::for_this_node(Method::POST, &prefix_path("rollout", prefix));
+        // The follower says what is wrong with its node, and one of 0.1.0 has no use for this.
+        if client.fetch(request, HEARTBEAT).await.is_err() {
+            client = Client::open(connection).unwrap_or(client);
+        }
+        sleep(HEARTBEAT).await;
     }
 }
 
@@ -325,6 +343,7 @@ impl Follower<'_> {
             label: start(&manifest.label, NAME_CHARS_MAX),
             follower: self.versions.id(),
             error: error.map(ToString::to_string),
+            has_heartbeat: !self.args.once,
         });
         // The output of a retry often differs only in its times, which are not worth sending.
         let gist = |it: &FollowerReport| {

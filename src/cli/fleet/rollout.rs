@@ -290,6 +290,9 @@ fn show(prefix: &Prefix, rollout: &Rollout, out: &mut Output<'_>) -> Result {
             rollout.sites.iter().filter(|it| it.state == state).map(straggler).collect(),
         ));
     }
+    let unwell = rollout.sites.iter().filter(|it| it.state == "running" && it.health == "failing");
+    let remark = "runs it, but has another problem, which `kvs site list` shows";
+    groups.push(("failing", unwell.map(|it| format!("{:<width$}  {remark}", it.name)).collect()));
     let applied = format!("applied by {} {}", manifest.author, when(&manifest.applied_at));
     out.text_only(&format!("{prefix}/ is at {}, {applied}", manifest.label))?;
     for (state, mut items) in groups {

@@ -264,7 +264,7 @@ impl Driver {
         self.tracker.update(self.machine.members(), now, self.io.clock.now());
         let is_retired = |id| self.machine.is_retired(id);
         for Member { name, id, .. } in
-            self.tracker.forget(self.io.settings.forget_after, is_retired)
+            self.tracker.forget(self.io.me.id, self.io.settings.forget_after, is_retired)
         {
             tracing::info!(
                 "removed member {name} ({id}): retired, replaced, or absent for longer than gossip.forget_after"

@@ -58,17 +58,26 @@ impl MemberTracker {
 
     /// Removes and returns the members that have been away for longer than `most`, have retired, or
     /// have been replaced by a running member with their name.
+    ///
+    /// The last one besides `me` stays if it has merely fallen silent. Sites depend on knowing whether
+    /// it is gone for good, and an operator can only retire a member that is listed.
     pub(super) fn forget(
         &mut self,
+        me: NodeId,
         most: Duration,
         is_retired: impl Fn(NodeId) -> bool,
     ) -> Vec<Member> {
         let is_replaced = |old: &Member| {
             self.rows.values().any(|row| row.member.name == old.name && row.state.is_up())
         };
-        let overdue = self.rows.values().filter(|KnownMember { member, away, .. }| {
-            *away > most || (*away > LAST_LISTING && (is_retired(member.id) || is_replaced(member)))
-        });
+        let is_given_up = |row: &KnownMember| is_retired(row.member.id) || is_replaced(&row.member);
+        let is_overdue =
+            |row: &&KnownMember| row.away > most || (row.away > LAST_LISTING && is_given_up(row));
+        let others = || self.rows.values().filter(|row| row.member.id != me);
+        let silent = others().filter(|row| row.state == MemberState::Down && !is_given_up(row));
+        let is_alone = others().all(|row| is_overdue(&row) || row.state == MemberState::Stopped);
+        let last = silent.min_by_key(|row| row.away).filter(|_| is_alone).map(|row| row.member.id);
+        let overdue = others().filter(is_overdue).filter(|row| Some(row.member.id) != last);
         let overdue: Vec<_> = overdue.map(|row| row.member.clone()).collect();
         for member in &overdue {
             self.rows.remove(&member.id);
@@ -101,7 +110,7 @@ mod tests {
     use super::*;
     use MemberState::{Alive, Down, Stopped};
 
-    /// Updates a single member. Returns its state and date, or `None` once it is forgotten after
+    /// Updates one of two other members. Returns its state and date, or `None` once it is forgotten after
     /// 100 s.
     fn step(
         tracker: &mut MemberTracker,
@@ -110,12 +119,17 @@ mod tests {
         wall: u64,
     ) -> Option<(MemberState, u64)> {
         let member = crate::gossip::tests::member(2, ([10, 0, 0, 2], 1).into());
+        let other = crate::gossip::tests::member(3, ([10, 0, 0, 3], 1).into());
         let id = member.id;
         let now = Duration::from_secs(seconds);
-        tracker.update(vec![(member, state)], now, Timestamp::saturating(wall));
-        let forgotten = tracker.forget(Duration::from_secs(100), |_| false);
-        assert_eq!(forgotten.len() + tracker.known().len(), 1);
-        tracker.members().pop().map(|(_, state)| (state, tracker.since()[&id].micros()))
+        tracker.update(vec![(member, state), (other, Alive)], now, Timestamp::saturating(wall));
+        let forgotten = tracker.forget(NodeId::from_u128(1), Duration::from_secs(100), |_| false);
+        assert_eq!(forgotten.len() + tracker.known().len(), 2);
+        tracker
+            .members()
+            .into_iter()
+            .find(|(it, _)| it.id == id)
+            .map(|(_, state)| (state, tracker.since()[&id].micros()))
     }
 
     #[test]

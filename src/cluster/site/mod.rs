@@ -18,7 +18,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::peer::{PeerError, Stream};
-pub use hub::{Forwarded, Hub, HubParts, HubRunner, SiteChange, SiteError, SiteState, SiteView};
+pub use hub::{
+    Forwarded, Health, Hub, HubParts, HubRunner, SiteChange, SiteError, SiteState, SiteView,
+    describe_fault,
+};
 use kvs_core::proto::site::CloseReason;
 use kvs_core::proto::wire::{self, WireError};
 use kvs_store::{StorageError, WriteError};
@@ -31,12 +34,13 @@ const HANDOVER_WAIT: Duration = Duration::from_secs(1);
 const HANDOVER_POLL: Duration = Duration::from_millis(10);
 
 const AT_CAP: &str = "writes are waiting until the members can compact their record of this site's \
-                      writes; if this lasts, check that no member is down or missing, and that the \
-                      site runs on only one machine";
+                      writes; if this lasts, start any member that is down or retire it with `kvs \
+                      leave NAME --force`, and check that the site runs on only one machine";
 const OUT_OF_SCOPE: &str = "writes are waiting on the site, because it may not make them. If you \
                             have taken their prefix away by mistake, give it back with `kvs site \
                             set NAME --write`. If the site never had it, they may be an attack, so \
-                            do not let them in";
+                            do not let them in. To turn them into reports, run `kvs site set NAME \
+                            --accept-loss`";
 
 /// How long a site lets its connection be idle. NAT routers forget a flow after 30 s at the earliest.
 fn heartbeat(is_metered: bool) -> Duration {

@@ -154,7 +154,7 @@ impl From<Key> for String {
 
 /// Zero or more whole segments. `app` covers `app/x`, but neither `app` nor `apple/x`; the empty
 /// prefix covers every key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Prefix(Arc<str>);
 

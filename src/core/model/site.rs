@@ -8,7 +8,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Header, Invalid, Key, NodeId, Prefix};
+use super::{Header, Invalid, Key, NodeId, Prefix, Timestamp};
 
 /// Set in the actors of sites, and in no others. The next 23 bits are the site's number.
 pub const SITE_ACTOR: u64 = 1 << 63;
@@ -459,6 +459,10 @@ pub struct SiteRecord {
     pub hubs: Vec<HubAddress>,
     /// The limit on its live values, in bytes.
     pub quota_bytes: u64,
+    /// Set if the last change has told the site to turn the writes that its scope forbids into
+    /// reports, and to stop saying that a repair has lost data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss_accepted_at: Option<Timestamp>,
 }
 
 impl SiteRecord {

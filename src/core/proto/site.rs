@@ -20,7 +20,8 @@ use super::system::TokenId;
 use super::wire;
 use crate::model::site::KeyRange;
 use crate::model::{
-    CaHash, Dot, Header, HubAddress, Key, Member, NodeId, Record, SiteNumber, SiteScope, Timestamp,
+    CaHash, Dot, Header, HubAddress, Key, Member, NodeId, Prefix, Record, SiteNumber, SiteScope,
+    Timestamp,
 };
 
 /// The largest frame that a site may send.
@@ -28,6 +29,11 @@ pub const FRAME_BYTES_MAX: usize = 64 << 10;
 /// A frame is closed once it has this much, and larger values travel in chunks of this size. A cut
 /// loses at most one frame of each stream.
 pub const PART_BYTES: usize = 16 << 10;
+
+/// The first protocol in which a site reports its faults.
+pub const HEALTH_PROTOCOL: u32 = 10;
+/// The most faults that a hub keeps for one site.
+pub const FAULTS_MAX: usize = 8;
 
 const JOIN_START: &str = "kvs1.";
 const JOIN_CHECK_BYTES: usize = 4;
@@ -243,6 +249,9 @@ pub enum HubMessage {
     Hubs(#[serde(deserialize_with = "list")] Vec<HubAddress>),
     /// The hub is about to stop. The site should finish its forwarded requests, and find another.
     Stopping,
+    /// See [`SiteRecord::loss_accepted_at`](crate::model::SiteRecord::loss_accepted_at). Needs
+    /// [`HEALTH_PROTOCOL`].
+    AcceptLoss,
 }
 
 /// A message from the site on the first stream, after its hello.
@@ -452,6 +461,40 @@ pub enum SiteRequest {
     },
     /// Asks how far the members' timestamps reach, because the site's lie in the future.
     High,
+    /// Says all that is wrong with the site, and gets no response. Needs [`HEALTH_PROTOCOL`].
+    Health(#[serde(deserialize_with = "list")] Vec<SiteFault>),
+}
+
+/// Something that is wrong with a site, and that its hub cannot see. The hub chooses the words.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum SiteFault {
+    /// Its storage fails or hangs.
+    DiskFailing,
+    /// Its disk is full, or below its reserve.
+    DiskFull,
+    /// A repair has lost records, which may have been unsent.
+    DataLost,
+    /// The follower that wrote this report on this prefix is no longer running.
+    FollowerStopped(Prefix, Key),
+    /// This report on this prefix has an error.
+    FollowerFailed(Prefix, Key),
+}
+
+impl SiteFault {
+    /// Whether it keeps the site from storing anything.
+    #[must_use]
+    pub fn is_of_disk(&self) -> bool {
+        matches!(self, Self::DiskFailing | Self::DiskFull)
+    }
+
+    /// The follower's report that it is about, if any.
+    #[must_use]
+    pub fn report(&self) -> Option<&Key> {
+        match self {
+            Self::FollowerStopped(_, key) | Self::FollowerFailed(_, key) => Some(key),
+            Self::DiskFailing | Self::DiskFull | Self::DataLost => None,
+        }
+    }
 }
 
 /// A hub's response to a [`SiteRequest`].

@@ -60,6 +60,7 @@ fn the_schema_of_sites_is_pinned() {
         .bincode::<site::HubMessage>()
         .bincode::<site::HubResponse>()
         .bincode::<site::Inventory>()
+        .bincode::<site::SiteFault>()
         .bincode::<site::Join>()
         .bincode::<site::PushResult>()
         .bincode::<site::Release>()

@@ -60,8 +60,10 @@ pub struct SiteStats {
     pub all: u64,
     /// Those that are connected to this member.
     pub connected: u64,
-    /// Those that have an error.
+    /// Those whose health is `failing`.
     pub failing: u64,
+    /// Those that will stop sending, because a member is missing.
+    pub near_cap: u64,
     /// Those that use over four fifths of their quota.
     pub near_quota: u64,
     /// The unresolved reports of lost writes.
@@ -156,11 +158,15 @@ impl NodeStats {
             let help = "1 while the scheduled backup fails or hangs";
             gauge(registry, "backup_overdue", help, f64::from(self.is_backup_overdue));
         }
-        if let Some(SiteStats { all, connected, failing, near_quota, lost_writes }) = self.sites {
+        if let Some(SiteStats { all, connected, failing, near_cap, near_quota, lost_writes }) =
+            self.sites
+        {
             gauge(registry, "sites", "Sites in the cluster", number(all));
             gauge(registry, "sites_connected", "Sites connected to this member", number(connected));
-            let help = "Sites in the cluster that have an error; being away is not one";
+            let help = "Sites in the cluster whose health is failing; being away is no failure";
             gauge(registry, "sites_failing", help, number(failing));
+            let help = "Sites that will stop sending unless a missing member returns or is retired";
+            gauge(registry, "sites_near_cap", help, number(near_cap));
             let help = "Sites in the cluster that use over 80% of their quota";
             gauge(registry, "sites_near_quota", help, number(near_quota));
             let help = "Unresolved lost writes of all sites in the cluster";

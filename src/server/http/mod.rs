@@ -58,7 +58,7 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .merge(under("/history", get(history::history)))
         .merge(under("/superseded", get(superseded::list).delete(superseded::dismiss)))
         .merge(under("/watch", get(watch::watch)))
-        .merge(under("/rollout", get(rollout::get)))
+        .merge(under("/rollout", get(rollout::get).post(rollout::heartbeat)))
         .route("/rollouts", get(rollout::list))
         .route("/cluster", get(cluster::cluster))
         .route("/cluster/sync", post(admin::sync))

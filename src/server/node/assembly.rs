@@ -171,6 +171,12 @@ impl Node {
         tasks.start("the timers of Consul's sessions", |stop| async move {
             stop.run_until_cancelled(Consul::new(&shared).tend_sessions()).await;
         });
+        if let Some(site) = ops.handles().site.clone() {
+            let shared = ops.clone();
+            tasks.start("the site's health", |stop| async move {
+                stop.run_until_cancelled(shared.watch_health(site)).await;
+            });
+        }
         tasks.start(SITE_REQUESTS, |stop| http::serve_sites(forwarded, ops.clone(), stop));
         Self { ops, quorum, tasks, departure, repaired: store.repaired().boxed(), stop_waiting }
     }
@@ -372,6 +378,7 @@ fn start_hub(
         metrics: state.metrics.clone(),
         settings: state.config.sync.clone(),
         members: state.members.clone(),
+        since: state.since.clone(),
         peers: state.peers.clone(),
         syncing: state.syncing.clone(),
         sync: state.sync.clone(),

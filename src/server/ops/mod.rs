@@ -32,6 +32,7 @@ mod forwarded;
 mod gate;
 mod gather;
 mod handles;
+mod health;
 mod history;
 mod list;
 mod memory;
@@ -100,6 +101,7 @@ pub struct Ops {
     turns: Turns,
     rechecks: Rechecks,
     site_limits: SiteLimits,
+    followers: health::Followers,
     /// Locked during an atomic prefix delete.
     atomic_delete: Arc<Mutex<()>>,
     site_reports: Arc<Mutex<SiteReports>>,
@@ -142,6 +144,7 @@ impl Ops {
             in_flight: WritesInFlight::default(),
             turns: Turns::new(clock.clone()),
             rechecks: Rechecks::default(),
+            followers: health::Followers::default(),
             site_limits: SiteLimits::new(),
             atomic_delete: Arc::default(),
             site_reports: Arc::default(),

@@ -17,11 +17,12 @@ use kvs_client::api::manifest::{
     short_hash,
 };
 use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Drift, Rollout, SiteProgress};
-use kvs_cluster::site::{Hub, SiteState, SiteView};
+use kvs_cluster::site::{Hub, SiteState, SiteView, describe_fault};
 use kvs_core::model::site::covers;
 use kvs_core::model::{Content, Header, Key, Prefix, Timestamp};
-use kvs_store::StorageError;
+use kvs_core::proto::site::SiteFault;
 use kvs_store::feed::Scope;
+use kvs_store::{Entry, StorageError};
 
 /// Leaves room for the manifest, and for keys that it does not list.
 const KEYS_MAX: usize = 2 * FILES_MAX;
@@ -90,13 +91,8 @@ impl RolloutReader<'_> {
         let mut followers = BTreeMap::<String, usize>::new();
         for record in self.ops.node.hub.as_ref().map(Hub::records).unwrap_or_default() {
             for writable in record.scope.write() {
-                let Ok(folder) = Prefix::parse(&report_folder(&record.name, writable.as_str()))
-                else {
-                    continue;
-                };
-                for (key, _) in store.scan(&folder, None, FOLLOWED_MAX, None).await?.items {
-                    if let Ok(prefix) = Prefix::parse(relative(&folder, &key))
-                        && self.caller.check_read_prefix(&prefix).is_ok()
+                for (prefix, ..) in reports_under(store, &record.name, writable).await? {
+                    if self.caller.check_read_prefix(&prefix).is_ok()
                         && let Ok(head) = Key::parse(&format!("{prefix}/{MANIFEST_HEAD}"))
                         && store.head(&head)?.is_some()
                     {
@@ -111,12 +107,28 @@ impl RolloutReader<'_> {
     }
 }
 
+/// Lists the reports that `site` may have below a prefix that it writes, each with its own prefix.
+pub(super) async fn reports_under(
+    store: &StoreReader,
+    site: &str,
+    writable: &Prefix,
+) -> Result<Vec<(Prefix, Key, Header)>, StorageError> {
+    let Ok(folder) = Prefix::parse(&report_folder(site, writable.as_str())) else {
+        return Ok(Vec::new());
+    };
+    let found = store.scan(&folder, None, FOLLOWED_MAX, None).await?.items.into_iter();
+    let describe = |(key, entry): (Key, Entry)| {
+        Some((Prefix::parse(relative(&folder, &key)).ok()?, key, entry.header))
+    };
+    Ok(found.filter_map(describe).collect())
+}
+
 fn relative<'a>(prefix: &Prefix, key: &'a Key) -> &'a str {
     key.as_str().split_at(prefix.as_str().len()).1.trim_start_matches('/')
 }
 
 /// Parses the value that `header` describes, unless it is too large, malformed or replaced by now.
-fn parse<T: DeserializeOwned>(
+pub(super) fn parse<T: DeserializeOwned>(
     store: &StoreReader,
     key: &Key,
     header: &Header,
@@ -212,8 +224,15 @@ fn progress(
         }
     }
     let waiting = if site.state == SiteState::Connected { "pending" } else { "away" };
-    let (state, reason) = match reports.into_values().next_back() {
-        Some((key, report)) if report.manifest == manifest => match report.error {
+    let mut faults = site.faults.iter().flatten();
+    let stopped = faults.find(|it| matches!(it, SiteFault::FollowerStopped(of, _) if of == prefix));
+    let latest = reports.into_values().next_back();
+    let has_reported = latest.as_ref().is_some_and(|(_, report)| report.manifest == manifest);
+    let (state, reason) = match latest {
+        _ if stopped.is_some() && (has_reported || site.state == SiteState::Connected) => {
+            ("failed", stopped.map(|fault| describe_fault(&record.name, fault)))
+        }
+        Some((key, report)) if has_reported => match report.error {
             None if site.state == SiteState::Connected => ("running", None),
             None => ("last_ran", Some("it ran this apply when it was last connected".to_owned())),
             Some(error) if caller.may_read(key) => ("failed", Some(error)),
@@ -222,7 +241,7 @@ fn progress(
             }
         },
         earlier => {
-            let mut why = hindrance(site, !keys.is_empty(), earlier.is_some()).to_owned();
+            let mut why = hindrance(site, !keys.is_empty(), earlier.is_some());
             if let Some((key, FollowerReport { label, error: None, .. })) = earlier
                 && caller.may_read(key)
             {
@@ -232,12 +251,22 @@ fn progress(
         }
     };
     let last_contact_at = site.last_contact_at.map(Timestamp::rfc3339);
-    Ok(SiteProgress { name: record.name.clone(), state: state.to_owned(), reason, last_contact_at })
+    Ok(SiteProgress {
+        name: record.name.clone(),
+        state: state.to_owned(),
+        health: site.health().name().to_owned(),
+        reason,
+        last_contact_at,
+    })
 }
 
 /// Says why a site has not reported on the current manifest.
-fn hindrance(site: &SiteView, can_report: bool, has_reported: bool) -> &'static str {
-    match site.state {
+fn hindrance(site: &SiteView, can_report: bool, has_reported: bool) -> String {
+    // The other problems can name keys that the caller may not know of.
+    if let Some(fault) = site.faults.iter().flatten().find(|it| it.is_of_disk()) {
+        return describe_fault(&site.record.name, fault);
+    }
+    let why = match site.state {
         _ if !can_report => {
             "it has nowhere to report; give it a prefix outside this one with `kvs site set --write`"
         }
@@ -247,5 +276,6 @@ fn hindrance(site: &SiteView, can_report: bool, has_reported: bool) -> &'static 
         SiteState::Connected if !site.is_up_to_date => "it is still downloading",
         SiteState::Connected if has_reported => "its follower has not reported yet",
         SiteState::Connected => "it has no report; check that `kvs follow` is running there",
-    }
+    };
+    why.to_owned()
 }

@@ -14,7 +14,7 @@ use super::handles::Handles;
 use super::strong::NO_VOTERS_HERE;
 use kvs_client::api::code::Code;
 use kvs_client::api::{self, Cluster, Health, Node, Unready};
-use kvs_cluster::site::{Site, Uplink};
+use kvs_cluster::site::{self, Site, Uplink};
 use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::status::{QuorumStatus, StorageRoom};
 use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp};
@@ -145,7 +145,9 @@ impl<'a> NodeStatus<'a> {
         Some(SiteStats {
             all: views.len() as u64,
             connected: hub.counts().1 as u64,
-            failing: views.iter().filter(|view| view.error.is_some()).count() as u64,
+            failing: views.iter().filter(|view| view.health() == site::Health::Failing).count()
+                as u64,
+            near_cap: views.iter().filter(|view| view.is_nearing_cap).count() as u64,
             near_quota: views.iter().filter(|it| it.usage.is_near(it.record.quota_bytes)).count()
                 as u64,
             lost_writes: views.iter().map(|view| view.lost_writes).sum(),

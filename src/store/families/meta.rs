@@ -32,6 +32,8 @@ pub const FILLED: &str = "filled";
 pub const MUST_SYNC: &str = "must_sync";
 /// The terms that a site was last given.
 pub const GRANT: &str = "grant";
+/// On a site, present if a repair has lost records. It has the date of the first terms since, if any.
+pub const DATA_LOST: &str = "data_lost";
 pub const SYSTEM: &str = "system";
 pub const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
@@ -133,6 +135,19 @@ impl Store {
             }
             batch.overlay.put_meta(MEMBERS, &new);
             Ok(())
+        });
+        job.await
+    }
+
+    /// Gives up on the members that 0.1.0 has forgotten, as if they had left. Returns whether this
+    /// node was still waiting for any. Call this only if it lists no other member.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn retire_forgotten(&self) -> Result<bool, WriteError> {
+        let job = self.run(None, |batch| {
+            batch.pending.stores_totals = true;
+            Ok(std::mem::take(&mut batch.totals().horizon.has_had_peer))
         });
         job.await
     }

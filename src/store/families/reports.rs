@@ -153,6 +153,8 @@ impl WriteBatch<'_> {
             let raw = self.overlay.get_or_fail(FAMILY, &log::entry_key(number)).unwrap_or_default();
             let value_size = match StoredReport::of_entry(&raw).transpose() {
                 Some(Ok(old)) if new == Causal::LetGo && old.causal != new => return false,
+                // A site's backlog can turn into reports all at once, and they have its only copies.
+                Some(Ok(old)) if old.causal != Causal::LetGo && self.shared.is_site() => break,
                 Some(Ok(old)) => {
                     self.share_report(number, old.lost.version.uuid, None);
                     old.value_size()

@@ -127,6 +127,13 @@ impl HubSide<'_> {
             >= FLOOR_RUNS.min(cap_for_claims(&self.store.shared.settings, &context))
     }
 
+    /// Whether a site has used an eighth of the runs that it may have.
+    #[must_use]
+    pub fn is_nearing_cap(self, site: SiteNumber) -> bool {
+        let context = self.store.sessions().context();
+        8 * context.runs_of(site).count() >= cap(&self.store.shared.settings, &context)
+    }
+
     /// Decides each key of `range` in which the site's `holdings` differ, until a frame is full.
     /// Also returns where it stopped, if it did. Values above `value_bytes_max` are left out. May
     /// block.

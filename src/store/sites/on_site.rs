@@ -7,13 +7,14 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::on_hub::LEEWAY;
+use crate::engine::Family;
 use crate::families::feed::Cause;
 use crate::families::meta::Grant;
 use crate::families::stored::Stored;
 use crate::families::{WriteBatch, history, meta};
 use crate::read::merkle::visit_headers;
 use crate::{Causal, Shared, SiteSide, StorageError, WriteError};
-use kvs_core::model::{Content, Key, Share, SiteScope, Timestamp};
+use kvs_core::model::{Content, Dot, Key, Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{Difference, Removal, Terms};
 
@@ -102,6 +103,9 @@ impl SiteSide<'_> {
         let scope = Arc::new(terms.scope.clone());
         let store = self.store.run(None, move |batch| {
             let old: Grant = batch.overlay.meta(meta::GRANT)?.unwrap_or_default();
+            if batch.overlay.meta(meta::DATA_LOST)? == Some(None::<Timestamp>) {
+                batch.overlay.put_meta(meta::DATA_LOST, &Some(terms.changed_at));
+            }
             let served = terms.scope.within(&old.served);
             let new = Grant { join, terms, served };
             if new != old {
@@ -115,6 +119,61 @@ impl SiteSide<'_> {
             *shown.lock() = scope;
         }
         Ok(())
+    }
+
+    /// Whether a repair has lost records, and no operator has accepted that yet.
+    #[must_use]
+    pub fn has_lost_data(self) -> bool {
+        let found = self.store.shared.engine.get(Family::Meta, meta::DATA_LOST.as_bytes());
+        found.is_ok_and(|found| found.is_some())
+    }
+
+    /// Forgets a loss of data that the members could know of before they gave the terms of this date.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn accept_loss(self, terms_changed_at: Timestamp) -> Result<(), WriteError> {
+        let job = self.store.run(None, move |batch| {
+            let shown_under = batch.overlay.meta::<Option<Timestamp>>(meta::DATA_LOST)?.flatten();
+            if shown_under.is_some_and(|at| at < terms_changed_at) {
+                batch.overlay.delete(Family::Meta, meta::DATA_LOST.as_bytes());
+            }
+            Ok(())
+        });
+        job.await
+    }
+
+    /// Turns these writes into reports, unless their keys have been written since. Returns `false` if
+    /// the disk is too full for that.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn give_up(self, writes: Vec<(Key, Dot)>) -> Result<bool, WriteError> {
+        let mut rest = writes.into_iter();
+        while rest.len() > 0 {
+            if self.store.shared.require_space().is_err() {
+                return Ok(false);
+            }
+            let step = self.store.run(Some("merge"), move |batch| {
+                while batch.overlay.bytes < BATCH_BYTES_MAX
+                    && let Some((key, dot)) = rest.next()
+                {
+                    if let Some(current) = batch.current(&key)?.filter(|it| it.header.dot == dot) {
+                        let has_expired =
+                            current.header.expires_at.is_some_and(|at| at <= batch.now);
+                        drop_record(
+                            batch,
+                            &key,
+                            &current,
+                            (!has_expired).then_some(Causal::Unknown),
+                        );
+                    }
+                }
+                Ok(rest)
+            });
+            rest = step.await?;
+        }
+        Ok(true)
     }
 
     /// Forgets the hub's clock. Later writes are then known never to have been sent.
@@ -289,6 +348,11 @@ fn follow(
         // If a hub has acknowledged the write, whoever removed it knew of it.
         None => (is_live && is_unsent).then_some(Causal::Unknown),
     };
+    // Nothing else limits a site's reports.
+    if causal.is_some() && batch.shared.require_space().is_err() {
+        followed.is_full = true;
+        return Ok(());
+    }
     if let Some((header, body)) = held {
         let Some(value) = batch.value_for(&key, current.as_deref(), &header, body)? else {
             followed.lacking.push(key);
@@ -296,20 +360,25 @@ fn follow(
         };
         batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Peer);
     } else if let Some(current) = &current {
-        if let Some(causal) = causal {
-            batch.report(&key, current, None, causal);
-        }
-        if is_live {
-            batch.announce(&key, &current.header, Cause::ObservedRemove);
-        }
-        batch.remove(&key, current);
-        // If the site claimed it, a hub that is behind would take the key for deleted.
-        if is_unsent {
-            batch.pending.forgotten.insert(current.header.dot);
-        }
+        drop_record(batch, &key, current, causal);
     }
     if !has_value && share.holds(&key) {
         batch.dismiss_shared(&key)?;
     }
     Ok(())
+}
+
+/// Removes a record that has no successor, and reports it if there is a `causal`.
+fn drop_record(batch: &mut WriteBatch<'_>, key: &Key, current: &Stored, causal: Option<Causal>) {
+    if let Some(causal) = causal {
+        batch.report(key, current, None, causal);
+    }
+    if current.header.is_live(batch.now) {
+        batch.announce(key, &current.header, Cause::ObservedRemove);
+    }
+    batch.remove(key, current);
+    // If the site claimed it, a hub that is behind would take the key for deleted.
+    if batch.has_seen(current.header.dot) {
+        batch.pending.forgotten.insert(current.header.dot);
+    }
 }

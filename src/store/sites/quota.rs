@@ -35,8 +35,8 @@ pub struct Usage {
 pub enum OverQuota {
     /// Its live values fill the quota.
     #[error(
-        "the site has reached its quota; delete some of its values, or raise the quota with `kvs \
-         site set NAME --quota SIZE`"
+        "the site has reached its quota; raise that with `kvs site set NAME --quota SIZE`, or delete \
+         some of its values on a member"
     )]
     Live,
     /// Its dead records take the room.

@@ -27,9 +27,13 @@ def test_a_rollout_is_shown_and_an_edit_by_hand_needs_a_second_look(page):
         sign_in(page, cluster.admin)
         shows(page, "2 connected")
         shows(page, "1 of 3 sites runs a1b2c3")
+        shows(page, "1 failing")
         check_accessible(page)
         click(page, "config/", "link")
         shows(page, "<b>no way</b>")
+        page.goto(f"{hub.url}/ui/#/sites")
+        shows(page, "Needs attention 1")
+        shows(page, "follower of config/ has failed")
 
         page.goto(f"{hub.url}/ui/#/keys/config/motd.txt?edit")
         save(page, "by hand")

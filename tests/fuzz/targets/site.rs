@@ -113,7 +113,7 @@ async fn add_site(hub: &Hub, side: &Side, prefix: &str) -> Arc<SiteRecord> {
         write: prefixes(prefix),
         hubs: Some(vec!["hub".parse().expect("an address")]),
         quota_bytes: Some(2000),
-        is_new: None,
+        ..SiteChange::default()
     };
     hub.put(&side.store, prefix, change).await.expect("a valid site");
     hub.site(prefix).await.expect("it was added").record
@@ -138,6 +138,7 @@ impl World {
             metrics,
             settings: Config::defaults().expect("valid defaults").sync,
             members: watch::Sender::default().subscribe(),
+            since: watch::Sender::default().subscribe(),
             peers: watch::Sender::default().subscribe(),
             syncing: watch::channel(false).1,
             sync: mpsc::channel(1).0,

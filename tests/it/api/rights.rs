@@ -52,6 +52,7 @@ fn opening(
     match (method, route) {
         ("get", "/health/live" | "/health/ready" | "/health/readable" | "/openapi.json") => None,
         ("get", "/kv/{key}" | "/cas/{key}" | "/history/{key}" | "/rollout/{prefix}") => same(&READ),
+        ("post", "/rollout/{prefix}") => same(&READ),
         ("get", "/ls/{prefix}" | "/scan/{prefix}" | "/watch/{prefix}" | "/superseded/{prefix}") => {
             same(&READ)
         }

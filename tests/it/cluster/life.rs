@@ -248,14 +248,19 @@ async fn a_graceful_stop_is_visible_immediately() {
 #[ignore = "slow"]
 async fn members_that_stay_away_leave_the_list_and_are_members_again_when_they_return() {
     let mut cluster = Testbed::clustered().set("gossip.forget_after", "1s").cluster(3).await;
-    cluster.nodes[1].stop().await;
+    let lists = async |node: &Node, count: usize| {
+        eventually(SOON, &format!("it lists {count}"), async || {
+            let members = node.client.cluster().await["members"].take();
+            ensure(members[count].is_null(), || members.to_string())
+        })
+        .await;
+    };
+    // The last other member would stay listed if it had only fallen silent.
     cluster.nodes[2].kill();
-    let listed = async |node: &Node| node.client.cluster().await["members"].clone();
-    eventually(SOON, "it lists only itself", async || {
-        let members = listed(&cluster.nodes[0]).await;
-        ensure(members[1].is_null(), || members.to_string())
-    })
-    .await;
+    lists(&cluster.nodes[0], 2).await;
+    lists(&cluster.nodes[1], 2).await;
+    cluster.nodes[1].stop().await;
+    lists(&cluster.nodes[0], 1).await;
     cluster.nodes[0].client.put("/kv/meanwhile", "x").await.expect(201);
     cluster.replace(1, Node::restart).await;
     cluster.nodes[0].shows(&cluster.nodes[1].id, "alive").await;

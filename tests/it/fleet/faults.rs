@@ -14,7 +14,7 @@ use crate::support::client::{noise, text};
 use crate::support::command::on;
 use crate::support::fleet::{Files, Follower, Source, read_files};
 use crate::support::relay::{Link, Relay};
-use crate::support::{Node, Testbed, scale, site, skip};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, scale, site, skip};
 
 /// Changes, adds and removes files. The last one is too large for a push.
 fn change(source: &Source, round: usize, rng: &mut StdRng) {
@@ -112,6 +112,12 @@ async fn no_shop_has_a_mixture_or_is_counted_too_early() {
                 assert!(proof.exists(), "seed {seed}: {rollout}");
                 counted += 1;
             }
+            // Until the end, a shop's only fault is a version that it refuses.
+            let sites = cluster.nodes[look % 2].client.get("/sites").await.json();
+            for site in sites["sites"].as_array().into_iter().flatten() {
+                let mut problems = site["problems"].as_array().into_iter().flatten();
+                assert!(problems.all(|it| text(it).contains("has failed")), "seed {seed}: {site}");
+            }
             sleep(Duration::from_millis(100)).await;
         }
         if round % 10 == 0 {
@@ -127,6 +133,24 @@ async fn no_shop_has_a_mixture_or_is_counted_too_early() {
     drop(allowed);
     let looks = auditor.join().unwrap();
     println!("seed {seed}: {looks} directories were whole, and {counted} counts were true");
+
+    // These faults last: one follower dies, and another shop loses a file.
+    let dead = rng.random_range(0..3);
+    let (follower, _site) = shops.remove(dead);
+    drop(follower);
+    let spoilt = dirs[(dead + 1) % 3].join("current");
+    fs::remove_file(spoilt.join("version")).unwrap();
+    for node in &cluster.nodes {
+        eventually(SOON, "the office sees the dead follower, and no other fault", async || {
+            let sites = node.client.get("/sites").await.json();
+            let failing =
+                sites["sites"].as_array().unwrap().iter().filter(|it| it["health"] != "good");
+            let names: Vec<_> = failing.map(|site| text(&site["name"])).collect();
+            let is_restored = read_files(&spoilt) == Some(source.files());
+            ensure(names == [dead.to_string()] && is_restored, || sites.to_string())
+        })
+        .await;
+    }
 }
 
 #[tokio::test]

@@ -3,4 +3,5 @@
 mod apply;
 mod faults;
 mod follow;
+mod health;
 mod rollout;

@@ -58,6 +58,7 @@ pub const KEY_FORMS: &[KeyForm] = &[
     (READ, STRONG, Value, "GET /scan/$DIR?consistency=quorum&values=true", ""),
     (READ, ANY, Value, "GET /watch/$DIR?mirror=true", ""),
     (READ, ANY, Name, "GET /rollout/$DIR?keys=true", ""),
+    (READ, ANY, Status, "POST /rollout/$DIR", ""),
     (READ, ANY, Status, "GET /superseded/$DIR", ""),
     (WRITE, ANY, Status, "DELETE /superseded/$KEY?uuid=$UUID", ""),
 

@@ -1,6 +1,6 @@
 //! The promises that must hold once everything has healed, and their exact exceptions.
 
-use crate::Setting::{All, Away, Behind, Cloned, NoClock, Scopes, Thief};
+use crate::Setting::{All, Away, Behind, Cloned, NoClock, Scopes, Thief, Withdrawn};
 use crate::world::{CAP, KEYS, MEMBERS, Record, SCOPES, THIEF, VAN, World};
 
 /// A set of indexes into [`Ledger::writes`].
@@ -38,6 +38,8 @@ pub struct Ledger {
     pub vanished: [bool; KEYS],
     /// A write's acknowledgement was lost, and the site claimed it at a hub that never got it.
     pub claimed_early: [bool; KEYS],
+    /// An operator has turned a write to the key into a report.
+    pub given_up: [bool; KEYS],
     pub is_scope_undone: bool,
     /// The most runs that a member ever had for one site.
     pub runs_max: usize,
@@ -81,6 +83,9 @@ fn judge_key(world: &World, key: usize) -> Verdict {
     if left.is_some_and(is_forged) {
         return Err("a site wrote outside its scope");
     }
+    if ledger.given_up[key] {
+        return Ok(Some("a write was given up, and what it had replaced may stay"));
+    }
     let writes = ledger.writes.iter().filter(|it| it.key == key && !is_forged(it.record));
     let live =
         |record: Option<Record>| record.filter(|it| !it.is_tombstone).map_or(0, |it| one(it.id));
@@ -88,7 +93,7 @@ fn judge_key(world: &World, key: usize) -> Verdict {
 
     // Deleted stays deleted, as long as one member that knew of it has kept its disk.
     let replaced = writes.clone().fold(0, |all, it| all | it.saw);
-    let is_calm = matches!(setting, Scopes | Thief | Behind);
+    let is_calm = matches!(setting, Scopes | Thief | Behind | Withdrawn);
     if live(left) & world.nodes[0].gone & !ledger.renumbered != 0
         || is_calm && live(left) & replaced != 0
     {

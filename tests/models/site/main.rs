@@ -95,6 +95,8 @@ enum Setting {
     Disks,
     /// Two machines run as the first site at once.
     Cloned,
+    /// An operator has the first site turn the writes that its scope forbids into reports.
+    Withdrawn,
     /// All of these but the thief, and members rarely meet. Lost writes are only counted.
     All,
 }
@@ -114,9 +116,10 @@ fn the_rules_keep_the_promises() {
     assert_eq!(scripted_fault(None), None);
     let first = number("KVS_SIM_FIRST").unwrap_or_default();
     let runs = number("KVS_SIM_SEEDS").unwrap_or(5000);
-    for setting in
-        [Scopes, Thief, Behind, Away, DiskLoss, Restore, SetBack, NoClock, Disks, Cloned, All]
-    {
+    for setting in [
+        Scopes, Thief, Behind, Away, DiskLoss, Restore, SetBack, NoClock, Disks, Cloned, Withdrawn,
+        All,
+    ] {
         let mut exceptions = BTreeMap::<_, u64>::new();
         for seed in first..first + runs {
             match schedule::play(setting, None, seed) {

@@ -120,6 +120,7 @@ fn strike(world: &mut World, fault: Setting, member: usize, copies: &mut Copies)
             None => copies.site = Some(world.nodes[VAN].clone()),
             Some(old) => replace_disk(world, VAN, old),
         },
+        Withdrawn => world.give_up(VAN),
         Cloned if member == 0 => replace_disk(world, CLONE, world.nodes[VAN].clone()),
         _ => {}
     }

@@ -439,6 +439,20 @@ impl World {
         self.nodes[site].held != held
     }
 
+    /// Reports and drops the site's writes that it may not make, and that its hub has not seen.
+    pub fn give_up(&mut self, site: usize) {
+        let Some(hub) = self.hubs[site] else { return };
+        let Node { scope, held, .. } = self.nodes[site];
+        for key in (0..KEYS).filter(|key| !scope.writes(*key)) {
+            let Some(record) = held[key].filter(|it| it.origin == identity(site)) else { continue };
+            if !self.nodes[hub].context.contains(record.dot) {
+                self.drop_record(site, key);
+                self.ledger.reported |= one(record.id);
+                self.ledger.given_up[key] = true;
+            }
+        }
+    }
+
     /// A hub that has a later dot of this site has met another copy of its disk.
     fn check_actor(&mut self, site: usize, seen: &Context) {
         let Node { next, held, .. } = self.nodes[site];

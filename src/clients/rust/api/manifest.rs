@@ -4,6 +4,7 @@
 //! hash of each name, so that a change to one file sends only one part to the sites.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -25,6 +26,8 @@ pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// The limit on a head or a report.
 pub const NOTE_BYTES_MAX: u64 = 4 << 10;
 pub const PARTS_MAX: usize = 1024;
+/// How often a follower tells its node that it is running.
+pub const HEARTBEAT: Duration = Duration::from_secs(10);
 /// The most that the parts have on average.
 const PART_BYTES: usize = 1400;
 /// What a file adds to its part, besides its name.
@@ -92,6 +95,9 @@ pub struct FollowerReport {
     pub follower: String,
     /// `None` if the files have been checked, switched to and reloaded.
     pub error: Option<String>,
+    /// Whether the follower goes on running, and tells its node so every [`HEARTBEAT`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_heartbeat: bool,
 }
 
 /// The first 128 bits of a BLAKE3 hash, in hex.

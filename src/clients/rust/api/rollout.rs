@@ -52,6 +52,10 @@ pub struct SiteProgress {
     /// success is `last_ran` while it is not connected.
     #[schemars(extend("enum" = ["running", "last_ran", "failed", "pending", "away"]))]
     pub state: String,
+    /// As in `/sites`. It also covers what has nothing to do with this rollout.
+    #[serde(default = "super::sites::unknown")]
+    #[schemars(extend("enum" = ["failing", "warning", "unknown", "good"]))]
+    pub health: String,
     /// Why it is not `running`. A site's own words need the `read` scope for its report.
     pub reason: Option<String>,
     #[schemars(with = "Option<DateTimeSchema>")]

@@ -34,11 +34,15 @@ pub struct SiteBody {
     /// The limit on the site's live values. A new site gets 256 MiB.
     #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
+    /// Turns the writes that wait on the site because its scope forbids them into reports, and clears
+    /// its notice of a damaged disk. Unlike the settings, this only lasts until the next change.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub accept_loss: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Sites {
-    /// Sorted by name.
+    /// Sorted by health, worst first, and then by name.
     pub sites: Vec<SiteStatus>,
 }
 
@@ -78,11 +82,23 @@ pub struct SiteStatus {
     pub software: Option<String>,
     /// The number of its reports that nobody has resolved yet.
     pub lost_writes: u64,
-    /// The last problem with this site. Being away is not a problem.
+    /// `unknown` if no problem is known, but it is not connected or runs 0.1.0.
+    #[serde(default = "unknown")]
+    #[schemars(extend("enum" = ["failing", "warning", "unknown", "good"]))]
+    pub health: String,
+    /// What needs attention, worst first, as of its last contact. Being away is not a problem.
+    #[serde(default)]
+    pub problems: Vec<String>,
+    /// The first problem, if it is `failing`.
     pub error: Option<String>,
     /// Only returned by `PUT`. To get the join string, append the 32-byte seed of the private key
     /// in unpadded base64url.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub join_prefix: Option<String>,
+}
+
+/// A member of 0.1.0 sends no health.
+pub(super) fn unknown() -> String {
+    "unknown".to_owned()
 }

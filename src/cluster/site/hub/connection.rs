@@ -19,7 +19,9 @@ use crate::site::{LinkError, clocks_parted, receive, send, stopping};
 use kvs_core::model::member::SOFTWARE_BYTES_MAX;
 use kvs_core::model::{HubAddress, Share, SiteRecord, Timestamp};
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
-use kvs_core::proto::site::{CloseReason, Hello, HubMessage, Release, Terms, Welcome};
+use kvs_core::proto::site::{
+    CloseReason, HEALTH_PROTOCOL, Hello, HubMessage, Release, Terms, Welcome,
+};
 
 const HELLO_WAIT: Duration = Duration::from_secs(20);
 /// The shortest time between two welcomes of one site.
@@ -29,7 +31,7 @@ const CLOSE_WAIT: Duration = Duration::from_secs(3);
 /// The shortest time between two requests that one site forwards.
 const FORWARD_PAUSE: Duration = Duration::from_millis(1);
 /// The streams of requests that a site needs.
-const STREAMS_MAX: usize = 5;
+const STREAMS_MAX: usize = 6;
 
 type SiteLink = Arc<dyn Link<SitePeer>>;
 
@@ -122,6 +124,9 @@ async fn serve(
     push_queue.announce(hub.is_cut_off(), &store.system_set().current());
     let tell = async {
         send(stream, &HubMessage::Welcome(welcome)).await?;
+        if site.loss_accepted_at.is_some() && connection.protocol >= HEALTH_PROTOCOL {
+            send(stream, &HubMessage::AcceptLoss).await?;
+        }
         push_queue.run_sender(store, hub.clock(), stream, site_clock, hubs, hello.revocations).await
     };
     tokio::select! {
@@ -283,7 +288,7 @@ impl Hub {
             None => {}
         }
         drop((site_table, directory));
-        self.note_arrival(site, (connection.id, hello), software, is_cloned);
+        self.note_arrival(&connection, software, is_cloned);
         Ok(Registration(self, connection))
     }
 

@@ -44,6 +44,8 @@ pub struct SiteChange {
     pub hubs: Option<Vec<HubAddress>>,
     /// See [`SiteRecord::quota_bytes`]. The default is 256 MiB.
     pub quota_bytes: Option<u64>,
+    /// See [`SiteRecord::loss_accepted_at`]. Any change without this ends that.
+    pub accepts_loss: bool,
 }
 
 /// Why a site cannot be read or changed.
@@ -225,6 +227,7 @@ impl Hub {
                 scope: SiteScope::default(),
                 hubs: Vec::new(),
                 quota_bytes: QUOTA_BYTES,
+                loss_accepted_at: None,
             },
         };
         let read = change.read.unwrap_or_else(|| site.scope.read().to_vec());
@@ -233,6 +236,7 @@ impl Hub {
         site.key = change.key.unwrap_or(site.key);
         site.hubs = change.hubs.unwrap_or(site.hubs);
         site.quota_bytes = change.quota_bytes.unwrap_or(site.quota_bytes);
+        site.loss_accepted_at = change.accepts_loss.then(|| self.clock().now());
         if !(1..=HUBS_MAX).contains(&self.hubs_for(&site).len()) {
             return Err(invalid(format!("name 1 to {HUBS_MAX} hubs for the site to dial (--hub)")));
         }

@@ -1,12 +1,13 @@
 //! A member as the *hub* of *sites*, the untrusted nodes that replicate only some prefixes. It
 //! admits them, answers their requests and pushes new writes to them.
 //!
-//! `directory` knows which sites there are, and `status` how they are doing. Each site has a
-//! `connection`, with its `requests` and its `push_queue`. `site_table` has what outlasts a
+//! `directory` knows which sites there are, `status` what the members know of them, and `health`
+//! what that amounts to. Each site has a `connection`, with its `requests` and its `push_queue`. `site_table` has what outlasts a
 //! connection.
 
 mod connection;
 mod directory;
+mod health;
 mod push_queue;
 mod requests;
 mod site_table;
@@ -29,9 +30,10 @@ use crate::replication::{SyncRequest, TransferBuffers, log_panic};
 use crate::site::{HANDOVER_POLL, HANDOVER_WAIT};
 use directory::Directory;
 pub use directory::{SiteChange, SiteError};
+pub use health::{Health, describe_fault};
 use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::site::HUBS_MAX;
-use kvs_core::model::{CaHash, HubAddress, Member, MemberState, NodeId, SiteRecord};
+use kvs_core::model::{CaHash, HubAddress, Member, MemberState, NodeId, SiteRecord, Timestamp};
 use kvs_core::proto::site::CloseReason;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::SyncConfig;
@@ -69,6 +71,8 @@ pub struct HubParts {
     pub settings: SyncConfig,
     /// All members and their states, from gossip.
     pub members: watch::Receiver<Vec<(Member, MemberState)>>,
+    /// When each member entered its state.
+    pub since: watch::Receiver<BTreeMap<NodeId, Timestamp>>,
     /// The replication status of each member.
     pub peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
     /// Whether this node is still in its initial sync.
@@ -243,15 +247,20 @@ impl Hub {
         !reached.is_empty() && !reached.contains(&true)
     }
 
+    /// Whether this node could catch up with every member now.
+    fn reaches_all(&self) -> bool {
+        self.holds_for_all(|peer| peer.reach == Reach::Reached)
+    }
+
     /// Whether this node has seen all that any member had at the instant `since`.
     fn is_caught_up(&self, since: Instant) -> bool {
-        let synced = self.for_other_members(|peer| peer.synced_from >= Some(since.into_std()));
+        self.holds_for_all(|peer| peer.synced_from >= Some(since.into_std()))
+    }
+
+    fn holds_for_all(&self, holds: impl Fn(&PeerStatus) -> bool) -> bool {
+        let each = self.for_other_members(holds);
         // A member that has forgotten the others may have been cut off for weeks.
-        if synced.is_empty() {
-            !self.store().clocks().has_had_peer()
-        } else {
-            !synced.contains(&false)
-        }
+        if each.is_empty() { !self.store().clocks().has_had_peer() } else { !each.contains(&false) }
     }
 
     /// Asks for a session with every member, at most once in `sync.interval`.

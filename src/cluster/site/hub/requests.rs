@@ -16,8 +16,8 @@ use kvs_core::model::site::{KeyRange, only};
 use kvs_core::model::{Key, Share, Timestamp};
 use kvs_core::proto::context::{Run, SITE_RUNS_MAX};
 use kvs_core::proto::site::{
-    Chunk, Compared, Difference, Floor, HeldRecord, HubResponse, Inventory, Offer, PART_BYTES,
-    Progress, PushResult, SessionEnd, SiteRequest,
+    Chunk, Compared, Difference, FAULTS_MAX, Floor, HeldRecord, HubResponse, Inventory, Offer,
+    PART_BYTES, Progress, PushResult, SessionEnd, SiteRequest,
 };
 use kvs_store::audit::Author;
 use kvs_store::{StorageError, Store};
@@ -36,6 +36,8 @@ const BUSY_MAX: Duration = Duration::from_millis(20);
 const REQUEST_COST: Duration = Duration::from_micros(200);
 /// A write that takes longer than this has waited for the disk, which is not the site's doing.
 const WRITE_COST_MAX: Duration = Duration::from_secs(1);
+/// The shortest time between two reports of faults on one stream.
+const HEALTH_PAUSE: Duration = Duration::from_secs(2);
 
 struct Responder<'a> {
     hub: &'a Hub,
@@ -86,6 +88,17 @@ impl Responder<'_> {
             SiteRequest::Finish { now, ending } => {
                 let floor = finish(self.hub, self.connection, now, ending)?;
                 HubResponse::Finished(self.hub.clock().now(), floor)
+            }
+            SiteRequest::Health(mut faults) => {
+                // An operator is advised to delete a report, so a thief must not name another key.
+                faults.retain(|it| {
+                    it.report().is_none_or(|key| self.connection.share.may_write(key))
+                });
+                faults.truncate(FAULTS_MAX);
+                self.hub.change_status(&self.connection.site, |status| status.set_faults(faults));
+                // Each change is stored and replicated.
+                sleep(HEALTH_PAUSE).await;
+                return Ok(());
             }
             SiteRequest::High if !self.connection.has_caught_up(self.hub) => {
                 HubResponse::High(None)
@@ -184,6 +197,8 @@ impl Responder<'_> {
             Some(PushResult::Postponed(why)) => {
                 hub.note_error(site, &format!("writes are waiting: {why}"));
             }
+            // The gaps that other waiting writes leave are the likelier cause, and have their own cure.
+            Some(PushResult::AtCap) if hub.has_error(site) => {}
             Some(PushResult::AtCap) => hub.note_error(site, AT_CAP),
             Some(_) => hub.note_error(
                 site,

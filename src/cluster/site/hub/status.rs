@@ -4,6 +4,7 @@
 //! With a key for each hub, no two members write the same one. Readers put them together.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use super::site_table::SiteConnection;
 use super::{Hub, SiteError};
 use crate::site::patience;
 use kvs_core::model::site::below;
-use kvs_core::model::{Key, SiteKey, SiteNumber, SiteRecord, Timestamp};
-use kvs_core::proto::site::{CloseReason, Hello};
+use kvs_core::model::{HubAddress, Key, Member, SiteKey, SiteNumber, SiteRecord, Timestamp};
+use kvs_core::proto::site::{CloseReason, HEALTH_PROTOCOL, Hello, SiteFault};
 use kvs_store::{StorageError, Usage, WriteError};
 
 /// Changes are gathered for this long, since many sites often arrive together.
@@ -24,6 +25,8 @@ const WRITE_AFTER: Duration = Duration::from_millis(250);
 const RENEW_AFTER: Duration = Duration::from_secs(6 * 3600);
 /// The shortest time between two warnings about one site.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
+/// A site that returns within this time is taken to have the same faults, until it has said.
+const FAULTS_KEPT: Duration = Duration::from_secs(60);
 
 pub const NEWER_TERMS: &str = "the site has newer settings than this hub; if the cluster was \
                                restored, repeat the lost changes with `kvs site set`";
@@ -58,8 +61,12 @@ pub struct SiteView {
     pub lost_writes: u64,
     /// What counts against its quota.
     pub usage: Usage,
-    /// What an operator should fix.
+    /// What its hub has found wrong. [`Self::problems`] has the whole list.
     pub error: Option<String>,
+    /// What it last said of itself. `None` if it has not, as 0.1.0 cannot.
+    pub faults: Option<Vec<SiteFault>>,
+    /// Whether it will stop sending unless every member is reached again, or retired.
+    pub is_nearing_cap: bool,
 }
 
 /// Its format is frozen.
@@ -76,6 +83,14 @@ pub struct Status {
     judged_at: Timestamp,
     /// The last key that two machines were found to use.
     cloned_key: Option<SiteKey>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    faults: Option<Vec<SiteFault>>,
+    /// The key that the site last came with, and the [`SiteRecord::hubs`] that it was given then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    told: Option<(SiteKey, Vec<HubAddress>)>,
+    /// If the hub has crashed under the site, a time by which it had. `heard_at` may be hours older.
+    #[serde(skip)]
+    lost_hub_by: Option<Timestamp>,
     #[serde(skip)]
     logged_at: Timestamp,
 }
@@ -97,6 +112,10 @@ impl Status {
         if self.presence.take_if(|it| it.connection == connection).is_some() {
             self.heard_at = self.heard_at.max(Some(heard_at));
         }
+    }
+
+    pub fn set_faults(&mut self, faults: Vec<SiteFault>) {
+        self.faults = Some(faults);
     }
 
     pub fn terms_changed(&mut self) {
@@ -189,12 +208,69 @@ impl Hub {
                 (None, None) => SiteState::Never,
             },
             hub: latest.map(|it| it.hub.clone()),
-            last_contact_at: presence.map(|_| now).or(latest.and_then(|it| it.heard_at)),
+            last_contact_at: presence
+                .map(|_| now)
+                .or(latest.and_then(|it| it.heard_at.max(it.lost_hub_by))),
             is_up_to_date,
             software: latest.and_then(|it| it.software.clone()),
             lost_writes: self.store().hub().lost_writes(number).map_err(WriteError::from)?,
             usage: self.store().hub().usage(number).map_err(WriteError::from)?,
             error,
+            faults: latest.and_then(|it| it.faults.clone()),
+            is_nearing_cap: self.store().hub().is_nearing_cap(number) && !self.reaches_all(),
+        })
+    }
+
+    /// Names the sites that may know of no other member than this one.
+    ///
+    /// # Errors
+    /// Fails on a storage error.
+    pub async fn dependants(&self) -> Result<Vec<String>, SiteError> {
+        let hub = self.clone();
+        let find = move |_: &_| {
+            let mut names = Vec::new();
+            for site in hub.records() {
+                if hub.is_only_hub_of(&site).map_err(WriteError::from)? {
+                    names.push(site.name.clone());
+                }
+            }
+            Ok(names)
+        };
+        self.store().blocking(find).await
+    }
+
+    fn is_only_hub_of(&self, site: &SiteRecord) -> Result<bool, StorageError> {
+        let me = &self.0.node.me;
+        let mut visits = self.statuses(site)?;
+        // A new join string has the hubs of its day.
+        visits.retain(|it| {
+            it.heard_at.is_some() && it.told.as_ref().is_none_or(|it| it.0 == site.key)
+        });
+        let latest = visits.iter().max_by_key(|it| (it.presence.is_some(), it.heard_at));
+        let named = latest.and_then(|it| it.told.as_ref()).map_or(&site.hubs, |(_, hubs)| hubs);
+        let members = self.0.node.members.borrow().clone();
+        let others = members.iter().filter(|(it, state)| state.is_up() && it.name != me.name);
+        let mut others = others.map(|(member, _)| member);
+        if named.is_empty() {
+            let told_at = match latest {
+                Some(Status { presence: Some(_), .. }) => Some(Timestamp::MAX),
+                Some(status) => status.heard_at,
+                None => {
+                    self.directory().authenticate(site.key).ok().map(|(_, changed_at)| changed_at)
+                }
+            };
+            let is_known = |member: &Member| Some(member.joined_at) <= told_at;
+            return Ok(is_known(me) && !others.any(is_known));
+        }
+        let is_named = |member: &Member| named.contains(&member.peer.into());
+        if others.any(is_named) {
+            return Ok(false);
+        }
+        // Nobody can tell where a host name or a NAT router leads, unless the site has been there.
+        Ok(if is_named(me) {
+            named.iter().all(|hub| hub.as_str().parse::<SocketAddr>().is_ok())
+        } else {
+            named.len() == 1 && visits.iter().all(|it| it.hub == me.name)
         })
     }
 
@@ -220,11 +296,18 @@ impl Hub {
             all.push(own);
         }
         let members = self.0.node.members.borrow();
-        for Status { hub, presence, .. } in &mut all {
-            presence.take_if(|presence| {
-                let mut running = members.iter().filter(|(_, state)| state.is_up());
-                !running.any(|(it, _)| it.name == *hub && it.started_at == presence.hub_started_at)
-            });
+        for Status { hub, presence, lost_hub_by, .. } in &mut all {
+            let named = || members.iter().filter(|(it, _)| it.name == *hub);
+            let is_current = |presence: &Presence| {
+                named().any(|(it, state)| state.is_up() && it.started_at == presence.hub_started_at)
+            };
+            if presence.take_if(|presence| !is_current(presence)).is_some() {
+                let since = self.0.node.since.borrow();
+                let ends = named().map(|(it, state)| {
+                    if state.is_up() { Some(it.started_at) } else { since.get(&it.id).copied() }
+                });
+                *lost_hub_by = ends.flatten().min();
+            }
         }
         Ok(all)
     }
@@ -275,11 +358,11 @@ impl Hub {
 
     pub(super) fn note_arrival(
         &self,
-        site: &Arc<SiteRecord>,
-        (connection, &Hello { process, is_metered, .. }): (u64, &Hello),
+        &SiteConnection { ref site, ref hello, id: connection, protocol, .. }: &SiteConnection,
         software: String,
         is_cloned: bool,
     ) {
+        let Hello { process, is_metered, .. } = *hello;
         let now = self.clock().now();
         let hub_started_at = self.0.node.me.started_at;
         if is_cloned {
@@ -288,6 +371,9 @@ impl Hub {
         self.change_status(site, |status| {
             status.presence =
                 Some(Presence { connection, since: now, hub_started_at, process, is_metered });
+            let was_just_here = status.heard_at.is_some_and(|at| now.distance(at) < FAULTS_KEPT);
+            status.faults.take_if(|_| !was_just_here || protocol < HEALTH_PROTOCOL);
+            status.told = Some((site.key, site.hubs.clone()));
             status.heard_at = Some(now);
             status.judged_at = now;
             status.is_up_to_date = false;
@@ -303,6 +389,10 @@ impl Hub {
     pub(super) fn note_progress(&self, connection: &SiteConnection) {
         let keeps_up = connection.push_queue.keeps_up();
         self.change_status(&connection.site, |status| status.is_up_to_date = keeps_up);
+    }
+
+    pub(super) fn has_error(&self, site: &SiteRecord) -> bool {
+        self.site_table().of(site).status.as_ref().is_some_and(|it| it.error.is_some())
     }
 
     /// Shows an error in the list of sites and in the log.

@@ -68,6 +68,8 @@ pub struct Work {
     pub orders: Vec<oneshot::Sender<SyncResult>>,
     /// Whether a push has begun a download. The hub learns of its end only from a session.
     pub owes_session: bool,
+    /// Whether the writes that the scope forbids become reports, instead of waiting.
+    pub accepts_loss: bool,
     pub pacer: Pacer,
     pub traffic: Traffic,
 }

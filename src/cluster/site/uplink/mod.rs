@@ -18,6 +18,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::try_join5;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
@@ -25,14 +26,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::{HANDOVER_POLL, LinkError};
+use super::{HANDOVER_POLL, LinkError, send};
 use crate::peer::{HubDialer, Stream, StreamKind};
 use connection::{Connection, Downloads};
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{HubAddress, Key, NodeId, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
 use kvs_core::proto::element::ShortId;
-use kvs_core::proto::site::{Join, Terms};
+use kvs_core::proto::site::{FAULTS_MAX, HEALTH_PROTOCOL, Join, SiteFault, SiteRequest, Terms};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::SyncConfig;
 use kvs_runtime::telemetry::Metrics;
@@ -101,6 +102,8 @@ struct Shared {
     join_hash: [u8; 32],
     /// See [`Hello::process`](kvs_core::proto::site::Hello::process).
     process: u64,
+    /// `None` until the node has looked.
+    faults: watch::Sender<Option<Vec<SiteFault>>>,
     state: Mutex<State>,
 }
 
@@ -142,7 +145,8 @@ impl Site {
         let state = State { terms: terms.unwrap_or_else(first), ..State::default() };
         let process = node.clock.actor(node.clock.instant());
         node.metrics.syncing.set(i64::from(*node.syncing.borrow()));
-        let site = Self(Arc::new(Shared { node, join_hash, process, state: state.into() }));
+        let faults = watch::Sender::default();
+        let site = Self(Arc::new(Shared { node, join_hash, process, faults, state: state.into() }));
         (site.clone(), SiteRunner(site))
     }
 
@@ -155,6 +159,13 @@ impl Site {
             is_up_to_date: connection.is_some_and(|it| it.is_up_to_date()),
             ..self.state().uplink.clone()
         }
+    }
+
+    /// Tells the hub what is wrong with this site, now or on the next connection.
+    pub fn set_faults(&self, mut faults: Vec<SiteFault>) {
+        faults.sort();
+        faults.truncate(FAULTS_MAX);
+        self.0.faults.send_if_modified(|old| old.replace(faults.clone()) != Some(faults));
     }
 
     /// Waits for a session that begins after this call.
@@ -264,7 +275,7 @@ impl Site {
             let closing = Closing(&connection);
             tokio::select! {
                 biased;
-                Err(error) = sync_over(&connection, &mut message) => search.ended(&connection, &error),
+                Err(error) = use_connection(&connection, &mut message) => search.ended(&connection, &error),
                 better = search.better(&connection) => found = Some(better),
             }
             drop(closing);
@@ -281,6 +292,41 @@ struct Closing<'a>(&'a Connection);
 impl Drop for Closing<'_> {
     fn drop(&mut self) {
         self.0.close();
+    }
+}
+
+async fn use_connection(
+    connection: &Arc<Connection>,
+    message: &mut Stream,
+) -> Result<Infallible, LinkError> {
+    // The stream has to stay open for as long as the connection, or the hub would end that.
+    let mut reporting = Box::pin(report_faults(connection)).fuse();
+    let error = tokio::select! {
+        biased;
+        // If this fails, so does the rest, and that knows why.
+        Ok(never) = &mut reporting => match never {},
+        Err(error) = sync_over(connection, message) => error,
+    };
+    if matches!(error, LinkError::Write(_)) {
+        // A site whose storage fails never gets any further, and the hub has to learn why.
+        let _ = timeout(CLOSE_WAIT + connection.link.round_trip(), reporting).await;
+    }
+    Err(error)
+}
+
+/// This has a stream of its own and needs no write, so it works whatever the disk does.
+async fn report_faults(connection: &Connection) -> Result<Infallible, LinkError> {
+    if connection.welcome.protocol < HEALTH_PROTOCOL {
+        return std::future::pending().await;
+    }
+    let mut faults = connection.site.0.faults.subscribe();
+    let mut stream = connection.link.open(StreamKind::Session).await?;
+    loop {
+        let latest = faults.borrow_and_update().clone();
+        if let Some(latest) = latest {
+            send(&mut stream, &SiteRequest::Health(latest)).await?;
+        }
+        faults.changed().await.map_err(|_| LinkError::Closed)?;
     }
 }
 

@@ -76,6 +76,23 @@ impl Session<'_> {
         connection.learn_seen(seen).await
     }
 
+    /// Turns the site's writes into reports if it may not make them, and the hub has not seen them.
+    pub async fn give_up_forbidden(&mut self) -> Result<(), LinkError> {
+        let connection = self.connection;
+        for range in connection.share.writable_ranges().gaps(&ALL_KEYS).collect::<Vec<_>>() {
+            let (share, seen) = (connection.share.clone(), connection.work().seen.clone());
+            let found = connection.site.store().blocking(move |store| {
+                store.shared_ranges().find(&range, usize::MAX, |key, it| {
+                    (share.owns(it.dot.actor) && !seen.contains(it.dot)).then_some((key, it.dot))
+                })
+            });
+            if !connection.site.store().site().give_up(found.await?).await? {
+                connection.change(|work| work.pacer.set_back(Setback::DiskFull));
+            }
+        }
+        Ok(())
+    }
+
     /// Drops the records that the site may no longer read. Its own writes wait for a wider scope,
     /// unless the hub has seen them.
     pub async fn drop_unshared(&mut self) -> Result<(), LinkError> {

@@ -51,6 +51,13 @@ pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infa
                     .accept_terms(site.0.join_hash, terms, CausalContext::default())
                     .await?;
             }
+            HubMessage::AcceptLoss => {
+                site.store().site().accept_loss(connection.welcome.terms.changed_at).await?;
+                connection.change(|work| {
+                    work.accepts_loss = true;
+                    work.pacer.request_session();
+                });
+            }
             HubMessage::Stopping => return Err(connection.drain().await),
             HubMessage::Close(reason) => return Err(reason.into()),
             HubMessage::Welcome(_) => return Err(LinkError::unexpected()),

@@ -140,6 +140,9 @@ impl Session<'_> {
             // The hub may have learnt more from other members, or from a copy of this site.
             self.claim(Vec::new()).await?;
         }
+        if connection.work().accepts_loss {
+            self.give_up_forbidden().await?;
+        }
         let with_floor = connection.work().pacer.claims_floor();
         let gaps = if has_backlog || with_floor {
             self.queue_outbox(with_floor).await?

@@ -31,7 +31,7 @@ pub(in crate::http) static ROUTES: &[Route] = &[
     route("/history/{key}", &[("GET", &HISTORY)]),
     route("/superseded/{prefix}", &[("GET", &SUPERSEDED), ("DELETE", &DISMISS)]),
     route("/watch/{prefix}", &[("GET", &WATCH)]),
-    route("/rollout/{prefix}", &[("GET", &ROLLOUT)]),
+    route("/rollout/{prefix}", &[("GET", &ROLLOUT), ("POST", &FOLLOWER_HEARTBEAT)]),
     route("/rollouts", &[("GET", &ROLLOUTS)]),
     route("/cluster", &[("GET", &CLUSTER)]),
     route("/cluster/sync", &[("POST", &SYNC)]),
@@ -511,6 +511,15 @@ static ROLLOUT: ApiEndpoint = ApiEndpoint {
     ..endpoint("rollout", Right::Read)
 };
 
+static FOLLOWER_HEARTBEAT: ApiEndpoint = ApiEndpoint {
+    summary: "Tells a site that its follower of a prefix is running. `kvs follow` sends this every \
+              10 s. If the site has that follower's report, the token must also be able to write it.",
+    replies: &[Success::raw(204, &[], "Noted. A member has no use for it.")],
+    errors: &[KEY_ERRORS],
+    example_path: Some("/rollout/app"),
+    ..endpoint("follower_heartbeat", Right::Read)
+};
+
 static ROLLOUTS: ApiEndpoint = ApiEndpoint {
     summary: "Lists up to 16 prefixes that sites follow, and that the token may read.",
     replies: &[Success::json::<Rollouts>("The prefixes.")],
@@ -617,7 +626,7 @@ static SET_MODE: ApiEndpoint = ApiEndpoint {
 static LEAVE: ApiEndpoint = ApiEndpoint {
     summary: "Removes this node from the cluster. The node stops accepting writes, syncs until \
               another member has all of its writes, announces its departure and exits. It rejoins \
-              if you start it again.",
+              if you start it again. It refuses if a site may know no other hub.",
     body: Some(Payload::json::<LeaveBody>(r#"{"name":"n1"}"#)),
     replies: &[Success::json::<Left>("The node has left and is about to exit.")],
     errors: &[ADMIN_ERRORS, &[Code::NotReplicated, Code::FeatureDisabled, Code::Syncing]],
@@ -655,7 +664,8 @@ macro_rules! site_example {
         "read":["config"],"write":["shops/7"],"hubs":["a.example.com:7947"],"default_hubs":false,
         "quota_bytes":268435456,"used_bytes":0,"dead_bytes":0,"history_bytes":0,
         "state":"never","hub":null,"last_contact_at":null,
-        "up_to_date":false,"software":null,"lost_writes":0,"error":null"#,
+        "up_to_date":false,"software":null,"lost_writes":0,"health":"unknown","problems":[],
+        "error":null"#,
             $more,
             "}"
         )

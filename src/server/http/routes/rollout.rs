@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use axum::response::{Json, Response};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -26,6 +27,14 @@ pub(in crate::http) async fn get(
 ) -> Result<Response, Error> {
     let rollout = RolloutReader { ops: &ops, caller: &caller }.read(prefix, query.keys).await?;
     Ok(respond::ok(JSON, ops.memory().render(rollout, respond::write_json).await?))
+}
+
+pub(in crate::http) async fn heartbeat(
+    State(ops): State<Arc<Ops>>,
+    ReadPrefix(caller, prefix): ReadPrefix,
+    _: Params<NoParams>,
+) -> Result<StatusCode, Error> {
+    ops.hear_follower(&caller, &prefix).map(|()| StatusCode::NO_CONTENT)
 }
 
 pub(in crate::http) async fn list(

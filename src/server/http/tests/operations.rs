@@ -149,6 +149,9 @@ async fn examples_match_real_responses() {
         }
         let response = rig::send(&ops, request(operation)).await;
         assert_eq!(response.status(), status, "{id}");
+        if status == 204 {
+            continue;
+        }
         let media_type = response.headers()[CONTENT_TYPE].to_str().unwrap().to_owned();
         let form = operation.replies.iter().find(|reply| {
             reply.status == status && reply.media_types.contains(&media_type.as_str())

@@ -102,6 +102,7 @@ pub(crate) fn hub() -> Arc<Ops> {
         metrics: node.metrics.clone(),
         settings: node.config.sync.clone(),
         members: node.members.clone(),
+        since: tokio::sync::watch::Sender::default().subscribe(),
         peers: node.peers.clone(),
         syncing: node.syncing.clone(),
         sync: node.sync.clone(),

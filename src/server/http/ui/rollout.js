@@ -5,6 +5,7 @@ import { badge, button, empty, h, loading, notice, renewer, show, svg, table } f
 import { count, name, now, number, sentence, time, visible } from './format.js';
 import { keyHref } from './links.js';
 import { may } from './session.js';
+import { healthBadge, worstFirst } from './site.js';
 import { status } from './status.js';
 
 const POLL_MS = 1000;
@@ -78,7 +79,8 @@ export function fleetSummary(signal) {
       ['good', inState(sites, 'connected'), 'connected'],
       ['plain', inState(sites, 'away'), 'away'],
       ['plain', inState(sites, 'never'), 'never connected'],
-      ['warn', sites.filter((site) => site.error).length, 'with an error'],
+      ['bad', sites.filter(({ health }) => health === 'failing').length, 'failing'],
+      ['warn', sites.filter(({ health }) => health === 'warning').length, 'with a warning'],
     ];
     const heading = h(
       'div',
@@ -100,6 +102,7 @@ export function fleetSummary(signal) {
 const COLUMNS = {
   Site: (site) => name(site.name),
   State: ({ state }) => badge(...STATES[state]),
+  Health: healthBadge,
   'Last contact': ({ last_contact_at: at }) =>
     at && (Date.parse(at) > now() - 2000 ? 'Now' : time(at)),
   Reason: ({ reason }) => {
@@ -155,6 +158,7 @@ export function rolloutView(place, signal) {
         sites.sort(
           (a, b) =>
             URGENCY.indexOf(a.state) - URGENCY.indexOf(b.state) ||
+            worstFirst(a, b) ||
             a.name.localeCompare(b.name, 'en', { numeric: true }),
         );
         show(

@@ -25,14 +25,29 @@ const STATES = {
   away: ['plain', 'Away'],
   never: ['plain', 'Never connected'],
 };
+/** @type {Record<Api.Health, [Tone, string]>} The worst comes first. */
+const HEALTHS = {
+  failing: ['bad', 'Failing'],
+  warning: ['warn', 'Warning'],
+  unknown: ['plain', 'Unknown'],
+  good: ['good', 'Good'],
+};
 const BLANK = { read: [], write: [], hubs: [] };
 
 /** @param {string} siteName */
 export const siteHref = (siteName) => `#/sites/${encodeURIComponent(siteName)}`;
 
+/** @param {{health: Api.Health}} site */
+export const healthBadge = ({ health }) => badge(...HEALTHS[health]);
+
+/** @param {{health: Api.Health}} a @param {{health: Api.Health}} b */
+export const worstFirst = (a, b) =>
+  Object.keys(HEALTHS).indexOf(a.health) - Object.keys(HEALTHS).indexOf(b.health);
+
 /** @type {Columns<Api.Site>} What the list and a site's own page both show, by title. */
 export const describe = {
   State: ({ state }) => badge(...STATES[state]),
+  Health: healthBadge,
   Hub: ({ hub }) => hub && name(hub),
   'Last contact': ({ state, last_contact_at: at }) =>
     state === 'connected' ? 'Now' : at && time(at),
@@ -112,7 +127,7 @@ function summary(site) {
       button('New join string', () => rekey(site.name)),
       button('Remove', () => remove(site.name), { class: 'danger' }),
     ),
-    site.error && notice('warn', sentence(site.error)),
+    site.problems.map((problem) => notice('warn', sentence(problem))),
     facts(
       ...known.filter(([, about]) => about),
       ['Stored', `${size(site.used_bytes)} of ${size(site.quota_bytes)}`],

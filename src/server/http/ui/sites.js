@@ -3,7 +3,7 @@
 import { asProblem, getJson, poll } from './api.js';
 import { button, empty, h, loading, notice, renewer, show, table } from './dom.js';
 import { count, name, number, sentence } from './format.js';
-import { describe, newSitePane, siteHref, sitePane } from './site.js';
+import { describe, newSitePane, siteHref, sitePane, worstFirst } from './site.js';
 
 /** The list of 1,000 sites is about 400 kB. */
 const POLL_MS = 4000;
@@ -15,13 +15,13 @@ const GROUPS = {
   Away: ({ state }) => state === 'away',
   'Never connected': ({ state }) => state === 'never',
   // Being away is normal.
-  'Needs attention': (site) => Boolean(site.error) || site.lost_writes > 0,
+  'Needs attention': ({ problems }) => problems.length > 0,
 };
 /** @type {Columns<Api.Site>} */
 const COLUMNS = {
   Site: (site) => [
     h('a', { href: siteHref(site.name) }, name(site.name)),
-    site.error && h('p', { class: 'trouble' }, sentence(site.error)),
+    site.health === 'failing' && h('p', { class: 'trouble' }, sentence(site.problems[0])),
   ],
   ...describe,
 };
@@ -125,7 +125,7 @@ function listPane(place, wanted, signal) {
       if (!sites) show(list, notice(code === 'feature_disabled' ? 'plain' : 'bad', message));
       throw error;
     }
-    sites.sort((a, b) => order.compare(a.name, b.name));
+    sites.sort((a, b) => worstFirst(a, b) || order.compare(a.name, b.name));
     render();
   });
 }

@@ -173,7 +173,15 @@ declare namespace Api {
         sites: SiteProgress[];
     }
 
-    type SiteProgress = { name: string; state: string; reason?: string; last_contact_at?: string };
+    type Health = 'failing' | 'warning' | 'unknown' | 'good';
+
+    interface SiteProgress {
+        name: string;
+        state: string;
+        health: Health;
+        reason?: string;
+        last_contact_at?: string;
+    }
 
     interface SiteSettings extends Scope {
         hubs: string[];
@@ -195,6 +203,7 @@ declare namespace Api {
         hub?: string;
         last_contact_at?: string;
         software?: string;
-        error?: string;
+        health: Health;
+        problems: string[];
     }
 }

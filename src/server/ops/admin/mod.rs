@@ -88,6 +88,9 @@ impl Admin {
             return self.retire(name, force).await;
         }
         self.ops.check_serving()?;
+        if !force {
+            self.check_no_site_is_stranded().await?;
+        }
         if let Err(why) = ask(&self.ops.node.leave, |reply| LeaveRequest { force, reply }).await?? {
             let detail =
                 format!("{why}, or override with `\"force\":true` or `kvs leave NAME --force`");
@@ -98,6 +101,12 @@ impl Admin {
 
     async fn retire(&self, name: &str, force: bool) -> Result<Left, Error> {
         let mut named = self.ops.node.members.borrow().clone();
+        if force && named.len() == 1 && self.ops.store().retire_forgotten().await? {
+            tracing::warn!(
+                "retired all members that this node had forgotten, whatever their names"
+            );
+            return Ok(Left { superseded: 0 });
+        }
         named.retain(|(member, _)| member.name == name);
         let advice = if named.is_empty() {
             "it lists no such member"

@@ -5,15 +5,19 @@ use crate::ops::commit::SetSite;
 use crate::ops::{Error, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_client::api::sites::{SiteBody, SiteStatus};
-use kvs_cluster::site::{Hub, SiteChange, SiteError, SiteState, SiteView};
+use kvs_cluster::site::{Health, Hub, SiteChange, SiteError, SiteState, SiteView};
 use kvs_core::model::site::SiteKey;
 use kvs_core::model::{Member, Timestamp};
 use kvs_core::proto::site::Join;
 
+/// The most sites that an error names.
+const NAMED_MAX: usize = 20;
+
 impl Admin {
     pub(crate) async fn sites(&self) -> Result<Vec<SiteStatus>, Error> {
         let hub = self.serving_hub()?;
-        let views = hub.sites().await.map_err(|error| explain(error, ""))?;
+        let mut views = hub.sites().await.map_err(|error| explain(error, ""))?;
+        views.sort_by_cached_key(SiteView::health);
         Ok(views.into_iter().map(|view| describe(hub, view)).collect())
     }
 
@@ -31,10 +35,11 @@ impl Admin {
         body: SiteBody,
     ) -> Result<(bool, SiteStatus), Error> {
         check_name(name)?;
-        let SiteBody { public_key, read, write, hubs, quota_bytes } = body;
+        let SiteBody { public_key, read, write, hubs, quota_bytes, accept_loss } = body;
         let key = public_key.as_deref().map(str::parse::<SiteKey>).transpose();
         let key = key.map_err(|why| Error::bad(why.to_string()).at("public_key"))?;
-        let change = SiteChange { is_new, key, read, write, hubs, quota_bytes };
+        let change =
+            SiteChange { is_new, key, read, write, hubs, quota_bytes, accepts_loss: accept_loss };
         let hub = self.serving_hub()?;
         let is_created = self.set_site(name, Some(change)).await?;
         let view = hub.site(name).await.map_err(|error| explain(error, name))?;
@@ -63,6 +68,25 @@ impl Admin {
         let set = SetSite { hub: self.serving_hub()?.clone(), name: name.to_owned(), change };
         let done = self.ops.commit(&self.caller, set, WriteOptions::default()).await?;
         done.map_err(|error| explain(error, name))
+    }
+
+    pub(super) async fn check_no_site_is_stranded(&self) -> Result<(), Error> {
+        let Some(hub) = &self.ops.node.hub else { return Ok(()) };
+        let mut names = hub.dependants().await.map_err(|error| explain(error, ""))?;
+        if names.is_empty() {
+            return Ok(());
+        }
+        if names.len() > NAMED_MAX {
+            let more = names.split_off(NAMED_MAX).len();
+            names.push(format!("and {more} more"));
+        }
+        let detail = format!(
+            "these sites may know no other hub than this node: {}. Let each connect once it has \
+             another (`kvs site set NAME --hub`), give it a new join string (`kvs site rekey`), or \
+             override with `\"force\":true` or `kvs leave NAME --force`",
+            names.join(", ")
+        );
+        Err(Error::new(Code::NotReplicated, detail))
     }
 
     fn serving_hub(&self) -> Result<&Hub, Error> {
@@ -104,6 +128,8 @@ pub(in crate::ops) fn explain(error: SiteError, name: &str) -> Error {
 }
 
 fn describe(hub: &Hub, view: SiteView) -> SiteStatus {
+    let health = view.health();
+    let problems: Vec<_> = view.problems().into_iter().map(|(_, text)| text).collect();
     let record = view.record;
     let state = match view.state {
         SiteState::Connected => "connected",
@@ -128,7 +154,9 @@ fn describe(hub: &Hub, view: SiteView) -> SiteStatus {
         up_to_date: view.is_up_to_date,
         software: view.software,
         lost_writes: view.lost_writes,
-        error: view.error,
+        health: health.name().to_owned(),
+        error: problems.first().filter(|_| health == Health::Failing).cloned(),
+        problems,
         join_prefix: None,
     }
 }

@@ -22,7 +22,7 @@ use kvs_store::feed::{Feed, FeedPosition, Scope};
 use kvs_store::{
     ChildEntry, ChildPlace, Counts, Disk, Duty, Entry, OverQuota, Page, Revision, SiteReport,
     SiteReports, StorageError, Store, StoredSystemSet, Superseded, SupersededPage, Unfit,
-    WriteAdmission,
+    WriteAdmission, WriteError,
 };
 
 type Read<T> = Result<T, StorageError>;
@@ -213,6 +213,14 @@ impl StoreReader {
 
     pub(in crate::ops) fn is_unsent(&self, dot: Dot) -> bool {
         self.0.site().is_unsent(dot)
+    }
+
+    pub(in crate::ops) fn has_lost_data(&self) -> bool {
+        self.0.site().has_lost_data()
+    }
+
+    pub(in crate::ops) async fn retire_forgotten(&self) -> Result<bool, WriteError> {
+        self.0.retire_forgotten().await
     }
 
     pub(in crate::ops) fn unsent(&self) -> u64 {

@@ -1,0 +1,106 @@
+//! Decides how well a site is. Its list, rollouts, the page and the metrics all follow from
+//! [`SiteView::problems`].
+
+use super::{SiteState, SiteView};
+use kvs_core::proto::site::SiteFault;
+
+/// How well a site is. The worst comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// Something does not work.
+    Failing,
+    /// It works, but needs attention.
+    Warning,
+    /// No problem is known, but it is not connected or cannot tell.
+    Unknown,
+    /// It is connected, and neither it nor its hub has found a problem.
+    Good,
+}
+
+impl Health {
+    /// Its name in responses.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Failing => "failing",
+            Self::Warning => "warning",
+            Self::Unknown => "unknown",
+            Self::Good => "good",
+        }
+    }
+}
+
+impl SiteView {
+    /// The worst of its problems, if it has any.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        let is_known = self.state == SiteState::Connected && self.faults.is_some();
+        let otherwise = if is_known { Health::Good } else { Health::Unknown };
+        self.problems().first().map_or(otherwise, |(health, _)| *health)
+    }
+
+    /// All that an operator should fix, worst first. Each names its cure.
+    #[must_use]
+    pub fn problems(&self) -> Vec<(Health, String)> {
+        let name = &self.record.name;
+        let faults = self.faults.iter().flatten();
+        // A bad disk is the likely cause of whatever else is wrong.
+        let (of_disk, others): (Vec<_>, _) = faults.partition(|it| it.is_of_disk());
+        let describe = |fault| describe_fault(name, fault);
+        let failures = of_disk.into_iter().map(describe).chain(self.error.clone());
+        let failures = failures.chain(others.into_iter().map(describe));
+        let warnings = [
+            self.is_nearing_cap.then(|| {
+                "it will stop sending after about 500 starts, because a member is missing; start \
+                 that member, or retire it with `kvs leave NAME --force`"
+                    .to_owned()
+            }),
+            self.usage.is_near(self.record.quota_bytes).then(|| {
+                format!(
+                    "it uses over 80% of its quota; raise that with `kvs site set {name} --quota \
+                     SIZE`, or delete some of its values"
+                )
+            }),
+            (self.lost_writes > 0)
+                .then(|| "it has lost writes; resolve them with `kvs superseded`".to_owned()),
+        ];
+        let warnings = warnings.into_iter().flatten().map(|text| (Health::Warning, text));
+        failures.map(|text| (Health::Failing, text)).chain(warnings).collect()
+    }
+}
+
+/// Says what is wrong with the site of this `name`, and what to do about it.
+#[must_use]
+pub fn describe_fault(name: &str, fault: &SiteFault) -> String {
+    let report = fault.report().map(|key| quoted(key.as_str())).unwrap_or_default();
+    match fault {
+        SiteFault::DiskFailing => {
+            "its disk is failing or not responding; check the device and the site's log".to_owned()
+        }
+        SiteFault::DiskFull => {
+            "its disk is full, so it takes no new values; free up space there".to_owned()
+        }
+        SiteFault::DataLost => format!(
+            "its disk was damaged, and writes that it had not sent may be lost; check its latest \
+             ones and its disk, then run `kvs site set {name} --accept-loss`"
+        ),
+        SiteFault::FollowerStopped(prefix, _) => format!(
+            "its follower of {} is not running; start it there or, if it is no longer needed, run \
+             `kvs del {report}`",
+            quoted(&format!("{prefix}/"))
+        ),
+        SiteFault::FollowerFailed(prefix, _) => format!(
+            "its follower of {} has failed; `kvs get {report}` says why, and another `kvs apply` \
+             makes it try again",
+            quoted(&format!("{prefix}/"))
+        ),
+    }
+}
+
+/// The site has chosen this word. It must neither pass for advice nor do harm in a shell.
+fn quoted(word: &str) -> String {
+    if word.chars().all(|c| c.is_ascii_alphanumeric() || "-._/@".contains(c)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}

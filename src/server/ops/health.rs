@@ -1,0 +1,113 @@
+//! A site's look at itself: its disk and its followers. The hub adds what it can see from outside.
+//!
+//! A follower is expected wherever one has left a report. Its heartbeats stay in memory, so they
+//! cost the link and the disk nothing.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::rollout::{parse, reports_under};
+use super::{Caller, Error, Ops, Right};
+use kvs_client::api::manifest::{FollowerReport, HEARTBEAT, NOTE_BYTES_MAX};
+use kvs_cluster::site::Site;
+use kvs_core::model::site::covers;
+use kvs_core::model::{Key, Prefix};
+use kvs_core::proto::site::SiteFault;
+use kvs_store::{Duty, Obstacle, StorageError, Unfit};
+
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// A follower that is merely being restarted misses fewer.
+const HEARTBEATS_MISSED_MAX: u32 = 3;
+
+/// The followers that this site expects, by their prefixes.
+#[derive(Default)]
+pub(super) struct Followers(Mutex<BTreeMap<Prefix, Follower>>);
+
+struct Follower {
+    report: Key,
+    /// Its last heartbeat, or else when this process first saw its report.
+    heard_at: Instant,
+    /// Whether it should send heartbeats, and this process has yet to get one.
+    is_awaited: bool,
+}
+
+impl Ops {
+    /// Notes that the follower of `prefix` is running, if the caller could be that follower.
+    pub(crate) fn hear_follower(&self, caller: &Caller, prefix: &Prefix) -> Result<(), Error> {
+        caller.check_read_prefix(prefix)?;
+        if let Some(follower) = self.followers.0.lock().get_mut(prefix) {
+            caller.check(&follower.report, Right::WRITE)?;
+            (follower.heard_at, follower.is_awaited) = (self.clock().instant(), false);
+        }
+        Ok(())
+    }
+
+    /// Keeps `site` informed of this node's faults.
+    pub(crate) async fn watch_health(&self, site: Site) -> Infallible {
+        let mut stored = Vec::new();
+        loop {
+            // Reads hang on a disk that does, and that is when the news matters most.
+            let look = tokio::time::timeout(LOOK_EVERY, self.stored_faults()).await;
+            if let Ok(Ok(faults)) = look {
+                stored = faults;
+            }
+            let of_disk = match self.store().check_fitness(Duty::Hub, false) {
+                Err(Unfit::Storage(Obstacle::Full | Obstacle::Low { .. })) => {
+                    Some(SiteFault::DiskFull)
+                }
+                Err(Unfit::Storage(_) | Unfit::Hanging) => Some(SiteFault::DiskFailing),
+                _ => None,
+            };
+            let faults: Vec<_> = stored.iter().cloned().chain(of_disk).collect();
+            // A restart must not make a dead follower look well.
+            if !faults.is_empty() || !self.followers.0.lock().values().any(|it| it.is_awaited) {
+                site.set_faults(faults);
+            }
+            self.clock().tick(LOOK_EVERY).await;
+        }
+    }
+
+    /// Finds the faults that only the store can tell.
+    async fn stored_faults(&self) -> Result<Vec<SiteFault>, StorageError> {
+        let (store, me) = (self.store(), &self.node.me);
+        let scope = store.served_scope();
+        let mut found = Vec::new();
+        for writable in scope.write() {
+            found.extend(reports_under(store, &me.name, writable).await?);
+        }
+        found.retain(|(prefix, _, header)| {
+            header.origin == me.id && scope.prefixes().any(|own| covers(own, prefix.as_str()))
+        });
+        found.sort_by_key(|(_, _, header)| header.version);
+        let read = store.blocking(move |store| {
+            let mut latest = BTreeMap::new();
+            for (prefix, key, header) in found {
+                let report = parse::<FollowerReport>(store, &key, &header, NOTE_BYTES_MAX)?;
+                latest.extend(report.map(|report| (prefix, (key, report))));
+            }
+            Ok::<_, StorageError>((latest, store.has_lost_data()))
+        });
+        let (latest, has_lost_data) = read.await?;
+        let mut faults = Vec::from_iter(has_lost_data.then_some(SiteFault::DataLost));
+        let now = self.clock().instant();
+        let mut followers = self.followers.0.lock();
+        let mut earlier = std::mem::take(&mut *followers);
+        for (prefix, (key, FollowerReport { error, has_heartbeat, .. })) in latest {
+            let known = earlier.remove(&prefix).filter(|_| has_heartbeat);
+            let (heard_at, is_awaited) =
+                known.map_or((now, has_heartbeat), |it| (it.heard_at, it.is_awaited));
+            followers
+                .insert(prefix.clone(), Follower { report: key.clone(), heard_at, is_awaited });
+            if now - heard_at > HEARTBEATS_MISSED_MAX * HEARTBEAT {
+                faults.push(SiteFault::FollowerStopped(prefix, key));
+            } else if error.is_some() {
+                faults.push(SiteFault::FollowerFailed(prefix, key));
+            }
+        }
+        Ok(faults)
+    }
+}

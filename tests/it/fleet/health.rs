@@ -1,0 +1,253 @@
+//! Each fault of a site shows in the office, and the cure that it names works.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::support::client::noise;
+use crate::support::command::on;
+use crate::support::fleet::{Follower, Source};
+use crate::support::node::copy_directory;
+use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
+
+const SHOP: [&str; 4] = ["--read", "app", "--write", "shop"];
+
+/// Waits until the site has this health, and its worst problem these words.
+async fn shows(hub: &Node, name: &str, health: &str, words: &str) -> Value {
+    eventually(SOON, &format!("{name} is {health}: {words}"), async || {
+        let site = hub.client.get(&format!("/sites/{name}")).await.json();
+        let worst = site["problems"][0].as_str().unwrap_or_default();
+        ensure(site["health"] == health && worst.contains(words), || site.to_string())
+            .map(|()| site)
+    })
+    .await
+}
+
+async fn has_all(hub: &Node, prefix: &str, count: usize) {
+    eventually(SOON, &format!("{count} keys under {prefix}"), async || {
+        let page = hub.client.get(&format!("/scan/{prefix}?limit=1000")).await.json();
+        let found = page["items"].as_array().map_or(0, Vec::len);
+        ensure(found == count, || found.to_string())
+    })
+    .await;
+}
+
+/// Makes sales, each followed by a write that a hub always takes.
+async fn sell(shop: &Node, prefix: &str, count: usize) {
+    let put = |key: String| json!({ "put": { "key": key, "text": "x".repeat(100) } });
+    for number in 0..count {
+        let both = [put(format!("{prefix}/{number}")), put("shop/total".to_owned())];
+        shop.client.post_json("/txn", &json!({ "success": both })).await.expect(200);
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_follower_that_fails_or_dies_shows_everywhere() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let source = Source::new(&[("v", "good")]);
+    let mut shops = Vec::new();
+    for name in ["a-well", "dead", "replaced"] {
+        let site = site::start(&hub, name, &["--read", "app", "--write", name]).await;
+        let follower =
+            Follower::start(&site, site.place.dir.join("files"), &["--check", "grep good v"]);
+        shops.push((site, Some(follower)));
+    }
+    let apply = async |text: &str, status| {
+        source.write("v", text);
+        source.apply(&hub, &["--label", text]).expect(0);
+        on(&hub, &["rollout", "app", "--wait", "5m"]).expect(status);
+    };
+    apply("bad", 1).await;
+    for (site, _) in &shops {
+        shows(&hub, &site.place.name, "failing", "follower of app/ has failed").await;
+    }
+    assert_eq!(hub.client.metric("kvs_sites_failing", &[]).await, 3);
+    apply("good", 0).await;
+
+    shops[1].1 = None;
+    let (mut replaced, _) = shops.remove(2);
+    replaced.stop().await;
+    fs::remove_dir_all(replaced.place.data_dir()).unwrap();
+    let _replaced = replaced.restart().await;
+    for name in ["dead", "replaced"] {
+        shows(&hub, name, "failing", "follower of app/ is not running").await;
+    }
+    shows(&hub, "a-well", "good", "").await;
+    let text = on(&hub, &["rollout", "app"]).failed(1, &["failed on 2 sites"]).text();
+    assert!(text.contains("kvs del dead/.kvs-rollout/dead/app"), "{text}");
+    let listed = on(&hub, &["site", "list"]).expect(0).text();
+    assert!(listed.lines().last().unwrap().starts_with("a-well"), "{listed}");
+
+    // Neither a stop nor a restart makes it forget.
+    let (mut dead, _) = shops.remove(1);
+    dead.stop().await;
+    on(&hub, &["rollout", "app", "--site", "dead"]).expect(1);
+    let dead = dead.restart().await;
+    site::settled(&dead).await;
+    assert_ne!(hub.client.get("/sites/dead").await.json()["health"], "good");
+
+    on(&hub, &["del", "dead/.kvs-rollout/dead/app"]).expect(0);
+    shows(&hub, "dead", "good", "").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_full_disk_and_a_damaged_one_show_in_the_office() {
+    let mut hub = Testbed::clustered().node("n1", &[]).await;
+    let mut shop = site::start(&hub, "shop", &SHOP).await;
+    shop.stop().await;
+    shop.place.set("storage.free_bytes_min", 1_i64 << 50);
+    shop.place.bear("disk");
+    shop = shop.restart().await;
+    Source::new(&[("v", "")]).apply(&hub, &[]).expect(0);
+    shows(&hub, "shop", "failing", "disk is full").await;
+    assert!(on(&hub, &["rollout", "app"]).expect(1).text().contains("disk is full"));
+    shop.stop().await;
+    shop.place.set("storage.free_bytes_min", 1_i64 << 20);
+    shop = shop.restart().await;
+    shows(&hub, "shop", "good", "").await;
+
+    hub.stop().await;
+    shop.client.put("/kv/shop/sale", "1").await.expect(201);
+    shop.kill();
+    for file in walkdir::WalkDir::new(shop.place.data_dir()).into_iter().flatten() {
+        if file.path().extension().is_some_and(|it| it == "log") {
+            fs::write(file.path(), "").unwrap();
+        }
+    }
+    shop.place.bear(" ERROR ");
+    let (shop, hub) = (shop.restart().await, hub.restart().await);
+    shows(&hub, "shop", "failing", "--accept-loss").await;
+    let _shop = shop.kill_and_restart().await;
+    on(&hub, &["site", "set", "shop", "--quota", "1GB"]).expect(0);
+    shows(&hub, "shop", "failing", "--accept-loss").await;
+    on(&hub, &["site", "set", "shop", "--accept-loss"]).expect(0);
+    shows(&hub, "shop", "good", "").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn writes_that_wait_name_their_true_cause_and_one_command_frees_them() {
+    let mut hub = Testbed::clustered().node("n1", &[]).await;
+    let shop =
+        site::start(&hub, "shop", &["--write", "shop", "--write", "old", "--quota", "2kB"]).await;
+    sell(&shop, "shop/sales", 600).await;
+    on(&shop, &["sync"]);
+    shop.client.put("/kv/shop/total", "last").await.expect(200);
+    on(&shop, &["sync"]);
+    shows(&hub, "shop", "failing", "--quota").await;
+    on(&hub, &["site", "set", "shop", "--quota", "1GB"]).expect(0);
+    has_all(&hub, "shop/sales", 600).await;
+    shows(&hub, "shop", "good", "").await;
+
+    let mut shop = shop;
+    hub.stop().await;
+    for number in 0..600 {
+        let put = |prefix| json!({ "put": { "key": format!("{prefix}/{number}"), "text": "x" } });
+        let both = json!({ "success": [put("old"), put("shop/orders")] });
+        shop.client.post_json("/txn", &both).await.expect(200);
+    }
+    shop.stop().await;
+    let hub = hub.restart().await;
+    on(&hub, &["site", "set", "shop", "--write", "shop"]).expect(0);
+    let _shop = shop.restart().await;
+    shows(&hub, "shop", "failing", "--accept-loss").await;
+    on(&hub, &["site", "set", "shop", "--accept-loss"]).expect(0);
+    has_all(&hub, "shop/orders", 600).await;
+    eventually(SOON, "all are reported", async || {
+        let site = shows(&hub, "shop", "warning", "lost writes").await;
+        ensure(site["lost_writes"] == 600, || site.to_string())
+    })
+    .await;
+    has_all(&hub, "old", 0).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_backlog_that_turns_into_reports_stays_whole() {
+    let mut hub = Testbed::clustered().node("n1", &[]).await;
+    let mut place = site::place("shop", &site::add(&hub, "shop", &SHOP));
+    place.set("storage.superseded_bytes_max", 1_i64 << 20);
+    let mut shop = place.start().await;
+    shop.serves().await;
+    hub.stop().await;
+    for number in 0..20 {
+        shop.client.put(&format!("/kv/shop/{number}"), noise(100_000, number)).await.expect(201);
+    }
+    shop.stop().await;
+    let broken = shop.place.dir.join("broken");
+    copy_directory(&shop.place.data_dir(), &broken);
+
+    // The spare writes the same keys later, so the whole backlog loses.
+    fs::remove_dir_all(shop.place.data_dir()).unwrap();
+    let (hub, mut spare) = (hub.restart().await, shop.restart().await);
+    spare.serves().await;
+    for number in 0..20 {
+        spare.client.put(&format!("/kv/shop/{number}"), "spare").await.expect(201);
+    }
+    site::settled(&spare).await;
+    spare.stop().await;
+    fs::remove_dir_all(spare.place.data_dir()).unwrap();
+    fs::rename(broken, spare.place.data_dir()).unwrap();
+    let repaired = spare.restart().await;
+    site::settled(&repaired).await;
+    assert_eq!(hub.client.get("/sites/shop").await.json()["lost_writes"], 20);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_does_not_leave_without_naming_the_sites_that_it_would_strand() {
+    let testbed = Testbed::clustered();
+    let mut first = testbed.node("n1", &[]).await;
+    let mut parked = site::start(&first, "parked", &SHOP).await;
+    parked.stop().await;
+    let own = first.peer.unwrap().to_string();
+    let _pinned = site::start(&first, "pinned", &["--read", "app", "--hub", &own]).await;
+    let _free = site::start(&first, "free", &["--read", "app"]).await;
+    let second = testbed.node("n2", &[&first]).await;
+    second.serves().await;
+    first.shows(&second.id, "alive").await;
+    on(&first, &["leave", "n1"]).failed(1, &["this node: parked, pinned.", "--force"]);
+
+    let both = format!("{own},{}", second.peer.unwrap());
+    on(&first, &["site", "set", "pinned", "--hub", &both]).expect(0);
+    let parked = parked.restart().await;
+    site::settled(&parked).await;
+    eventually(SOON, "it leaves", async || {
+        let ended = on(&first, &["leave", "n1"]);
+        ensure(ended.code == 0, || ended.err)
+    })
+    .await;
+    first.ended(SOON).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_last_missing_member_stays_listed_until_it_is_retired() {
+    let mut cluster = Testbed::clustered().set("gossip.forget_after", "1s").cluster(3).await;
+    cluster.nodes[0].place.bear("cannot sync with");
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    let hub = &cluster.nodes[0];
+    let others = async |count: usize| {
+        eventually(SOON, &format!("it lists {count} others"), async || {
+            let members = hub.client.cluster().await["members"].take();
+            let others: Vec<_> = members.as_array().unwrap()[1..].to_vec();
+            let are_down = others.iter().all(|it| it["state"] == "down");
+            ensure(others.len() == count && are_down, || members.to_string()).map(|()| others)
+        })
+        .await
+    };
+    let last = others(1).await[0]["name"].as_str().unwrap().to_owned();
+    let mut shop = site::start(hub, "shop", &SHOP).await;
+    for number in 0..64 {
+        shop.client.put(&format!("/kv/shop/{number}"), "1").await.expect(201);
+        hub.reads(&format!("/kv/shop/{number}"), "1").await;
+        shop = shop.kill_and_restart().await;
+    }
+    shows(hub, "shop", "warning", "a member is missing").await;
+    assert_eq!(hub.client.metric("kvs_sites_near_cap", &[]).await, 1);
+    on(hub, &["leave", &last, "--force"]).expect(0);
+    others(0).await;
+    shows(hub, "shop", "good", "").await;
+}
