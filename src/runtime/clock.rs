@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng, TryRng};
+use rustix::time::{ClockId, clock_gettime};
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 use tokio::time::{Instant, Sleep};
@@ -35,6 +36,10 @@ pub trait Source: Send + Sync {
     fn instant(&self) -> Instant {
         Instant::now()
     }
+    /// Returns how long the machine has been suspended in all. Monotonic time leaves that out.
+    fn slept(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// Wall time, monotonic time and entropy. Cheap to clone.
@@ -43,6 +48,8 @@ pub struct Clock {
     source: Arc<dyn Source>,
     /// The instant that ticks are counted from.
     origin: Instant,
+    /// How long the machine had been suspended by then.
+    slept_before: Duration,
     /// After [`Self::set`], the wall time at `origin` in microseconds. Otherwise 0.
     set_origin: Arc<AtomicU64>,
 }
@@ -72,6 +79,18 @@ impl Source for System {
     fn fill_id(&self, bytes: &mut [u8]) {
         rand::rng().fill_bytes(bytes);
     }
+
+    fn slept(&self) -> Duration {
+        static MICROS: AtomicU64 = AtomicU64::new(0);
+        let read = |id| Duration::try_from(clock_gettime(id)).unwrap_or_default();
+        // The time between the two readings only makes the result smaller, so the greatest is best.
+        let slept = read(ClockId::Boottime).saturating_sub(read(ClockId::Monotonic));
+        let micros = u64::try_from(slept.as_micros()).unwrap_or_default();
+        if micros > MICROS.load(Relaxed) {
+            MICROS.fetch_max(micros, Relaxed);
+        }
+        Duration::from_micros(MICROS.load(Relaxed))
+    }
 }
 
 impl Clock {
@@ -84,7 +103,12 @@ impl Clock {
     /// Returns a clock backed by `source`, for the simulator and tests.
     #[must_use]
     pub fn from_source(source: Arc<dyn Source>) -> Self {
-        Self { origin: source.instant(), source, set_origin: Arc::default() }
+        Self {
+            origin: source.instant(),
+            slept_before: source.slept(),
+            source,
+            set_origin: Arc::default(),
+        }
     }
 
     /// Returns wall time, which may jump in either direction.
@@ -92,7 +116,7 @@ impl Clock {
     pub fn now(&self) -> Timestamp {
         match self.set_origin.load(Relaxed) {
             0 => self.machine_time(),
-            micros => Timestamp::saturating(micros).plus(self.instant() - self.origin),
+            micros => Timestamp::saturating(micros).plus(self.elapsed()),
         }
     }
 
@@ -102,11 +126,21 @@ impl Clock {
         self.source.now()
     }
 
-    /// Makes this clock and its clones count on from `now`, or follow the machine's again. They count
-    /// by monotonic time, since an offset would be wrong once the machine's clock is corrected.
-    pub fn set(&self, now: Option<Timestamp>) {
-        let origin = now.map(|now| now.minus(self.instant() - self.origin));
-        self.set_origin.store(origin.map_or(0, Timestamp::micros), Relaxed);
+    /// Makes this clock and its clones count on from `now`, whatever the machine's clock does.
+    pub fn set(&self, now: Timestamp) {
+        self.set_origin.store(now.minus(self.elapsed()).micros(), Relaxed);
+    }
+
+    /// Returns the time since this clock was made, including any for which the machine has slept.
+    #[must_use]
+    pub fn elapsed(&self) -> Duration {
+        self.instant() - self.origin + self.slept()
+    }
+
+    /// Returns how long the machine has been suspended since this clock was made.
+    #[must_use]
+    pub fn slept(&self) -> Duration {
+        self.source.slept().saturating_sub(self.slept_before)
     }
 
     /// Returns monotonic time. This is tokio's clock, so it is virtual in a paused runtime.

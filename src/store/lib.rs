@@ -218,7 +218,7 @@ impl Store {
         cached_meta.marker =
             cached_meta.marker.vouch(settings.merkle_key, tree.merkle.root().all)?;
         let causal_state = CausalState::load(engine.as_ref())?;
-        let clocks = ClockState::new(&clock, settings, &causal_state.stored);
+        let clocks = ClockState::load(engine.as_ref(), &clock, settings, &causal_state.stored)?;
         let shared = Arc::new(Shared {
             settings: settings.clone(),
             merkle_key,

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -442,12 +443,14 @@ impl<'a> NewDatabase<'a> {
         // A site may be cut off for weeks, so it goes on serving what it has.
         if self.entry::<meta::Grant>(source, last, meta::GRANT)?.is_some() {
             self.entry::<()>(source, last, meta::FILLED)?;
-            // An operator's repair counts commits as lost only because nothing can vouch for them.
-            if self.done.kept != Kept::CausalContext || cause != Cause::Order {
-                last.put_meta(meta::DATA_LOST, &None::<Timestamp>);
-            } else {
-                self.entry::<Option<Timestamp>>(source, last, meta::DATA_LOST)?;
-            }
+            self.entry::<Timestamp>(source, last, meta::UNCHECKED_SINCE)?;
+            self.entry::<Duration>(source, last, meta::MACHINE_AHEAD)?;
+        }
+        // An operator's repair counts commits as lost only because nothing can vouch for them.
+        if self.done.kept == Kept::CausalContext && cause == Cause::Order {
+            self.entry::<Option<Timestamp>>(source, last, meta::DATA_LOST)?;
+        } else {
+            last.put_meta(meta::DATA_LOST, &None::<Timestamp>);
         }
         for (site, usage) in &self.usage {
             last.put(Family::Meta, Usage::meta_name(*site).as_bytes(), &meta::encode(usage));

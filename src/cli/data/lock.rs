@@ -29,6 +29,8 @@ use kvs_runtime::clock::Clock;
 const TTL_MIN: Duration = Duration::from_secs(1);
 /// How long to wait for killed processes to disappear.
 const KILL_WAIT: Duration = Duration::from_secs(5);
+/// How soon a lease is renewed, or found to be lost, after the machine has been suspended.
+const WAKE_POLL: Duration = Duration::from_millis(100);
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -198,7 +200,11 @@ impl<'a> Lease<'a> {
     /// Keeps renewing the lease. Only returns, with the reason, if the lock is lost.
     async fn keep(&mut self) -> String {
         loop {
-            sleep_until(self.began + self.args.ttl / 3).await;
+            // Timers stand still while the machine is suspended, but the lease does not.
+            let (due, slept) = (self.began + self.args.ttl / 3, self.clock.slept());
+            while self.clock.instant() < due && self.clock.slept() < slept + WAKE_POLL {
+                sleep_until(due.min(self.clock.instant() + WAKE_POLL)).await;
+            }
             if let Err(why) = self.renew().await {
                 return why;
             }

@@ -31,8 +31,6 @@ const DAY: Duration = Duration::from_secs(86_400);
 const CA_VALIDITY: Duration = DAY.saturating_mul(3652);
 /// Two years.
 const NODE_VALIDITY: Duration = DAY.saturating_mul(731);
-/// Certificates are backdated so that nodes with slow clocks accept them.
-const BACKDATED: Duration = Duration::from_secs(3600);
 /// The DNS limit on the length of a host name.
 const HOST_BYTES_MAX: usize = 253;
 /// Hosts per certificate.
@@ -158,8 +156,8 @@ fn params(clock: &Clock, common_name: &str, valid_until: Timestamp) -> Certifica
     subject.push(DnType::CommonName, common_name);
     params.distinguished_name = subject;
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    let valid_from = clock.now().since(Timestamp::ZERO.plus(BACKDATED));
-    params.not_before = epoch + Duration::from_secs(valid_from.as_secs());
+    // A machine without a clock battery starts in 1970, and its programs must still accept this.
+    params.not_before = epoch;
     params.not_after = epoch + Duration::from_secs(valid_until.micros() / 1_000_000);
     // RFC 5280 requires a positive serial. Setting the second bit keeps its length constant.
     let mut serial: [u8; 16] = clock.random();

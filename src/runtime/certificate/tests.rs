@@ -22,7 +22,7 @@ fn an_authority_describes_itself() {
     let (cert, key) = make_ca(&clock).unwrap();
     let ca = describe(&cert).unwrap();
     assert!(ca.is_ca && ca.subject.starts_with("CN=kvs CA ") && ca.issuer == ca.subject, "{ca:?}");
-    assert_eq!(ca.not_before, "2025-12-31T23:00:00.000000Z");
+    assert_eq!(ca.not_before, "1970-01-01T00:00:00.000000Z");
     assert_eq!(ca.not_after, "2036-01-01T00:00:00.000000Z");
     assert!(key.starts_with("-----BEGIN PRIVATE KEY-----"));
     let other = describe(&make_ca(&clock).unwrap().0).unwrap();

@@ -9,7 +9,7 @@ use crate::families::feed::Cause;
 use kvs_core::model::Timestamp;
 
 /// The most records to correct in one transaction.
-const RESTAMPED_MAX: usize = 32_768;
+pub(super) const RESTAMPED_MAX: usize = 32_768;
 
 impl WriteBatch<'_> {
     pub fn skew_check(&self) -> SkewCheck<'_> {

@@ -68,7 +68,7 @@ impl SkewCheck<'_> {
     }
 
     /// Whether this process made the write. Only then do the uptimes in its flags mean anything.
-    fn is_fresh(&self, write: &Header) -> bool {
+    pub(super) fn is_fresh(&self, write: &Header) -> bool {
         self.stamps.last.is_some_and(|last| last.actor == write.dot.actor)
     }
 

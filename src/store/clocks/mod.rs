@@ -6,7 +6,8 @@
 //! | [`hlc`] | What timestamp does a write get, and how is it corrected if the clock was wrong? |
 //! | [`horizon`] | What time is certain enough to drop dead records by? |
 //!
-//! [`batch`] applies them in the writer, and [`Clocks`] for the rest of the node.
+//! [`batch`] applies them in the writer, and [`Clocks`] for the rest of the node. A [`site`] keeps a
+//! time of its own.
 //!
 //! Readings of the wall clock, local or a peer's, are paired with the monotonic clock, which cannot
 //! be set. A step of the local clock therefore shows at once, both against its own past and against
@@ -15,6 +16,7 @@
 mod batch;
 mod hlc;
 pub mod horizon;
+pub(crate) mod site;
 pub mod trust;
 
 use std::collections::BTreeMap;
@@ -25,12 +27,14 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::engine::Engine;
 use super::families::context::Totals;
-use super::{Settings, Shared, Store};
+use super::{Settings, Shared, StorageError, Store};
 use hlc::SkewCheck;
 use horizon::GcHorizon;
 use kvs_core::model::{Header, Member, MemberState, NodeId, Timestamp};
 use kvs_runtime::clock::Clock;
+use site::SiteTime;
 pub use trust::{ClockReading, ClockVote};
 use trust::{ClockRules, ClockTally, advanced};
 
@@ -38,6 +42,10 @@ use trust::{ClockRules, ClockTally, advanced};
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
 /// A longer time between two processes is treated as a jump of the clock.
 const DOWNTIME_MAX: Duration = Duration::from_secs(30 * 86_400);
+/// How long a sole member's jump has to last before sites without a clock follow it.
+const JUMP_PROBATION: Duration = Duration::from_secs(120);
+/// How long a step back has to last before the sites follow it whose clocks have not made it.
+const SETBACK_PROBATION: Duration = Duration::from_secs(86_400);
 const VOTE_POLL: Duration = Duration::from_millis(5);
 
 /// The present by the voters' clocks. Each bound errs on the side of a longer lifetime.
@@ -89,6 +97,10 @@ struct PeerClock {
 pub(super) struct ClockState {
     pub rules: ClockRules,
     pub opened_at: Instant,
+    /// What [`Clock::elapsed`] showed then.
+    opened_after: Duration,
+    /// `None` on a member.
+    site: Option<SiteTime>,
     clock: Clock,
     /// The latest reading from each connected peer.
     peers: Mutex<BTreeMap<NodeId, PeerClock>>,
@@ -96,30 +108,46 @@ pub(super) struct ClockState {
     vote_began: OnceLock<Instant>,
     /// The last reading of the local clock that followed from the one before.
     baseline: Mutex<ClockReading>,
+    /// What that was before the clock was set back, until that is undone or has lasted.
+    before_setback: Mutex<Option<ClockReading>>,
 }
 
 impl ClockState {
-    pub fn new(clock: &Clock, settings: &Settings, saved: &Totals) -> Self {
+    /// On a site, this sets the clock.
+    pub fn load(
+        engine: &dyn Engine,
+        clock: &Clock,
+        settings: &Settings,
+        saved: &Totals,
+    ) -> Result<Self, StorageError> {
+        let rules =
+            ClockRules { drift_max: settings.clock_drift_max, earliest: settings.clock_min };
+        let opened_after = clock.elapsed();
+        let site =
+            settings.site.map(|_| SiteTime::start(engine, clock, rules, saved)).transpose()?;
         let now = clock.now();
         let has_jumped = saved.clock != Timestamp::ZERO && now.since(saved.clock) > DOWNTIME_MAX;
         let baseline = saved.before_jump.unwrap_or(if has_jumped { saved.clock } else { now });
-        Self {
-            rules: ClockRules { drift_max: settings.clock_drift_max, earliest: settings.clock_min },
+        Ok(Self {
+            rules,
             opened_at: clock.instant(),
+            opened_after,
+            site,
             clock: clock.clone(),
             peers: Mutex::default(),
             vote_began: OnceLock::new(),
+            before_setback: Mutex::default(),
             baseline: Mutex::new((baseline, clock.instant())),
-        }
+        })
     }
 
     fn readings(&self) -> Vec<ClockReading> {
         self.peers.lock().values().map(|peer| peer.reading).collect()
     }
 
-    /// How long this process has been running by the monotonic clock, in whole microseconds.
+    /// How long this process has been running or asleep, in whole microseconds.
     pub fn uptime(&self) -> Duration {
-        let micros = (self.clock.instant() - self.opened_at).as_micros();
+        let micros = self.clock.elapsed().saturating_sub(self.opened_after).as_micros();
         Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
     }
 
@@ -157,6 +185,11 @@ impl ClockState {
         if self.rules.is_far_ahead(now, expected) {
             return Some(Jump { from: baseline.0, expected });
         }
+        let mut before = self.before_setback.lock();
+        if self.rules.is_far_ahead(advanced(*baseline, instant), now) {
+            before.get_or_insert(*baseline);
+        }
+        before.take_if(|(_, at)| instant - *at > SETBACK_PROBATION);
         *baseline = (now, instant);
         None
     }
@@ -353,13 +386,26 @@ impl<'a> Clocks<'a> {
         self.store.shared.causal_state.lock().stamps.totals.horizon.has_had_peer
     }
 
-    /// Whether sites may take their time from this member: a peer has confirmed its clock, or it has
-    /// never had one.
+    /// Whether a site whose machine shows `theirs` may take its time from this member. A peer must have
+    /// confirmed that, unless it has never had one.
     #[must_use]
-    pub fn is_reference(self) -> bool {
-        let state = self.state();
-        let peer_clock = self.store.shared.causal_state.lock().stamps.peer_clock;
-        !self.has_had_peer() || peer_clock.is_some_and(|it| state.confirms(it, state.clock.now()))
+    pub fn is_reference_for(self, theirs: Timestamp) -> bool {
+        let state @ ClockState { rules, clock, .. } = self.state();
+        if self.has_had_peer() {
+            let peer_clock = self.store.shared.causal_state.lock().stamps.peer_clock;
+            return peer_clock.is_some_and(|it| state.confirms(it, clock.now()));
+        }
+        // If a site followed a wrong jump, the timestamps would stay in the future for good. After a
+        // wrong step back, its expired values would return.
+        let now = clock.now();
+        let jump = state.jump(now, self.gc_horizon());
+        let setback = *state.before_setback.lock();
+        let setback =
+            setback.map(|it| Jump { from: it.0, expected: advanced(it, clock.instant()) });
+        let step = setback.or(jump).filter(|it| !rules.are_close(it.expected, now));
+        step.filter(|it| rules.is_plausible(it.from)).is_none_or(|Jump { from, expected }| {
+            !rules.are_close(theirs, expected) && expected.since(from) >= JUMP_PROBATION
+        })
     }
 
     /// The high-water mark of the hybrid logical clock: the greatest timestamp that this node has

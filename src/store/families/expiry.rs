@@ -117,6 +117,9 @@ impl Maintenance {
     pub(crate) async fn sweep(&self) -> Result<Swept, WriteError> {
         let job = self.store.run(Some("sweep"), |batch| {
             let mut swept = Swept::default();
+            if !batch.follow_machine()? {
+                return Ok(Swept { more: true, ..swept });
+            }
             batch.advance_horizon();
             // This must precede the marking, or values that expired by a fast clock would be revived.
             if batch.is_confirmed && !batch.restamp_skewed()? {
@@ -234,7 +237,7 @@ impl WriteBatch<'_> {
 
     /// Announces an expiry, and reports the write as lost if a clock correction cut it short.
     fn announce_expiry(&mut self, key: &Key, stored: &Stored) {
-        if self.skew_check().was_cut_short(stored) {
+        if self.skew_check().was_cut_short(stored) || self.has_ended_by_start(stored) {
             self.report(key, stored, None, Causal::Unknown);
         }
         self.announce(key, &stored.header, Cause::Expiry);

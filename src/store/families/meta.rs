@@ -1,6 +1,7 @@
 //! Single values stored by name, such as the member list, the node's mode and the system set.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ use crate::engine::{Engine, Family};
 use crate::{StorageError, Store, WriteError};
 use kvs_core::model::member::KnownMember;
 use kvs_core::model::status::NodeMode;
-use kvs_core::model::{MemberState, NodeId, SiteScope};
+use kvs_core::model::{MemberState, NodeId, SiteScope, Timestamp};
 use kvs_core::proto::site::Terms;
 use kvs_core::proto::system::SystemSet;
 use kvs_runtime::telemetry::Metrics;
@@ -32,8 +33,12 @@ pub const FILLED: &str = "filled";
 pub const MUST_SYNC: &str = "must_sync";
 /// The terms that a site was last given.
 pub const GRANT: &str = "grant";
-/// On a site, present if a repair has lost records. It has the date of the first terms since, if any.
+/// Present if a repair has lost records. Only a site reads it, and adds the date of its next terms.
 pub const DATA_LOST: &str = "data_lost";
+/// On a site, the lifetimes that it has set after this time are by a clock that no hub has checked.
+pub const UNCHECKED_SINCE: &str = "unchecked_since";
+/// On a site, how far its machine's clock was ahead of its last hub's, as one in local time is.
+pub const MACHINE_AHEAD: &str = "machine_ahead";
 pub const SYSTEM: &str = "system";
 pub const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
@@ -179,6 +184,9 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<Vec<NodeId>>(FORMER_IDS);
     check.meta::<NodeMode>(MODE);
     check.meta::<Grant>(GRANT);
+    check.meta::<Option<Timestamp>>(DATA_LOST);
+    check.meta::<Timestamp>(UNCHECKED_SINCE);
+    check.meta::<Duration>(MACHINE_AHEAD);
     if check.engine.get(Family::Meta, IDENTITY.as_bytes())?.is_none() {
         check.found(Family::Meta, IDENTITY.as_bytes(), "the node's identity is missing", REPAIR);
     }

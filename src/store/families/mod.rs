@@ -50,6 +50,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::audit::{AuditedWrite, Author};
+use super::clocks::site::Correction;
 use super::engine::{Engine, Family};
 use super::read::merkle::Summand;
 use super::{Causal, Shared, StorageError};
@@ -101,6 +102,8 @@ pub struct Pending {
     pub quorum: votes::VoteChanges,
     /// Forces the totals to disk even if the context is unchanged.
     pub stores_totals: bool,
+    /// Set if the batch has corrected a site's time.
+    pub correction: Option<Correction>,
     /// Dots to add to the context.
     pub seen: CausalContext,
     /// Dots to remove from the context.

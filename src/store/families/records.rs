@@ -119,6 +119,9 @@ impl WriteBatch<'_> {
     pub fn put_local(&mut self, key: &Key, draft: Draft, kind: &'static str) {
         self.audit(kind, key, draft.header.version);
         self.use_dot(draft.header.dot);
+        if draft.flags.ends_after.is_some() {
+            self.note_lifetime();
+        }
         if let Some(uptime) = draft.flags.written_after {
             // This is the process's start time by the present clock. If it ever moves back, the clock
             // was ahead.

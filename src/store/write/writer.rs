@@ -224,6 +224,7 @@ impl Writer {
             }
         };
         let shared = Arc::clone(&self.shared);
+        batch.correction.inspect(|it| shared.clocks.publish(*it));
         shared.publish_cached_meta(&batch.cached_meta);
         let indexed = shared.votes.publish(shared.engine.as_ref(), &mut batch);
         for causal in &batch.reported {

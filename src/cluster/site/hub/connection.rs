@@ -217,7 +217,7 @@ impl Hub {
     /// Returns the time that a site will go by, whose machine's clock shows `theirs`.
     fn agree_on_time(&self, theirs: Timestamp) -> Result<Timestamp, CloseReason> {
         let now = self.clock().now();
-        if self.store().clocks().is_reference() {
+        if self.store().clocks().is_reference_for(theirs) {
             return Ok(now);
         }
         if self.check_clock(theirs).is_ok() {

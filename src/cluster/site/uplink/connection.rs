@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -107,11 +107,11 @@ impl Connection {
     }
 
     /// Takes over the hub's time and terms, and corrects the writes that need it.
-    pub async fn open(self: &Arc<Self>) -> Result<(), LinkError> {
+    pub async fn open(self: &Arc<Self>, hello_at: Instant) -> Result<(), LinkError> {
         let site = &self.site;
         let store = self.site.store();
         let Welcome { protocol, name, id, terms, seen, .. } = &self.welcome;
-        self.take_hub_time();
+        self.take_hub_time(hello_at).await?;
         store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_parted)?;
         let seen: CausalContext = seen.iter().copied().collect();
         self.learn_seen(seen.clone()).await?;
@@ -134,20 +134,10 @@ impl Connection {
         Ok(())
     }
 
-    /// Goes by the hub's time, unless the machine's clock is close to it. That one keeps running
-    /// while the machine is suspended, and NTP may keep it right.
-    fn take_hub_time(&self) {
-        let clock = self.site.clock();
-        let hub_time = self.hub_time();
-        let tolerance = self.site.settings().clock_drift_max / 2;
-        let error = clock.machine_time().distance(hub_time);
-        if error <= tolerance {
-            clock.set(None);
-        } else if clock.now().distance(hub_time) > tolerance {
-            clock.set(Some(hub_time));
-            let seconds = error.as_secs();
-            tracing::warn!("this machine's clock is off by {seconds} s; using the hub's time");
-        }
+    /// Follows the hub's clock, whose last reading answered a message that was sent at `asked_at`.
+    pub async fn take_hub_time(&self, asked_at: Instant) -> Result<(), LinkError> {
+        let reading @ (_, at) = *self.hub_clock.lock();
+        Ok(self.site.store().site().take_time(reading, at - asked_at).await?)
     }
 
     /// Takes note of all the hub's runs of this site.

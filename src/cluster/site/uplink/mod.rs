@@ -270,12 +270,12 @@ impl Site {
         let mut found = None;
         let mut downloads = Downloads::default();
         loop {
-            let (link, mut message, welcome) = search.welcomed(found.take()).await;
+            let (link, (mut message, welcome, hello_at)) = search.welcomed(found.take()).await;
             let connection = Arc::new(Connection::new(self.clone(), link, welcome, downloads));
             let closing = Closing(&connection);
             tokio::select! {
                 biased;
-                Err(error) = use_connection(&connection, &mut message) => search.ended(&connection, &error),
+                Err(error) = use_connection(&connection, &mut message, hello_at) => search.ended(&connection, &error),
                 better = search.better(&connection) => found = Some(better),
             }
             drop(closing);
@@ -298,6 +298,7 @@ impl Drop for Closing<'_> {
 async fn use_connection(
     connection: &Arc<Connection>,
     message: &mut Stream,
+    hello_at: Instant,
 ) -> Result<Infallible, LinkError> {
     // The stream has to stay open for as long as the connection, or the hub would end that.
     let mut reporting = Box::pin(report_faults(connection)).fuse();
@@ -305,7 +306,7 @@ async fn use_connection(
         biased;
         // If this fails, so does the rest, and that knows why.
         Ok(never) = &mut reporting => match never {},
-        Err(error) = sync_over(connection, message) => error,
+        Err(error) = sync_over(connection, message, hello_at) => error,
     };
     if matches!(error, LinkError::Write(_)) {
         // A site whose storage fails never gets any further, and the hub has to learn why.
@@ -333,8 +334,9 @@ async fn report_faults(connection: &Connection) -> Result<Infallible, LinkError>
 async fn sync_over(
     connection: &Arc<Connection>,
     message: &mut Stream,
+    hello_at: Instant,
 ) -> Result<Infallible, LinkError> {
-    connection.open().await?;
+    connection.open(hello_at).await?;
     // The feed begins before the search for unsent writes, so none is missed by both.
     let feed = connection.site.store().feed().read_from_now();
     let requests = Box::pin(try_join5(

@@ -27,8 +27,11 @@ const LONG_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// The longest pause between the searches for a better hub than one that works.
 const LOOK_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// A connection, and its first stream with the welcome if the hub has sent one yet.
-pub type Found = (HubLink, Option<(Stream, Welcome)>);
+/// A connection, and the hub's greeting if it has sent one yet.
+pub type Found = (HubLink, Option<Greeting>);
+
+/// The first stream, the welcome on it, and when the site sent its hello.
+pub type Greeting = (Stream, Welcome, Instant);
 
 /// A hub that is left alone for a while.
 struct Refusal {
@@ -50,15 +53,15 @@ impl<'a> Search<'a> {
     }
 
     /// Dials until a hub welcomes the site, beginning with one that was `found` already.
-    pub async fn welcomed(&self, mut found: Option<Found>) -> (HubLink, Stream, Welcome) {
+    pub async fn welcomed(&self, mut found: Option<Found>) -> (HubLink, Greeting) {
         loop {
             let link = match found.take() {
-                Some((link, Some((stream, welcome)))) => return (link, stream, welcome),
+                Some((link, Some(greeting))) => return (link, greeting),
                 Some((link, None)) => link,
                 None => self.dial_any().await,
             };
             match self.greet(&link, false).await {
-                Ok((stream, welcome)) => return (link, stream, welcome),
+                Ok(greeting) => return (link, greeting),
                 Err(error) => self.refused(&link.peer().address, &error),
             }
         }
@@ -160,7 +163,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    async fn greet(&self, link: &HubLink, has_hub: bool) -> Result<(Stream, Welcome), LinkError> {
+    async fn greet(&self, link: &HubLink, has_hub: bool) -> Result<Greeting, LinkError> {
         let site = self.site;
         let release = Release { protocols: PROTOCOLS, software: site.0.node.software.clone() };
         let terms_changed_at = site.state().terms.changed_at;
@@ -172,6 +175,7 @@ impl<'a> Search<'a> {
             is_metered: site.settings().metered,
             has_hub,
         };
+        let hello_at = site.clock().instant();
         let greet = timeout(WELCOME_WAIT + 6 * link.round_trip(), async {
             let mut stream = link.open(StreamKind::System).await?;
             send(&mut stream, &release).await?;
@@ -180,7 +184,7 @@ impl<'a> Search<'a> {
                 HubMessage::Welcome(welcome)
                     if link.peer().validity.contains(&self.time_by(&welcome)) =>
                 {
-                    Ok((stream, welcome))
+                    Ok((stream, welcome, hello_at))
                 }
                 HubMessage::Welcome(_) => {
                     let why = "its certificate has expired; renew it with `kvs cert node NAME`";

@@ -86,6 +86,7 @@ impl Session<'_> {
         let outcome = connection.work().pacer.outcome();
         let is_complete = outcome.is_complete();
         let now = site.clock().now();
+        let asked_at = site.clock().instant();
         self.ask(&SiteRequest::Finish { now, ending: outcome.ending() }).await?;
         if !outcome.has_missed {
             self.show(seen).await?;
@@ -94,6 +95,7 @@ impl Session<'_> {
             return Err(LinkError::unexpected());
         };
         *connection.hub_clock.lock() = (hub_time, site.clock().instant());
+        connection.take_hub_time(asked_at).await?;
         if is_complete {
             // These writes were replaced during the session, and the next one claims them.
             if !unsent.intersection(&store.sessions().context()).is_empty() {
