@@ -7,7 +7,8 @@
 #               starting at KVS_SIM_FIRST (random). A failure prints its seed and the key's
 #               timeline.
 #   strong      The same for the strong keys, with changes of voters and a linearizability checker.
-#   sites       The same for sites, with changes of hub and scope, stale hubs and a thief.
+#   sites       The same for sites, with changes of hub and scope, stale hubs and a thief. It also
+#               judges their health and their values' lifetimes.
 #   sessions    The same for Consul's sessions and locks.
 #   liveness    The same with faults that never heal. A healthy majority must go on serving.
 #   decade      Plays ten years of two vans and three members in virtual time.
@@ -374,7 +375,7 @@ run_model() {
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-50000} \
         cargo test --locked -p kvs-models --test quorum -- --include-ignored --nocapture || return 1
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-300000} \
-        cargo test --locked -p kvs-models --test site -- --include-ignored --nocapture
+        cargo test --locked -p kvs-models --test site --test lifetimes -- --include-ignored --nocapture
 }
 
 run_bench() {

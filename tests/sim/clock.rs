@@ -24,12 +24,18 @@ pub struct SimClock {
     start: Instant,
     /// Each adjustment's time and the resulting skew in microseconds. Never empty.
     skews: Mutex<Vec<(Instant, i64)>>,
+    slept: Mutex<Duration>,
     rng: Mutex<StdRng>,
 }
 
 impl SimClock {
     pub fn new(start: Instant, skew_us: i64, rng: StdRng) -> Arc<Self> {
-        Arc::new(Self { start, skews: Mutex::new(vec![(start, skew_us)]), rng: Mutex::new(rng) })
+        Arc::new(Self {
+            start,
+            skews: Mutex::new(vec![(start, skew_us)]),
+            slept: Mutex::default(),
+            rng: Mutex::new(rng),
+        })
     }
 
     fn skews(&self) -> MutexGuard<'_, Vec<(Instant, i64)>> {
@@ -43,6 +49,12 @@ impl SimClock {
     /// Sets the wall clock forward or back.
     pub fn step(&self, by_us: i64) {
         self.set(self.skew_us() + by_us);
+    }
+
+    /// Wakes up from a sleep of this length, which monotonic time has missed.
+    pub fn wake(&self, slept: Duration) {
+        *self.slept.lock().expect("one thread") += slept;
+        self.step(i64::try_from(slept.as_micros()).expect("a short sleep"));
     }
 
     /// Sets the wall clock this far ahead of the true time.
@@ -91,6 +103,10 @@ impl SimClock {
 impl Source for SimClock {
     fn now(&self) -> Timestamp {
         self.shows(Instant::now(), self.skew_us())
+    }
+
+    fn slept(&self) -> Duration {
+        *self.slept.lock().expect("one thread")
     }
 
     fn fill(&self, bytes: &mut [u8]) {

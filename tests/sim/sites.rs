@@ -3,7 +3,8 @@
 //! Clients write on every node, an operator changes scopes, hubs and quotas, and a thief forges
 //! messages. The [`audit`] checks every commit. Once the faults end, each site must come to hold
 //! exactly its share of what the members hold. Replay a seed with
-//! `KVS_SIM_SEED=N cargo test --test sim sites::one_seed`.
+//! `KVS_SIM_SEED=N cargo test --test sim sites::one_seed`. Every fourth one also plays [`health`] and
+//! [`lifetimes`].
 
 mod ageing;
 mod audit;
@@ -11,6 +12,8 @@ mod client;
 mod decade;
 mod faults;
 mod fleet;
+mod health;
+mod lifetimes;
 mod scripts;
 mod thief;
 
@@ -101,7 +104,13 @@ fn a_few_fresh_seeds_keep_the_promises() {
 #[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
     let mut counts = Counts::new();
-    let outcomes = many::play_seeds(40, |seed| play(seed).0);
+    let outcomes = many::play_seeds(40, |seed| {
+        if seed % 4 == 0 {
+            health::play(seed);
+            lifetimes::play(seed);
+        }
+        play(seed).0
+    });
     for (kind, count) in outcomes.iter().flatten() {
         *counts.entry(kind).or_default() += count;
     }
@@ -125,6 +134,8 @@ fn fresh_seeds_keep_the_promises() {
 #[test]
 fn one_seed() {
     let seed = number("KVS_SIM_SEED").unwrap_or(1);
+    health::play(seed);
+    lifetimes::play(seed);
     let outcome = play(seed);
     println!("{outcome:#?}");
     assert_eq!(outcome, play(seed), "time or entropy leaks into the simulation");

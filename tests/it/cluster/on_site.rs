@@ -242,17 +242,59 @@ async fn a_site_with_a_wrong_clock_is_ready_and_goes_by_the_time_of_its_hub() {
         ..Surroundings::default()
     });
     let since_1970_ms = Clock::system().now().micros().cast_signed() / 1000;
-    for skew_ms in [-since_1970_ms, 90_000] {
+    for skew_ms in [-since_1970_ms, 90_000, -20_000] {
         clock.set(skew_ms);
         let mut shop = place.clone().start().await;
         site::settled(&shop).await;
         shop.serves().await;
         let path = format!("/kv/shops/7/{skew_ms}");
+        let before = Clock::system().now();
         let written = shop.client.put(&format!("{path}?ttl=1h"), "1").await.expect(201);
-        assert!(written.timestamp() <= Clock::system().now().micros());
+        assert!(written.timestamp() <= Clock::system().now().micros() + 1_000_000);
+        let end =
+            shop.client.get(&format!("{path}?format=envelope")).await.json()["expires_at"].take();
+        assert!(text(&end) > before.plus(Duration::from_secs(3590)).rfc3339(), "{end}");
         hub.reads(&path, "1").await;
         shop.stop().await;
     }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn lifetimes_run_and_last_on_a_site_that_starts_without_a_clock() {
+    let mut hub = hub().await;
+    let mut place = site::place("shop", &site::add(&hub, "shop", &SHOP));
+    let clock = match Skew::build(&place.dir) {
+        Ok(skew) => skew.clock(&place.dir.join("clock")),
+        Err(why) => return skip(&why),
+    };
+    place.surround(Surroundings {
+        environment: clock.environment.clone(),
+        ..Surroundings::default()
+    });
+    let mut shop = place.start().await;
+    site::settled(&shop).await;
+    hub.stop().await;
+    shop.stop().await;
+    clock.set(-Clock::system().now().micros().cast_signed() / 1000);
+    let shop = shop.restart().await;
+    shop.client.put("/kv/shops/7/sale?ttl=12h", "1").await.expect(201);
+    shop.client.put("/kv/shops/7/lock?ttl=1s", "1").await.expect(201);
+    eventually(SOON, "the lock expires", async || {
+        ensure(shop.client.get("/kv/shops/7/lock").await.status == 404, String::new)
+    })
+    .await;
+
+    // NTP, or a person, sets the clock while a command holds a lock.
+    on(&shop, &["cas", "shops/7/held", "1", "--expect-absent", "--ttl", "1h"]).expect(0);
+    clock.set(14 * 3_600_000);
+    eventually(SOON, "the site follows its machine", async || {
+        let written = shop.client.put("/kv/shops/7/probe", "1").await.timestamp();
+        ensure(written > Clock::system().now().micros() + 3_600_000_000, String::new)
+    })
+    .await;
+    shop.client.get("/kv/shops/7/held").await.expect(200);
+    shop.client.get("/kv/shops/7/sale").await.expect(200);
 }
 
 #[tokio::test]

@@ -67,7 +67,8 @@ fn put(fleet: &mut Fleet, slot: usize, key: &str, text: String) {
 
 fn report(fleet: &mut Fleet, slot: usize, error: &str) {
     let manifest = uuid::Uuid::nil();
-    let text = format!(r#"{{"manifest":"{manifest}","label":"","error":{error},"has_heartbeat":true}}"#);
+    let text =
+        format!(r#"{{"manifest":"{manifest}","label":"","error":{error},"has_heartbeat":true}}"#);
     put(fleet, slot, &format!("shop/.kvs-rollout/s{slot}/config"), text);
 }
 
@@ -86,7 +87,11 @@ async fn strike(fleet: &mut Fleet, slot: usize, fault: Fault) {
         Fault::FullDisk => disk.fail_for_good(StorageError::Full("simulated".to_owned())),
         Fault::BrokenDisk => disk.fail_for_good(StorageError::Engine("simulated".to_owned())),
         Fault::Quota => {
-            fleet.change_site(0, slot, SiteChange { quota_bytes: Some(1), ..SiteChange::default() });
+            fleet.change_site(
+                0,
+                slot,
+                SiteChange { quota_bytes: Some(1), ..SiteChange::default() },
+            );
         }
         Fault::Scope => {
             let cut = fleet.cut(&[slot], &Vec::from_iter(0..fleet.plan.founders));
@@ -122,13 +127,14 @@ async fn disturb(fleet: &mut Fleet, sites: &[usize], rng: &mut StdRng) {
     }
 }
 
-pub fn play(seed: u64) -> Vec<&'static str> {
+pub fn play(seed: u64) {
     in_virtual_time(seed, async {
         let rng = &mut StdRng::seed_from_u64(seed);
         let founders = rng.random_range(1..4);
         // An odd seed has the real cap.
         let plan = regressions::plan(founders + 3, []);
-        let mut fleet = Fleet::found(Plan { seed: seed | 1, founders, tombstones_kept: DAY, ..plan }).await;
+        let mut fleet =
+            Fleet::found(Plan { seed: seed | 1, founders, tombstones_kept: DAY, ..plan }).await;
         let sites: Vec<_> = (founders..founders + 3).collect();
         for slot in &sites {
             fleet.nodes[*slot].name = format!("s{slot}");
@@ -155,8 +161,7 @@ pub fn play(seed: u64) -> Vec<&'static str> {
             }
             fleet.pass(SECOND).await;
         }
-        faults.into_iter().flatten().map(Fault::words).collect()
-    })
+    });
 }
 
 async fn judge(fleet: &Fleet, slot: usize, fault: Option<Fault>, second: u32) {
