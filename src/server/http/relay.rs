@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::respond;
 use crate::ops::{Caller, Error, Ops, Rights};
+use kvs_client::api::Problem;
 use kvs_client::api::code::Code;
 use kvs_cluster::site::HubStream;
 use kvs_core::proto::site::FRAME_BYTES_MAX;
@@ -178,10 +179,17 @@ async fn receive(
     }));
     let headers = unpack(head.headers);
     let length = headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+    // Consul's API gives 500 for every failure of the quorum.
+    let mut has_missed_quorum = matches!(head.status, 500 | 504);
     // Once a response has begun, a failure can only reset the client's connection.
-    if length.is_some_and(|length: usize| length <= CHUNK_BYTES) {
-        body = to_bytes(body, CHUNK_BYTES).await.ok()?.into();
+    if status.is_server_error() || length.is_some_and(|length: usize| length <= CHUNK_BYTES) {
+        let bytes = to_bytes(body, CHUNK_BYTES).await.ok()?;
+        has_missed_quorum |= status.is_server_error()
+            && serde_json::from_slice::<Problem<'_>>(&bytes)
+                .is_ok_and(|it| it.code == Code::NoQuorum.info().name);
+        body = bytes.into();
     }
+    ops.note_quorum(has_missed_quorum);
     Some(Ok(respond::response(status, headers, body)))
 }
 

@@ -41,6 +41,11 @@ impl Ops {
             && matches!(store.dot_of(key), Ok(Some(dot)) if store.is_unsent(dot))
     }
 
+    /// See [`Site::note_quorum`](kvs_cluster::site::Site::note_quorum).
+    pub(crate) fn note_quorum(&self, has_missed: bool) {
+        self.node.site.as_ref().inspect(|site| site.note_quorum(has_missed));
+    }
+
     /// Opens a stream for a request that the hub has to run. Also returns this site's position from
     /// before the request, so that a watch from it misses nothing.
     pub(crate) async fn open_to_hub(

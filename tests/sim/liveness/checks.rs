@@ -69,7 +69,9 @@ impl Run {
 
     async fn demand(&mut self, slot: usize, method: &str, path: &str, body: &str) -> String {
         self.count("requests");
-        for _ in 0..ATTEMPTS {
+        // A site only learns from a failure that its hub is among the sick, and so may the next one be.
+        let hubs = if slot == self.members() { 1 + self.faults.len() } else { 1 };
+        for _ in 0..hubs * ATTEMPTS {
             let response = self.send(slot, method, path, body).await;
             if response.is_success() {
                 return response.text;

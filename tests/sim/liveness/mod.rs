@@ -340,6 +340,20 @@ impl Run {
 }
 
 #[test]
+fn a_site_leaves_a_hub_that_is_too_far_from_the_voters() {
+    in_virtual_time(1, async {
+        let mut run = Run::found(1).await;
+        run.pass(10 * SECOND).await;
+        let keys = run.write_through_each_member().await;
+        let hub = run.up(run.members()).site.as_ref().and_then(|site| site.status().hub);
+        let slot = (0..run.members()).find(|slot| hub == Some(format!("n{slot}")));
+        run.inject(slot.expect("it has a hub"), Fault::Far(12 * SECOND / 5));
+        run.pass(GRACE).await;
+        run.check_progress(&keys).await;
+    });
+}
+
+#[test]
 fn a_few_fresh_seeds_make_progress() {
     many::play_seeds(2, play);
 }

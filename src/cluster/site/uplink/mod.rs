@@ -225,6 +225,13 @@ impl Site {
         Ok(HubStream { stream, ended: connection.ended.clone(), _in_progress: in_progress })
     }
 
+    /// Notes whether the hub has missed the quorum for a request. If so, the site tries another.
+    pub fn note_quorum(&self, has_missed: bool) {
+        if let Ok(connection) = self.connection() {
+            connection.change(|work| work.pacer.set_missed_quorum(has_missed));
+        }
+    }
+
     fn is_moving(&self) -> bool {
         self.state().moves_until.is_some_and(|until| self.clock().instant() <= until)
     }
@@ -277,6 +284,10 @@ impl Site {
                 biased;
                 Err(error) = use_connection(&connection, &mut message, hello_at) => search.ended(&connection, &error),
                 better = search.better(&connection) => found = Some(better),
+            }
+            if found.is_some() && connection.work().pacer.has_missed_quorum() {
+                // This hub still answers, and some of its requests may yet succeed.
+                connection.drain().await;
             }
             drop(closing);
             downloads = std::mem::take(&mut connection.work().downloads);

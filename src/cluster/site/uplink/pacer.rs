@@ -107,6 +107,8 @@ pub struct Pacer {
     /// Whether the hub lacks a record that the site got from another.
     hub_lacks_record: bool,
     is_hub_cut_off: bool,
+    /// Whether the last request that the hub ran found no quorum.
+    has_missed_quorum: bool,
 }
 
 impl Pacer {
@@ -159,8 +161,16 @@ impl Pacer {
         self.is_hub_cut_off = is_cut_off;
     }
 
+    pub fn set_missed_quorum(&mut self, has_missed: bool) {
+        self.has_missed_quorum = has_missed;
+    }
+
+    pub fn has_missed_quorum(&self) -> bool {
+        self.has_missed_quorum
+    }
+
     pub fn is_hub_behind(&self) -> bool {
-        self.hub_lacks_record || self.is_hub_cut_off
+        self.hub_lacks_record || self.is_hub_cut_off || self.has_missed_quorum
     }
 }
 

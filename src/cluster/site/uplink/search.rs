@@ -26,6 +26,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(8);
 const LONG_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// The longest pause between the searches for a better hub than one that works.
 const LOOK_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// If no hub reaches a quorum, a site tries each at most this often.
+const QUORUM_PAUSE: Duration = Duration::from_secs(60);
 
 /// A connection, and the hub's greeting if it has sent one yet.
 pub type Found = (HubLink, Option<Greeting>);
@@ -45,11 +47,18 @@ pub struct Search<'a> {
     site: &'a Site,
     refusals: Mutex<BTreeMap<HubAddress, Refusal>>,
     look_pause: Mutex<Backoff>,
+    /// When each hub was last known to reach no quorum.
+    without_quorum: Mutex<BTreeMap<HubAddress, Instant>>,
 }
 
 impl<'a> Search<'a> {
     pub fn new(site: &'a Site) -> Self {
-        Self { site, refusals: Mutex::default(), look_pause: Mutex::default() }
+        Self {
+            site,
+            refusals: Mutex::default(),
+            look_pause: Mutex::default(),
+            without_quorum: Mutex::default(),
+        }
     }
 
     /// Dials until a hub welcomes the site, beginning with one that was `found` already.
@@ -105,6 +114,12 @@ impl<'a> Search<'a> {
                     Some(Ok(link)) => return (link, None),
                     _ => continue,
                 }
+            }
+            if current.work().pacer.has_missed_quorum() {
+                let (now, mut tried) = (self.site.clock().instant(), self.without_quorum.lock());
+                tried.retain(|_, at| now - *at < QUORUM_PAUSE);
+                tried.insert(address.clone(), now);
+                hubs.retain(|hub| !tried.contains_key(hub));
             }
             while let Some(Ok(link)) = self.dial(&hubs).await {
                 match self.greet(&link, true).await {
