@@ -54,15 +54,14 @@ fn draw_panel(
         .x_label_area_size(36)
         .y_label_area_size(60)
         .build_cartesian_2d(0.0..end, LATENCIES.log_scale())?;
-    for (at, (label, during)) in faults.iter().enumerate() {
+    chart.draw_series(faults.iter().map(|(_, during)| {
         let (from, to) = (during.start.as_secs_f64(), during.end.as_secs_f64());
-        let corners = [(from, LATENCIES.start), (to, LATENCIES.end)];
-        chart.draw_series([Rectangle::new(corners, SHADE.filled())])?;
-        if !is_strong {
-            // The labels take turns, so that those of short faults do not overlap.
-            let height = LATENCIES.end / [1.1, 2.4][at % 2];
-            chart.draw_series([Text::new(label.clone(), (from, height), ("sans-serif", 13))])?;
-        }
+        Rectangle::new([(from, LATENCIES.start), (to, LATENCIES.end)], SHADE.filled())
+    }))?;
+    for (at, (label, during)) in faults.iter().enumerate().filter(|_| !is_strong) {
+        // The labels take turns, so that those of short faults do not overlap.
+        let corner = (during.start.as_secs_f64(), LATENCIES.end / [1.1, 2.3, 4.8][at % 3]);
+        chart.draw_series([Text::new(label.clone(), corner, ("sans-serif", 13))])?;
     }
     chart
         .configure_mesh()
