@@ -57,8 +57,21 @@ echo "Building the test, which takes a few minutes the first time ..."
 export KVS_CHAOS_SEED=$seed KVS_CHAOS_SECONDS=$seconds KVS_CHAOS_FAULTS=$faults RUST_BACKTRACE=0
 KVS_CHAOS_OUT=$(realpath -m "$out") && export KVS_CHAOS_OUT
 experiment=(--quiet --test it -- --exact chaos::experiment::report --ignored --nocapture)
+# A failure ends with the nodes' logs, which would bury its explanation.
+divert_logs() {
+    local line
+    while IFS= read -r line; do
+        [[ $line != '--- the log of '* ]] || break
+        printf '%s\n' "$line"
+    done
+    [[ $line ]] || return 0
+    mkdir -p "$KVS_CHAOS_OUT"
+    { printf '%s\n' "$line" && cat; } >"$KVS_CHAOS_OUT/nodes.log"
+    printf "The nodes' logs are in %s/nodes.log\n" "$KVS_CHAOS_OUT"
+}
+
 # The report goes to stderr, and the test harness's own lines to stdout.
-if { "$tests/run.sh" --no-install "${experiment[@]}" >/dev/null; } 2>&1; then
+if { "$tests/run.sh" --no-install "${experiment[@]}" >/dev/null; } 2>&1 | divert_logs; then
     printf '\nPASSED with --seed %s\n' "$seed"
 else
     printf '\nFAILED with --seed %s; see above\n' "$seed"
