@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kvs_cluster::site::{Hub, Site, SiteChange};
 use kvs_core::model::{CaHash, Header, HubAddress, Key, Prefix, SiteKey, SiteNumber, SiteScope};
-use kvs_core::proto::context::Run;
+use kvs_core::proto::context::{Run, SITE_RUNS_MAX};
 use kvs_core::proto::site::Join;
 use kvs_runtime::clock::Source as _;
 use kvs_store::{LostWrite, Store};
@@ -32,7 +32,8 @@ use crate::world::World;
 pub const STEP: Duration = Duration::from_millis(50);
 /// How long anything may take that the test waits for.
 const PATIENCE: Duration = Duration::from_secs(180);
-/// The same if a site is metered, or has to take turns with a copy of itself.
+/// The same if a site is metered, or has to take turns with a copy of itself. Also if it is far away
+/// and the cap is tiny, because each gap between its writes then costs two round trips.
 const PATIENCE_LONG: Duration = Duration::from_secs(2_000);
 /// No run fills this quota.
 pub const AMPLE_BYTES: u64 = 1 << 30;
@@ -310,10 +311,12 @@ impl Fleet {
             node.clock.set(*skew);
         }
         self.start_all();
-        let is_slow = self
-            .installs
-            .iter()
-            .any(|(slot, it)| it.is_metered || it.join.name != format!("s{slot}"));
+        let is_cap_tiny = self.common.site_runs_max < SITE_RUNS_MAX;
+        let is_slow = self.installs.iter().any(|(slot, it)| {
+            let location = self.plan.topology.locations.get(*slot);
+            let is_far = location.is_some_and(|it| it.distance > STEP);
+            it.is_metered || it.join.name != format!("s{slot}") || (is_far && is_cap_tiny)
+        });
         let deadline = Instant::now() + if is_slow { PATIENCE_LONG } else { PATIENCE };
         let mut calm_since = Instant::now();
         while calm_since.elapsed() < 3 * SECOND {
