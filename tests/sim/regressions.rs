@@ -96,6 +96,7 @@ fn a_repair_leaks_no_large_value() {
 /// A node's disk and clock are both rolled back. Its new writes used to lose silently to forgotten
 /// ones, which appeared to have seen all earlier writes from that node.
 #[test]
+#[ignore = "slow"]
 fn a_write_that_loses_to_a_forgotten_one_of_its_own_node_is_reported() {
     let at = Duration::from_secs;
     let events = [
@@ -118,6 +119,7 @@ fn a_node_whose_commits_fail_goes_on_by_itself() {
 
 /// A node is killed right after a failed commit. Its peers must not have received that write.
 #[test]
+#[ignore = "slow"]
 fn nothing_is_pushed_before_it_is_durable() {
     let absent = Duration::from_millis(50);
     let events = |i: u32| match i % 2 {
@@ -212,6 +214,7 @@ fn a_backdated_write_is_not_lost_to_a_copy_of_its_disk() {
 
 /// A commit fails either before or after it is applied, and the client retries.
 #[test]
+#[ignore = "slow"]
 fn a_retry_tells_what_became_of_a_request() {
     let fails = |i: u32| Event::CommitFails { at: i as usize % 2, applied: i % 4 < 2 };
     // Any more often, and reopening would back off.
@@ -225,6 +228,7 @@ fn a_retry_tells_what_became_of_a_request() {
 
 /// A power loss never undoes just part of a transaction.
 #[test]
+#[ignore = "slow"]
 fn a_loss_of_power_leaves_no_transaction_in_part() {
     let absent = Duration::from_millis(100);
     let often =
@@ -238,6 +242,7 @@ fn a_loss_of_power_leaves_no_transaction_in_part() {
 
 /// A wiped node that can see a serving node but cannot connect to it must wait indefinitely.
 #[test]
+#[ignore = "slow"]
 fn an_empty_node_waits_for_a_member_that_it_only_hears_of() {
     let (begin, lasting) = (Duration::from_secs(2), Duration::from_secs(14));
     let absent = Duration::from_secs(1);

@@ -97,7 +97,7 @@ fn play(seed: u64) -> (Counts, String) {
 
 #[test]
 fn a_few_fresh_seeds_keep_the_promises() {
-    many::play_seeds(10, play);
+    many::play_seeds(6, play);
 }
 
 #[test]

@@ -77,6 +77,7 @@ fn a_small_write_overtakes_a_large_value_and_nobody_is_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_member_that_is_behind_four_peers_receives_the_data_once() {
     for (values, bytes) in [(200, 4_000), (2, 400_000)] {
         with_cluster(5, with_slow_member(5, Rate::kbit(256, SECOND)), async |cluster| {

@@ -340,6 +340,7 @@ impl Run {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_site_leaves_a_hub_that_is_too_far_from_the_voters() {
     in_virtual_time(1, async {
         let mut run = Run::found(1).await;

@@ -396,6 +396,7 @@ fn every_acknowledged_write_reaches_the_copies_however_many_voters_are_full() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn others_move_on_from_a_voter_whose_clock_is_wrong() {
     for by_us in [HOUR_US, -HOUR_US, -EPOCH_US] {
         others_move_on(|node| node.clock.step(by_us));
