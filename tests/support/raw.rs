@@ -109,3 +109,12 @@ pub fn parse(bytes: &[u8]) -> Answer {
     let body = Bytes::copy_from_slice(&bytes[end + 4..]);
     Answer { status: status.unwrap_or_else(|| panic!("no status: {:?}", shown())), headers, body }
 }
+
+/// Begins a PUT of `length` bytes, and returns once the node is waiting for them.
+pub async fn begin_put(node: SocketAddr, path: &str, length: usize) -> TcpStream {
+    let mut stream = TcpStream::connect(node).await.expect("a connection");
+    let head = head("PUT", path, &[&format!("Content-Length: {length}"), "Expect: 100-continue"]);
+    stream.write_all(head.as_bytes()).await.expect("it takes it");
+    stream.readable().await.expect("it answers");
+    stream
+}

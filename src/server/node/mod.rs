@@ -13,6 +13,7 @@ mod tasks;
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -56,6 +57,7 @@ const REBIND_PAUSE: Duration = Duration::from_millis(100);
 const RESOLVE_PAUSE: Duration = Duration::from_secs(2);
 /// The writer's name in [`NodeError::Ended`].
 const WRITER: &str = "the writer";
+const STOPPING: &str = "stopping; a second signal abandons the requests in progress";
 
 /// An error that prevented startup or stopped a running node.
 #[derive(Debug, thiserror::Error)]
@@ -254,9 +256,13 @@ async fn serve(
     tasks.start("the ready line", |stop| {
         process::announce(addresses, syncing.clone(), has_announced.clone(), stop)
     });
-    let ended = tokio::select! {
+    let mut is_signalled = false;
+    let mut ended = tokio::select! {
         biased;
-        () = signals.stop(&reload) => Ok(End::Stop),
+        () = signals.stop(&reload) => {
+            is_signalled = true;
+            Ok(End::Stop)
+        }
         // On any other end, this closes the spare, so that new connections are refused at once.
         ended = async { (node.ended().await, spare) } => match ended {
             (Ok(Ending::Repaired), spare) => Ok(End::Restart(spare)),
@@ -268,17 +274,26 @@ async fn serve(
     match ended {
         Ok(End::Restart(_)) => tracing::info!("restarting with the repaired database"),
         Ok(End::Resolved(_)) => tracing::info!("restarting, because the host names resolve now"),
-        _ => tracing::info!("stopping; a second signal stops immediately"),
+        _ => tracing::info!("{STOPPING}"),
     }
     let is_orderly = ended.is_ok();
-    let shut_down = async {
+    let mut shut_down = pin!(async {
         node.shut_down().await;
         // The last store handles are gone now, so the writer finishes and closes the database.
         if is_orderly { writer.await.map_err(|_| NodeError::Ended(WRITER)) } else { Ok(()) }
-    };
+    });
+    // Whatever has begun the shutdown, the first signal only makes sure that no restart follows.
+    if !is_signalled {
+        tokio::select! {
+            biased;
+            () = signals.stop(&reload) => ended = ended.and(Ok(End::Stop)),
+            stopped = &mut shut_down => return stopped.and(ended),
+        }
+        tracing::info!("{STOPPING}");
+    }
     tokio::select! {
         biased;
-        () = signals.stop(&reload) => ended.and(Ok(End::Stop)),
+        () = signals.stop(&reload) => ended,
         stopped = shut_down => stopped.and(ended),
     }
 }

@@ -12,11 +12,7 @@ use crate::support::{SOON, Testbed, ensure, eventually, raw, skip};
 async fn requests_under_way_are_answered_and_new_ones_rejected() {
     let mut node = Testbed::alone().set("limits.shutdown_wait", "1h").node("n1", &[]).await;
     // Set up a request with a pending body, and an idle connection.
-    let mut slow = TcpStream::connect(node.http).await.expect("a connection");
-    let head = raw::head("PUT", "/kv/slow", &["Content-Length: 10", "Expect: 100-continue"]);
-    slow.write_all(head.as_bytes()).await.expect("it takes it");
-    // `100 Continue` confirms that the request is in flight.
-    slow.readable().await.expect("it answers");
+    let mut slow = raw::begin_put(node.http, "/kv/slow", 10).await;
     slow.write_all(b"12345").await.expect("it takes it");
     let mut waiting = TcpStream::connect(node.http).await.expect("a connection");
     raw::ask_on(&mut waiting, &raw::kept("GET", "/health/live", &[], "")).await.expect(200);
@@ -58,11 +54,7 @@ async fn a_stop_under_load_answers_every_accepted_request() {
 async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_signal() {
     let testbed = Testbed::alone().set("limits.shutdown_wait", "1h");
     let mut node = testbed.node("n1", &[]).await;
-    let mut endless = TcpStream::connect(node.http).await.expect("a connection");
-    let head = raw::head("PUT", "/kv/endless", &["Content-Length: 10", "Expect: 100-continue"]);
-    endless.write_all(head.as_bytes()).await.expect("it takes it");
-    // `100 Continue` confirms that the request is in flight.
-    endless.readable().await.expect("it answers");
+    let endless = raw::begin_put(node.http, "/kv/endless", 10).await;
     node.signal("TERM");
     node.logs(&["stopping", "second signal"]).await;
     node.signal("TERM");
@@ -70,9 +62,7 @@ async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_si
     drop(endless);
     let testbed = Testbed::alone().set("limits.shutdown_wait", "300ms");
     let mut node = testbed.node("n1", &[]).await;
-    let mut endless = TcpStream::connect(node.http).await.expect("a connection");
-    endless.write_all(head.as_bytes()).await.expect("it takes it");
-    endless.readable().await.expect("it answers");
+    let _endless = raw::begin_put(node.http, "/kv/endless", 10).await;
     node.signal("TERM");
     assert_eq!(node.ended(SOON).await, 0);
     node.logs(&["WARN", "closing connections whose"]).await;
@@ -85,11 +75,7 @@ async fn the_others_learn_of_a_stop_before_the_last_request_has_ended() {
     let testbed = Testbed::clustered().set("limits.shutdown_wait", "1h");
     let cluster = testbed.cluster(2).await;
     let [mut first, second] = <[_; 2]>::try_from(cluster.nodes).ok().expect("two nodes");
-    let mut slow = TcpStream::connect(first.http).await.expect("a connection");
-    let head = raw::head("PUT", "/kv/slow", &["Content-Length: 10", "Expect: 100-continue"]);
-    slow.write_all(head.as_bytes()).await.expect("it takes it");
-    // `100 Continue` confirms that the request is in flight.
-    slow.readable().await.expect("it answers");
+    let mut slow = raw::begin_put(first.http, "/kv/slow", 10).await;
     first.signal("TERM");
     second.shows(&first.id, "stopped").await;
     assert!(first.runs(), "the request has not ended");

@@ -11,12 +11,13 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use kvs_store::rocks::DATABASE_DIR;
 use reqwest::Method;
 use serde_json::json;
+use tokio::io::AsyncWriteExt as _;
 
 use super::disk_faults::SmallDisk;
 use crate::support::client::noise;
 use crate::support::command::{Ended, kvs, on};
 use crate::support::node::{Surroundings, copy_directory};
-use crate::support::{Cluster, Node, SOON, Testbed, ensure, eventually, scale};
+use crate::support::{Cluster, Node, SOON, Testbed, ensure, eventually, raw, scale};
 
 /// Large enough to be stored apart from its header.
 const LARGE: usize = 20_000;
@@ -366,6 +367,36 @@ async fn a_running_member_heals_by_itself() {
     }
     let kept = [database(&cluster.nodes[1]), database(&cluster.nodes[1]).with_extension("damaged")];
     assert_eq!(files(&cluster.nodes[1].place.data_dir()), kept);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_signal_during_the_restart_after_a_repair_stops_the_node_in_order() {
+    let testbed = Testbed::clustered().set("limits.shutdown_wait", "1h");
+    let mut cluster = testbed.set("limits.request_timeout", "1h").cluster(2).await;
+    fill(&cluster.nodes[0], "large", 20, LARGE).await;
+    cluster.converged().await;
+    cluster.nodes[1].stop().await;
+    expect_damage(&mut cluster.nodes[1]);
+    cluster.replace(1, Node::restart).await;
+    let node = &mut cluster.nodes[1];
+    let mut slow = raw::begin_put(node.http, "/kv/slow", 1).await;
+    flip_middle(&largest(node, ".blob"));
+    eventually(SOON, "it restarts", async || {
+        kvs(["--url", node.url(), "export"]);
+        ensure(node.log().contains("restarting with the repaired"), || node.log())
+    })
+    .await;
+
+    let stops = node.log().matches("a second signal").count();
+    node.signal("TERM");
+    eventually(SOON, "it takes the signal as the first", async || {
+        ensure(node.log().matches("a second signal").count() > stops, || node.log())
+    })
+    .await;
+    slow.write_all(b"x").await.expect("it still listens");
+    assert!(String::from_utf8_lossy(&raw::read_all(&mut slow).await).contains("HTTP/1.1 503"));
+    assert_eq!(node.ended(SOON).await, 0);
 }
 
 #[tokio::test]
