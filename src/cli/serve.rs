@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::error::{CliError, Result};
@@ -21,6 +23,8 @@ use kvs_server::ops::TokenScope;
 /// How long the database gets to close after a failure or a second signal.
 const EXIT_WAIT: Duration = Duration::from_secs(1);
 
+/// Besides one for each core, a node needs threads for its writer, RocksDB, the log and blocking reads.
+const OTHER_THREADS: usize = 16;
 /// Limits the number of concurrent blocking reads.
 const BLOCKING_THREADS_MAX: usize = 128;
 
@@ -117,6 +121,7 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
     if config.sync.metered && join.is_none() {
         warnings.push("sync.metered only affects sites; see `kvs site add --help`".to_owned());
     }
+    require_threads()?;
     let level = std::env::var_os("KVS_LOG").map(|level| level.to_string_lossy().into_owned());
     telemetry::start_logging(args.log, level.as_deref()).map_err(CliError::Usage)?;
     for warning in warnings {
@@ -150,6 +155,27 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
     }
     telemetry::log::flush();
     ended
+}
+
+/// Fails unless the system grants the threads of a node. If one were refused later, tokio would panic
+/// or wait for ever, and RocksDB would abort.
+fn require_threads() -> Result {
+    let needed = thread::available_parallelism().map_or(1, usize::from) + OTHER_THREADS;
+    let gate = Mutex::new(());
+    let started = thread::scope(|scope| {
+        let closed = gate.lock();
+        let start = |_| thread::Builder::new().spawn_scoped(scope, || drop(gate.lock()));
+        let threads: std::io::Result<Vec<_>> = (0..needed).map(start).collect();
+        drop(closed);
+        // Until they are joined, they count against the limit.
+        threads.map(|threads| threads.into_iter().for_each(|thread| drop(thread.join())))
+    });
+    started.map_err(|error| {
+        CliError::Usage(format!(
+            "cannot start the {needed} threads that a node needs: {error}; raise the limit \
+             (`ulimit -u`, systemd's TasksMax or Docker's `--pids-limit`), or free some memory"
+        ))
+    })
 }
 
 /// Parses a join string, or reads one from a file. Errors never quote `given`, because what seems to

@@ -169,6 +169,10 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     } else {
         tracing::error!(thread, place, "panicked: {text}");
     }
+    // The process is about to end, and the queue with it.
+    if thread == "main" {
+        flush();
+    }
 }
 
 /// Validates `KVS_LOG`. `EnvFilter` would treat a misspelt level as a module name and log nothing.

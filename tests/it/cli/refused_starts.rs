@@ -274,3 +274,13 @@ async fn a_node_that_was_alone_brings_its_data_into_a_cluster() {
     assert_eq!(first.client.get("/kv/kept").await.expect(200).text(), "value");
     assert_eq!(node.client.get("/kv/other").await.expect(200).text(), "x");
 }
+
+#[test]
+fn a_node_without_threads_says_which_limit_to_raise() {
+    let mut place = Testbed::alone().place("n1", &[]);
+    // `ulimit -u` does not bind root, but no system has the memory for such a stack.
+    let environment = vec![("RUST_MIN_STACK".to_owned(), (1_u64 << 60).to_string())];
+    place.surround(Surroundings { environment, ..Surroundings::default() });
+    place.start_in_vain().failed(2, &["threads", "ulimit -u", "TasksMax"]);
+    assert!(!place.data_dir().exists());
+}
