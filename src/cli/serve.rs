@@ -17,11 +17,13 @@ use kvs_core::proto::site::Join;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::{self, LogFormat};
-use kvs_server::node;
+use kvs_server::node::{self, NodeError};
 use kvs_server::ops::TokenScope;
 
 /// How long the database gets to close after a failure or a second signal.
 const EXIT_WAIT: Duration = Duration::from_secs(1);
+/// The same after a failed start, which is no reason to hurry.
+const FAILED_START_WAIT: Duration = Duration::from_secs(30);
 
 /// Besides one for each core, a node needs threads for its writer, RocksDB, the log and blocking reads.
 const OTHER_THREADS: usize = 16;
@@ -141,10 +143,15 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .build()
         .map_err(|e| CliError::Usage(format!("cannot start the runtime: {e}")))?;
-    let ended = runtime.block_on(node::run(config, join)).map_err(CliError::Node);
+    let ended = runtime.block_on(node::run(config, join));
+    let wait = match ended {
+        Err(NodeError::Start(_) | NodeError::System(_)) => FAILED_START_WAIT,
+        _ => EXIT_WAIT,
+    };
+    let ended = ended.map_err(CliError::Node);
     let clock = Clock::system();
-    let deadline = clock.instant() + EXIT_WAIT;
-    runtime.shutdown_timeout(EXIT_WAIT);
+    let deadline = clock.instant() + wait;
+    runtime.shutdown_timeout(wait);
     if clock.instant() >= deadline {
         tracing::warn!("exiting without waiting for unfinished work");
         telemetry::log::flush();

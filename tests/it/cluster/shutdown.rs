@@ -5,7 +5,7 @@ use tokio::net::TcpStream;
 
 use crate::load::Load;
 use crate::support::node::Surroundings;
-use crate::support::{SOON, Testbed, ensure, eventually, raw, skip};
+use crate::support::{SOON, Testbed, ensure, eventually, raw};
 
 #[tokio::test]
 #[ignore = "slow"]
@@ -201,9 +201,7 @@ fn a_failed_start_closes_the_database_before_it_exits() {
     for _ in 0..5 {
         let said = place.start_in_vain().expect(2).err;
         assert!(said.contains("auth.keys_dir: cannot read"), "{said}");
-        if said.contains("without waiting") {
-            return skip("the database took too long to close");
-        }
+        assert!(!said.contains("without waiting"), "{said}");
         // An open database would go on creating files while its directory is removed.
         assert_eq!(std::fs::read_dir(&temporary).expect("it is there").count(), 0);
     }
