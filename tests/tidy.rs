@@ -158,20 +158,19 @@ fn no_private_key_and_no_path_of_one_machine_is_tracked() {
     report(files.lines().flat_map(|path| check_content(path, &read(path))).collect());
 }
 
-fn missing_from(page: &str, names: &[&str], what: &str) -> Vec<String> {
-    let gone = names.iter().filter(|name| !page.contains(*name));
-    gone.map(|name| format!("{what} `{name}` is not described in deploy/docs")).collect()
-}
-
 #[test]
 fn the_page_for_operators_describes_every_metric() {
     let telemetry = read("src/runtime/telemetry/mod.rs");
     let table = telemetry.split("\nmetrics! {").nth(1).unwrap_or_default();
     let rows = table.lines().take_while(|line| *line != "}").filter(|line| !line.contains("///"));
-    let names: Vec<_> = rows.filter_map(|line| Some(line.trim().split_once(": ")?.0)).collect();
-    assert!(names.len() > 5 && names.contains(&"http_requests"), "{names:?}");
-    assert_eq!(missing_from("kvs_members", &["members", "pushes"], "metric").len(), 1);
-    report(missing_from(&read("deploy/docs/NODE.md"), &names, "metric"));
+    let names = rows.filter_map(|line| Some(format!("kvs_{}", line.trim().split_once(": ")?.0)));
+    let names: Vec<_> = names.collect();
+    assert!(names.len() > 5 && names.iter().any(|it| it == "kvs_http_requests"), "{names:?}");
+    let page = read("deploy/docs/NODE.md");
+    let is_described = |name: &String| {
+        ["", "_total"].iter().any(|suffix| has_word(&page, &format!("{name}{suffix}")))
+    };
+    report(names.into_iter().filter(|name| !is_described(name)).collect());
 }
 
 #[test]
@@ -181,7 +180,8 @@ fn the_page_for_operators_describes_every_limit() {
     let lines = table.lines().filter(|line| !line.starts_with(['#', '[']));
     let names: Vec<_> = lines.filter_map(|line| Some(line.split_once(" = ")?.0)).collect();
     assert!(names.contains(&"value_bytes_max"), "{names:?}");
-    report(missing_from(&read("deploy/docs/LIMITS.md"), &names, "limit"));
+    let page = read("deploy/docs/LIMITS.md");
+    report(names.into_iter().filter(|name| !page.contains(name)).map(str::to_owned).collect());
 }
 
 /// Returns the types that are documented as frozen.
