@@ -51,6 +51,7 @@ pub mod testing;
 mod tests;
 
 /// The parts of the disk format that the simulator and fuzzers inspect.
+#[cfg(any(test, feature = "test-util"))]
 pub mod layout {
     pub use super::families::log::entry_number as report_number;
     pub use super::families::meta::{GRANT, Grant, decode as decode_meta, encode as encode_meta};
@@ -76,9 +77,10 @@ pub use damage::{Damage, visit_values};
 use disk::DiskState;
 pub use disk::{Disk, Obstacle};
 use engine::Engine;
-pub use engine::{StorageError, memory, rocks};
+#[cfg(any(test, feature = "test-util"))]
+pub use engine::memory;
+pub use engine::{StorageError, rocks};
 pub use error::WriteError;
-use families::check::Check;
 use families::context::CausalState;
 use families::feed::Window;
 pub use families::identity;
@@ -298,48 +300,6 @@ impl Store {
         // A sweep may have run between the two reads.
         let due = self.shared.count_due().unwrap_or_default().min(keys);
         Counts { keys: keys - due, tombstones: tombstones + due }
-    }
-
-    /// Checks the Merkle tree for consistency, for tests and the simulator. If `settled` is set,
-    /// also compares all in-memory state with the disk; no write may be in progress.
-    ///
-    /// # Panics
-    /// Panics if an invariant is violated or storage cannot be read.
-    #[expect(clippy::expect_used, reason = "the caller knows that the store can be read")]
-    pub fn check_invariants(&self, settled: bool) {
-        let tree = self.shared.tree.read();
-        tree.merkle.check_invariants();
-        if settled {
-            let engine = self.shared.engine.as_ref();
-            let scanned = Tree::build(engine, &tree.element_key()).expect("the store can be read");
-            tree.merkle.check_against(&scanned.merkle);
-            assert_eq!(tree.counts, scanned.counts, "the counts do not match the records");
-            assert_eq!(
-                Window::load(engine).expect("the feed can be read"),
-                *self.shared.feed.window()
-            );
-            let saved = self.shared.saved_tree.lock().check_invariants(engine, &tree);
-            saved.expect("the saved tree can be read");
-            let cached = self.shared.cached_meta();
-            let stored = CachedMeta::load(engine).expect("the meta entries can be read");
-            let marker =
-                stored.marker.vouch(self.shared.settings.merkle_key, tree.merkle.root().all);
-            let marker = marker.expect("the last commit left these records");
-            let CachedMeta { due, let_go_from, .. } = cached;
-            assert_eq!(CachedMeta { marker, let_go_from, due, ..stored }, cached);
-            let mut problems = Vec::new();
-            let mut report = |found| problems.push(found);
-            let mut check = Check::new(engine, &|_| {}, &mut report);
-            families::reports::verify(&mut check).expect("the reports can be read");
-            assert_eq!(problems, []);
-            let stored = CausalState::load(engine).expect("the context can be read");
-            assert_eq!(
-                stored.context,
-                self.sessions().context(),
-                "the cached context differs from the disk"
-            );
-            self.shared.recent.check_invariants(engine).expect("the records can be read");
-        }
     }
 
     /// Recomputes [`Self::fingerprint`] from all records. No write may be in progress.

@@ -9,8 +9,57 @@ use parking_lot::Mutex;
 
 use crate::engine::memory::Memory;
 use crate::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
+use crate::families::check::Check;
+use crate::families::context::CausalState;
+use crate::families::feed::Window;
+use crate::families::{CachedMeta, reports};
+use crate::read::merkle::Tree;
 use crate::{Change, Lifetime, Store, Write};
 use kvs_core::model::{Condition, ContentType, Expected, Header, Key};
+
+impl Store {
+    /// Checks the Merkle tree for consistency. If `settled` is set,
+    /// also compares all in-memory state with the disk; no write may be in progress.
+    ///
+    /// # Panics
+    /// Panics if an invariant is violated or storage cannot be read.
+    #[expect(clippy::expect_used, reason = "the caller knows that the store can be read")]
+    pub fn check_invariants(&self, settled: bool) {
+        let tree = self.shared.tree.read();
+        tree.merkle.check_invariants();
+        if settled {
+            let engine = self.shared.engine.as_ref();
+            let scanned = Tree::build(engine, &tree.element_key()).expect("the store can be read");
+            tree.merkle.check_against(&scanned.merkle);
+            assert_eq!(tree.counts, scanned.counts, "the counts do not match the records");
+            assert_eq!(
+                Window::load(engine).expect("the feed can be read"),
+                *self.shared.feed.window()
+            );
+            let saved = self.shared.saved_tree.lock().check_invariants(engine, &tree);
+            saved.expect("the saved tree can be read");
+            let cached = self.shared.cached_meta();
+            let stored = CachedMeta::load(engine).expect("the meta entries can be read");
+            let marker =
+                stored.marker.vouch(self.shared.settings.merkle_key, tree.merkle.root().all);
+            let marker = marker.expect("the last commit left these records");
+            let CachedMeta { due, let_go_from, .. } = cached;
+            assert_eq!(CachedMeta { marker, let_go_from, due, ..stored }, cached);
+            let mut problems = Vec::new();
+            let mut report = |found| problems.push(found);
+            let mut check = Check::new(engine, &|_| {}, &mut report);
+            reports::verify(&mut check).expect("the reports can be read");
+            assert_eq!(problems, []);
+            let stored = CausalState::load(engine).expect("the context can be read");
+            assert_eq!(
+                stored.context,
+                self.sessions().context(),
+                "the cached context differs from the disk"
+            );
+            self.shared.recent.check_invariants(engine).expect("the records can be read");
+        }
+    }
+}
 
 pub fn header_of(store: &Store, at: &str) -> Header {
     store.record_now(&key(at)).unwrap().unwrap().header

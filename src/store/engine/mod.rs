@@ -1,8 +1,9 @@
 //! The storage engine interface.
 //!
-//! Nodes use [`rocks`], while the simulator and many tests use [`memory`]. All writes come from a
+//! Nodes use [`rocks`], while the simulator and many tests use `memory`. All writes come from a
 //! single writer, one commit at a time.
 
+#[cfg(any(test, feature = "test-util"))]
 pub mod memory;
 pub mod rocks;
 

@@ -164,6 +164,7 @@ impl SavedTree {
     }
 
     /// Panics unless the index matches the disk and every saved leaf matches `tree`.
+    #[cfg(any(test, feature = "test-util"))]
     pub fn check_invariants(&self, engine: &dyn Engine, tree: &Tree) -> Result<(), StorageError> {
         let (stored, leaves) = Self::load(engine, &tree.element_key())?;
         assert_eq!((&stored.spans, stored.records), (&self.spans, self.records));

@@ -121,6 +121,7 @@ impl Recent {
     }
 
     /// Panics if a cached record differs from the one in `engine`.
+    #[cfg(any(test, feature = "test-util"))]
     pub fn check_invariants(&self, engine: &dyn Engine) -> Result<(), StorageError> {
         for (key, entry) in self.records.iter() {
             let stored = engine.get(Family::Records, key.as_bytes())?;

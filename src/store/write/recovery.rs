@@ -79,6 +79,7 @@ impl Writer {
     }
 
     /// The async version of [`Self::recover_blocking`].
+    #[cfg(any(test, feature = "test-util"))]
     pub(super) async fn recover(&mut self, mut why: StorageError) {
         let mut next = self.first_attempt(&mut why);
         while let Some(until) = next {

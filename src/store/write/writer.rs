@@ -34,6 +34,7 @@ const BATCH_TIME_MAX: Duration = Duration::from_millis(10);
 const SAVE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A point at which [`Writer::run`] can pause a batch.
+#[cfg(any(test, feature = "test-util"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
     /// The first job has arrived, but nothing has been decided.
@@ -106,6 +107,7 @@ impl Writer {
 
     /// Runs jobs as an async task, for the single-threaded simulator. `pause` can delay a batch at
     /// each [`Moment`] to imitate a slow disk or a busy machine.
+    #[cfg(any(test, feature = "test-util"))]
     pub async fn run(mut self, mut pause: impl AsyncFnMut(Moment)) {
         while let Some(first) = self.queue.recv().await {
             self.begin();
