@@ -1,12 +1,11 @@
 //! The conventions that neither the compiler nor clippy can check. Above all, the documents must
 //! keep up with the code.
 
-#[path = "support/skip.rs"]
-mod skip;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
+
+use kvs_support::skip;
 
 fn read(path: &str) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
@@ -154,7 +153,7 @@ fn no_private_key_and_no_path_of_one_machine_is_tracked() {
     assert!(check_content("a.rs", &format!("assert!(x == \"{key}\");")).is_empty());
     assert_eq!(check_content("a.md", concat!("see /ho", "me/ann/x")).len(), 1);
     assert!(check_content("a.md", "see ~/.cache/kvs and $HOME").is_empty());
-    let Some(files) = tracked_files() else { return skip::skip("this is not a git checkout") };
+    let Some(files) = tracked_files() else { return skip("this is not a git checkout") };
     report(files.lines().flat_map(|path| check_content(path, &read(path))).collect());
 }
 

@@ -12,9 +12,6 @@
 
 mod load;
 mod settings;
-#[path = "../support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-mod support;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -31,6 +28,7 @@ use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::memory::Memory;
 use kvs_store::{Change, Lifetime, Settings, Store, Write};
+use kvs_support as support;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use settings::number;

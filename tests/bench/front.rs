@@ -10,13 +10,11 @@
 
 mod load;
 mod settings;
-#[path = "../support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-mod support;
 
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use kvs_support as support;
 use load::{Request, Target, rate};
 use settings::number;
 use support::Testbed;

@@ -11,14 +11,12 @@
 mod figure;
 mod load;
 mod settings;
-#[path = "../support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-mod support;
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use figure::{figure, point};
+use kvs_support as support;
 use load::{DOCUMENT_BYTES, Target};
 use settings::number;
 use support::{Node, Testbed, ensure, eventually};

@@ -16,13 +16,11 @@ mod figure;
 mod load;
 mod raw;
 mod settings;
-#[path = "../support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-mod support;
 
 use std::time::{Duration, Instant};
 
 use figure::figure;
+use kvs_support as support;
 use load::{Measured, Repeater, Target, VALUE, settle};
 use settings::number;
 use support::cluster::converged;

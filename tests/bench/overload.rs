@@ -12,12 +12,10 @@
 
 mod load;
 mod settings;
-#[path = "../support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-mod support;
 
 use std::time::Duration;
 
+use kvs_support as support;
 use load::{Target, repeaters, run};
 use settings::number;
 

@@ -12,13 +12,11 @@
 
 mod figure;
 mod settings;
-#[path = "../support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-mod support;
 
 use std::time::{Duration, Instant};
 
 use figure::figure;
+use kvs_support as support;
 use settings::number;
 use support::client::noise;
 use support::command::on;

@@ -15,9 +15,6 @@ mod figure;
 mod load;
 mod raw;
 mod settings;
-#[path = "../support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-mod support;
 
 use std::cell::Cell;
 use std::fs;
@@ -33,6 +30,7 @@ use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::rocks::{DATABASE_DIR, Rocks};
 use kvs_store::{Change, Lifetime, Settings, Store, Write};
+use kvs_support as support;
 use load::Target;
 use serde_json::json;
 use settings::number;

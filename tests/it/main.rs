@@ -12,9 +12,6 @@
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod api;
 mod chaos;
 mod cli;
@@ -25,3 +22,5 @@ mod guides;
 mod hostile;
 mod load;
 mod matrix;
+
+use kvs_support as support;

@@ -87,7 +87,6 @@ impl Client {
     }
 
     /// The value of `Authorization` in each request.
-    #[allow(dead_code, reason = "for the benchmarks")]
     pub fn authorization(&self) -> Option<&str> {
         self.authorization.as_deref()
     }

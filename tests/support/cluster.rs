@@ -60,7 +60,6 @@ impl Testbed {
 
     /// Makes subsequent nodes require a token, and gives their clients one with every scope.
     #[must_use]
-    #[allow(dead_code, reason = "for the benchmarks")]
     pub fn guarded(mut self) -> Self {
         let key = self.file("keys/ops");
         kvs(["token", "key", "--file", &key]).expect(0);

@@ -11,7 +11,12 @@ use super::Node;
 
 /// Returns `KVS_TEST_BIN` if it is set, and this build's binary otherwise.
 pub fn binary() -> OsString {
-    std::env::var_os("KVS_TEST_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvs").into())
+    std::env::var_os("KVS_TEST_BIN").unwrap_or_else(|| {
+        // Cargo puts the binary in a directory above the tests. Only those are told where.
+        let test = std::env::current_exe().expect("this program has a path");
+        let mut places = test.ancestors().skip(1).map(|dir| dir.join("kvs"));
+        places.find(|it| it.is_file()).expect("kvs has been built, or KVS_TEST_BIN is set").into()
+    })
 }
 
 /// The output and the exit status of a command.

@@ -442,7 +442,6 @@ impl Node {
     }
 
     /// The current memory of the process, in bytes.
-    #[allow(dead_code, reason = "for the benchmark")]
     pub fn memory_now(&self) -> u64 {
         self.memory("VmRSS:")
     }

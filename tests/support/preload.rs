@@ -11,11 +11,9 @@ use super::skip;
 /// When there is no C compiler. The test is then reported as skipped.
 pub fn build(dir: &Path, source: &str) -> Result<PathBuf, String> {
     let library = dir.join(source).with_extension("so");
-    let root = std::env::var("CARGO_MANIFEST_DIR");
-    let root = root.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
     let built = Command::new("cc")
         .args(["-shared", "-fPIC", "-O2", "-Wall", "-o"])
-        .args([&library, &Path::new(&root).join("tests/support").join(source)])
+        .args([&library, &Path::new("tests/support").join(source)])
         .output()
         .map_err(|error| format!("{source} needs a C compiler: {error}"))
         .inspect_err(|reason| skip(reason))?;

@@ -164,7 +164,6 @@ impl Relay {
     }
 
     /// The traffic so far, in both directions.
-    #[allow(dead_code, reason = "for the benchmarks")]
     pub fn bytes(&self) -> usize {
         self.wire.0.lock().expect("not poisoned").sent_bytes
     }

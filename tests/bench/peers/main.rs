@@ -35,9 +35,7 @@ mod servers;
 #[path = "../settings.rs"]
 mod settings;
 mod strong;
-#[path = "../../support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
-mod support;
+
 mod ycsb;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,6 +43,7 @@ use std::time::{Duration, Instant};
 
 use figure::figure;
 use futures_util::future::join_all;
+use kvs_support as support;
 use lines::{Seen, Speaker};
 use load::Caller;
 use servers::{KVS, Protocol, Server};

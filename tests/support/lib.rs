@@ -1,6 +1,8 @@
 //! Helpers for black-box tests: nodes, clusters, HTTP and command-line clients, misbehaving peers
 //! and fault injection.
 
+#![allow(clippy::disallowed_methods, reason = "time is real here")]
+
 pub mod client;
 pub mod cluster;
 pub mod command;
