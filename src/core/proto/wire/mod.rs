@@ -5,9 +5,12 @@
 
 pub mod bulk;
 
+use std::cell::RefCell;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use zstd::bulk::{Compressor, Decompressor};
 
 use self::bulk::Bulk;
 use super::context::{Run, Sums};
@@ -358,13 +361,19 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     if used == bytes.len() { Ok(message) } else { Err(WireError("trailing bytes".to_owned())) }
 }
 
+// A new context asks the processor for its features, which is slow in a virtual machine.
+thread_local! {
+    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = Compressor::new(PACK_LEVEL).ok().into();
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+}
+
 /// Compresses `plain`, or returns `None` if that would save less than an eighth.
 #[must_use]
 pub fn pack(plain: &[u8]) -> Option<Vec<u8>> {
     if plain.len() < PACKED_BYTES_MIN {
         return None;
     }
-    let packed = zstd::bulk::compress(plain, PACK_LEVEL).ok()?;
+    let packed = COMPRESSOR.with_borrow_mut(|zstd| zstd.as_mut()?.compress(plain).ok())?;
     (packed.len() < plain.len() - plain.len() / 8).then_some(packed)
 }
 
@@ -373,7 +382,8 @@ pub fn pack(plain: &[u8]) -> Option<Vec<u8>> {
 /// # Errors
 /// Fails if the data is corrupt or has a different uncompressed size.
 pub fn unpack(packed: &[u8], plain_bytes: usize) -> Result<Vec<u8>, WireError> {
-    let plain = zstd::bulk::decompress(packed, plain_bytes)
+    let plain = DECOMPRESSOR
+        .with_borrow_mut(|zstd| zstd.decompress(packed, plain_bytes))
         .map_err(|error| WireError(format!("decompression failed: {error}")))?;
     if plain.len() == plain_bytes {
         return Ok(plain);
