@@ -33,6 +33,9 @@ pub(super) const LOG_BYTES_MAX: u64 = 64 << 20;
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
 /// RocksDB starts a compaction once the blob files that it may rewrite are half garbage.
 const BLOB_GC_GARBAGE_MAX: f64 = 0.5;
+/// The default level takes a quarter longer for documents of 1 kB, and saves next to nothing. The C
+/// API has no function for this option.
+const BLOB_LEVEL: &str = "blob_compression_opts={level=1}";
 const FILE_BYTES: u64 = 16 << 20;
 /// A compaction frees its input only after writing all its output, so it has to fit in the default
 /// `storage.free_bytes_min`.
@@ -250,7 +253,7 @@ fn family_options(family: Family, cache: &Cache) -> Options {
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     table.set_pin_top_level_index_and_filter(true);
-    let mut options = Options::default();
+    let mut options = Options::default().get_options_from_string(BLOB_LEVEL).unwrap_or_default();
     options.set_block_based_table_factory(&table);
     options.set_memtable_prefix_bloom_ratio(BUFFER_FILTER_PART);
     options.set_memtable_whole_key_filtering(true);
@@ -284,4 +287,14 @@ fn locked_or_failed(dir: &Path, error: rocksdb::Error) -> StorageError {
     let locked = error.kind() == ErrorKind::IOError
         && (text.contains("lock hold by current process") || text.contains("While lock file"));
     if locked { StorageError::Locked { path: unpin(&dir.display()) } } else { error.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rocksdb_knows_the_option_for_the_level_of_blobs() {
+        Options::default().get_options_from_string(BLOB_LEVEL).unwrap();
+    }
 }
