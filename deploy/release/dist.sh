@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the binary for packages and images, with link-time and profile-guided optimisation.
+# Builds the binary for packages and images, with profile-guided optimisation.
 #
 #   deploy/release/dist.sh [--arch ARCH] [--no-install] FILE
 #
@@ -62,11 +62,11 @@ if [[ $arch == aarch64 ]]; then export JEMALLOC_SYS_WITH_LG_PAGE=16; fi
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-built=$CARGO_TARGET_DIR/$triple/dist/kvs
+built=$CARGO_TARGET_DIR/$triple/release/kvs
 
 # build FLAG: builds $built, passing FLAG to rustc.
 build() {
-    local selected=(--locked --profile dist --target "$triple")
+    local selected=(--locked --release --target "$triple")
     # Cargo does not know that the flag has changed. Every other crate of ours depends on this one.
     cargo clean --quiet "${selected[@]}" --package kvs-core
     KVS_DIST_FLAG=$1 RUSTC_WORKSPACE_WRAPPER=$kvs_root/deploy/release/dist.sh \
