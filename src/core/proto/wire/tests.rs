@@ -106,12 +106,13 @@ fn decompression_must_yield_the_declared_size() {
     let plain = vec![7; 100_000];
     let packed = pack(&plain).unwrap();
     assert!(packed.len() < 1000);
-    assert_eq!(unpack(&packed, plain.len()), Ok(plain));
     // A decompression bomb cannot exceed its declared size.
     let bomb = zstd::bulk::compress(&vec![0; 64 << 20], 1).unwrap();
     for announced in [0, 10, 1 << 20] {
         assert!(unpack(&bomb, announced).is_err());
     }
+    // The failures have not spoilt this thread's context.
+    assert_eq!(unpack(&packed, plain.len()), Ok(plain));
     assert_eq!(pack(&[7; 511]), None, "too short");
     let noise: Vec<u8> = (0..1000_u64)
         .flat_map(|n| blake3::hash(&n.to_le_bytes()).as_bytes()[..8].to_vec())
