@@ -1,13 +1,14 @@
 //! A *testbed* provides shared certificates, a secret and settings. A *cluster* is a set of
 //! connected nodes from one testbed.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tempfile::TempDir;
 
-use super::command::kvs;
+use super::command::{binary, kvs};
 use super::node::{Node, Place, set};
 use super::wait::{SOON, ensure, eventually};
 
@@ -19,6 +20,7 @@ pub struct Testbed {
     secure: bool,
     /// The token that clients send.
     token: Option<String>,
+    binary: OsString,
 }
 
 impl Testbed {
@@ -28,7 +30,7 @@ impl Testbed {
         set(&mut settings, "http.listen", "127.0.0.1:0");
         set(&mut settings, "clustering_enabled", false);
         let home = Arc::new(tempfile::tempdir().expect("a temporary directory"));
-        Self { home, settings, clustered: false, secure: false, token: None }
+        Self { home, settings, clustered: false, secure: false, token: None, binary: binary() }
     }
 
     /// Creates a testbed with a new CA and secret.
@@ -72,6 +74,12 @@ impl Testbed {
         self.set("auth.keys_dir", keys)
     }
 
+    /// Makes subsequent nodes run another build.
+    #[must_use]
+    pub fn running(self, binary: OsString) -> Self {
+        Self { binary, ..self }
+    }
+
     /// Creates the CA.
     fn found(&self) {
         kvs(["cert", "ca", "--dir", &self.file("")]).expect(0);
@@ -110,6 +118,7 @@ impl Testbed {
     /// Configures a node with these seeds, without starting it.
     pub fn place(&self, name: &str, seeds: &[&Node]) -> Place {
         let mut place = Place::new(self.home.clone(), name, self.settings.clone());
+        place.binary.clone_from(&self.binary);
         if let Some(token) = &self.token {
             place.guard(token);
         }

@@ -19,6 +19,11 @@ pub fn binary() -> OsString {
     })
 }
 
+/// Returns the binary of the previous release, if `KVS_TEST_OLD_BIN` names one.
+pub fn old_binary() -> Option<OsString> {
+    std::env::var_os("KVS_TEST_OLD_BIN")
+}
+
 /// The output and the exit status of a command.
 #[derive(Debug)]
 pub struct Ended {

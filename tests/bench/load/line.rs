@@ -13,6 +13,8 @@ use tokio_util::either::Either;
 use crate::support::Node;
 use crate::support::client::trusting;
 
+const LENGTH: &[u8] = b"content-length: ";
+
 /// A server's address and the credentials to use with it.
 #[derive(Clone)]
 pub struct Target {
@@ -104,6 +106,12 @@ impl Line {
         Some(value.to_owned())
     }
 
+    /// Like [`Self::field`], for a whole number.
+    pub fn number(&self, name: &str) -> Option<u64> {
+        let (_, rest) = str::from_utf8(self.body()).ok()?.split_once(&format!("\"{name}\":"))?;
+        rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
+    }
+
     /// Starts a streaming request and waits for the response headers.
     pub async fn begin(&mut self, path: &str) {
         self.send("GET", path, "", b"").await;
@@ -146,7 +154,9 @@ fn parse(response: &[u8]) -> Option<(usize, u16, Option<usize>)> {
     while !rest.starts_with(b"\r\n") {
         let start = rest;
         let line = start.get(..rest.skip_until(b'\n').ok()?)?.strip_suffix(b"\r\n")?;
-        if let Some(digits) = line.strip_prefix(b"content-length: ") {
+        if let Some((name, digits)) = line.split_at_checked(LENGTH.len())
+            && name.eq_ignore_ascii_case(LENGTH)
+        {
             length = str::from_utf8(digits).ok()?.parse().ok();
         }
     }

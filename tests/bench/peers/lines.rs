@@ -25,6 +25,7 @@ pub type Seen = String;
 /// A connection using one of the protocols.
 pub enum Speaker {
     Http(Box<Line>),
+    Consul(Box<Line>),
     Redis(Text),
     Nats(Text),
     Etcd(SendRequest<Bytes>),
@@ -59,6 +60,9 @@ impl Speaker {
         if matches!(server.protocol, Protocol::Kvs | Protocol::Bare) {
             return Self::Http(Box::new(target.connect().await));
         }
+        if server.protocol == Protocol::Consul {
+            return Self::Consul(Box::new(target.connect().await));
+        }
         let mut stream = TcpStream::connect(target.address).await.expect("the server listens");
         stream.set_nodelay(true).expect("an option");
         if server.protocol == Protocol::Etcd {
@@ -85,6 +89,10 @@ impl Speaker {
     pub async fn get(&mut self, key: &str) -> bool {
         match self {
             Self::Http(line) => assert_eq!(ask(line, "GET", key, "", b"").await, 200),
+            Self::Consul(line) => {
+                let mode = if key.starts_with("strong/") { "consistent" } else { "stale" };
+                assert_eq!(ask_consul(line, "GET", &format!("{key}?{mode}"), b"").await, 200);
+            }
             Self::Redis(text) => assert_eq!(text.ask_redis(&["GET", key]).await, as_text(VALUE)),
             Self::Nats(text) => {
                 let subject = format!("$JS.API.DIRECT.GET.KV_b.$KV.b.{}", subject(key));
@@ -105,7 +113,7 @@ impl Speaker {
                 line.etag().expect("a version")
             }
             Self::Etcd(send) => etcd_get(send, key).await.to_string(),
-            Self::Redis(_) | Self::Nats(_) => unreachable!("they take no part in YCSB"),
+            _ => unreachable!("they take no part in YCSB"),
         }
     }
 
@@ -126,6 +134,7 @@ impl Speaker {
                 assert!(status < 300 || status == 503, "{status}");
                 return status < 300;
             }
+            Self::Consul(line) => return ask_consul(line, "PUT", key, value).await == 200,
             Self::Redis(text) => {
                 assert_eq!(text.ask_redis(&["SET", key, as_text(value)]).await, "OK")
             }
@@ -160,6 +169,13 @@ impl Speaker {
                 assert!(status < 300 || status == 412, "{status}");
                 *seen = line.field("uuid").expect("a version");
                 status < 300
+            }
+            // A write does not tell its index, so each swap has to begin with a read.
+            Self::Consul(line) => {
+                ask_consul(line, "GET", key, b"").await;
+                let swap = format!("{key}?cas={}", line.number("ModifyIndex").unwrap_or(0));
+                ask_consul(line, "PUT", &swap, value).await == 200
+                    && line.body().starts_with(b"true")
             }
             Self::Redis(text) => {
                 text.writes += 1;
@@ -248,6 +264,10 @@ fn subject(key: &str) -> String {
 
 async fn ask(line: &mut Line, method: &str, key: &str, headers: &str, body: &[u8]) -> u16 {
     line.ask(method, &["/kv/", key].concat(), headers, body).await
+}
+
+pub async fn ask_consul(line: &mut Line, method: &str, key: &str, body: &[u8]) -> u16 {
+    line.ask(method, &["/v1/kv/", key].concat(), "", body).await
 }
 
 impl Text {

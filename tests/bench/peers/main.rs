@@ -1,7 +1,8 @@
-//! Compares kvs with Redis, NATS, etcd and a bare HTTP server, alternating between them.
+//! Compares kvs with Redis, NATS, etcd, Consul, a bare HTTP server and its own previous release,
+//! alternating between them.
 //!
 //! `cargo bench --bench peers` looks for the servers on the `PATH` (Debian packages `redis-server`,
-//! `nats-server` and `etcd-server`) and reports any that are missing.
+//! `nats-server` and `etcd-server`, and conda-forge's `consul`) and reports any that are missing.
 //!
 //! - `KVS_BENCH_SECONDS` (2): duration of a round of gets; other workloads are scaled from it
 //! - `KVS_BENCH_WARM_UP` (60): minimum seconds of puts before kvs is measured
@@ -9,13 +10,15 @@
 //! - `KVS_BENCH_CLIENTS` (64): number of connections
 //! - `KVS_BENCH_KEYS` (100000): number of keys
 //! - `KVS_BENCH_MANY` (1000000): number of keys for a second read test, and for YCSB
+//! - `KVS_BENCH_DOCUMENTS` (400000): number of documents with which a new member is filled
 //! - `KVS_BENCH_REVERSE` (0): 1 reverses the order in which the servers take their turns
 //! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
-//!   and `strong,ycsb`
+//!   and `strong,ycsb,consul,fill`
 //! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,redis,nats,etcd,history`
 //! - `KVS_TEST_BIN` (this build): the kvs binary to measure
+//! - `KVS_TEST_OLD_BIN` (none): the binary of the previous release
 //!
-//! Only kvs checks credentials. The bare server receives the same token, and ignores it.
+//! Only kvs and Consul check credentials. The bare server receives the same token, and ignores it.
 //!
 //! kvs is warmed up until every key has a full history. The other stores get a sixth of the time
 //! and at least one write per key, so they are measured with less accumulated data.
@@ -25,9 +28,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
+mod consul;
 mod delay;
 #[path = "../figure.rs"]
 mod figure;
+mod fill;
 mod lines;
 #[path = "../load/mod.rs"]
 mod load;
@@ -46,7 +51,7 @@ use futures_util::future::join_all;
 use kvs_support as support;
 use lines::{Seen, Speaker};
 use load::Caller;
-use servers::{KVS, Protocol, Server};
+use servers::{KVS, OLD, Protocol, Server};
 use settings::number;
 
 /// The workload to measure.
@@ -86,7 +91,8 @@ fn main() {
             single_nodes(keys).await;
         }
         if wanted("cluster") {
-            let servers = servers::clusters(Duration::ZERO).await;
+            let mut servers = servers::clusters(Duration::ZERO).await;
+            servers.extend(servers::old_cluster().await);
             warm_up(&servers, keys).await;
             compare("Put on three nodes", &servers, Work::Put, keys).await;
             compare("Get on three nodes", &servers, Work::Get, keys).await;
@@ -96,6 +102,12 @@ fn main() {
         }
         if wanted("ycsb") {
             ycsb::run().await;
+        }
+        if wanted("consul") {
+            consul::run(keys).await;
+        }
+        if wanted("fill") {
+            fill::run().await;
         }
     });
 }
@@ -149,7 +161,8 @@ fn in_order(servers: &[Server]) -> Vec<&Server> {
 
 async fn warm_up(servers: &[Server], keys: u64) {
     for server in in_order(servers).into_iter().filter(|server| server.protocol != Protocol::Bare) {
-        let (part, versions) = if server.name == KVS { (1, load::VERSIONS) } else { (6, 1) };
+        let is_ours = [KVS, OLD].contains(&server.name);
+        let (part, versions) = if is_ours { (1, load::VERSIONS) } else { (6, 1) };
         let began = Instant::now();
         let span = load::warm_up_span() / part;
         let fill = async {
@@ -191,6 +204,10 @@ async fn compare(name: &str, servers: &[Server], work: Work, keys: u64) {
             figure(&format!("{name} / {}", server.name), ratios);
             let tails = ours.iter().zip(rounds).map(|(a, b)| a.p99_millis / b.p99_millis);
             figure(&format!("{name}, p99 / {}", server.name), tails);
+        }
+        if server.name == OLD {
+            let costs = ours.iter().zip(rounds).map(|(a, b)| a.server_micros / b.server_micros);
+            figure(&format!("{name}, CPU / {OLD}"), costs);
         }
     }
     if work == Work::Hot {

@@ -9,9 +9,11 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::routing::get;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
 use tokio::net::TcpStream;
 
 use super::load::{self, Target, VALUE};
+use super::support::command::old_binary;
 use super::support::proxy::{Addresses, Link, Proxy};
 use super::support::relay::free_port;
 use super::support::{Cluster, Node, SOON, Testbed, eventually};
@@ -19,6 +21,8 @@ use super::{Work, chosen, delay};
 
 /// The server that all others are compared with.
 pub const KVS: &str = "kvs";
+/// The build that `KVS_TEST_OLD_BIN` names.
+pub const OLD: &str = "previous release";
 /// If this variable is set, the program runs as the bare HTTP server on that address.
 pub const BARE: &str = "KVS_BENCH_BARE";
 
@@ -29,6 +33,8 @@ pub enum Protocol {
     Redis,
     Nats,
     Etcd,
+    /// kvs speaks this too.
+    Consul,
 }
 
 /// A running server or cluster. Dropping it stops the processes.
@@ -97,7 +103,8 @@ impl Server {
     /// Returns whether this workload is measured on this server.
     pub fn does(&self, work: Work) -> bool {
         match self.protocol {
-            Protocol::Kvs => self.name == KVS || work == Work::Put,
+            Protocol::Kvs => [KVS, OLD].contains(&self.name) || work == Work::Put,
+            Protocol::Consul => matches!(work, Work::Get | Work::Put | Work::Swap),
             Protocol::Etcd if !self.prefix.is_empty() => true,
             Protocol::Bare | Protocol::Etcd => matches!(work, Work::Get | Work::Put),
             Protocol::Redis => matches!(work, Work::Get | Work::Put | Work::Swap),
@@ -112,6 +119,9 @@ pub async fn single() -> Vec<Server> {
     let mut all = vec![node(KVS, load::alone()).await];
     let plain = load::alone().set("revision_history_enabled", false);
     all.push(node("kvs without history", plain).await);
+    if let Some(old) = old_binary() {
+        all.push(node(OLD, load::alone().running(old)).await);
+    }
     let bare = std::env::current_exe().expect("this program has a path");
     let bare = bare.to_str().expect("a path of text").to_owned();
     let bare = start("bare HTTP server", Protocol::Bare, &bare, |at, _| {
@@ -131,16 +141,37 @@ pub async fn single() -> Vec<Server> {
     }));
     all.extend(etcd(1, Duration::ZERO).await);
     ready(&all).await;
-    all.retain(|server| server.name == KVS || chosen("KVS_BENCH_STORES", server.name));
+    all.retain(|server| {
+        [KVS, OLD].contains(&server.name) || chosen("KVS_BENCH_STORES", server.name)
+    });
     for server in all.iter().filter(|server| server.protocol == Protocol::Nats) {
         super::lines::make_bucket(server).await;
     }
     all
 }
 
-/// Starts the three-node clusters, with a one-way `delay` between their nodes.
+/// Starts three nodes each of kvs and etcd, with a one-way `delay` between them.
 pub async fn clusters(delay: Duration) -> Vec<Server> {
-    let testbed = load::clustered();
+    let mut all = vec![cluster(KVS, load::clustered(), delay).await];
+    all.extend(etcd(3, delay).await);
+    ready(&all).await;
+    all
+}
+
+pub async fn old_cluster() -> Option<Server> {
+    Some(cluster(OLD, load::clustered().running(old_binary()?), Duration::ZERO).await)
+}
+
+/// Starts three nodes each of kvs and Consul, which accept the same token.
+pub async fn consul_clusters() -> Option<Vec<Server>> {
+    let ours = cluster(KVS, load::clustered(), Duration::ZERO).await;
+    let theirs = consul(ours.authorization.as_deref().expect("kvs requires a token"))?;
+    let all = vec![Server { protocol: Protocol::Consul, ..ours }, theirs];
+    ready(&all).await;
+    Some(all)
+}
+
+async fn cluster(name: &'static str, testbed: Testbed, delay: Duration) -> Server {
     let (cluster, proxy) = if delay.is_zero() {
         (testbed.cluster(3).await, None)
     } else {
@@ -150,22 +181,15 @@ pub async fn clusters(delay: Duration) -> Vec<Server> {
     for node in &cluster.nodes {
         node.sees_all_vote().await;
     }
-    let addresses = cluster.nodes.iter().map(|node| node.http).collect();
-    let processes = cluster.nodes.iter().map(Node::pid).collect();
-    let authorization = Target::of(&cluster.nodes[0]).authorization;
-    let runs = Box::new((cluster, proxy));
-    let mut all = vec![Server {
-        name: KVS,
+    Server {
+        name,
         protocol: Protocol::Kvs,
-        addresses,
-        processes,
+        addresses: cluster.nodes.iter().map(|node| node.http).collect(),
+        processes: cluster.nodes.iter().map(Node::pid).collect(),
         prefix: "",
-        authorization,
-        runs,
-    }];
-    all.extend(etcd(3, delay).await);
-    ready(&all).await;
-    all
+        authorization: Target::of(&cluster.nodes[0]).authorization,
+        runs: Box::new((cluster, proxy)),
+    }
 }
 
 /// Starts three nodes that reach each other through a proxy.
@@ -286,6 +310,45 @@ async fn etcd(count: usize, delay: Duration) -> Option<Server> {
         processes,
         prefix: "",
         authorization: None,
+        runs: Box::new(runs),
+    })
+}
+
+/// Starts three Consul servers, with the timing that its guide recommends for production.
+fn consul(authorization: &str) -> Option<Server> {
+    let at = [(); 3].map(|()| [(); 3].map(|()| free_port()));
+    let token = authorization.trim_start_matches("Bearer ");
+    let server = |(n, [http, raft, gossip]): (usize, &[SocketAddr; 3])| {
+        let dir = tempfile::tempdir().expect("a directory");
+        let config = json!({
+            "server": true,
+            "node_name": format!("n{n}"),
+            "data_dir": dir.path(),
+            "bind_addr": "127.0.0.1",
+            "bootstrap_expect": 3,
+            "retry_join": [at[0][2]],
+            "retry_interval": "1s",
+            "disable_update_check": true,
+            "performance": { "raft_multiplier": 1 },
+            "acl": { "enabled": true, "default_policy": "deny", "tokens": { "master": token } },
+            "ports": {
+                "http": http.port(), "server": raft.port(), "serf_lan": gossip.port(),
+                "serf_wan": -1, "dns": -1,
+            },
+        });
+        let file = dir.path().join("consul.json");
+        std::fs::write(&file, config.to_string()).expect("a file");
+        let words = ["agent".to_owned(), format!("-config-file={}", file.display())];
+        Some((spawn("consul", &words, Vec::new())?, dir))
+    };
+    let runs = at.iter().enumerate().map(server).collect::<Option<Vec<_>>>()?;
+    Some(Server {
+        name: "Consul",
+        protocol: Protocol::Consul,
+        addresses: at.iter().map(|[http, ..]| *http).collect(),
+        processes: runs.iter().map(|(child, _)| child.0.id()).collect(),
+        prefix: "",
+        authorization: Some(authorization.to_owned()),
         runs: Box::new(runs),
     })
 }

@@ -23,19 +23,25 @@ const COUNTED: u64 = 900;
 /// How long a client goes on after a node is killed.
 const AFTER_KILL: Duration = Duration::from_secs(5);
 
-/// Starts both clusters, and writes every key once.
 async fn start(delay: Duration, keys: u64) -> Vec<Server> {
     let mut servers = servers::clusters(delay).await;
-    for server in &mut servers {
+    fill(&mut servers, keys).await;
+    servers
+}
+
+/// Moves on to strong keys, and writes each of them once.
+pub async fn fill(servers: &mut [Server], keys: u64) {
+    for server in servers {
         server.prefix = "strong/";
         let mut clients = super::connect(server, Work::Fill, keys).await;
         load::warm_up(&mut clients, Duration::ZERO, keys + u64::from(load::clients())).await;
     }
-    servers
 }
 
 pub async fn run() {
-    let servers = start(Duration::ZERO, KEYS).await;
+    let mut servers = servers::clusters(Duration::ZERO).await;
+    servers.extend(servers::old_cluster().await);
+    fill(&mut servers, KEYS).await;
     compare("Strong put", &servers, Work::Put, KEYS).await;
     compare("Strong swap", &servers, Work::Swap, KEYS).await;
     compare("Strong increment of one counter", &servers, Work::Increment, KEYS).await;
