@@ -31,8 +31,8 @@
 #               Measures a release build on slow, brief and metered links, behind NAT and proxies,
 #               and prints each result next to its target. Takes about 7 minutes and needs an idle
 #               machine. Requires python3 and network namespaces. See tests/e2e/links.py --help.
-#   upgrade     Builds a next release from tests/fixtures/next.patch, upgrades three members to it
-#               under load, leaves a site behind and rolls a member back.
+#   upgrade     Upgrades three members and a site from the previous release under load, leaves another
+#               site behind, and rolls back. Builds that release, unless KVS_TEST_OLD_BIN names it.
 #   record      Writes this version's fixtures to tests/fixtures. Run it once for each release.
 #   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_SEEDS (1) seeds.
 #   outside     Tests a release build with third-party clients, behind the sample proxies, in a
@@ -56,6 +56,7 @@
 #               on a large regression. Takes about an hour and needs an idle machine. Each file
 #               in tests/bench lists its settings. To repeat one comparison in reverse order:
 #               KVS_BENCH_REVERSE=1 KVS_BENCH_ONLY=put KVS_BENCH_STORES=redis long.sh bench peers
+#               `peers` also measures KVS_TEST_OLD_BIN, a release build of the previous release.
 #               `fleet`, three hubs with 10,000 sites, only runs when it is named.
 #   api         Runs schemathesis against /openapi.json for KVS_API_SECONDS (300). Requires python3
 #               with venv, and access to PyPI.
@@ -105,6 +106,9 @@ test_binary() {
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
+
+# Version 0.1.0.
+previous_release=1f5a30a6
 
 debug=$CARGO_TARGET_DIR/debug/kvs
 # With a test among its targets, cargo can reuse the dependencies of the tests.
@@ -233,28 +237,33 @@ run_links() {
     tests/e2e/links.py "$release" "$@"
 }
 
-# build_patched NAME: builds $work/NAME from the source with tests/fixtures/NAME.patch.
-build_patched() {
-    mkdir "$work/source" && cp -r .cargo Cargo.* README.md deploy src tests "$work/source" &&
-        git -C "$work/source" apply "tests/fixtures/$1.patch" || return 1
+# build_other NAME: builds $work/NAME from the source in $work/source.
+build_other() {
     # Under the usual name, it would replace the real binary in the target directory.
-    sed -i '/^\[\[bin\]\]/{n;s/kvs/kvs-patched/}' "$work/source/Cargo.toml"
-    # Another profile keeps the patched crates apart from the real ones, and builds faster.
-    KVS_COMMIT=$1 cargo build --locked --manifest-path "$work/source/Cargo.toml" --bin kvs-patched \
+    sed -i '/^\[\[bin\]\]/{n;s/"kvs"/"kvs-other"/}' "$work/source/Cargo.toml"
+    # Another profile keeps its crates apart from the real ones, and builds faster.
+    KVS_COMMIT=$1 cargo build --locked --manifest-path "$work/source/Cargo.toml" --bin kvs-other \
         --test tidy --config=profile.dev.package.kvs-{core,runtime,store}.opt-level=0 &&
-        mv "$CARGO_TARGET_DIR/debug/kvs-patched" "$work/$1"
+        mv "$CARGO_TARGET_DIR/debug/kvs-other" "$work/$1"
 }
 
 run_upgrade() {
-    build_patched next && count_tests cluster::upgrade:: &&
-        KVS_TEST_NEXT_BIN=$work/next slow_tests cluster::upgrade::
+    if [[ ! ${KVS_TEST_OLD_BIN:-} ]]; then
+        git cat-file -e "$previous_release" || stop "this clone lacks the previous release; run: git fetch --unshallow"
+        # With their old dates, cargo would take the files for unchanged.
+        mkdir "$work/source" && git archive "$previous_release" | tar -C "$work/source" --touch -x &&
+            build_other "$previous_release" || return 1
+        export KVS_TEST_OLD_BIN=$work/$previous_release
+    fi
+    count_tests cluster::upgrade:: && slow_tests cluster::upgrade::
 }
 
 run_record() {
     local into
     into=$PWD/tests/fixtures/$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
     [[ ! -e $into ]] || stop "$into exists; delete it first, unless that version is published"
-    build_patched record || return 1
+    mkdir "$work/source" && cp -r .cargo Cargo.* README.md deploy src tests "$work/source" &&
+        git -C "$work/source" apply tests/fixtures/record.patch && build_other record || return 1
     export KVS_TEST_BIN=$work/record KVS_TEST_SCALE=1
     # These are only run for the variety of their messages. Their random keys must not be kept.
     cargo test --locked --test it -- --include-ignored cluster::{sessions,sites,strong,upgrade}:: || return 1

@@ -8,7 +8,7 @@ use std::process::Child;
 
 use tempfile::TempDir;
 
-use super::command::{Ended, binary, clean, on};
+use super::command::{Ended, clean, on};
 use super::{Node, SOON, ensure, eventually};
 
 pub type Files = BTreeMap<String, Vec<u8>>;
@@ -68,7 +68,7 @@ pub fn read_files(dir: &Path) -> Option<Files> {
     dir.exists().then_some(files)
 }
 
-/// Follows the prefix `app` until it is dropped, which kills it with SIGKILL.
+/// Follows the prefix `app` with its node's build until it is dropped, which kills it with SIGKILL.
 pub struct Follower {
     child: Child,
     dir: PathBuf,
@@ -80,7 +80,7 @@ impl Follower {
         let dir = dir.as_ref().to_owned();
         let log = node.place.dir.join("follower.log");
         let file = || File::options().append(true).create(true).open(&log).expect("a log");
-        let mut command = clean(binary());
+        let mut command = clean(&node.place.binary);
         command.args(["--url", node.url(), "follow", "app"]).arg(&dir).args(options);
         let child = command.stdout(file()).stderr(file()).spawn().expect("it starts");
         Self { child, dir, log }

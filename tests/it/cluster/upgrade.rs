@@ -1,4 +1,4 @@
-//! An upgrade and a rollback under load, with two real builds.
+//! An upgrade from the previous release and a rollback, under load.
 
 use std::ffi::OsString;
 use std::process::Command;
@@ -6,15 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use reqwest::Method;
+use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::support::command::{binary, kvs};
-use crate::support::{Client, Node, Testbed, counts_to, site, skip};
+use crate::support::client::text;
+use crate::support::command::{Ended, binary, clean, finish, kvs, old_binary};
+use crate::support::fleet::{Follower, Source};
+use crate::support::{
+    Client, Events, Node, SOON, Testbed, counts_to, ensure, eventually, site, skip,
+};
 
-const SCOPE: [&str; 4] = ["--write", "app", "--write", "strong/count"];
+const SCOPE: [&str; 6] = ["--read", "app", "--write", "data", "--write", "strong"];
+/// The place of the site with a follower, after the three members. The last site stays behind.
+const SHOP: usize = 3;
 
-/// Clients of one node. Each round writes and reads a new local key, and increments a strong counter.
+/// Clients of one node. In each round, they make every kind of request on keys of that round's own.
 struct Load {
     stop: CancellationToken,
     clients: Vec<JoinHandle<()>>,
@@ -23,18 +30,18 @@ struct Load {
 impl Load {
     fn start(node: &Node, rounds: &Arc<AtomicUsize>) -> Self {
         let stop = CancellationToken::new();
-        let clients = (0..3).map(|_| Self::run(node.client.clone(), rounds.clone(), stop.clone()));
+        let clients = (0..2).map(|_| Self::run(node.client.clone(), rounds.clone(), stop.clone()));
         Self { clients: clients.map(tokio::spawn).collect(), stop }
     }
 
     async fn run(client: Client, rounds: Arc<AtomicUsize>, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            let path = format!("/kv/app/{}", rounds.fetch_add(1, Relaxed));
-            client.put(&path, "x").await.expect(201);
-            client.get(&path).await.expect(200);
-            let increment = r#"[{"op":"increment","path":""}]"#;
-            let headers = [("content-type", "application/json-patch+json")];
-            client.send(Method::PATCH, "/kv/strong/count", &headers, increment).await.expect(200);
+            let [local, strong] = folders(rounds.fetch_add(1, Relaxed));
+            use_keys(&client, &local).await;
+            use_keys(&client, &strong).await;
+            use_local_ranges(&client, &local).await;
+            use_consul_lock(&client, &strong).await;
+            increment(&client, "strong/count").await;
         }
     }
 
@@ -42,6 +49,138 @@ impl Load {
         self.stop.cancel();
         for client in self.clients.drain(..) {
             client.await.expect("no request fails");
+        }
+    }
+}
+
+fn folders(round: usize) -> [String; 2] {
+    [format!("data/{round}"), format!("strong/@{round}")]
+}
+
+async fn increment(client: &Client, key: &str) {
+    let patch = r#"[{"op":"increment","path":""}]"#;
+    let headers = [("content-type", "application/json-patch+json")];
+    client.send(Method::PATCH, &format!("/kv/{key}"), &headers, patch).await.expect(200);
+}
+
+/// Leaves what [`has_round`] expects.
+async fn use_keys(client: &Client, folder: &str) {
+    let [count, gone, consul] = ["count", "gone", "consul"].map(|name| format!("{folder}/{name}"));
+    let (path, cas) = (format!("/kv/{count}"), format!("/cas/{count}"));
+    let first = client.put_json(&path, "0").await.expect(201).uuid();
+    let swap = json!({"expected": {"uuid": first}, "data": 1});
+    let second = client.post_json(&cas, &swap).await.expect(200).json();
+    client.post_json(&cas, &swap).await.expect(412);
+    assert_eq!(second["swapped"], true);
+    let at = client.get(&format!("{path}?format=envelope")).await.expect(200).timestamp();
+    client.post_json(&cas, &json!({"expected": {"timestamp": at}, "data": 2})).await.expect(200);
+    increment(client, &count).await;
+    client.post(&format!("/touch/{count}?ttl=1h"), "").await.expect(200);
+    client.head(&path).await.expect(200);
+
+    let uuid = uuid::Uuid::now_v7().to_string();
+    let once = [("if-none-match", "*"), ("idempotency-key", &uuid)];
+    for _ in 0..2 {
+        client.send(Method::PUT, &format!("/kv/{gone}"), &once, "x").await.expect(201);
+    }
+    let txn = json!({
+        "compare": [{"key": count, "expected": {"data": 3}}],
+        "success": [{"put": {"key": count, "data": 4}}, {"get": {"key": gone}}],
+    });
+    client.post_json("/txn", &txn).await.expect(200);
+    client.delete(&format!("/kv/{gone}")).await.expect(200);
+
+    let create = format!("/v1/kv/{consul}?cas=0");
+    assert_eq!(client.put(&create, "old").await.expect(200).json(), true);
+    let read = client.get(&format!("/v1/kv/{consul}")).await.expect(200).json();
+    let swap =
+        json!({"Verb": "cas", "Key": consul, "Value": "bmV3", "Index": read[0]["ModifyIndex"]});
+    client.put_json("/v1/txn", json!([{"KV": swap}]).to_string()).await.expect(200);
+    client.get(&format!("/v1/kv/{folder}/?recurse")).await.expect(200);
+}
+
+async fn use_local_ranges(client: &Client, folder: &str) {
+    client.put(&format!("/kv/{folder}/scratch/a"), "x").await.expect(201);
+    client.delete(&format!("/scan/{folder}/scratch")).await.expect(200);
+    for route in ["ls", "scan", "superseded"] {
+        client.get(&format!("/{route}/{folder}")).await.expect(200);
+    }
+    client.get(&format!("/history/{folder}/count")).await.expect(200);
+}
+
+async fn use_consul_lock(client: &Client, folder: &str) {
+    let session = client.put("/v1/session/create", r#"{"TTL":"1h"}"#).await.expect(200).json();
+    let session = text(&session["ID"]);
+    client.put(&format!("/v1/session/renew/{session}"), "").await.expect(200);
+    for verb in ["acquire", "release"] {
+        let done = client.put(&format!("/v1/kv/{folder}/lock?{verb}={session}"), "").await;
+        assert_eq!(done.expect(200).json(), true);
+    }
+    client.put(&format!("/v1/session/destroy/{session}"), "").await.expect(200);
+}
+
+/// Checks the node's own copy.
+async fn has_round(node: &Node, round: usize) {
+    for folder in folders(round) {
+        let mode = if folder.starts_with("strong") { "?consistency=local" } else { "" };
+        node.reads(&format!("/kv/{folder}/count{mode}"), "4").await;
+        node.reads(&format!("/kv/{folder}/consul{mode}"), "new").await;
+        for name in ["gone", "scratch/a"] {
+            eventually(SOON, "a deleted key is gone", async || {
+                let answer = node.client.get(&format!("/kv/{folder}/{name}{mode}")).await;
+                ensure(answer.status == 404, || answer.text())
+            })
+            .await;
+        }
+    }
+}
+
+/// Each node writes, and the next must show that to a watcher and to the writer.
+async fn use_neighbours(nodes: &[Node], step: usize) {
+    for (writer, reader) in nodes.iter().zip(nodes.iter().cycle().skip(1)) {
+        let key = format!("data/seen/{step}/{}", writer.place.name);
+        let mut events = Events::open(reader.http, &format!("/watch/{key}"), None).await;
+        let written = writer.client.put(&format!("/kv/{key}"), "x").await.expect(201);
+        let seen = [("kvs-seen", written.header("kvs-seen").expect("a token"))];
+        reader
+            .client
+            .send(Method::GET, &format!("/kv/{key}?wait=60s"), &seen, "")
+            .await
+            .expect(200);
+        assert_eq!(events.told().await, format!("put {key}"));
+    }
+}
+
+fn command(build: &OsString, node: &Node, arguments: &[&str]) -> Ended {
+    let mut command = clean(build);
+    command.args(["--url", node.url()]).args(arguments);
+    finish(command, b"")
+}
+
+/// Uses each member with the command line of each build.
+async fn operate(members: &[Node], builds: &[OsString], source: &Source, follower: &Follower) {
+    for (member, build) in members.iter().flat_map(|it| builds.iter().map(move |build| (it, build)))
+    {
+        let label = uuid::Uuid::now_v7().to_string();
+        source.write("till.conf", &label);
+        let run = |arguments: &[&str]| command(build, member, arguments);
+        // An apply on a member that has not heard of the last one would compete with it.
+        for other in members {
+            other.client.sync().await;
+        }
+        run(&["apply", &source.path(""), "app", "--private", "--label", &label]).expect(0);
+        follower.has(&source.files()).await;
+        eventually(SOON, "the office sees the rollout", async || {
+            let shown = run(&["rollout", "app"]).text();
+            ensure(shown.contains(&format!("1 runs {label}")), || shown)
+        })
+        .await;
+        let van = &label[label.len() - 12..];
+        run(&["site", "add", van, "--read", "other"]).expect(0);
+        run(&["site", "set", van, "--read", "another"]).expect(0);
+        run(&["site", "remove", van]).expect(0);
+        for arguments in [&["status"][..], &["quorum"], &["site", "list"], &["export", "app"]] {
+            run(arguments).expect(0);
         }
     }
 }
@@ -55,34 +194,49 @@ async fn replace_binary(mut node: Node, binary: &OsString) -> Node {
 }
 
 async fn let_work(rounds: &AtomicUsize) {
-    counts_to("the clients work", rounds, rounds.load(Relaxed) + 300).await;
+    counts_to("the clients work", rounds, rounds.load(Relaxed) + 30).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "slow"]
 async fn no_request_fails_and_nothing_is_lost() {
-    let Some(new) = std::env::var_os("KVS_TEST_NEXT_BIN") else {
-        return skip("an upgrade needs a second build; run: tests/long.sh upgrade");
+    let Some(old) = old_binary() else {
+        return skip("an upgrade needs the previous release; run: tests/long.sh upgrade");
     };
-    let old = binary();
-    let mut cluster = Testbed::clustered().steady().cluster(3).await;
-    cluster.nodes[0].init_quorum().await;
-    cluster.nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
-    let behind = site::start(&cluster.nodes[0], "behind", &SCOPE).await;
-    let ahead = replace_binary(site::start(&cluster.nodes[0], "ahead", &SCOPE).await, &new).await;
-    site::settled(&ahead).await;
+    let builds @ [old, new] = &[old, binary()];
+    let cluster = Testbed::clustered().steady().running(old.clone()).cluster(3).await;
+    let mut nodes = cluster.nodes;
+    nodes[0].init_quorum().await;
+    nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
+    for name in ["shop", "behind"] {
+        let mut place = site::place(name, &site::add(&nodes[0], name, &SCOPE));
+        place.binary.clone_from(old);
+        nodes.push(place.start().await);
+        site::settled(&nodes[nodes.len() - 1]).await;
+    }
+    let source = Source::new(&[]);
+    let follow = |shop: &Node| Follower::start(shop, shop.place.dir.join("live"), &[]);
+    let mut follower = follow(&nodes[SHOP]);
     let rounds = Arc::default();
-    let nodes = cluster.nodes.iter().chain([&behind, &ahead]);
-    let mut loads: Vec<_> = nodes.map(|node| Load::start(node, &rounds)).collect();
+    let mut loads: Vec<_> = nodes.iter().map(|node| Load::start(node, &rounds)).collect();
 
-    for (at, binary) in [(0, &new), (1, &new), (2, &new), (1, &old)] {
+    let steps = [(SHOP, new), (0, new), (1, new), (2, new), (1, old), (SHOP, old)];
+    for (step, (at, build)) in steps.into_iter().enumerate() {
         let_work(&rounds).await;
         loads[at].finish().await;
-        cluster.replace(at, async |node| replace_binary(node, binary).await).await;
-        loads[at] = Load::start(&cluster.nodes[at], &rounds);
-        for node in &cluster.nodes {
-            node.sees_all_vote().await;
+        let node = replace_binary(nodes.remove(at), build).await;
+        if at == SHOP {
+            drop(follower);
+            follower = follow(&node);
+            site::settled(&node).await;
         }
+        loads[at] = Load::start(&node, &rounds);
+        nodes.insert(at, node);
+        for member in &nodes[..SHOP] {
+            member.sees_all_vote().await;
+        }
+        use_neighbours(&nodes, step).await;
+        operate(&nodes[..SHOP], builds, &source, &follower).await;
     }
     let_work(&rounds).await;
     for load in &mut loads {
@@ -90,22 +244,18 @@ async fn no_request_fails_and_nothing_is_lost() {
     }
 
     let rounds = rounds.load(Relaxed);
-    for node in cluster.nodes.iter().chain([&behind, &ahead]) {
+    for node in &nodes {
         node.reads("/kv/strong/count", &rounds.to_string()).await;
         for round in 0..rounds {
-            node.reads(&format!("/kv/app/{round}"), "x").await;
+            has_round(node, round).await;
         }
         assert!(!node.log().contains("invalid message"), "{}", node.log());
     }
-    cluster.converged().await;
-    ahead.logs(&["got the new message"]).await;
-    for node in &mut cluster.nodes {
-        node.logs(&["got the new message"]).await;
-        node.logs(&["got the new field"]).await;
+    for node in nodes.iter_mut().rev() {
         node.stop().await;
         kvs(["verify", "--data-dir", node.place.data_dir().to_str().unwrap()]).expect(0);
     }
-    println!("none of {} requests failed", 3 * rounds);
+    println!("no request failed in {rounds} rounds, and every node has what they wrote");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -126,9 +276,7 @@ async fn a_stopping_hub_hands_its_sites_over() {
 }
 
 #[test]
-fn the_patches_still_fit_the_source() {
-    for patch in ["tests/fixtures/next.patch", "tests/fixtures/record.patch"] {
-        let applies = Command::new("git").args(["apply", "--check", patch]).status().unwrap();
-        assert!(applies.success(), "{patch}");
-    }
+fn the_patch_for_recording_still_fits_the_source() {
+    let check = ["apply", "--check", "tests/fixtures/record.patch"];
+    assert!(Command::new("git").args(check).status().unwrap().success());
 }
