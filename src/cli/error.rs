@@ -15,11 +15,11 @@ use kvs_client::api::code::UUID_FORGOTTEN;
 use kvs_runtime::config::ConfigError;
 use kvs_server::node::NodeError;
 
-pub type Result<T = (), E = CliError> = std::result::Result<T, E>;
+pub(crate) type Result<T = (), E = CliError> = std::result::Result<T, E>;
 
 /// A command failure. Messages state the problem and, where possible, how to fix it.
 #[derive(Debug, thiserror::Error)]
-pub enum CliError {
+pub(crate) enum CliError {
     /// Invalid arguments or input.
     #[error("{0}")]
     Usage(String),
@@ -70,7 +70,7 @@ pub enum CliError {
 
 /// An error response from a node (RFC 9457).
 #[derive(Debug)]
-pub struct ErrorResponse {
+pub(crate) struct ErrorResponse {
     pub status: u16,
     /// `None` if the body is not a problem document.
     pub code: Option<String>,
@@ -81,36 +81,36 @@ pub struct ErrorResponse {
 }
 
 impl CliError {
-    pub fn usage(message: impl fmt::Display) -> Self {
+    pub(crate) fn usage(message: impl fmt::Display) -> Self {
         Self::Usage(message.to_string())
     }
 
     /// Returns a `map_err` adapter that reports "cannot {verb} {path}".
-    pub fn file(verb: &'static str, path: &Path) -> impl Fn(io::Error) -> Self {
+    pub(crate) fn file(verb: &'static str, path: &Path) -> impl Fn(io::Error) -> Self {
         move |error| Self::File { verb, path: path.to_owned(), error }
     }
 
-    pub fn timed_out(waiting_for: &str) -> Self {
+    pub(crate) fn timed_out(waiting_for: &str) -> Self {
         let message = format!("timed out waiting for {waiting_for}");
         Self::Failed { code: "time_is_over", message }
     }
 
-    pub fn verification(problems: u64) -> Self {
+    pub(crate) fn verification(problems: u64) -> Self {
         let message = format!("found {}; see the output above", count(problems, "problem"));
         Self::Failed { code: "disagrees", message }
     }
 
-    pub fn context(self, message: impl FnOnce(&Self) -> String) -> Self {
+    pub(crate) fn context(self, message: impl FnOnce(&Self) -> String) -> Self {
         Self::Context { message: message(&self), cause: Box::new(self) }
     }
 
     /// Returns the HTTP status if the node rejected the request.
-    pub fn status(&self) -> Option<u16> {
+    pub(crate) fn status(&self) -> Option<u16> {
         self.rejection().map(|rejection| rejection.status)
     }
 
     /// Whether a write that failed with this error may have happened all the same.
-    pub fn is_in_doubt(&self) -> bool {
+    pub(crate) fn is_in_doubt(&self) -> bool {
         match self {
             Self::Unreachable { connected, .. } => *connected,
             Self::Cut { .. } | Self::NotANode { status: 502..=504, .. } => true,
@@ -120,7 +120,7 @@ impl CliError {
     }
 
     /// Advises the user to repeat a strong write, if that would settle its outcome.
-    pub fn with_uuid_to_repeat(self, uuid: Uuid) -> Self {
+    pub(crate) fn with_uuid_to_repeat(self, uuid: Uuid) -> Self {
         if !self.is_in_doubt() || self.is_uuid_forgotten() {
             return self;
         }
@@ -135,12 +135,12 @@ impl CliError {
     }
 
     /// Whether the outcome is unknown, and a retry with the same uuid cannot settle it.
-    pub fn is_uuid_forgotten(&self) -> bool {
+    pub(crate) fn is_uuid_forgotten(&self) -> bool {
         self.rejection().is_some_and(|rejection| rejection.message.contains(UUID_FORGOTTEN))
     }
 
     /// The uuid that the voters offer in place of one whose date they have refused.
-    pub fn fresh_uuid(&self) -> Option<Uuid> {
+    pub(crate) fn fresh_uuid(&self) -> Option<Uuid> {
         serde_json::from_slice::<Problem<'_>>(&self.rejection()?.body).ok()?.fresh_uuid
     }
 
@@ -152,12 +152,12 @@ impl CliError {
         }
     }
 
-    pub fn exit_code(&self) -> u8 {
+    pub(crate) fn exit_code(&self) -> u8 {
         self.exit_status_and_code().0
     }
 
     /// Returns a stable identifier that scripts can match on.
-    pub fn code(&self) -> &str {
+    pub(crate) fn code(&self) -> &str {
         self.exit_status_and_code().1
     }
 
@@ -183,7 +183,7 @@ impl CliError {
     }
 
     /// Formats the error as one line of JSON.
-    pub fn json(&self) -> String {
+    pub(crate) fn json(&self) -> String {
         let (exit_status, code) = self.exit_status_and_code();
         let problem =
             self.rejection().and_then(|rejection| serde_json::from_slice(&rejection.body).ok());
@@ -192,7 +192,7 @@ impl CliError {
         serde_json::to_string(&json).unwrap_or_default().replace(['\n', '\r'], " ")
     }
 
-    pub fn is_silent(&self) -> bool {
+    pub(crate) fn is_silent(&self) -> bool {
         matches!(self, Self::Exit(_)) || self.exit_code() == 0
     }
 }

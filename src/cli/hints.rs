@@ -26,7 +26,7 @@ const SYNONYMS: [(&str, &[&str]); 16] = [
 ];
 
 /// Adds a suggestion if the unknown command is a synonym for a real one.
-pub fn with_hint(mut error: clap::Error) -> clap::Error {
+pub(crate) fn with_hint(mut error: clap::Error) -> clap::Error {
     let asked = match error.get(ContextKind::InvalidSubcommand) {
         Some(ContextValue::String(asked)) => asked.to_ascii_lowercase(),
         _ => return error,
@@ -51,7 +51,7 @@ pub fn with_hint(mut error: clap::Error) -> clap::Error {
 }
 
 /// Looks for `-o json` by hand, for use when clap has rejected the arguments.
-pub fn asks_for_json(arguments: impl IntoIterator<Item = OsString>) -> bool {
+pub(crate) fn asks_for_json(arguments: impl IntoIterator<Item = OsString>) -> bool {
     let arguments: Vec<_> = arguments.into_iter().collect();
     let whole = ["-ojson", "-o=json", "--output=json"];
     arguments.iter().any(|argument| whole.iter().any(|form| argument == form))

@@ -10,13 +10,13 @@ use kvs_server::http;
 /// Maximum width of the API reference.
 const COLUMNS: usize = 100;
 
-pub const COMPLETIONS_HELP: &str = "\
+pub(crate) const COMPLETIONS_HELP: &str = "\
 Examples:
   source <(kvs completions bash)        add this to ~/.bashrc to make it permanent
   kvs completions zsh > ~/.zfunc/_kvs   the directory must be in $fpath
   kvs completions fish > ~/.config/fish/completions/kvs.fish";
 
-pub fn help(topic: Vec<String>, out: &mut Output<'_>) -> Result {
+pub(crate) fn help(topic: Vec<String>, out: &mut Output<'_>) -> Result {
     if topic == ["api"] {
         let width = terminal_width().map_or(COLUMNS, usize::from).min(COLUMNS);
         return out.raw(http::reference(width).as_bytes());
@@ -28,7 +28,7 @@ pub fn help(topic: Vec<String>, out: &mut Output<'_>) -> Result {
     if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 
-pub fn man(topic: &[String], out: &mut Output<'_>) -> Result {
+pub(crate) fn man(topic: &[String], out: &mut Output<'_>) -> Result {
     let mut command = command();
     command.build();
     let mut page = &command;
@@ -42,7 +42,7 @@ pub fn man(topic: &[String], out: &mut Output<'_>) -> Result {
     out.raw(&text)
 }
 
-pub fn completions(shell: Shell, out: &mut Output<'_>) -> Result {
+pub(crate) fn completions(shell: Shell, out: &mut Output<'_>) -> Result {
     let mut text = Vec::new();
     clap_complete::generate(shell, &mut command(), "kvs", &mut text);
     out.raw(&text)

@@ -42,7 +42,7 @@ const SITE_CACHE_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("source").required(true).multiple(true))]
-pub struct Serve {
+pub(crate) struct Serve {
     /// Configuration file. Run `kvs config default` for a template
     #[arg(long, value_name = "FILE", group = "source")]
     config: Option<PathBuf>,
@@ -75,7 +75,7 @@ pub struct Serve {
 }
 
 /// Parses `KEY=VALUE`.
-pub fn pair(text: &str) -> Result<(String, String), String> {
+pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.trim().is_empty() => {
             Ok((key.trim().to_owned(), value.trim().to_owned()))
@@ -90,7 +90,7 @@ fn parse_scopes(text: &str) -> Result<String, String> {
 }
 
 /// Returns the `KVS_` environment variables. Other variables may not be valid UTF-8.
-pub fn environment() -> BTreeMap<String, String> {
+pub(crate) fn environment() -> BTreeMap<String, String> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, _)| name.starts_with("KVS_"))
@@ -98,7 +98,7 @@ pub fn environment() -> BTreeMap<String, String> {
 }
 
 /// Runs a node until SIGTERM or SIGINT.
-pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
+pub(crate) fn serve(args: Serve, out: &mut Output<'_>) -> Result {
     let temporary = if args.dev { Some(dev_dir()?) } else { None };
     let mut file = args.config.as_deref();
     let mut sets = args.set;

@@ -6,12 +6,12 @@ use kvs_core::model::Timestamp;
 use kvs_core::model::duration::{self, DURATION_MAX};
 
 /// Formats a count with a noun, e.g. `1 record` or `2 records`.
-pub fn count(n: u64, noun: &str) -> String {
+pub(crate) fn count(n: u64, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }
 
 /// Formats a duration, e.g. `7 ms` or `1.25 s`.
-pub fn span(span: Duration) -> String {
+pub(crate) fn span(span: Duration) -> String {
     if span < Duration::from_secs(1) {
         format!("{} ms", span.as_millis())
     } else {
@@ -20,7 +20,7 @@ pub fn span(span: Duration) -> String {
 }
 
 /// Rewrites an RFC 3339 time as e.g. `22 s ago` or `in 5 min`. Returns `None` for other text.
-pub fn relative_time(text: &str, now: Timestamp) -> Option<String> {
+pub(crate) fn relative_time(text: &str, now: Timestamp) -> Option<String> {
     let then = text.parse::<jiff::Timestamp>().ok()?.as_microsecond();
     let then = u64::try_from(then).ok()?;
     let amount = match then.abs_diff(now.micros()) / 1_000_000 {
@@ -33,7 +33,7 @@ pub fn relative_time(text: &str, now: Timestamp) -> Option<String> {
 }
 
 /// Parses a duration in the API's format, or a sum such as `1h30m`.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     duration::parse(text).or_else(|error| parse_sum(text).ok_or_else(|| error.to_string()))
 }
 

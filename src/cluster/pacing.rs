@@ -5,7 +5,7 @@ use std::time::Duration;
 /// How long a link has been silent. It counts ticks instead of time, so that a stall of
 /// this process does not count.
 #[derive(Clone, Copy, Default)]
-pub struct Silence {
+pub(crate) struct Silence {
     /// [`Link::received`](crate::peer::Link::received), as of the last tick.
     pub received: u64,
     pub lasted: Duration,
@@ -13,7 +13,7 @@ pub struct Silence {
 
 impl Silence {
     /// Notes that an `interval` has passed, and returns the length of the silence.
-    pub fn tick(&mut self, interval: Duration, received: u64) -> Duration {
+    pub(crate) fn tick(&mut self, interval: Duration, received: u64) -> Duration {
         let lasted =
             if received == self.received { self.lasted + interval } else { Duration::ZERO };
         *self = Self { received, lasted };
@@ -23,11 +23,11 @@ impl Silence {
 
 /// Exponential backoff. The default is the state after a success.
 #[derive(Clone, Copy, Default)]
-pub struct Backoff(Duration);
+pub(crate) struct Backoff(Duration);
 
 impl Backoff {
     /// Returns twice the previous pause, within the bounds.
-    pub fn next(&mut self, min: Duration, max: Duration) -> Duration {
+    pub(crate) fn next(&mut self, min: Duration, max: Duration) -> Duration {
         self.0 = (2 * self.0).max(min).min(max);
         self.0
     }

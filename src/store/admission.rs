@@ -15,11 +15,11 @@ pub(super) struct AdmissionState {
 }
 
 impl AdmissionState {
-    pub fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self { is_leaving: false.into(), cooldown: Cooldown::new(now) }
     }
 
-    pub fn is_leaving(&self) -> bool {
+    pub(crate) fn is_leaving(&self) -> bool {
         self.is_leaving.load(Ordering::Relaxed)
     }
 }

@@ -97,7 +97,7 @@ pub(super) struct DiskState {
 }
 
 impl DiskState {
-    pub fn new(free_bytes_min: u64, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn new(free_bytes_min: u64, metrics: Arc<Metrics>) -> Self {
         Self {
             free_bytes_min,
             checked: None,
@@ -112,7 +112,7 @@ impl DiskState {
         }
     }
 
-    pub fn obstacle(&self) -> Option<Obstacle> {
+    pub(crate) fn obstacle(&self) -> Option<Obstacle> {
         if self.checked == Some(Obstacle::Gone) {
             self.checked
         } else {
@@ -125,19 +125,19 @@ impl DiskState {
     }
 
     /// Whether optional work may use a third of the free space, and leave the reserve alone.
-    pub fn has_room_to_spare(&self) -> bool {
+    pub(crate) fn has_room_to_spare(&self) -> bool {
         self.obstacle().is_none() && self.headroom >= self.free_bytes_min
     }
 
-    pub fn note_values(&mut self, (added, dropped): (u64, u64)) {
+    pub(crate) fn note_values(&mut self, (added, dropped): (u64, u64)) {
         self.shrunk_by = (self.shrunk_by + dropped).saturating_sub(added);
     }
 
-    pub fn awaits_peer(&self) -> bool {
+    pub(crate) fn awaits_peer(&self) -> bool {
         self.postpones_repair && !self.may_lose_records
     }
 
-    pub fn set_recovering(&mut self, why: Option<&StorageError>) {
+    pub(crate) fn set_recovering(&mut self, why: Option<&StorageError>) {
         self.recovering = why.map(|why| match why {
             StorageError::Full(_) => Obstacle::Full,
             why if why.is_damage() => Obstacle::Damaged,

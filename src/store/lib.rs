@@ -20,6 +20,11 @@
 //! | [`WriteAdmission`], [`Disk`] | whether the node takes writes, and whether it can |
 //! | [`Maintenance`] | background tasks |
 
+#![cfg_attr(
+    not(any(test, feature = "test-util")),
+    expect(unreachable_pub, reason = "`layout` exports these to tests")
+)]
+
 mod admission;
 pub mod audit;
 pub mod backup;

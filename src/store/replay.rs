@@ -14,7 +14,7 @@ use kvs_core::model::Timestamp;
 
 /// The client's uuid, plus a hash of the request that detects reuse of the uuid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RequestId {
+pub(crate) struct RequestId {
     pub uuid: Uuid,
     pub fingerprint: [u8; 32],
     /// Whether a condition expects a version with this very uuid.
@@ -24,7 +24,7 @@ pub struct RequestId {
 }
 
 impl RequestId {
-    pub fn of_write(write: &Write) -> Option<Self> {
+    pub(crate) fn of_write(write: &Write) -> Option<Self> {
         let uuid = write.uuid?;
         let request = (&write.key, write.change.normalized(), &write.conditions);
         Some(Self {
@@ -35,7 +35,7 @@ impl RequestId {
         })
     }
 
-    pub fn of_txn(txn: &Txn) -> Option<Self> {
+    pub(crate) fn of_txn(txn: &Txn) -> Option<Self> {
         let uuid = txn.uuid?;
         let request = (&txn.compare, normalized(&txn.success), normalized(&txn.failure));
         Some(Self {
@@ -46,18 +46,18 @@ impl RequestId {
         })
     }
 
-    pub fn retried(self, is_retry: bool) -> Self {
+    pub(crate) fn retried(self, is_retry: bool) -> Self {
         Self { is_retry, ..self }
     }
 
     /// The uuid for the versions that a local request writes. A retry gets a fresh one, because
     /// another node may have given this one to a version that has not arrived yet.
-    pub fn version_uuid(&self) -> Option<Uuid> {
+    pub(crate) fn version_uuid(&self) -> Option<Uuid> {
         (!self.is_retry).then_some(self.uuid)
     }
 
     /// The date in the uuid, if it is of version 7.
-    pub fn date(&self) -> Option<Timestamp> {
+    pub(crate) fn date(&self) -> Option<Timestamp> {
         if self.uuid.get_version_num() != 7 {
             return None;
         }
@@ -67,7 +67,7 @@ impl RequestId {
 }
 
 /// What to do with a request that has passed [`check_retry`].
-pub enum RetryCheck<T> {
+pub(crate) enum RetryCheck<T> {
     /// Decide it.
     New,
     /// Change nothing, and repeat this response.
@@ -78,7 +78,7 @@ pub enum RetryCheck<T> {
 ///
 /// `first` is what is remembered under its uuid: the first `N` bytes of a fingerprint, and a
 /// response. `admit` fails if a new request cannot be taken now.
-pub fn check_retry<T, const N: usize>(
+pub(crate) fn check_retry<T, const N: usize>(
     id: Option<&RequestId>,
     first: Option<([u8; N], T)>,
     admit: impl FnOnce() -> Result<(), WriteError>,
@@ -113,7 +113,7 @@ fn normalized(operations: &[Operation]) -> Vec<Operation> {
 
 /// Hashes `value`, using `context` for domain separation.
 #[expect(clippy::expect_used, reason = "encoding plain data into a hasher cannot fail")]
-pub fn hash_of(context: &str, value: &impl Serialize) -> [u8; 32] {
+pub(crate) fn hash_of(context: &str, value: &impl Serialize) -> [u8; 32] {
     let mut hasher = std::io::BufWriter::new(blake3::Hasher::new_derive_key(context));
     let config = bincode::config::standard();
     bincode::serde::encode_into_std_write(value, &mut hasher, config).expect("plain data");

@@ -69,7 +69,7 @@ pub(super) struct SyncState {
 }
 
 impl SyncState {
-    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+    pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let has_served = meta::get::<()>(engine, meta::FILLED)?.is_some();
         Ok(Self {
             seen_by_peer: Mutex::default(),

@@ -19,7 +19,7 @@ pub(super) struct SystemState {
 }
 
 impl SystemState {
-    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+    pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let set = meta::get(engine, SYSTEM)?.unwrap_or_default();
         Ok(Self { current: watch::Sender::new(Arc::new(set)), turn: Mutex::default() })
     }

@@ -83,7 +83,7 @@ pub(super) mod tests {
 
     const SECOND: u64 = 1_000_000;
 
-    pub fn verified(engine: &dyn Engine) -> (Verified, Vec<Disagreement>) {
+    pub(crate) fn verified(engine: &dyn Engine) -> (Verified, Vec<Disagreement>) {
         let mut found = Vec::new();
         let keys = ClusterKeys { cluster: Uuid::nil(), merkle_key: [5; 32] };
         let done = verify(engine, Some(&keys), &|_| {}, &mut |problem| found.push(problem));
@@ -91,7 +91,7 @@ pub(super) mod tests {
     }
 
     /// Returns an engine with entries in every family, and the store's fingerprint.
-    pub async fn filled() -> (Arc<Memory>, [u8; 32]) {
+    pub(crate) async fn filled() -> (Arc<Memory>, [u8; 32]) {
         let engine = Arc::new(Memory::default());
         let clock = Fixed::new(START, 1);
         let opened = Opened::new(engine.clone(), &clock);
@@ -139,13 +139,13 @@ pub(super) mod tests {
         before
     }
 
-    pub fn stored(engine: &Memory, key: &str) -> Stored {
+    pub(crate) fn stored(engine: &Memory, key: &str) -> Stored {
         Stored::decode_for(&[], &engine.get(Family::Records, key.as_bytes()).unwrap().unwrap())
             .unwrap()
     }
 
     /// Damages one entry, asserts which families and keys are reported, and undoes the damage.
-    pub fn plant(
+    pub(crate) fn plant(
         engine: &Memory,
         family: Family,
         at: &[u8],

@@ -6,7 +6,7 @@
 mod options;
 mod rejection;
 mod request;
-pub mod retry;
+pub(crate) mod retry;
 mod trust;
 
 use std::path::PathBuf;
@@ -17,26 +17,26 @@ use std::time::Duration;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, TRANSFER_ENCODING};
 use reqwest::{Method, Response};
 
-pub use self::options::ClientOptions;
+pub(crate) use self::options::ClientOptions;
 use self::rejection::read_rejection;
-pub use self::request::NodeRequest;
+pub(crate) use self::request::NodeRequest;
 use super::error::{CliError, Result};
 use super::output::{self, Output};
 use kvs_client::Error;
 use kvs_client::transport::Endpoint;
-pub use kvs_client::transport::{header_text, key_path, prefix_path, query_value};
+pub(crate) use kvs_client::transport::{header_text, key_path, prefix_path, query_value};
 use kvs_core::model::ContentType;
 
 /// How long to wait for the response headers, and for each chunk of the body.
-pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for slow operations such as backups and syncs.
-pub const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long a node may take to show that it is alive, if there is another one to try.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends requests to one node, and moves on to the next if that one fails.
 #[derive(Clone, Debug)]
-pub struct Client {
+pub(crate) struct Client {
     /// There is at least one.
     nodes: Vec<Endpoint>,
     authorization: HeaderMap,
@@ -50,7 +50,7 @@ pub struct Client {
 
 impl Client {
     /// Validates the options and creates a client. Does not connect yet.
-    pub fn open(connection: &ClientOptions) -> Result<Self> {
+    pub(crate) fn open(connection: &ClientOptions) -> Result<Self> {
         let urls = connection.urls()?;
         let authorization = connection.authorization()?.into_iter().collect();
         // Treat an empty `KVS_CA` as unset.
@@ -71,22 +71,22 @@ impl Client {
     }
 
     /// The URL of the node in use, without a trailing `/`.
-    pub fn url(&self) -> &str {
+    pub(crate) fn url(&self) -> &str {
         self.node().url()
     }
 
     /// The number of nodes that it may use.
-    pub fn nodes(&self) -> usize {
+    pub(crate) fn nodes(&self) -> usize {
         self.nodes.len()
     }
 
     /// Sends a request and waits for the response headers. Any status other than 2xx is an error.
-    pub async fn send(&self, request: NodeRequest) -> Result<Response> {
+    pub(crate) async fn send(&self, request: NodeRequest) -> Result<Response> {
         self.send_within(request, RESPONSE_TIMEOUT).await
     }
 
     /// Like [`Self::send`], but with a custom timeout for each node.
-    pub async fn send_within(
+    pub(crate) async fn send_within(
         &self,
         mut request: NodeRequest,
         wait_max: Duration,
@@ -175,22 +175,22 @@ impl Client {
     }
 
     /// Sends a request and returns the whole response body.
-    pub async fn fetch(&self, request: NodeRequest, timeout: Duration) -> Result<Vec<u8>> {
+    pub(crate) async fn fetch(&self, request: NodeRequest, timeout: Duration) -> Result<Vec<u8>> {
         self.body(self.send_within(request, timeout).await?).await
     }
 
-    pub async fn get(&self, path: &str) -> Result<Vec<u8>> {
+    pub(crate) async fn get(&self, path: &str) -> Result<Vec<u8>> {
         self.fetch(NodeRequest::get(path), RESPONSE_TIMEOUT).await
     }
 
     /// Like [`Self::get`], for what only the node in use can answer.
-    pub async fn get_from_this_node(&self, path: &str) -> Result<Vec<u8>> {
+    pub(crate) async fn get_from_this_node(&self, path: &str) -> Result<Vec<u8>> {
         self.fetch(NodeRequest::for_this_node(Method::GET, path), RESPONSE_TIMEOUT).await
     }
 
     /// Reads the next chunk of the body, or `None` at the end. `so_far` describes the progress for
     /// the error message.
-    pub async fn chunk(
+    pub(crate) async fn chunk(
         &self,
         response: &mut Response,
         so_far: impl FnOnce() -> String,
@@ -201,7 +201,7 @@ impl Client {
 
     /// Reads the next chunk of a stream that has heartbeats. If it breaks, or nothing comes for
     /// `silence_max`, the next request goes to another node.
-    pub async fn events(
+    pub(crate) async fn events(
         &self,
         response: &mut Response,
         silence_max: Duration,
@@ -213,26 +213,26 @@ impl Client {
         })
     }
 
-    pub async fn body(&self, response: Response) -> Result<Vec<u8>> {
+    pub(crate) async fn body(&self, response: Response) -> Result<Vec<u8>> {
         let mut body = Vec::new();
         let read = self.node().read(response, RESPONSE_TIMEOUT, &mut body).await;
         read.map_err(|error| self.explain(error, || output::size(body.len() as u64)))?;
         Ok(body)
     }
 
-    pub fn parse<'a, T: serde::Deserialize<'a>>(&self, body: &'a [u8]) -> Result<T> {
+    pub(crate) fn parse<'a, T: serde::Deserialize<'a>>(&self, body: &'a [u8]) -> Result<T> {
         self.node().parse(body).map_err(|error| self.explain(error, String::new))
     }
 
     /// Like [`Self::body`], but for raw values, where truncation would otherwise go unnoticed.
-    pub async fn value(&self, response: Response) -> Result<Vec<u8>> {
+    pub(crate) async fn value(&self, response: Response) -> Result<Vec<u8>> {
         self.check_end(&response)?;
         self.body(response).await
     }
 
     /// Streams a value to the output. On a terminal, it buffers the value and only prints it if it
     /// is text.
-    pub async fn copy(&self, mut response: Response, out: &mut Output<'_>) -> Result {
+    pub(crate) async fn copy(&self, mut response: Response, out: &mut Output<'_>) -> Result {
         self.check_end(&response)?;
         if out.is_terminal() {
             let content_type = header_text(&response, CONTENT_TYPE);
@@ -261,7 +261,7 @@ impl Client {
         ))
     }
 
-    pub fn bad_response(&self, problem: &str) -> CliError {
+    pub(crate) fn bad_response(&self, problem: &str) -> CliError {
         CliError::BadResponse { url: self.url().to_owned(), problem: problem.to_owned() }
     }
 
@@ -292,7 +292,7 @@ impl Client {
     }
 }
 
-pub fn content_type(response: &Response) -> Option<ContentType> {
+pub(crate) fn content_type(response: &Response) -> Option<ContentType> {
     ContentType::parse(response.headers().get(CONTENT_TYPE)?.to_str().ok()?).ok()
 }
 

@@ -16,7 +16,7 @@ const SERVICE_SOCKET: &str = "/run/kvs/kvs.sock";
 /// Global options for connecting and authenticating to a node.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Client options")]
-pub struct ClientOptions {
+pub(crate) struct ClientOptions {
     /// URL of the node, or several separated by commas. Reads and requests for strong keys move on
     /// to the next if one fails, and other writes if one cannot be reached. The default is
     /// `unix:/run/kvs/kvs.sock` if you may use that socket, and otherwise `http://127.0.0.1:8080`
@@ -44,7 +44,7 @@ pub struct ClientOptions {
 
 impl ClientOptions {
     /// Returns at least one URL.
-    pub fn urls(&self) -> Result<Vec<String>> {
+    pub(crate) fn urls(&self) -> Result<Vec<String>> {
         let mut urls = self.listed().map(check_url).collect::<Result<Vec<_>>>()?;
         if urls.is_empty() {
             let has_socket = access(SERVICE_SOCKET, Access::WRITE_OK).is_ok();
@@ -67,7 +67,7 @@ impl ClientOptions {
     }
 
     /// Returns the options for a node that a browser can use too.
-    pub fn for_browser(&self) -> Result<Self> {
+    pub(crate) fn for_browser(&self) -> Result<Self> {
         if self.listed().any(|url| socket_of(url).is_some()) {
             return Err(CliError::usage("a browser cannot use a socket; pass the node's --url"));
         }

@@ -15,7 +15,7 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// A request for whichever node is in use when it is sent. Its path must already be encoded, and
 /// may include a query string.
 #[must_use]
-pub struct NodeRequest {
+pub(crate) struct NodeRequest {
     method: Method,
     path: String,
     headers: Vec<(HeaderName, String)>,
@@ -52,26 +52,26 @@ impl NodeRequest {
     }
 
     /// A read that any node can answer.
-    pub fn get(path: &str) -> Self {
+    pub(crate) fn get(path: &str) -> Self {
         Self::new(Method::GET, path, Failover::Always)
     }
 
-    pub fn head(path: &str) -> Self {
+    pub(crate) fn head(path: &str) -> Self {
         Self::new(Method::HEAD, path, Failover::Always)
     }
 
     /// A request that no other node may get instead, such as a change of mode.
-    pub fn for_this_node(method: Method, path: &str) -> Self {
+    pub(crate) fn for_this_node(method: Method, path: &str) -> Self {
         Self::new(method, path, Failover::Never)
     }
 
     /// A write that any node can take, but only one should.
-    pub fn write(method: Method, path: &str) -> Self {
+    pub(crate) fn write(method: Method, path: &str) -> Self {
         Self::new(method, path, Failover::IfUnsent)
     }
 
     /// A write of one key. A strong one always has a uuid, by which the voters recognize a retry.
-    pub fn write_key(method: Method, path: &str, key: &Key) -> Self {
+    pub(crate) fn write_key(method: Method, path: &str, key: &Key) -> Self {
         if key.is_strong() {
             let uuid = Some(Clock::system().uuid());
             Self { uuid, has_own_uuid: true, ..Self::new(method, path, Failover::IfUnwritten) }
@@ -80,17 +80,17 @@ impl NodeRequest {
         }
     }
 
-    pub fn header(mut self, name: HeaderName, value: impl Into<String>) -> Self {
+    pub(crate) fn header(mut self, name: HeaderName, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
     }
 
-    pub fn body(self, body: impl Into<Bytes>) -> Self {
+    pub(crate) fn body(self, body: impl Into<Bytes>) -> Self {
         Self { body: Some(body.into()), ..self }
     }
 
     /// Sets the write's idempotency key, if one is given.
-    pub fn uuid(mut self, uuid: Option<Uuid>) -> Self {
+    pub(crate) fn uuid(mut self, uuid: Option<Uuid>) -> Self {
         // This may be the retry of a local write, which only one node remembers.
         if uuid.is_some() && self.failover == Failover::IfUnsent {
             self.failover = Failover::Never;
@@ -109,19 +109,19 @@ impl NodeRequest {
     }
 
     /// Makes the request depend on a version, if one is given.
-    pub fn if_uuid(self, uuid: Option<Uuid>) -> Self {
+    pub(crate) fn if_uuid(self, uuid: Option<Uuid>) -> Self {
         match uuid {
             Some(uuid) => self.if_match(&format!("\"{uuid}\"")),
             None => self,
         }
     }
 
-    pub fn if_match(self, etag: &str) -> Self {
+    pub(crate) fn if_match(self, etag: &str) -> Self {
         self.header(IF_MATCH, etag).replacing_one_version()
     }
 
     /// Declares that the write expects one certain version, so it cannot take effect twice.
-    pub fn replacing_one_version(mut self) -> Self {
+    pub(crate) fn replacing_one_version(mut self) -> Self {
         if self.failover == Failover::IfUnwritten {
             self.failover = Failover::Always;
         }

@@ -6,18 +6,18 @@ use crate::error::{CliError, Result};
 
 const RETRIES_MAX: u32 = 6;
 /// The initial backoff, which doubles after each attempt. A longer `Retry-After` takes precedence.
-pub const RETRY_WAIT: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_WAIT: Duration = Duration::from_millis(100);
 /// The maximum backoff, regardless of `Retry-After`.
-pub const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
+pub(crate) const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The maximum backoff for `wait` and `lock`, which need to react quickly.
-pub const PAUSE_MAX: Duration = Duration::from_secs(1);
+pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Returns how long to wait before retrying, or `None` if the error is permanent.
 ///
 /// `reached` means the node has responded before. Until then, connection errors are not retried, so
 /// that a wrong URL fails immediately.
-pub fn retry_after(error: &CliError, reached: bool, wait: Duration) -> Option<Duration> {
+pub(crate) fn retry_after(error: &CliError, reached: bool, wait: Duration) -> Option<Duration> {
     match error {
         CliError::Rejected(rejection) if matches!(rejection.status, 429 | 503) => {
             rejection.retry_after
@@ -33,7 +33,10 @@ pub fn retry_after(error: &CliError, reached: bool, wait: Duration) -> Option<Du
 }
 
 /// Runs `attempt`, retrying with exponential backoff if the node is busy or the connection drops.
-pub async fn with_retries<T>(reached: bool, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+pub(crate) async fn with_retries<T>(
+    reached: bool,
+    attempt: impl AsyncFn() -> Result<T>,
+) -> Result<T> {
     for retry in 0..RETRIES_MAX {
         let error = match attempt().await {
             Ok(done) => return Ok(done),

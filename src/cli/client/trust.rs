@@ -11,7 +11,7 @@ use kvs_core::model::Timestamp;
 use kvs_runtime::certificate::files::read_certificates;
 
 /// Returns the nodes at `urls`, which must have certificates from `ca` or from the system's CAs.
-pub fn endpoints(urls: &[String], ca: Option<&Path>) -> Result<Vec<Endpoint>> {
+pub(super) fn endpoints(urls: &[String], ca: Option<&Path>) -> Result<Vec<Endpoint>> {
     let advice = "pass the cluster's `ca.pem` with --ca (or KVS_CA)";
     let ca = ca.filter(|_| urls.iter().any(|url| url.starts_with("https:")));
     let roots = ca.map(|ca| read_certificates(ca, advice)).transpose().map_err(CliError::usage)?;
@@ -20,7 +20,7 @@ pub fn endpoints(urls: &[String], ca: Option<&Path>) -> Result<Vec<Endpoint>> {
 }
 
 /// Explains a TLS failure and how to fix it.
-pub fn problem(error: &Error, ca: Option<&Path>) -> String {
+pub(super) fn problem(error: &Error, ca: Option<&Path>) -> String {
     let verdict = match error {
         Error::InvalidCertificate(verdict) => verdict,
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {

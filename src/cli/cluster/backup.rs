@@ -37,7 +37,7 @@ cluster, revoke them again.";
 
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_HELP)]
-pub struct Restore {
+pub(crate) struct Restore {
     /// Backup directory to restore from
     backup: PathBuf,
     /// Data directory to restore into (`node.data_dir`). Must not contain any data
@@ -51,7 +51,7 @@ pub struct Restore {
     key_file: Option<PathBuf>,
 }
 
-pub async fn backup(
+pub(crate) async fn backup(
     client: &Client,
     path: Option<&str>,
     list: bool,
@@ -87,7 +87,7 @@ pub async fn backup(
     Ok(())
 }
 
-pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
+pub(crate) fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     let Restore { backup: backup_dir, data_dir, .. } = command;
     let cluster = match &command.key_file {
         Some(file) => Some(secret(file)?.cluster_id()),

@@ -34,7 +34,7 @@ node, run the command again with the full list of nodes. That also reissues each
 expires within 30 days or no longer fits the CA or its node's address.";
 
 #[derive(Debug, Subcommand)]
-pub enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// Generate the configuration, certificate, secrets and systemd unit for each host
     #[command(after_help = AFTER_HELP)]
     Init {
@@ -57,7 +57,7 @@ pub enum ClusterCommand {
     Wait(super::wait::Wait),
 }
 
-pub fn init(nodes: &[Node], hosts: &[String], dir: &Path, out: &mut Output<'_>) -> Result {
+pub(crate) fn init(nodes: &[Node], hosts: &[String], dir: &Path, out: &mut Output<'_>) -> Result {
     let mut names = BTreeSet::new();
     if let Some(twice) = nodes.iter().find(|node| !names.insert(&node.name)) {
         return Err(CliError::Usage(format!("node {} is listed twice", twice.name)));

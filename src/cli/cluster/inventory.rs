@@ -31,7 +31,7 @@ const MANAGED: [&str; 10] = [
 
 /// A member and its host.
 #[derive(Clone, Debug)]
-pub struct Node {
+pub(crate) struct Node {
     pub name: String,
     /// The host name or IP address that peers and clients connect to.
     pub address: String,
@@ -43,7 +43,7 @@ pub struct Node {
 
 impl Node {
     /// Parses `NAME=ADDRESS`.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let (name, address) =
             text.split_once('=').ok_or("expected NAME=ADDRESS, e.g. edge-1=10.0.0.1")?;
         identity::check_name(name).map_err(|error| error.to_string())?;
@@ -53,28 +53,28 @@ impl Node {
     }
 
     /// Where clients reach it.
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("https://{}", with_port(&self.address, 8080))
     }
 
     /// Where its own host reaches it.
-    pub fn private_url(&self) -> String {
+    pub(crate) fn private_url(&self) -> String {
         format!("https://{}", with_port(&self.private, 8080))
     }
 
     /// The names and addresses that its certificate needs, if clients also use `shared` ones.
-    pub fn hosts(&self, shared: &[String]) -> Vec<String> {
+    pub(crate) fn hosts(&self, shared: &[String]) -> Vec<String> {
         [&self.address, &self.private].into_iter().chain(shared).cloned().collect()
     }
 
     /// Returns its `kvs.service`.
-    pub fn unit(&self) -> String {
+    pub(crate) fn unit(&self) -> String {
         let has_name = self.hosts(&[]).iter().any(|host| host.parse::<IpAddr>().is_err());
         UNIT.replace(NETWORK_OPTIONAL, if has_name { NETWORK_AWAITED } else { NETWORK_OPTIONAL })
     }
 
     /// Returns its `kvs.toml`.
-    pub fn configuration(&self, seeds: &[Node]) -> String {
+    pub(crate) fn configuration(&self, seeds: &[Node]) -> String {
         let seeds = seeds.iter().map(|seed| format!("\"{}\"", with_port(&seed.address, 7946)));
         let addresses = |port| {
             let listen = format!("listen = \"{}\"", with_port(&self.private, port));
@@ -129,7 +129,7 @@ fn with_port(host: &str, port: u16) -> String {
 
 /// A valid inventory. `deploy/cluster.conf` describes its lines.
 #[derive(Clone, Debug, Default)]
-pub struct Inventory {
+pub(crate) struct Inventory {
     /// The directory of the keys.
     pub keys: PathBuf,
     pub login: String,
@@ -152,7 +152,7 @@ struct Reader {
 
 impl Inventory {
     /// Parses the `text` of `file`, or fails with all its problems.
-    pub fn parse(file: &Path, text: &str) -> Result<Self> {
+    pub(crate) fn parse(file: &Path, text: &str) -> Result<Self> {
         let place = file.display().to_string();
         let settings = MANAGED.map(|key| (key.to_owned(), "x".to_owned())).into();
         let inventory = Self { keys: "keys".into(), login: "root".into(), ..Self::default() };
@@ -180,7 +180,7 @@ impl Inventory {
         if faults.is_empty() { Ok(inventory) } else { Err(CliError::Faults(faults)) }
     }
 
-    pub fn node(&self, name: &str) -> Option<&Node> {
+    pub(crate) fn node(&self, name: &str) -> Option<&Node> {
         self.nodes.iter().find(|node| node.name == name)
     }
 }

@@ -60,12 +60,12 @@ fn stale_for(cluster: &Cluster, member: &MemberBody) -> Option<Duration> {
     if member.connected { None } else { Some(age) }
 }
 
-pub async fn health(client: &Client, state: &str, out: &mut Output<'_>) -> Result {
+pub(crate) async fn health(client: &Client, state: &str, out: &mut Output<'_>) -> Result {
     out.json_or_text(client.get_from_this_node(&format!("/health/{state}")).await?, state)
 }
 
 /// Prints the state of the node and its cluster. Succeeds even if the cluster has not converged.
-pub async fn status(client: &Client, out: &mut Output<'_>) -> Result {
+pub(crate) async fn status(client: &Client, out: &mut Output<'_>) -> Result {
     let body = client.get("/cluster").await?;
     let cluster: Cluster = client.parse(&body)?;
     if out.is_json() {
@@ -287,7 +287,7 @@ fn credential_warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
     lines
 }
 
-pub async fn members(client: &Client, out: &mut Output<'_>) -> Result {
+pub(crate) async fn members(client: &Client, out: &mut Output<'_>) -> Result {
     let body = client.get("/cluster").await?;
     let cluster: Cluster = client.parse(&body)?;
     if out.is_json() {
@@ -344,7 +344,7 @@ fn member_row(cluster: &Cluster, member: &MemberBody, wide: bool) -> Vec<String>
     ]
 }
 
-pub async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
+pub(crate) async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
     let request = NodeRequest::for_this_node(Method::POST, "/cluster/sync");
     let body = client.fetch(request, LONG_TIMEOUT).await?;
     let Sessions { peers } = client.parse(&body)?;
@@ -402,7 +402,7 @@ fn session_row(
     ]
 }
 
-pub async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_>) -> Result {
+pub(crate) async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_>) -> Result {
     let request = match new {
         None => NodeRequest::for_this_node(Method::GET, "/cluster/mode"),
         // `read-only` is accepted as an alias.
@@ -414,7 +414,12 @@ pub async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_>) -> R
     out.json_or_text(&body, mode_name(mode))
 }
 
-pub async fn leave(client: &Client, name: &str, force: bool, out: &mut Output<'_>) -> Result {
+pub(crate) async fn leave(
+    client: &Client,
+    name: &str,
+    force: bool,
+    out: &mut Output<'_>,
+) -> Result {
     // Afterwards the node no longer answers.
     let warning = quorum::warning_without(client, name).await;
     let options = json!(LeaveBody { name: name.to_owned(), force }).to_string();

@@ -1,11 +1,11 @@
 //! Commands that set up, inspect, manage and back up a cluster.
 
-pub mod backup;
-pub mod deploy;
-pub mod init;
-pub mod inventory;
-pub mod manage;
-pub mod quorum;
-pub mod site;
-pub mod ui;
-pub mod wait;
+pub(crate) mod backup;
+pub(crate) mod deploy;
+pub(crate) mod init;
+pub(crate) mod inventory;
+pub(crate) mod manage;
+pub(crate) mod quorum;
+pub(crate) mod site;
+pub(crate) mod ui;
+pub(crate) mod wait;

@@ -22,7 +22,7 @@ as the others have a majority.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub struct QuorumCommand {
+pub(crate) struct QuorumCommand {
     #[command(subcommand)]
     change: Option<VotersCommand>,
 }
@@ -61,7 +61,11 @@ struct Names {
     voters: Vec<String>,
 }
 
-pub async fn quorum(client: &Client, command: QuorumCommand, out: &mut Output<'_>) -> Result {
+pub(crate) async fn quorum(
+    client: &Client,
+    command: QuorumCommand,
+    out: &mut Output<'_>,
+) -> Result {
     let change = command.change.map(|change| {
         let init = matches!(change, VotersCommand::Init(_));
         let recover = matches!(change, VotersCommand::Recover(_));
@@ -132,7 +136,7 @@ async fn fetch(client: &Client) -> Result<QuorumStatus> {
 }
 
 /// Returns the line for `kvs status`, and whether it reports a failure.
-pub async fn summary(client: &Client) -> (String, bool) {
+pub(crate) async fn summary(client: &Client) -> (String, bool) {
     let status = match fetch(client).await {
         Ok(status) => status,
         Err(error) if error.code() == "feature_disabled" => {
@@ -148,7 +152,7 @@ pub async fn summary(client: &Client) -> (String, bool) {
 }
 
 /// Returns a warning for an operator who retires the node `name`, if that is a voter.
-pub async fn warning_without(client: &Client, name: &str) -> Option<String> {
+pub(crate) async fn warning_without(client: &Client, name: &str) -> Option<String> {
     let mut status = fetch(client).await.ok()?;
     status.voters.iter_mut().find(|voter| voter.name == name)?.state = VoterState::Absent;
     let outlook = match status.voting().checked_sub(status.voters.len() / 2 + 1) {
@@ -165,7 +169,7 @@ pub async fn warning_without(client: &Client, name: &str) -> Option<String> {
 
 /// Returns a reason if the strong keys work now and would stop without the node `name`. With fewer
 /// than three voters, that cannot be avoided.
-pub async fn why_needed(client: &Client, name: &str) -> Result<Option<String>> {
+pub(crate) async fn why_needed(client: &Client, name: &str) -> Result<Option<String>> {
     let status = match fetch(client).await {
         Err(error) if error.code() == "feature_disabled" => return Ok(None),
         status => status?,

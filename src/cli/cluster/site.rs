@@ -25,7 +25,7 @@ use kvs_runtime::clock::Clock;
 use kvs_runtime::config::parse_size;
 use kvs_server::ops::TokenScope;
 
-pub const AFTER_HELP: &str = "\
+pub(crate) const AFTER_HELP: &str = "\
 Examples:
   kvs site add shop-7 --read config --write shops/7 > shop-7.join
   kvs serve --join shop-7.join --data-dir /var/lib/kvs    on the site; it needs no other file
@@ -38,7 +38,7 @@ commands to any member, with an admin token. The join string is secret and does 
 who has it can act as the site, until you rekey or remove the site.";
 
 #[derive(Debug, Subcommand)]
-pub enum SiteCommand {
+pub(crate) enum SiteCommand {
     /// Add a site, and print its join string
     Add {
         #[command(flatten)]
@@ -91,7 +91,7 @@ pub enum SiteCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct Name {
+pub(crate) struct Name {
     /// The site's name, e.g. `shop-7`
     #[arg(value_parser = parse_name)]
     name: String,
@@ -138,7 +138,7 @@ async fn scopes(client: &Client, out: &mut Output<'_>) -> Result {
     out.json_or_text(json!({ "scopes": scopes }).to_string(), &scopes.join(" "))
 }
 
-pub async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -> Result {
+pub(crate) async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -> Result {
     match command {
         SiteCommand::Add { site: Name { name }, settings } => {
             if settings.read.is_none() && settings.write.is_none() {
@@ -412,7 +412,7 @@ fn row(site: &SiteStatus, wide: bool) -> Vec<String> {
 }
 
 /// Returns the line for `kvs status`, if there are sites and the token may list them.
-pub async fn summary(client: &Client) -> Option<String> {
+pub(crate) async fn summary(client: &Client) -> Option<String> {
     let Sites { sites } = client.parse(&client.get("/sites").await.ok()?).ok()?;
     let mut states = Vec::new();
     for (state, label) in [("connected", "connected"), ("away", "away"), ("never", "never seen")] {

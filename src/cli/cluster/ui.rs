@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::note;
 use crate::output::Output;
 
-pub async fn ui(client: &Client, out: &mut Output<'_>) -> Result {
+pub(crate) async fn ui(client: &Client, out: &mut Output<'_>) -> Result {
     // This also moves on to a node that responds.
     client.get_from_this_node("/health/live").await?;
     let url = format!("{}/ui/", client.url());

@@ -19,7 +19,7 @@ use kvs_server::ops::PublicKeys;
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
-pub struct Wait {
+pub(crate) struct Wait {
     /// The members that the node must sync with. Its own name is ignored
     #[arg(value_name = "NAME", group = "goal")]
     names: Vec<String>,
@@ -37,7 +37,7 @@ pub struct Wait {
     timeout: Duration,
 }
 
-pub async fn wait(client: &Client, wait: &Wait) -> Result {
+pub(crate) async fn wait(client: &Client, wait: &Wait) -> Result {
     let clock = Clock::system();
     let began = clock.instant();
     loop {

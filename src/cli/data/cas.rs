@@ -39,7 +39,7 @@ A failed swap changes nothing, prints the current version and value, and exits w
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("expected").required(true).multiple(true), after_help = AFTER_HELP)]
-pub struct Cas {
+pub(crate) struct Cas {
     /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
@@ -90,7 +90,7 @@ fn timestamp(text: &str) -> Result<Timestamp, String> {
     Timestamp::new(micros).map_err(|e| e.to_string())
 }
 
-pub async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result {
+pub(crate) async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result {
     let key = args.key.clone();
     let verb = if args.delete { "deleted" } else { "swapped" };
     let wait = args.wait;
@@ -103,24 +103,28 @@ pub async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result {
 }
 
 /// Expects the version with this UUID, or a missing key if `uuid` is `None`.
-pub fn expect_version(uuid: Option<Uuid>) -> ExpectedBody<'static> {
+pub(crate) fn expect_version(uuid: Option<Uuid>) -> ExpectedBody<'static> {
     ExpectedBody { absent: uuid.is_none(), uuid, ..ExpectedBody::default() }
 }
 
-pub struct OwnedSwap(pub SwapBody<'static>);
+pub(crate) struct OwnedSwap(pub SwapBody<'static>);
 
 impl OwnedSwap {
-    pub fn of_bytes(expected: ExpectedBody<'static>, value: &[u8], kind: &ContentType) -> Self {
+    pub(crate) fn of_bytes(
+        expected: ExpectedBody<'static>,
+        value: &[u8],
+        kind: &ContentType,
+    ) -> Self {
         let data_base64 = Some(Base64(value.to_vec().into()));
         let content_type = Some(kind.as_str().to_owned());
         Self(SwapBody { expected, data_base64, content_type, ..SwapBody::default() })
     }
 
-    pub fn of_delete(expected: ExpectedBody<'static>) -> Self {
+    pub(crate) fn of_delete(expected: ExpectedBody<'static>) -> Self {
         Self(SwapBody { expected, delete: true, ..SwapBody::default() })
     }
 
-    pub fn with_ttl(self, ttl: Option<TtlOption>) -> Self {
+    pub(crate) fn with_ttl(self, ttl: Option<TtlOption>) -> Self {
         // Serializing a string cannot fail.
         Self(SwapBody { ttl: ttl.and_then(|ttl| to_raw_value(&ttl).ok()), ..self.0 })
     }
@@ -158,7 +162,7 @@ impl OwnedSwap {
     }
 
     /// Sends the swap and prints the new version, prefixed with `verb`.
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         client: &Client,
         key: &Key,

@@ -16,7 +16,7 @@ use crate::error::{CliError, Result};
 use crate::output::{Output, printable};
 use kvs_core::model::{ContentType, Key, json};
 
-pub const AFTER_HELP: &str = "\
+pub(crate) const AFTER_HELP: &str = "\
 Examples:
   kvs edit app/limits
   EDITOR='code --wait' kvs edit app/limits
@@ -36,7 +36,7 @@ struct Opened {
     tag: Option<String>,
 }
 
-pub async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Result {
+pub(crate) async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Result {
     if !io::stdin().is_terminal() {
         return Err(CliError::usage("`kvs edit` needs a terminal; use `kvs put` or `kvs patch`"));
     }

@@ -36,7 +36,7 @@ command exports the others, lists the problems, omits the end marker and exits w
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub struct Export {
+pub(crate) struct Export {
     #[command(flatten)]
     pub under: Under,
     /// Read from this backup, or from a stopped node's data directory, instead of a running node
@@ -54,7 +54,12 @@ fn salvage(dir: &Path) -> Result<(Box<dyn Engine>, TempDir)> {
 }
 
 /// Prints the same lines as an export from a node that had this data at `now`.
-pub fn export_dir(dir: &Path, prefix: &Prefix, now: Timestamp, out: &mut Output<'_>) -> Result {
+pub(crate) fn export_dir(
+    dir: &Path,
+    prefix: &Prefix,
+    now: Timestamp,
+    out: &mut Output<'_>,
+) -> Result {
     let mut problems = Vec::new();
     let counter = Counter::unless_printing("exported");
     let mut items = 0;

@@ -45,7 +45,7 @@ the key changes while the command is running.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub struct HistoryArgs {
+pub(crate) struct HistoryArgs {
     /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
@@ -65,7 +65,7 @@ pub struct HistoryArgs {
     restore: Option<String>,
 }
 
-pub async fn history(client: &Client, args: &HistoryArgs, out: &mut Output<'_>) -> Result {
+pub(crate) async fn history(client: &Client, args: &HistoryArgs, out: &mut Output<'_>) -> Result {
     let key = &args.key;
     if let Some(id) = &args.get {
         let uuid = expand(client, key, id).await?;

@@ -60,7 +60,7 @@ const ABSORBED: [Signal; 4] = [Signal::CHILD, Signal::TSTP, Signal::TTIN, Signal
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running command and its descendants. Dropping it kills whatever is left of its group.
-pub struct ChildJob {
+pub(crate) struct ChildJob {
     /// Also the command's process ID.
     group: Pid,
     /// `None` once the group is empty, because its ID may then be reused.
@@ -81,7 +81,11 @@ pub struct ChildJob {
 impl ChildJob {
     /// Sets up the command, which does not start until [`Self::wait`] is called. If it cannot be
     /// executed, it prints an error in `format` and exits with status 2.
-    pub fn new(command: &[OsString], env: &[(&str, &str)], format: Format) -> io::Result<Self> {
+    pub(crate) fn new(
+        command: &[OsString],
+        env: &[(&str, &str)],
+        format: Format,
+    ) -> io::Result<Self> {
         let number = |pid: Pid| pid.as_raw_nonzero().to_string();
         let inherited = descendants(&[]).iter().map(|process| process.id).collect();
         // Adopt orphans, so that we can find and reap them.
@@ -126,7 +130,7 @@ impl ChildJob {
 
     /// Forwards signals until the command and all of its descendants have exited, then returns its
     /// exit status as a shell would report it. Safe to cancel and call again.
-    pub async fn wait(&mut self) -> u8 {
+    pub(crate) async fn wait(&mut self) -> u8 {
         self.offer_terminal();
         self.signal(Signal::CONT);
         loop {
@@ -173,7 +177,7 @@ impl ChildJob {
     }
 
     /// Kills the command and its descendants, and waits for them to disappear.
-    pub async fn kill(&mut self) {
+    pub(crate) async fn kill(&mut self) {
         self.signal(Signal::KILL);
         // A stray may have forked just before the signal reached it.
         while timeout(POLL_INTERVAL, self.wait()).await.is_err() {
@@ -182,7 +186,7 @@ impl ChildJob {
     }
 
     /// Sends a signal to the command and its descendants.
-    pub fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         // Any of them may have exited already.
         if self.guard.is_some() {
             let _ = kill_process_group(self.group, signal);
@@ -193,7 +197,7 @@ impl ChildJob {
     }
 
     /// Whether the command was killed by SIGINT.
-    pub fn died_of_interrupt(&self) -> bool {
+    pub(crate) fn died_of_interrupt(&self) -> bool {
         self.status.and_then(WaitStatus::terminating_signal) == Some(Signal::INT.as_raw())
     }
 
@@ -303,7 +307,7 @@ fn descendants(skipped: &[Pid]) -> Vec<Process> {
 }
 
 /// Kills the descendants of a process, whichever group they are in.
-pub fn kill_descendants(ancestor: Option<Pid>) {
+pub(crate) fn kill_descendants(ancestor: Option<Pid>) {
     for process in descendants_of(ancestor, &[]) {
         // It may have exited already.
         let _ = kill_process(process.id, Signal::KILL);
@@ -328,14 +332,14 @@ fn descendants_of(ancestor: Option<Pid>, skipped: &[Pid]) -> Vec<Process> {
 
 /// Ends this process with SIGINT, and only returns if that fails. If it exited normally, bash would
 /// assume that Ctrl-C had been handled and continue the calling script.
-pub fn die_of_interrupt() {
+pub(crate) fn die_of_interrupt() {
     // `exec` is the only safe way to remove our signal handler.
     let _ = Command::new("/bin/sh").args(["-c", "kill -s INT $$; exit 130"]).exec();
 }
 
 /// Runs the step that a [`ChildJob`] started this process for, and returns its result with the format
 /// for errors. Returns `None` for ordinary arguments.
-pub fn run_internal_step(arguments: &[OsString]) -> Option<(Result, Format)> {
+pub(crate) fn run_internal_step(arguments: &[OsString]) -> Option<(Result, Format)> {
     let pid = |text: &OsString| parse_pid(text.to_str()?);
     match arguments {
         [step, parent, format, program, arguments @ ..] if step == LAUNCH => {

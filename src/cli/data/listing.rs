@@ -19,13 +19,13 @@ use kvs_core::model::{Prefix, Timestamp};
 
 const NDJSON: &str = "application/x-ndjson";
 /// The largest page size the API accepts.
-pub const PAGE_ITEMS_MAX: u64 = 1000;
+pub(crate) const PAGE_ITEMS_MAX: u64 = 1000;
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 60;
 
 /// The optional prefix argument shared by the commands that list keys.
 #[derive(Debug, Args)]
-pub struct Under {
+pub(crate) struct Under {
     /// Key prefix, matched by whole segments: `app` matches `app/x` but not `apple/x`. Defaults to
     /// the root
     #[arg(default_value = "", hide_default_value = true, value_parser = Prefix::parse)]
@@ -34,7 +34,7 @@ pub struct Under {
 
 /// The `--consistency` option.
 #[derive(Debug, Default, Args)]
-pub struct ConsistencyOption {
+pub(crate) struct ConsistencyOption {
     /// Under strong/: ask a majority of the voters (the default for a key), or read this node's
     /// copy, which may lag (the default for a prefix)
     #[arg(long, value_parser = ["quorum", "local"])]
@@ -43,7 +43,7 @@ pub struct ConsistencyOption {
 
 impl ConsistencyOption {
     /// Appends the parameter to `path`, which may already have a query string.
-    pub fn on(&self, path: String) -> String {
+    pub(crate) fn on(&self, path: String) -> String {
         let Some(consistency) = &self.consistency else { return path };
         let separator = if path.contains('?') { '&' } else { '?' };
         format!("{path}{separator}consistency={consistency}")
@@ -51,7 +51,7 @@ impl ConsistencyOption {
 }
 
 #[derive(Debug, Args)]
-pub struct ScanArgs {
+pub(crate) struct ScanArgs {
     #[command(flatten)]
     under: Under,
     #[command(flatten)]
@@ -66,7 +66,7 @@ pub struct ScanArgs {
 
 /// One page of a listing. Items stay unparsed so that `-o json` can print them unchanged.
 #[derive(Deserialize)]
-pub struct RawPage<'a> {
+pub(crate) struct RawPage<'a> {
     #[serde(borrow, alias = "children")]
     pub items: Vec<&'a RawValue>,
     pub next: Option<String>,
@@ -75,11 +75,11 @@ pub struct RawPage<'a> {
 }
 
 impl<'a> RawPage<'a> {
-    pub fn parse<T: Deserialize<'a>>(&self, client: &Client) -> Result<Vec<T>> {
+    pub(crate) fn parse<T: Deserialize<'a>>(&self, client: &Client) -> Result<Vec<T>> {
         self.items.iter().map(|item| client.parse(item.get().as_bytes())).collect()
     }
 
-    pub fn print_json(&self, out: &mut Output<'_>) -> Result {
+    pub(crate) fn print_json(&self, out: &mut Output<'_>) -> Result {
         self.items.iter().try_for_each(|item| out.json(item.get().as_bytes()))
     }
 }
@@ -122,7 +122,7 @@ async fn list(
     Ok(())
 }
 
-pub async fn ls(
+pub(crate) async fn ls(
     client: &Client,
     prefix: &Prefix,
     consistency: &ConsistencyOption,
@@ -145,7 +145,7 @@ pub async fn ls(
     .await
 }
 
-pub async fn scan(client: &Client, args: &ScanArgs, out: &mut Output<'_>) -> Result {
+pub(crate) async fn scan(client: &Client, args: &ScanArgs, out: &mut Output<'_>) -> Result {
     let values = if args.values { "&values=true" } else { "" };
     let base = prefix_path("scan", &args.under.prefix);
     let path = |limit| args.consistency.on(format!("{base}?limit={limit}{values}"));
@@ -186,7 +186,7 @@ fn scan_row(item: &Envelope<'_>, wide: bool) -> Vec<String> {
 
 /// Prints one envelope per line, followed by an end marker with the record count. A proxy can hide
 /// a dropped connection, so only the marker proves that the export is complete.
-pub async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
+pub(crate) async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
     // `exact` ensures that importing the output restores the same bytes.
     let path = prefix_path("scan", prefix) + "?values=true&exact=true&end=true";
     let mut response = client.send(NodeRequest::get(&path).header(ACCEPT, NDJSON)).await?;

@@ -59,7 +59,7 @@ Exits with the command's status, or with 1 if the lock was lost or could not be 
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub struct Lock {
+pub(crate) struct Lock {
     /// Key to use as the lock, e.g. `strong/nightly`
     #[arg(value_parser = Key::parse)]
     key: Key,
@@ -98,7 +98,7 @@ struct Lease<'a> {
     began: Instant,
 }
 
-pub async fn lock(client: &Client, args: &Lock, format: Format) -> Result {
+pub(crate) async fn lock(client: &Client, args: &Lock, format: Format) -> Result {
     let (mut lease, timestamp) = Lease::take(client, args).await?;
     let key = args.key.as_str();
     if !args.key.is_strong() {

@@ -1,17 +1,17 @@
 //! Commands that read and write keys, and the options and formats that they share.
 
-pub mod cas;
-pub mod edit;
-pub mod export;
-pub mod history;
-pub mod import;
-pub mod job;
+pub(crate) mod cas;
+pub(crate) mod edit;
+pub(crate) mod export;
+pub(crate) mod history;
+pub(crate) mod import;
+pub(crate) mod job;
 pub mod lines;
-pub mod listing;
-pub mod lock;
-pub mod superseded;
-pub mod txn;
-pub mod values;
-pub mod wait;
-pub mod watch;
-pub mod write;
+pub(crate) mod listing;
+pub(crate) mod lock;
+pub(crate) mod superseded;
+pub(crate) mod txn;
+pub(crate) mod values;
+pub(crate) mod wait;
+pub(crate) mod watch;
+pub(crate) mod write;

@@ -52,7 +52,7 @@ oldest reports are dropped once they exceed `storage.superseded_bytes_max`.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub struct SupersededArgs {
+pub(crate) struct SupersededArgs {
     #[command(flatten)]
     under: Under,
     /// List at most N writes
@@ -150,7 +150,11 @@ async fn value_of(
     Ok((bytes, write.media_type().unwrap_or_else(ContentType::octet_stream)))
 }
 
-pub async fn superseded(client: &Client, args: SupersededArgs, out: &mut Output<'_>) -> Result {
+pub(crate) async fn superseded(
+    client: &Client,
+    args: SupersededArgs,
+    out: &mut Output<'_>,
+) -> Result {
     let Some(key) = &args.resolve else { return list(client, &args, out).await };
     if args.life.ttl.is_some() && args.keep.is_none() {
         return Err(CliError::usage("--ttl requires --keep"));

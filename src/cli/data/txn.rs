@@ -23,11 +23,11 @@ use kvs_client::api::{TxnOutcome, TxnResult};
 use kvs_core::model::{ContentType, Key, Timestamp, json};
 
 /// The highest allowed setting of `limits.body_bytes_max`.
-pub const TXN_BYTES_MAX: usize = 64 << 20;
+pub(crate) const TXN_BYTES_MAX: usize = 64 << 20;
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;
 
-pub const AFTER_HELP: &str = r#"Example file:
+pub(crate) const AFTER_HELP: &str = r#"Example file:
   {
     "compare": [
       {"key": "app/stage", "expected": {"text": "green"}},
@@ -53,7 +53,12 @@ nodes receive the writes individually and may briefly show only some of them.
 
 The exit status is 0 whichever branch runs. In scripts, use `-o json` and check `succeeded`."#;
 
-pub async fn txn(client: &Client, from: &Path, wait: WaitOption, out: &mut Output<'_>) -> Result {
+pub(crate) async fn txn(
+    client: &Client,
+    from: &Path,
+    wait: WaitOption,
+    out: &mut Output<'_>,
+) -> Result {
     let text = read(from)?;
     // If this does not parse, the node rejects it and says why.
     let file: TxnFile = serde_json::from_slice(&text).unwrap_or_default();

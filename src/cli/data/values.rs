@@ -38,7 +38,7 @@ strong/."#;
 
 #[derive(Debug, Args)]
 #[command(after_help = PUT_HELP)]
-pub struct Put {
+pub(crate) struct Put {
     /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
@@ -63,7 +63,7 @@ pub struct Put {
 }
 
 #[derive(Debug, Args)]
-pub struct Del {
+pub(crate) struct Del {
     /// Keys, e.g. `app/name`. They are deleted one by one; use `kvs txn` to do it atomically
     #[arg(value_name = "KEY", value_parser = Key::parse, required_unless_present = "prefix")]
     keys: Vec<Key>,
@@ -108,7 +108,7 @@ async fn for_each_key(
     outcome
 }
 
-pub async fn get_all(
+pub(crate) async fn get_all(
     client: &Client,
     keys: &[Key],
     wait: WaitOption,
@@ -142,7 +142,7 @@ async fn get(
     out.json(&body)
 }
 
-pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
+pub(crate) async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
     let value = args.types.read_value(args.value, &mut io::stdin().lock())?;
     let (content_type, warning) =
         value.choose_type(args.types, client, &args.key, args.if_absent, &args.retry).await?;
@@ -160,7 +160,7 @@ pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
     Ok(())
 }
 
-pub async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
+pub(crate) async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
     if args.keys.is_empty() {
         return del_below(client, args, out).await;
     }
@@ -201,7 +201,7 @@ patch the same key through different nodes, in which case `kvs superseded` repor
 
 #[derive(Debug, Args)]
 #[command(after_help = PATCH_HELP)]
-pub struct PatchArgs {
+pub(crate) struct PatchArgs {
     /// Key, e.g. `app/name`. A missing key is treated as `{}`
     #[arg(value_parser = Key::parse)]
     key: Key,
@@ -218,7 +218,7 @@ pub struct PatchArgs {
     retry: Retry,
 }
 
-pub async fn patch(client: &Client, args: PatchArgs, out: &mut Output<'_>) -> Result {
+pub(crate) async fn patch(client: &Client, args: PatchArgs, out: &mut Output<'_>) -> Result {
     let patch = read_value(args.json, &mut io::stdin().lock())?.bytes;
     json::check(&patch)
         .map_err(|error| CliError::Usage(format!("the patch is not JSON: {error}")))?;
@@ -269,7 +269,7 @@ Touching a key does not resend or rewrite its value, and does not add an entry t
 
 #[derive(Debug, Args)]
 #[command(after_help = TOUCH_HELP)]
-pub struct Touch {
+pub(crate) struct Touch {
     /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
@@ -295,7 +295,7 @@ fn parse_ttl(text: &str) -> Result<String, String> {
     }
 }
 
-pub async fn touch(client: &Client, args: &Touch, out: &mut Output<'_>) -> Result {
+pub(crate) async fn touch(client: &Client, args: &Touch, out: &mut Output<'_>) -> Result {
     let path = key_path("touch", &args.key) + "?ttl=" + &args.ttl;
     let request = NodeRequest::write_key(Method::POST, &args.wait.on(path), &args.key);
     let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);

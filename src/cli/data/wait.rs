@@ -23,7 +23,7 @@ Examples:
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("until"), after_help = AFTER_HELP)]
-pub struct WaitFor {
+pub(crate) struct WaitFor {
     /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
@@ -41,7 +41,7 @@ pub struct WaitFor {
     most: Option<Duration>,
 }
 
-pub async fn wait(client: &Client, args: &WaitFor) -> Result {
+pub(crate) async fn wait(client: &Client, args: &WaitFor) -> Result {
     let (known, goal) = match args.changed {
         Some(uuid) => (Some(format!("\"{uuid}\"")), "change"),
         None if args.absent => (Some("*".to_owned()), "be removed"),

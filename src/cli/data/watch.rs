@@ -20,7 +20,7 @@ const PREVIEW_CHARS_MAX: usize = 60;
 /// A node that misses two heartbeats counts as dead.
 const SILENCE_MAX: Duration = Duration::from_secs(2 * WATCH_HEARTBEAT.as_secs() + 1);
 
-pub const AFTER_HELP: &str = "\
+pub(crate) const AFTER_HELP: &str = "\
 Examples:
   kvs watch app
   kvs -o json watch flags | while read -r event; do ./reload; done
@@ -39,7 +39,7 @@ struct EventLine<'a> {
 }
 
 /// Prints changes until interrupted. Connection errors are only retried once the watch has started.
-pub async fn watch(
+pub(crate) async fn watch(
     client: &Client,
     prefix: &Prefix,
     mut position: Option<String>,

@@ -20,11 +20,11 @@ use kvs_client::api::Written;
 use kvs_core::model::{ContentType, Key, duration, json};
 
 /// The highest allowed setting of `limits.value_bytes_max`.
-pub const VALUE_BYTES_MAX: usize = 16 << 20;
+pub(crate) const VALUE_BYTES_MAX: usize = 16 << 20;
 
 /// The `--ttl` option.
 #[derive(Debug, Default, Args)]
-pub struct Life {
+pub(crate) struct Life {
     /// Expire the value after this long, e.g. `250ms`, `90s`, `1h30m` or `30d` (plain numbers
     /// are seconds). Use `keep` to retain the current expiry. By default the value never expires
     #[arg(long, value_name = "DURATION|keep", value_parser = TtlOption::parse)]
@@ -33,14 +33,14 @@ pub struct Life {
 
 /// The `--uuid` option, which makes a write idempotent.
 #[derive(Debug, Default, Args)]
-pub struct Retry {
+pub(crate) struct Retry {
     /// Unique ID that makes this write safe to retry. Repeating the command with the same UUID on
     /// the same node (any node, under strong/) returns the original result without writing again
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     pub uuid: Option<Uuid>,
 }
 
-pub fn parse_uuid(text: &str) -> Result<Uuid, String> {
+pub(crate) fn parse_uuid(text: &str) -> Result<Uuid, String> {
     if is_short_id(text) {
         return Err("this is a short ID; `kvs history KEY --wide` shows the full UUID".to_owned());
     }
@@ -49,7 +49,7 @@ pub fn parse_uuid(text: &str) -> Result<Uuid, String> {
 }
 
 /// Accepts a UUID or the short form shown in tables. Either is a suffix of the full UUID.
-pub fn parse_id(text: &str) -> Result<String, String> {
+pub(crate) fn parse_id(text: &str) -> Result<String, String> {
     if is_short_id(text) {
         return Ok(text.to_ascii_lowercase());
     }
@@ -62,7 +62,7 @@ fn is_short_id(text: &str) -> bool {
 
 /// The options that set a value's content type.
 #[derive(Debug, Default, Args)]
-pub struct TypeOptions {
+pub(crate) struct TypeOptions {
     /// Validate the value as JSON and store it unchanged as application/json
     #[arg(long, conflicts_with = "content_type")]
     pub json: bool,
@@ -74,7 +74,11 @@ pub struct TypeOptions {
 
 impl TypeOptions {
     /// Like [`read_value`], but a file must be what its name says, unless a type was chosen.
-    pub fn read_value(&self, value: Option<OsString>, stdin: &mut dyn Read) -> Result<GivenValue> {
+    pub(crate) fn read_value(
+        &self,
+        value: Option<OsString>,
+        stdin: &mut dyn Read,
+    ) -> Result<GivenValue> {
         let path = value.as_ref().and_then(|it| it.as_bytes().strip_prefix(b"@")).map(Vec::from);
         let given = read_value(value, stdin)?;
         if self.content_type.is_none()
@@ -89,7 +93,7 @@ impl TypeOptions {
 }
 
 /// Fails, with the file and the line, if a file is named like JSON but is not JSON.
-pub fn check_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
+pub(crate) fn check_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
     if !type_of(path).is_some_and(|it| it.is_json()) {
         return Ok(());
     }
@@ -100,7 +104,7 @@ pub fn check_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
 
 /// A value supplied by the user.
 #[derive(Debug, PartialEq, Eq)]
-pub struct GivenValue {
+pub(crate) struct GivenValue {
     pub bytes: Vec<u8>,
     /// Guessed from the extension, if the value came from a file.
     pub content_type: Option<ContentType>,
@@ -110,7 +114,7 @@ pub struct GivenValue {
 ///
 /// Empty input is an error unless `-` was given, so that forgetting the value does not wipe the
 /// key.
-pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<GivenValue> {
+pub(crate) fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<GivenValue> {
     let is_asked_for = value.is_some();
     let Some(value) = value.filter(|value| value != "-") else {
         let what = "the value on standard input";
@@ -141,7 +145,7 @@ pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<Given
 
 impl GivenValue {
     /// Returns the type to use for a new key.
-    pub fn own_type(&self) -> ContentType {
+    pub(crate) fn own_type(&self) -> ContentType {
         let text = || ContentType::parse("text/plain").ok().filter(|text| fits(&self.bytes, text));
         let own = self.content_type.clone().or_else(text);
         with_charset(own.unwrap_or_else(ContentType::octet_stream), &self.bytes)
@@ -149,7 +153,7 @@ impl GivenValue {
 
     /// Picks the type for writing `key`. If the current type cannot be kept, also returns a
     /// warning to print once the write has succeeded.
-    pub async fn choose_type(
+    pub(crate) async fn choose_type(
         &self,
         options: TypeOptions,
         client: &Client,
@@ -200,7 +204,7 @@ impl GivenValue {
     }
 
     /// Only JSON can be verified, so a file extension overrules any other type.
-    pub fn can_keep(&self, current: &ContentType) -> bool {
+    pub(crate) fn can_keep(&self, current: &ContentType) -> bool {
         fits(&self.bytes, current)
             && (current.is_json()
                 || self
@@ -211,7 +215,7 @@ impl GivenValue {
 }
 
 /// Marks plain text as UTF-8 unless it is ASCII. Many clients would otherwise decode it as Latin-1.
-pub fn with_charset(content_type: ContentType, value: &[u8]) -> ContentType {
+pub(crate) fn with_charset(content_type: ContentType, value: &[u8]) -> ContentType {
     let is_bare = content_type.as_str().eq_ignore_ascii_case("text/plain");
     let is_needed = is_bare && !value.is_ascii() && str::from_utf8(value).is_ok();
     if is_needed { ContentType::text() } else { content_type }
@@ -248,7 +252,12 @@ fn fits(value: &[u8], content_type: &ContentType) -> bool {
 }
 
 /// Reads all of `from`, failing if it exceeds `bytes_max`. `path` and `what` are used in errors.
-pub fn read_all(from: &mut dyn Read, path: &Path, what: &str, bytes_max: usize) -> Result<Vec<u8>> {
+pub(crate) fn read_all(
+    from: &mut dyn Read,
+    path: &Path,
+    what: &str,
+    bytes_max: usize,
+) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = from.take(bytes_max as u64 + 1).read_to_end(&mut bytes);
     read.map_err(CliError::file("read", path))?;
@@ -261,7 +270,7 @@ pub fn read_all(from: &mut dyn Read, path: &Path, what: &str, bytes_max: usize) 
 
 /// Sends a write and prints the new version, prefixed with `verb`. With `-o json`, a failed
 /// condition is also printed to standard output, because it includes the current record.
-pub async fn send_write(
+pub(crate) async fn send_write(
     client: &Client,
     request: NodeRequest,
     wait: WaitOption,
@@ -272,7 +281,7 @@ pub async fn send_write(
 }
 
 /// Like [`send_write`], but `describe` supplies the start of the line.
-pub async fn send_and_describe(
+pub(crate) async fn send_and_describe(
     client: &Client,
     request: NodeRequest,
     wait: WaitOption,
@@ -340,11 +349,11 @@ impl Serialize for TtlOption {
 }
 
 /// The longest wait the API accepts.
-pub const WAIT_MAX: Duration = Duration::from_secs(300);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// The `--wait` option.
 #[derive(Clone, Copy, Debug, Default, Args)]
-pub struct WaitOption {
+pub(crate) struct WaitOption {
     /// Wait up to this long (max 5m) for the key to exist when reading, or for the conditions to be
     /// met when writing
     #[arg(long, value_name = "DURATION", value_parser = parse_wait)]
@@ -353,7 +362,7 @@ pub struct WaitOption {
 
 impl WaitOption {
     /// Appends the `wait` parameter to `path`, which may already have a query string.
-    pub fn on(self, mut path: String) -> String {
+    pub(crate) fn on(self, mut path: String) -> String {
         if let Some(wait) = self.wait {
             assert!(wait <= WAIT_MAX, "the wait exceeds the API's limit");
             path.push(if path.contains('?') { '&' } else { '?' });
@@ -366,7 +375,7 @@ impl WaitOption {
     }
 
     /// Returns the response timeout, extended by the wait.
-    pub fn timeout(self) -> Duration {
+    pub(crate) fn timeout(self) -> Duration {
         RESPONSE_TIMEOUT + self.wait.unwrap_or_default()
     }
 }
@@ -389,7 +398,7 @@ const NEWER_TYPES: [(&str, &str); 5] = [
 ];
 
 /// Guesses a content type from the file extension.
-pub fn type_of(path: &Path) -> Option<ContentType> {
+pub(crate) fn type_of(path: &Path) -> Option<ContentType> {
     let ending = path.extension()?.to_str()?.to_ascii_lowercase();
     let newer = NEWER_TYPES.iter().find(|(name, _)| *name == ending);
     let text = match newer {

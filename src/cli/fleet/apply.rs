@@ -65,7 +65,7 @@ file is invalid, nothing is written. The token needs the `read` and `write` scop
 #[command(after_help = AFTER_HELP)]
 #[command(mut_arg("sites", |it| it.requires("wait")), mut_arg("ignore_away", |it| it.requires("wait")))]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
-pub struct Apply {
+pub(crate) struct Apply {
     /// The directory to send
     dir: PathBuf,
     /// The prefix that gets its files, e.g. `config/nginx`
@@ -152,7 +152,7 @@ impl Pair<'_> {
     }
 }
 
-pub async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Result {
+pub(crate) async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Result {
     let (manifest, summary) = send(client, args, out).await?;
     let shown = out.json_or_text(summary.json, &summary.text).and_then(|()| out.flush());
     // The verdict comes first, because a closed pipe counts as success.

@@ -63,7 +63,7 @@ It keeps trying while its node is down or refuses the token, and reads --token-f
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub struct Follow {
+pub(crate) struct Follow {
     /// A prefix that `kvs apply` writes
     #[arg(value_parser = parse_prefix)]
     prefix: Prefix,
@@ -113,7 +113,11 @@ struct Running {
     is_copied: bool,
 }
 
-pub async fn follow(connection: &ClientOptions, args: &Follow, out: &mut Output<'_>) -> Result {
+pub(crate) async fn follow(
+    connection: &ClientOptions,
+    args: &Follow,
+    out: &mut Output<'_>,
+) -> Result {
     if args.report.as_ref().is_some_and(|key| args.prefix.covers(key) || key.is_strong()) {
         return Err(CliError::usage("choose a key for --report outside the prefix and strong/"));
     }

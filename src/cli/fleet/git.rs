@@ -13,7 +13,7 @@ const SKIPPED: &[u8] = b"S ";
 
 /// The paths that git tracks under a directory, including those of its submodules.
 #[derive(Default)]
-pub struct Tracked {
+pub(super) struct Tracked {
     pub files: BTreeSet<PathBuf>,
     /// What has never been checked out, unless `.kvsignore` names it.
     pub absent: Vec<PathBuf>,
@@ -21,7 +21,7 @@ pub struct Tracked {
 
 impl Tracked {
     /// Fails with the reason if git cannot tell.
-    pub fn under(dir: &Path) -> Result<Self, String> {
+    pub(super) fn under(dir: &Path) -> Result<Self, String> {
         let mut tracked = Self::default();
         tracked.add(dir, Path::new(""))?;
         Ok(tracked)
@@ -60,13 +60,13 @@ impl Tracked {
 }
 
 /// Returns the top of the work tree that `dir` is in, if any.
-pub fn work_tree(dir: &Path) -> Option<PathBuf> {
+pub(super) fn work_tree(dir: &Path) -> Option<PathBuf> {
     let is_top = |it: &&Path| it.join(".git").is_file() || it.join(".git/HEAD").exists();
     dir.canonicalize().ok()?.ancestors().find(is_top).map(Path::to_owned)
 }
 
 /// Returns what git prints, unless it fails or prints nothing.
-pub fn ask(dir: &Path, words: &str) -> Option<String> {
+pub(super) fn ask(dir: &Path, words: &str) -> Option<String> {
     let text = String::from_utf8_lossy(&run(dir, words).ok()?).trim().to_owned();
     Some(text).filter(|text| !text.is_empty())
 }

@@ -26,7 +26,7 @@ const OUTPUT_LINES_MAX: usize = 10;
 const OUTPUT_WAIT: Duration = Duration::from_secs(1);
 
 /// Runs a shell command in `dir`. An error completes the sentence "the command ...".
-pub async fn run(command: Option<&str>, dir: &Path, limit: Duration) -> Result<(), String> {
+pub(super) async fn run(command: Option<&str>, dir: &Path, limit: Duration) -> Result<(), String> {
     let Some(command) = command else { return Ok(()) };
     supervise(command, dir, limit).await.map_err(|error| format!("could not be run: {error}"))?
 }

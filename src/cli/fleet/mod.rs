@@ -3,11 +3,11 @@
 //! A follower keeps its files in `versions`, and runs the user's commands through `hook`. An apply
 //! asks `git` which files belong to the directory.
 
-pub mod apply;
-pub mod follow;
+pub(crate) mod apply;
+pub(crate) mod follow;
 mod git;
 mod hook;
-pub mod rollout;
+pub(crate) mod rollout;
 mod versions;
 
 use uuid::Uuid;

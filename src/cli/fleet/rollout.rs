@@ -40,7 +40,7 @@ must also be able to read that site's keys.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub struct RolloutArgs {
+pub(crate) struct RolloutArgs {
     /// A prefix that `kvs apply` writes
     #[arg(value_parser = parse_prefix)]
     prefix: Prefix,
@@ -50,7 +50,7 @@ pub struct RolloutArgs {
 
 /// Which sites have to run an apply, and by when.
 #[derive(Debug, Args)]
-pub struct Gate {
+pub(crate) struct Gate {
     /// Wait up to this long for the sites, and fail if another apply replaces this one
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) wait: Option<Duration>,
@@ -62,7 +62,7 @@ pub struct Gate {
     ignore_away: bool,
 }
 
-pub async fn rollout(client: &Client, args: &RolloutArgs, out: &mut Output<'_>) -> Result {
+pub(crate) async fn rollout(client: &Client, args: &RolloutArgs, out: &mut Output<'_>) -> Result {
     judge(client, &args.prefix, &args.gate, None, out).await
 }
 

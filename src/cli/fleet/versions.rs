@@ -32,13 +32,13 @@ const OTHERS: u32 = 0o077;
 
 /// A file as its manifest describes it.
 #[derive(Clone)]
-pub struct WantedFile {
+pub(super) struct WantedFile {
     pub hash: String,
     pub is_executable: bool,
     pub is_private: bool,
 }
 
-pub type Files = BTreeMap<Key, WantedFile>;
+pub(super) type Files = BTreeMap<Key, WantedFile>;
 
 impl WantedFile {
     fn mode(&self) -> u32 {
@@ -48,7 +48,7 @@ impl WantedFile {
 }
 
 /// Versions are named by their absolute paths.
-pub struct Versions {
+pub(super) struct Versions {
     root: PathBuf,
     lock: File,
     /// The only files that the draft can have, and their modes. Empty if that is unknown.
@@ -57,7 +57,7 @@ pub struct Versions {
 
 impl Versions {
     /// Creates the directory if needed, and locks it for as long as this process lives.
-    pub fn open(dir: &Path) -> Result<Self> {
+    pub(super) fn open(dir: &Path) -> Result<Self> {
         let fail = CliError::file("use", dir);
         fs::create_dir_all(dir).map_err(&fail)?;
         let root = dir.canonicalize().map_err(&fail)?;
@@ -83,7 +83,7 @@ impl Versions {
     }
 
     /// Whether someone has removed or replaced the directory, and the lock with it.
-    pub fn is_lost(&self) -> bool {
+    pub(super) fn is_lost(&self) -> bool {
         let inode = |found: io::Result<fs::Metadata>| found.ok().map(|it| it.ino());
         inode(self.lock.metadata()) != inode(self.root.join(LOCK).metadata())
     }
@@ -92,27 +92,27 @@ impl Versions {
         Some(self.root.join(self.root.join(link).read_link().ok()?)).filter(|it| it.is_dir())
     }
 
-    pub fn current(&self) -> Option<PathBuf> {
+    pub(super) fn current(&self) -> Option<PathBuf> {
         self.target(CURRENT)
     }
 
-    pub fn fallback(&self) -> Option<PathBuf> {
+    pub(super) fn fallback(&self) -> Option<PathBuf> {
         self.target(FALLBACK)
     }
 
     /// Whether a reload has succeeded since the last switch.
-    pub fn is_confirmed(&self) -> bool {
+    pub(super) fn is_confirmed(&self) -> bool {
         !self.root.join(FALLBACK).is_symlink()
     }
 
     /// Whether the current version was made for this hash, and still has these files.
-    pub fn has(&self, hash: &str, files: &Files) -> bool {
+    pub(super) fn has(&self, hash: &str, files: &Files) -> bool {
         let current = self.current().filter(|it| it.to_string_lossy().ends_with(hash));
         current.is_some_and(|current| first_altered(&current, files).is_none())
     }
 
     /// Sums up the metadata of the current `files`. That is cheap, and changes when any of them does.
-    pub fn fingerprint(&self, files: &Files) -> blake3::Hash {
+    pub(super) fn fingerprint(&self, files: &Files) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new();
         for name in files.keys() {
             let found = self.root.join(CURRENT).join(name.as_str()).symlink_metadata();
@@ -123,22 +123,22 @@ impl Versions {
     }
 
     /// Tells this directory from others.
-    pub fn id(&self) -> String {
+    pub(super) fn id(&self) -> String {
         format!("{:.8}", hash_of(self.root.as_os_str().as_encoded_bytes()))
     }
 
     /// Whether a later apply has been in use. RFC 3339 times sort as text.
-    pub fn is_past(&self, applied_at: &str) -> bool {
+    pub(super) fn is_past(&self, applied_at: &str) -> bool {
         fs::read_to_string(self.root.join(LOCK)).is_ok_and(|last| last.as_str() > applied_at)
     }
 
-    pub fn note_in_use(&mut self, applied_at: &str) {
+    pub(super) fn note_in_use(&mut self, applied_at: &str) {
         // Without the note, a restored node's version is merely taken for the latest.
         let _ = self.lock.set_len(0).and_then(|()| self.lock.write_all(applied_at.as_bytes()));
     }
 
     /// Fills the draft from the current version, and returns the files that it still lacks.
-    pub fn draft(&mut self, files: &Files) -> Result<Files> {
+    pub(super) fn draft(&mut self, files: &Files) -> Result<Files> {
         let draft = self.root.join(DRAFT);
         let modes: Vec<_> = files.iter().map(|(name, file)| (name.clone(), file.mode())).collect();
         let is_reused = self.drafted == modes;
@@ -168,7 +168,7 @@ impl Versions {
 
     /// Adds a file to the draft, which has no links that could lead out of it. Fails if two names
     /// clash, as `a` and `A` do on some file systems.
-    pub fn add(&self, name: &Key, file: &WantedFile, bytes: &[u8]) -> Result {
+    pub(super) fn add(&self, name: &Key, file: &WantedFile, bytes: &[u8]) -> Result {
         let path = self.root.join(DRAFT).join(name.as_str());
         let add = || {
             path.parent().map(fs::create_dir_all).transpose()?;
@@ -182,14 +182,14 @@ impl Versions {
         add().map_err(CliError::file("write", name.as_str().as_ref()))
     }
 
-    pub fn discard_draft(&mut self) {
+    pub(super) fn discard_draft(&mut self) {
         self.drafted.clear();
         // If it is still there, creating the next one fails.
         let _ = fs::remove_dir_all(self.root.join(DRAFT));
     }
 
     /// Turns the draft into a version.
-    pub fn seal(&mut self, hash: &str) -> Result<PathBuf> {
+    pub(super) fn seal(&mut self, hash: &str) -> Result<PathBuf> {
         let last = self.numbered().last().map_or(0, |(number, _)| *number);
         let path = self.root.join(format!("{VERSIONS}/{}-{hash}", last.saturating_add(1)));
         self.drafted.clear();
@@ -198,12 +198,12 @@ impl Versions {
     }
 
     /// One sync for all files. A thousand separate ones would take many seconds on an SD card.
-    pub fn sync(&self) -> Result {
+    pub(super) fn sync(&self) -> Result {
         rustix::fs::syncfs(&self.lock).map_err(|it| CliError::file("sync", &self.root)(it.into()))
     }
 
     /// Makes a synced `version` current. It remains on trial until [`Self::confirm`].
-    pub fn switch(&self, version: &Path) -> Result {
+    pub(super) fn switch(&self, version: &Path) -> Result {
         let switch = || {
             if self.is_confirmed() {
                 self.link(FALLBACK, &self.current().unwrap_or(Path::new(VERSIONS).join("none")))?;
@@ -213,7 +213,7 @@ impl Versions {
         switch().map_err(CliError::file("switch to", version))
     }
 
-    pub fn confirm(&self) -> Result {
+    pub(super) fn confirm(&self) -> Result {
         let removed = fs::remove_file(self.root.join(FALLBACK));
         removed
             .and_then(|()| File::open(&self.root)?.sync_all())
@@ -231,7 +231,7 @@ impl Versions {
     }
 
     /// Removes the unused versions, except for the previous one, which a program may still be reading.
-    pub fn prune(&self) {
+    pub(super) fn prune(&self) {
         let all = self.numbered();
         let current = self.current();
         let at = all.iter().position(|(_, path)| Some(path) == current.as_ref());
@@ -247,7 +247,7 @@ impl Versions {
     }
 
     /// Takes the private `files` away from other users in the earlier versions too.
-    pub fn hide_earlier_copies(&self, files: &Files) {
+    pub(super) fn hide_earlier_copies(&self, files: &Files) {
         for (_, version) in self.numbered() {
             for (name, _) in files.iter().filter(|(_, file)| file.is_private) {
                 let path = version.join(name.as_str());
@@ -275,7 +275,7 @@ impl Versions {
 }
 
 /// Returns a file of `version` that is not as the manifest lists it.
-pub fn first_altered<'a>(version: &Path, files: &'a Files) -> Option<&'a Key> {
+pub(super) fn first_altered<'a>(version: &Path, files: &'a Files) -> Option<&'a Key> {
     files.iter().find(|(name, file)| read(version, name, file).is_none()).map(|(name, _)| name)
 }
 

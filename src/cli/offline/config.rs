@@ -22,7 +22,7 @@ use kvs_server::ops::PublicKeys;
 const SOURCE_COLUMN: usize = 40;
 
 #[derive(Debug, Subcommand)]
-pub enum ConfigCommand {
+pub(crate) enum ConfigCommand {
     /// Print the default configuration, with a description of every setting
     Default,
     /// Validate a configuration file without starting a node
@@ -47,7 +47,7 @@ pub enum ConfigCommand {
     },
 }
 
-pub fn config(command: &ConfigCommand, out: &mut Output<'_>) -> Result {
+pub(crate) fn config(command: &ConfigCommand, out: &mut Output<'_>) -> Result {
     match command {
         ConfigCommand::Default => out.raw(DEFAULT_TOML.as_bytes()),
         ConfigCommand::Check { file, set } => check(file, set, out),

@@ -11,12 +11,12 @@ use crate::error::{CliError, Result};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Creates `dir` and its missing parents.
-pub fn make_dir(dir: &Path) -> Result {
+pub(crate) fn make_dir(dir: &Path) -> Result {
     fs::create_dir_all(dir).map_err(CliError::file("create the directory", dir))
 }
 
 /// Writes a private key and its world-readable certificate or public key.
-pub fn write_pair(
+pub(crate) fn write_pair(
     (public, public_pem): (&Path, &str),
     (private, private_pem): (&Path, &str),
     force: bool,
@@ -40,7 +40,7 @@ fn exists(path: &Path) -> CliError {
 }
 
 /// Writes `text` to `path` and syncs it to disk. Fails if the file exists, unless `force` is set.
-pub fn write(path: &Path, text: &str, force: bool) -> Result {
+pub(crate) fn write(path: &Path, text: &str, force: bool) -> Result {
     let fail = CliError::file("write", path);
     if !force {
         return match create(path, text) {
@@ -67,7 +67,7 @@ fn create(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Reads up to 1 MiB from a text file.
-pub fn read(path: &Path) -> Result<String> {
+pub(crate) fn read(path: &Path) -> Result<String> {
     let mut text = String::new();
     let read = File::open(path).and_then(|f| f.take(FILE_BYTES_MAX).read_to_string(&mut text));
     read.map_err(CliError::file("read", path))?;

@@ -15,10 +15,10 @@ use kvs_runtime::certificate;
 use kvs_runtime::clock::Clock;
 
 /// The file beside a CA whose certificates lead back to the CAs before it. Its name cannot be a node's.
-pub const CHAIN: &str = "ca_chain.pem";
+pub(crate) const CHAIN: &str = "ca_chain.pem";
 
 #[derive(Debug, Subcommand)]
-pub enum Cert {
+pub(crate) enum Cert {
     /// Create a certificate authority (CA) for a cluster: ca.pem and ca-key.pem
     Ca {
         /// Output directory, created if missing
@@ -56,7 +56,7 @@ pub enum Cert {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum GossipKeyCommand {
+pub(crate) enum GossipKeyCommand {
     /// Create the secret for a new cluster
     New {
         /// Output file. Missing directories are created
@@ -77,7 +77,7 @@ pub enum GossipKeyCommand {
     },
 }
 
-pub fn cert(command: Cert, out: &mut Output<'_>) -> Result {
+pub(crate) fn cert(command: Cert, out: &mut Output<'_>) -> Result {
     match command {
         Cert::Ca { dir, force, signed_by } => {
             let next = format!(
@@ -94,7 +94,7 @@ pub fn cert(command: Cert, out: &mut Output<'_>) -> Result {
     }
 }
 
-pub fn gossip_key(command: &GossipKeyCommand, out: &mut Output<'_>) -> Result {
+pub(crate) fn gossip_key(command: &GossipKeyCommand, out: &mut Output<'_>) -> Result {
     let (file, next) = match command {
         GossipKeyCommand::New { file, force } => {
             file.parent().map_or(Ok(()), files::make_dir)?;
@@ -111,7 +111,7 @@ pub fn gossip_key(command: &GossipKeyCommand, out: &mut Output<'_>) -> Result {
 }
 
 /// Creates a CA in `dir`, which the one in `signer` signs too. Returns the paths of its files.
-pub fn write_ca(dir: &Path, signer: Option<&Path>, force: bool) -> Result<Vec<PathBuf>> {
+pub(crate) fn write_ca(dir: &Path, signer: Option<&Path>, force: bool) -> Result<Vec<PathBuf>> {
     let clock = Clock::system();
     let (cert_pem, key_pem) = certificate::make_ca(&clock).map_err(CliError::usage)?;
     let sign = |signer: &Path| {
@@ -156,7 +156,7 @@ fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Result<[
 }
 
 /// Returns the hosts in an existing certificate, so that renewing it does not break HTTPS clients.
-pub fn hosts_in(cert_pem: &str) -> Vec<String> {
+pub(crate) fn hosts_in(cert_pem: &str) -> Vec<String> {
     let before = certificate::describe(cert_pem);
     before.map(|before| [before.names, before.addresses].concat()).unwrap_or_default()
 }
@@ -197,7 +197,7 @@ fn wrote(out: &mut Output<'_>, paths: &[PathBuf], next: &str) -> Result {
 }
 
 /// Rejects invalid node names, and names whose files would overwrite the CA's or another node's.
-pub fn check_name(name: &str) -> Result {
+pub(crate) fn check_name(name: &str) -> Result {
     Member::check_name(name).map_err(|e| CliError::Usage(format!("node.name: {e}")))?;
     if name == "ca" || name.ends_with("-key") {
         let problem = "could overwrite other certificate files; choose another name";
@@ -212,13 +212,13 @@ fn describe(file: &Path, pem: &str) -> Result<Vec<Value>> {
     all.into_iter().map(|one| serde_json::to_value(one).map_err(|e| fail(&e))).collect()
 }
 
-pub fn read_secret(file: &Path) -> Result<Secret> {
+pub(crate) fn read_secret(file: &Path) -> Result<Secret> {
     let secret = Secret::parse(&files::read(file)?);
     secret.map_err(|error| CliError::Usage(format!("{}: {error}", file.display())))
 }
 
 /// Generates the contents of a new secret file.
-pub fn new_secret() -> String {
+pub(crate) fn new_secret() -> String {
     Secret::from_entropy(Clock::system().random()).to_text()
 }
 

@@ -1,8 +1,8 @@
 //! Commands that work on local files: a stopped node's data, configurations and credentials.
 
-pub mod config;
-pub mod files;
-pub mod identity;
-pub mod repair;
-pub mod token;
-pub mod verify;
+pub(crate) mod config;
+pub(crate) mod files;
+pub(crate) mod identity;
+pub(crate) mod repair;
+pub(crate) mod token;
+pub(crate) mod verify;

@@ -14,7 +14,7 @@ use kvs_store::backup::refuse_backup;
 use kvs_store::repair::repair as repair_all;
 use kvs_store::rocks::Rocks;
 
-pub const AFTER_HELP: &str = "\
+pub(crate) const AFTER_HELP: &str = "\
 Example:
   kvs repair --data-dir /var/lib/kvs/data
 
@@ -28,7 +28,7 @@ may come back.
 
 This also releases a node that was sent away as a duplicate. Stop the other one first.";
 
-pub fn repair(data_dir: &Path, out: &mut Output<'_>) -> Result {
+pub(crate) fn repair(data_dir: &Path, out: &mut Output<'_>) -> Result {
     let fail = |problem: String| CliError::Usage(format!("cannot repair: {problem}"));
     refuse_backup(data_dir).map_err(|error| fail(error.to_string()))?;
     let database = database(data_dir).map_err(fail)?;

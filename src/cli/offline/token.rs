@@ -39,7 +39,7 @@ The prefix `app` covers the key `app` and every key under it. An empty prefix (`
 all keys. Nodes reject tokens with a lifetime above auth.token_lifetime_max (30 days by default).";
 
 #[derive(Debug, Subcommand)]
-pub enum TokenCommand {
+pub(crate) enum TokenCommand {
     /// Create a key pair for signing and verifying tokens
     Key {
         /// Private key file, e.g. `ops.key`. The public key is written next to it as `ops.pub.pem`
@@ -77,7 +77,7 @@ pub enum TokenCommand {
 
 #[derive(Debug, Args)]
 #[command(after_help = NEW_HELP)]
-pub struct New {
+pub(crate) struct New {
     /// Private key to sign the token with
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
@@ -94,7 +94,7 @@ pub struct New {
 }
 
 #[derive(Debug, Args)]
-pub struct Renew {
+pub(crate) struct Renew {
     /// Token to renew. It may have expired
     #[arg(value_name = "TOKEN")]
     old: String,
@@ -106,7 +106,7 @@ pub struct Renew {
     expires: Option<Duration>,
 }
 
-pub fn token(
+pub(crate) fn token(
     command: &TokenCommand,
     open: impl Fn() -> Result<Client>,
     out: &mut Output<'_>,
@@ -121,7 +121,7 @@ pub fn token(
 }
 
 /// Generates a private and a public key, in PEM.
-pub fn make_keys() -> Result<(String, String)> {
+pub(crate) fn make_keys() -> Result<(String, String)> {
     SigningKey::make()
         .map_err(|error| CliError::Usage(format!("cannot generate a key pair: {error}")))
 }

@@ -14,10 +14,10 @@ use kvs_store::rocks::{Rocks, RocksSettings, database_dir};
 use kvs_store::verify::{ClusterKeys, Disagreement, REPAIR, Verified, verify as verify_all};
 
 /// How offline commands open a database.
-pub const SETTINGS: RocksSettings =
+pub(crate) const SETTINGS: RocksSettings =
     RocksSettings { cache_bytes: 64 << 20, data_files_max: 256, ..RocksSettings::OFFLINE };
 
-pub const AFTER_HELP: &str = "\
+pub(crate) const AFTER_HELP: &str = "\
 Examples:
   kvs verify --data-dir /var/lib/kvs/data
   kvs verify --data-dir /var/lib/kvs/data --key-file cluster.key
@@ -28,7 +28,7 @@ problem is reported with its location and a suggested fix.
 
 Exit status: 0 if the data is consistent, 1 if problems were found, 2 if it cannot be read.";
 
-pub fn verify(data_dir: &Path, key_file: Option<&Path>, out: &mut Output<'_>) -> Result {
+pub(crate) fn verify(data_dir: &Path, key_file: Option<&Path>, out: &mut Output<'_>) -> Result {
     let keys = key_file.map(cluster_keys).transpose()?;
     let engine = open(data_dir, "verify")?;
     check_manifest(data_dir)
@@ -57,7 +57,7 @@ fn cluster_keys(file: &Path) -> Result<ClusterKeys> {
 }
 
 /// Finds the database in a data directory.
-pub fn database(dir: &Path) -> Result<PathBuf, String> {
+pub(crate) fn database(dir: &Path) -> Result<PathBuf, String> {
     let database = database_dir(dir).map_err(|error| error.to_string())?;
     if !database.is_dir() {
         return Err(format!(
@@ -71,7 +71,7 @@ pub fn database(dir: &Path) -> Result<PathBuf, String> {
 
 /// Opens a backup or a stopped node's directory without modifying it. `verb` is used in errors.
 /// Only damage is reported as [`CliError::Failed`].
-pub fn open(dir: &Path, verb: &str) -> Result<Rocks> {
+pub(crate) fn open(dir: &Path, verb: &str) -> Result<Rocks> {
     let fail = |problem: String| CliError::Usage(format!("cannot {verb}: {problem}"));
     let is_backup = refuse_backup(dir).is_err();
     let open = if is_backup { Rocks::open_backup } else { Rocks::open_unchanged };

@@ -13,28 +13,28 @@ const WIDE_CHARS_MAX: usize = 4096;
 /// Extracts the `key` field from any JSON object.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub struct Keyed {
+pub(crate) struct Keyed {
     pub key: String,
 }
 
-pub fn preview_chars(wide: bool, narrow_max: usize) -> usize {
+pub(crate) fn preview_chars(wide: bool, narrow_max: usize) -> usize {
     if wide { WIDE_CHARS_MAX } else { narrow_max }
 }
 
 /// Drops the fractional seconds from an RFC 3339 time, unless `wide` is set.
-pub fn short_time(text: &str, wide: bool) -> String {
+pub(crate) fn short_time(text: &str, wide: bool) -> String {
     match text.split_once('.') {
         Some((seconds, _)) if !wide && text.ends_with('Z') => format!("{seconds}Z"),
         _ => text.to_owned(),
     }
 }
 
-pub fn or_dash(cell: Option<impl ToString>) -> String {
+pub(crate) fn or_dash(cell: Option<impl ToString>) -> String {
     cell.map_or_else(|| "-".to_owned(), |cell| cell.to_string())
 }
 
 /// Returns the bytes in a response's `data`, `text` or `data_base64` field.
-pub fn value<'a>(
+pub(crate) fn value<'a>(
     data: Option<&'a RawValue>,
     text: Option<&'a str>,
     base64: Option<&'a Base64<'_>>,
@@ -43,7 +43,7 @@ pub fn value<'a>(
 }
 
 /// Returns up to `chars_max` characters of a value, or a placeholder if it cannot be shown.
-pub fn preview(value: Option<&[u8]>, deleted: bool, chars_max: usize) -> String {
+pub(crate) fn preview(value: Option<&[u8]>, deleted: bool, chars_max: usize) -> String {
     match value.map(str::from_utf8) {
         _ if deleted => "(deleted)".to_owned(),
         Some(Ok(text)) => start(text, chars_max),
@@ -53,7 +53,7 @@ pub fn preview(value: Option<&[u8]>, deleted: bool, chars_max: usize) -> String 
 }
 
 /// Reads an envelope that a node has sent.
-pub trait EnvelopeExt {
+pub(crate) trait EnvelopeExt {
     fn bytes(&self) -> Option<&[u8]>;
     fn media_type(&self) -> Option<ContentType>;
     fn expiry(&self) -> Option<&str>;
@@ -79,7 +79,7 @@ impl EnvelopeExt for Envelope<'_> {
 }
 
 /// Escapes control characters and truncates `text` to `chars_max` characters plus an ellipsis.
-pub fn start(text: &str, chars_max: usize) -> String {
+pub(crate) fn start(text: &str, chars_max: usize) -> String {
     let mut start = String::new();
     let mut left = chars_max;
     for c in text.chars() {

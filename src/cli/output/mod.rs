@@ -3,7 +3,7 @@
 //! Control characters are escaped so that stored data cannot inject terminal sequences. Tables
 //! never wrap. Instead, the widest columns are truncated to fit the terminal.
 
-pub mod envelope;
+pub(crate) mod envelope;
 
 use std::fmt::{self, Write as _};
 use std::io::{self, IsTerminal, Write, stdout};
@@ -17,7 +17,7 @@ use super::words::relative_time;
 use kvs_runtime::clock::Clock;
 
 /// A shortened UUID keeps its last digits, because the first ones are a timestamp.
-pub const SHORT_ID_CHARS: usize = 8;
+pub(crate) const SHORT_ID_CHARS: usize = 8;
 /// The table columns whose times are shown relative to now on a terminal.
 const TIME_COLUMNS: [&str; 5] = ["TIME", "CONTACT", "EXPIRES", "MERGED", "LAST SYNC"];
 
@@ -27,7 +27,7 @@ const CELL_CHARS_MAX: usize = 8192;
 const GAP: u16 = 2;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub(crate) enum Format {
     #[default]
     Text,
     Json,
@@ -37,7 +37,7 @@ pub enum Format {
 const TERMINAL_COLUMNS: u16 = 80;
 
 /// Returns the terminal width, or `None` if standard output is not a terminal.
-pub fn terminal_width() -> Option<u16> {
+pub(crate) fn terminal_width() -> Option<u16> {
     if !io::stdout().is_terminal() {
         return None;
     }
@@ -46,7 +46,7 @@ pub fn terminal_width() -> Option<u16> {
 }
 
 /// The destination and format for a command's results.
-pub struct Output<'a> {
+pub(crate) struct Output<'a> {
     to: &'a mut dyn Write,
     format: Format,
     /// The terminal width, or `None` if the output is redirected.
@@ -56,25 +56,25 @@ pub struct Output<'a> {
 }
 
 impl<'a> Output<'a> {
-    pub fn new(to: &'a mut dyn Write, format: Format) -> Self {
+    pub(crate) fn new(to: &'a mut dyn Write, format: Format) -> Self {
         Self { to, format, terminal: None, wide: false }
     }
 
-    pub fn set_terminal(&mut self, terminal: Option<u16>, wide: bool) {
+    pub(crate) fn set_terminal(&mut self, terminal: Option<u16>, wide: bool) {
         self.terminal = terminal;
         self.wide = wide;
     }
 
-    pub fn is_terminal(&self) -> bool {
+    pub(crate) fn is_terminal(&self) -> bool {
         self.terminal.is_some()
     }
 
-    pub fn is_wide(&self) -> bool {
+    pub(crate) fn is_wide(&self) -> bool {
         self.wide
     }
 
     /// Prints the next rows of a table.
-    pub fn table(&mut self, grid: &mut Grid, rows: &[Vec<String>]) -> Result {
+    pub(crate) fn table(&mut self, grid: &mut Grid, rows: &[Vec<String>]) -> Result {
         let room = if self.wide { None } else { self.terminal };
         let mut rows = rows.to_vec();
         for (cell, name) in rows.iter_mut().flat_map(|row| row.iter_mut().zip(&grid.columns)) {
@@ -96,12 +96,12 @@ impl<'a> Output<'a> {
     }
 
     /// Prints a line, in red if `alarming` is set and the output supports color.
-    pub fn red_if(&mut self, alarming: bool, text: &str) -> Result {
+    pub(crate) fn red_if(&mut self, alarming: bool, text: &str) -> Result {
         if alarming { self.styled("31", text) } else { self.line(text) }
     }
 
     /// Prints a line, with an ANSI style such as `1` (bold) if the output supports color.
-    pub fn styled(&mut self, style: &str, text: &str) -> Result {
+    pub(crate) fn styled(&mut self, style: &str, text: &str) -> Result {
         let variable = |name| std::env::var_os(name).unwrap_or_default();
         if self.is_terminal() && variable("NO_COLOR").is_empty() && variable("TERM") != "dumb" {
             return self.line(&format!("\x1b[{style}m{text}\x1b[0m"));
@@ -110,7 +110,7 @@ impl<'a> Output<'a> {
     }
 
     /// Rewrites a time as e.g. `22 s ago`, but only on a terminal and without `--wide`.
-    pub fn relative_time(&self, time: &str) -> Option<String> {
+    pub(crate) fn relative_time(&self, time: &str) -> Option<String> {
         if self.is_terminal() && !self.wide {
             relative_time(time, Clock::system().now())
         } else {
@@ -118,30 +118,30 @@ impl<'a> Output<'a> {
         }
     }
 
-    pub fn format(&self) -> Format {
+    pub(crate) fn format(&self) -> Format {
         self.format
     }
 
-    pub fn is_json(&self) -> bool {
+    pub(crate) fn is_json(&self) -> bool {
         self.format == Format::Json
     }
 
     /// Prints bytes unchanged, except that invisible characters are escaped on a terminal.
-    pub fn raw(&mut self, bytes: &[u8]) -> Result {
+    pub(crate) fn raw(&mut self, bytes: &[u8]) -> Result {
         let escaped = self.terminal.map(|_| escape_invisible(&String::from_utf8_lossy(bytes)));
         self.to
             .write_all(escaped.as_ref().map_or(bytes, String::as_bytes))
             .map_err(CliError::Output)
     }
 
-    pub fn line(&mut self, text: &str) -> Result {
+    pub(crate) fn line(&mut self, text: &str) -> Result {
         self.raw(text.as_bytes())?;
         self.raw(b"\n")
     }
 
     /// Prints JSON on a single line. Replacing newlines is safe because JSON strings always escape
     /// them.
-    pub fn json(&mut self, json: &[u8]) -> Result {
+    pub(crate) fn json(&mut self, json: &[u8]) -> Result {
         let one_line: Vec<u8> = json
             .trim_ascii()
             .iter()
@@ -153,17 +153,17 @@ impl<'a> Output<'a> {
 
     /// Prints `json` or `text`, depending on the output format. Escapes control characters in
     /// `text`.
-    pub fn json_or_text(&mut self, json: impl AsRef<[u8]>, text: &str) -> Result {
+    pub(crate) fn json_or_text(&mut self, json: impl AsRef<[u8]>, text: &str) -> Result {
         if self.is_json() { self.json(json.as_ref()) } else { self.line(&printable(text)) }
     }
 
     /// Prints a line of text, unless the output format is JSON.
-    pub fn text_only(&mut self, text: &str) -> Result {
+    pub(crate) fn text_only(&mut self, text: &str) -> Result {
         if self.is_json() { Ok(()) } else { self.line(&printable(text)) }
     }
 
     /// Prints a value to a terminal, adding a final newline if needed. Rejects binary data.
-    pub fn text_value(&mut self, value: &[u8], content_type: &str) -> Result {
+    pub(crate) fn text_value(&mut self, value: &[u8], content_type: &str) -> Result {
         if !std::str::from_utf8(value).is_ok_and(|text| text.chars().all(is_shown)) {
             let size = size(value.len() as u64);
             return Err(CliError::Usage(format!(
@@ -175,7 +175,7 @@ impl<'a> Output<'a> {
         if value.is_empty() || value.ends_with(b"\n") { Ok(()) } else { self.raw(b"\n") }
     }
 
-    pub fn flush(&mut self) -> Result {
+    pub(crate) fn flush(&mut self) -> Result {
         self.to.flush().map_err(CliError::Output)
     }
 }
@@ -192,7 +192,7 @@ fn is_invisible(c: char) -> bool {
 }
 
 /// Writes invisible characters as `\uXXXX`, which does not change the meaning of JSON.
-pub fn escape_invisible(text: &str) -> String {
+pub(crate) fn escape_invisible(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
         if is_invisible(c) {
@@ -205,7 +205,7 @@ pub fn escape_invisible(text: &str) -> String {
 }
 
 /// Escapes control characters and invisible characters.
-pub fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
         if c.is_control() || is_invisible(c) {
@@ -217,12 +217,12 @@ pub fn printable(text: &str) -> String {
     safe
 }
 
-pub fn short_id(id: &str) -> &str {
+pub(crate) fn short_id(id: &str) -> &str {
     id.get(id.len().saturating_sub(SHORT_ID_CHARS)..).unwrap_or(id)
 }
 
 /// A table that is printed one page at a time, carrying column widths over between pages.
-pub struct Grid {
+pub(crate) struct Grid {
     /// All columns, including hidden ones. Every row has a cell for each.
     columns: Vec<&'static str>,
     /// The visible columns.
@@ -234,36 +234,36 @@ pub struct Grid {
 }
 
 impl Grid {
-    pub fn new(columns: &[&'static str]) -> Self {
+    pub(crate) fn new(columns: &[&'static str]) -> Self {
         let header = columns.to_vec();
         let columns = columns.to_vec();
         Self { columns, header, right: &[], whole: &[], ids: &[], widths: Vec::new() }
     }
 
     /// Right-aligns these columns.
-    pub fn right(self, right: &'static [&'static str]) -> Self {
+    pub(crate) fn right(self, right: &'static [&'static str]) -> Self {
         Self { right, ..self }
     }
 
     /// Never truncates these columns, so that users can copy from them.
-    pub fn whole(self, whole: &'static [&'static str]) -> Self {
+    pub(crate) fn whole(self, whole: &'static [&'static str]) -> Self {
         Self { whole, ..self }
     }
 
     /// Shortens the UUIDs in these columns on a terminal.
-    pub fn ids(self, ids: &'static [&'static str]) -> Self {
+    pub(crate) fn ids(self, ids: &'static [&'static str]) -> Self {
         Self { ids, ..self }
     }
 
     /// Hides these columns unless `visible` is true.
-    pub fn only_if(mut self, visible: bool, columns: &[&str]) -> Self {
+    pub(crate) fn only_if(mut self, visible: bool, columns: &[&str]) -> Self {
         self.header.retain(|name| visible || !columns.contains(name));
         self
     }
 
     /// Formats a page of rows without a trailing newline, including the header on the first page.
     /// Truncates cells to fit `room` columns where possible.
-    pub fn page(&mut self, rows: &[Vec<String>], room: Option<u16>) -> String {
+    pub(crate) fn page(&mut self, rows: &[Vec<String>], room: Option<u16>) -> String {
         let columns = self.columns.len();
         assert!(rows.iter().all(|row| row.len() == columns), "every row needs one cell per column");
         let first = self.widths.is_empty();
@@ -356,7 +356,7 @@ fn cut(text: String, columns_max: usize) -> String {
 }
 
 /// Formats a byte count, e.g. `812 B` or `1.5 KiB`.
-pub fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     let mut unit = "B";
     let mut whole = bytes;
     let mut tenths = 0;
@@ -372,16 +372,16 @@ pub fn size(bytes: u64) -> String {
 }
 
 /// A progress counter on standard error.
-pub struct Counter(ProgressBar);
+pub(crate) struct Counter(ProgressBar);
 
 impl Counter {
     /// Creates a counter that displays e.g. "imported 812 records".
-    pub fn new(done: &'static str) -> Self {
+    pub(crate) fn new(done: &'static str) -> Self {
         Self::of(done, "records")
     }
 
     /// Like [`Self::new`], but with a custom unit.
-    pub fn of(done: &'static str, noun: &'static str) -> Self {
+    pub(crate) fn of(done: &'static str, noun: &'static str) -> Self {
         // indicatif hides it unless standard error is a terminal.
         let bar = ProgressBar::no_length();
         let template = format!("{done} {{human_pos}} {noun} ({{rate}}/s)");
@@ -396,21 +396,21 @@ impl Counter {
     }
 
     /// Like [`Self::new`], but hidden if the results are also being printed to the terminal.
-    pub fn unless_printing(done: &'static str) -> Self {
+    pub(crate) fn unless_printing(done: &'static str) -> Self {
         if stdout().is_terminal() { Self(ProgressBar::hidden()) } else { Self::new(done) }
     }
 
-    pub fn set(&self, records: u64) {
+    pub(crate) fn set(&self, records: u64) {
         self.0.set_position(records);
     }
 
     /// Hides the counter while `print` runs.
-    pub fn suspended<T>(&self, print: impl FnOnce() -> T) -> T {
+    pub(crate) fn suspended<T>(&self, print: impl FnOnce() -> T) -> T {
         self.0.suspend(print)
     }
 
     /// Removes the counter from the screen.
-    pub fn end(&self) {
+    pub(crate) fn end(&self) {
         self.0.finish_and_clear();
     }
 }

@@ -11,26 +11,26 @@ use crate::error::Result;
 use crate::output::{Format, Output};
 
 #[derive(Clone, Debug, Default)]
-pub struct Request {
+pub(crate) struct Request {
     pub line: String,
     pub headers: Vec<String>,
     pub body: String,
 }
 
 impl Request {
-    pub fn has(&self, header: &str) -> bool {
+    pub(crate) fn has(&self, header: &str) -> bool {
         self.headers.iter().any(|h| h.eq_ignore_ascii_case(header))
     }
 }
 
 /// Serves one request per connection, responding with whatever the callback returns.
-pub struct Canned {
+pub(crate) struct Canned {
     pub url: String,
     requests: Arc<Mutex<Vec<Request>>>,
 }
 
 impl Canned {
-    pub fn new(response: impl Fn(&Request) -> Vec<u8> + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(response: impl Fn(&Request) -> Vec<u8> + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let requests = Arc::new(Mutex::new(Vec::new()));
@@ -51,21 +51,21 @@ impl Canned {
         Self { url, requests }
     }
 
-    pub fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         open(&self.url)
     }
 
     /// Returns the requests without the lookups that precede a write.
-    pub fn writes(&self) -> Vec<Request> {
+    pub(crate) fn writes(&self) -> Vec<Request> {
         self.requests().into_iter().filter(|request| !request.line.starts_with("HEAD")).collect()
     }
 
-    pub fn requests(&self) -> Vec<Request> {
+    pub(crate) fn requests(&self) -> Vec<Request> {
         self.requests.lock().clone()
     }
 }
 
-pub fn open(url: &str) -> Client {
+pub(crate) fn open(url: &str) -> Client {
     let url = Some(url.to_owned());
     let ca = None;
     let token = None;
@@ -99,15 +99,15 @@ fn read(stream: &TcpStream) -> Option<Request> {
 }
 
 /// The header that identifies a kvs node.
-pub const NODE: &str = "Kvs-Node: 01a20695-77a2-7363-9f57-468ec2e1b55d\r\n";
+pub(crate) const NODE: &str = "Kvs-Node: 01a20695-77a2-7363-9f57-468ec2e1b55d\r\n";
 
 /// Builds a response from a node. Each extra line in `headers` must end in `\r\n`.
-pub fn response(status: &str, headers: &str, body: &str) -> Vec<u8> {
+pub(crate) fn response(status: &str, headers: &str, body: &str) -> Vec<u8> {
     stranger(status, &format!("{NODE}{headers}"), body)
 }
 
 /// Builds a response from a server that is not a kvs node.
-pub fn stranger(status: &str, headers: &str, body: &str) -> Vec<u8> {
+pub(crate) fn stranger(status: &str, headers: &str, body: &str) -> Vec<u8> {
     let length = body.len();
     format!(
         "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n{headers}\r\n{body}"
@@ -116,7 +116,7 @@ pub fn stranger(status: &str, headers: &str, body: &str) -> Vec<u8> {
 }
 
 /// Runs a client command and returns its output and result.
-pub fn run<F>(format: Format, work: F) -> (String, Result)
+pub(crate) fn run<F>(format: Format, work: F) -> (String, Result)
 where
     F: AsyncFnOnce(&mut Output<'_>) -> Result,
 {
@@ -126,25 +126,25 @@ where
     (String::from_utf8_lossy(&bytes).into_owned(), ended)
 }
 
-pub const UUID: &str = "67e55044-10b1-426f-9247-bb680e5fe0c8";
-pub const ORIGIN: &str = "01a20695-77a2-7363-9f57-468ec2e1b55d";
+pub(crate) const UUID: &str = "67e55044-10b1-426f-9247-bb680e5fe0c8";
+pub(crate) const ORIGIN: &str = "01a20695-77a2-7363-9f57-468ec2e1b55d";
 
 /// Returns JSON that is valid both as an envelope and as a write response. `more` is appended as is
 /// and must start with a comma.
-pub fn version(key: &str, more: &str) -> String {
+pub(crate) fn version(key: &str, more: &str) -> String {
     let origin = format!(r#""origin":"{ORIGIN}","origin_joined_at":"","scope":"local""#);
     format!(r#"{{"key":"{key}","uuid":"{UUID}","timestamp":7,{origin}{more}}}"#)
 }
 
 /// Returns a problem document. `more` works as in [`version`].
-pub fn problem(code: &str, detail: &str, more: &str) -> String {
+pub(crate) fn problem(code: &str, detail: &str, more: &str) -> String {
     format!(r#"{{"type":"","title":"","status":0,"code":"{code}","detail":"{detail}"{more}}}"#)
 }
 
-pub fn conflict(current: &str) -> String {
+pub(crate) fn conflict(current: &str) -> String {
     problem("precondition_failed", "no", &format!(r#","current":{current}"#))
 }
 
-pub fn overloaded() -> Vec<u8> {
+pub(crate) fn overloaded() -> Vec<u8> {
     response("503 Service Unavailable", "Retry-After: 1\r\n", &problem("overloaded", "busy", ""))
 }

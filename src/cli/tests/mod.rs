@@ -1,6 +1,6 @@
 //! Tests argument parsing and help texts across all commands.
 
-pub mod canned;
+pub(crate) mod canned;
 
 use super::*;
 

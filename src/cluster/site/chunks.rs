@@ -6,7 +6,7 @@ use kvs_core::model::{Content, Header};
 use kvs_core::proto::site::{Chunk, PART_BYTES, Progress};
 
 /// Returns the hash of a record's value.
-pub fn hash_of(header: &Header) -> [u8; 32] {
+pub(super) fn hash_of(header: &Header) -> [u8; 32] {
     match header.content {
         Content::Value { hash, .. } => hash,
         Content::Tombstone => [0; 32],
@@ -14,7 +14,7 @@ pub fn hash_of(header: &Header) -> [u8; 32] {
 }
 
 /// Cuts a value into the chunks that a receiver lacks. There is always at least one.
-pub fn cut(hash: [u8; 32], value: Bytes, has: Progress) -> impl Iterator<Item = Chunk> {
+pub(super) fn cut(hash: [u8; 32], value: Bytes, has: Progress) -> impl Iterator<Item = Chunk> {
     let size = value.len();
     let start = if has.hash == hash { has.offset.min(size) } else { 0 };
     (start..=size).step_by(PART_BYTES).map(move |offset| Chunk {
@@ -26,19 +26,19 @@ pub fn cut(hash: [u8; 32], value: Bytes, has: Progress) -> impl Iterator<Item = 
 
 /// The one value that is arriving from a node. It outlasts the connection.
 #[derive(Default)]
-pub struct IncomingValue {
+pub(super) struct IncomingValue {
     hash: [u8; 32],
     size: usize,
     bytes: Vec<u8>,
 }
 
 impl IncomingValue {
-    pub fn progress(&self) -> Progress {
+    pub(super) fn progress(&self) -> Progress {
         Progress { hash: self.hash, offset: self.bytes.len() }
     }
 
     /// A chunk that does not fit is ignored. The value is then lacking, and is sent again.
-    pub fn append(&mut self, Chunk { after, size, bytes }: &Chunk) {
+    pub(super) fn append(&mut self, Chunk { after, size, bytes }: &Chunk) {
         if after.offset == 0 && *size <= kvs_core::proto::wire::FRAME_BYTES_MAX {
             *self = Self { hash: after.hash, size: *size, bytes: Vec::with_capacity(*size) };
         }
@@ -48,7 +48,7 @@ impl IncomingValue {
     }
 
     /// Returns the value if all of it has arrived and it is meant for `header`. It is not verified.
-    pub fn finish(self, header: &Header) -> Option<Bytes> {
+    pub(super) fn finish(self, header: &Header) -> Option<Bytes> {
         let is_complete =
             self.hash == hash_of(header) && self.bytes.len() as u64 == header.content.size();
         if is_complete { Some(self.bytes.into()) } else { None }

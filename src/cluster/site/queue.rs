@@ -7,7 +7,7 @@ use kvs_core::model::Key;
 /// First in, first out, and a key waits only once. So a key that changes constantly neither fills
 /// the queue nor starves the others.
 #[derive(Default)]
-pub struct KeyQueue {
+pub(super) struct KeyQueue {
     /// Each key has a ticket, in order of arrival.
     waiting: VecDeque<(u64, Key)>,
     is_waiting: BTreeSet<Key>,
@@ -17,7 +17,7 @@ pub struct KeyQueue {
 
 impl KeyQueue {
     /// Returns `false` if the key is waiting already.
-    pub fn push(&mut self, key: Key) -> bool {
+    pub(super) fn push(&mut self, key: Key) -> bool {
         let is_new = self.is_waiting.insert(key.clone());
         if is_new {
             self.waiting.push_back((self.next_ticket, key));
@@ -26,17 +26,17 @@ impl KeyQueue {
         is_new
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.under_way.is_empty()
     }
 
     /// Whether there is a next key, and it is not still under way. It would travel twice otherwise.
-    pub fn is_ready(&self) -> bool {
+    pub(super) fn is_ready(&self) -> bool {
         self.waiting.front().is_some_and(|(_, key)| !self.under_way.contains_key(key))
     }
 
     /// Takes the next key, which is under way until [`Self::finish`].
-    pub fn take(&mut self) -> Option<Key> {
+    pub(super) fn take(&mut self) -> Option<Key> {
         if !self.is_ready() {
             return None;
         }
@@ -46,25 +46,25 @@ impl KeyQueue {
         Some(key)
     }
 
-    pub fn finish(&mut self, key: &Key) {
+    pub(super) fn finish(&mut self, key: &Key) {
         self.under_way.remove(key);
     }
 
     /// Stands for all keys that have been pushed so far.
-    pub fn watermark(&self) -> u64 {
+    pub(super) fn watermark(&self) -> u64 {
         self.next_ticket
     }
 
-    pub fn has_taken(&self, watermark: u64) -> bool {
+    pub(super) fn has_taken(&self, watermark: u64) -> bool {
         self.waiting.front().is_none_or(|(ticket, _)| *ticket >= watermark)
     }
 
-    pub fn has_finished(&self, watermark: u64) -> bool {
+    pub(super) fn has_finished(&self, watermark: u64) -> bool {
         self.has_taken(watermark) && self.under_way.values().all(|ticket| *ticket >= watermark)
     }
 
     /// Puts the keys that are under way back in their places.
-    pub fn rewind(&mut self) {
+    pub(super) fn rewind(&mut self) {
         let Self { waiting, under_way, .. } = std::mem::take(self);
         let under_way = under_way.into_iter().map(|(key, ticket)| (ticket, key));
         self.extend(under_way.chain(waiting).collect::<BTreeMap<_, _>>().into_values());

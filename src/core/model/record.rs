@@ -167,11 +167,13 @@ mod optional_uuid {
     use uuid::Uuid;
 
     #[expect(clippy::ref_option, reason = "serde requires this signature")]
-    pub fn serialize<S: Serializer>(uuid: &Option<Uuid>, to: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(uuid: &Option<Uuid>, to: S) -> Result<S::Ok, S::Error> {
         uuid.as_ref().map(Uuid::as_bytes).serialize(to)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Uuid>, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<Uuid>, D::Error> {
         Ok(Option::<[u8; 16]>::deserialize(from)?.map(Uuid::from_bytes))
     }
 }

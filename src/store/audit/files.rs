@@ -54,7 +54,7 @@ impl NewestFile {
 }
 
 impl AuditFiles {
-    pub fn open(data_dir: Pinned, name: &'static str, bytes_max: u64) -> Self {
+    pub(super) fn open(data_dir: Pinned, name: &'static str, bytes_max: u64) -> Self {
         let mut files =
             Self { data_dir, name, bytes_max, next: 1, newest: None, is_synced: true, lost: 0 };
         // This reads a whole file, which the first write should not wait for. If it fails, that
@@ -64,7 +64,7 @@ impl AuditFiles {
     }
 
     /// Appends a line for each event. Lines that cannot be written are dropped and counted.
-    pub fn append(&mut self, events: &[impl Serialize]) {
+    pub(super) fn append(&mut self, events: &[impl Serialize]) {
         for part in events.chunks(PART_LINES_MAX) {
             if let Err(error) = self.note_loss().and_then(|()| self.write(part)) {
                 if self.lost == 0 {
@@ -91,7 +91,7 @@ impl AuditFiles {
     }
 
     /// Returns the newest file if it has grown since the last call. The caller must sync it.
-    pub fn take_unsynced(&mut self) -> Option<Arc<File>> {
+    pub(super) fn take_unsynced(&mut self) -> Option<Arc<File>> {
         if self.is_synced {
             return None;
         }

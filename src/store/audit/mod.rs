@@ -77,14 +77,14 @@ pub(crate) struct AuditLog {
 }
 
 impl AuditLog {
-    pub fn open(settings: &AuditSettings) -> Self {
+    pub(crate) fn open(settings: &AuditSettings) -> Self {
         let AuditSettings { data_dir, bytes_max } = settings;
         let writes = AuditFiles::open(data_dir.clone(), "writes", *bytes_max);
         let refusals = AuditFiles::open(data_dir.clone(), "refusals", bytes_max / REFUSALS_PART);
         Self { writes: writes.into(), refusals: refusals.into(), window: Mutex::default() }
     }
 
-    pub fn append(&self, writes: &[AuditedWrite]) {
+    pub(crate) fn append(&self, writes: &[AuditedWrite]) {
         self.writes.lock().append(writes);
     }
 }

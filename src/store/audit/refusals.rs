@@ -60,7 +60,7 @@ struct RejectionCounts {
 }
 
 impl RejectionWindow {
-    pub fn note(
+    pub(super) fn note(
         &mut self,
         now: Timestamp,
         address: Option<IpAddr>,
@@ -77,7 +77,7 @@ impl RejectionWindow {
         }
     }
 
-    pub fn into_lines(mut self, now: Timestamp) -> Vec<RejectionLine> {
+    pub(super) fn into_lines(mut self, now: Timestamp) -> Vec<RejectionLine> {
         for (address, RejectionCounts { further, .. }) in self.counts {
             if further > 0 {
                 self.lines.push(RejectionLine::Further { at: now.rfc3339(), further, address });

@@ -82,11 +82,11 @@ mod rfc3339 {
     use kvs_core::model::Timestamp;
 
     #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
-    pub fn serialize<S: Serializer>(at: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(at: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
         at.rfc3339().serialize(to)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Timestamp, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Timestamp, D::Error> {
         let text = String::deserialize(from)?;
         Timestamp::from_rfc3339(&text).ok_or_else(|| D::Error::custom("invalid time"))
     }

@@ -12,7 +12,7 @@ use kvs_core::model::Timestamp;
 pub(super) const RESTAMPED_MAX: usize = 32_768;
 
 impl WriteBatch<'_> {
-    pub fn skew_check(&self) -> SkewCheck<'_> {
+    pub(crate) fn skew_check(&self) -> SkewCheck<'_> {
         SkewCheck {
             rules: self.shared.clocks.rules,
             now: self.now,
@@ -21,24 +21,24 @@ impl WriteBatch<'_> {
         }
     }
 
-    pub fn has_skewed_writes(&self) -> bool {
+    pub(crate) fn has_skewed_writes(&self) -> bool {
         self.skew_check().has_skewed_writes()
     }
 
     /// Whether the high-water mark may rise: the clock is confirmed, and no write is waiting to be
     /// restamped.
-    pub fn may_share(&self) -> bool {
+    pub(crate) fn may_share(&self) -> bool {
         self.is_confirmed && !self.has_skewed_writes()
     }
 
     /// The time of a new write. While the clock is implausible, writes count on from the latest
     /// one.
-    pub fn write_time(&self) -> Timestamp {
+    pub(crate) fn write_time(&self) -> Timestamp {
         if self.shared.clocks.rules.is_plausible(self.clock) { self.now } else { self.now.next() }
     }
 
     /// Whether the clock is known to be behind.
-    pub fn is_clock_behind(&self) -> bool {
+    pub(crate) fn is_clock_behind(&self) -> bool {
         let rules = self.shared.clocks.rules;
         let high_water = self.pending.stamps.totals.high_water;
         // If a peer confirms a clock that is far behind the high-water mark, it is the mark that is
@@ -49,7 +49,7 @@ impl WriteBatch<'_> {
 
     /// Takes a peer's `reading` as a confirmation of the clock. Returns whether the high-water mark
     /// now covers every record, so that all of them can be sent.
-    pub fn confirm_clock(&mut self, reading: ClockReading) -> Result<bool, StorageError> {
+    pub(crate) fn confirm_clock(&mut self, reading: ClockReading) -> Result<bool, StorageError> {
         // The clock may have been stepped while this job was queued.
         if !self.shared.clocks.confirms(reading, self.clock) {
             return Ok(false);
@@ -77,7 +77,7 @@ impl WriteBatch<'_> {
 
     /// Corrects the records that a fast clock has timestamped and that were never sent. Call this
     /// only after a peer has confirmed the clock. Returns `true` if none are left.
-    pub fn restamp_skewed(&mut self) -> Result<bool, StorageError> {
+    pub(crate) fn restamp_skewed(&mut self) -> Result<bool, StorageError> {
         debug_assert!(
             self.shared.clocks.rules.is_plausible(self.clock),
             "nobody can have confirmed it"
@@ -115,7 +115,7 @@ impl WriteBatch<'_> {
     }
 
     /// Brings the GC horizon up to date. The sweep calls this every second.
-    pub fn advance_horizon(&mut self) {
+    pub(crate) fn advance_horizon(&mut self) {
         let stamps = &mut self.pending.stamps;
         let advanced_at = stamps.advanced_at.replace(self.uptime).unwrap_or(self.uptime);
         if !self.shared.clocks.rules.is_plausible(self.clock) {

@@ -14,7 +14,7 @@ use kvs_core::model::{Header, Timestamp, Version};
 impl ClockRules {
     /// Timestamps a write that is made at `time`. It beats the record that it has `replaced`, and
     /// everything that this node has seen and another node may have.
-    pub fn next_timestamp(
+    pub(crate) fn next_timestamp(
         self,
         time: Timestamp,
         replaced: Option<Timestamp>,
@@ -36,7 +36,7 @@ impl Stored {
 }
 
 /// Finds and corrects the *skewed* writes of this node: those that a wrong clock has timestamped.
-pub struct SkewCheck<'a> {
+pub(crate) struct SkewCheck<'a> {
     pub(super) rules: ClockRules,
     pub(super) now: Timestamp,
     /// How long the process has been running, by the monotonic clock.
@@ -46,24 +46,24 @@ pub struct SkewCheck<'a> {
 
 impl SkewCheck<'_> {
     /// A later timestamp comes from a clock that was ahead, and was never sent to a peer.
-    pub fn present_until(&self) -> Timestamp {
+    pub(crate) fn present_until(&self) -> Timestamp {
         self.stamps.totals.high_water.next().max(self.rules.fastest(self.now))
     }
 
     /// Whether some records may have to be restamped: they lie in the future, or the clock has been
     /// set back since it timestamped them.
-    pub fn has_skewed_writes(&self) -> bool {
+    pub(crate) fn has_skewed_writes(&self) -> bool {
         self.stamps.totals.latest > self.present_until()
             || self.rules.is_far_ahead(self.stamps.fastest_start.plus(self.uptime), self.now)
     }
 
     /// Whether a fast clock has set the timestamp or the lifetime of this record.
-    pub fn is_skewed(&self, header: &Header, flags: LocalFlags) -> bool {
+    pub(crate) fn is_skewed(&self, header: &Header, flags: LocalFlags) -> bool {
         self.has_wrong_timestamp(header, flags) || self.has_wrong_end(header, flags)
     }
 
     /// When this process started, according to the present clock.
-    pub fn started_at(&self) -> Timestamp {
+    pub(crate) fn started_at(&self) -> Timestamp {
         self.now.minus(self.uptime)
     }
 
@@ -98,7 +98,7 @@ impl SkewCheck<'_> {
     }
 
     /// Corrects whichever of a record's timestamp and lifetime was set by a fast clock.
-    pub fn backdate(&self, old: &Stored) -> Draft {
+    pub(crate) fn backdate(&self, old: &Stored) -> Draft {
         let totals = self.stamps.totals;
         let timestamp = if self.has_wrong_timestamp(&old.header, old.flags) {
             // After a restart the real time is unknown, and any later guess could beat a later
@@ -145,12 +145,12 @@ impl SkewCheck<'_> {
 
     /// Whether this process saw the value's lifetime pass. It is then dead whatever the clock
     /// shows.
-    pub fn has_had_its_lifetime(&self, stored: &Stored) -> bool {
+    pub(crate) fn has_had_its_lifetime(&self, stored: &Stored) -> bool {
         self.monotonic_end(stored).is_some_and(|end| end <= self.uptime + STEP_MIN)
     }
 
     /// Whether an expired local value got its lifetime from a slow clock that has been corrected.
-    pub fn was_cut_short(&self, stored: &Stored) -> bool {
+    pub(crate) fn was_cut_short(&self, stored: &Stored) -> bool {
         if stored.flags.ends_early {
             // While the clock is still behind the write, the value has had its full lifetime.
             return !self.rules.is_far_ahead(stored.header.version.timestamp, self.now);

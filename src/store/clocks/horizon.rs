@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use kvs_core::model::Timestamp;
 
 /// The two clocks are read one after the other, so a smaller difference between them is noise.
-pub const STEP_MIN: Duration = Duration::from_secs(1);
+pub(crate) const STEP_MIN: Duration = Duration::from_secs(1);
 /// How long a time must last while the disk is full. The node takes no writes until then.
 const PROBATION_ON_FULL_DISK: Duration = Duration::from_secs(600);
 /// The most running time that a restart takes from a probation period, if there are dead records.
@@ -20,7 +20,7 @@ const UNSAVED_MAX: Duration = Duration::from_secs(600);
 const DROP_STEP: Duration = Duration::from_secs(60);
 
 /// How long a time must last, if dead records are `kept` for that long.
-pub fn probation(kept: Duration, is_disk_full: bool) -> Duration {
+pub(crate) fn probation(kept: Duration, is_disk_full: bool) -> Duration {
     if is_disk_full { kept.min(PROBATION_ON_FULL_DISK) } else { kept }
 }
 
@@ -32,7 +32,7 @@ pub fn probation(kept: Duration, is_disk_full: bool) -> Duration {
 ///
 /// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GcHorizon {
+pub(crate) struct GcHorizon {
     pub time: Timestamp,
     /// The time on probation, which advances in the same way, and how long it has lasted.
     candidate: Timestamp,
@@ -76,7 +76,7 @@ impl GcHorizon {
     }
 
     /// The records that died by this time have certainly been `kept` for long enough.
-    pub fn cutoff(&self, kept: Duration) -> Timestamp {
+    pub(crate) fn cutoff(&self, kept: Duration) -> Timestamp {
         let step = Timestamp::ZERO.plus(kept.min(DROP_STEP)).micros().max(1);
         Timestamp::saturating(self.time.minus(kept).micros() / step * step)
     }

@@ -15,9 +15,9 @@
 
 mod batch;
 mod hlc;
-pub mod horizon;
+pub(crate) mod horizon;
 pub(crate) mod site;
-pub mod trust;
+pub(crate) mod trust;
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -114,7 +114,7 @@ pub(super) struct ClockState {
 
 impl ClockState {
     /// On a site, this sets the clock.
-    pub fn load(
+    pub(crate) fn load(
         engine: &dyn Engine,
         clock: &Clock,
         settings: &Settings,
@@ -146,21 +146,21 @@ impl ClockState {
     }
 
     /// How long this process has been running or asleep, in whole microseconds.
-    pub fn uptime(&self) -> Duration {
+    pub(crate) fn uptime(&self) -> Duration {
         let micros = self.clock.elapsed().saturating_sub(self.opened_after).as_micros();
         Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
     }
 
     /// Whether this node may exchange data with the peer that gave `reading`, while the local clock
     /// shows `clock`.
-    pub fn confirms(&self, reading: ClockReading, clock: Timestamp) -> bool {
+    pub(crate) fn confirms(&self, reading: ClockReading, clock: Timestamp) -> bool {
         let peer = advanced(reading, self.clock.instant());
         self.rules.clocks_agree(clock, peer) && self.error(clock).is_none()
     }
 
     /// Whether the clock is implausible or outnumbered, or disagrees with that of every peer. A site
     /// must not settle that.
-    pub fn is_contradicted(&self) -> bool {
+    pub(crate) fn is_contradicted(&self) -> bool {
         let clock = self.clock.now();
         let peers = self.readings();
         if peers.is_empty() {
@@ -170,7 +170,7 @@ impl ClockState {
     }
 
     /// Whether a lifetime has reached its `end` by `now`, but not by the clocks that outnumber this one.
-    pub fn hides(&self, end: Timestamp, now: Timestamp) -> bool {
+    pub(crate) fn hides(&self, end: Timestamp, now: Timestamp) -> bool {
         end <= now
             && self.error(self.clock.now()).is_some()
             && self.readings().into_iter().any(|peer| advanced(peer, self.clock.instant()) < end)
@@ -178,7 +178,7 @@ impl ClockState {
 
     /// Returns the jump that has brought the clock to `now`, until the GC `horizon` has followed
     /// it.
-    pub fn jump(&self, now: Timestamp, horizon: Timestamp) -> Option<Jump> {
+    pub(crate) fn jump(&self, now: Timestamp, horizon: Timestamp) -> Option<Jump> {
         let instant = self.clock.instant();
         let mut baseline = self.baseline.lock();
         let expected = advanced(*baseline, instant).max(horizon);
@@ -195,7 +195,7 @@ impl ClockState {
     }
 
     /// See [`Clocks::error`].
-    pub fn error(&self, clock: Timestamp) -> Option<String> {
+    pub(crate) fn error(&self, clock: Timestamp) -> Option<String> {
         let instant = self.clock.instant();
         let peers = self.peers.lock().values().map(|it| advanced(it.reading, instant)).collect();
         self.rules.error(clock, peers)

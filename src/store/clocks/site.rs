@@ -41,7 +41,7 @@ pub(super) struct SiteTime {
 
 /// A step of a site's time. It takes effect with the commit that has adapted the lifetimes.
 #[derive(Clone, Copy)]
-pub struct Correction {
+pub(crate) struct Correction {
     /// When this process started, by the new time.
     started_at: Timestamp,
     /// Set if that time is a hub's: how far the machine's clock is ahead of it.
@@ -151,7 +151,7 @@ impl<'a> WriteBatch<'a> {
     }
 
     /// Call this for each local write that sets a lifetime.
-    pub fn note_lifetime(&mut self) {
+    pub(crate) fn note_lifetime(&mut self) {
         if let Some(site) = self.unchecked_time()
             && self.overlay.get_or_fail(Family::Meta, meta::UNCHECKED_SINCE.as_bytes()).is_none()
         {
@@ -161,7 +161,7 @@ impl<'a> WriteBatch<'a> {
 
     /// Follows a step of the machine's clock, while that is the best that a site has. Returns `false`
     /// if it has to be called again.
-    pub fn follow_machine(&mut self) -> Result<bool, StorageError> {
+    pub(crate) fn follow_machine(&mut self) -> Result<bool, StorageError> {
         let ClockState { rules, clock, .. } = &self.shared.clocks;
         let Some(site) = self.unchecked_time() else { return self.note_machine_step() };
         let machine = machine_time(clock, *rules, *site.machine_ahead.lock());
@@ -284,7 +284,7 @@ impl<'a> WriteBatch<'a> {
 
     /// Whether a value has ended while this site was stopped, by a clock that may have been set
     /// meanwhile. One that was about to end anyway does not count.
-    pub fn has_ended_by_start(&self, stored: &Stored) -> bool {
+    pub(crate) fn has_ended_by_start(&self, stored: &Stored) -> bool {
         let ClockState { rules, site, .. } = &self.shared.clocks;
         let Some((site, end)) = site.as_ref().zip(stored.header.expires_at) else { return false };
         site.unchecked_since.is_some_and(|since| stored.lifetime_set_at() > since)

@@ -17,13 +17,13 @@ const VOTE_TIME_MAX: Duration = Duration::from_secs(12);
 pub type ClockReading = (Timestamp, Instant);
 
 /// What the clock that gave `reading` shows at `instant`, unless it has been stepped since.
-pub fn advanced((shown, at): ClockReading, instant: Instant) -> Timestamp {
+pub(crate) fn advanced((shown, at): ClockReading, instant: Instant) -> Timestamp {
     shown.plus(instant - at)
 }
 
 /// The two settings that all clock rules depend on.
 #[derive(Clone, Copy, Debug)]
-pub struct ClockRules {
+pub(crate) struct ClockRules {
     /// `sync.clock_drift_max`.
     pub(super) drift_max: Duration,
     /// The earliest plausible time.
@@ -32,37 +32,37 @@ pub struct ClockRules {
 
 impl ClockRules {
     /// Whether `clock` could be the correct time.
-    pub fn is_plausible(self, clock: Timestamp) -> bool {
+    pub(crate) fn is_plausible(self, clock: Timestamp) -> bool {
         (self.earliest..Timestamp::YEAR_2201).contains(&clock)
     }
 
     /// Whether two clocks could both be right.
-    pub fn are_close(self, one: Timestamp, other: Timestamp) -> bool {
+    pub(crate) fn are_close(self, one: Timestamp, other: Timestamp) -> bool {
         one.distance(other) <= self.drift_max
     }
 
     /// Whether `time` is later than any clock that agrees with `now` can show.
-    pub fn is_far_ahead(self, time: Timestamp, now: Timestamp) -> bool {
+    pub(crate) fn is_far_ahead(self, time: Timestamp, now: Timestamp) -> bool {
         time.since(now) > self.drift_max
     }
 
     /// The latest time that a clock which agrees with `now` can show.
-    pub fn fastest(self, now: Timestamp) -> Timestamp {
+    pub(crate) fn fastest(self, now: Timestamp) -> Timestamp {
         now.plus(self.drift_max)
     }
 
     /// The earliest time that a clock which agrees with `now` can show.
-    pub fn slowest(self, now: Timestamp) -> Timestamp {
+    pub(crate) fn slowest(self, now: Timestamp) -> Timestamp {
         now.minus(self.drift_max)
     }
 
     /// Whether two clocks allow their nodes to exchange data, unless other clocks outnumber them.
-    pub fn clocks_agree(self, local: Timestamp, peer: Timestamp) -> bool {
+    pub(crate) fn clocks_agree(self, local: Timestamp, peer: Timestamp) -> bool {
         self.is_plausible(local) && self.are_close(local, peer)
     }
 
     /// Returns an explanation if the `local` clock is implausible, or outnumbered by its `peers`.
-    pub fn error(self, local: Timestamp, peers: Vec<Timestamp>) -> Option<String> {
+    pub(crate) fn error(self, local: Timestamp, peers: Vec<Timestamp>) -> Option<String> {
         if !self.is_plausible(local) {
             return Some(format!(
                 "this node's clock shows an impossible date ({}); check NTP",
@@ -73,13 +73,13 @@ impl ClockRules {
     }
 
     /// The latest timestamp that a peer's revocation keeps.
-    pub fn latest_revocation(self, clock: Timestamp) -> Timestamp {
+    pub(crate) fn latest_revocation(self, clock: Timestamp) -> Timestamp {
         // A clock that shows 1970 would make real revocations expire.
         if self.is_plausible(clock) { self.fastest(clock) } else { Timestamp::MAX }
     }
 
     /// Whether `clock` may have jumped ahead since this node last exchanged data, at `high_water`.
-    pub fn may_have_jumped(self, clock: Timestamp, high_water: Timestamp) -> bool {
+    pub(crate) fn may_have_jumped(self, clock: Timestamp, high_water: Timestamp) -> bool {
         high_water != Timestamp::ZERO && self.is_far_ahead(clock, high_water)
     }
 }
@@ -111,7 +111,7 @@ fn outnumbered(local: Timestamp, mut peers: Vec<Timestamp>, drift: Duration) -> 
 /// A peer can raise the high-water mark to just below any limit, and this node's next writes would
 /// then exceed a fixed one. This limit rises by 250,000 timestamps a second, which is faster than a
 /// cluster writes, and slow enough to stay below [`Timestamp::MAX`] for any plausible clock.
-pub fn ceiling(now: Timestamp) -> Timestamp {
+pub(crate) fn ceiling(now: Timestamp) -> Timestamp {
     Timestamp::YEAR_2201.plus(now.since(EARLIEST) / 4)
 }
 
@@ -128,7 +128,7 @@ pub enum ClockVote {
 
 /// How the members' clocks compared with the local one when they were measured.
 #[derive(Clone, Copy, Debug)]
-pub struct ClockTally {
+pub(crate) struct ClockTally {
     /// All members, including this node.
     pub members: usize,
     /// This node and the peers that agree with it.
@@ -141,7 +141,7 @@ pub struct ClockTally {
 impl ClockTally {
     /// Decides for a session with a peer that agrees, `elapsed` after the first one of this process
     /// began. Returns `None` if it has to wait for more clocks.
-    pub fn vote(self, elapsed: Duration, may_have_jumped: bool) -> Option<ClockVote> {
+    pub(crate) fn vote(self, elapsed: Duration, may_have_jumped: bool) -> Option<ClockVote> {
         // Half of the members cannot be outnumbered.
         if 2 * self.agreeing >= self.members {
             return Some(ClockVote::Passed);

@@ -14,7 +14,7 @@ const PROGRESS_ENTRIES: u64 = 1000;
 /// Advice for damage that prevents the node from starting or serving.
 pub const REPAIR: &str = "run `kvs repair` on the data directory, or restore a backup";
 /// Advice for an entry that nothing refers to.
-pub const HARMLESS: &str = "it wastes disk space but is otherwise harmless";
+pub(crate) const HARMLESS: &str = "it wastes disk space but is otherwise harmless";
 
 /// An inconsistency in the stored data.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub struct Verified {
 }
 
 /// A verification in progress.
-pub struct Check<'a> {
+pub(crate) struct Check<'a> {
     pub engine: &'a dyn Engine,
     progress: &'a dyn Fn(u64),
     report: &'a mut dyn FnMut(Disagreement),
@@ -65,7 +65,7 @@ pub struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    pub fn new(
+    pub(crate) fn new(
         engine: &'a dyn Engine,
         progress: &'a dyn Fn(u64),
         report: &'a mut dyn FnMut(Disagreement),
@@ -75,7 +75,7 @@ impl<'a> Check<'a> {
     }
 
     /// Visits the entries in `[from, to)` and counts them as progress.
-    pub fn each(
+    pub(crate) fn each(
         &mut self,
         family: Family,
         from: &[u8],
@@ -88,14 +88,20 @@ impl<'a> Check<'a> {
         })
     }
 
-    pub fn count(&mut self) {
+    pub(crate) fn count(&mut self) {
         self.entries_read += 1;
         if self.entries_read.is_multiple_of(PROGRESS_ENTRIES) {
             (self.progress)(self.entries_read);
         }
     }
 
-    pub fn found(&mut self, family: Family, key: &[u8], problem: &str, advice: &'static str) {
+    pub(crate) fn found(
+        &mut self,
+        family: Family,
+        key: &[u8],
+        problem: &str,
+        advice: &'static str,
+    ) {
         self.done.found += 1;
         let key = String::from_utf8_lossy(key).into_owned();
         let problem = problem.to_owned();
@@ -103,7 +109,7 @@ impl<'a> Check<'a> {
     }
 
     /// Unwraps `result`, or reports its error.
-    pub fn decoded<T>(
+    pub(crate) fn decoded<T>(
         &mut self,
         family: Family,
         key: &[u8],
@@ -119,7 +125,7 @@ impl<'a> Check<'a> {
         None
     }
 
-    pub fn finish(self) -> Verified {
+    pub(crate) fn finish(self) -> Verified {
         (self.progress)(self.entries_read);
         self.done
     }

@@ -7,9 +7,9 @@ use serde::de::DeserializeOwned;
 use crate::StorageError;
 use kvs_core::model::Timestamp;
 
-pub const FORMAT: u8 = 1;
+pub(super) const FORMAT: u8 = 1;
 /// The allocation limit for decoding a meta entry or a report.
-pub const DECODE_BYTES_MAX: usize = 1 << 20;
+pub(super) const DECODE_BYTES_MAX: usize = 1 << 20;
 
 /// Encodes a value with serde.
 #[must_use]
@@ -19,7 +19,7 @@ pub fn encode(value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Decodes a value, allocating at most `BYTES_MAX`. `name` is only used in errors.
-pub fn decode<T: DeserializeOwned, const BYTES_MAX: usize>(
+pub(super) fn decode<T: DeserializeOwned, const BYTES_MAX: usize>(
     name: &str,
     bytes: &[u8],
 ) -> Result<T, StorageError> {
@@ -35,7 +35,7 @@ pub fn decode<T: DeserializeOwned, const BYTES_MAX: usize>(
 }
 
 /// Appends a number in LEB128: seven bits per byte, lowest first.
-pub fn put_number(to: &mut Vec<u8>, mut number: u64) {
+pub(super) fn put_number(to: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         to.push(number.to_le_bytes()[0] | 0x80);
         number >>= 7;
@@ -43,25 +43,25 @@ pub fn put_number(to: &mut Vec<u8>, mut number: u64) {
     to.push(number.to_le_bytes()[0]);
 }
 
-pub fn put_slice(to: &mut Vec<u8>, bytes: &[u8]) {
+pub(super) fn put_slice(to: &mut Vec<u8>, bytes: &[u8]) {
     put_number(to, bytes.len() as u64);
     to.extend_from_slice(bytes);
 }
 
 /// Timestamps have 53 bits, so they fit in seven bytes.
-pub fn put_timestamp(to: &mut Vec<u8>, at: Timestamp) {
+pub(super) fn put_timestamp(to: &mut Vec<u8>, at: Timestamp) {
     to.extend_from_slice(&at.micros().to_le_bytes()[..7]);
 }
 
 /// The bytes that remain to be decoded. Each method returns `None` if they are malformed.
-pub struct Reader<'a>(pub &'a [u8]);
+pub(super) struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    pub fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+    pub(super) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         self.0.split_off(..N)?.try_into().ok()
     }
 
-    pub fn number(&mut self) -> Option<u64> {
+    pub(super) fn number(&mut self) -> Option<u64> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let [byte] = self.array()?;
@@ -73,12 +73,12 @@ impl<'a> Reader<'a> {
         None
     }
 
-    pub fn slice(&mut self) -> Option<&'a [u8]> {
+    pub(super) fn slice(&mut self) -> Option<&'a [u8]> {
         let len = usize::try_from(self.number()?).ok()?;
         self.0.split_off(..len)
     }
 
-    pub fn timestamp(&mut self) -> Option<Timestamp> {
+    pub(super) fn timestamp(&mut self) -> Option<Timestamp> {
         let mut bytes = [0; 8];
         bytes[..7].copy_from_slice(&self.array::<7>()?);
         Timestamp::new(u64::from_le_bytes(bytes)).ok()

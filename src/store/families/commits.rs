@@ -25,7 +25,7 @@ const PREFIX: u8 = b'#';
 
 /// The marker of the latest commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CommitMarker {
+pub(crate) struct CommitMarker {
     /// Zero before the first commit.
     pub number: u64,
     /// `None` if the records have not been summed yet.
@@ -34,7 +34,7 @@ pub struct CommitMarker {
 
 /// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecordSum {
+pub(crate) struct RecordSum {
     /// The Merkle key, which changes when a node joins its first cluster. A repair needs it, and
     /// may not have the cluster's secret.
     key: [u8; 32],
@@ -51,7 +51,7 @@ fn key_id(key: &ElementKey) -> ShortId {
 
 impl CommitMarker {
     /// Reads the marker, and fails if there is a gap in the chain.
-    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+    pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let mut found: Option<Self> = None;
         scan_while(engine, Family::Meta, &[PREFIX], Some(&[PREFIX + 1]), |key, value| {
             let number = key.last_chunk().map_or(0, |number| u64::from_be_bytes(*number));
@@ -80,13 +80,13 @@ impl CommitMarker {
     }
 
     /// The Merkle key that the records were summed with, if they have been.
-    pub fn merkle_key(&self) -> Option<[u8; 32]> {
+    pub(crate) fn merkle_key(&self) -> Option<[u8; 32]> {
         self.records.map(|left| left.key)
     }
 
     /// Fails unless the records, which add up to `sum`, are the ones that the last commit left. If
     /// they were summed with another key or without one, only their number is compared.
-    pub fn check(&self, key: Option<&ElementKey>, sum: Sum) -> Result<(), StorageError> {
+    pub(crate) fn check(&self, key: Option<&ElementKey>, sum: Sum) -> Result<(), StorageError> {
         self.check_count(sum.count)?;
         let is_same_key =
             key.map(key_id) == self.merkle_key().map(|it| key_id(&ElementKey::new(&it)));
@@ -108,13 +108,13 @@ impl CommitMarker {
     }
 
     /// Calls [`Self::check`], and returns the marker that later commits build on.
-    pub fn vouch(self, key: [u8; 32], sum: Sum) -> Result<Self, StorageError> {
+    pub(crate) fn vouch(self, key: [u8; 32], sum: Sum) -> Result<Self, StorageError> {
         self.check(Some(&ElementKey::new(&key)), sum)?;
         Ok(Self { records: Some(RecordSum { key, sum }), ..self })
     }
 
     /// Makes `overlay` the next commit in the chain.
-    pub fn advance(&mut self, overlay: &mut Overlay<'_>) {
+    pub(crate) fn advance(&mut self, overlay: &mut Overlay<'_>) {
         overlay.delete(Family::Meta, &marker_key(self.number));
         self.number += 1;
         overlay.put(Family::Meta, &marker_key(self.number), &codec::encode(&self.records));
@@ -123,7 +123,10 @@ impl CommitMarker {
 }
 
 /// Commits meta `entries` directly. Use this only while no writer is running.
-pub fn commit_meta(engine: &dyn Engine, entries: meta::MetaChanges) -> Result<(), StorageError> {
+pub(crate) fn commit_meta(
+    engine: &dyn Engine,
+    entries: meta::MetaChanges,
+) -> Result<(), StorageError> {
     let mut overlay = Overlay::new(engine);
     for (name, value) in entries {
         overlay.set(Family::Meta, name.as_bytes().to_vec(), value.map(Into::into));

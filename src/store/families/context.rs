@@ -28,7 +28,7 @@ use kvs_runtime::clock::EARLIEST;
 
 /// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Totals {
+pub(crate) struct Totals {
     /// See [`Clocks::high_water`](crate::Clocks::high_water).
     pub high_water: Timestamp,
     /// An upper bound on the timestamps of all records.
@@ -44,16 +44,16 @@ pub struct Totals {
 }
 
 impl Totals {
-    pub fn raise(&mut self, high_water: Timestamp) {
+    pub(crate) fn raise(&mut self, high_water: Timestamp) {
         self.high_water = self.high_water.max(high_water);
     }
 
     /// The latest time that this node knows of without reading its clock.
-    pub fn known_time(&self) -> Timestamp {
+    pub(crate) fn known_time(&self) -> Timestamp {
         self.high_water.max(self.latest).max(self.clock)
     }
 
-    pub fn add(&mut self, key: &Key, stored: &Stored) {
+    pub(crate) fn add(&mut self, key: &Key, stored: &Stored) {
         let timestamp = stored.header.version.timestamp;
         if !stored.flags.unconfirmed {
             self.raise(timestamp);
@@ -65,7 +65,7 @@ impl Totals {
 
 /// The inputs for the dot and timestamp of the next write.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Stamps {
+pub(crate) struct Stamps {
     pub totals: Totals,
     /// This process's last write. If `None`, the next write picks a new actor.
     pub last: Option<Dot>,
@@ -86,7 +86,7 @@ pub struct Stamps {
 
 /// The in-memory copy of this family, as of the last commit.
 #[derive(Debug, Default)]
-pub struct CausalState {
+pub(crate) struct CausalState {
     pub context: Arc<CausalContext>,
     /// The actors this data directory has written under.
     pub actors: BTreeSet<u64>,
@@ -97,7 +97,7 @@ pub struct CausalState {
 }
 
 impl CausalState {
-    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+    pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let totals = meta::get(engine, meta::TOTALS)?.unwrap_or_default();
         let stamps = Stamps { totals, ..Stamps::default() };
         Ok(Self { stamps, stored: totals, ..Self::load_context(engine)? })
@@ -119,7 +119,7 @@ impl CausalState {
         Ok(Self { context: Arc::new(context), actors, ..Self::default() })
     }
 
-    pub fn publish(&mut self, committed: &Pending) {
+    pub(crate) fn publish(&mut self, committed: &Pending) {
         if committed.stores_context() {
             committed.change_context(Arc::make_mut(&mut self.context));
             self.stored = committed.stamps.totals;
@@ -137,7 +137,7 @@ fn dot_from(actor: [u8; 8], counter: [u8; 8]) -> Dot {
     Dot::new(u64::from_be_bytes(actor), u64::from_be_bytes(counter))
 }
 
-pub fn put_run(overlay: &mut Overlay<'_>, Run(first, last): Run) {
+pub(crate) fn put_run(overlay: &mut Overlay<'_>, Run(first, last): Run) {
     overlay.put(
         Family::CausalContext,
         dot_bytes(first).as_flattened(),
@@ -157,23 +157,23 @@ impl Pending {
 }
 
 impl WriteBatch<'_> {
-    pub fn totals(&mut self) -> &mut Totals {
+    pub(crate) fn totals(&mut self) -> &mut Totals {
         &mut self.pending.stamps.totals
     }
 
-    pub fn has_seen(&self, dot: Dot) -> bool {
+    pub(crate) fn has_seen(&self, dot: Dot) -> bool {
         self.context.contains(dot) || self.pending.seen.contains(dot)
     }
 
     /// Adds a write to the context.
-    pub fn see(&mut self, dot: Dot) {
+    pub(crate) fn see(&mut self, dot: Dot) {
         if !self.context.contains(dot) {
             self.pending.seen.insert(dot);
         }
     }
 
     /// The dot for the next local write. It stays available until that write is stored.
-    pub fn next_dot(&self) -> Dot {
+    pub(crate) fn next_dot(&self) -> Dot {
         if let Some(last) = self.pending.stamps.last {
             return last.next();
         }
@@ -247,14 +247,14 @@ impl WriteBatch<'_> {
 }
 
 /// Checks that the context is readable, and keeps it for [`verify_record`].
-pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.context = Some(CausalState::load_context(check.engine)?.context);
     Ok(())
 }
 
 /// Checks that a local write is in the context. Records from peers, which are always marked
 /// `named`, may be added later.
-pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
+pub(crate) fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
     let Some(context) = &check.context else { return };
     // A site's context has only its unsent writes.
     let is_members = SiteNumber::of_node(stored.header.origin).is_none();
@@ -265,7 +265,7 @@ pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
 }
 
 /// Compares the stored totals with the `actual` ones, computed from all records.
-pub fn verify_totals(check: &mut Check<'_>, actual: Totals) {
+pub(crate) fn verify_totals(check: &mut Check<'_>, actual: Totals) {
     const ADVICE: &str = "dead records may be dropped too early or too late; live values are safe";
     let name = meta::TOTALS.as_bytes();
     let stored = meta::get(check.engine, meta::TOTALS);

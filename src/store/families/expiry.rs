@@ -26,7 +26,7 @@ use crate::{Causal, Maintenance, Shared, StorageError, WriteError};
 use kvs_core::model::{Content, Key, Timestamp};
 
 /// The most values that one sweep marks, and roughly the most records and revisions it drops.
-pub const SWEEP_MAX: usize = 256;
+pub(crate) const SWEEP_MAX: usize = 256;
 /// The pause between sweeps. Together with [`SWEEP_MAX`], it limits their share of the writer's
 /// time.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -37,7 +37,7 @@ const DUE_COUNTED_MAX: usize = 10_000;
 
 /// Returns the key of an entry in any of the three indexes.
 #[must_use]
-pub fn expiry_key(at: Timestamp, key: &Key) -> Vec<u8> {
+pub(crate) fn expiry_key(at: Timestamp, key: &Key) -> Vec<u8> {
     [&at.micros().to_be_bytes(), key.as_bytes()].concat()
 }
 
@@ -67,7 +67,7 @@ impl Stored {
 /// The sweep's position in each index. Scanning from the start would have to skip the engine's
 /// deletion markers every time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Due {
+pub(crate) struct Due {
     // Lower bounds for the entries of each index.
     pub expiry: Timestamp,
     expired: Timestamp,
@@ -88,7 +88,7 @@ impl Due {
     }
 
     /// Moves the position back, if necessary, to include an entry.
-    pub fn add(&mut self, family: Family, at: Timestamp) {
+    pub(crate) fn add(&mut self, family: Family, at: Timestamp) {
         let start = self.start(family);
         *start = at.min(*start);
         if family == Family::Expired {
@@ -100,7 +100,7 @@ impl Due {
 
 /// The result of one sweep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Swept {
+pub(crate) struct Swept {
     /// Values marked as expired.
     pub expired: u64,
     /// Dead records dropped.
@@ -186,19 +186,19 @@ impl Maintenance {
 
 impl Shared {
     /// Whether any expiry marks may be out of date.
-    pub fn is_due(&self) -> bool {
+    pub(crate) fn is_due(&self) -> bool {
         let now = self.now();
         let next_expiry = self.cached_meta().due.expiry;
         next_expiry <= now || self.may_revive(now)
     }
 
     /// Whether a value that is marked as expired may be live at `now`.
-    pub fn may_revive(&self, now: Timestamp) -> bool {
+    pub(crate) fn may_revive(&self, now: Timestamp) -> bool {
         self.cached_meta().due.marked_to.is_none_or(|to| to > now)
     }
 
     /// Counts expired values that are not marked yet, up to [`DUE_COUNTED_MAX`].
-    pub fn count_due(&self) -> Result<u64, StorageError> {
+    pub(crate) fn count_due(&self) -> Result<u64, StorageError> {
         let from = self.cached_meta().due.expiry;
         let due = self.read_index(Family::Expiry, from, self.now(), DUE_COUNTED_MAX)?;
         Ok(due.iter().filter(|(_, key, _)| !key.is_internal()).count() as u64)
@@ -440,7 +440,7 @@ pub(super) fn update_indexes(
 }
 
 /// Checks that every entry of an index points to a matching record.
-pub fn verify(check: &mut Check<'_>, family: Family) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Check<'_>, family: Family) -> Result<(), StorageError> {
     const ADVICE: &str = "no action is needed; the node drops the entry when it becomes due";
     check.each(family, &[], None, |check, entry, _| {
         let Some((at, key)) = split_key(entry) else {
@@ -460,7 +460,7 @@ pub fn verify(check: &mut Check<'_>, family: Family) -> Result<(), StorageError>
 }
 
 /// Checks that a record is listed in its index.
-pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
+pub(crate) fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
     const ADVICE: &str = "reads are correct, but the sweep skips the key until it is written again";
     let Some((family, at)) = stored.index() else { return };
     let problem = match check.engine.get(family, &expiry_key(at, key)) {

@@ -164,7 +164,7 @@ fn decode_entries(first: u64, block: &[u8]) -> Option<Vec<FeedEntry>> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FeedBlock {
+pub(crate) struct FeedBlock {
     /// The position of its first change.
     first: u64,
     /// Its encoded size in bytes.
@@ -174,7 +174,7 @@ pub struct FeedBlock {
 /// An in-memory index of the blocks on disk. It lets readers find a position, and lets the writer
 /// drop old blocks without reading them.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Window {
+pub(crate) struct Window {
     epoch: u64,
     /// The epoch's first position. Earlier changes are not served.
     begin: u64,
@@ -183,14 +183,14 @@ pub struct Window {
 }
 
 /// See [`meta::FEED_EPOCH`].
-pub type StoredEpoch = (u64, u64, Option<String>);
+pub(crate) type StoredEpoch = (u64, u64, Option<String>);
 
 impl Window {
     /// Loads the window, and starts a new epoch if there is none or `boot` has changed. `boot` is
     /// only set when commits are not synced, in which case a reboot may have lost changes.
     ///
     /// If the feed is empty, a new epoch starts no earlier than at `begin_min`.
-    pub fn open(
+    pub(crate) fn open(
         engine: &dyn Engine,
         clock: &Clock,
         boot: Option<&str>,
@@ -211,7 +211,7 @@ impl Window {
         Ok(window)
     }
 
-    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+    pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let stored: Option<StoredEpoch> = meta::get(engine, meta::FEED_EPOCH)?;
         let (epoch, begin, _) = stored.unwrap_or((0, 1, None));
         let mut blocks = VecDeque::new();
@@ -230,7 +230,7 @@ impl Window {
         Ok(Self { epoch, begin, log, blocks })
     }
 
-    pub fn publish(&mut self, committed: &Pending) {
+    pub(crate) fn publish(&mut self, committed: &Pending) {
         self.log = committed.feed_log;
         self.blocks.extend(&committed.feed_blocks);
         while self.blocks.front().is_some_and(|block| block.first < self.log.first) {
@@ -238,7 +238,7 @@ impl Window {
         }
     }
 
-    pub fn latest(&self) -> FeedPosition {
+    pub(crate) fn latest(&self) -> FeedPosition {
         FeedPosition { epoch: self.epoch, position: self.log.next - 1 }
     }
 
@@ -258,7 +258,7 @@ impl Window {
 
 impl WriteBatch<'_> {
     /// Adds a change to the feed.
-    pub fn announce(&mut self, key: &Key, header: &Header, cause: Cause) {
+    pub(crate) fn announce(&mut self, key: &Key, header: &Header, cause: Cause) {
         self.pending.feed.push(self.next_change(key, header, cause));
     }
 
@@ -291,7 +291,7 @@ impl WriteBatch<'_> {
 }
 
 impl Shared {
-    pub fn read_feed(
+    pub(crate) fn read_feed(
         &self,
         after: FeedPosition,
         entries_max: usize,
@@ -315,7 +315,7 @@ impl Shared {
 const ADVICE: &str = "records are not affected, but clients watching this node must reread them";
 
 /// Checks that the feed has no gaps and that each key's last change matches its record.
-pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     let (_, begin, _) = check.meta::<StoredEpoch>(meta::FEED_EPOCH).unwrap_or_default();
     // Hashing the keys saves memory. A collision only skips one comparison.
     let hash = |key: &Key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key);

@@ -32,7 +32,7 @@ fn source(header: &Header) -> (NodeId, Timestamp, u64) {
 }
 
 /// Appends `header`. Decoding it requires the same `previous` header.
-pub fn encode(to: &mut Vec<u8>, header: &Header, previous: Option<&Header>) {
+pub(super) fn encode(to: &mut Vec<u8>, header: &Header, previous: Option<&Header>) {
     let Header { version, dot, origin, parent, ancestry, expires_at, content } = header;
     let has_source = previous.map(source) != Some(source(header));
     let has_ancestry = !ancestry.dots().is_empty();
@@ -79,7 +79,7 @@ pub fn encode(to: &mut Vec<u8>, header: &Header, previous: Option<&Header>) {
 }
 
 /// Reads a header, or returns `None` if it is malformed.
-pub fn decode(from: &mut Reader<'_>, previous: Option<&Header>) -> Option<Header> {
+pub(super) fn decode(from: &mut Reader<'_>, previous: Option<&Header>) -> Option<Header> {
     let [flags] = from.array()?;
     let has = |flag| flags & flag != 0;
     let (origin, origin_joined_at, actor) = if has(SOURCE) {

@@ -61,7 +61,12 @@ pub(super) fn drop_history(overlay: &mut Overlay<'_>, key: &Key, current: &Store
 }
 
 /// Drops the revisions up to and including the number `last`.
-pub fn drop_revisions(overlay: &mut Overlay<'_>, key: &Key, ring: &mut Revisions, last: u64) {
+pub(crate) fn drop_revisions(
+    overlay: &mut Overlay<'_>,
+    key: &Key,
+    ring: &mut Revisions,
+    last: u64,
+) {
     for number in ring.numbers().take_while(|number| *number <= last) {
         forget_oldest(overlay, key, ring);
         overlay.delete(Family::History, &revision_key(key, *ring, number));
@@ -110,7 +115,7 @@ fn forget_oldest(overlay: &mut Overlay<'_>, key: &Key, ring: &mut Revisions) {
 
 /// Returns the newest matching version of `key`, starting with `current`. Skips damaged
 /// revisions.
-pub fn find_version(
+pub(crate) fn find_version(
     overlay: &mut Overlay<'_>,
     key: &Key,
     current: &Stored,
@@ -222,7 +227,7 @@ impl Shared {
 }
 
 /// Reads all earlier revisions of `key`, each with the key of its entry. Fails if one is missing.
-pub fn read(
+pub(crate) fn read(
     engine: &dyn Engine,
     key: &Key,
     ring: Revisions,
@@ -240,11 +245,12 @@ pub fn read(
     Ok(revisions)
 }
 
-pub const ADVICE: &str = "the key's history is incomplete, but its current value is not affected";
+pub(crate) const ADVICE: &str =
+    "the key's history is incomplete, but its current value is not affected";
 
 /// Checks that the keys in `[from, to)` have exactly the `expected` revisions. `None` stands for a
 /// record that could not be decoded.
-pub fn verify(
+pub(crate) fn verify(
     check: &mut Check<'_>,
     from: &[u8],
     to: Option<&[u8]>,

@@ -17,16 +17,16 @@ use crate::StorageError;
 use crate::engine::{Engine, Family};
 
 const ENTRY: u8 = 0;
-pub const ATTACHMENT: u8 = 1;
-pub const KEY_BYTES: u64 = 9;
+pub(crate) const ATTACHMENT: u8 = 1;
+pub(crate) const KEY_BYTES: u64 = 9;
 /// The most entries to pop in one step, so that a lowered limit does not stall the writer.
-pub const POPPED_MAX: u64 = 256;
+pub(crate) const POPPED_MAX: u64 = 256;
 
 /// The extent of a log, which contains the items numbered `first..next`.
 ///
 /// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Log {
+pub(crate) struct Log {
     pub first: u64,
     pub next: u64,
     /// The uncompressed size of all keys and values, including attachments.
@@ -39,7 +39,7 @@ impl Default for Log {
     }
 }
 
-pub fn entry_key(number: u64) -> [u8; 9] {
+pub(crate) fn entry_key(number: u64) -> [u8; 9] {
     let mut key = [ENTRY; 9];
     key[1..].copy_from_slice(&number.to_be_bytes());
     key
@@ -52,35 +52,53 @@ pub fn entry_number(key: &[u8]) -> Option<u64> {
 }
 
 impl Log {
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.next.saturating_sub(self.first)
     }
 
     /// Appends an entry that contains `items` items.
-    pub fn append(&mut self, overlay: &mut Overlay<'_>, family: Family, items: u64, value: &[u8]) {
+    pub(crate) fn append(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        family: Family,
+        items: u64,
+        value: &[u8],
+    ) {
         self.attach(overlay, family, &entry_key(self.next), value);
         self.next += items;
     }
 
     /// Removes the oldest entry, which contains `items` items in a value of `size` bytes.
-    pub fn pop(&mut self, overlay: &mut Overlay<'_>, family: Family, items: u64, size: u64) {
+    pub(crate) fn pop(&mut self, overlay: &mut Overlay<'_>, family: Family, items: u64, size: u64) {
         self.detach(overlay, family, &entry_key(self.first), size);
         self.first += items;
     }
 
-    pub fn attach(&mut self, overlay: &mut Overlay<'_>, family: Family, key: &[u8], value: &[u8]) {
+    pub(crate) fn attach(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        family: Family,
+        key: &[u8],
+        value: &[u8],
+    ) {
         overlay.put(family, key, value);
         self.bytes += (key.len() + value.len()) as u64;
     }
 
-    pub fn detach(&mut self, overlay: &mut Overlay<'_>, family: Family, key: &[u8], size: u64) {
+    pub(crate) fn detach(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        family: Family,
+        key: &[u8],
+        size: u64,
+    ) {
         overlay.delete(family, key);
         self.bytes = self.bytes.saturating_sub(size.saturating_add(key.len() as u64));
     }
 }
 
 /// Visits committed entries, starting at number `from`, while `visit` returns `true`.
-pub fn read(
+pub(crate) fn read(
     engine: &dyn Engine,
     family: Family,
     from: u64,
@@ -98,7 +116,7 @@ pub fn read(
 /// Checks that a log has no gaps and matches its `recorded` extent, if there is one.
 ///
 /// `verify_entry` returns the number of items in an entry, or `None` if it cannot tell.
-pub fn verify(
+pub(crate) fn verify(
     check: &mut Check<'_>,
     family: Family,
     recorded: Option<Log>,

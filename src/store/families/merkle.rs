@@ -73,7 +73,7 @@ fn around<'a>(spans: &'a Spans, key: &'a [u8]) -> impl Iterator<Item = (&'a Boun
 
 /// An in-memory index of this family, as of the last commit.
 #[derive(Default)]
-pub struct SavedTree {
+pub(crate) struct SavedTree {
     spans: Spans,
     /// The number of records in all spans.
     records: u64,
@@ -86,7 +86,7 @@ pub struct SavedTree {
 
 /// A batch's changes to [`SavedTree`].
 #[derive(Default)]
-pub struct SpanChanges {
+pub(crate) struct SpanChanges {
     added: Spans,
     removed: Vec<Boundary>,
     drops_unusable: bool,
@@ -94,7 +94,7 @@ pub struct SpanChanges {
 
 impl SavedTree {
     /// Returns the index and all saved leaves.
-    pub fn load(
+    pub(crate) fn load(
         engine: &dyn Engine,
         key: &ElementKey,
     ) -> Result<(Self, Vec<BlockSum<RangeSums>>), StorageError> {
@@ -143,14 +143,14 @@ impl SavedTree {
     }
 
     /// The ranges that no span covers, in key order.
-    pub fn gaps(&self) -> Vec<KeyBounds<'_>> {
+    pub(crate) fn gaps(&self) -> Vec<KeyBounds<'_>> {
         let ends = self.spans.values().filter_map(|span| span.end.as_deref());
         let starts = self.spans.keys().map(|start| Some(&**start));
         let between = [&[][..]].into_iter().chain(ends).zip(starts.chain([None]));
         between.filter(|(from, to)| Some(*from) != *to).collect()
     }
 
-    pub fn publish(&mut self, committed: &mut SpanChanges) {
+    pub(crate) fn publish(&mut self, committed: &mut SpanChanges) {
         if committed.drops_unusable {
             self.unusable = Vec::new();
         }
@@ -165,7 +165,11 @@ impl SavedTree {
 
     /// Panics unless the index matches the disk and every saved leaf matches `tree`.
     #[cfg(any(test, feature = "test-util"))]
-    pub fn check_invariants(&self, engine: &dyn Engine, tree: &Tree) -> Result<(), StorageError> {
+    pub(crate) fn check_invariants(
+        &self,
+        engine: &dyn Engine,
+        tree: &Tree,
+    ) -> Result<(), StorageError> {
         let (stored, leaves) = Self::load(engine, &tree.element_key())?;
         assert_eq!((&stored.spans, stored.records), (&self.spans, self.records));
         assert!(leaves.is_sorted_by(|a, b| a.0 < b.0), "saved spans overlap");
@@ -178,7 +182,7 @@ impl SavedTree {
 }
 
 /// A leaf's two sums and its end. The sum of live records is omitted if all of them are live.
-pub type StoredLeaf<K> = (Sum, Option<Sum>, Option<K>);
+pub(crate) type StoredLeaf<K> = (Sum, Option<Sum>, Option<K>);
 
 fn checksum(key: &ElementKey, start: &[u8], body: &[u8]) -> ShortId {
     key.element(start, blake3::hash(body).as_bytes()).short()
@@ -204,7 +208,7 @@ fn decode(
 
 impl SpanChanges {
     /// Saves the next missing spans as they were before this batch.
-    pub fn save_spans(&mut self, shared: &Shared, overlay: &mut Overlay<'_>) {
+    pub(crate) fn save_spans(&mut self, shared: &Shared, overlay: &mut Overlay<'_>) {
         self.drop_unusable_spans(shared, overlay);
         let tree = shared.tree.read();
         let mut saved = shared.saved_tree.lock();
@@ -278,7 +282,7 @@ impl SpanChanges {
 
 impl Shared {
     /// Whether a start would read more than `limit` records, and storage can accept spans.
-    pub fn should_save_tree(&self, limit: u64) -> bool {
+    pub(crate) fn should_save_tree(&self, limit: u64) -> bool {
         let records = self.tree.read().merkle.root().all.count;
         let unsaved = records.saturating_sub(self.saved_tree.lock().records);
         records > self.settings.unsaved_records_max
@@ -308,7 +312,7 @@ impl Maintenance {
 }
 
 /// Checks every span that a start would use against the records.
-pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     let Some(key) = check.merkle_key.clone() else { return Ok(()) };
     check.each(Family::Merkle, &[], None, |check, start, value| {
         let Some((span, leaves)) = decode(&key, start, value) else { return Ok(()) };

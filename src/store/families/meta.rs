@@ -19,40 +19,40 @@ use kvs_core::proto::site::Terms;
 use kvs_core::proto::system::SystemSet;
 use kvs_runtime::telemetry::Metrics;
 
-pub const IDENTITY: &str = "identity";
+pub(crate) const IDENTITY: &str = "identity";
 /// The `node.name` that last used this data directory.
-pub const NAME: &str = "name";
+pub(crate) const NAME: &str = "name";
 /// The ids this node had before it was restored or renamed, oldest first.
-pub const FORMER_IDS: &str = "former_ids";
+pub(crate) const FORMER_IDS: &str = "former_ids";
 /// The known members, so that the node can find them after a restart.
-pub const MEMBERS: &str = "members";
-pub const TOTALS: &str = "totals";
+pub(crate) const MEMBERS: &str = "members";
+pub(crate) const TOTALS: &str = "totals";
 /// Present once the node has served in a cluster. It then never waits for initial data again.
-pub const FILLED: &str = "filled";
+pub(crate) const FILLED: &str = "filled";
 /// Present if the cluster is known to have data, so that the node must not start serving on its own.
-pub const MUST_SYNC: &str = "must_sync";
+pub(crate) const MUST_SYNC: &str = "must_sync";
 /// The terms that a site was last given.
 pub const GRANT: &str = "grant";
 /// Present if a repair has lost records. Only a site reads it, and adds the date of its next terms.
-pub const DATA_LOST: &str = "data_lost";
+pub(crate) const DATA_LOST: &str = "data_lost";
 /// On a site, the lifetimes that it has set after this time are by a clock that no hub has checked.
-pub const UNCHECKED_SINCE: &str = "unchecked_since";
+pub(crate) const UNCHECKED_SINCE: &str = "unchecked_since";
 /// On a site, how far its machine's clock was ahead of its last hub's, as one in local time is.
-pub const MACHINE_AHEAD: &str = "machine_ahead";
-pub const SYSTEM: &str = "system";
-pub const MODE: &str = "mode";
+pub(crate) const MACHINE_AHEAD: &str = "machine_ahead";
+pub(crate) const SYSTEM: &str = "system";
+pub(crate) const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
-pub const FEED_EPOCH: &str = "feed_epoch";
+pub(crate) const FEED_EPOCH: &str = "feed_epoch";
 // The extents of two logs.
-pub const REQUESTS: &str = "requests";
-pub const REPORTS: &str = "superseded";
+pub(crate) const REQUESTS: &str = "requests";
+pub(crate) const REPORTS: &str = "superseded";
 
 /// The allocation limit for decoding the system set. It fits the maximum number of revocations and
 /// gossip keys.
 const SYSTEM_BYTES_MAX: usize = 8 << 20;
 
 /// New values by name. `None` deletes the entry.
-pub type MetaChanges = Vec<(Cow<'static, str>, Option<Vec<u8>>)>;
+pub(crate) type MetaChanges = Vec<(Cow<'static, str>, Option<Vec<u8>>)>;
 
 /// What a site remembers of its last hub.
 ///
@@ -90,7 +90,7 @@ pub fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, Storag
     codec::decode::<T, DECODE_BYTES_MAX>(&path, bytes)
 }
 
-pub fn get<T: DeserializeOwned>(
+pub(crate) fn get<T: DeserializeOwned>(
     engine: &dyn Engine,
     name: &str,
 ) -> Result<Option<T>, StorageError> {
@@ -98,11 +98,14 @@ pub fn get<T: DeserializeOwned>(
 }
 
 impl Overlay<'_> {
-    pub fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, StorageError> {
+    pub(crate) fn meta<T: DeserializeOwned>(
+        &mut self,
+        name: &str,
+    ) -> Result<Option<T>, StorageError> {
         self.get(Family::Meta, name.as_bytes())?.map(|bytes| decode(name, &bytes)).transpose()
     }
 
-    pub fn put_meta(&mut self, name: &str, value: &impl Serialize) {
+    pub(crate) fn put_meta(&mut self, name: &str, value: &impl Serialize) {
         self.put(Family::Meta, name.as_bytes(), &encode(value));
     }
 }
@@ -168,14 +171,14 @@ impl Store {
 
 impl Check<'_> {
     /// Reads a meta entry, and reports it if it is unreadable.
-    pub fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Option<T> {
+    pub(crate) fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Option<T> {
         self.count();
         self.decoded(Family::Meta, name.as_bytes(), get(self.engine, name), REPAIR)?
     }
 }
 
 /// Checks the entries that belong to no other family.
-pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<Vec<KnownMember>>(MEMBERS);
     check.meta::<SystemSet>(SYSTEM);
     check.meta::<String>(NAME);

@@ -25,24 +25,24 @@
 //! - A [`WriteBatch`] changes records, and keeps all that is derived from them in step. Client
 //!   writes, merges and the sweep are functions that use one.
 
-pub mod check;
+pub(crate) mod check;
 mod codec;
-pub mod commits;
-pub mod context;
-pub mod expiry;
-pub mod feed;
+pub(crate) mod commits;
+pub(crate) mod context;
+pub(crate) mod expiry;
+pub(crate) mod feed;
 mod header;
-pub mod history;
+pub(crate) mod history;
 pub mod identity;
-pub mod log;
-pub mod merkle;
-pub mod meta;
-pub mod overlay;
-pub mod records;
-pub mod reports;
-pub mod requests;
-pub mod stored;
-pub mod votes;
+pub(crate) mod log;
+pub(crate) mod merkle;
+pub(crate) mod meta;
+pub(crate) mod overlay;
+pub(crate) mod records;
+pub(crate) mod reports;
+pub(crate) mod requests;
+pub(crate) mod stored;
+pub(crate) mod votes;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -71,7 +71,7 @@ use records::RecordSlot;
 /// A job reads and decides first, which can fail, and writes afterwards. Methods that write return
 /// no errors: if storage fails during one, the whole batch fails at its commit. A rejected job
 /// therefore changes nothing, and a half-finished write never reaches the disk.
-pub struct WriteBatch<'a> {
+pub(crate) struct WriteBatch<'a> {
     pub shared: &'a Shared,
     pub overlay: Overlay<'a>,
     pub pending: Pending,
@@ -92,7 +92,7 @@ pub struct WriteBatch<'a> {
 
 /// A batch's changes to in-memory state. The writer publishes them after the commit.
 #[derive(Default)]
-pub struct Pending {
+pub(crate) struct Pending {
     /// Every record the batch has read. The commit keeps only those it changed.
     pub records: BTreeMap<Key, RecordSlot>,
     /// Keeps the changed records out of the cache.
@@ -125,7 +125,7 @@ pub struct Pending {
 
 /// Small values that are cached in memory. Each batch works on a copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CachedMeta {
+pub(crate) struct CachedMeta {
     pub marker: CommitMarker,
     pub requests: Log,
     pub reports: Log,
@@ -137,7 +137,7 @@ pub struct CachedMeta {
 }
 
 impl CachedMeta {
-    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+    pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         Ok(Self {
             marker: CommitMarker::load(engine)?,
             requests: meta::get(engine, meta::REQUESTS)?.unwrap_or_default(),
@@ -150,11 +150,11 @@ impl CachedMeta {
 }
 
 impl Shared {
-    pub fn cached_meta(&self) -> CachedMeta {
+    pub(crate) fn cached_meta(&self) -> CachedMeta {
         *self.cached_meta.lock()
     }
 
-    pub fn publish_cached_meta(&self, new: &CachedMeta) {
+    pub(crate) fn publish_cached_meta(&self, new: &CachedMeta) {
         let old = std::mem::replace(&mut *self.cached_meta.lock(), *new);
         if new.due.expiry < old.due.expiry {
             self.due_earlier.notify_one();
@@ -165,7 +165,7 @@ impl Shared {
     }
 }
 
-pub enum CommitError {
+pub(crate) enum CommitError {
     /// Nothing was written.
     Nothing(StorageError),
     /// The outcome is unknown until storage is reopened.
@@ -176,7 +176,7 @@ pub enum CommitError {
 }
 
 impl<'a> WriteBatch<'a> {
-    pub fn new(shared: &'a Shared) -> Self {
+    pub(crate) fn new(shared: &'a Shared) -> Self {
         let clock = shared.clock.now();
         let uptime = shared.clocks.uptime();
         let cached_meta = shared.cached_meta();
@@ -206,7 +206,7 @@ impl<'a> WriteBatch<'a> {
     }
 
     /// Adds a line for an accepted write, if auditing is enabled.
-    pub fn audit(&mut self, kind: &'static str, key: &Key, version: Version) {
+    pub(crate) fn audit(&mut self, kind: &'static str, key: &Key, version: Version) {
         // The node's own bookkeeping would drown out the clients.
         if self.shared.audit.is_none() || (key.is_internal() && self.author.is_none()) {
             return;
@@ -221,12 +221,12 @@ impl<'a> WriteBatch<'a> {
         });
     }
 
-    pub fn has_changes(&self) -> bool {
+    pub(crate) fn has_changes(&self) -> bool {
         self.overlay.has_changes() || self.pending.stores_context()
     }
 
     /// Makes the batch's changes durable.
-    pub fn commit(mut self) -> Result<Pending, CommitError> {
+    pub(crate) fn commit(mut self) -> Result<Pending, CommitError> {
         // This writes records, so it comes before everything that is derived from them.
         self.finish_shared_reports();
         let old = self.shared.cached_meta();
@@ -270,7 +270,7 @@ impl<'a> WriteBatch<'a> {
 }
 
 /// Like [`Engine::scan`], for a visitor that can fail. Continues while `visit` returns `true`.
-pub fn scan_while(
+pub(crate) fn scan_while(
     engine: &dyn Engine,
     family: Family,
     from: &[u8],

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::StorageError;
 use crate::engine::{Changes, Engine, Family};
 
-pub struct Overlay<'a> {
+pub(crate) struct Overlay<'a> {
     engine: &'a dyn Engine,
     pub changes: Changes,
     /// The result of the first `indexed` writes. Most batches never read from their overlay, so
@@ -23,13 +23,17 @@ pub struct Overlay<'a> {
 }
 
 impl<'a> Overlay<'a> {
-    pub fn new(engine: &'a dyn Engine) -> Self {
+    pub(crate) fn new(engine: &'a dyn Engine) -> Self {
         let (changes, index) = Default::default();
         Self { engine, changes, index, indexed: 0, bytes: 0, value_bytes: (0, 0), failure: None }
     }
 
     /// Reads an entry, taking the overlay's own changes into account.
-    pub fn get(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    pub(crate) fn get(
+        &mut self,
+        family: Family,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, StorageError> {
         for (family, key, value) in self.changes.writes.iter().skip(self.indexed).cloned() {
             self.index.insert((family, key), value);
         }
@@ -41,33 +45,33 @@ impl<'a> Overlay<'a> {
     }
 
     /// Reads an entry in the middle of a write. An error fails the overlay and returns `None`.
-    pub fn get_or_fail(&mut self, family: Family, key: &[u8]) -> Option<Bytes> {
+    pub(crate) fn get_or_fail(&mut self, family: Family, key: &[u8]) -> Option<Bytes> {
         self.get(family, key).map_err(|error| self.fail(error)).ok()?
     }
 
     /// Writes or removes an entry without copying it.
-    pub fn set(&mut self, family: Family, key: Vec<u8>, value: Option<Bytes>) {
+    pub(crate) fn set(&mut self, family: Family, key: Vec<u8>, value: Option<Bytes>) {
         self.bytes += value.as_ref().map_or(0, |value| key.len() + value.len());
         self.changes.writes.push((family, key, value));
     }
 
-    pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
+    pub(crate) fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
         self.set(family, key.to_vec(), Some(Bytes::copy_from_slice(value)));
     }
 
-    pub fn delete(&mut self, family: Family, key: &[u8]) {
+    pub(crate) fn delete(&mut self, family: Family, key: &[u8]) {
         self.changes.delete(family, key);
     }
 
-    pub fn fail(&mut self, error: StorageError) {
+    pub(crate) fn fail(&mut self, error: StorageError) {
         self.failure.get_or_insert(error);
     }
 
-    pub fn has_changes(&self) -> bool {
+    pub(crate) fn has_changes(&self) -> bool {
         !self.changes.writes.is_empty()
     }
 
-    pub fn commit(self) -> Result<(), StorageError> {
+    pub(crate) fn commit(self) -> Result<(), StorageError> {
         self.engine.commit(&self.changes)
     }
 }

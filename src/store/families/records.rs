@@ -33,12 +33,12 @@ pub fn blob_key(key: &Key, name: &ValueName) -> Vec<u8> {
 }
 
 /// Returns the key that a [`blob_key`] was made from.
-pub fn owner_of(blob_key: &[u8]) -> &[u8] {
+pub(crate) fn owner_of(blob_key: &[u8]) -> &[u8] {
     blob_key.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
 /// A key's record at the start of a batch and now.
-pub struct RecordSlot {
+pub(crate) struct RecordSlot {
     pub before: Option<Arc<Stored>>,
     pub now: Option<Arc<Stored>>,
     /// The encoding of `now`, reused for the history and the cache.
@@ -49,13 +49,13 @@ pub struct RecordSlot {
 }
 
 /// A record that has been accepted but not yet stored.
-pub struct Draft {
+pub(crate) struct Draft {
     pub header: Header,
     pub value: NewValue,
     pub flags: LocalFlags,
 }
 
-pub enum NewValue {
+pub(crate) enum NewValue {
     /// Empty for a tombstone.
     Bytes(Bytes),
     /// Keep the current value; only its lifetime changes.
@@ -66,7 +66,7 @@ pub enum NewValue {
 
 impl WriteBatch<'_> {
     /// Returns the record of `key`, live or dead. A key must be read before it is written.
-    pub fn current(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, StorageError> {
+    pub(crate) fn current(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, StorageError> {
         if let Some(slot) = self.pending.records.get(key) {
             return Ok(slot.now.clone());
         }
@@ -92,7 +92,7 @@ impl WriteBatch<'_> {
 
     /// Has the engine check at the commit that `key` still has the record that was read. A swap then
     /// does not have to trust the cache.
-    pub fn expect_unchanged(&mut self, key: &Key) {
+    pub(crate) fn expect_unchanged(&mut self, key: &Key) {
         let slot = self.slot(key);
         if !slot.is_written && !std::mem::replace(&mut slot.is_expected, true) {
             let expected = (Family::Records, key.as_bytes().to_vec(), slot.raw.clone());
@@ -100,11 +100,11 @@ impl WriteBatch<'_> {
         }
     }
 
-    pub fn live(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, StorageError> {
+    pub(crate) fn live(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, StorageError> {
         Ok(self.current(key)?.filter(|stored| stored.is_live(self.now)))
     }
 
-    pub fn value(&mut self, key: &Key, stored: &Stored) -> Result<Bytes, StorageError> {
+    pub(crate) fn value(&mut self, key: &Key, stored: &Stored) -> Result<Bytes, StorageError> {
         match &stored.body {
             Body::Inline(value) => Ok(value.clone()),
             Body::Apart(name) => {
@@ -116,7 +116,7 @@ impl WriteBatch<'_> {
     }
 
     /// Stores a write made on this node. `kind` is its name in the audit log.
-    pub fn put_local(&mut self, key: &Key, draft: Draft, kind: &'static str) {
+    pub(crate) fn put_local(&mut self, key: &Key, draft: Draft, kind: &'static str) {
         self.audit(kind, key, draft.header.version);
         self.use_dot(draft.header.dot);
         if draft.flags.ends_after.is_some() {
@@ -132,7 +132,7 @@ impl WriteBatch<'_> {
     }
 
     /// Replaces the record of `key` and announces the change.
-    pub fn put(&mut self, key: &Key, Draft { header, value, flags }: Draft, cause: Cause) {
+    pub(crate) fn put(&mut self, key: &Key, Draft { header, value, flags }: Draft, cause: Cause) {
         let old = self.slot(key).now.clone();
         if let Some(old) = &old {
             self.announce_missed_expiry(key, old);
@@ -189,7 +189,7 @@ impl WriteBatch<'_> {
     }
 
     /// Removes the current record with its value and history, leaving no tombstone.
-    pub fn remove(&mut self, key: &Key, current: &Stored) {
+    pub(crate) fn remove(&mut self, key: &Key, current: &Stored) {
         self.announce_missed_expiry(key, current);
         drop_value(&mut self.overlay, key, current);
         history::drop_history(&mut self.overlay, key, current);
@@ -277,12 +277,16 @@ pub(super) fn drop_value(overlay: &mut Overlay<'_>, key: &Key, stored: &Stored) 
 }
 
 /// Whether there is a record with a value, even an expired one.
-pub fn has_value(record: Option<&Stored>) -> bool {
+pub(crate) fn has_value(record: Option<&Stored>) -> bool {
     record.is_some_and(|stored| stored.header.content != Content::Tombstone)
 }
 
 /// Reads the value of a record or revision, and checks it against its hash.
-pub fn read_value(engine: &dyn Engine, key: &Key, stored: &Stored) -> Result<Bytes, StorageError> {
+pub(crate) fn read_value(
+    engine: &dyn Engine,
+    key: &Key,
+    stored: &Stored,
+) -> Result<Bytes, StorageError> {
     let value = match &stored.body {
         Body::Inline(value) => Some(value.clone()),
         Body::Apart(name) => engine.get(Family::Values, &blob_key(key, name))?,
@@ -302,7 +306,7 @@ type ExpectedValues = BTreeMap<Vec<u8>, Content>;
 
 /// Checks every record and everything derived from it. Records, revisions and values sort in the
 /// same key order, so they are scanned side by side in chunks.
-pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     let mut sum = Sum::default();
     let mut totals = Totals::default();
     let mut next = Some(Vec::new());

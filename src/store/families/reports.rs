@@ -40,7 +40,7 @@ fn value_key(number: u64) -> Vec<u8> {
 ///
 /// Its format is frozen.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct StoredReport {
+pub(crate) struct StoredReport {
     key: Key,
     at: Timestamp,
     causal: Causal,
@@ -79,7 +79,13 @@ fn disk_bytes(entry_size: u64, value_size: Option<u64>) -> u64 {
 
 impl WriteBatch<'_> {
     /// Reports the current record of `key` as lost. The caller must then replace or remove it.
-    pub fn report(&mut self, key: &Key, lost: &Stored, winner: Option<&Header>, causal: Causal) {
+    pub(crate) fn report(
+        &mut self,
+        key: &Key,
+        lost: &Stored,
+        winner: Option<&Header>,
+        causal: Causal,
+    ) {
         if key.is_internal() {
             return self.save_undone_settings(key, lost, winner);
         }
@@ -121,7 +127,7 @@ impl WriteBatch<'_> {
     }
 
     /// Removes a report about the write `uuid`, and its value. Returns `false` if it is already gone.
-    pub fn dismiss(&mut self, number: u64, uuid: Uuid) -> Result<bool, StorageError> {
+    pub(crate) fn dismiss(&mut self, number: u64, uuid: Uuid) -> Result<bool, StorageError> {
         let at = log::entry_key(number);
         let Some(raw) = self.overlay.get(FAMILY, &at)?.filter(|raw| !raw.is_empty()) else {
             return Ok(false);
@@ -420,7 +426,11 @@ impl Shared {
     }
 
     /// Returns the winner's value if it is small and still in the history.
-    pub fn winning_value(&self, key: &Key, winner: &Header) -> Result<Option<Bytes>, StorageError> {
+    pub(crate) fn winning_value(
+        &self,
+        key: &Key,
+        winner: &Header,
+    ) -> Result<Option<Bytes>, StorageError> {
         if winner.content == Content::Tombstone {
             return Ok(Some(Bytes::new()));
         }
@@ -441,7 +451,7 @@ impl Shared {
 
 /// Copies the reports to another database, where a damaged one counts as dropped. Returns the new
 /// log, and whether it has them all.
-pub fn copy(from: &dyn Engine, to: &mut Overlay<'_>) -> Result<(Log, bool), StorageError> {
+pub(crate) fn copy(from: &dyn Engine, to: &mut Overlay<'_>) -> Result<(Log, bool), StorageError> {
     let Ok(old) = or_damage(meta::get::<Log>(from, meta::REPORTS))? else {
         return Ok((Log::default(), false));
     };
@@ -470,7 +480,7 @@ pub fn copy(from: &dyn Engine, to: &mut Overlay<'_>) -> Result<(Log, bool), Stor
 }
 
 /// Checks that reports and their values match one to one.
-pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     const ADVICE: &str = "records are not affected, but `kvs superseded` may be incomplete";
     let name = |number: u64| format!("report {number}").into_bytes();
     let log = check.meta(meta::REPORTS).unwrap_or_default();

@@ -22,7 +22,7 @@ const CONTENT_BYTES_MAX: usize = 1024;
 /// The allocation limit for decoding a response.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-pub fn request_key(uuid: Uuid, key: &[u8]) -> Vec<u8> {
+pub(crate) fn request_key(uuid: Uuid, key: &[u8]) -> Vec<u8> {
     [&[log::ATTACHMENT], uuid.as_bytes().as_slice(), key].concat()
 }
 
@@ -30,7 +30,7 @@ pub fn request_key(uuid: Uuid, key: &[u8]) -> Vec<u8> {
 ///
 /// Its format is frozen.
 #[derive(Serialize, Deserialize)]
-pub enum Remembered {
+pub(crate) enum Remembered {
     /// The content stands in for a patched value that is too large to keep.
     Write(Receipt, Option<Content>),
     Txn(TxnDone),
@@ -43,7 +43,7 @@ fn decode(raw: &[u8]) -> Result<([u8; 32], Remembered), StorageError> {
 }
 
 /// Calls [`replay::check_retry`] for a write to `key` or, without a key, for a transaction.
-pub fn check_retry<'c>(
+pub(crate) fn check_retry<'c>(
     batch: &mut WriteBatch<'_>,
     id: Option<&RequestId>,
     key: Option<&Key>,
@@ -57,7 +57,7 @@ pub fn check_retry<'c>(
 }
 
 /// Completes the original `response` for a retry of a write to `key`.
-pub fn replay_write(
+pub(crate) fn replay_write(
     batch: &mut WriteBatch<'_>,
     response: Remembered,
     key: &Key,
@@ -76,7 +76,7 @@ pub fn replay_write(
 
 /// Completes the original `response` for a retry of `txn`, without values that have since left
 /// the history.
-pub fn replay_txn(
+pub(crate) fn replay_txn(
     batch: &mut WriteBatch<'_>,
     response: Remembered,
     txn: &Txn,
@@ -108,7 +108,7 @@ fn find_content(
     })
 }
 
-pub fn remember_write(
+pub(crate) fn remember_write(
     batch: &mut WriteBatch<'_>,
     id: &RequestId,
     key: &Key,
@@ -120,7 +120,7 @@ pub fn remember_write(
     remember(batch, id, [(key.as_bytes(), response)]);
 }
 
-pub fn remember_txn<'k>(
+pub(crate) fn remember_txn<'k>(
     batch: &mut WriteBatch<'_>,
     id: &RequestId,
     written: impl Iterator<Item = &'k Key>,
@@ -166,7 +166,7 @@ fn remember<'k>(
 }
 
 /// Whether any request with this uuid has written `key` or, without a key, run as a transaction.
-pub fn remembers(
+pub(crate) fn remembers(
     overlay: &mut Overlay<'_>,
     id: &RequestId,
     key: Option<&Key>,
@@ -175,7 +175,7 @@ pub fn remembers(
 }
 
 /// Whether any request has been forgotten to make room.
-pub fn has_forgotten(batch: &WriteBatch<'_>) -> bool {
+pub(crate) fn has_forgotten(batch: &WriteBatch<'_>) -> bool {
     batch.pending.cached_meta.requests.first > log::Log::default().first
 }
 
@@ -189,7 +189,7 @@ fn recall(
 }
 
 /// Checks that every log entry has a response and that every response can be decoded.
-pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     const ADVICE: &str = "a retried request may be rejected or applied a second time";
     let log = check.meta(meta::REQUESTS).unwrap_or_default();
     log::verify(check, Family::Requests, Some(log), ADVICE, |check, _, at| {

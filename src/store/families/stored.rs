@@ -330,7 +330,7 @@ pub fn decode_summary(key: &[u8], bytes: &[u8]) -> Result<Summary, StorageError>
 }
 
 /// Whether `value` has the size and hash given in `content`.
-pub fn matches_content(content: &Content, value: &[u8]) -> bool {
+pub(crate) fn matches_content(content: &Content, value: &[u8]) -> bool {
     match content {
         Content::Tombstone => value.is_empty(),
         Content::Value { size, hash, .. } => {

@@ -27,14 +27,14 @@ use kvs_core::model::NodeId;
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::quorum::{Ballot, ConfigId, Proposal, Register, Row, Vote, VoterConfig};
 
-pub const CONFIG: &str = "voters";
-pub const START: &str = "start";
-pub const ALL_VOTES: &str = "vote/";
+pub(crate) const CONFIG: &str = "voters";
+pub(crate) const START: &str = "start";
+pub(crate) const ALL_VOTES: &str = "vote/";
 const READY: &str = "vote/ready";
 const BALLOTS: &str = "vote/ballots/";
 const ROWS: &str = "vote/rows/";
 
-pub type Rows = BTreeMap<String, Bytes>;
+pub(crate) type Rows = BTreeMap<String, Bytes>;
 
 /// The configuration that this node has stored, and whether it can vote under it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ fn visit_entries(
     })
 }
 
-pub fn read_votes(engine: &dyn Engine) -> Result<BTreeMap<Register, Vote>, StorageError> {
+pub(crate) fn read_votes(engine: &dyn Engine) -> Result<BTreeMap<Register, Vote>, StorageError> {
     let mut votes = BTreeMap::new();
     visit_entries(engine, BALLOTS, |number, value| {
         let register = register_in(number);
@@ -107,7 +107,7 @@ pub fn read_votes(engine: &dyn Engine) -> Result<BTreeMap<Register, Vote>, Stora
 }
 
 /// Returns the changes that drop all votes.
-pub fn forget(engine: &dyn Engine) -> Result<MetaChanges, StorageError> {
+pub(crate) fn forget(engine: &dyn Engine) -> Result<MetaChanges, StorageError> {
     let mut changes = MetaChanges::new();
     visit_entries(engine, ALL_VOTES, |rest, _| {
         changes.push((format!("{ALL_VOTES}{rest}").into(), None));
@@ -117,12 +117,16 @@ pub fn forget(engine: &dyn Engine) -> Result<MetaChanges, StorageError> {
 }
 
 impl Shared {
-    pub fn row(&self, register: Register, name: &str) -> Result<Option<Bytes>, StorageError> {
+    pub(crate) fn row(
+        &self,
+        register: Register,
+        name: &str,
+    ) -> Result<Option<Bytes>, StorageError> {
         self.engine.get(Family::Meta, row_name(register, name).as_bytes())
     }
 
     /// Returns the rows whose names start with `prefix`.
-    pub fn rows(&self, register: Register, prefix: &str) -> Result<Rows, StorageError> {
+    pub(crate) fn rows(&self, register: Register, prefix: &str) -> Result<Rows, StorageError> {
         let mut rows = Rows::new();
         visit_entries(&*self.engine, &row_name(register, prefix), |rest, value| {
             rows.insert(format!("{prefix}{rest}"), Bytes::copy_from_slice(value));
@@ -133,7 +137,11 @@ impl Shared {
 
     /// Whether the disk still has the state with this ballot. Ballots only rise, so all rows that
     /// were read since it was accepted then belong to it.
-    pub fn still_has(&self, register: Register, ballot: Ballot) -> Result<bool, StorageError> {
+    pub(crate) fn still_has(
+        &self,
+        register: Register,
+        ballot: Ballot,
+    ) -> Result<bool, StorageError> {
         let vote: Option<Vote> = meta::get(&*self.engine, &vote_name(register))?;
         Ok(vote.and_then(|vote| vote.accepted) == Some(ballot))
     }
@@ -141,14 +149,14 @@ impl Shared {
 
 /// A write batch's changes to the votes that are kept in memory.
 #[derive(Default)]
-pub struct VoteChanges {
+pub(crate) struct VoteChanges {
     pub view: Option<QuorumView>,
     /// `None` drops a vote.
     pub votes: BTreeMap<Register, Option<Vote>>,
 }
 
 /// The part of a write batch that a Paxos acceptor needs, which includes no records.
-pub struct Acceptor<'b, 'a> {
+pub(crate) struct Acceptor<'b, 'a> {
     pub shared: &'a Shared,
     pub context: &'b CausalContext,
     pub overlay: &'b mut Overlay<'a>,
@@ -156,45 +164,48 @@ pub struct Acceptor<'b, 'a> {
 }
 
 impl<'a> WriteBatch<'a> {
-    pub fn acceptor(&mut self) -> Acceptor<'_, 'a> {
+    pub(crate) fn acceptor(&mut self) -> Acceptor<'_, 'a> {
         let Self { shared, context, overlay, pending, .. } = self;
         Acceptor { shared, context, overlay, pending: &mut pending.quorum }
     }
 }
 
 impl Acceptor<'_, '_> {
-    pub fn view(&self) -> QuorumView {
+    pub(crate) fn view(&self) -> QuorumView {
         self.pending.view.clone().unwrap_or_else(|| self.shared.votes.view())
     }
 
-    pub fn store_view(&mut self, view: QuorumView) {
+    pub(crate) fn store_view(&mut self, view: QuorumView) {
         self.overlay.put_meta(CONFIG, &*view.config);
         self.overlay.put_meta(READY, &view.ready);
         self.overlay.changes.must_sync = true;
         self.pending.view = Some(view);
     }
 
-    pub fn load_vote(&self, register: Register) -> Vote {
+    pub(crate) fn load_vote(&self, register: Register) -> Vote {
         match self.pending.votes.get(&register) {
             Some(changed) => changed.unwrap_or_default(),
             None => self.shared.votes.get(register),
         }
     }
 
-    pub fn store_vote(&mut self, register: Register, vote: Vote) {
+    pub(crate) fn store_vote(&mut self, register: Register, vote: Vote) {
         self.overlay.put_meta(&vote_name(register), &vote);
         self.pending.votes.insert(register, Some(vote));
         self.overlay.changes.must_sync = true;
     }
 
-    pub fn voted_registers(&self) -> BTreeSet<Register> {
+    pub(crate) fn voted_registers(&self) -> BTreeSet<Register> {
         let mut registers = self.shared.votes.registers();
         registers.extend(self.pending.votes.keys());
         registers
     }
 
     /// Returns the whole state that this node has accepted.
-    pub fn accepted(&mut self, register: Register) -> Result<Option<Proposal>, StorageError> {
+    pub(crate) fn accepted(
+        &mut self,
+        register: Register,
+    ) -> Result<Option<Proposal>, StorageError> {
         let Vote { accepted: Some(ballot), head, .. } = self.load_vote(register) else {
             return Ok(None);
         };
@@ -231,14 +242,14 @@ impl Acceptor<'_, '_> {
         Ok(())
     }
 
-    pub fn drop_vote(&mut self, register: Register) -> Result<(), StorageError> {
+    pub(crate) fn drop_vote(&mut self, register: Register) -> Result<(), StorageError> {
         self.drop_rows(register)?;
         self.overlay.delete(Family::Meta, vote_name(register).as_bytes());
         self.pending.votes.insert(register, None);
         Ok(())
     }
 
-    pub fn store_accepted(
+    pub(crate) fn store_accepted(
         &mut self,
         register: Register,
         vote: Vote,
@@ -253,14 +264,18 @@ impl Acceptor<'_, '_> {
     }
 
     /// Takes over a whole state if it is newer, regardless of promises.
-    pub fn adopt(&mut self, register: Register, state: &Proposal) -> Result<(), StorageError> {
+    pub(crate) fn adopt(
+        &mut self,
+        register: Register,
+        state: &Proposal,
+    ) -> Result<(), StorageError> {
         let mut vote = self.load_vote(register);
         if vote.adopt(state) { self.store_accepted(register, vote, state) } else { Ok(()) }
     }
 }
 
 /// Checks that the configuration and the votes can be read, and that each row belongs to a vote.
-pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<VoterConfig>(CONFIG);
     check.meta::<u64>(START);
     check.meta::<u64>(READY);

@@ -27,7 +27,7 @@ pub(super) struct FeedState {
 }
 
 impl FeedState {
-    pub fn new(window: Window, ring_entries: usize) -> Self {
+    pub(crate) fn new(window: Window, ring_entries: usize) -> Self {
         Self {
             watchers: Watchers::new(window.latest()).into(),
             window: window.into(),
@@ -35,11 +35,11 @@ impl FeedState {
         }
     }
 
-    pub fn window(&self) -> MutexGuard<'_, Window> {
+    pub(crate) fn window(&self) -> MutexGuard<'_, Window> {
         self.window.lock()
     }
 
-    pub fn broadcast(&self, entries: Vec<FeedEntry>) {
+    pub(crate) fn broadcast(&self, entries: Vec<FeedEntry>) {
         for entry in entries {
             // Sending only fails if there are no subscribers.
             let _ = self.ring.send(Arc::new(entry));

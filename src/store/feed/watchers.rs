@@ -96,7 +96,7 @@ fn retain(
 
 impl Watchers {
     /// Dispatching starts after `latest`.
-    pub fn new(latest: FeedPosition) -> Self {
+    pub(super) fn new(latest: FeedPosition) -> Self {
         Self {
             of_key: HashMap::new(),
             below: HashMap::new(),

@@ -19,7 +19,7 @@ pub(crate) struct LargeReads {
 
 impl LargeReads {
     /// Runs `read` for a value of size `bytes`, blocking until a slot is free. Not reentrant.
-    pub fn run<T>(&self, bytes: u64, read: impl FnOnce() -> T) -> T {
+    pub(crate) fn run<T>(&self, bytes: u64, read: impl FnOnce() -> T) -> T {
         if bytes < LARGE_BYTES_MIN {
             return read();
         }

@@ -16,7 +16,7 @@ use kvs_core::model::Key;
 use kvs_core::proto::merkle::{BlockSum, Delta, Element, ElementKey, MerkleTree, Sum, Total};
 
 /// The keys in `[from, to)`. `None` means no upper bound.
-pub type KeyBounds<'a> = (&'a [u8], Option<&'a [u8]>);
+pub(crate) type KeyBounds<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// The first key after those below `.kvs/`.
 pub(super) const AFTER_INTERNAL: &[u8] = b".kvs0";
@@ -26,7 +26,7 @@ const CLIENT_RANGES: [KeyBounds<'static>; 3] =
 
 /// The Merkle sums for a key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RangeSums {
+pub(crate) struct RangeSums {
     /// Covers all records. Peers compare this sum.
     pub all: Sum,
     /// Excludes deleted and expired records. Range tags are derived from this sum.
@@ -35,7 +35,7 @@ pub struct RangeSums {
 
 /// One record's contribution to [`RangeSums`].
 #[derive(Clone, Copy, Debug)]
-pub struct Summand {
+pub(crate) struct Summand {
     pub element: Element,
     pub is_dead: bool,
 }
@@ -76,7 +76,7 @@ impl Total for RangeSums {
 }
 
 /// The Merkle tree and the record counts.
-pub struct Tree {
+pub(crate) struct Tree {
     pub merkle: MerkleTree<RangeSums>,
     /// Excludes the internal keys.
     pub counts: Counts,
@@ -84,7 +84,7 @@ pub struct Tree {
 }
 
 /// Visits the records in `[from, to)` in key order without copying their values.
-pub fn visit_headers(
+pub(crate) fn visit_headers(
     engine: &dyn Engine,
     from: &[u8],
     to: Option<&[u8]>,
@@ -97,12 +97,12 @@ pub fn visit_headers(
 
 impl Tree {
     /// Builds the Merkle tree with a parallel scan of all records. No writes may be in progress.
-    pub fn build(engine: &dyn Engine, key: &ElementKey) -> Result<Self, StorageError> {
+    pub(crate) fn build(engine: &dyn Engine, key: &ElementKey) -> Result<Self, StorageError> {
         Self::complete(engine, key, Vec::new(), &[(&[], None)])
     }
 
     /// Like [`Self::build`], but only scans the `gaps` between the known `leaves`.
-    pub fn complete(
+    pub(crate) fn complete(
         engine: &dyn Engine,
         key: &ElementKey,
         mut leaves: Vec<BlockSum<RangeSums>>,
@@ -158,13 +158,13 @@ impl Tree {
     }
 
     /// The secret key used to hash the Merkle tree's elements.
-    pub fn element_key(&self) -> ElementKey {
+    pub(crate) fn element_key(&self) -> ElementKey {
         self.key.clone()
     }
 
     /// Applies a commit that is already visible in `engine`. After an error, the tree is
     /// inconsistent and must be rebuilt.
-    pub fn follow(
+    pub(crate) fn follow(
         &mut self,
         engine: &dyn Engine,
         deltas: &[Delta<Summand>],
@@ -174,7 +174,7 @@ impl Tree {
 }
 
 /// Sums the records of a range into blocks for [`MerkleTree::append_block`].
-pub fn read_leaves(
+pub(crate) fn read_leaves(
     engine: &dyn Engine,
     key: &ElementKey,
     (from, to): KeyBounds<'_>,
@@ -197,7 +197,7 @@ fn summand(key: &ElementKey, at: &[u8], summary: &Summary) -> Summand {
 }
 
 /// Computes the sums for `[from, to)` by scanning the engine.
-pub fn leaf_sums(
+pub(crate) fn leaf_sums(
     engine: &dyn Engine,
     key: &ElementKey,
     from: &[u8],
@@ -212,7 +212,7 @@ pub fn leaf_sums(
 }
 
 /// Derives a range's entity tag from the sum of its live values.
-pub fn tag_of(sum: &Sum) -> Uuid {
+pub(crate) fn tag_of(sum: &Sum) -> Uuid {
     let [bytes @ .., _, _, _, _, _, _, _, _, _, _, _, _, _, _, _, _] = sum.fingerprint();
     uuid::Builder::from_custom_bytes(bytes).into_uuid()
 }

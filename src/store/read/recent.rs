@@ -52,7 +52,7 @@ impl BuildHasher for Seeded {
 }
 
 impl Recent {
-    pub fn new(bytes_max: usize, clock: &Clock) -> Self {
+    pub(crate) fn new(bytes_max: usize, clock: &Clock) -> Self {
         let seed = u64::from_le_bytes(clock.random());
         let bytes_max = bytes_max as u64;
         let life = DefaultLifecycle::default();
@@ -64,12 +64,12 @@ impl Recent {
     }
 
     /// Looks up `key` in the cache only. The writer uses this between commits.
-    pub fn get(&self, key: &Key) -> Option<Bytes> {
+    pub(crate) fn get(&self, key: &Key) -> Option<Bytes> {
         self.records.get(key)
     }
 
     /// Looks up `key`, falling back to `read` on a miss.
-    pub fn or_read<E>(
+    pub(crate) fn or_read<E>(
         &self,
         key: &Key,
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
@@ -97,7 +97,7 @@ impl Recent {
     }
 
     /// Evicts `keys` and suspends caching ahead of a commit.
-    pub fn begin_change<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
+    pub(crate) fn begin_change<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
         self.changes.store(true, Ordering::SeqCst);
         for key in keys {
             self.records.remove(key);
@@ -105,7 +105,7 @@ impl Recent {
     }
 
     /// Inserts the committed records and resumes caching. `None` marks a removed record.
-    pub fn end_change(&self, records: impl Iterator<Item = (Key, Option<Bytes>)>) {
+    pub(crate) fn end_change(&self, records: impl Iterator<Item = (Key, Option<Bytes>)>) {
         for (key, entry) in records {
             if let Some(entry) = entry {
                 self.records.insert(key, entry);
@@ -115,14 +115,14 @@ impl Recent {
     }
 
     /// Clears the cache after a reopen, which may have changed the engine's contents.
-    pub fn forget(&self) {
+    pub(crate) fn forget(&self) {
         self.records.clear();
         self.changes.store(false, Ordering::SeqCst);
     }
 
     /// Panics if a cached record differs from the one in `engine`.
     #[cfg(any(test, feature = "test-util"))]
-    pub fn check_invariants(&self, engine: &dyn Engine) -> Result<(), StorageError> {
+    pub(crate) fn check_invariants(&self, engine: &dyn Engine) -> Result<(), StorageError> {
         for (key, entry) in self.records.iter() {
             let stored = engine.get(Family::Records, key.as_bytes())?;
             assert_eq!(stored.as_ref(), Some(&entry), "{key} is stale in the cache");

@@ -60,7 +60,7 @@ fn parse_key(key: &Key) -> Option<(u64, Uuid)> {
 
 impl WriteBatch<'_> {
     /// On a site, has the record for the report `number` written, or deleted if `lost` is `None`.
-    pub fn share_report(&mut self, number: u64, uuid: Uuid, lost: Option<&LostWrite>) {
+    pub(crate) fn share_report(&mut self, number: u64, uuid: Uuid, lost: Option<&LostWrite>) {
         let Some(site) = self.shared.settings.site else { return };
         // The numbers begin again after a reinstall, so the uuid is needed too.
         let key = format!("{}/{number:012}.{uuid}", SiteNumber::within(site).lost_prefix());
@@ -70,7 +70,12 @@ impl WriteBatch<'_> {
 
     /// Keeps a site's settings that have lost to a concurrent change, so that every member can show
     /// them. Does nothing for other keys. A removal needs no report, because it cannot lose.
-    pub fn save_undone_settings(&mut self, key: &Key, lost: &Stored, winner: Option<&Header>) {
+    pub(crate) fn save_undone_settings(
+        &mut self,
+        key: &Key,
+        lost: &Stored,
+        winner: Option<&Header>,
+    ) {
         if let Some((SITES, name)) = key.as_str().rsplit_once('/')
             && lost.is_live(self.now)
             && winner.is_some_and(|winner| winner.is_live(self.now))
@@ -84,7 +89,7 @@ impl WriteBatch<'_> {
 
     /// Writes those records. This waits for the commit, because a report can arise in the middle of
     /// a transaction whose dots are already given out.
-    pub fn finish_shared_reports(&mut self) {
+    pub(crate) fn finish_shared_reports(&mut self) {
         self.author = None;
         for (key, value) in std::mem::take(&mut self.pending.shared_reports) {
             self.put_internal(&key, value);

@@ -42,7 +42,7 @@ pub(super) struct SitesState {
 }
 
 impl SitesState {
-    pub fn load(engine: &dyn Engine, settings: &Settings) -> Result<Self, StorageError> {
+    pub(crate) fn load(engine: &dyn Engine, settings: &Settings) -> Result<Self, StorageError> {
         let grant: meta::Grant = meta::get(engine, meta::GRANT)?.unwrap_or_default();
         let scope = settings.site.map(|_| Arc::new(grant.terms.scope).into());
         Ok(Self {
@@ -53,7 +53,7 @@ impl SitesState {
         })
     }
 
-    pub fn scope(&self) -> Option<Arc<SiteScope>> {
+    pub(crate) fn scope(&self) -> Option<Arc<SiteScope>> {
         self.scope.as_ref().map(|scope| scope.lock().clone())
     }
 }

@@ -198,7 +198,7 @@ impl HubSide<'_> {
 
 impl WriteBatch<'_> {
     /// Whether this member can take a write without exceeding the cap on the runs of its site.
-    pub fn has_room_for(&self, dot: Dot) -> bool {
+    pub(crate) fn has_room_for(&self, dot: Dot) -> bool {
         self.fits(Run(dot, dot), cap(&self.shared.settings, &self.context))
     }
 

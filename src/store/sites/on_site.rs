@@ -255,7 +255,7 @@ impl SiteSide<'_> {
 impl WriteBatch<'_> {
     /// Whether this is a site that has to keep a dead record until its hub has dropped it. That is
     /// so unless the history shows that no write in the record's line has ever left the site.
-    pub fn keeps_dead(&mut self, key: &Key, dead: &Stored) -> Result<bool, StorageError> {
+    pub(crate) fn keeps_dead(&mut self, key: &Key, dead: &Stored) -> Result<bool, StorageError> {
         if !self.shared.is_site() {
             return Ok(false);
         }

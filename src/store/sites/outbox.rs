@@ -117,7 +117,7 @@ impl SiteSide<'_> {
 
 impl WriteBatch<'_> {
     /// Makes sure that the site's next actor is greater than this one of its actors.
-    pub fn raise_site_actor(&mut self, actor: u64) {
+    pub(crate) fn raise_site_actor(&mut self, actor: u64) {
         let known = self.totals().site_actor;
         if actor > known || SiteNumber::of_actor(actor) != SiteNumber::of_actor(known) {
             self.totals().site_actor = actor;

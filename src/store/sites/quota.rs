@@ -106,7 +106,7 @@ pub(super) fn charge_for(key: &Key, header: &Header) -> u64 {
 }
 
 /// Updates the counts for the `new` record of `key`, and cuts its history to what fits.
-pub fn charge(
+pub(crate) fn charge(
     shared: &Shared,
     overlay: &mut Overlay<'_>,
     key: &Key,

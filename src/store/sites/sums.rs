@@ -25,7 +25,7 @@ const CACHED_RECORDS_MIN: u64 = 32;
 /// A range is split at the highest level that has this many boundaries in it.
 const BOUNDARIES_MIN: usize = 4;
 
-pub struct PublicSums {
+pub(super) struct PublicSums {
     key: ElementKey,
     cache: Cache<u128, Sum>,
 }

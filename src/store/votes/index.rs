@@ -17,7 +17,7 @@ use kvs_core::model::{Content, Header, Key, Prefix, TextPrefix, Timestamp};
 use kvs_core::proto::quorum::{Register, VoterConfig};
 
 #[derive(Default)]
-pub struct StrongKeys(Mutex<Index>);
+pub(super) struct StrongKeys(Mutex<Index>);
 
 #[derive(Default)]
 struct Index {
@@ -30,7 +30,7 @@ struct Index {
 
 /// Whether a record comes from outside the current generation, and could make the replicas differ
 /// from the register. A node that was away during a recovery brings such records.
-pub fn is_orphan(config: &VoterConfig, key: &Key, header: &Header) -> bool {
+pub(super) fn is_orphan(config: &VoterConfig, key: &Key, header: &Header) -> bool {
     config.is_founded()
         && header.dot.actor != config.actor(config.register(key))
         && (header.content != Content::Tombstone || header.version.timestamp > config.floor)
@@ -51,7 +51,7 @@ impl Index {
     }
 }
 
-pub fn visit_strong(
+pub(crate) fn visit_strong(
     engine: &dyn Engine,
     mut visit: impl FnMut(&Key, &Header),
 ) -> Result<(), StorageError> {
@@ -65,14 +65,17 @@ pub fn visit_strong(
 }
 
 impl StrongKeys {
-    pub fn load(engine: &dyn Engine, config: &Arc<VoterConfig>) -> Result<Self, StorageError> {
+    pub(super) fn load(
+        engine: &dyn Engine,
+        config: &Arc<VoterConfig>,
+    ) -> Result<Self, StorageError> {
         let mut index = Index { config: Arc::clone(config), ..Index::default() };
         visit_strong(engine, |key, header| index.insert(key, header))?;
         Ok(Self(index.into()))
     }
 
     /// Builds the index again if `config` begins a generation. No write may be in progress.
-    pub fn follow(
+    pub(super) fn follow(
         &self,
         engine: &dyn Engine,
         config: &Arc<VoterConfig>,
@@ -85,11 +88,11 @@ impl StrongKeys {
         Ok(())
     }
 
-    pub fn insert(&self, key: &Key, header: &Header) {
+    pub(super) fn insert(&self, key: &Key, header: &Header) {
         self.0.lock().insert(key, header);
     }
 
-    pub fn remove(&self, key: &Key) {
+    pub(super) fn remove(&self, key: &Key) {
         let index = &mut *self.0.lock();
         let register = index.by_name.remove(key.as_str());
         if let Some(keys) = register.and_then(|register| index.by_register.get_mut(&register)) {
@@ -97,12 +100,12 @@ impl StrongKeys {
         }
     }
 
-    pub fn of(&self, register: Register) -> BTreeSet<Key> {
+    pub(super) fn of(&self, register: Register) -> BTreeSet<Key> {
         self.0.lock().by_register.get(&register).cloned().unwrap_or_default()
     }
 
     /// Returns the registers that have a key under `prefix`.
-    pub fn registers(&self, prefix: &TextPrefix) -> BTreeSet<Register> {
+    pub(super) fn registers(&self, prefix: &TextPrefix) -> BTreeSet<Register> {
         let index = self.0.lock();
         let from =
             index.by_name.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));

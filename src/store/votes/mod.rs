@@ -79,7 +79,7 @@ pub(super) struct VoteState {
 }
 
 impl VoteState {
-    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+    pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let committed = CommittedVotes::load(engine)?;
         let keys = StrongKeys::load(engine, &committed.view.config)?;
         Ok(Self {
@@ -90,7 +90,7 @@ impl VoteState {
         })
     }
 
-    pub fn reload(&self, engine: &dyn Engine) -> Result<(), StorageError> {
+    pub(crate) fn reload(&self, engine: &dyn Engine) -> Result<(), StorageError> {
         let committed = CommittedVotes::load(engine)?;
         self.keys.follow(engine, &committed.view.config)?;
         *self.committed.lock() = committed;
@@ -98,26 +98,30 @@ impl VoteState {
         Ok(())
     }
 
-    pub fn view(&self) -> QuorumView {
+    pub(crate) fn view(&self) -> QuorumView {
         self.committed.lock().view.clone()
     }
 
-    pub fn get(&self, register: Register) -> Vote {
+    pub(crate) fn get(&self, register: Register) -> Vote {
         self.committed.lock().get(register)
     }
 
     /// The registers that this node has a vote for.
-    pub fn registers(&self) -> BTreeSet<Register> {
+    pub(crate) fn registers(&self) -> BTreeSet<Register> {
         self.committed.lock().all.keys().copied().collect()
     }
 
     /// Adds a strong key to the [`index`]. Call this before its record is committed.
-    pub fn index(&self, key: &Key, header: &Header) {
+    pub(crate) fn index(&self, key: &Key, header: &Header) {
         self.keys.insert(key, header);
     }
 
     /// Shows the changes of a batch that has been committed.
-    pub fn publish(&self, engine: &dyn Engine, batch: &mut Pending) -> Result<(), StorageError> {
+    pub(crate) fn publish(
+        &self,
+        engine: &dyn Engine,
+        batch: &mut Pending,
+    ) -> Result<(), StorageError> {
         // The votes are on disk, so they have to be shown even if the index cannot be built.
         let indexed = match &batch.quorum.view {
             Some(view) => self.keys.follow(engine, &view.config),

@@ -20,7 +20,7 @@ use kvs_core::model::{Condition, Content, Header, Key, Receipt};
 
 impl WriteBatch<'_> {
     /// Calls `Shared::admit` with the mode as of this batch.
-    pub fn admit<'c>(
+    pub(crate) fn admit<'c>(
         &self,
         changes: impl IntoIterator<Item = &'c Change>,
     ) -> Result<(), WriteError> {

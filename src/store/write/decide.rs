@@ -22,7 +22,7 @@ const WRITER_WORK_BYTES: usize = 256 << 10;
 
 /// The current time, and everything else that goes into a new version.
 #[derive(Clone, Copy)]
-pub struct Stamp {
+pub(crate) struct Stamp {
     /// The time that determines whether a value has expired.
     pub now: Timestamp,
     /// The time of the write. It equals `now` unless the clock is obviously wrong.
@@ -43,7 +43,7 @@ pub struct Stamp {
 
 impl Stamp {
     /// Builds the header of a write that replaces `current`.
-    pub fn header(
+    pub(crate) fn header(
         &self,
         current: Option<&Stored>,
         content: Content,
@@ -64,7 +64,7 @@ impl Stamp {
         }
     }
 
-    pub fn draft(&self, header: Header, value: NewValue) -> Draft {
+    pub(crate) fn draft(&self, header: Header, value: NewValue) -> Draft {
         // A timestamp directly after the high-water mark does not depend on the clock.
         let unconfirmed = !self.may_share && header.version.timestamp > self.high_water.next();
         let written_after = unconfirmed.then_some(self.uptime);
@@ -74,7 +74,7 @@ impl Stamp {
 
 /// The result of evaluating a condition ahead of time, outside the writer.
 #[derive(Clone, Copy, Debug)]
-pub struct Comparison {
+pub(crate) struct Comparison {
     /// The live record it was evaluated against, if there was one.
     pub with: Option<RecordHash>,
     pub holds: bool,
@@ -82,7 +82,7 @@ pub struct Comparison {
 
 /// The result of evaluating a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Evaluation {
+pub(crate) enum Evaluation {
     Holds,
     Fails,
     /// It inspects the value, but neither the value nor a [`Comparison`] with this record is at hand,
@@ -97,7 +97,7 @@ impl From<bool> for Evaluation {
 }
 
 /// Limits how much work one request may spend on inspecting values.
-pub struct InspectionLimit<'a> {
+pub(crate) struct InspectionLimit<'a> {
     /// Precomputed results for the conditions that inspect values, in order.
     comparisons: Option<std::slice::Iter<'a, Comparison>>,
     compare_bytes: usize,
@@ -107,13 +107,13 @@ pub struct InspectionLimit<'a> {
 }
 
 impl<'a> InspectionLimit<'a> {
-    pub fn new(compare_bytes: usize, comparisons: Option<&'a [Comparison]>) -> Self {
+    pub(crate) fn new(compare_bytes: usize, comparisons: Option<&'a [Comparison]>) -> Self {
         let comparisons = comparisons.map(<[_]>::iter);
         Self { comparisons, compare_bytes, has_compared: false, patch_bytes: WRITER_WORK_BYTES }
     }
 
     /// Whether [`evaluate`] needs the value itself to evaluate `condition`.
-    pub fn needs_value(&self, condition: &Condition) -> bool {
+    pub(crate) fn needs_value(&self, condition: &Condition) -> bool {
         self.comparisons.is_none() && condition.needs_body()
     }
 
@@ -131,7 +131,7 @@ impl<'a> InspectionLimit<'a> {
 ///
 /// If a condition or patch needs the current value, `current` must have it inline. A rejection
 /// includes the current header but not the value.
-pub fn decide(
+pub(crate) fn decide(
     current: Option<&Stored>,
     write: &Write,
     stamp: &Stamp,
@@ -152,7 +152,7 @@ pub fn decide(
 }
 
 /// Evaluates a condition against the `live` record.
-pub fn evaluate(
+pub(crate) fn evaluate(
     live: Option<&Stored>,
     condition: &Condition,
     budget: &mut InspectionLimit<'_>,
@@ -188,7 +188,7 @@ pub fn evaluate(
 }
 
 /// Like [`decide`], for a change without conditions.
-pub fn apply(
+pub(crate) fn apply(
     current: Option<&Stored>,
     change: &Change,
     stamp: &Stamp,
@@ -266,7 +266,7 @@ fn patch(
 }
 
 /// Applies a patch. The result keeps the old content type if that is a JSON type.
-pub fn patched(
+pub(crate) fn patched(
     patch: &Patch,
     old: Option<(&Content, &[u8])>,
     allowance: &mut Allowance,

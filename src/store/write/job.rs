@@ -14,17 +14,17 @@ use crate::replay::RequestId;
 use crate::{Store, Txn, TxnDone, Write, WriteError};
 use kvs_core::model::{Condition, Key, Receipt};
 
-pub type ResultSender<T> = oneshot::Sender<Result<T, WriteError>>;
+pub(crate) type ResultSender<T> = oneshot::Sender<Result<T, WriteError>>;
 /// Counts a finished job by kind and outcome.
 type Count<'a> = dyn FnMut(&'static str, &'static str) + 'a;
 /// Sends a job's result. The writer calls it after the commit, with the error if that failed.
-pub type HeldResponse = Box<dyn FnOnce(Option<&CommitError>, &mut Count<'_>) + Send>;
+pub(crate) type HeldResponse = Box<dyn FnOnce(Option<&CommitError>, &mut Count<'_>) + Send>;
 /// Receives either the batch to work in or the reason why the job is rejected.
 type JobWork =
     Box<dyn FnOnce(Result<&mut WriteBatch<'_>, WriteError>) -> Option<HeldResponse> + Send>;
 
 #[expect(clippy::large_enum_variant, reason = "boxing would cost an allocation per write")]
-pub enum Job {
+pub(crate) enum Job {
     Request(ClientRequest),
     /// Ends a parked request's wait. It is rejected if `cancel` is set, and decided otherwise.
     EndWait {
@@ -34,7 +34,7 @@ pub enum Job {
     Run(JobWork),
 }
 
-pub struct ClientRequest {
+pub(crate) struct ClientRequest {
     pub action: Action,
     /// Set if the client supplied a uuid.
     pub id: Option<RequestId>,
@@ -48,13 +48,13 @@ pub struct ClientRequest {
 }
 
 /// A reply of `None` asks the caller to redo its comparisons and resubmit.
-pub enum Action {
+pub(crate) enum Action {
     Write(Write, ResultSender<Option<Receipt>>),
     Txn(Arc<Txn>, ResultSender<Option<TxnDone>>),
 }
 
 /// A request's place among those that wait.
-pub struct Ticket {
+pub(crate) struct Ticket {
     /// Increases in order of arrival.
     pub number: u64,
     pub conditions: Vec<(Key, Condition)>,
@@ -64,7 +64,11 @@ pub struct Ticket {
 
 impl ClientRequest {
     /// Executes the request and returns whether it was accepted.
-    pub fn execute(self, batch: &mut WriteBatch<'_>, responses: &mut Vec<HeldResponse>) -> bool {
+    pub(crate) fn execute(
+        self,
+        batch: &mut WriteBatch<'_>,
+        responses: &mut Vec<HeldResponse>,
+    ) -> bool {
         batch.author = self.author;
         let limit = batch.shared.settings.compared_bytes_max;
         let budget = &mut InspectionLimit::new(limit, self.comparisons.as_deref());
@@ -83,14 +87,14 @@ impl ClientRequest {
         is_accepted
     }
 
-    pub fn compare_again(self) -> HeldResponse {
+    pub(crate) fn compare_again(self) -> HeldResponse {
         match self.action {
             Action::Write(_, reply) => respond(Some("write"), reply, Ok(None)),
             Action::Txn(_, reply) => respond(Some("txn"), reply, Ok(None)),
         }
     }
 
-    pub fn reject(self, why: WriteError) {
+    pub(crate) fn reject(self, why: WriteError) {
         match self.action {
             Action::Write(_, reply) => drop(reply.send(Err(why))),
             Action::Txn(_, reply) => drop(reply.send(Err(why))),
@@ -98,14 +102,14 @@ impl ClientRequest {
     }
 
     /// Whether the client has stopped waiting for the response.
-    pub fn is_abandoned(&self) -> bool {
+    pub(crate) fn is_abandoned(&self) -> bool {
         match &self.action {
             Action::Write(_, reply) => reply.is_closed(),
             Action::Txn(_, reply) => reply.is_closed(),
         }
     }
 
-    pub fn keys(&self) -> Vec<&Key> {
+    pub(crate) fn keys(&self) -> Vec<&Key> {
         match &self.action {
             Action::Write(write, _) => vec![&write.key],
             Action::Txn(txn, _) => txn.keys().collect(),
@@ -161,6 +165,6 @@ impl Store {
 }
 
 /// The writer replies to every job unless it panics.
-pub fn writer_failed(_: oneshot::error::RecvError) -> WriteError {
+pub(crate) fn writer_failed(_: oneshot::error::RecvError) -> WriteError {
     WriteError::OutcomeUnknown("the writer has failed".to_owned())
 }

@@ -28,7 +28,7 @@ const LET_GO_BYTES_MAX: usize = 8 << 20;
 const CACHED_MAX: usize = 256;
 
 /// How the records arrived.
-pub enum Via {
+pub(crate) enum Via {
     Push {
         /// The writes that the pushed ones replaced.
         replaced: Vec<Dot>,
@@ -65,7 +65,7 @@ type Sent = (Header, Option<Bytes>);
 
 impl WriteBatch<'_> {
     /// Stores another node's record. With `causal`, the `current` one is reported as lost.
-    pub fn replace(
+    pub(crate) fn replace(
         &mut self,
         key: &Key,
         current: Option<&Stored>,
@@ -85,13 +85,18 @@ impl WriteBatch<'_> {
     }
 
     /// Whether this node has to report it if the write is lost.
-    pub fn is_at_stake(&self, write: &Header) -> bool {
+    pub(crate) fn is_at_stake(&self, write: &Header) -> bool {
         self.is_local(write) && write.expires_at.is_none_or(|at| at > self.now)
     }
 
     /// Returns how `lost` relates to `winner`, or `None` if replacing it needs no report.
     /// `is_unseen` says that the sender is known not to have seen `lost`.
-    pub fn conflict(&self, lost: &Header, winner: &Header, is_unseen: bool) -> Option<Causal> {
+    pub(crate) fn conflict(
+        &self,
+        lost: &Header,
+        winner: &Header,
+        is_unseen: bool,
+    ) -> Option<Causal> {
         // A request that was sent to two nodes counts as one write.
         let is_same = lost.version.uuid == winner.version.uuid && lost.content == winner.content;
         if is_same || !self.is_at_stake(lost) {
@@ -109,7 +114,7 @@ impl WriteBatch<'_> {
     }
 
     /// Whether this node made the write, under its current id or an earlier one.
-    pub fn is_local(&self, write: &Header) -> bool {
+    pub(crate) fn is_local(&self, write: &Header) -> bool {
         // A site is also the origin of the strong writes that the voters have made for it.
         let is_by_voters = self.shared.is_site() && SiteNumber::of_actor(write.dot.actor).is_none();
         let Shared { identity, former_ids, .. } = self.shared;
@@ -117,7 +122,7 @@ impl WriteBatch<'_> {
     }
 }
 
-pub fn merge(
+pub(crate) fn merge(
     batch: &mut WriteBatch<'_>,
     records: Vec<(Key, Record)>,
     headers: Vec<HeaderOnly>,

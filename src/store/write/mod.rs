@@ -13,15 +13,15 @@
 //! A [`read_only`] transaction never makes a write wait for that work.
 
 mod client;
-pub mod decide;
-pub mod job;
-pub mod merge;
-pub mod range;
+pub(crate) mod decide;
+pub(crate) mod job;
+pub(crate) mod merge;
+pub(crate) mod range;
 mod read_only;
 mod recovery;
 mod restamp;
-pub mod shedding;
-pub mod waiting;
+pub(crate) mod shedding;
+pub(crate) mod waiting;
 pub mod writer;
 
 use std::sync::Arc;
@@ -41,7 +41,7 @@ use waiting::{Wait, Waiter};
 
 /// How many requests may compare or patch values at once. Each can use several times the value's
 /// size in memory.
-pub const COMPARISONS_MAX: usize = 2;
+pub(crate) const COMPARISONS_MAX: usize = 2;
 /// After this many stale comparisons the writer compares the values itself, so that a busy key
 /// cannot starve a client.
 const COMPARE_ROUNDS_MAX: u32 = 3;

@@ -15,7 +15,7 @@ use kvs_core::proto::context::CausalContext;
 impl WriteBatch<'_> {
     /// Switches to a new actor and forgets the `unsure` dots, which may each have been used twice.
     /// The records keep their versions, so the outcome of merges does not change.
-    pub fn restamp_unsure(&mut self, mut unsure: CausalContext) -> Result<(), StorageError> {
+    pub(crate) fn restamp_unsure(&mut self, mut unsure: CausalContext) -> Result<(), StorageError> {
         let last = self.pending.stamps.last.take();
         if unsure.is_empty() {
             return Ok(());
@@ -61,7 +61,7 @@ impl WriteBatch<'_> {
     }
 
     /// Stores the current record of `key` again under this node's next dot, and forgets its old one.
-    pub fn renumber(&mut self, key: &Key, old: &Stored) {
+    pub(crate) fn renumber(&mut self, key: &Key, old: &Stored) {
         let mut stamp = self.stamp(Some(old.header.version.uuid), false);
         stamp.flags = LocalFlags { expired: false, ..old.flags };
         let header = Header { dot: stamp.dot, origin: stamp.identity.node, ..old.header.clone() };
@@ -70,7 +70,7 @@ impl WriteBatch<'_> {
     }
 
     /// Returns the keys of up to roughly `limit` matching records.
-    pub fn find_keys(
+    pub(crate) fn find_keys(
         &self,
         limit: usize,
         mut is_wrong: impl FnMut(&Header, LocalFlags) -> bool,

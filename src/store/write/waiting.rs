@@ -53,7 +53,7 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
-    pub fn new(store: &Store, wait: Wait, conditions: Vec<(Key, Condition)>) -> Self {
+    pub(super) fn new(store: &Store, wait: Wait, conditions: Vec<(Key, Condition)>) -> Self {
         static TICKETS: AtomicU64 = AtomicU64::new(0);
         let number = TICKETS.fetch_add(1, Ordering::Relaxed);
         let class = hash_of("kvs 2026-12 conditions v1", &conditions);
@@ -62,7 +62,10 @@ impl Waiter {
     }
 
     /// Waits for the writer's response, and tells the writer when the wait ends.
-    pub async fn receive<T>(&mut self, mut response: oneshot::Receiver<T>) -> Result<T, RecvError> {
+    pub(super) async fn receive<T>(
+        &mut self,
+        mut response: oneshot::Receiver<T>,
+    ) -> Result<T, RecvError> {
         self.is_submitted = true;
         let cancel = tokio::select! {
             biased;
@@ -123,12 +126,17 @@ enum WaitVerdict {
 }
 
 impl Parked {
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.requests.len()
     }
 
     /// Runs or parks `job`, then runs any requests that it unblocked.
-    pub fn run(&mut self, batch: &mut WriteBatch<'_>, job: Job, responses: &mut Vec<HeldResponse>) {
+    pub(super) fn run(
+        &mut self,
+        batch: &mut WriteBatch<'_>,
+        job: Job,
+        responses: &mut Vec<HeldResponse>,
+    ) {
         let mut classes = BTreeSet::new();
         if std::mem::take(&mut self.is_stale) {
             classes.extend(self.by_class.keys());
@@ -172,7 +180,7 @@ impl Parked {
     }
 
     /// Rejects a job, or the parked request that it refers to.
-    pub fn reject(&mut self, job: Job, why: WriteError) {
+    pub(super) fn reject(&mut self, job: Job, why: WriteError) {
         match job {
             Job::Run(work) => drop(work(Err(why))),
             Job::Request(request) => request.reject(why),

@@ -10,18 +10,18 @@ use crate::cluster::inventory::Node;
 use kvs_core::proto::secret::Secret;
 use kvs_runtime::certificate;
 
-pub const RECORD: &str = "deployment.json";
+pub(super) const RECORD: &str = "deployment.json";
 
 /// A host that has answered, as the steps so far will leave it.
 #[derive(Clone)]
-pub struct Host<'a> {
+pub(super) struct Host<'a> {
     pub node: &'a Node,
     pub facts: Facts,
     pub record: Record,
 }
 
 impl<'a> Host<'a> {
-    pub fn new(node: &'a Node, facts: &Facts, keys: &Keys) -> Self {
+    pub(super) fn new(node: &'a Node, facts: &Facts, keys: &Keys) -> Self {
         let record = facts.files.get(RECORD).and_then(|text| serde_json::from_str(text).ok());
         let mut host = Self { node, facts: facts.clone(), record: Record::default() };
         if let Some(record) = record {
@@ -37,11 +37,11 @@ impl<'a> Host<'a> {
         host
     }
 
-    pub fn files(&self) -> &Files {
+    pub(super) fn files(&self) -> &Files {
         &self.facts.files
     }
 
-    pub fn credentials(&self) -> Credentials {
+    pub(super) fn credentials(&self) -> Credentials {
         ledger::credentials(self.files(), &self.node.name)
     }
 
@@ -50,7 +50,7 @@ impl<'a> Host<'a> {
         Secret::parse(self.files().get("gossip.key")?).ok().map(|secret| secret.cluster_id())
     }
 
-    pub fn is_installed(&self) -> bool {
+    pub(super) fn is_installed(&self) -> bool {
         self.cluster().is_some()
     }
 
@@ -75,7 +75,7 @@ impl<'a> Host<'a> {
     }
 
     /// Says why the command must leave this host alone, and how to go on.
-    pub fn objections(&self, situation: &Situation, keys: &Keys) -> Vec<String> {
+    pub(super) fn objections(&self, situation: &Situation, keys: &Keys) -> Vec<String> {
         let (order, place, name) = (&situation.order, &keys.place, &self.node.name);
         let overwrites = order.overwrite.contains(name);
         let is_leaving = order.command == Command::Remove && order.argument.as_ref() == Some(name);
@@ -169,7 +169,7 @@ impl<'a> Host<'a> {
 }
 
 /// Says why a node in the inventory must not even be contacted.
-pub fn stolen(node: &Node, situation: &Situation, keys: &Keys) -> Option<String> {
+pub(super) fn stolen(node: &Node, situation: &Situation, keys: &Keys) -> Option<String> {
     let name = &node.name;
     let is_stolen = keys.ledger.was_stolen(name) && !keys.has_node(name);
     (is_stolen && !situation.order.overwrite.contains(name)).then(|| {
@@ -181,7 +181,7 @@ pub fn stolen(node: &Node, situation: &Situation, keys: &Keys) -> Option<String>
 }
 
 /// Says why the keys may belong to other hosts than these, or be out of date without a host showing it.
-pub fn elsewhere(situation: &Situation, keys: &Keys, hosts: &[Host<'_>]) -> Option<String> {
+pub(super) fn elsewhere(situation: &Situation, keys: &Keys, hosts: &[Host<'_>]) -> Option<String> {
     let Situation { order, inventory, .. } = situation;
     let has_witness = hosts.iter().any(|it| it.is_installed() || it.record.ledger.revision > 0);
     // One member vouches for `up`, but a restore replaces the secret of all.
@@ -209,7 +209,7 @@ pub fn elsewhere(situation: &Situation, keys: &Keys, hosts: &[Host<'_>]) -> Opti
 }
 
 /// Returns the members that the inventory leaves out. A rotation would miss them, or lock them out.
-pub fn unlisted(situation: &Situation, keys: &Keys) -> Vec<String> {
+pub(super) fn unlisted(situation: &Situation, keys: &Keys) -> Vec<String> {
     let nodes = || situation.facts.values().flatten().flat_map(|facts| &facts.node);
     // The directory may also have certificates for other purposes.
     let is_member = |name: &&str| {

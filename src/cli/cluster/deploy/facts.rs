@@ -14,7 +14,7 @@ use kvs_client::api::{Cluster, QuorumStatus};
 
 #[derive(Clone, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "a host can be in any combination of them")]
-pub struct Facts {
+pub(super) struct Facts {
     /// Unmet requirements. Like the next two, these are only asked for by commands that install.
     pub problems: Vec<String>,
     pub architecture: String,
@@ -41,7 +41,7 @@ pub struct Facts {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct NodeFacts {
+pub(super) struct NodeFacts {
     pub cluster: Option<Uuid>,
     pub version: String,
     pub keys: u64,
@@ -54,7 +54,7 @@ pub struct NodeFacts {
 }
 
 #[derive(Clone, Debug, Default)]
-pub enum Quorum {
+pub(super) enum Quorum {
     #[default]
     Unknown,
     /// The node has answered that it knows of none.
@@ -63,14 +63,14 @@ pub enum Quorum {
 }
 
 impl Quorum {
-    pub fn known(&self) -> Option<&QuorumStatus> {
+    pub(super) fn known(&self) -> Option<&QuorumStatus> {
         if let Self::Known(status) = self { Some(status) } else { None }
     }
 }
 
 impl Facts {
     /// Returns `None` unless the look has run to its end.
-    pub fn parse(answer: &str) -> Option<Self> {
+    pub(super) fn parse(answer: &str) -> Option<Self> {
         let mut facts = Self::default();
         for line in answer.lines() {
             let Some((value, name)) = line.strip_prefix('=').and_then(|it| it.split_once(' '))

@@ -36,10 +36,10 @@ const NEW_CHAIN: &str = "new/ca_chain.pem";
 /// Since when all nodes have been trusting it.
 const TRUSTED_AT: &str = "new/trusted-at";
 /// Stands for the node of a theft that names none.
-pub const THIEF: &str = "a thief";
+pub(super) const THIEF: &str = "a thief";
 
 #[derive(Clone, Debug, Default)]
-pub struct Keys {
+pub(crate) struct Keys {
     /// The directory's path, with a `/` at its end.
     pub place: String,
     pub files: Files,
@@ -51,7 +51,7 @@ pub struct Keys {
 
 impl Keys {
     /// Reads a directory, which may be missing.
-    pub fn read(dir: &Path) -> Result<Self> {
+    pub(crate) fn read(dir: &Path) -> Result<Self> {
         let entries = match fs::read_dir(dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             entries => Some(entries.map_err(CliError::file("read", dir))?),
@@ -70,7 +70,7 @@ impl Keys {
         Self::new(dir.join("").display().to_string(), found)
     }
 
-    pub fn new(place: String, files: Files) -> Result<Self> {
+    pub(crate) fn new(place: String, files: Files) -> Result<Self> {
         let ledger = files.get(LEDGER).map(|text| serde_json::from_str(text)).transpose();
         let ledger: Option<Ledger> = ledger.map_err(|error| {
             refused(format!("{place}{LEDGER} is damaged ({error}); restore it from a backup"))
@@ -110,31 +110,31 @@ impl Keys {
     }
 
     /// Returns the cluster that these keys belong to, unless they have yet to be made.
-    pub fn cluster(&self) -> Option<Uuid> {
+    pub(crate) fn cluster(&self) -> Option<Uuid> {
         self.secret().ok().map(|secret| secret.cluster_id())
     }
 
     /// Returns the nodes that have a certificate.
-    pub fn nodes(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &str> {
         let names = self.files.keys().filter_map(|name| name.strip_suffix("-key.pem"));
         names.filter(|name| !["ca", "new/ca"].contains(name) && self.has(&format!("{name}.pem")))
     }
 
-    pub fn has_node(&self, name: &str) -> bool {
+    pub(crate) fn has_node(&self, name: &str) -> bool {
         self.nodes().any(|node| node == name)
     }
 
-    pub fn covers(&self, name: &str, host: &str) -> bool {
+    pub(crate) fn covers(&self, name: &str, host: &str) -> bool {
         certificate::describe(self.text(&format!("{name}.pem"))).is_ok_and(|it| it.covers(host))
     }
 
     /// Returns the names of the token keys, such as `ops`.
-    pub fn token_keys(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn token_keys(&self) -> impl Iterator<Item = &str> {
         self.files.keys().filter_map(|name| name.strip_suffix(".pub.pem"))
     }
 
     /// Returns a host's CAs, certificate and token keys, by their paths in `/etc/kvs`.
-    pub fn certificates_for(&self, name: &str) -> Files {
+    pub(crate) fn certificates_for(&self, name: &str) -> Files {
         let own = [".pem", "-key.pem"].map(|end| (format!("node{end}"), format!("{name}{end}")));
         let public = self.token_keys().map(|key| format!("{key}.pub.pem"));
         let public = public.map(|file| (format!("keys/{file}"), file));
@@ -142,19 +142,19 @@ impl Keys {
         paths.filter_map(|(to, from)| Some((to, self.files.get(&from)?.clone()))).collect()
     }
 
-    pub fn secret_file(&self) -> Files {
+    pub(crate) fn secret_file(&self) -> Files {
         [(SECRET.to_owned(), self.text(SECRET).to_owned())].into()
     }
 
     /// Returns the credentials that a node's host should have.
-    pub fn credentials_for(&self, name: &str) -> Credentials {
+    pub(crate) fn credentials_for(&self, name: &str) -> Credentials {
         let mut files = self.certificates_for(name);
         files.extend(self.secret_file());
         ledger::credentials(&files, name)
     }
 
     /// Returns the lost or stolen nodes that are not locked out yet.
-    pub fn stolen(&self) -> Vec<&str> {
+    pub(crate) fn stolen(&self) -> Vec<&str> {
         let nodes = self.stolen.values().filter_map(|credential| match credential {
             Credential::Stolen { node } => Some(node.as_str()),
             _ => None,
@@ -163,7 +163,7 @@ impl Keys {
     }
 
     /// Enters the current files in the ledger, unless there are none yet.
-    pub fn record(&mut self, changed_by: &str) -> Result {
+    pub(crate) fn record(&mut self, changed_by: &str) -> Result {
         if !self.has(SECRET) && self.ledger.entries.is_empty() {
             return Ok(());
         }
@@ -202,7 +202,7 @@ impl Keys {
 
     /// Returns what turns `before` into these keys. If that is interrupted, the secret file and the
     /// ledger come last, because they say that the rest exists.
-    pub fn changes_since(&self, before: &Self) -> Changes {
+    pub(crate) fn changes_since(&self, before: &Self) -> Changes {
         let written = self.files.iter().filter(|(name, text)| before.text(name) != *text);
         let mut changes: Changes = written.map(|(a, b)| (a.clone(), Some(b.clone()))).collect();
         changes.extend(before.files.keys().filter(|it| !self.has(it)).map(|it| (it.clone(), None)));
@@ -212,7 +212,7 @@ impl Keys {
 
     /// Creates what is missing, and reissues each certificate that is due or no longer fits.
     /// Clients also reach the nodes at the `shared` hosts.
-    pub fn complete(&mut self, nodes: &[Node], shared: &[String], clock: &Clock) -> Result {
+    pub(crate) fn complete(&mut self, nodes: &[Node], shared: &[String], clock: &Clock) -> Result {
         if !self.has(CA) {
             self.make_ca(CA, CA_KEY, clock)?;
         }
@@ -248,7 +248,7 @@ impl Keys {
 
     /// Gives a node a new key and certificate. That keeps any further hosts of the old one, unless
     /// the node has moved.
-    pub fn issue(&mut self, node: &Node, shared: &[String], clock: &Clock) -> Result {
+    pub(crate) fn issue(&mut self, node: &Node, shared: &[String], clock: &Clock) -> Result {
         let name = &node.name;
         if self.ca_end().is_some_and(|end| end <= clock.now()) {
             return Err(refused(format!(
@@ -267,26 +267,26 @@ impl Keys {
         Ok(())
     }
 
-    pub fn remove_node(&mut self, name: &str) {
+    pub(crate) fn remove_node(&mut self, name: &str) {
         self.files.remove(&format!("{name}.pem"));
         self.files.remove(&format!("{name}-key.pem"));
         self.ledger.hosts.remove(name);
     }
 
-    pub fn replace_token_key(&mut self) -> Result {
+    pub(crate) fn replace_token_key(&mut self) -> Result {
         let (private, public) = token::make_keys()?;
         self.put("ops.key", private);
         self.put("ops.pub.pem", public);
         Ok(())
     }
 
-    pub fn replace_gossip_key(&mut self, clock: &Clock) -> Result {
+    pub(crate) fn replace_gossip_key(&mut self, clock: &Clock) -> Result {
         self.put(SECRET, self.secret()?.with_gossip_key(GossipKey(clock.random())).to_text());
         Ok(())
     }
 
     /// Begins another cluster, and keeps the old one's secret under another name.
-    pub fn replace_secret(&mut self, clock: &Clock) {
+    pub(crate) fn replace_secret(&mut self, clock: &Clock) {
         if let Some(old) = self.files.remove(SECRET) {
             self.put(&format!("gossip-{}.key", clock.now().micros()), old);
             self.put(SECRET, new_secret());
@@ -309,23 +309,28 @@ impl Keys {
     }
 
     /// Returns when the last of the trusted CAs expires.
-    pub fn ca_end(&self) -> Option<Timestamp> {
+    pub(crate) fn ca_end(&self) -> Option<Timestamp> {
         let all = ders(self.text(CA));
         all.iter().filter_map(|der| certificate::validity(der).ok()).map(|(_, end)| end).max()
     }
 
-    pub fn is_rotating(&self) -> bool {
+    pub(crate) fn is_rotating(&self) -> bool {
         ders(self.text(NEW_CA)).first().is_some_and(|new| ders(self.text(CA)).contains(new))
     }
 
     /// Notes a theft, and creates a CA that the thief cannot have a certificate from.
-    pub fn report_theft(&mut self, name: &str, clock: &Clock) -> Result {
+    pub(crate) fn report_theft(&mut self, name: &str, clock: &Clock) -> Result {
         self.add_theft(clock.uuid().simple().to_string(), name, clock)
     }
 
     /// Prepares to overwrite a host that has the credentials `found`. What is unknown here counts as
     /// retired, so that whoever has put it there cannot do so again. Only a lockout stays in force.
-    pub fn overrule(&mut self, record: &Record, found: Credentials, clock: &Clock) -> Result {
+    pub(crate) fn overrule(
+        &mut self,
+        record: &Record,
+        found: Credentials,
+        clock: &Clock,
+    ) -> Result {
         let known =
             record.ledger.entries.iter().map(|(id, it)| (id.clone(), it.credential.clone()));
         for (id, credential) in known.chain(found) {
@@ -350,7 +355,7 @@ impl Keys {
     }
 
     /// With `vouches`, the old CA signs the new one, unless it has expired.
-    pub fn trust_new_ca(&mut self, vouches: bool, clock: &Clock) -> Result {
+    pub(crate) fn trust_new_ca(&mut self, vouches: bool, clock: &Clock) -> Result {
         if !self.has(NEW_CA) {
             self.make_new_ca(clock)?;
         }
@@ -370,28 +375,33 @@ impl Keys {
     }
 
     /// Returns until when a site that knows only the old CA can connect, if it can at all.
-    pub fn vouched_until(&self) -> Option<String> {
+    pub(crate) fn vouched_until(&self) -> Option<String> {
         certificate::describe(self.text(NEW_CHAIN)).ok().map(|signed| signed.not_after)
     }
 
     /// Returns since when the nodes have been trusting the new CA. The first call says that they do.
-    pub fn trusted_since(&mut self, now: Timestamp) -> String {
+    pub(crate) fn trusted_since(&mut self, now: Timestamp) -> String {
         self.files.entry(TRUSTED_AT.into()).or_insert_with(|| now.rfc3339()).trim().to_owned()
     }
 
-    pub fn switch_to_new_ca(&mut self, nodes: &[Node], shared: &[String], clock: &Clock) -> Result {
+    pub(crate) fn switch_to_new_ca(
+        &mut self,
+        nodes: &[Node],
+        shared: &[String],
+        clock: &Clock,
+    ) -> Result {
         self.put(CA_KEY, self.need(NEW_CA_KEY)?.to_owned());
         self.files.remove(CHAIN);
         self.files.extend(self.files.get(NEW_CHAIN).map(|chain| (CHAIN.into(), chain.clone())));
         nodes.iter().try_for_each(|node| self.issue(node, shared, clock))
     }
 
-    pub fn drop_old_ca(&mut self) {
+    pub(crate) fn drop_old_ca(&mut self) {
         self.put(CA, self.text(NEW_CA).to_owned());
         self.stolen.clear();
     }
 
-    pub fn end_rotation(&mut self) {
+    pub(crate) fn end_rotation(&mut self) {
         self.files.retain(|name, _| !name.starts_with("new/"));
     }
 }

@@ -16,11 +16,11 @@ use kvs_core::proto::secret::Secret;
 use kvs_runtime::certificate;
 
 /// Credentials by their fingerprints.
-pub type Credentials = BTreeMap<String, Credential>;
+pub(super) type Credentials = BTreeMap<String, Credential>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Credential {
+pub(crate) enum Credential {
     Ca {
         subject: String,
     },
@@ -41,7 +41,7 @@ pub enum Credential {
 
 impl Credential {
     /// Whether every host has it, and lets others in by it.
-    pub fn is_shared(&self) -> bool {
+    pub(crate) fn is_shared(&self) -> bool {
         matches!(self, Self::Ca { .. } | Self::TokenKey { .. })
     }
 }
@@ -59,7 +59,7 @@ impl fmt::Display for Credential {
 }
 
 /// Returns the credentials among the `files` of a host, where the certificate is `node`'s.
-pub fn credentials(files: &Files, node: &str) -> Credentials {
+pub(super) fn credentials(files: &Files, node: &str) -> Credentials {
     let mut found = Credentials::new();
     let mut add = |bytes: &[u8], credential| {
         found.insert(blake3::hash(bytes).to_hex().chars().take(32).collect(), credential)
@@ -89,7 +89,7 @@ pub fn credentials(files: &Files, node: &str) -> Credentials {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub(crate) struct Entry {
     #[serde(flatten)]
     pub credential: Credential,
     /// The revision that added it.
@@ -101,7 +101,7 @@ pub struct Entry {
 
 /// Only the entries are compared. The rest is for people, and for telling a drill from a disaster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     /// Rises with each change of the entries.
     pub revision: u64,
     /// The command that made this revision, and when.
@@ -115,7 +115,7 @@ impl Ledger {
     /// Makes `held` the credentials in force, in a new revision if that is a change.
     ///
     /// Fails with a retired entry that is among them.
-    pub fn update(&mut self, held: &Credentials, changed_by: &str) -> Result<(), Entry> {
+    pub(crate) fn update(&mut self, held: &Credentials, changed_by: &str) -> Result<(), Entry> {
         let revision = self.revision + 1;
         let mut entries = self.entries.clone();
         for (id, credential) in held {
@@ -140,19 +140,19 @@ impl Ledger {
         Ok(())
     }
 
-    pub fn add_retired(&mut self, id: String, credential: Credential) {
+    pub(crate) fn add_retired(&mut self, id: String, credential: Credential) {
         self.revision += 1;
         let entry = Entry { credential, added: self.revision, retired: Some(self.revision) };
         self.entries.insert(id, entry);
     }
 
     /// Returns the credentials that have not been retired.
-    pub fn in_force(&self) -> impl Iterator<Item = (&String, &Entry)> {
+    pub(crate) fn in_force(&self) -> impl Iterator<Item = (&String, &Entry)> {
         self.entries.iter().filter(|(_, entry)| entry.retired.is_none())
     }
 
     /// Whether a node of this name has ever had a certificate.
-    pub fn knows(&self, name: &str) -> bool {
+    pub(crate) fn knows(&self, name: &str) -> bool {
         self.has(&Credential::Certificate { node: name.to_owned() }) || self.was_stolen(name)
     }
 
@@ -161,14 +161,14 @@ impl Ledger {
     }
 
     /// Whether a node of this name was ever removed as lost or stolen.
-    pub fn was_stolen(&self, name: &str) -> bool {
+    pub(crate) fn was_stolen(&self, name: &str) -> bool {
         self.has(&Credential::Stolen { node: name.to_owned() })
     }
 }
 
 /// What a host remembers, in `/etc/kvs/deployment.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Record {
+pub(crate) struct Record {
     /// The command that may change this host. Each step names the record that it expects.
     pub claimed_by: Uuid,
     /// The credentials that a command has put here. Any difference was made by hand.
@@ -178,7 +178,7 @@ pub struct Record {
 
 /// Something that a host knows and the keys do not.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Difference {
+pub(crate) enum Difference {
     /// Another copy of the keys has added this.
     Added(Credential),
     /// Another copy of the keys has retired this.
@@ -189,7 +189,7 @@ pub enum Difference {
 
 impl Record {
     /// Compares a host, which has this record and the credentials `found`, with our ledger.
-    pub fn differences(&self, found: &Credentials, ours: &Ledger) -> Vec<Difference> {
+    pub(crate) fn differences(&self, found: &Credentials, ours: &Ledger) -> Vec<Difference> {
         let is_in_force = |id| ours.entries.get(id).is_some_and(|entry| entry.retired.is_none());
         let mut differences = Vec::new();
         for (id, Entry { credential, retired, .. }) in &self.ledger.entries {
@@ -215,7 +215,7 @@ impl Record {
 
 impl Difference {
     /// Whether ignoring it would undo a rotation, or the lockout of a node in the `inventory`.
-    pub fn is_final(&self, inventory: &Inventory) -> bool {
+    pub(crate) fn is_final(&self, inventory: &Inventory) -> bool {
         match self {
             Self::Added(Credential::Stolen { node }) => inventory.node(node).is_some(),
             // A renewal revokes nothing.
@@ -224,15 +224,15 @@ impl Difference {
         }
     }
 
-    pub fn is_by_hand(&self) -> bool {
+    pub(crate) fn is_by_hand(&self) -> bool {
         matches!(self, Self::AddedByHand(_) | Self::RemovedByHand(_))
     }
 
-    pub fn is_added(&self) -> bool {
+    pub(crate) fn is_added(&self) -> bool {
         matches!(self, Self::Added(_) | Self::AddedByHand(_))
     }
 
-    pub fn credential(&self) -> &Credential {
+    pub(crate) fn credential(&self) -> &Credential {
         let (Self::Added(it) | Self::Retired(it) | Self::AddedByHand(it) | Self::RemovedByHand(it)) =
             self;
         it

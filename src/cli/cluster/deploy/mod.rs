@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 
 use self::facts::Facts;
-pub use self::keys::Keys;
+pub(crate) use self::keys::Keys;
 use super::inventory::Inventory;
 use crate::error::{CliError, Result};
 use crate::offline::files;
@@ -34,12 +34,12 @@ use crate::serve::pair;
 use kvs_runtime::clock::Clock;
 
 /// The contents of files, by their paths inside a directory.
-pub type Files = BTreeMap<String, String>;
+pub(crate) type Files = BTreeMap<String, String>;
 /// Files to write or, without contents, to delete, in this order.
-pub type Changes = Vec<(String, Option<String>)>;
+pub(crate) type Changes = Vec<(String, Option<String>)>;
 
 #[derive(Debug, Args)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// The hosts and settings
     #[arg(long)]
     inventory: PathBuf,
@@ -139,7 +139,7 @@ struct Situation {
     facts: BTreeMap<String, Result<Facts, String>>,
 }
 
-pub fn plan(args: &Plan) -> Result {
+pub(crate) fn plan(args: &Plan) -> Result {
     let inventory = Inventory::parse(&args.inventory, &files::read(&args.inventory)?)?;
     let read = |name: &String| {
         let answer = fs::read(args.facts.join(name)).ok()?;
@@ -163,7 +163,7 @@ pub fn plan(args: &Plan) -> Result {
 }
 
 /// Writes the files that `changes` has contents for. Only certificates and public keys are readable by others.
-pub fn write_files(dir: &Path, changes: &[(String, Option<String>)]) -> Result {
+pub(crate) fn write_files(dir: &Path, changes: &[(String, Option<String>)]) -> Result {
     for (name, text) in changes {
         let path = dir.join(name);
         let Some(text) = text else { continue };

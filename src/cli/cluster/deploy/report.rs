@@ -19,7 +19,7 @@ fn row([node, address, service, version, revision, keys, state]: [&str; 7]) -> S
     ))
 }
 
-pub fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
+pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
     let mut steps =
         vec![row(["node", "address", "service", "version", "revision", "keys", "state"])];
     let mut troubled = Vec::new();
@@ -73,7 +73,7 @@ pub fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
 }
 
 /// Names a lockout or a rotation that has yet to be completed.
-pub fn unfinished(keys: &Keys) -> Option<String> {
+pub(super) fn unfinished(keys: &Keys) -> Option<String> {
     let what = match keys.stolen().as_slice() {
         [] if keys.is_rotating() => "the CA has only partly been replaced".to_owned(),
         [] => return None,
@@ -83,7 +83,7 @@ pub fn unfinished(keys: &Keys) -> Option<String> {
 }
 
 /// Names the voters that are not in the inventory, and says if there could be more.
-pub fn odd_voters(situation: &Situation) -> Vec<String> {
+pub(super) fn odd_voters(situation: &Situation) -> Vec<String> {
     let known = situation.facts.values().flatten().filter_map(|facts| facts.quorum.known());
     let Some(status) = known.max_by_key(|it| (it.generation, it.epoch)) else { return vec![] };
     let inventory = &situation.inventory;
@@ -99,13 +99,13 @@ pub fn odd_voters(situation: &Situation) -> Vec<String> {
     lines
 }
 
-pub fn ca_warning(keys: &Keys, clock: &Clock) -> Option<Step> {
+pub(super) fn ca_warning(keys: &Keys, clock: &Clock) -> Option<Step> {
     let end = keys.ca_end().filter(|end| end.since(clock.now()) < REPLACE_CA_BEFORE)?;
     Some(Step::Warn(format!("the CA expires on {:.10}; {REPLACE_CA_ADVICE}", end.rfc3339())))
 }
 
 /// Returns the commands for a first request, which can be pasted into a shell.
-pub fn first_request(situation: &Situation, keys: &Keys, clock: &Clock) -> Vec<Step> {
+pub(super) fn first_request(situation: &Situation, keys: &Keys, clock: &Clock) -> Vec<Step> {
     let Situation { order, inventory, .. } = situation;
     let mut signers = keys.token_keys().map(|name| format!("{name}.key"));
     let Some(signer) = signers.find(|file| keys.files.contains_key(file)) else { return vec![] };

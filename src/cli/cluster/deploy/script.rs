@@ -22,7 +22,7 @@ struct Script<'a> {
     lines: Vec<String>,
 }
 
-pub fn write(steps: &[Step], situation: &Situation, args: &Plan) -> Result {
+pub(super) fn write(steps: &[Step], situation: &Situation, args: &Plan) -> Result {
     let mut script = Script { situation, args, lines: Vec::new() };
     // The first plan only looks, and nor does `status` do anything else.
     let only_looks = situation.facts.is_empty() && situation.order.command != Command::Logs;

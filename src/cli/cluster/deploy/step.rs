@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::{Changes, Command};
 
 #[derive(Clone, Debug)]
-pub enum Step {
+pub(super) enum Step {
     /// Keeps other commands on this machine out of the keys.
     Lock,
     /// Tells the operator how things stand. A dry run leaves it out.
@@ -33,7 +33,7 @@ pub enum Step {
 }
 
 #[derive(Clone, Debug)]
-pub struct Call {
+pub(super) struct Call {
     pub node: String,
     pub action: Action,
     /// What the operator is told, if anything.
@@ -47,7 +47,7 @@ pub struct Call {
 
 /// What a host does. `host.sh` has the details.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub(super) enum Action {
     Look(Question),
     /// Makes this command the only one that may change the host.
     Claim,
@@ -89,7 +89,7 @@ pub enum Action {
 
 /// What a look asks, besides the files and the state of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Question {
+pub(super) enum Question {
     Nothing,
     /// Whether a node can be installed, and which binary there is.
     Requirements,
@@ -100,7 +100,7 @@ pub enum Question {
 
 impl Call {
     /// Returns a call that leaves the host's files alone.
-    pub fn new(node: &str, action: Action, text: impl Into<String>) -> Self {
+    pub(super) fn new(node: &str, action: Action, text: impl Into<String>) -> Self {
         let (node, text) = (node.to_owned(), text.into());
         Self { node, action, text, expected: None, changes: Vec::new(), program: None }
     }

@@ -17,7 +17,7 @@ const KVS_EXPIRES_AT: HeaderName = HeaderName::from_static("kvs-expires-at");
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// How a record differs from the node's value.
-pub enum Mismatch {
+pub(super) enum Mismatch {
     None,
     /// Only the lifetime differs from that of the version with this `ETag`.
     Lifetime(String),
@@ -26,7 +26,7 @@ pub enum Mismatch {
 }
 
 /// Reads the record's key and compares the two.
-pub async fn compare(client: &Client, record: &ImportLine) -> Result<Mismatch> {
+pub(super) async fn compare(client: &Client, record: &ImportLine) -> Result<Mismatch> {
     let request = NodeRequest::get(&key_path("kv", &record.key));
     let response = match client.send(request).await {
         Err(error) if error.code() == "key_not_found" => return Ok(Mismatch::Value),
@@ -74,7 +74,7 @@ async fn has_value(client: &Client, mut response: Response, record: &ImportLine)
 
 /// Gives the version `etag` a new lifetime, which adds no revision to its history. Returns `false`
 /// if the record has to be written instead.
-pub async fn touch(
+pub(super) async fn touch(
     client: &Client,
     record: &ImportLine,
     etag: &str,

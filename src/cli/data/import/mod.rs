@@ -5,7 +5,7 @@
 
 mod changed;
 mod source;
-pub mod tree;
+pub(crate) mod tree;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -65,7 +65,7 @@ records stored so far. To resume, run it again with the --from value in the erro
 #[derive(Clone, Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
-pub struct Import {
+pub(crate) struct Import {
     /// A directory, a file written by `kvs export`, or `-` to read an export from standard input
     #[arg(value_name = "DIR|FILE|-")]
     from: PathBuf,
@@ -96,7 +96,12 @@ pub struct Import {
     first_line: u64,
 }
 
-pub async fn import(client: &Client, args: &Import, clock: &Clock, out: &mut Output<'_>) -> Result {
+pub(crate) async fn import(
+    client: &Client,
+    args: &Import,
+    clock: &Clock,
+    out: &mut Output<'_>,
+) -> Result {
     let found = source::start(args)?;
     let tally = if args.dry_run {
         dry_run(client, clock, args, found, out).await?

@@ -20,7 +20,7 @@ use kvs_server::ops::consul::is_reserved;
 const READ_AHEAD_MAX: usize = 4;
 
 /// A location in the input.
-pub struct InputPosition {
+pub(super) struct InputPosition {
     /// For messages, e.g. "line 7".
     pub name: String,
     /// `None` when importing a directory.
@@ -33,7 +33,7 @@ impl InputPosition {
     }
 
     /// Builds the error for an import that stopped here after storing `stored` records.
-    pub fn stopped(&self, stored: u64, cause: CliError) -> CliError {
+    pub(super) fn stopped(&self, stored: u64, cause: CliError) -> CliError {
         let name = &self.name;
         let stored = count(stored, "record");
         let resume =
@@ -43,7 +43,7 @@ impl InputPosition {
 }
 
 /// A message from the reader thread.
-pub enum SourceEvent {
+pub(super) enum SourceEvent {
     Record(InputPosition, ImportLine),
     Skipped(String),
     Failed(InputPosition, CliError),
@@ -61,7 +61,7 @@ fn open(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
 }
 
 /// Starts the reader thread.
-pub fn start(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
+pub(super) fn start(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
     let (to, found) = mpsc::channel(READ_AHEAD_MAX);
     let Import { from, prefix, private, first_line, .. } = args.clone();
     match open(&from)? {

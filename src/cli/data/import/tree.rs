@@ -26,7 +26,7 @@ const USE_PRIVATE: &str = "use --private to include it";
 /// Neither a repository nor its rules are content.
 const NEVER_SENT: [&str; 7] = [".git", ".hg", ".jj", ".svn", ".gitignore", ".ignore", ".kvsignore"];
 
-pub struct TreeFile {
+pub(crate) struct TreeFile {
     pub record: ImportLine,
     pub is_executable: bool,
     /// Whether its own mode or a directory's keeps other users from reading it.
@@ -35,18 +35,18 @@ pub struct TreeFile {
 
 impl TreeFile {
     /// Fails if the file is not what its name says.
-    pub fn check(&self, root: &Path) -> Result<(), String> {
+    pub(crate) fn check(&self, root: &Path) -> Result<(), String> {
         check_file(&root.join(self.record.key.as_str()), &self.record.value)
     }
 }
 
 /// Yields each file under `root` that is not ignored, in name order, or why it cannot be used.
-pub fn walk(root: &Path, private: bool) -> impl Iterator<Item = Result<TreeFile, String>> {
+pub(crate) fn walk(root: &Path, private: bool) -> impl Iterator<Item = Result<TreeFile, String>> {
     walk_by(root, private, true, |_| true)
 }
 
 /// Like [`walk`], but it only visits the relative paths that are wanted, and obeys only `.kvsignore`.
-pub fn walk_selected(
+pub(crate) fn walk_selected(
     root: &Path,
     private: bool,
     is_wanted: impl Fn(&Path) -> bool + Send + Sync + 'static,

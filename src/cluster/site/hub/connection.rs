@@ -58,7 +58,7 @@ impl Drop for Registration<'_> {
     }
 }
 
-pub async fn run(hub: Hub, link: SiteLink) {
+pub(super) async fn run(hub: Hub, link: SiteLink) {
     let _closing = Closing(link.clone());
     let Ok((site, changed_at)) = hub.directory().authenticate(link.peer().key) else { return };
     let greeting = CancellationToken::new();

@@ -70,7 +70,7 @@ fn invalid(why: impl std::fmt::Display) -> SiteError {
 }
 
 /// Returns the key of `name` in `folder`.
-pub fn key_in(folder: &str, name: impl std::fmt::Display) -> Key {
+pub(super) fn key_in(folder: &str, name: impl std::fmt::Display) -> Key {
     Key::parse(&format!("{folder}/{name}")).unwrap_or_else(|_| unreachable!("names are checked"))
 }
 
@@ -79,7 +79,7 @@ type Denial = (Option<Arc<SiteRecord>>, String);
 
 /// A copy of those records in memory.
 #[derive(Default)]
-pub struct Directory {
+pub(super) struct Directory {
     /// Each record with its timestamp, by name.
     sites: BTreeMap<String, (Arc<SiteRecord>, Timestamp)>,
     /// The names that each key and each number has been seen under. Check them against `sites`.
@@ -92,7 +92,7 @@ pub struct Directory {
 }
 
 impl Directory {
-    pub fn load(store: &Store) -> Self {
+    pub(super) fn load(store: &Store) -> Self {
         let mut all = Self::default();
         let loaded = [SITES, REMOVED, RETIRED].into_iter().try_for_each(|folder| {
             let keys =
@@ -135,11 +135,11 @@ impl Directory {
     }
 
     /// The sites, in the order of their names.
-    pub fn records(&self) -> impl Iterator<Item = &Arc<SiteRecord>> {
+    pub(super) fn records(&self) -> impl Iterator<Item = &Arc<SiteRecord>> {
         self.sites.values().map(|(site, _)| site).filter(|site| !self.is_removed(site))
     }
 
-    pub fn get(&self, name: &str) -> Option<&Arc<SiteRecord>> {
+    pub(super) fn get(&self, name: &str) -> Option<&Arc<SiteRecord>> {
         self.sites.get(name).map(|(site, _)| site).filter(|site| !self.is_removed(site))
     }
 
@@ -158,12 +158,15 @@ impl Directory {
     }
 
     /// Whether a connection that began with this record may go on.
-    pub fn is_current(&self, site: &Arc<SiteRecord>) -> bool {
+    pub(super) fn is_current(&self, site: &Arc<SiteRecord>) -> bool {
         self.get(&site.name) == Some(site) && !self.retired.contains_key(&site.key)
     }
 
     /// Finds the site that has `key`, and the timestamp of its record.
-    pub fn authenticate(&self, key: SiteKey) -> Result<(Arc<SiteRecord>, Timestamp), Denial> {
+    pub(super) fn authenticate(
+        &self,
+        key: SiteKey,
+    ) -> Result<(Arc<SiteRecord>, Timestamp), Denial> {
         if let Some((name, number)) = self.retired.get(&key) {
             // A removed site must not show up as an error of the next one with its name.
             let site = self.get(name).filter(|site| Some(site.number()) == *number).cloned();

@@ -31,7 +31,7 @@ const REVOKED_PER_FRAME: usize = 256;
 const HEARTBEAT_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
-pub struct PushQueue {
+pub(super) struct PushQueue {
     state: Mutex<State>,
     changed: Notify,
 }
@@ -92,7 +92,7 @@ impl State {
 }
 
 impl PushQueue {
-    pub fn push(&self, FeedEntry { key, is_touch, .. }: &FeedEntry, now: Instant) {
+    pub(super) fn push(&self, FeedEntry { key, is_touch, .. }: &FeedEntry, now: Instant) {
         let mut state = self.state.lock();
         state.drop_backlog(now);
         let queued = &mut state.queued;
@@ -106,35 +106,35 @@ impl PushQueue {
         self.changed.notify_one();
     }
 
-    pub fn request_session(&self) {
+    pub(super) fn request_session(&self) {
         self.state.lock().is_session_due = true;
         self.changed.notify_one();
     }
 
     /// The site lacks something until it has had a complete session that begins after this call.
-    pub fn note_gap(&self) {
+    pub(super) fn note_gap(&self) {
         self.state.lock().gaps += 1;
     }
 
-    pub fn note_comparison(&self) {
+    pub(super) fn note_comparison(&self) {
         let state = &mut *self.state.lock();
         state.gaps_compared.get_or_insert(state.gaps);
     }
 
-    pub fn note_session_end(&self, is_complete: bool) {
+    pub(super) fn note_session_end(&self, is_complete: bool) {
         let mut state = self.state.lock();
         state.gaps_closed = state.gaps_compared.take().filter(|_| is_complete);
     }
 
     /// Whether the site is known to have all that this hub has for it.
-    pub fn is_delivered(&self) -> bool {
+    pub(super) fn is_delivered(&self) -> bool {
         let state = self.state.lock();
         !state.has_gap() && !state.is_pushing()
     }
 
     /// Like [`Self::is_delivered`], but overlooks pushes that began since the previous call. Otherwise
     /// every write would make the hub store and replicate the status of every site.
-    pub fn keeps_up(&self) -> bool {
+    pub(super) fn keeps_up(&self) -> bool {
         let mut state = self.state.lock();
         let is_pushing = state.is_pushing();
         let is_slow = std::mem::replace(&mut state.was_pushing, is_pushing) && is_pushing;
@@ -147,13 +147,13 @@ impl PushQueue {
         state.was_pushing &= state.is_pushing();
     }
 
-    pub fn announce_stop(&self) {
+    pub(super) fn announce_stop(&self) {
         self.state.lock().is_stop_due = true;
         self.changed.notify_one();
     }
 
     /// Tells the site about these, if they have changed.
-    pub fn announce(&self, is_cut_off: bool, system: &Arc<SystemSet>) {
+    pub(super) fn announce(&self, is_cut_off: bool, system: &Arc<SystemSet>) {
         let mut state = self.state.lock();
         if state.is_cut_off != is_cut_off || !Arc::ptr_eq(&state.system, system) {
             state.is_cut_off = is_cut_off;
@@ -163,14 +163,14 @@ impl PushQueue {
     }
 
     /// Tells the site where to dial, if that has changed.
-    pub fn announce_hubs(&self, hubs: Vec<HubAddress>) {
+    pub(super) fn announce_hubs(&self, hubs: Vec<HubAddress>) {
         self.state.lock().hubs = Some(hubs);
         self.changed.notify_one();
     }
 
     /// Sends pushes and notices to a site that has these `hubs`, and the `revocations` with this
     /// tag. Keeps `hubs` up to date.
-    pub async fn run_sender(
+    pub(super) async fn run_sender(
         &self,
         store: &Store,
         clock: &Clock,

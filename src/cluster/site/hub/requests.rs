@@ -47,7 +47,7 @@ struct Responder<'a> {
     has_chunks: bool,
 }
 
-pub async fn serve(
+pub(super) async fn serve(
     hub: &Hub,
     connection: &SiteConnection,
     stream: Stream,

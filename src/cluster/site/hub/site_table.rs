@@ -23,7 +23,7 @@ use kvs_core::proto::wire::RUNS_MAX;
 use kvs_store::ClockReading;
 
 /// A site's connection, once it has been welcomed.
-pub struct SiteConnection {
+pub(super) struct SiteConnection {
     pub id: u64,
     pub link: Arc<dyn Link<SitePeer>>,
     pub site: Arc<SiteRecord>,
@@ -46,30 +46,30 @@ pub struct SiteConnection {
 }
 
 impl SiteConnection {
-    pub fn end(&self, why: LinkError) {
+    pub(super) fn end(&self, why: LinkError) {
         self.ending.lock().get_or_insert(why);
         self.ended.cancel();
     }
 
-    pub fn site_clock(&self) -> ClockReading {
+    pub(super) fn site_clock(&self) -> ClockReading {
         *self.site_clock.lock()
     }
 
     /// Whether the hub has seen all that the site can have got from other members. Call this only for
     /// a request: between its hello and its first request, a site may still be using its old hub.
-    pub fn has_caught_up(&self, hub: &Hub) -> bool {
+    pub(super) fn has_caught_up(&self, hub: &Hub) -> bool {
         hub.is_caught_up(*self.first_request_at.get_or_init(|| hub.clock().instant()))
     }
 
     /// The site's dots that the hub has seen. Leaving out the oldest only makes the site send more.
-    pub fn seen(&self, hub: &Hub) -> Vec<Run> {
+    pub(super) fn seen(&self, hub: &Hub) -> Vec<Run> {
         let mut runs: Vec<_> =
             hub.store().sessions().context().runs_of(self.site.number()).collect();
         runs.split_off(runs.len().saturating_sub(RUNS_MAX))
     }
 
     /// Fails if the connection has to end. Call this once in each [`TICK`].
-    pub fn check(&self, hub: &Hub, authorities: &[CaHash]) -> Result<(), LinkError> {
+    pub(super) fn check(&self, hub: &Hub, authorities: &[CaHash]) -> Result<(), LinkError> {
         let silence = self.silence.lock().tick(TICK, self.link.received());
         if silence > patience(self.hello.is_metered) + 4 * self.link.round_trip() {
             return Err(LinkError::Silent);
@@ -89,7 +89,7 @@ impl SiteConnection {
 
 /// One site.
 #[derive(Default)]
-pub struct SiteEntry {
+pub(super) struct SiteEntry {
     pub connection: Option<Arc<SiteConnection>>,
     /// Ends the connection that has not been welcomed yet. There is only one at a time.
     pub greeting: CancellationToken,
@@ -105,7 +105,7 @@ pub struct SiteEntry {
 }
 
 #[derive(Default)]
-pub struct SiteTable {
+pub(super) struct SiteTable {
     all: BTreeMap<SiteNumber, SiteEntry>,
     /// The connected sites by their prefixes.
     by_prefix: BTreeMap<String, BTreeSet<SiteNumber>>,
@@ -116,16 +116,19 @@ pub struct SiteTable {
 }
 
 impl SiteTable {
-    pub fn of(&mut self, site: &SiteRecord) -> &mut SiteEntry {
+    pub(super) fn of(&mut self, site: &SiteRecord) -> &mut SiteEntry {
         self.all.entry(site.number()).or_default()
     }
 
-    pub fn connections(&self) -> impl Iterator<Item = &Arc<SiteConnection>> {
+    pub(super) fn connections(&self) -> impl Iterator<Item = &Arc<SiteConnection>> {
         self.all.values().filter_map(|entry| entry.connection.as_ref())
     }
 
     /// The connections of the sites that hold `key`, some of them more than once.
-    pub fn readers<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = &'a Arc<SiteConnection>> {
+    pub(super) fn readers<'a>(
+        &'a self,
+        key: &'a Key,
+    ) -> impl Iterator<Item = &'a Arc<SiteConnection>> {
         let text = key.as_str();
         let folders = text.match_indices('/').map(|(at, _)| text.split_at(at).0);
         let sites = folders.chain(["", text]).filter_map(|prefix| self.by_prefix.get(prefix));
@@ -135,7 +138,10 @@ impl SiteTable {
     }
 
     /// Adds a connection, and returns the one that it replaces.
-    pub fn enter(&mut self, connection: &Arc<SiteConnection>) -> Option<Arc<SiteConnection>> {
+    pub(super) fn enter(
+        &mut self,
+        connection: &Arc<SiteConnection>,
+    ) -> Option<Arc<SiteConnection>> {
         let old = self.of(&connection.site).connection.clone();
         if let Some(old) = &old {
             self.leave(old);
@@ -148,7 +154,7 @@ impl SiteTable {
     }
 
     /// Removes a connection. Returns `false` if it has been replaced already.
-    pub fn leave(&mut self, connection: &Arc<SiteConnection>) -> bool {
+    pub(super) fn leave(&mut self, connection: &Arc<SiteConnection>) -> bool {
         if self.of(&connection.site).connection.take_if(|it| Arc::ptr_eq(it, connection)).is_none()
         {
             return false;
@@ -164,7 +170,7 @@ impl SiteTable {
     }
 
     /// Drops the least advanced value of a site that is away. Returns whether there was one.
-    pub fn make_room(&mut self) -> bool {
+    pub(super) fn make_room(&mut self) -> bool {
         let away = self
             .all
             .values_mut()

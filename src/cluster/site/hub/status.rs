@@ -28,7 +28,7 @@ const LOG_PAUSE: Duration = Duration::from_secs(10);
 /// A site that returns within this time is taken to have the same faults, until it has said.
 const FAULTS_KEPT: Duration = Duration::from_secs(60);
 
-pub const NEWER_TERMS: &str = "the site has newer settings than this hub; if the cluster was \
+pub(super) const NEWER_TERMS: &str = "the site has newer settings than this hub; if the cluster was \
                                restored, repeat the lost changes with `kvs site set`";
 
 /// Whether a site is connected.
@@ -71,7 +71,7 @@ pub struct SiteView {
 
 /// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub(super) struct Status {
     hub: String,
     /// Set while the site is connected.
     presence: Option<Presence>,
@@ -108,21 +108,21 @@ struct Presence {
 }
 
 impl Status {
-    pub fn leave(&mut self, connection: u64, heard_at: Timestamp) {
+    pub(super) fn leave(&mut self, connection: u64, heard_at: Timestamp) {
         if self.presence.take_if(|it| it.connection == connection).is_some() {
             self.heard_at = self.heard_at.max(Some(heard_at));
         }
     }
 
-    pub fn set_faults(&mut self, faults: Vec<SiteFault>) {
+    pub(super) fn set_faults(&mut self, faults: Vec<SiteFault>) {
         self.faults = Some(faults);
     }
 
-    pub fn terms_changed(&mut self) {
+    pub(super) fn terms_changed(&mut self) {
         self.error.take_if(|error| error == NEWER_TERMS);
     }
 
-    pub fn finish_session(&mut self, is_complete: bool, now: Timestamp) {
+    pub(super) fn finish_session(&mut self, is_complete: bool, now: Timestamp) {
         if is_complete {
             self.error = None;
         }

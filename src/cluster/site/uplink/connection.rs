@@ -27,9 +27,9 @@ use kvs_store::ClockReading;
 /// How long after a hub has announced its stop a request may wait for the next hub.
 const MOVE_WAIT: Duration = Duration::from_secs(4);
 
-pub type HubLink = Arc<dyn Link<HubPeer>>;
+pub(super) type HubLink = Arc<dyn Link<HubPeer>>;
 
-pub struct Connection {
+pub(super) struct Connection {
     pub site: Site,
     pub link: HubLink,
     pub welcome: Welcome,
@@ -45,7 +45,7 @@ pub struct Connection {
 
 /// What the next connection goes on with, so that even a brief contact makes progress.
 #[derive(Default)]
-pub struct Downloads {
+pub(super) struct Downloads {
     scope: SiteScope,
     /// The ranges that are left to compare: the start, the end, and whether it is known to differ.
     pub ranges: BTreeMap<Bytes, (Bytes, bool)>,
@@ -55,7 +55,7 @@ pub struct Downloads {
 }
 
 #[derive(Default)]
-pub struct Work {
+pub(super) struct Work {
     pub downloads: Downloads,
     /// The keys whose records the hub may lack, and those whose large values it does lack.
     pub to_push: KeyQueue,
@@ -76,7 +76,7 @@ pub struct Work {
 
 /// What has travelled since the session began.
 #[derive(Clone, Copy, Default)]
-pub struct Traffic {
+pub(super) struct Traffic {
     pub rounds: u64,
     pub records_sent: u64,
     pub records_received: u64,
@@ -85,7 +85,12 @@ pub struct Traffic {
 }
 
 impl Connection {
-    pub fn new(site: Site, link: HubLink, welcome: Welcome, mut downloads: Downloads) -> Self {
+    pub(super) fn new(
+        site: Site,
+        link: HubLink,
+        welcome: Welcome,
+        mut downloads: Downloads,
+    ) -> Self {
         let scope = welcome.terms.scope.clone();
         if downloads.scope != scope {
             downloads = Downloads { scope: scope.clone(), ..Downloads::default() };
@@ -107,7 +112,7 @@ impl Connection {
     }
 
     /// Takes over the hub's time and terms, and corrects the writes that need it.
-    pub async fn open(self: &Arc<Self>, hello_at: Instant) -> Result<(), LinkError> {
+    pub(super) async fn open(self: &Arc<Self>, hello_at: Instant) -> Result<(), LinkError> {
         let site = &self.site;
         let store = self.site.store();
         let Welcome { protocol, name, id, terms, seen, .. } = &self.welcome;
@@ -135,13 +140,13 @@ impl Connection {
     }
 
     /// Follows the hub's clock, whose last reading answered a message that was sent at `asked_at`.
-    pub async fn take_hub_time(&self, asked_at: Instant) -> Result<(), LinkError> {
+    pub(super) async fn take_hub_time(&self, asked_at: Instant) -> Result<(), LinkError> {
         let reading @ (_, at) = *self.hub_clock.lock();
         Ok(self.site.store().site().take_time(reading, at - asked_at).await?)
     }
 
     /// Takes note of all the hub's runs of this site.
-    pub async fn learn_seen(&self, seen: CausalContext) -> Result<(), LinkError> {
+    pub(super) async fn learn_seen(&self, seen: CausalContext) -> Result<(), LinkError> {
         self.work().seen.unite(&seen);
         if self.site.store().site().rise_above(seen).await? {
             return Ok(());
@@ -153,7 +158,7 @@ impl Connection {
 
     /// Holds new requests for the next hub, and waits for those already sent to this one. Returns the
     /// reason to end the connection.
-    pub async fn drain(&self) -> LinkError {
+    pub(super) async fn drain(&self) -> LinkError {
         {
             let mut state = self.site.state();
             state.connection = None;
@@ -165,7 +170,7 @@ impl Connection {
         stopping().into()
     }
 
-    pub fn close(&self) {
+    pub(super) fn close(&self) {
         self.site.state().connection = None;
         self.ended.cancel();
         self.link.close(Closed::Lost);
@@ -177,18 +182,18 @@ impl Connection {
     }
 
     /// Use [`Self::change`] instead if another stream may be waiting for the change.
-    pub fn work(&self) -> MutexGuard<'_, Work> {
+    pub(super) fn work(&self) -> MutexGuard<'_, Work> {
         self.work.lock()
     }
 
-    pub fn change<T>(&self, change: impl FnOnce(&mut Work) -> T) -> T {
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Work) -> T) -> T {
         let result = change(&mut self.work());
         self.changed.notify_waiters();
         result
     }
 
     /// Waits until `holds`. Cancel-safe.
-    pub async fn until(&self, holds: impl Fn(&Work) -> bool) {
+    pub(super) async fn until(&self, holds: impl Fn(&Work) -> bool) {
         loop {
             let changed = self.changed.notified();
             if holds(&self.work()) {
@@ -198,19 +203,19 @@ impl Connection {
         }
     }
 
-    pub fn is_up_to_date(&self) -> bool {
+    pub(super) fn is_up_to_date(&self) -> bool {
         let work = self.work();
         work.pacer.is_up_to_date()
             && work.downloads.lacking.is_idle()
             && self.site.store().site().unsent() == 0
     }
 
-    pub fn expect_answer(&self) {
+    pub(super) fn expect_answer(&self) {
         self.work().pacer.sent(self.link.received());
     }
 
     /// Asks for heartbeats while nothing arrives, and fails when it is time to give up.
-    pub async fn watch(&self) -> Result<Infallible, LinkError> {
+    pub(super) async fn watch(&self) -> Result<Infallible, LinkError> {
         let Self { site, link, .. } = self;
         loop {
             site.clock().tick(TICK).await;
@@ -233,7 +238,7 @@ impl Connection {
 
     /// Applies the hub's decisions, and queues what follows from them. If they were `compared`, and
     /// not merely pushed, a newer record on the site means that the hub lacks it.
-    pub async fn follow(
+    pub(super) async fn follow(
         &self,
         differences: Vec<Difference>,
         compared: bool,
@@ -266,24 +271,24 @@ impl Connection {
         Ok(())
     }
 
-    pub fn count_records(&self, direction: &'static str, count: u64) {
+    pub(super) fn count_records(&self, direction: &'static str, count: u64) {
         let records = &self.site.0.node.metrics.sync_records;
         records.get_or_create(&[("direction", direction)]).inc_by(count);
     }
 }
 
 /// A stream of requests. It is only opened for the first one, since many are never needed.
-pub struct Requests<'a> {
+pub(super) struct Requests<'a> {
     connection: &'a Connection,
     stream: Option<Stream>,
 }
 
 impl<'a> Requests<'a> {
-    pub fn new(connection: &'a Connection) -> Self {
+    pub(super) fn new(connection: &'a Connection) -> Self {
         Self { connection, stream: None }
     }
 
-    pub async fn send(&mut self, request: &SiteRequest) -> Result<(), LinkError> {
+    pub(super) async fn send(&mut self, request: &SiteRequest) -> Result<(), LinkError> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             none => none.insert(self.connection.link.open(StreamKind::Session).await?),
@@ -296,7 +301,7 @@ impl<'a> Requests<'a> {
     }
 
     /// Cancel-safe.
-    pub async fn receive(&mut self) -> Result<HubResponse, LinkError> {
+    pub(super) async fn receive(&mut self) -> Result<HubResponse, LinkError> {
         let Some(stream) = &mut self.stream else { return std::future::pending().await };
         let before = stream.bytes_received();
         let response = receive(stream).await?;

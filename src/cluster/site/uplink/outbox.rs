@@ -14,7 +14,7 @@ use kvs_store::{OutboxBatch, StorageError, Store};
 impl Session<'_> {
     /// Queues the writes that the hub lacks, oldest first. They need no comparison, so they leave at
     /// once. Returns the gaps to claim when they have arrived.
-    pub async fn queue_outbox(&mut self, with_floor: bool) -> Result<Vec<Run>, LinkError> {
+    pub(super) async fn queue_outbox(&mut self, with_floor: bool) -> Result<Vec<Run>, LinkError> {
         let connection = self.connection;
         let share = connection.share.clone();
         let seen = connection.work().seen.clone();
@@ -57,7 +57,7 @@ impl Session<'_> {
     }
 
     /// Asks the hub to count these dots as seen, and learns which it has accepted.
-    pub async fn claim(&mut self, gaps: Vec<Run>) -> Result<(), LinkError> {
+    pub(super) async fn claim(&mut self, gaps: Vec<Run>) -> Result<(), LinkError> {
         let connection = self.connection;
         let claimed: CausalContext = gaps.iter().copied().collect();
         let seen = self.ask_for_runs(&SiteRequest::Claim(gaps)).await?;
@@ -77,7 +77,7 @@ impl Session<'_> {
     }
 
     /// Turns the site's writes into reports if it may not make them, and the hub has not seen them.
-    pub async fn give_up_forbidden(&mut self) -> Result<(), LinkError> {
+    pub(super) async fn give_up_forbidden(&mut self) -> Result<(), LinkError> {
         let connection = self.connection;
         for range in connection.share.writable_ranges().gaps(&ALL_KEYS).collect::<Vec<_>>() {
             let (share, seen) = (connection.share.clone(), connection.work().seen.clone());
@@ -95,7 +95,7 @@ impl Session<'_> {
 
     /// Drops the records that the site may no longer read. Its own writes wait for a wider scope,
     /// unless the hub has seen them.
-    pub async fn drop_unshared(&mut self) -> Result<(), LinkError> {
+    pub(super) async fn drop_unshared(&mut self) -> Result<(), LinkError> {
         let Connection { site, share, .. } = self.connection;
         let unshared: Vec<_> = share.ranges.gaps(&ALL_KEYS).collect();
         for mut rest in unshared {
@@ -141,7 +141,7 @@ impl Session<'_> {
     }
 
     /// Returns those of the `runs` that the hub has seen in full.
-    pub async fn ask_seen(&mut self, runs: Vec<Run>) -> Result<CausalContext, LinkError> {
+    pub(super) async fn ask_seen(&mut self, runs: Vec<Run>) -> Result<CausalContext, LinkError> {
         if runs.is_empty() {
             return Ok(CausalContext::default());
         }

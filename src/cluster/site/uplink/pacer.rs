@@ -16,7 +16,7 @@ use kvs_core::proto::site::{Floor, SessionEnd};
 use kvs_runtime::config::SyncConfig;
 
 /// How often [`Pacer::tick`] has to be called.
-pub const TICK: Duration = Duration::from_millis(500);
+pub(super) const TICK: Duration = Duration::from_millis(500);
 /// A hub counts as silent if it owes an answer for this long, besides a few round trips.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// While all is well, a site has one session in this many sync intervals.
@@ -26,7 +26,7 @@ const METERED_IDLE: Duration = Duration::from_secs(900);
 
 /// What a tick calls for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Liveness {
+pub(super) enum Liveness {
     /// Something has arrived since the last tick.
     Heard,
     Quiet,
@@ -37,7 +37,7 @@ pub enum Liveness {
 
 /// Why the site and its hub will still differ after the present session.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Setback {
+pub(super) enum Setback {
     #[error("this site's disk is full")]
     DiskFull,
     #[error("the hub is behind this site's last one")]
@@ -53,7 +53,7 @@ pub enum Setback {
 
 /// How things have gone since the latest session began.
 #[derive(Clone, Default)]
-pub struct Outcome {
+pub(super) struct Outcome {
     pub setback: Option<Setback>,
     /// Whether some record of the hub's has not been stored.
     pub has_missed: bool,
@@ -65,11 +65,11 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    pub fn is_complete(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.setback.is_none() && !self.has_missed
     }
 
-    pub fn ending(&self) -> SessionEnd {
+    pub(super) fn ending(&self) -> SessionEnd {
         match self.setback {
             _ if self.is_complete() => SessionEnd::Complete,
             Some(Setback::OutOfScope(_)) => SessionEnd::OutOfScope,
@@ -81,7 +81,7 @@ impl Outcome {
 /// Makes the decisions for one connection.
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts about the connection")]
-pub struct Pacer {
+pub(super) struct Pacer {
     heartbeat: Duration,
     /// The pauses after a complete session, and after the first one that is not.
     idle: Duration,
@@ -112,7 +112,7 @@ pub struct Pacer {
 }
 
 impl Pacer {
-    pub fn new(settings: &SyncConfig) -> Self {
+    pub(super) fn new(settings: &SyncConfig) -> Self {
         let idle = match (settings.push, settings.metered) {
             (false, _) => settings.interval,
             (true, false) => settings.interval * IDLE_INTERVALS,
@@ -126,12 +126,12 @@ impl Pacer {
 /// Whether the hub is worth staying with.
 impl Pacer {
     /// The site has sent something. `received` is as in [`Self::tick`].
-    pub fn sent(&mut self, received: u64) {
+    pub(super) fn sent(&mut self, received: u64) {
         self.received_at_send = Some(received);
     }
 
     /// A [`TICK`] has passed. `received` grows whenever something arrives on the link.
-    pub fn tick(&mut self, received: u64, round_trip: Duration) -> Liveness {
+    pub(super) fn tick(&mut self, received: u64, round_trip: Duration) -> Liveness {
         let silence = self.silence.tick(TICK, received);
         if silence.is_zero() {
             self.unanswered = Duration::ZERO;
@@ -153,23 +153,23 @@ impl Pacer {
         }
     }
 
-    pub fn is_silent(&self) -> bool {
+    pub(super) fn is_silent(&self) -> bool {
         self.is_silent
     }
 
-    pub fn set_hub_cut_off(&mut self, is_cut_off: bool) {
+    pub(super) fn set_hub_cut_off(&mut self, is_cut_off: bool) {
         self.is_hub_cut_off = is_cut_off;
     }
 
-    pub fn set_missed_quorum(&mut self, has_missed: bool) {
+    pub(super) fn set_missed_quorum(&mut self, has_missed: bool) {
         self.has_missed_quorum = has_missed;
     }
 
-    pub fn has_missed_quorum(&self) -> bool {
+    pub(super) fn has_missed_quorum(&self) -> bool {
         self.has_missed_quorum
     }
 
-    pub fn is_hub_behind(&self) -> bool {
+    pub(super) fn is_hub_behind(&self) -> bool {
         self.hub_lacks_record || self.is_hub_cut_off || self.has_missed_quorum
     }
 }
@@ -177,35 +177,35 @@ impl Pacer {
 /// When a session is due.
 impl Pacer {
     /// Asks for a session that begins after this call.
-    pub fn request_session(&mut self) {
+    pub(super) fn request_session(&mut self) {
         self.requests += 1;
     }
 
-    pub fn is_session_due(&self) -> bool {
+    pub(super) fn is_session_due(&self) -> bool {
         self.requests > self.begun
     }
 
     /// Whether a long session should compare the keys again, without waiting for the next one.
-    pub fn is_comparison_due(&self) -> bool {
+    pub(super) fn is_comparison_due(&self) -> bool {
         self.requests > self.compared
     }
 
-    pub fn session_began(&mut self) {
+    pub(super) fn session_began(&mut self) {
         self.begun = self.requests;
         self.outcome = Outcome::default();
     }
 
-    pub fn comparison_began(&mut self) {
+    pub(super) fn comparison_began(&mut self) {
         self.compared = self.requests;
     }
 
     /// Whether the present session should claim a floor.
-    pub fn claims_floor(&self) -> bool {
+    pub(super) fn claims_floor(&self) -> bool {
         self.claims_floor
     }
 
     /// Returns the pause before the next session, unless one is requested.
-    pub fn session_ended(&mut self, floor: Floor) -> Duration {
+    pub(super) fn session_ended(&mut self, floor: Floor) -> Duration {
         debug_assert!(self.compared >= self.begun, "every session compares the keys");
         // If a floor has not helped, another one straight away would not either.
         self.claims_floor = floor == Floor::Now && !self.claims_floor;
@@ -223,22 +223,22 @@ impl Pacer {
     }
 
     /// Whether the last session was complete, and there has been no setback since.
-    pub fn was_complete(&self) -> bool {
+    pub(super) fn was_complete(&self) -> bool {
         self.synced.is_some()
     }
 
-    pub fn is_up_to_date(&self) -> bool {
+    pub(super) fn is_up_to_date(&self) -> bool {
         self.synced == Some(self.requests) && self.outcome.is_complete()
     }
 }
 
 /// What did not get through.
 impl Pacer {
-    pub fn outcome(&self) -> Outcome {
+    pub(super) fn outcome(&self) -> Outcome {
         self.outcome.clone()
     }
 
-    pub fn set_back(&mut self, setback: Setback) {
+    pub(super) fn set_back(&mut self, setback: Setback) {
         self.outcome.has_missed |= setback == Setback::DiskFull;
         self.hub_lacks_record |= setback == Setback::HubBehind;
         // The cap is often only a result of the other setback.
@@ -252,11 +252,11 @@ impl Pacer {
     }
 
     /// A value of the hub's has to be fetched again.
-    pub fn value_missed(&mut self) {
+    pub(super) fn value_missed(&mut self) {
         self.outcome.has_missed = true;
     }
 
-    pub fn value_postponed(&mut self, size: u64, why: String) {
+    pub(super) fn value_postponed(&mut self, size: u64, why: String) {
         // Deletes are always worth sending.
         let size = size.max(1);
         self.outcome.postponed_size = Some(self.outcome.postponed_size.unwrap_or(size).min(size));
@@ -264,24 +264,24 @@ impl Pacer {
     }
 
     /// The hub has postponed a record because its dot would add a run.
-    pub fn cap_reached(&mut self) {
+    pub(super) fn cap_reached(&mut self) {
         self.outcome.is_at_cap = true;
         self.set_back(Setback::AtCap);
     }
 
     /// Without this, a site at its quota or cap would send all of its values in every session.
-    pub fn is_worth_sending(&self, size: u64, adds_run: bool) -> bool {
+    pub(super) fn is_worth_sending(&self, size: u64, adds_run: bool) -> bool {
         self.outcome.postponed_size.is_none_or(|postponed| size < postponed)
             && !(adds_run && self.outcome.is_at_cap)
     }
 
     /// The hub has taken a claim or a part of the backlog.
-    pub fn progressed(&mut self) {
+    pub(super) fn progressed(&mut self) {
         self.outcome.has_progressed = true;
     }
 
     /// The hub may now have room for the writes that are waiting.
-    pub fn room_made(&mut self) {
+    pub(super) fn room_made(&mut self) {
         if self.outcome.setback.is_some() {
             self.request_session();
         }

@@ -22,7 +22,7 @@ const FIRST_FRAME_BYTES: usize = 2 << 10;
 
 /// Which of the two queues a stream works off.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Size {
+pub(super) enum Size {
     Small,
     Large,
 }
@@ -38,7 +38,7 @@ impl Size {
 }
 
 /// Pushes each new write. Those that the link cannot keep up with join the backlog.
-pub async fn run_push(
+pub(super) async fn run_push(
     connection: &Connection,
     mut feed: FeedReader,
 ) -> Result<Infallible, LinkError> {
@@ -95,7 +95,10 @@ fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, S
 }
 
 /// Sends the current records of the keys in a queue.
-pub async fn run_backlog(connection: &Connection, size: Size) -> Result<Infallible, LinkError> {
+pub(super) async fn run_backlog(
+    connection: &Connection,
+    size: Size,
+) -> Result<Infallible, LinkError> {
     let mut pusher = Pusher::new(connection, Some(size));
     let mut progress = connection.welcome.progress;
     let mut frame_bytes = FIRST_FRAME_BYTES;

@@ -16,7 +16,10 @@ use kvs_core::proto::site::{
 /// How many values are asked for at once, so that each does not cost a round trip.
 const FETCHES_MAX: usize = 16;
 
-pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infallible, LinkError> {
+pub(super) async fn listen(
+    connection: &Connection,
+    stream: &mut Stream,
+) -> Result<Infallible, LinkError> {
     let site = &connection.site;
     loop {
         let message = tokio::select! {
@@ -65,7 +68,7 @@ pub async fn listen(connection: &Connection, stream: &mut Stream) -> Result<Infa
     }
 }
 
-pub async fn run_pull(connection: &Connection) -> Result<Infallible, LinkError> {
+pub(super) async fn run_pull(connection: &Connection) -> Result<Infallible, LinkError> {
     let mut requests = Requests::new(connection);
     let mut asked = VecDeque::new();
     // Only the first value can have been begun on an earlier connection.

@@ -30,10 +30,10 @@ const LOOK_PAUSE_MAX: Duration = Duration::from_secs(30);
 const QUORUM_PAUSE: Duration = Duration::from_secs(60);
 
 /// A connection, and the hub's greeting if it has sent one yet.
-pub type Found = (HubLink, Option<Greeting>);
+pub(super) type Found = (HubLink, Option<Greeting>);
 
 /// The first stream, the welcome on it, and when the site sent its hello.
-pub type Greeting = (Stream, Welcome, Instant);
+pub(super) type Greeting = (Stream, Welcome, Instant);
 
 /// A hub that is left alone for a while.
 struct Refusal {
@@ -43,7 +43,7 @@ struct Refusal {
     is_about_clock: bool,
 }
 
-pub struct Search<'a> {
+pub(super) struct Search<'a> {
     site: &'a Site,
     refusals: Mutex<BTreeMap<HubAddress, Refusal>>,
     look_pause: Mutex<Backoff>,
@@ -52,7 +52,7 @@ pub struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    pub fn new(site: &'a Site) -> Self {
+    pub(super) fn new(site: &'a Site) -> Self {
         Self {
             site,
             refusals: Mutex::default(),
@@ -62,7 +62,7 @@ impl<'a> Search<'a> {
     }
 
     /// Dials until a hub welcomes the site, beginning with one that was `found` already.
-    pub async fn welcomed(&self, mut found: Option<Found>) -> (HubLink, Greeting) {
+    pub(super) async fn welcomed(&self, mut found: Option<Found>) -> (HubLink, Greeting) {
         loop {
             let link = match found.take() {
                 Some((link, Some(greeting))) => return (link, greeting),
@@ -77,7 +77,7 @@ impl<'a> Search<'a> {
     }
 
     /// Waits until the `current` connection is worth leaving, and another has been made.
-    pub async fn better(&self, current: &Connection) -> Found {
+    pub(super) async fn better(&self, current: &Connection) -> Found {
         loop {
             tokio::select! {
                 biased;
@@ -223,7 +223,7 @@ impl<'a> Search<'a> {
     }
 
     /// Takes note of why a connection has ended.
-    pub fn ended(&self, connection: &Connection, error: &LinkError) {
+    pub(super) fn ended(&self, connection: &Connection, error: &LinkError) {
         let hub = &connection.link.peer().address;
         if connection.work().pacer.was_complete()
             && !matches!(error, LinkError::ClosedByHub(CloseReason::Replaced))

@@ -38,7 +38,7 @@ const PARTS_MAX: usize = 64;
 /// The pause after a comparison that pushes have asked for, since more will follow under load.
 const PAUSE: Duration = Duration::from_millis(200);
 
-pub async fn run_anti_entropy(connection: &Connection) -> Result<Infallible, LinkError> {
+pub(super) async fn run_anti_entropy(connection: &Connection) -> Result<Infallible, LinkError> {
     let mut rng = connection.site.clock().rng();
     let mut session = Session { connection, requests: Requests::new(connection), is_first: true };
     loop {
@@ -51,7 +51,7 @@ pub async fn run_anti_entropy(connection: &Connection) -> Result<Infallible, Lin
     }
 }
 
-pub struct Session<'a> {
+pub(super) struct Session<'a> {
     pub connection: &'a Connection,
     pub requests: Requests<'a>,
     pub is_first: bool,
@@ -162,13 +162,13 @@ impl Session<'_> {
         Ok(gaps)
     }
 
-    pub async fn ask(&mut self, request: &SiteRequest) -> Result<(), LinkError> {
+    pub(super) async fn ask(&mut self, request: &SiteRequest) -> Result<(), LinkError> {
         self.connection.work().traffic.rounds += 1;
         self.requests.send(request).await
     }
 
     /// Asks how far the members' timestamps reach. A hub only tells once it has caught up.
-    pub async fn ask_high_water(&mut self) -> Result<Option<Timestamp>, LinkError> {
+    pub(super) async fn ask_high_water(&mut self) -> Result<Option<Timestamp>, LinkError> {
         self.ask(&SiteRequest::High).await?;
         match self.requests.receive().await? {
             HubResponse::High(high_water) => Ok(high_water),

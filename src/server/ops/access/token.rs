@@ -35,7 +35,7 @@ pub struct Claims {
 
 /// A token with a verified signature.
 #[derive(Clone, Debug)]
-pub struct Token {
+pub(super) struct Token {
     pub claims: Claims,
     /// The parsed scopes. Unknown ones are ignored.
     pub scopes: Vec<TokenScope>,

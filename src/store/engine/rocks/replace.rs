@@ -27,21 +27,21 @@ pub(super) struct DatabasePlace {
 }
 
 impl DatabasePlace {
-    pub fn open(path: &Path) -> Result<Self, StorageError> {
+    pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
         let parent = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
         let parent = fs::create_dir_all(parent).and_then(|()| Pinned::open(parent));
         Ok(Self { parent: parent.map_err(dir::failed(path))?, path: path.to_owned() })
     }
 
     /// The directory that has the database's name, followed by `suffix`.
-    pub fn beside(&self, suffix: &str) -> PathBuf {
+    pub(super) fn beside(&self, suffix: &str) -> PathBuf {
         let mut name = self.path.file_name().unwrap_or_default().to_owned();
         name.push(suffix);
         self.parent.join(name)
     }
 
     /// Completes a replacement that was interrupted after the old database was moved away.
-    pub fn resume(&self) -> Result<(), StorageError> {
+    pub(super) fn resume(&self) -> Result<(), StorageError> {
         let [current, new] = ["", ".new"].map(|suffix| self.beside(suffix));
         if !current.exists() && new.exists() {
             let _unused = dir::lock(&new)?;

@@ -64,7 +64,7 @@ impl Drop for Scratch {
 impl Salvaged {
     /// Works in the directory `scratch`, which may be on another disk. Only the `wanted`
     /// blobs can be read later.
-    pub fn gather(
+    pub(super) fn gather(
         rocks: &Rocks,
         scratch: PathBuf,
         wanted: &KeyFilter<'_>,

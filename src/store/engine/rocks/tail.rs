@@ -28,7 +28,7 @@ pub(super) struct Tail {
 
 impl Tail {
     /// Whether the log in `dir` has lost something, or has not grown although it `must_grow`.
-    pub fn is_lost(&mut self, dir: &Path, must_grow: bool) -> io::Result<bool> {
+    pub(super) fn is_lost(&mut self, dir: &Path, must_grow: bool) -> io::Result<bool> {
         let length = self.length;
         let is_intact = self.follow(dir)?;
         if self.length > length {

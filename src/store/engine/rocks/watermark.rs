@@ -28,9 +28,9 @@ pub(super) struct Watermark {
 
 impl Watermark {
     /// A backup has no file, so that it cannot pass for the node that it was taken from.
-    pub const OF_BACKUP: Self = Self { commit: Some(0), file: None };
+    pub(super) const OF_BACKUP: Self = Self { commit: Some(0), file: None };
 
-    pub fn read(dir: &Path) -> Result<Self, StorageError> {
+    pub(super) fn read(dir: &Path) -> Result<Self, StorageError> {
         let mut commit = None;
         for (_, path) in dir::numbered(dir, SUFFIX) {
             let bytes = match fs::read(&path) {
@@ -49,7 +49,7 @@ impl Watermark {
     }
 
     /// Creates the watermark of a new database, unless there is one.
-    pub fn begin(&mut self, dir: &Path) -> Result<(), StorageError> {
+    pub(super) fn begin(&mut self, dir: &Path) -> Result<(), StorageError> {
         if self.commit.is_none() {
             create(dir, 0).map_err(dir::failed(dir))?;
             self.commit = Some(0);
@@ -57,12 +57,12 @@ impl Watermark {
         Ok(())
     }
 
-    pub fn commit(&self) -> Option<u64> {
+    pub(super) fn commit(&self) -> Option<u64> {
         self.commit
     }
 
     /// Fails if a database that ends at `commit` may have lost commits.
-    pub fn check(&self, commit: u64) -> Result<(), StorageError> {
+    pub(super) fn check(&self, commit: u64) -> Result<(), StorageError> {
         Err(StorageError::Corrupt(match self.commit {
             Some(last) if commit >= last => return Ok(()),
             Some(last) => format!("the latest commits are missing ({} of them)", last - commit),
@@ -72,7 +72,7 @@ impl Watermark {
 
     /// Records that everything up to `commit` is durable. A watermark that lags is still right, so
     /// this syncs only a new file, and ignores errors.
-    pub fn advance(&mut self, dir: &Path, commit: u64) {
+    pub(super) fn advance(&mut self, dir: &Path, commit: u64) {
         if Some(commit) <= self.commit {
             return;
         }

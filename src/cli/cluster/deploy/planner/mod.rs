@@ -34,7 +34,7 @@ struct Planner<'a> {
 
 /// Returns the steps of a command or, if there are no facts yet, the looks that it begins with.
 /// `clock` gives the time and the entropy for new keys.
-pub fn plan(situation: &Situation, clock: &Clock) -> Result<Vec<Step>> {
+pub(super) fn plan(situation: &Situation, clock: &Clock) -> Result<Vec<Step>> {
     let Situation { order, keys, .. } = situation;
     let mut planner = Planner {
         situation,

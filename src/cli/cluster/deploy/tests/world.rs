@@ -27,7 +27,7 @@ use kvs_runtime::clock::{Clock, Fixed};
 const NOW: u64 = 1_767_225_600_000_000;
 
 #[derive(Clone, Default)]
-pub struct Machine {
+pub(super) struct Machine {
     pub facts: Facts,
     pub is_off: bool,
     /// What it has once trusted, and a command or its root has taken away.
@@ -39,7 +39,7 @@ pub struct Machine {
 
 impl Machine {
     /// Returns the CAs, the token keys and the gossip key.
-    pub fn trusted(&self) -> BTreeSet<String> {
+    pub(super) fn trusted(&self) -> BTreeSet<String> {
         let files = &self.facts.files;
         let shared =
             files.iter().filter(|(name, _)| name.starts_with("keys/") || *name == "gossip.key");
@@ -50,11 +50,11 @@ impl Machine {
         self.facts.files.get("ca.pem").map(|pem| issuers(pem)).unwrap_or_default()
     }
 
-    pub fn accepts(&self, other: &Self) -> bool {
+    pub(super) fn accepts(&self, other: &Self) -> bool {
         self.cas().contains(&issuers(&other.facts.files["node.pem"])[0])
     }
 
-    pub fn edit(&mut self, name: &str, text: Option<String>) {
+    pub(super) fn edit(&mut self, name: &str, text: Option<String>) {
         let before = self.trusted();
         apply(&mut self.facts.files, &[(name.to_owned(), text)]);
         self.dropped_by_hand.extend(&before - &self.trusted());
@@ -80,14 +80,14 @@ fn apply(files: &mut Files, changes: &[(String, Option<String>)]) {
 
 /// Somebody with a copy of the keys and of the inventory.
 #[derive(Clone, Default)]
-pub struct Operator {
+pub(super) struct Operator {
     pub keys: Files,
     pub nodes: Vec<String>,
     pub program: String,
 }
 
 /// A command in progress.
-pub struct Run {
+pub(super) struct Run {
     pub operator: usize,
     order: Order,
     steps: VecDeque<Step>,
@@ -98,7 +98,7 @@ pub struct Run {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub(super) enum Fault {
     Before,
     /// The host is cut off after this many of its files.
     Midway(usize),
@@ -106,7 +106,7 @@ pub enum Fault {
 }
 
 #[derive(Clone)]
-pub struct World {
+pub(super) struct World {
     pub machines: BTreeMap<String, Machine>,
     pub operators: [Operator; 2],
     /// The operator who has last changed a host.
@@ -117,7 +117,7 @@ pub struct World {
 
 impl World {
     /// The first operator has installed n1 to n4, and the second has a copy. n5 is bare.
-    pub fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         let names: Vec<_> = (1..=5).map(|at| format!("n{at}")).collect();
         let operator = Operator { nodes: names[..4].to_vec(), ..Operator::default() };
         let mut world = Self {
@@ -132,11 +132,11 @@ impl World {
         world
     }
 
-    pub fn machine(&mut self, name: &str) -> &mut Machine {
+    pub(super) fn machine(&mut self, name: &str) -> &mut Machine {
         self.machines.get_mut(name).unwrap()
     }
 
-    pub fn begin(operator: usize, command: &str) -> Run {
+    pub(super) fn begin(operator: usize, command: &str) -> Run {
         #[derive(Parser)]
         struct Line {
             #[command(flatten)]
@@ -155,7 +155,7 @@ impl World {
     }
 
     /// Runs a command to its end. Returns what it has said, as an error if it has failed.
-    pub fn run(&mut self, operator: usize, command: &str) -> Result<String, String> {
+    pub(super) fn run(&mut self, operator: usize, command: &str) -> Result<String, String> {
         let mut run = Self::begin(operator, command);
         loop {
             match self.advance(&mut run, None) {
@@ -167,12 +167,12 @@ impl World {
     }
 
     #[track_caller]
-    pub fn must(&mut self, operator: usize, command: &str) -> String {
+    pub(super) fn must(&mut self, operator: usize, command: &str) -> String {
         self.run(operator, command).unwrap()
     }
 
     #[track_caller]
-    pub fn refuses(&mut self, operator: usize, command: &str, words: &str) {
+    pub(super) fn refuses(&mut self, operator: usize, command: &str, words: &str) {
         let files = |world: &Self| {
             let hosts = world.machines.values().map(|it| it.facts.files.clone());
             hosts.chain([world.operators[operator].keys.clone()]).collect::<Vec<_>>()
@@ -184,7 +184,7 @@ impl World {
     }
 
     /// Takes one step or makes one call. Returns whether the command has succeeded, once it has ended.
-    pub fn advance(&mut self, run: &mut Run, fault: Option<Fault>) -> Option<bool> {
+    pub(super) fn advance(&mut self, run: &mut Run, fault: Option<Fault>) -> Option<bool> {
         let Some(step) = run.steps.pop_front() else { return Some(true) };
         let operator = &mut self.operators[run.operator];
         let mut has_failed = fault.is_some();
