@@ -57,6 +57,10 @@ impl Feed<'_> {
         limit: usize,
     ) -> Result<Vec<FeedEntry>, Missed> {
         let after = *position;
+        // Otherwise a disk that cannot be read would reset a reader over and over, without a pause.
+        if after == self.position() {
+            return Ok(Vec::new());
+        }
         match self.store.blocking(move |store| store.feed().read(after, limit)).await {
             Ok(Some(entries)) => return Ok(entries),
             Ok(None) => {}

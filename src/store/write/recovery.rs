@@ -270,6 +270,8 @@ mod tests {
         Reopen { full: bool },
         /// The writer cannot read earlier revisions.
         History,
+        /// Every scan fails.
+        Scan,
     }
 
     #[derive(Debug, Default)]
@@ -319,6 +321,9 @@ mod tests {
             to: Option<&[u8]>,
             visit: &mut ScanVisitor<'_>,
         ) -> Result<(), StorageError> {
+            if self.faults.lock().contains(&Fault::Scan) {
+                return Err(StorageError::Engine("a test".to_owned()));
+            }
             self.memory.scan(family, from, to, visit)
         }
 
@@ -330,7 +335,7 @@ mod tests {
                 Fault::NoDescriptor { applied } => {
                     Some((applied, StorageError::NoDescriptor("a test".to_owned())))
                 }
-                Fault::Reopen { .. } | Fault::History => None,
+                _ => None,
             });
             if fails.as_ref().is_none_or(|(applied, _)| *applied) {
                 self.memory.commit(changes)?;
@@ -342,7 +347,7 @@ mod tests {
             *self.reopened.lock() += 1;
             let full = self.has(false, |fault| match fault {
                 Fault::Reopen { full } => Some(full),
-                Fault::Commit { .. } | Fault::NoDescriptor { .. } | Fault::History => None,
+                _ => None,
             });
             match full {
                 Some(true) => Err(StorageError::Full("a test".to_owned())),
@@ -368,6 +373,17 @@ mod tests {
         let key = Key::parse(at).unwrap();
         let write = Write { key, change, conditions: Vec::new(), uuid: None };
         store.write(write).await.map(drop)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_disk_that_cannot_be_read_resets_a_watcher_only_once() {
+        let (engine, store, _writer) = open();
+        let mut watcher = store.feed().watch(kvs_core::model::Prefix::all(), None);
+        put(&store, "a").await.unwrap();
+        engine.set(&[Fault::Scan]);
+        assert!(watcher.next().await.is_err());
+        let next = tokio::time::timeout(Duration::from_secs(60), watcher.next()).await;
+        assert!(next.is_err(), "it does not wait for the next change");
     }
 
     async fn is_there(store: &Store, at: &str) -> bool {
