@@ -382,7 +382,7 @@ mod tests {
         put(&store, "a").await.unwrap();
         engine.set(&[Fault::Scan]);
         assert!(watcher.next().await.is_err());
-        let next = tokio::time::timeout(Duration::from_secs(60), watcher.next()).await;
+        let next = tokio::time::timeout(std::time::Duration::from_secs(60), watcher.next()).await;
         assert!(next.is_err(), "it does not wait for the next change");
     }
 
