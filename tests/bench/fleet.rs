@@ -32,8 +32,8 @@ use kvs_support as support;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use settings::number;
+use support::Node;
 use support::client::text;
-use support::{Cluster, Node};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -123,13 +123,6 @@ async fn write_on_each(shops: &[Shop]) {
     until_all(shops, Shop::is_up_to_date).await;
 }
 
-/// Returns the CPU seconds of the hubs and of the sites so far, and the hubs' commits.
-async fn costs(cluster: &Cluster) -> [f64; 3] {
-    let hubs: Vec<_> = cluster.nodes.iter().map(Node::pid).collect();
-    let commits = cluster.metric("kvs_store_commit_seconds_count", &[]).await;
-    [load::cpu(&hubs), load::cpu(&[std::process::id()]), commits as f64]
-}
-
 /// Prints a figure, and returns whether it meets its target.
 fn row(what: &str, value: f64, unit: &str, most: f64) -> bool {
     let verdict = if value <= most { "ok" } else { "MISSED" };
@@ -172,18 +165,19 @@ async fn main() -> ExitCode {
     sleep(load::span(60.0)).await;
     let share = (load::cpu(&[hub.pid()]) - used) / began.elapsed().as_secs_f64();
     let mut is_met = row("an idle hub's share of a core", 100.0 * share, "%", 33.0);
+    let hubs: Vec<_> = cluster.nodes.iter().map(Node::pid).collect();
+    let pushed = cluster.metric("kvs_push_records_total", &[]).await;
     let mut slowest = 0.0_f64;
     for change in 0..CHANGES {
-        let before = costs(&cluster).await;
+        let cpu = || [load::cpu(&hubs), load::cpu(&[std::process::id()])];
+        let before = cpu();
         let seconds = spread(hub, &shops, &format!("change-{change}")).await;
-        let after = costs(&cluster).await;
-        let [hubs, sites, commits] = [0, 1, 2].map(|at| after[at] - before[at]);
-        println!(
-            "a change took {seconds:.2} s, {hubs:.2} s of the hubs' CPU and {sites:.2} s of the \
-             sites', and {commits} commits on the hubs"
-        );
+        let [hubs, sites] = [0, 1].map(|at| cpu()[at] - before[at]);
+        println!("a change took {seconds:.2} s; CPU: hubs {hubs:.2} s, sites {sites:.2} s");
         slowest = slowest.max(seconds);
     }
+    let pushed = cluster.metric("kvs_push_records_total", &[]).await - pushed;
+    println!("meanwhile, the hubs have pushed {pushed} records to each other");
     is_met &= row(&format!("a change reaches all (slowest of {CHANGES})"), slowest, "s", 5.0);
 
     let began = Instant::now();
