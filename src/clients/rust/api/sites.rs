@@ -77,7 +77,7 @@ pub struct SiteStatus {
     #[schemars(with = "Option<DateTimeSchema>")]
     pub last_contact_at: Option<String>,
     /// Whether it is connected, and known to have all that its hub has for it. Other members than
-    /// the hub learn of a change within about 2 s.
+    /// the hub learn of a change within about 2 s, but overlook small writes for 10 s.
     pub up_to_date: bool,
     pub software: Option<String>,
     /// The number of its reports that nobody has resolved yet.

@@ -26,6 +26,9 @@ use kvs_store::{ClockReading, StorageError, Store};
 
 /// Roughly the most memory that the waiting keys of one site take.
 const QUEUED_BYTES_MAX: usize = 128 << 10;
+/// This must outlast a push to the largest fleet. Otherwise the hub stores and replicates the status of
+/// each late site twice, which makes the others late too.
+const PUSHING_TICKS_MAX: u32 = 10;
 const REVOKED_PER_FRAME: usize = 256;
 /// Keeps a flood of heartbeats from costing anything.
 const HEARTBEAT_PAUSE: Duration = Duration::from_millis(10);
@@ -47,8 +50,8 @@ struct State {
     hubs: Option<Vec<HubAddress>>,
     /// Whether the site has yet to acknowledge a push.
     is_in_flight: bool,
-    /// Set at each tick, and cleared when the site has acknowledged all pushes.
-    was_pushing: bool,
+    /// The number of ticks since the site had acknowledged all pushes.
+    ticks_pushing: u32,
     /// Counts the changes that no push delivers, such as large values.
     gaps: u64,
     /// That count when the present session began, and when the last one did, if it was complete.
@@ -132,19 +135,19 @@ impl PushQueue {
         !state.has_gap() && !state.is_pushing()
     }
 
-    /// Like [`Self::is_delivered`], but overlooks pushes that began since the previous call. Otherwise
-    /// every write would make the hub store and replicate the status of every site.
+    /// Like [`Self::is_delivered`], but overlooks recent pushes. Call this once in each tick.
     pub(super) fn keeps_up(&self) -> bool {
         let mut state = self.state.lock();
-        let is_pushing = state.is_pushing();
-        let is_slow = std::mem::replace(&mut state.was_pushing, is_pushing) && is_pushing;
-        !is_slow && !state.has_gap()
+        state.ticks_pushing = state.ticks_pushing.saturating_add(state.is_pushing().into());
+        state.ticks_pushing <= PUSHING_TICKS_MAX && !state.has_gap()
     }
 
     fn note_in_flight(&self, is_in_flight: bool) {
         let mut state = self.state.lock();
         state.is_in_flight = is_in_flight;
-        state.was_pushing &= state.is_pushing();
+        if !state.is_pushing() {
+            state.ticks_pushing = 0;
+        }
     }
 
     pub(super) fn announce_stop(&self) {
