@@ -280,14 +280,18 @@ impl Site {
             let (link, (mut message, welcome, hello_at)) = search.welcomed(found.take()).await;
             let connection = Arc::new(Connection::new(self.clone(), link, welcome, downloads));
             let closing = Closing(&connection);
+            let leave = async {
+                let better = search.better(&connection).await;
+                if !connection.work().pacer.is_silent() {
+                    // Otherwise the requests that this hub is running would have unknown outcomes.
+                    connection.drain().await;
+                }
+                better
+            };
             tokio::select! {
                 biased;
                 Err(error) = use_connection(&connection, &mut message, hello_at) => search.ended(&connection, &error),
-                better = search.better(&connection) => found = Some(better),
-            }
-            if found.is_some() && connection.work().pacer.has_missed_quorum() {
-                // This hub still answers, and some of its requests may yet succeed.
-                connection.drain().await;
+                better = leave => found = Some(better),
             }
             drop(closing);
             downloads = std::mem::take(&mut connection.work().downloads);
