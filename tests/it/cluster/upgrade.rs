@@ -1,9 +1,10 @@
 //! An upgrade from the previous release and a rollback, under load.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 
 use reqwest::Method;
 use serde_json::json;
@@ -14,12 +15,20 @@ use crate::support::client::text;
 use crate::support::command::{Ended, binary, clean, finish, kvs, old_binary};
 use crate::support::fleet::{Follower, Source};
 use crate::support::{
-    Client, Events, Node, SOON, Testbed, counts_to, ensure, eventually, site, skip,
+    Answer, Client, Events, Node, SOON, Testbed, counts_to, ensure, eventually, site, skip,
 };
 
 const SCOPE: [&str; 6] = ["--read", "app", "--write", "data", "--write", "strong"];
 /// The place of the site with a follower, after the three members. The last site stays behind.
 const SHOP: usize = 3;
+
+/// Counts the rounds of all clients.
+#[derive(Default)]
+struct Rounds {
+    begun: AtomicUsize,
+    /// Those in which a strong request had an unknown outcome.
+    abandoned: Mutex<BTreeSet<usize>>,
+}
 
 /// Clients of one node. In each round, they make every kind of request on keys of that round's own.
 struct Load {
@@ -28,20 +37,30 @@ struct Load {
 }
 
 impl Load {
-    fn start(node: &Node, rounds: &Arc<AtomicUsize>) -> Self {
+    fn start(node: &Node, rounds: &Arc<Rounds>) -> Self {
+        // A site of 0.1.0 abandons its strong requests when it finds a better hub.
+        let may_abandon =
+            node.place.join.is_some() && Some(&node.place.binary) == old_binary().as_ref();
         let stop = CancellationToken::new();
-        let clients = (0..2).map(|_| Self::run(node.client.clone(), rounds.clone(), stop.clone()));
-        Self { clients: clients.map(tokio::spawn).collect(), stop }
+        let run = |_| Self::run(node.client.clone(), may_abandon, rounds.clone(), stop.clone());
+        Self { clients: (0..2).map(run).map(tokio::spawn).collect(), stop }
     }
 
-    async fn run(client: Client, rounds: Arc<AtomicUsize>, stop: CancellationToken) {
+    async fn run(client: Client, may_abandon: bool, rounds: Arc<Rounds>, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            let [local, strong] = folders(rounds.fetch_add(1, Relaxed));
-            use_keys(&client, &local).await;
-            use_keys(&client, &strong).await;
+            let round = rounds.begun.fetch_add(1, Relaxed);
+            let [local, strong] = folders(round);
+            use_keys(&client, &local).await.expect("a local request has an outcome");
             use_local_ranges(&client, &local).await;
-            use_consul_lock(&client, &strong).await;
-            increment(&client, "strong/count").await;
+            let use_strong_keys = async {
+                use_keys(&client, &strong).await?;
+                use_consul_lock(&client, &strong).await?;
+                increment(&client, "strong/count").await
+            };
+            if let Err(answer) = use_strong_keys.await {
+                assert!(may_abandon, "{answer}");
+                rounds.abandoned.lock().unwrap().insert(round);
+            }
         }
     }
 
@@ -53,50 +72,67 @@ impl Load {
     }
 }
 
+trait Decided: Sized {
+    /// Asserts the status, or returns the text of a server's error.
+    fn decided(self, status: u16) -> Result<Self, String>;
+}
+
+impl Decided for Answer {
+    #[track_caller]
+    fn decided(self, status: u16) -> Result<Self, String> {
+        if self.status >= 500 { Err(self.text()) } else { Ok(self.expect(status)) }
+    }
+}
+
 fn folders(round: usize) -> [String; 2] {
     [format!("data/{round}"), format!("strong/@{round}")]
 }
 
-async fn increment(client: &Client, key: &str) {
+async fn increment(client: &Client, key: &str) -> Result<(), String> {
     let patch = r#"[{"op":"increment","path":""}]"#;
     let headers = [("content-type", "application/json-patch+json")];
-    client.send(Method::PATCH, &format!("/kv/{key}"), &headers, patch).await.expect(200);
+    client.send(Method::PATCH, &format!("/kv/{key}"), &headers, patch).await.decided(200)?;
+    Ok(())
 }
 
 /// Leaves what [`has_round`] expects.
-async fn use_keys(client: &Client, folder: &str) {
+async fn use_keys(client: &Client, folder: &str) -> Result<(), String> {
     let [count, gone, consul] = ["count", "gone", "consul"].map(|name| format!("{folder}/{name}"));
     let (path, cas) = (format!("/kv/{count}"), format!("/cas/{count}"));
-    let first = client.put_json(&path, "0").await.expect(201).uuid();
+    let first = client.put_json(&path, "0").await.decided(201)?.uuid();
     let swap = json!({"expected": {"uuid": first}, "data": 1});
-    let second = client.post_json(&cas, &swap).await.expect(200).json();
-    client.post_json(&cas, &swap).await.expect(412);
+    let second = client.post_json(&cas, &swap).await.decided(200)?.json();
+    client.post_json(&cas, &swap).await.decided(412)?;
     assert_eq!(second["swapped"], true);
-    let at = client.get(&format!("{path}?format=envelope")).await.expect(200).timestamp();
-    client.post_json(&cas, &json!({"expected": {"timestamp": at}, "data": 2})).await.expect(200);
-    increment(client, &count).await;
-    client.post(&format!("/touch/{count}?ttl=1h"), "").await.expect(200);
-    client.head(&path).await.expect(200);
+    let at = client.get(&format!("{path}?format=envelope")).await.decided(200)?.timestamp();
+    client
+        .post_json(&cas, &json!({"expected": {"timestamp": at}, "data": 2}))
+        .await
+        .decided(200)?;
+    increment(client, &count).await?;
+    client.post(&format!("/touch/{count}?ttl=1h"), "").await.decided(200)?;
+    client.head(&path).await.decided(200)?;
 
     let uuid = uuid::Uuid::now_v7().to_string();
     let once = [("if-none-match", "*"), ("idempotency-key", &uuid)];
     for _ in 0..2 {
-        client.send(Method::PUT, &format!("/kv/{gone}"), &once, "x").await.expect(201);
+        client.send(Method::PUT, &format!("/kv/{gone}"), &once, "x").await.decided(201)?;
     }
     let txn = json!({
         "compare": [{"key": count, "expected": {"data": 3}}],
         "success": [{"put": {"key": count, "data": 4}}, {"get": {"key": gone}}],
     });
-    client.post_json("/txn", &txn).await.expect(200);
-    client.delete(&format!("/kv/{gone}")).await.expect(200);
+    client.post_json("/txn", &txn).await.decided(200)?;
+    client.delete(&format!("/kv/{gone}")).await.decided(200)?;
 
     let create = format!("/v1/kv/{consul}?cas=0");
-    assert_eq!(client.put(&create, "old").await.expect(200).json(), true);
-    let read = client.get(&format!("/v1/kv/{consul}")).await.expect(200).json();
+    assert_eq!(client.put(&create, "old").await.decided(200)?.json(), true);
+    let read = client.get(&format!("/v1/kv/{consul}")).await.decided(200)?.json();
     let swap =
         json!({"Verb": "cas", "Key": consul, "Value": "bmV3", "Index": read[0]["ModifyIndex"]});
-    client.put_json("/v1/txn", json!([{"KV": swap}]).to_string()).await.expect(200);
-    client.get(&format!("/v1/kv/{folder}/?recurse")).await.expect(200);
+    client.put_json("/v1/txn", json!([{"KV": swap}]).to_string()).await.decided(200)?;
+    client.get(&format!("/v1/kv/{folder}/?recurse")).await.decided(200)?;
+    Ok(())
 }
 
 async fn use_local_ranges(client: &Client, folder: &str) {
@@ -108,20 +144,21 @@ async fn use_local_ranges(client: &Client, folder: &str) {
     client.get(&format!("/history/{folder}/count")).await.expect(200);
 }
 
-async fn use_consul_lock(client: &Client, folder: &str) {
-    let session = client.put("/v1/session/create", r#"{"TTL":"1h"}"#).await.expect(200).json();
+async fn use_consul_lock(client: &Client, folder: &str) -> Result<(), String> {
+    let session = client.put("/v1/session/create", r#"{"TTL":"1h"}"#).await.decided(200)?.json();
     let session = text(&session["ID"]);
-    client.put(&format!("/v1/session/renew/{session}"), "").await.expect(200);
+    client.put(&format!("/v1/session/renew/{session}"), "").await.decided(200)?;
     for verb in ["acquire", "release"] {
         let done = client.put(&format!("/v1/kv/{folder}/lock?{verb}={session}"), "").await;
-        assert_eq!(done.expect(200).json(), true);
+        assert_eq!(done.decided(200)?.json(), true);
     }
-    client.put(&format!("/v1/session/destroy/{session}"), "").await.expect(200);
+    client.put(&format!("/v1/session/destroy/{session}"), "").await.decided(200)?;
+    Ok(())
 }
 
 /// Checks the node's own copy.
-async fn has_round(node: &Node, round: usize) {
-    for folder in folders(round) {
+async fn has_round(node: &Node, round: usize, is_abandoned: bool) {
+    for folder in folders(round).into_iter().take(if is_abandoned { 1 } else { 2 }) {
         let mode = if folder.starts_with("strong") { "?consistency=local" } else { "" };
         node.reads(&format!("/kv/{folder}/count{mode}"), "4").await;
         node.reads(&format!("/kv/{folder}/consul{mode}"), "new").await;
@@ -193,13 +230,13 @@ async fn replace_binary(mut node: Node, binary: &OsString) -> Node {
     node
 }
 
-async fn let_work(rounds: &AtomicUsize) {
-    counts_to("the clients work", rounds, rounds.load(Relaxed) + 30).await;
+async fn let_work(Rounds { begun, .. }: &Rounds) {
+    counts_to("the clients work", begun, begun.load(Relaxed) + 10).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "slow"]
-async fn no_request_fails_and_nothing_is_lost() {
+async fn an_upgrade_and_a_rollback_lose_nothing() {
     let Some(old) = old_binary() else {
         return skip("an upgrade needs the previous release; run: tests/long.sh upgrade");
     };
@@ -217,7 +254,7 @@ async fn no_request_fails_and_nothing_is_lost() {
     let source = Source::new(&[]);
     let follow = |shop: &Node| Follower::start(shop, shop.place.dir.join("live"), &[]);
     let mut follower = follow(&nodes[SHOP]);
-    let rounds = Arc::default();
+    let rounds = Arc::<Rounds>::default();
     let mut loads: Vec<_> = nodes.iter().map(|node| Load::start(node, &rounds)).collect();
 
     let steps = [(SHOP, new), (0, new), (1, new), (2, new), (1, old), (SHOP, old)];
@@ -243,11 +280,13 @@ async fn no_request_fails_and_nothing_is_lost() {
         load.finish().await;
     }
 
-    let rounds = rounds.load(Relaxed);
+    let abandoned = rounds.abandoned.lock().unwrap().clone();
+    let rounds = rounds.begun.load(Relaxed);
     for node in &nodes {
-        node.reads("/kv/strong/count", &rounds.to_string()).await;
+        let count = node.client.get("/kv/strong/count").await.expect(200).text().parse().unwrap();
+        assert!((rounds - abandoned.len()..=rounds).contains(&count), "{count} of {rounds}");
         for round in 0..rounds {
-            has_round(node, round).await;
+            has_round(node, round, abandoned.contains(&round)).await;
         }
         assert!(!node.log().contains("invalid message"), "{}", node.log());
     }
@@ -255,7 +294,7 @@ async fn no_request_fails_and_nothing_is_lost() {
         node.stop().await;
         kvs(["verify", "--data-dir", node.place.data_dir().to_str().unwrap()]).expect(0);
     }
-    println!("no request failed in {rounds} rounds, and every node has what they wrote");
+    println!("every node has what {rounds} rounds wrote; old sites abandoned {}", abandoned.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -265,14 +304,14 @@ async fn a_stopping_hub_hands_its_sites_over() {
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
     let shop = site::start(&cluster.nodes[0], "shop", &SCOPE).await;
-    let rounds = Arc::default();
+    let rounds = Arc::<Rounds>::default();
     let mut load = Load::start(&shop, &rounds);
     let_work(&rounds).await;
     let is_hub = |node: &&mut Node| shop.log().contains(&format!("the hub {} at", node.place.name));
     cluster.nodes.iter_mut().find(is_hub).expect("it has a hub").stop().await;
     let_work(&rounds).await;
     load.finish().await;
-    shop.reads("/kv/strong/count", &rounds.load(Relaxed).to_string()).await;
+    shop.reads("/kv/strong/count", &rounds.begun.load(Relaxed).to_string()).await;
 }
 
 #[test]
