@@ -316,25 +316,24 @@ async fn etcd(count: usize, delay: Duration) -> Option<Server> {
 
 /// Starts three Consul servers, with the timing that its guide recommends for production.
 fn consul(authorization: &str) -> Option<Server> {
-    let at = [(); 3].map(|()| [(); 3].map(|()| free_port()));
+    // Each has a loopback address of its own, so the other ports can keep their defaults.
+    let at = [(); 3].map(|()| free_port());
     let token = authorization.trim_start_matches("Bearer ");
-    let server = |(n, [http, raft, gossip]): (usize, &[SocketAddr; 3])| {
+    let server = |(n, http): (usize, &SocketAddr)| {
         let dir = tempfile::tempdir().expect("a directory");
         let config = json!({
             "server": true,
             "node_name": format!("n{n}"),
             "data_dir": dir.path(),
-            "bind_addr": "127.0.0.1",
+            "bind_addr": http.ip(),
+            "client_addr": http.ip(),
             "bootstrap_expect": 3,
-            "retry_join": [at[0][2]],
+            "retry_join": [at[0].ip()],
             "retry_interval": "1s",
             "disable_update_check": true,
             "performance": { "raft_multiplier": 1 },
             "acl": { "enabled": true, "default_policy": "deny", "tokens": { "master": token } },
-            "ports": {
-                "http": http.port(), "server": raft.port(), "serf_lan": gossip.port(),
-                "serf_wan": -1, "dns": -1,
-            },
+            "ports": { "http": http.port(), "serf_wan": -1, "dns": -1 },
         });
         let file = dir.path().join("consul.json");
         std::fs::write(&file, config.to_string()).expect("a file");
@@ -345,7 +344,7 @@ fn consul(authorization: &str) -> Option<Server> {
     Some(Server {
         name: "Consul",
         protocol: Protocol::Consul,
-        addresses: at.iter().map(|[http, ..]| *http).collect(),
+        addresses: at.to_vec(),
         processes: runs.iter().map(|(child, _)| child.0.id()).collect(),
         prefix: "",
         authorization: Some(authorization.to_owned()),
