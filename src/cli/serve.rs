@@ -25,8 +25,10 @@ const EXIT_WAIT: Duration = Duration::from_secs(1);
 /// The same after a failed start, which is no reason to hurry.
 const FAILED_START_WAIT: Duration = Duration::from_secs(30);
 
-/// Besides one for each core, a node needs threads for its writer, RocksDB, the log and blocking reads.
-const OTHER_THREADS: usize = 16;
+/// One serves requests, and one checks the Merkle tree at a start.
+const THREADS_PER_CORE: usize = 2;
+/// RocksDB opens its files with 16. The rest are for compactions, the writer, the log and jemalloc.
+const OTHER_THREADS: usize = 32;
 /// Limits the number of concurrent blocking reads.
 const BLOCKING_THREADS_MAX: usize = 128;
 
@@ -167,7 +169,8 @@ pub(crate) fn serve(args: Serve, out: &mut Output<'_>) -> Result {
 /// Fails unless the system grants the threads of a node. If one were refused later, tokio would panic
 /// or wait for ever, and RocksDB would abort.
 fn require_threads() -> Result {
-    let needed = thread::available_parallelism().map_or(1, usize::from) + OTHER_THREADS;
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let needed = cores * THREADS_PER_CORE + OTHER_THREADS;
     let gate = Mutex::new(());
     let started = thread::scope(|scope| {
         let closed = gate.lock();
