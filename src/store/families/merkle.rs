@@ -20,7 +20,7 @@ use super::overlay::Overlay;
 use super::records::RecordSlot;
 use super::scan_while;
 use crate::engine::{Engine, Family};
-use crate::read::merkle::{KeyBounds, RangeSums, Tree, read_leaves};
+use crate::read::merkle::{KeyBounds, RangeSums, read_leaves};
 use crate::{Maintenance, Shared, StorageError, WriteError};
 use kvs_core::model::Key;
 use kvs_core::proto::merkle::{BlockSum, ElementKey, ShortId, Sum};
@@ -168,7 +168,7 @@ impl SavedTree {
     pub(crate) fn check_invariants(
         &self,
         engine: &dyn Engine,
-        tree: &Tree,
+        tree: &crate::read::merkle::Tree,
     ) -> Result<(), StorageError> {
         let (stored, leaves) = Self::load(engine, &tree.element_key())?;
         assert_eq!((&stored.spans, stored.records), (&self.spans, self.records));

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
 
-use crate::StorageError;
-use crate::engine::{Engine, Family};
+#[cfg(any(test, feature = "test-util"))]
+use crate::{StorageError, engine::Engine, engine::Family};
 use kvs_core::model::Key;
 use kvs_runtime::clock::Clock;
 
