@@ -359,6 +359,10 @@ fn follow(
             return Ok(());
         };
         batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Peer);
+        // This hub needs no claim of it, and one that is behind may lack the successor.
+        if let Some(ours) = ours.filter(|_| is_unsent && removal == Some(Removal::Seen)) {
+            batch.pending.forgotten.insert(ours.dot);
+        }
     } else if let Some(current) = &current {
         drop_record(batch, &key, current, causal);
     }

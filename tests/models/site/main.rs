@@ -42,6 +42,8 @@ enum Rule {
     Except,
     /// A record that is dropped without a successor leaves the outbox.
     Leave,
+    /// So does one that a hub has seen, and replaces with its own.
+    Beaten,
     /// At the cap, a member postpones whatever would add a run.
     Cap,
     /// A site whose hub has a later dot of it takes an actor above that.
@@ -106,8 +108,11 @@ fn number(name: &str) -> Option<u64> {
 }
 
 fn scripted_fault(dropped: Option<Rule>) -> Option<String> {
-    use schedule::{copied_card, many_gaps, offline_starts, old_image, ten_years};
-    let scripts = [ten_years, many_gaps, offline_starts, old_image, copied_card];
+    use schedule::{
+        copied_card, lost_acknowledgement, many_gaps, offline_starts, old_image, ten_years,
+    };
+    let scripts =
+        [ten_years, many_gaps, offline_starts, old_image, copied_card, lost_acknowledgement];
     scripts.iter().find_map(|script| Some(format!("{} in a script", script(dropped).err()?)))
 }
 
@@ -143,6 +148,7 @@ fn every_rule_is_needed() {
         (Rule::CaughtUp, Some(SetBack)),
         (Rule::Except, Some(Scopes)),
         (Rule::Leave, Some(Behind)),
+        (Rule::Beaten, None),
         (Rule::Cap, Some(Thief)),
         (Rule::Above, None),
         (Rule::Renumber, None),

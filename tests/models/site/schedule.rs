@@ -277,3 +277,24 @@ pub fn copied_card(dropped: Option<Rule>) -> Verdict {
     visit(&mut world, CLONE, 0, true);
     heal_and_judge(world)?.map_or(Ok(None), Err)
 }
+
+/// A write reaches one hub without an acknowledgement, and loses at a second. The site then moves on
+/// to a third, which has neither.
+pub fn lost_acknowledgement(dropped: Option<Rule>) -> Verdict {
+    let mut world = World::new(Behind, dropped);
+    world.write(VAN, ORDER, false);
+    world.take(0, VAN, ORDER, world.nodes[VAN].held[ORDER].expect("it was written"));
+    world.time += 10;
+    world.write(1, ORDER, false);
+    world.messages.clear();
+    world.connect(VAN, 1);
+    world.open(VAN);
+    (0..3).for_each(|_| world.step(VAN, ORDER));
+    world.messages.clear();
+    visit(&mut world, VAN, 2, false);
+    world.sync_members(0, 2);
+    if world.nodes[0].held[ORDER].is_none() {
+        return Err("a key that nobody deleted has vanished");
+    }
+    heal_and_judge(world)
+}

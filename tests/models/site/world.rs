@@ -578,6 +578,12 @@ impl World {
             self.drop_record(site, key);
         } else if named.is_some() || is_beaten {
             self.replace(site, key, held);
+            if let Some((record, (_, Why::Seen))) = named
+                && held.is_some_and(|it| it.dot != record.dot)
+                && self.obeys(Rule::Beaten)
+            {
+                self.nodes[site].context.remove((record.dot, record.dot));
+            }
         }
     }
 }
