@@ -84,6 +84,15 @@ fn the_commands_on_the_front_page_work() {
 }
 
 #[test]
+fn the_front_page_deploys_with_the_commands_that_run_on_real_hosts() {
+    let on_hosts = |page| {
+        let blocks = text(page).blocks.into_iter();
+        blocks.filter(|block| block.info == "sh hosts").map(|block| block.lines).collect::<Vec<_>>()
+    };
+    assert_eq!(on_hosts("README.md"), on_hosts("deploy/README.md")[..1]);
+}
+
+#[test]
 #[ignore = "slow"]
 fn the_commands_for_installing_work() {
     run("deploy/README.md");
