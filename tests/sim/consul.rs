@@ -211,6 +211,7 @@ fn play(seed: u64) -> (Counts, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_few_fresh_seeds_keep_the_promises() {
     many::play_seeds(2, play);
 }

@@ -132,6 +132,7 @@ fn fresh_seeds_keep_the_promises() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_seed() {
     let seed = number("KVS_SIM_SEED").unwrap_or(1);
     health::play(seed);

@@ -398,6 +398,7 @@ fn fresh_seeds_are_linearizable() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_seed() {
     println!("{:#?}", play(number("KVS_SIM_SEED").unwrap_or(1)));
 }

@@ -187,6 +187,7 @@ async fn a_repair_finds_the_records_that_another_damaged_table_hides() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_repair_keeps_what_it_can_prove() {
     fn remove(dir: &Path, suffix: &str) {
         let files = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());

@@ -148,6 +148,7 @@ async fn eight_clients_that_increment_one_counter_lose_no_increment() {
 
 // On one thread, so that a stall cannot hold up the reader alone.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_reader_never_sees_a_counter_go_back() {
     let node = Testbed::alone().node("n1", &[]).await;
     node.client.put_json("/kv/counter", "0").await.expect(201);

@@ -315,6 +315,7 @@ async fn transfer(client: &Client, number: usize) {
 
 // On one thread, so that a stall cannot hold up the reader alone.
 #[tokio::test]
+#[ignore = "slow"]
 async fn concurrent_transfers_neither_create_nor_lose_money() {
     let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;

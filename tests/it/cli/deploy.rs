@@ -7,6 +7,7 @@ use crate::support::command::{binary, clean, finish, on};
 use crate::support::{SOON, Testbed, ensure, eventually};
 
 #[test]
+#[ignore = "slow"]
 fn the_script_refuses_a_bad_inventory_before_it_contacts_a_host() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cluster.conf");

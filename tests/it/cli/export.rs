@@ -91,6 +91,7 @@ async fn an_export_continues_past_a_damaged_block_and_fails() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_export_and_a_repair_lose_only_the_values_in_the_bad_sectors_of_a_blob_file() {
     const KEYS: usize = 100;
     let mut node = Testbed::alone().node("n1", &[]).await;

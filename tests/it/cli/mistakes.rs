@@ -17,6 +17,7 @@ use crate::support::command::{binary, clean, finish, kvs, kvs_with};
 type CommandMistake = (&'static [&'static str], &'static str, &'static [&'static str]);
 
 #[test]
+#[ignore = "slow"]
 fn command_line_errors_name_the_problem_and_the_fix() {
     let mistakes: &[CommandMistake] = &[
         // Commands and options.

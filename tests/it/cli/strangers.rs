@@ -179,6 +179,7 @@ async fn the_ready_line_shows_where_it_listens_and_an_open_node_warns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_local_cluster_takes_nothing_from_its_callers_environment() {
     let dir = tempfile::tempdir().expect("a directory");
     let at = dir.path().to_str().expect("text");

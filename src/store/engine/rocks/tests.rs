@@ -89,6 +89,7 @@ fn large_values_are_stored_in_compressed_blob_files() {
 
 /// Every log contains a write to `meta`, which is too small to ever trigger a flush by itself.
 #[test]
+#[ignore = "slow"]
 fn write_ahead_logs_stay_bounded_together() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();

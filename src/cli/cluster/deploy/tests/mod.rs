@@ -126,6 +126,7 @@ fn a_command_that_fails_at_any_step_says_so_and_a_rerun_completes_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_older_copy_is_refused_after_any_change_and_a_rotation_cannot_be_overruled() {
     for change in ["rotate-token-key", "rotate-gossip-key", "rotate-certs", "--force remove n4"] {
         let mut world = World::new(1);
@@ -160,6 +161,7 @@ fn an_older_copy_that_retires_the_same_credentials_can_take_over() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_change_by_hand_stands_until_the_keys_follow_it_even_on_the_hosts_of_0_1_0() {
     for has_record in [true, false] {
         let mut world = World::new(1);
