@@ -84,6 +84,22 @@ async fn a_second_process_with_a_running_name_exits_and_stays_out_until_it_is_re
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn an_empty_node_with_a_running_name_exits() {
+    let cluster = Testbed::clustered().steady().cluster(2).await;
+    cluster.nodes[1].client.put("/kv/a", "original").await.expect(201);
+    cluster.nodes[0].reads("/kv/a", "original").await;
+    let mut place = cluster.testbed.place("n2-again", &[&cluster.nodes[0]]);
+    place.set("node.name", "n2");
+    place.set("peer.cert", cluster.testbed.file("n2.pem"));
+    place.set("peer.key", cluster.testbed.file("n2-key.pem"));
+    let said = place.start_in_vain().expect(2).err;
+    assert!(said.contains("another n2 is already running"), "{said}");
+    cluster.nodes[1].client.put("/kv/a", "still").await.expect(200);
+    cluster.nodes[0].reads("/kv/a", "still").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_copy_that_connected_while_the_original_was_frozen_exits_when_it_wakes() {
     let mut cluster = Testbed::clustered().cluster(2).await;
     cluster.nodes[1].stop().await;

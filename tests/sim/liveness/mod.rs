@@ -342,16 +342,19 @@ impl Run {
 #[test]
 #[ignore = "slow"]
 fn a_site_leaves_a_hub_that_is_too_far_from_the_voters() {
-    in_virtual_time(1, async {
-        let mut run = Run::found(1).await;
-        run.pass(10 * SECOND).await;
-        let keys = run.write_through_each_member().await;
-        let hub = run.up(run.members()).site.as_ref().and_then(|site| site.status().hub);
-        let slot = (0..run.members()).find(|slot| hub == Some(format!("n{slot}")));
-        run.inject(slot.expect("it has a hub"), Fault::Far(12 * SECOND / 5));
-        run.pass(GRACE).await;
-        run.check_progress(&keys).await;
-    });
+    // With some seeds, the site leaves anyway for another reason.
+    for seed in 2..5 {
+        in_virtual_time(seed, async {
+            let mut run = Run::found(seed).await;
+            run.pass(10 * SECOND).await;
+            let keys = run.write_through_each_member().await;
+            let hub = run.up(run.members()).site.as_ref().and_then(|site| site.status().hub);
+            let slot = (0..run.members()).find(|slot| hub == Some(format!("n{slot}")));
+            run.inject(slot.expect("it has a hub"), Fault::Far(11 * SECOND / 5));
+            run.pass(GRACE).await;
+            run.check_progress(&keys).await;
+        });
+    }
 }
 
 #[test]

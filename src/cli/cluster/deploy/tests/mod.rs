@@ -126,6 +126,20 @@ fn a_command_that_fails_at_any_step_says_so_and_a_rerun_completes_it() {
 }
 
 #[test]
+fn of_two_rotations_at_once_one_stops_before_it_changes_its_keys() {
+    let mut world = World::new(1);
+    let before = world.operators[0].keys.clone();
+    let mut runs = [0, 1].map(|operator| (World::begin(operator, "rotate-token-key"), None));
+    while runs.iter().any(|(_, end)| end.is_none()) {
+        for (run, end) in &mut runs {
+            *end = end.or_else(|| world.advance(run, None));
+        }
+    }
+    assert_eq!(runs.map(|(_, end)| end), [Some(true), Some(false)]);
+    assert_eq!(world.operators[1].keys, before);
+}
+
+#[test]
 #[ignore = "slow"]
 fn an_older_copy_is_refused_after_any_change_and_a_rotation_cannot_be_overruled() {
     for change in ["rotate-token-key", "rotate-gossip-key", "rotate-certs", "--force remove n4"] {
