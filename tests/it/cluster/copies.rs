@@ -2,8 +2,8 @@
 
 use crate::support::cluster::converged;
 use crate::support::command::{kvs, on};
-use crate::support::node::copy_directory;
-use crate::support::{Node, SOON, Testbed};
+use crate::support::node::{Place, copy_directory};
+use crate::support::{Cluster, Node, SOON, Testbed};
 
 #[tokio::test]
 #[ignore = "slow"]
@@ -53,6 +53,15 @@ async fn a_voter_refuses_another_name_until_it_is_replaced_or_repaired() {
     renamed.start().await.client.put("/kv/strong/a", "x").await.expect(201);
 }
 
+/// Prepares an empty node with the name and the certificate of n2.
+fn second_n2(cluster: &Cluster) -> Place {
+    let mut place = cluster.testbed.place("n2-again", &[&cluster.nodes[0]]);
+    place.set("node.name", "n2");
+    place.set("peer.cert", cluster.testbed.file("n2.pem"));
+    place.set("peer.key", cluster.testbed.file("n2-key.pem"));
+    place
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_second_process_with_a_running_name_exits_and_stays_out_until_it_is_released() {
@@ -61,10 +70,7 @@ async fn a_second_process_with_a_running_name_exits_and_stays_out_until_it_is_re
     let mut cluster = Testbed::clustered().steady().set("quorum.timeout", "20s").cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[1].stop().await;
-    let mut place = cluster.testbed.place("n2-again", &[&cluster.nodes[0]]);
-    place.set("node.name", "n2");
-    place.set("peer.cert", cluster.testbed.file("n2.pem"));
-    place.set("peer.key", cluster.testbed.file("n2-key.pem"));
+    let place = second_n2(&cluster);
     copy_directory(&cluster.nodes[1].place.data_dir(), &place.data_dir());
     cluster.replace(1, Node::restart).await;
     cluster.nodes[1].sees_all_vote().await;
@@ -88,10 +94,7 @@ async fn an_empty_node_with_a_running_name_exits() {
     let cluster = Testbed::clustered().steady().cluster(2).await;
     cluster.nodes[1].client.put("/kv/a", "original").await.expect(201);
     cluster.nodes[0].reads("/kv/a", "original").await;
-    let mut place = cluster.testbed.place("n2-again", &[&cluster.nodes[0]]);
-    place.set("node.name", "n2");
-    place.set("peer.cert", cluster.testbed.file("n2.pem"));
-    place.set("peer.key", cluster.testbed.file("n2-key.pem"));
+    let place = second_n2(&cluster);
     let said = place.start_in_vain().expect(2).err;
     assert!(said.contains("another n2 is already running"), "{said}");
     cluster.nodes[1].client.put("/kv/a", "still").await.expect(200);
@@ -103,10 +106,7 @@ async fn an_empty_node_with_a_running_name_exits() {
 async fn a_copy_that_connected_while_the_original_was_frozen_exits_when_it_wakes() {
     let mut cluster = Testbed::clustered().cluster(2).await;
     cluster.nodes[1].stop().await;
-    let mut place = cluster.testbed.place("n2-again", &[&cluster.nodes[0]]);
-    place.set("node.name", "n2");
-    place.set("peer.cert", cluster.testbed.file("n2.pem"));
-    place.set("peer.key", cluster.testbed.file("n2-key.pem"));
+    let place = second_n2(&cluster);
     copy_directory(&cluster.nodes[1].place.data_dir(), &place.data_dir());
     cluster.replace(1, Node::restart).await;
     let (first, original) = (&cluster.nodes[0], &cluster.nodes[1]);
