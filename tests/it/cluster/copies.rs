@@ -50,7 +50,8 @@ async fn a_voter_refuses_another_name_until_it_is_replaced_or_repaired() {
     cluster.nodes[1].sees_all_vote().await;
     on(&cluster.nodes[1], &["quorum", "set", "n1"]).expect(0);
     cluster.nodes[1].stop().await;
-    renamed.start().await.client.put("/kv/strong/a", "x").await.expect(201);
+    cluster.nodes[0].client.put("/kv/strong/a", "x").await.expect(201);
+    renamed.start().await.reads("/kv/strong/a", "x").await;
 }
 
 /// Prepares an empty node with the name and the certificate of n2.
