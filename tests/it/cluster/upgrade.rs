@@ -73,14 +73,14 @@ impl Load {
 }
 
 trait Decided: Sized {
-    /// Asserts the status, or returns the text of a server's error.
+    /// Asserts the status, or returns the text of an unknown outcome.
     fn decided(self, status: u16) -> Result<Self, String>;
 }
 
 impl Decided for Answer {
     #[track_caller]
     fn decided(self, status: u16) -> Result<Self, String> {
-        if self.status >= 500 { Err(self.text()) } else { Ok(self.expect(status)) }
+        if self.status == 504 { Err(self.text()) } else { Ok(self.expect(status)) }
     }
 }
 

@@ -396,7 +396,8 @@ async fn a_signal_during_the_restart_after_a_repair_stops_the_node_in_order() {
     .await;
     slow.write_all(b"x").await.expect("it still listens");
     let answer = raw::read_all(&mut slow).await;
-    assert!(String::from_utf8_lossy(&answer).contains("HTTP/1.1 5"), "it is refused, not cut off");
+    let answer = String::from_utf8_lossy(&answer);
+    assert!(answer.contains("nothing was written"), "it is refused, not cut off: {answer}");
     assert_eq!(node.ended(SOON).await, 0);
 }
 
