@@ -241,6 +241,10 @@ knows_of_report() { [[ $(curl -fs -m 5 "$(url 1)/cluster") =~ \"lost_writes\":[1
 partition_step() {
     local i key uuid begin statuses=''
     step "3. The network splits, both sides swap the same version, and they merge"
+    if [[ ! -x ${bin%/*}/kvs-relay ]]; then
+        say "Skipped. Cutting the network needs kvs-relay, which only a build from source has."
+        return
+    fi
     for i in 1 2 3; do wait_for all_vote "$i" || fail "node $i does not see all voters"; done
     # An earlier run may have left its report.
     at 3 superseded --resolve demo/price --dismiss &>/dev/null || true
