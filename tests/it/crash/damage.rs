@@ -397,7 +397,8 @@ async fn a_signal_during_the_restart_after_a_repair_stops_the_node_in_order() {
     slow.write_all(b"x").await.expect("it still listens");
     let answer = raw::read_all(&mut slow).await;
     let answer = String::from_utf8_lossy(&answer);
-    assert!(answer.contains("nothing was written"), "it is refused, not cut off: {answer}");
+    assert!(answer.contains("HTTP/1.1 500"), "it is refused, not cut off: {answer}");
+    assert!(answer.contains("nothing was written"), "{answer}");
     assert_eq!(node.ended(SOON).await, 0);
 }
 
