@@ -22,9 +22,9 @@ pub(super) struct Host<'a> {
 
 impl<'a> Host<'a> {
     pub(super) fn new(node: &'a Node, facts: &Facts, keys: &Keys) -> Self {
-        let record = facts.files.get(RECORD).and_then(|text| serde_json::from_str(text).ok());
+        let record = |files: &Files| serde_json::from_str::<Record>(files.get(RECORD)?).ok();
         let mut host = Self { node, facts: facts.clone(), record: Record::default() };
-        if let Some(record) = record {
+        if let Some(record) = record(&facts.files) {
             host.record = record;
         } else if host.is_installed() {
             // 0.1.0 kept no record. Assume that it installed what the keys had when they were first
@@ -33,6 +33,12 @@ impl<'a> Host<'a> {
             let first = all.filter(|(_, entry)| entry.added == 1 && entry.credential.is_shared());
             host.record.installed = host.credentials();
             host.record.installed.extend(first.map(|(id, it)| (id.clone(), it.credential.clone())));
+        }
+        // A step was interrupted. It has installed exactly those files that are no longer staged.
+        if let Some(mut next) = record(&facts.staged) {
+            let (had, staged) = (&host.record.installed, ledger::credentials(&facts.staged, ""));
+            next.installed.retain(|id, _| had.contains_key(id) || !staged.contains_key(id));
+            host.record = next;
         }
         host
     }

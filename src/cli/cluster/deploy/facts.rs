@@ -7,7 +7,8 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::Files;
+use super::checks::RECORD;
+use super::{Files, checksum};
 use crate::cluster::manage;
 use kvs_client::api::sites::Sites;
 use kvs_client::api::{Cluster, QuorumStatus};
@@ -22,6 +23,8 @@ pub(super) struct Facts {
     pub program: Option<String>,
     /// The files in `/etc/kvs`, and `kvs.service`.
     pub files: Files,
+    /// The files that an unfinished step has yet to move into place.
+    pub staged: Files,
     pub has_data: bool,
     pub is_active: bool,
     /// Whether the node has yet to restart with the files that it has.
@@ -86,6 +89,12 @@ impl Facts {
         None
     }
 
+    /// Includes a staged record, so that even half a step changes it.
+    pub(super) fn record_checksum(&self) -> String {
+        let records = [&self.files, &self.staged].into_iter().filter_map(|it| it.get(RECORD));
+        checksum(records.cloned().collect::<String>().as_bytes())
+    }
+
     fn add(&mut self, name: &str, value: &str) {
         let error = |field: &str| {
             serde_json::from_str::<Value>(value).ok()?.get(field)?.as_str().map(str::to_owned)
@@ -118,7 +127,13 @@ impl Facts {
                 });
             }
             "failure" => self.failures.push(error("detail").unwrap_or("no answer".to_owned())),
-            _ => self.files.extend(name.strip_prefix("file ").map(|it| (it.into(), value.into()))),
+            _ => {
+                let Some(file) = name.strip_prefix("file ") else { return };
+                match file.strip_suffix(".staged") {
+                    Some(file) => self.staged.insert(file.into(), value.into()),
+                    None => self.files.insert(file.into(), value.into()),
+                };
+            }
         }
     }
 }

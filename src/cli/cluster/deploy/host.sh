@@ -90,19 +90,33 @@ show_log() { journalctl -u kvs -n "$1" --no-pager --output cat; }
 # place FROM TO [OPTION...]: the node never reads half a file, not even after a power cut.
 place() { install "${@:3}" "$1" "$2.new" && sync "$2.new" && mv "$2.new" "$2"; }
 
+# A look must not see a step that is still moving files. The caller opens the lock as descriptor 7.
+files_lock=/run/kvs-files.lock
+lock_files() { flock --wait "$patience" 7 || fail "another command is using /etc/kvs"; }
+
+# Stages all files, with the record last, and then moves them into place in the same order. So after
+# an interruption, the next command can tell a file that never arrived from one that was deleted.
 put_files() {
     local verb name
+    lock_files
     id kvs &>/dev/null || useradd --system --user-group --home-dir /var/lib/kvs --shell /usr/sbin/nologin kvs
     install -d -m 750 -o root -g kvs /etc/kvs /etc/kvs/keys
     while read -r verb name; do
         case $verb/$name in
             put/kvs.service) place "$work/files/$name" "$unit" -m 644 ;;
-            put/*) place "$work/files/$name" "/etc/kvs/$name" -m 600 -o kvs -g kvs ;;
-            *) rm -f "/etc/kvs/$name" ;;
+            put/*) place "$work/files/$name" "/etc/kvs/$name.staged" -m 600 -o kvs -g kvs ;;
         esac || fail "cannot write $name"
     done <"$work/list"
+    sync /etc/kvs/keys /etc/kvs
+    while read -r verb name; do
+        case $verb/$name in
+            put/kvs.service) ;;
+            put/*) mv "/etc/kvs/$name.staged" "/etc/kvs/$name" ;;
+            *) rm -f "/etc/kvs/$name" ;;
+        esac || fail "cannot change $name"
+    done <"$work/list"
     sync /etc/kvs /etc/kvs/keys
-}
+} 7>"$files_lock"
 
 put_program() {
     [[ -e $work/kvs ]] || return 0
@@ -163,16 +177,10 @@ problems() {
     fi
 }
 
-# do_look [install ADDRESS NOW | sites | sync NAME...]
-do_look() {
+look_at_files() {
     local file
-    if [[ ${1:-} == install ]]; then
-        problems "$2" "$3" | fact problems
-        uname -m | fact architecture
-        [[ ! -e $program ]] || sha256sum <"$program" | cut -c 1-64 | fact program
-    fi
-    # The record comes first. If a command changes the files meanwhile, it then no longer matches.
-    for file in /etc/kvs/{deployment.json,{ca,node,node-key}.pem,gossip.key,kvs.toml,environment,keys/*.pem}; do
+    lock_files
+    for file in /etc/kvs/{deployment.json,{ca,node,node-key}.pem,gossip.key,kvs.toml,environment,keys/*.pem}{,.staged}; do
         [[ $file != *[![:print:]]* ]] || fail "delete or rename ${file@Q}"
         if [[ $file == */cluster.sh-* ]]; then
             # A script that was killed has left it behind, unless it is locked.
@@ -181,6 +189,17 @@ do_look() {
             fact "file ${file#/etc/kvs/}" <"$file"
         fi
     done
+} 7>"$files_lock"
+
+# do_look [install ADDRESS NOW | sites | sync NAME...]
+do_look() {
+    local file
+    if [[ ${1:-} == install ]]; then
+        problems "$2" "$3" | fact problems
+        uname -m | fact architecture
+        [[ ! -e $program ]] || sha256sum <"$program" | cut -c 1-64 | fact program
+    fi
+    look_at_files
     [[ ! -f $unit ]] || fact 'file kvs.service' <"$unit"
     [[ ! -e $stale ]] || fact stale </dev/null
     [[ ! -e $before ]] || fact unproven </dev/null
@@ -238,7 +257,14 @@ do_logs() { echo "--- $1" && show_log 30; }
 
 # --- actions that change the host -----------------------------------------------------------------
 
-do_claim() { mkdir -p /etc/kvs && place "$work/files/deployment.json" /etc/kvs/deployment.json -m 600; }
+# The new record says how far an interrupted step got. Its staged record goes before its files, which
+# would otherwise seem to have been installed.
+do_claim() {
+    lock_files
+    mkdir -p /etc/kvs
+    place "$work/files/deployment.json" /etc/kvs/deployment.json -m 600
+    rm -f /etc/kvs/{deployment.json,*,keys/*}.staged
+} 7>"$files_lock"
 
 # do_install RELOADS: a node that uses the new files has closed the connections that they do not
 # trust. This asks nothing of its peers, which a thief could prevent.
@@ -312,6 +338,8 @@ do_restore() {
 do_uninstall() {
     stop
     [[ ! -d $data ]] || find "$data/" -xdev -mindepth 1 -delete
+    # These go first, or a rerun would take a missing credential for a change by hand.
+    rm -f /etc/kvs/{deployment.json,gossip.key}
     rm -rf "$unit" "$program"{,.before} "$stale" "$before" "$left" "$cleared" /run/kvs /etc/kvs
     service daemon-reload
     rmdir "$data" /var/lib/kvs/backups /var/lib/kvs 2>/dev/null || true
@@ -334,7 +362,7 @@ if [[ $expected != - ]]; then
     trap '' HUP PIPE
     exec >"$work/log" 2>&1 9>/run/kvs-deployment.lock
     flock --wait "$patience" 9 || fail "another command is changing this host"
-    found=$({ cat /etc/kvs/deployment.json 2>/dev/null || true; } | sha256sum)
+    found=$({ cat /etc/kvs/deployment.json{,.staged} 2>/dev/null || true; } | sha256sum)
     [[ $found == "$expected "* ]] || fail "another command has taken over this host"
 fi
 "do_$action" "$@"

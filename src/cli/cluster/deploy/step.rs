@@ -49,7 +49,7 @@ pub(super) struct Call {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Look(Question),
-    /// Makes this command the only one that may change the host.
+    /// Makes this command the only one that may change the host, and discards any staged files.
     Claim,
     /// Replaces credentials and, with `reloads`, waits until the node uses them.
     Install {

@@ -68,6 +68,33 @@ def test_rotate_token_key_ends_old_tokens_and_overwrite_undoes_a_change_by_hand(
         assert [host.answers(token) for host in hosts] == [401, 401]
 
 
+@pytest.mark.parametrize("file", ["keys/ops.pub.pem", "deployment.json"])
+def test_an_interrupted_step_is_told_from_a_change_by_hand(world, file):
+    host, _ = world.install(2)
+    leaked = world.token()
+    shutil.copytree(world.keys, world.work / "older-keys")
+    # Once the claim is over and the keys are saved, the host fails to put that file in place.
+    move = host.home / "usr-bin/mv"
+    move.write_text(f"""#!/bin/bash
+        [[ $2 != /etc/kvs/{file} ]] || cmp -s '{world.work}'/{{,older-}}keys/ops.key || exit 1
+        exec /bin/mv "$@"
+    """)
+    move.chmod(0o755)
+    world.cluster("rotate-token-key").failed(file)
+    move.unlink()
+
+    if file == "deployment.json":
+        key = host.etc / "keys/ops.pub.pem"
+        key.unlink()
+        ended = world.cluster("up")
+        assert not key.exists(), "a key that was deleted by hand is back"
+        ended.was_refused("by hand")
+        world.must(f"--overwrite {host} up")
+    world.must("up")
+    assert (host.answers(leaked), host.answers(world.token())) == (401, 200)
+    assert not list(host.etc.rglob("*.staged"))
+
+
 def test_a_hidden_token_key_does_not_outlive_a_rotation(world):
     (host,) = world.install(1)
     leaked = world.token()

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::checks::{self, Host, RECORD};
 use super::keys::Keys;
 use super::step::{Action, Call, Question, Step};
-use super::{Changes, Command, Files, Order, Situation, checksum, refused, report};
+use super::{Changes, Command, Files, Order, Situation, refused, report};
 use crate::cluster::inventory::Node;
 use crate::error::{CliError, Result};
 use kvs_runtime::clock::Clock;
@@ -328,7 +328,8 @@ impl<'a> Planner<'a> {
 impl Host<'_> {
     /// Returns a call that makes `changes` if the host has its present record, and notes its effect.
     fn call(&mut self, action: Action, text: &str, mut changes: Changes) -> Call {
-        let expected = checksum(self.files().get(RECORD).map_or("", String::as_str).as_bytes());
+        let expected = self.facts.record_checksum();
+        self.facts.staged.clear();
         for (name, text) in changes.clone() {
             match text {
                 Some(text) => self.facts.files.insert(name, text),
@@ -342,9 +343,7 @@ impl Host<'_> {
         if !matches!(action, Action::Leave | Action::Uninstall) {
             let record = serde_json::to_string_pretty(&self.record).unwrap_or_default() + "\n";
             self.facts.files.insert(RECORD.to_owned(), record.clone());
-            // A host that has fewer credentials than its record would seem to be changed by hand.
-            let at = if matches!(action, Action::Clear(_)) { 0 } else { changes.len() };
-            changes.insert(at, (RECORD.to_owned(), Some(record)));
+            changes.push((RECORD.to_owned(), Some(record)));
         }
         Call { expected: Some(expected), changes, ..Call::new(&self.node.name, action, text) }
     }

@@ -98,6 +98,7 @@ impl Planner<'_> {
             !host.certificate_changes(&self.keys).is_empty()
                 || !host.lacks(self.keys.secret_file()).is_empty()
                 || host.record.ledger.entries != self.keys.ledger.entries
+                || !host.facts.staged.is_empty()
         };
         if self.hosts.iter().any(is_behind) {
             self.install("install the certificates and token keys", |_| true);

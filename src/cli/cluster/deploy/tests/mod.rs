@@ -10,6 +10,7 @@ use rand::{RngExt, SeedableRng};
 
 use self::world::{Fault, Machine, Run, World};
 use super::checks::RECORD;
+use super::step::Action;
 use crate::offline::token::make_keys;
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::system::GossipKey;
@@ -121,6 +122,46 @@ fn a_command_that_fails_at_any_step_says_so_and_a_rerun_completes_it() {
                 }
                 world.run(0, "status").expect(&case);
             }
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn half_a_step_binds_later_commands_as_a_whole_one_does() {
+    for command in ROUTINE {
+        let (mut world, mut run) = (World::new(1), World::begin(0, command));
+        world.operators[0].keys.insert("more.pub.pem".into(), make_keys().unwrap().1);
+        while world.advance(&mut run, None).is_none() {
+            // n1 goes first, so no other host can tell what it has been given.
+            let call = run.next_change().filter(|it| it.node == "n1" && it.action != Action::Claim);
+            for files in 0..call.map_or(0, |call| call.changes.len()) {
+                println!("{command}, after {files} files");
+                interrupt(world.clone(), run.clone(), files);
+            }
+        }
+    }
+}
+
+/// Cuts n1 off after some `files` of the next step, and tries each thing that may follow.
+fn interrupt(mut world: World, mut run: Run, files: usize) {
+    let mut rival = World::begin(0, "renew-certs");
+    while rival.next_change().is_none() {
+        assert_eq!(world.advance(&mut rival, None), None);
+    }
+    assert_eq!(world.advance(&mut run, Some(Fault::Midway(files))), Some(false));
+    world.clone().finish(rival).expect_err("it has looked before the step");
+    let mut completed = world.clone();
+    completed.must(0, "up");
+    assert!(completed.machines["n1"].facts.staged.is_empty());
+    // An older copy may overrule an addition. The model checks that it revives nothing.
+    drop(world.clone().run(1, &format!("--force {OVERWRITE_ALL}")));
+    for (name, text) in &world.machines["n1"].facts.files {
+        let is_in_force = world.operators[0].keys.values().any(|it| it == text);
+        if is_in_force && (name.starts_with("keys/") || name == "ca.pem") {
+            let mut edited = world.clone();
+            edited.machine("n1").edit(name, None);
+            edited.refuses(0, "up", "by hand");
         }
     }
 }

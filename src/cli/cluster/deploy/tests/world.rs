@@ -13,9 +13,7 @@ use parking_lot::Mutex;
 use crate::cluster::deploy::checks::RECORD;
 use crate::cluster::deploy::facts::{Facts, NodeFacts, Quorum};
 use crate::cluster::deploy::step::{Action, Call, Step};
-use crate::cluster::deploy::{
-    Changes, Command, Files, Keys, Order, Program, Situation, checksum, planner,
-};
+use crate::cluster::deploy::{Changes, Command, Files, Keys, Order, Program, Situation, planner};
 use crate::cluster::inventory::Inventory;
 use kvs_client::api::{QuorumStatus, VoterState};
 use kvs_core::model::status::NamedVoter;
@@ -87,6 +85,7 @@ pub(super) struct Operator {
 }
 
 /// A command in progress.
+#[derive(Clone)]
 pub(super) struct Run {
     pub operator: usize,
     order: Order,
@@ -97,10 +96,18 @@ pub(super) struct Run {
     pub said: String,
 }
 
+impl Run {
+    /// Returns the next step, if that is a call which may change its host.
+    pub(super) fn next_change(&self) -> Option<&Call> {
+        let Step::Together(calls) = self.steps.front()? else { return None };
+        calls.first().filter(|call| call.expected.is_some())
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     Before,
-    /// The host is cut off after this many of its files.
+    /// The host is cut off once it has staged its files, and moved this many into place.
     Midway(usize),
     After,
 }
@@ -156,7 +163,10 @@ impl World {
 
     /// Runs a command to its end. Returns what it has said, as an error if it has failed.
     pub(super) fn run(&mut self, operator: usize, command: &str) -> Result<String, String> {
-        let mut run = Self::begin(operator, command);
+        self.finish(Self::begin(operator, command))
+    }
+
+    pub(super) fn finish(&mut self, mut run: Run) -> Result<String, String> {
         loop {
             match self.advance(&mut run, None) {
                 None => {}
@@ -297,15 +307,18 @@ impl World {
     fn call(&mut self, run: &mut Run, call: &Call, fault: Option<Fault>) -> bool {
         let Call { node, action, expected, changes, program, .. } = call;
         let machine = &self.machines[node];
-        let record = checksum(machine.facts.files.get(RECORD).map_or("", |it| it).as_bytes());
+        let record = machine.facts.record_checksum();
         if machine.is_off || expected.as_ref().is_some_and(|expected| *expected != record) {
             return false;
         }
         if let Some(Fault::Midway(files)) = fault {
             // A certificate and its key count as one.
             let is_torn = changes.get(files).is_some_and(|(name, _)| name == "node.pem");
-            let done = changes.iter().take(files + usize::from(is_torn));
-            self.change(run, call, &done.cloned().collect());
+            let (done, rest) = changes.split_at(changes.len().min(files + usize::from(is_torn)));
+            self.change(run, call, &done.to_vec());
+            if *action != Action::Claim {
+                apply(&mut self.machine(node).facts.staged, rest);
+            }
             return false;
         }
         self.change(run, call, changes);
@@ -328,6 +341,7 @@ impl World {
         let facts = &mut self.machine(node).facts;
         let program = program.as_ref().map(|file| file.display().to_string());
         match action {
+            Action::Claim => facts.staged.clear(),
             Action::Start | Action::Restore(_) => {
                 facts.program = facts.program.take().or(program);
                 (facts.is_active, facts.has_data) = (*action == Action::Start, true);
@@ -377,11 +391,12 @@ impl World {
         }
         assert!(run.order.force || !was_whole || self.is_whole(), "{name} has been cut off");
         let machine = self.machine(name);
-        if changes.iter().any(|(name, _)| name == RECORD) {
-            // A restore takes the secret away for a moment, without retiring it.
-            if !matches!(call.action, Action::Clear(_)) {
-                machine.dropped.extend(&before - &after);
-            }
+        // A restore takes the secret away for a moment, without retiring it.
+        if !matches!(call.action, Action::Clear(_)) {
+            machine.dropped.extend(&before - &after);
+        }
+        // The record counts even if it is only staged.
+        if call.changes.iter().any(|(name, _)| name == RECORD) {
             machine.dropped_by_hand.clear();
             machine.lockouts.extend(
                 run.order
