@@ -20,6 +20,8 @@ const NAMES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 const ROUTINE: [&str; 5] =
     ["up", "renew-certs", "rotate-certs", "rotate-gossip-key", "rotate-token-key"];
 const OVERWRITE_ALL: &str = "--overwrite n1 --overwrite n2 --overwrite n3 --overwrite n4 up";
+/// The default for `KVS_SIM_SEEDS`. Fewer may miss one of the ways in which a command can end.
+const SEEDS: u64 = 20;
 
 fn pick<'a>(rng: &mut StdRng, from: &[&'a str]) -> &'a str {
     from[rng.random_range(..from.len())]
@@ -61,9 +63,9 @@ fn draw_event(rng: &mut StdRng, world: &mut World) {
 #[ignore = "slow"]
 fn random_commands_from_two_copies_of_the_keys_keep_the_rules() {
     let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
-    let first = number("KVS_SIM_FIRST", 0);
+    let (first, seeds) = (number("KVS_SIM_FIRST", 0), number("KVS_SIM_SEEDS", SEEDS));
     let mut ends = BTreeMap::new();
-    for seed in first..first + number("KVS_SIM_SEEDS", 20) {
+    for seed in first..first + seeds {
         println!("seed {seed}");
         let (mut rng, mut world) = (StdRng::seed_from_u64(seed), World::new(seed));
         for _ in 0..16 {
@@ -88,7 +90,7 @@ fn random_commands_from_two_copies_of_the_keys_keep_the_rules() {
         }
     }
     println!("{ends:?}");
-    assert!(ends.len() == 5, "too little has happened: {ends:?}");
+    assert!(seeds < SEEDS || ends.len() == 5, "too little has happened: {ends:?}");
 }
 
 #[test]
