@@ -4,7 +4,7 @@
 #   tests/chaos.sh [--seed N] [--seconds 110] [--faults NAME,...] [--out DIR] [--no-install]
 #
 #   --seed     repeats the faults and requests of an earlier run, though not their timing
-#   --seconds  no fault begins after this long
+#   --seconds  no fault begins after this long, unless there are too few writes for a verdict
 #   --out      where to save the history and the plot (default: target/chaos)
 #   --faults   played in random order; the default is the first eight:
 #     halves      two nodes are cut off from the other two

@@ -19,6 +19,8 @@ use crate::support::history::Call;
 
 /// A cut lasts for longer than `quorum.timeout`, so that strong requests in a minority fail.
 const FAULT_LENGTH: Duration = Duration::from_secs(6);
+/// How much longer a busy machine may take to make enough writes for a verdict.
+const OVERTIME: Duration = Duration::from_secs(300);
 
 /// The faults by the names in `tests/chaos.sh --help`. The first [`USUAL`] are the default.
 const FAULTS: [(&str, Fault); 14] = [
@@ -76,7 +78,8 @@ fn report() {
         let calm = Hit { nodes: Vec::new(), during: Duration::ZERO..crowd.now() };
         table.add("none", &calm, &rig, &crowd).await;
         let (mut plan, mut hits) = (Vec::new(), Vec::new());
-        while hits.is_empty() || crowd.now() < length {
+        let end = || if strong.has_written_enough() { length } else { length + OVERTIME };
+        while hits.is_empty() || crowd.now() < end() {
             if plan.is_empty() {
                 plan = schedule::plan(&chosen_faults(), 1, &mut rng);
             }

@@ -27,6 +27,8 @@ const ANSWER_WAIT: Duration = Duration::from_secs(8);
 const LEASE: Duration = Duration::from_secs(2);
 /// How many calls explain a violation.
 const STORY_CALLS_MAX: usize = 16;
+/// A run with fewer writes proves nothing.
+const WRITES_MIN: usize = 100;
 
 /// Two clients of strong keys for each node.
 pub struct StrongCrowd {
@@ -47,6 +49,10 @@ impl StrongCrowd {
         Self { tasks, histories }
     }
 
+    pub fn has_written_enough(&self) -> bool {
+        count_writes(&self.histories.calls.lock().expect("not poisoned")) >= WRITES_MIN
+    }
+
     /// Stops the clients, and returns their calls by key.
     pub async fn end(mut self) -> BTreeMap<String, Vec<Call>> {
         self.tasks.abort_all();
@@ -57,13 +63,17 @@ impl StrongCrowd {
     }
 }
 
+fn count_writes(histories: &BTreeMap<String, Vec<Call>>) -> usize {
+    histories.values().flatten().filter(|it| matches!(it.response, Response::Wrote(..))).count()
+}
+
 pub fn judge(histories: &BTreeMap<String, Vec<Call>>) {
     for (key, calls) in histories {
         assert!(is_linearizable(calls), "no order explains {key}:\n{}", story(calls));
     }
     let calls = histories.values().flatten();
-    let writes = calls.clone().filter(|it| matches!(it.response, Response::Wrote(..))).count();
-    assert!(writes > 100, "only {writes} strong writes: this run proves nothing");
+    let writes = count_writes(histories);
+    assert!(writes >= WRITES_MIN, "only {writes} strong writes: this run proves nothing");
     eprintln!("Strong keys: {} requests with {writes} writes are linearizable.", calls.count());
 }
 
