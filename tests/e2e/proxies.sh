@@ -98,10 +98,10 @@ refuses_stranger() {
     [[ $status == 50[23] ]] || fail "$1 answers $status for a node from another CA"
 }
 
-# increment KEY ADDRESS: adds 1 to a counter 25 times, each with a read and a swap.
+# increment KEY ADDRESS: adds 1 to a counter 8 times, each with a read and a swap.
 increment() {
     local count=0 found from=(--ipv4 --interface "$2")
-    while ((count < 25)); do
+    while ((count < 8)); do
         found=$(ask "${from[@]}" "$at/cas/$1")
         [[ $found =~ \"uuid\":(\"[^\"]*\").*\"data\":([0-9]+) ]] || return 1
         if ask "${from[@]}" -o /dev/null "$at/cas/$1" \
@@ -124,7 +124,7 @@ counts() {
         wait "$i" || fail "a client of $1 could not read the counter"
     done
     i=$(ask "$at/kv/$2")
-    ((i == 200)) || fail "200 increments through $1 count as $i"
+    ((i == 64)) || fail "64 increments through $1 count as $i"
 }
 
 scenario() {

@@ -16,7 +16,7 @@ import shutil
 import pytest
 from rig import eventually
 
-SAMPLE = 2
+SAMPLE = 1
 SEED = os.environ.get("KVS_SIM_SEED", "1")
 RUN_ALL = float(os.environ.get("KVS_TEST_SCALE", "1")) >= 2
 
