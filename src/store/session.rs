@@ -322,13 +322,14 @@ impl Exchange {
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
     ) -> Result<Applied, ExchangeError> {
-        let applied = self.merge(records, headers).await?;
-        let mut postponed = applied.postponed.clone();
-        while !postponed.is_empty() {
-            let absent = postponed.into_iter().map(|key| (key, None)).collect();
-            postponed = self.merge(Vec::new(), absent).await?.postponed;
+        let mut applied = self.merge(records, headers).await?;
+        loop {
+            let (records, headers) = std::mem::take(&mut applied.postponed);
+            if records.is_empty() && headers.is_empty() {
+                return Ok(applied);
+            }
+            applied.extend(self.merge(records, headers).await?);
         }
-        Ok(applied)
     }
 
     async fn merge(

@@ -11,7 +11,8 @@ use super::WriteError;
 use super::feed::FeedPosition;
 use kvs_core::model::patch::{Allowance, Patch, PatchError};
 use kvs_core::model::record::RecordHash;
-use kvs_core::model::{Condition, Content, ContentType, Header, Key, Timestamp};
+use kvs_core::model::{Condition, Content, ContentType, Header, Key, Record, Timestamp};
+use kvs_core::proto::wire::HeaderOnly;
 
 /// The lifetime of a new value.
 ///
@@ -387,8 +388,8 @@ pub enum Causal {
     /// The order is unknown, because the winner is gone or its ancestry does not go back far
     /// enough. Also used when a clock correction cut the value's lifetime short.
     Unknown,
-    /// Another node's value, which a peer had deleted while this node was away. On a site, one that
-    /// the members have lost.
+    /// Another node's value, which a peer had deleted while this node was away, or which a site's
+    /// clone had claimed. On a site, one that the members have lost.
     LetGo,
 }
 
@@ -427,8 +428,8 @@ pub struct Applied {
     pub lacking: Vec<Key>,
     /// Live values that were removed because the peer had seen and discarded them.
     pub let_go: u64,
-    /// Keys whose values still have to be removed, because the batch was full.
-    pub postponed: Vec<Key>,
+    /// What a session still has to merge, because the batch was full.
+    pub postponed: (Vec<(Key, Record)>, Vec<HeaderOnly>),
     /// Keys that stay empty because this node had already discarded the peer's record.
     pub absent: Vec<Key>,
     /// Changes that were skipped because disk space is low.
@@ -440,6 +441,18 @@ impl Applied {
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.lacking.is_empty() && self.refused == 0
+    }
+
+    /// Adds the result of merging what was postponed.
+    pub(super) fn extend(&mut self, next: Self) {
+        let Self { replaced, kept, lacking, let_go, postponed, absent, refused } = next;
+        self.replaced += replaced;
+        self.kept += kept;
+        self.lacking.extend(lacking);
+        self.let_go += let_go;
+        self.postponed = postponed;
+        self.absent.extend(absent);
+        self.refused += refused;
     }
 
     /// Fails if anything was refused, so that the batch does not count as received.

@@ -41,7 +41,7 @@ Values in the CAUSAL column:
   unknown     cannot be determined: more than 16 nodes wrote the key, the winner is gone, or
               correcting a slow clock made the value expire early
   let_go      a value from another node that was deleted while this node was offline; or one
-              that a site had and the members have lost, as in a restore
+              that a site had and the members have lost, as after a restore or a clone
 
 A site's report is `unverified` if the site may not write the key, or was removed. It could be
 forged, so you can read and dismiss it, but not use --keep.

@@ -13,6 +13,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::families::commits::CommitMarker;
 use kvs_core::model::member::StoreSummary;
 use kvs_core::model::{Dot, Prefix};
 use kvs_core::proto::reconcile::{Initiator, Replica, Responder, SessionLimits, Step};
@@ -666,6 +667,43 @@ async fn removed_large_values_do_not_evict_the_report_of_a_lost_write() {
     world.sync(0, 1).await.unwrap();
     let reports: Vec<_> = world.nodes[1].reports().iter().map(|summary| summary.causal).collect();
     assert_eq!(reports, [Causal::Concurrent, Causal::LetGo]);
+}
+
+#[tokio::test]
+async fn values_that_give_way_to_older_writes_are_reported_in_small_batches() {
+    let mut world = World::new(3, 1);
+    let [hub, away] = [0, 2].map(|n| world.nodes[n].store.clone());
+    let keys: Vec<_> = (10..22).map(|n| format!("k/{n}")).collect();
+    for at in &keys {
+        away.write(put(at, b"older")).await.unwrap();
+    }
+    for at in keys.iter().step_by(2) {
+        away.write(delete(at)).await.unwrap();
+    }
+    world.play(Event::Pass(1)).await;
+    for at in &keys {
+        hub.write(put(at, &vec![7; 4 << 20])).await.unwrap();
+    }
+    world.sync(0, 1).await.unwrap();
+    let held = |node: &Node| keys.iter().map(|at| node.header(at)).collect::<Vec<_>>();
+    let [newer, older] = [1, 2].map(|n| held(&world.nodes[n]));
+    for at in &keys {
+        hub.write(delete(at)).await.unwrap();
+    }
+    hub.maintenance().sweep().await.unwrap();
+    world.sync(0, 2).await.unwrap();
+    let commits = |node: &Node| CommitMarker::load(&*node.engine).unwrap().number;
+    let before = commits(&world.nodes[1]);
+    world.sync(0, 1).await.unwrap();
+
+    let node = &world.nodes[1];
+    assert_eq!(held(node), older);
+    let mut reports = node.reports();
+    reports.sort_by_key(|it| it.key.clone());
+    assert!(reports.iter().all(|it| it.causal == Causal::LetGo));
+    let sides = |it: Superseded| (Some(it.lost.header), it.winner.map(|winner| winner.header));
+    assert_eq!(reports.into_iter().map(sides).unzip(), (newer, older));
+    assert!(commits(node) - before >= 6, "two copies fill a batch");
 }
 
 #[tokio::test]

@@ -21,9 +21,9 @@ use kvs_core::model::{Content, Dot, Header, Key, Record, SiteNumber};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::wire::HeaderOnly;
 
-/// Removed values are copied into reports. Once a batch is this large, it leaves further removals
-/// to the next one.
-const LET_GO_BYTES_MAX: usize = 8 << 20;
+/// Lost values are copied into reports. Once a batch with reports is this large, a session leaves
+/// its remaining keys to the next one.
+const REPORTING_BYTES_MAX: usize = 8 << 20;
 /// Larger batches from a session would only push more useful records out of the cache.
 const CACHED_MAX: usize = 256;
 
@@ -54,8 +54,6 @@ enum MergeOutcome {
     Empty,
     /// A live value was removed without a replacement.
     Removed,
-    /// A live value has to be removed, but the batch is full.
-    Postponed,
     /// Disk space is low, and the change would not free any.
     Refused,
 }
@@ -97,9 +95,7 @@ impl WriteBatch<'_> {
         winner: &Header,
         is_unseen: bool,
     ) -> Option<Causal> {
-        // A request that was sent to two nodes counts as one write.
-        let is_same = lost.version.uuid == winner.version.uuid && lost.content == winner.content;
-        if is_same || !self.is_at_stake(lost) {
+        if is_same_write(lost, winner) || !self.is_at_stake(lost) {
             return None;
         }
         // Ancestors are forgotten when there are too many, and when a key is written again after its
@@ -122,22 +118,29 @@ impl WriteBatch<'_> {
     }
 }
 
+/// A request that was sent to two nodes counts as one write.
+fn is_same_write(a: &Header, b: &Header) -> bool {
+    a.version.uuid == b.version.uuid && a.content == b.content
+}
+
 pub(crate) fn merge(
     batch: &mut WriteBatch<'_>,
     records: Vec<(Key, Record)>,
     headers: Vec<HeaderOnly>,
     via: &Via,
 ) -> Result<Applied, WriteError> {
+    let is_session = matches!(via, Via::Session { .. });
     // The clock may have been stepped since the session was opened.
-    if matches!(via, Via::Session { .. }) && !batch.may_share() {
+    if is_session && !batch.may_share() {
         return Err(StorageError::Unconfirmed.into());
     }
-    batch.pending.skips_cache |= records.len() > CACHED_MAX && matches!(via, Via::Session { .. });
+    batch.pending.skips_cache |= records.len() > CACHED_MAX && is_session;
     let is_low = batch.shared.require_space().is_err();
-    let records = records.into_iter().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
-    let headers = headers.into_iter().map(|(key, header)| (key, header.map(|h| (h, None))));
+    let (mut records, mut headers) = (records.into_iter(), headers.into_iter());
+    let with_values = records.by_ref().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
+    let without = headers.by_ref().map(|(key, header)| (key, header.map(|h| (h, None))));
     let mut applied = Applied::default();
-    for (key, sent) in records.chain(headers) {
+    for (key, sent) in with_values.chain(without) {
         let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
         let outcome = match (via, write) {
             (Via::Push { .. }, Some((dot, _))) if !batch.has_room_for(dot) => MergeOutcome::Lacking,
@@ -150,14 +153,11 @@ pub(crate) fn merge(
             // A session delivers records in key order, which would fragment the context into
             // millions of runs. Their dots are added when they are replaced, or with the peer's
             // context at the end.
-            if !matches!(via, Via::Session { .. }) {
+            if !is_session {
                 batch.see(dot);
             }
         }
-        let ends_empty = matches!(
-            outcome,
-            MergeOutcome::Empty | MergeOutcome::Removed | MergeOutcome::Postponed
-        );
+        let ends_empty = matches!(outcome, MergeOutcome::Empty | MergeOutcome::Removed);
         if ends_empty && write.is_some() {
             applied.absent.push(key.clone());
         }
@@ -167,10 +167,14 @@ pub(crate) fn merge(
             MergeOutcome::Kept => applied.kept += 1,
             MergeOutcome::Removed => applied.let_go += 1,
             MergeOutcome::Lacking => applied.lacking.push(key),
-            MergeOutcome::Postponed => applied.postponed.push(key),
             MergeOutcome::Empty => {}
         }
+        let has_reports = !batch.pending.reported.is_empty();
+        if is_session && has_reports && batch.overlay.bytes > REPORTING_BYTES_MAX {
+            break;
+        }
     }
+    applied.postponed = (records.collect(), headers.collect());
     // Without its successor, a replaced write would look deleted too.
     if let Via::Push { replaced } = via
         && applied.is_complete()
@@ -201,7 +205,11 @@ fn merge_key(
     let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
     let sent = sent.filter(|(theirs, _)| is_twin || !batch.has_seen(theirs.dot));
     if let Some(sent) = sent.filter(|(theirs, _)| theirs.beats(ours)) {
-        if is_low && !(has_value(current.as_deref()) && sent.0.content == Content::Tombstone) {
+        // After an older tombstone, a report keeps the value.
+        let frees_space = sent.0.content == Content::Tombstone
+            && has_value(current.as_deref())
+            && sent.0.beats(current.as_ref().map(|current| &current.header));
+        if is_low && !frees_space {
             return Ok(MergeOutcome::Refused);
         }
         return Ok(take(batch, key, current.as_deref(), sent, via));
@@ -223,9 +231,6 @@ fn merge_key(
     if is_low {
         // The report would need a copy of the value.
         return Ok(MergeOutcome::Refused);
-    }
-    if batch.overlay.bytes > LET_GO_BYTES_MAX {
-        return Ok(MergeOutcome::Postponed);
     }
     let causal = if batch.is_local(&current.header) { Causal::Unknown } else { Causal::LetGo };
     batch.report(key, &current, None, causal);
@@ -250,12 +255,19 @@ fn take(
         None => return MergeOutcome::Lacking,
     };
     let causal = match current {
-        Some(old) if !key.is_strong() => {
+        _ if key.is_strong() => None,
+        Some(old) if batch.is_local(&old.header) => {
             let is_unseen = matches!(via, Via::Session { seen } if !seen.contains(old.header.dot));
             batch.conflict(&old.header, &header, is_unseen)
         }
+        // An older write is no successor, so this may be the last copy of the value.
+        Some(old) if old.is_live(batch.now) && !key.is_internal() => {
+            let is_older = header.version < old.header.version;
+            (is_older && !is_same_write(&old.header, &header)).then_some(Causal::LetGo)
+        }
         _ => None,
     };
+    batch.pending.let_go += u64::from(causal == Some(Causal::LetGo));
     // Only a client's writes are pushed.
     let cause = if matches!(via, Via::Quorum) { Cause::Client } else { Cause::Peer };
     batch.replace(key, current, (header, value), causal, cause);

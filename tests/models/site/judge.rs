@@ -116,7 +116,7 @@ fn judge_key(world: &World, key: usize) -> Verdict {
             All if lost & ledger.consumed & !ledger.out_of_sight != 0 => {
                 "a floor covered a write, and its site took it for deleted"
             }
-            Away | All => "a floor covered a write that its site no longer had, not reported",
+            All => "a floor covered a write that its site no longer had, not reported",
             _ => return Err("the greatest write is lost"),
         });
     }

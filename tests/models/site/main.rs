@@ -72,6 +72,8 @@ enum Rule {
     Mirror,
     /// A site reports a write of its own that loses.
     Report,
+    /// A member reports any value that gives way to an older record.
+    Older,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -108,11 +110,15 @@ fn number(name: &str) -> Option<u64> {
 }
 
 fn scripted_fault(dropped: Option<Rule>) -> Option<String> {
-    use schedule::{
-        copied_card, lost_acknowledgement, many_gaps, offline_starts, old_image, ten_years,
-    };
-    let scripts =
-        [ten_years, many_gaps, offline_starts, old_image, copied_card, lost_acknowledgement];
+    let scripts = [
+        schedule::ten_years,
+        schedule::many_gaps,
+        schedule::offline_starts,
+        schedule::old_image,
+        schedule::copied_card,
+        schedule::unnoticed_copy,
+        schedule::lost_acknowledgement,
+    ];
     scripts.iter().find_map(|script| Some(format!("{} in a script", script(dropped).err()?)))
 }
 
@@ -163,6 +169,7 @@ fn every_rule_is_needed() {
         (Rule::Keep, Some(Scopes)),
         (Rule::Mirror, Some(Restore)),
         (Rule::Report, Some(Scopes)),
+        (Rule::Older, None),
     ] {
         let fault = match setting {
             None => scripted_fault(Some(rule)),

@@ -278,6 +278,22 @@ pub fn copied_card(dropped: Option<Rule>) -> Verdict {
     heal_and_judge(world)?.map_or(Ok(None), Err)
 }
 
+/// A copy claims a floor at one hub, which covers a write that another hub then acknowledges. An
+/// older tombstone takes its place, and is dropped before the original's next session.
+pub fn unnoticed_copy(dropped: Option<Rule>) -> Verdict {
+    let mut world = World::new(Cloned, dropped);
+    world.connect(VAN, 1);
+    [false, true].into_iter().for_each(|is_tombstone| world.write(CLONE, ORDER, is_tombstone));
+    visit(&mut world, CLONE, 0, true);
+    world.time += 10;
+    world.write(VAN, ORDER, false);
+    flush(&mut world, VAN);
+    sync_all_members(&mut world);
+    world.time += 2 * KEPT;
+    (0..MEMBERS).for_each(|n| world.sweep(n, ORDER));
+    heal_and_judge(world)
+}
+
 /// A write reaches one hub without an acknowledgement, and loses at a second. The site then moves on
 /// to a third, which has neither.
 pub fn lost_acknowledgement(dropped: Option<Rule>) -> Verdict {

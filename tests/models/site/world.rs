@@ -242,10 +242,10 @@ impl World {
         if n < MEMBERS {
             self.nodes[n].known |= ids(new);
             self.nodes[n].gone |= lost;
-            if new.is_none() {
-                // A member reports any value that goes without a successor (`let_go`).
+            self.ledger.vanished[key] |= new.is_none();
+            // A member reports any value that goes without a successor (`let_go`).
+            if new.is_none_or(|new| !new.beats(old) && self.obeys(Rule::Older)) {
                 self.ledger.reported |= lost;
-                self.ledger.vanished[key] = true;
             }
         }
     }

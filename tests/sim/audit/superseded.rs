@@ -35,11 +35,12 @@ impl Audit {
         let is_time_known = is_plausible(commit.now) || lost.expires_at.is_none();
         let has_expired = is_time_known && lost.expires_at.is_some_and(|end| end <= commit.now);
         let is_optional = !is_time_known;
+        let is_live = !has_expired && lost.content != Content::Tombstone;
+        let is_older = |other: &Header| other.version < lost.version && !is_same_write(lost, other);
         let causal = match winner {
             Some(winner) if is_own && !has_expired => self.causal(commit, key, lost, winner),
-            None if !has_expired && lost.content != Content::Tombstone => {
-                Some(if is_own { &[Causal::Unknown][..] } else { &[Causal::LetGo] })
-            }
+            None if is_own && is_live => Some(&[Causal::Unknown][..]),
+            _ if is_live && winner.is_none_or(is_older) => Some(&[Causal::LetGo][..]),
             _ => None,
         };
         let Some(causal) = causal else { return };
@@ -83,8 +84,7 @@ impl Audit {
         lost: &Header,
         winner: &Header,
     ) -> Option<&'static [Causal]> {
-        // The same request sent to two nodes counts as one write.
-        if lost.version.uuid == winner.version.uuid && lost.content == winner.content {
+        if is_same_write(lost, winner) {
             return None;
         }
         let line = || std::iter::successors(Some(winner), |write| self.replaced(write));
@@ -146,6 +146,11 @@ impl Audit {
         let losses = self.replays.iter().flat_map(|replay| &replay.losses);
         losses.filter(|loss| loss.winner.is_some()).count() as u64
     }
+}
+
+/// The same request sent to two nodes counts as one write.
+fn is_same_write(a: &Header, b: &Header) -> bool {
+    a.version.uuid == b.version.uuid && a.content == b.content
 }
 
 fn is_report_of(item: &Superseded, loss: &Loss) -> bool {

@@ -17,7 +17,7 @@ const PAGE_ITEMS = 20;
 const CAUSES = {
   concurrent: 'Two nodes wrote this key without seeing each other’s write.',
   unknown: 'The winning write may not have seen the lost one.',
-  let_go: 'The other nodes no longer have this value. It was deleted, or a restore undid it.',
+  let_go: 'The other nodes no longer have this value. It was deleted, or a restore or a cloned site undid it.',
 };
 
 /** @param {Element} place @param {AbortSignal} signal */
