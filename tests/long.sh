@@ -240,7 +240,7 @@ run_links() {
 # build_other NAME: builds $work/NAME from the source in $work/source.
 build_other() {
     # Under the usual name, it would replace the real binary in the target directory.
-    sed -i '/^\[\[bin\]\]/{n;s/"kvs"/"kvs-other"/}' "$work/source/Cargo.toml"
+    sed -i '/^default-run/d; /^\[\[bin\]\]/{n;s/"kvs"/"kvs-other"/}' "$work/source/Cargo.toml"
     # Another profile keeps its crates apart from the real ones, and builds faster.
     KVS_COMMIT=$1 cargo build --locked --manifest-path "$work/source/Cargo.toml" --bin kvs-other \
         --test tidy --config=profile.dev.package.kvs-{core,runtime,store}.opt-level=0 &&
