@@ -466,6 +466,8 @@ pub enum SiteRequest {
 }
 
 /// Something that is wrong with a site, and that its hub cannot see. The hub chooses the words.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SiteFault {
     /// Its storage fails or hangs.
