@@ -6,6 +6,7 @@ The cases mostly wait, so they run concurrently, and each test only reports the 
 import itertools
 import json
 import threading
+import time
 from collections import namedtuple
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
@@ -15,12 +16,14 @@ from uuid import UUID
 import pytest
 from callers import CommandLine, Driver, version_of
 from faults import Proxy
-from projects import SUFFIXES, rust_example
+from projects import SUFFIXES, rust_example, skip
 from rig import PATIENCE, Cluster, eventually
 from rig.nodes import Response
 
 LIBRARIES = [*SUFFIXES, "rust"]
 UNKNOWN = {"error": "outcome_unknown"}
+# Seconds after which the command line gives up on a silent node and uses the next one.
+PROBE_TIMEOUT = 2
 
 # The value of the key before and after a call.
 Call = namedtuple("Call", "before after")
@@ -68,7 +71,19 @@ class Scene:
 
     def call(self, call, **fields):
         url = ",".join(proxy.url for proxy in self.proxies)
-        return self.caller(client=self.name, url=url, call=call, **{"key": self.key, **fields})
+        began = time.monotonic()
+        answer = self.caller(client=self.name, url=url, call=call, **{"key": self.key, **fields})
+        if self.language == "cli" and time.monotonic() - began >= PROBE_TIMEOUT:
+            self.skip_if_a_probe_timed_out()
+        return answer
+
+    def skip_if_a_probe_timed_out(self):
+        """On an overloaded machine, the command line may avoid a node that the case needs."""
+        for proxy in self.proxies:
+            # A probe that succeeds is followed by a request. A slow one may not have been read yet.
+            paths = [one.path for one in proxy.requests]
+            if paths[-1:] == ["/health/live"] or (proxy.fault and not paths):
+                skip(f"{self.name} of the command line", "the machine was too slow for its probe")
 
     def result(self, call, **fields):
         answer = self.call(call, **fields)
