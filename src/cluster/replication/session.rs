@@ -281,6 +281,18 @@ pub(super) async fn respond(
     result
 }
 
+/// Whether this node turns the peer's session away in favour of its own.
+fn goes_first(shared: &Shared, connection: &PeerConnection) -> bool {
+    let id = connection.peer().id;
+    if shared.me.id < id {
+        // If both sides have started a session, that of the lesser id goes on.
+        connection.is_initiating.load(Ordering::Relaxed)
+    } else {
+        // A peer that always has another session to start would keep an operator waiting forever.
+        shared.waiters.count(id) > 0 && connection.pacer().has_deferred_waiters()
+    }
+}
+
 async fn serve(
     shared: &Shared,
     connection: &PeerConnection,
@@ -292,8 +304,7 @@ async fn serve(
     };
     let arrived = shared.clock.instant();
     shared.compared_clocks(id, clock, connection.round_trip());
-    // If both sides have started a session, that of the lesser id goes on.
-    if connection.is_initiating.load(Ordering::Relaxed) && shared.me.id < id {
+    if goes_first(shared, connection) {
         return Err(StreamError::busy());
     }
     // This cannot deadlock: if this node holds the lock for its own session, the peer has the

@@ -99,3 +99,35 @@ fn a_slow_member_that_is_behind_four_peers_receives_the_data_once() {
         });
     }
 }
+
+/// Large values are left to sessions, so one side starts another as soon as the last has ended.
+#[test]
+fn a_requested_sync_gets_its_turn_between_the_sessions_of_a_busy_writer() {
+    let (rate, bytes) = (Rate::kbit(1_000, SECOND), 100_000);
+    let askers: [&[usize]; 3] = [&[0], &[1], &[0, 1]];
+    for (writer, askers) in [0, 1].into_iter().flat_map(|writer| askers.map(|it| (writer, it))) {
+        with_cluster(2, with_slow_member(2, rate), async |cluster| {
+            let write = async |cluster: &mut Cluster| {
+                cluster.put(writer, bytes).await;
+                sleep(rate.time(bytes)).await;
+            };
+            for _ in 0..5 {
+                write(cluster).await;
+            }
+            let mut answers = Vec::new();
+            for &asker in askers {
+                let (request, answer) = tokio::sync::oneshot::channel();
+                cluster.node(asker).sync.send(request).await.expect("it is up");
+                answers.push(answer);
+            }
+            for answer in answers {
+                let answer = tokio::spawn(answer);
+                while !answer.is_finished() {
+                    write(cluster).await;
+                }
+                let results = answer.await.expect("no panic").expect("it is up");
+                assert_eq!(results[0].error, None, "{writer} writes, and {askers:?} ask");
+            }
+        });
+    }
+}

@@ -312,6 +312,11 @@ impl Pacer {
         self.failures = if end == SessionEnd::Failed { self.failures + 1 } else { 0 };
     }
 
+    /// Whether the last attempt was for an operator, and had to give way to another session.
+    pub(super) fn has_deferred_waiters(&self) -> bool {
+        self.waiters_deferred > 0
+    }
+
     /// Whether failures are worth a warning. A single one is normal when a peer stops.
     pub(super) fn keeps_failing(&self) -> bool {
         self.failures > 1
