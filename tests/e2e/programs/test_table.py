@@ -24,6 +24,7 @@ LIBRARIES = [*SUFFIXES, "rust"]
 UNKNOWN = {"error": "outcome_unknown"}
 # Seconds after which the command line gives up on a silent node and uses the next one.
 PROBE_TIMEOUT = 2
+CONCURRENT_CASES = 32
 
 # The value of the key before and after a call.
 Call = namedtuple("Call", "before after")
@@ -395,9 +396,14 @@ def outcomes(request, language, project_for):
             with ExitStack() as stack:
                 function(Scene(stack, number, language, caller, nodes), *arguments)
 
-        pool = ThreadPoolExecutor(32)
-        yield {case: pool.submit(run, number, *case) for number, case in enumerate(cases)}
+        pool = ThreadPoolExecutor(CONCURRENT_CASES)
+        futures = {case: pool.submit(run, number, *case) for number, case in enumerate(cases)}
+        yield futures
         pool.shutdown(cancel_futures=True)
+    errors = [future.exception() for future in futures.values() if not future.cancelled()]
+    skipped = sum(isinstance(error, pytest.skip.Exception) for error in errors)
+    # One stall of the machine can delay the probe of every case that is running.
+    assert skipped <= CONCURRENT_CASES, "too many probes timed out for the table to mean anything"
 
 
 def all_cases():
