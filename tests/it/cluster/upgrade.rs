@@ -26,7 +26,7 @@ const SHOP: usize = 3;
 #[derive(Default)]
 struct Rounds {
     begun: AtomicUsize,
-    /// Those in which a strong request had an unknown outcome.
+    /// Those in which a site abandoned a strong request.
     abandoned: Mutex<BTreeSet<usize>>,
 }
 
@@ -73,14 +73,19 @@ impl Load {
 }
 
 trait Decided: Sized {
-    /// Asserts the status, or returns the text of an unknown outcome.
+    /// Asserts the status, or returns the error of a request that was abandoned.
     fn decided(self, status: u16) -> Result<Self, String>;
 }
 
 impl Decided for Answer {
     #[track_caller]
     fn decided(self, status: u16) -> Result<Self, String> {
-        if self.status == 504 { Err(self.text()) } else { Ok(self.expect(status)) }
+        // Only a write that was sent has an unknown outcome. Consul's API gives 500 either way.
+        let is_abandoned = self.status >= 500
+            && ["Outcome unknown", "needs its hub for strong keys (it stopped answering)"]
+                .iter()
+                .any(|error| self.text().contains(error));
+        if is_abandoned { Err(self.text()) } else { Ok(self.expect(status)) }
     }
 }
 
