@@ -39,8 +39,7 @@ struct Load {
 impl Load {
     fn start(node: &Node, rounds: &Arc<Rounds>) -> Self {
         // A site of 0.1.0 abandons its strong requests when it finds a better hub.
-        let may_abandon =
-            node.place.join.is_some() && Some(&node.place.binary) == old_binary().as_ref();
+        let may_abandon = node.place.join.is_some() && is_old(node);
         let stop = CancellationToken::new();
         let run = |_| Self::run(node.client.clone(), may_abandon, rounds.clone(), stop.clone());
         Self { clients: (0..2).map(run).map(tokio::spawn).collect(), stop }
@@ -87,6 +86,10 @@ impl Decided for Answer {
                 .any(|error| self.text().contains(error));
         if is_abandoned { Err(self.text()) } else { Ok(self.expect(status)) }
     }
+}
+
+fn is_old(node: &Node) -> bool {
+    Some(&node.place.binary) == old_binary().as_ref()
 }
 
 fn folders(round: usize) -> [String; 2] {
@@ -206,11 +209,19 @@ async fn operate(members: &[Node], builds: &[OsString], source: &Source, followe
         let label = uuid::Uuid::now_v7().to_string();
         source.write("till.conf", &label);
         let run = |arguments: &[&str]| command(build, member, arguments);
-        // An apply on a member that has not heard of the last one would compete with it.
-        for other in members {
-            other.client.sync().await;
+        // On a busy member of 0.1.0, a requested sync may never get its turn.
+        if !is_old(member) {
+            member.client.sync().await;
         }
         run(&["apply", &source.path(""), "app", "--private", "--label", &label]).expect(0);
+        // An apply on a member that has not heard of this one would compete with it.
+        for key in ["till.conf", ".kvs-manifest/0", ".kvs-manifest/head"] {
+            let path = format!("/kv/app/{key}");
+            let value = member.client.get(&path).await.expect(200).text();
+            for other in members {
+                other.reads(&path, &value).await;
+            }
+        }
         follower.has(&source.files()).await;
         eventually(SOON, "the office sees the rollout", async || {
             let shown = run(&["rollout", "app"]).text();
