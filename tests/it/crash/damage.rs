@@ -23,7 +23,7 @@ use crate::support::{Cluster, Node, SOON, Testbed, ensure, eventually, raw, scal
 const LARGE: usize = 20_000;
 
 /// Writes `count` incompressible values of `bytes` each under `prefix`.
-async fn fill(node: &Node, prefix: &str, count: usize, bytes: usize) {
+pub(super) async fn fill(node: &Node, prefix: &str, count: usize, bytes: usize) {
     let all = noise(count * bytes, 7);
     let put = |(n, value)| {
         let key = format!("{prefix}/{n:05}");
@@ -52,7 +52,7 @@ fn export(node: &Node) -> String {
     kvs(["--url", node.url(), "export"]).expect(0).text()
 }
 
-fn database(node: &Node) -> PathBuf {
+pub(super) fn database(node: &Node) -> PathBuf {
     node.place.data_dir().join(DATABASE_DIR)
 }
 
@@ -67,7 +67,7 @@ fn size(file: &Path) -> u64 {
     file.metadata().expect("a file").len()
 }
 
-fn largest(node: &Node, suffix: &str) -> PathBuf {
+pub(super) fn largest(node: &Node, suffix: &str) -> PathBuf {
     let named = |file: &PathBuf| file.to_string_lossy().ends_with(suffix);
     let files = files(&database(node)).into_iter().filter(named);
     files.max_by_key(|file| size(file)).unwrap_or_else(|| panic!("no file ends in {suffix}"))
@@ -221,7 +221,7 @@ async fn a_running_node_never_adopts_another_directory() {
 }
 
 /// Reads all files below `dir`.
-fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(super) fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let read = |path: PathBuf| match fs::read(&path) {
         Ok(bytes) => BTreeMap::from([(path, bytes)]),
         Err(_) => contents(&path),
@@ -324,7 +324,7 @@ async fn a_standalone_node_that_lost_data_does_not_start_until_it_is_repaired() 
     }
 }
 
-fn manifest(node: &Node) -> PathBuf {
+pub(super) fn manifest(node: &Node) -> PathBuf {
     let current = fs::read_to_string(database(node).join("CURRENT")).expect("a file");
     database(node).join(current.trim())
 }

@@ -7,3 +7,4 @@ pub mod ext4;
 mod kill_audited;
 pub mod kill_writes;
 mod power_loss;
+mod torn_logs;

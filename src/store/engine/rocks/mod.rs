@@ -6,6 +6,7 @@
 mod checkpoint;
 mod compact;
 mod dir;
+mod log_format;
 mod open;
 mod replace;
 mod salvage;
@@ -24,6 +25,7 @@ use rocksdb::{
     OptimisticTransactionDB, OptimisticTransactionOptions, Options, Range, ReadOptions,
     SingleThreaded, WriteBatchWithTransaction, WriteBufferManager, WriteOptions,
 };
+use tempfile::TempDir;
 
 use crate::engine::{
     Changes, Engine, Family, Fill, KeyFilter, LAST_COMMIT, RecordVisitor, ScanVisitor, StorageError,
@@ -59,6 +61,8 @@ pub struct Rocks {
     /// the lock is only held briefly.
     database: RwLock<Result<Arc<Database>, StorageError>>,
     place: DatabasePlace,
+    /// What RocksDB reads in place of the directory; see [`log_format::sanitized_copy`].
+    sanitized: Option<TempDir>,
     settings: RocksSettings,
     /// Base options. Clones share their statistics, so the counters survive a reopen.
     statistics: Options,
@@ -173,7 +177,7 @@ impl Rocks {
         Self::open_checked(dir, settings, |_| Ok(()))
     }
 
-    /// Like [`Self::open_with`], but modifies nothing unless `check` accepts the existing data.
+    /// Like [`Self::open_with`], but loses no file or record unless `check` accepts the existing data.
     ///
     /// # Errors
     /// Also fails if `check` does.
@@ -183,7 +187,9 @@ impl Rocks {
         check: impl FnOnce(&dyn Engine) -> Result<(), StorageError>,
     ) -> Result<Self, StorageError> {
         let rocks = Self::closed(dir, settings)?;
+        let _timer = rocks.warn_if_slow();
         let dir = &rocks.dir();
+        log_format::sanitize(dir)?;
         dir::remove_probe(dir);
         Checkpoint::beside(&rocks.place).remove();
         // Opening for writing deletes the files that the manifest does not list. If commits are
@@ -212,9 +218,7 @@ impl Rocks {
     /// # Errors
     /// Fails if the database is missing, in use or unreadable.
     pub fn open_unchanged(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
-        let rocks = Self::existing(dir, settings)?;
-        rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
-        Ok(rocks)
+        Self::existing(dir, settings)?.into_unchanged()
     }
 
     /// Like [`Self::open_unchanged`], for the database in a backup.
@@ -224,8 +228,14 @@ impl Rocks {
     pub fn open_backup(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
         let rocks = Self::existing(dir, settings)?;
         rocks.directory.lock().watermark = Watermark::OF_BACKUP;
-        rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
-        Ok(rocks)
+        rocks.into_unchanged()
+    }
+
+    fn into_unchanged(mut self) -> Result<Self, StorageError> {
+        let _timer = self.warn_if_slow();
+        self.sanitized = log_format::sanitized_copy(&self.dir())?;
+        self.set_database(Ok(Arc::new(self.open_read_only()?)));
+        Ok(self)
     }
 
     /// Like [`Self::open_with`], for a verified copy of a backup's files.
@@ -234,13 +244,15 @@ impl Rocks {
         Self::open_with(dir, settings)
     }
 
-    /// Like [`Self::open_unchanged`], but for a repair. Damage only shows when it is read. If the
+    /// Opens the database in `dir` read-only, for a repair. Damage only shows when it is read. If the
     /// database cannot be opened at all, every read fails, and only [`Engine::salvaged`] is of use.
     ///
     /// # Errors
     /// Fails if the database is missing, in use or inaccessible.
     pub fn open_damaged(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
         let rocks = Self::existing(dir, settings)?;
+        let _timer = rocks.warn_if_slow();
+        log_format::sanitize(&rocks.dir())?;
         match rocks.open_leniently() {
             Err(error) if !error.is_damage() => return Err(error),
             opened => rocks.set_database(opened.map(Arc::new)),
@@ -520,6 +532,8 @@ impl Engine for Rocks {
             Err(_) => dir::check_space(&self.dir())?,
         }
         self.close()?;
+        let _timer = self.warn_if_slow();
+        log_format::sanitize(&self.dir())?;
         let opened = self.open_writable(false).map(Arc::new);
         match &opened {
             Ok(_) => self.set_database(opened.clone()),

@@ -1,6 +1,9 @@
 //! RocksDB options, including the limits on memory and open files.
 
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rocksdb::properties::{self, PropName};
@@ -61,6 +64,8 @@ const INFO_LOG_BYTES_MAX: usize = 4 << 20;
 const ANY_BLOCK_BYTES: usize = 0;
 /// The open-file limit is divided among the table cache's shards, so keep their number small.
 const OPEN_FILES_SHARD_BITS: i32 = 3;
+/// An open that takes this long is logged, and again whenever its duration has doubled.
+const SLOW_OPEN: Duration = Duration::from_secs(10);
 
 /// Limits on the tables of a family, in bytes.
 struct TableSizes {
@@ -110,6 +115,7 @@ impl Rocks {
         Ok(Self {
             database,
             place,
+            sanitized: None,
             settings,
             statistics,
             cache,
@@ -119,6 +125,28 @@ impl Rocks {
             damage: Mutex::default(),
             blob_cutoff: Mutex::default(),
         })
+    }
+
+    /// Logs that the database is still being opened, until the result is dropped. RocksDB itself
+    /// reports no progress.
+    pub(super) fn warn_if_slow(&self) -> mpsc::Sender<()> {
+        let (timer, dropped) = mpsc::channel();
+        let dir = unpin(&self.place.path.display());
+        // Without the thread, only the warning is missing.
+        let _ = thread::Builder::new().spawn(move || {
+            let (mut pause, mut elapsed) = (SLOW_OPEN, Duration::ZERO);
+            while dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+                elapsed += pause;
+                pause = elapsed;
+                tracing::warn!(
+                    dir,
+                    ?elapsed,
+                    "still opening the database; this can take a while after a crash, but if it \
+                     goes on, check the disk"
+                );
+            }
+        });
+        timer
     }
 
     pub(super) fn open_writable(&self, create: bool) -> Result<Database, StorageError> {
@@ -156,7 +184,9 @@ impl Rocks {
         if !dir::has_database(&self.dir()) {
             return Err(StorageError::Corrupt("the file CURRENT is missing".to_owned()));
         }
-        DB::open_cf_descriptors_read_only(options, &*self.dir(), self.families(false), false)
+        let own = self.dir();
+        let dir = self.sanitized.as_ref().map_or(&*own, tempfile::TempDir::path);
+        DB::open_cf_descriptors_read_only(options, dir, self.families(false), false)
             .map(Database::ReadOnly)
             .map_err(|error| locked_or_failed(&self.dir(), error))
     }

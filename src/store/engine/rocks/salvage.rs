@@ -13,18 +13,12 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use rocksdb::{DB, DBRecoveryMode, Options, ReadOptions};
 
-use super::{Database, Rocks, dir};
+use super::{Database, Rocks, dir, log_format};
 use crate::engine::{Changes, Engine, Family, KeyFilter, ScanVisitor, StorageError};
 use crate::pinned::Pinned;
 
 /// A new database uses fewer file numbers than this.
 const FIRST_FILE_NUMBERS: u64 = 1000;
-/// The layout of a log; see `db/log_format.h` in RocksDB. A record that does not fit in its block
-/// continues at the start of the next ones, in fragments of these two kinds.
-const LOG_BLOCK_BYTES: usize = 32 << 10;
-const FRAGMENT_HEADER_BYTES: usize = 7;
-const MIDDLE: u8 = 3;
-const LAST: u8 = 4;
 /// What precedes each key in a blob file; see `db/blob/blob_log_format.h` in RocksDB.
 const BLOB_HEADER_BYTES: usize = 32;
 const SECTOR_BYTES: usize = 4096;
@@ -69,6 +63,7 @@ impl Salvaged {
         scratch: PathBuf,
         wanted: &KeyFilter<'_>,
     ) -> Result<Self, StorageError> {
+        let _timer = rocks.warn_if_slow();
         let pinned = rocks.dir();
         let scratch = Scratch(scratch);
         let from = &*pinned;
@@ -85,11 +80,12 @@ impl Salvaged {
         let last = dir::numbered(from, ".sst").map(|(number, _)| number).max().unwrap_or_default();
         let mut number = last + FIRST_FILE_NUMBERS;
         for log in dir::numbered(from, ".log").collect::<BTreeMap<_, _>>().values() {
-            for piece in pieces(&fs::read(log).map_err(dir::failed(log))?) {
+            for piece in log_format::pieces(&fs::read(log).map_err(dir::failed(log))?) {
                 fs::write(to.join(format!("{number:06}.log")), piece).map_err(dir::failed(to))?;
                 number += 1;
             }
         }
+        log_format::sanitize(to)?;
         drop(open()?);
         for (number, table) in dir::numbered(from, ".sst") {
             let name = to.join(format!("{number:06}.sst"));
@@ -129,28 +125,6 @@ impl Salvaged {
             .ok()
             .map(|value| Bytes::copy_from_slice(&value))
     }
-}
-
-/// Splits a log after each record that spans blocks. Once RocksDB has skipped a damaged one of
-/// those, it gives up at the next one in the same file.
-fn pieces(log: &[u8]) -> Vec<&[u8]> {
-    let mut pieces = Vec::new();
-    let mut start = 0;
-    for (number, block) in log.chunks(LOG_BLOCK_BYTES).enumerate().skip(1) {
-        let tail_bytes = match *block {
-            [_, _, _, _, _, _, MIDDLE, ..] => continue,
-            [_, _, _, _, low, high, LAST, ..] => {
-                FRAGMENT_HEADER_BYTES + usize::from(u16::from_le_bytes([low, high]))
-            }
-            _ => 0,
-        };
-        let offset = number * LOG_BLOCK_BYTES;
-        pieces.extend(log.get(start..offset + tail_bytes.min(block.len())));
-        // The next piece starts with that tail again, which RocksDB skips.
-        start = offset;
-    }
-    pieces.extend(log.get(start..));
-    pieces
 }
 
 /// Hard-links a file, or copies it if the file system has no links.
