@@ -2,7 +2,10 @@
 //!
 //! Results are streamed, so only one page or line is in memory at a time.
 
+use std::time::Duration;
+
 use clap::Args;
+use reqwest::Method;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -187,6 +190,20 @@ fn scan_row(item: &Envelope<'_>, wide: bool) -> Vec<String> {
 /// Prints one envelope per line, followed by an end marker with the record count. A proxy can hide
 /// a dropped connection, so only the marker proves that the export is complete.
 pub(crate) async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
+    let mut result = copy_export(client, prefix, out).await;
+    // A node cannot say why it has cut off a stream, but it would refuse a new request too.
+    let probe =
+        NodeRequest::for_this_node(Method::GET, &(prefix_path("scan", prefix) + "?limit=1"));
+    if let Err(CliError::Cut { reason, .. }) = &mut result
+        && let Err(refusal) = client.fetch(probe, Duration::from_secs(5)).await
+        && refusal.status() == Some(401)
+    {
+        *reason = refusal.to_string();
+    }
+    result
+}
+
+async fn copy_export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
     // `exact` ensures that importing the output restores the same bytes.
     let path = prefix_path("scan", prefix) + "?values=true&exact=true&end=true";
     let mut response = client.send(NodeRequest::get(&path).header(ACCEPT, NDJSON)).await?;

@@ -124,10 +124,15 @@ impl Relay {
         for frame in [head.as_slice()].into_iter().chain(body.chunks(CHUNK_BYTES)) {
             let idle = SILENCE_MAX + hub.stream.sending_time(0);
             // The hub does nothing until it has the whole body.
+            ops.recheck(caller)?;
             let sent = ended.run_until_cancelled(hub.stream.send_within(frame, idle)).await;
             sent.ok_or_else(silent)?.map_err(Error::cut_off)?;
         }
         let received = ended.run_until_cancelled(receive(ops, caller, hub)).await;
+        if !is_write {
+            // The layers take every transaction for a write.
+            ops.recheck(caller)?;
+        }
         match received.flatten() {
             // A waiting write may have been under way when it was cancelled.
             Some(Err(why)) if is_write && why.code == Code::ShuttingDown => Err(OUTCOME_UNKNOWN),

@@ -128,7 +128,7 @@ impl Ops {
         };
         tokio::select! {
             biased;
-            () = poll => Ok(()),
+            () = poll => self.recheck(caller),
             why = self.abandoned(caller) => Err(why),
             () = tokio::time::sleep_until(until) => Err(Error::new(
                 Code::NotSeenYet,

@@ -37,6 +37,10 @@ const SHARE_USED: Error = Error::fixed(
      share of limits.waiting_max, waiting_bytes_max or connections_max); try \
      again, or omit `wait`",
 );
+const SCOPE_NARROWED: Error = Error::fixed(
+    Code::Syncing,
+    "the site's scope changed while the request was in progress; try again",
+);
 /// Sent to a client that has half-closed the connection and may still be reading.
 const CLIENT_LEFT: &str = "the waiting request was cancelled because the client closed its side of \
                            the connection; keep it open until the response arrives";
@@ -173,24 +177,33 @@ impl Ops {
                 None => pending().await,
             }
         };
-        let why = tokio::select! {
+        tokio::select! {
             biased;
-            () = closed => return Error::bad(CLIENT_LEFT),
-            () = self.scope_narrowed(caller) => {
-                let detail = "the site's scope changed while the request was waiting; try again";
-                return Error::fixed(Code::Syncing, detail);
-            }
-            why = self.access.invalidated(caller) => why,
-        };
-        let what = match why {
-            TokenError::Revoked => "was revoked",
-            TokenError::UnknownKey => "had its public key removed",
-            _ => "expired",
-        };
-        Error::invalid_token(format!(
-            "the token {what} while the request was waiting; create a new one with `kvs token new`"
-        ))
+            () = closed => Error::bad(CLIENT_LEFT),
+            () = self.scope_narrowed(caller) => SCOPE_NARROWED,
+            why = self.access.invalidated(caller) => invalidated(&why),
+        }
     }
+
+    /// Fails if the caller has lost some of its rights since the request began.
+    pub(crate) fn recheck(&self, caller: &Caller) -> Result<(), Error> {
+        self.access.recheck(caller).map_err(|why| invalidated(&why))?;
+        match caller.own_scope() {
+            Some(scope) if !self.store().served_scope().includes(scope) => Err(SCOPE_NARROWED),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn invalidated(why: &TokenError) -> Error {
+    let what = match why {
+        TokenError::Revoked => "was revoked",
+        TokenError::UnknownKey => "had its public key removed",
+        _ => "expired",
+    };
+    Error::invalid_token(format!(
+        "the token {what} while the request was in progress; create a new one with `kvs token new`"
+    ))
 }
 
 pub(super) fn check_wait(wait: Option<Duration>) -> Result<Option<Duration>, Error> {

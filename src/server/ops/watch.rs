@@ -124,6 +124,7 @@ impl Watch {
                 () = ops.scope_narrowed(&caller) => return None,
                 step = self.step() => step,
             };
+            ops.recheck(&caller).ok()?;
             match step {
                 Ok(text) if text.is_empty() => {}
                 Ok(text) => return Some(text),

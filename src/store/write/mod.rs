@@ -183,11 +183,12 @@ impl Store {
             arrived_at: may_be_shed.then_some(arrived_at),
         });
         self.jobs.send(job).await.map_err(|_| WriteError::ShuttingDown)?;
-        let response = match waiter {
-            Some(waiter) => waiter.receive(response).await,
-            None => response.await,
-        };
-        response.map_err(writer_failed)?
+        let Some(waiter) = waiter else { return response.await.map_err(writer_failed)? };
+        let response = waiter.receive(response).await.map_err(writer_failed)?;
+        if matches!(response, Ok(None) | Err(WriteError::PatchNeedsWork)) {
+            waiter.wait.check_stop()?;
+        }
+        response
     }
 
     async fn compare(

@@ -88,7 +88,7 @@ async fn a_revoked_token_is_rejected() {
     );
     assert!(said.starts_with("revoked "), "{said}");
     let waits = waits.refused(401, "unauthenticated").text();
-    assert!(waits.contains("revoked while the request was waiting"), "{waits}");
+    assert!(waits.contains("revoked while the request was in progress"), "{waits}");
     assert!(watches.expect(200).text().starts_with("id: "), "the stream has an end");
     let refused = guarded.ask_with(&worker, Method::GET, "/scan/", &[], "").await;
     let refused = refused.refused(401, "unauthenticated").text();

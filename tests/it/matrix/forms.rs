@@ -140,6 +140,25 @@ pub const KEY_FORMS: &[KeyForm] = &[
         r#"[{"KV":{"Verb":"lock","Key":"$KEY","Session":"$SESSION"}},{"KV":{"Verb":"unlock","Key":"$KEY","Session":"$SESSION"}}]"#),
 ];
 
+/// Requests that wait for a change of `$KEY`, of `$NEW`, or of their folder.
+#[rustfmt::skip]
+pub const WAITING_FORMS: &[KeyForm] = &[
+    (READ, ANY, Value, "GET /kv/$NEW?wait=5m", ""),
+    (READ, ANY, Value, "GET /cas/$KEY?wait=5m | if-none-match: \"$UUID\"", ""),
+    (READ, ANY, Name, "GET /ls/$DIR?wait=5m | if-none-match: *", ""),
+    (READ, ANY, Value, "GET /scan/$DIR?wait=5m&values=true | if-none-match: *", ""),
+    (READ, STRONG, Name, "GET /scan/$DIR?wait=5m&consistency=quorum | if-none-match: *", ""),
+    (READ, ANY, Value, "GET /v1/kv/$KEY?wait=5m&index=$TIME", ""),
+    (SWAP, ANY, Change, "PUT /kv/$KEY?wait=5m | if-none-match: *", "1"),
+    (WRITE, ANY, Change, "DELETE /kv/$NEW?wait=5m | if-match: *", ""),
+    (WRITE, ANY, Change, "POST /touch/$NEW?wait=5m&ttl=1h | if-match: *", ""),
+    (ALL, ANY, Change, "PATCH /kv/$KEY?wait=5m | content-type: application/json-patch+json",
+        r#"[{"op":"test","path":"/is","value":1}]"#),
+    (SWAP, ANY, Change, "POST /cas/$KEY?wait=5m", r#"{"expected":{"absent":true},"data":1}"#),
+    (WRITE, ATOMIC, Change, "POST /txn?wait=5m",
+        r#"{"compare":[{"key":"$KEY","expected":{"absent":true}}],"failure":[{"put":{"key":"$KEY","data":1}}]}"#),
+];
+
 /// Who may make a request that names no key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
@@ -170,7 +189,7 @@ pub const NODE_FORMS: &[(Who, &str, &str)] = &[
     (Who::Known, "GET /quorum", ""),
     (Who::Known, "GET /rollouts", ""),
     (Who::Metrics, "GET /metrics", ""),
-    (Who::Locker, "PUT /v1/session/create", ""),
+    (Who::Locker, "PUT /v1/session/create", "{}"),
     (Who::Locker, "PUT /v1/session/renew/$SESSION", ""),
     (Who::Locker, "PUT /v1/session/destroy/00000000-0000-4000-8000-000000000000", ""),
     (Who::Admin, "POST /cluster/sync", ""),

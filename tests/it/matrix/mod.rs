@@ -5,6 +5,7 @@
 //! any node, no forbidden value or name is in a response, and every allowed request works.
 
 mod forms;
+mod revoked;
 mod rig;
 
 use std::collections::BTreeSet;

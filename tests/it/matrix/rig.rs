@@ -42,7 +42,7 @@ pub type View = BTreeMap<String, (String, u64)>;
 pub struct Rig {
     /// Each node by its name, with an administrator's client.
     nodes: BTreeMap<String, (Node, Client)>,
-    keys: TempDir,
+    pub keys: TempDir,
     stolen: String,
 }
 
@@ -67,6 +67,7 @@ impl Rig {
         let testbed = testbed.set("auth.keys_dir", keys_dir.clone());
         let mut place = testbed.place("n1", &[]);
         place.open_socket(None);
+        place.set("limits.request_timeout", "10m");
         let voter = place.start().await;
         let admin = token(&keys, "ops", &["admin"], "1h");
         let options = ["--url", voter.url(), "--token", &admin];
@@ -102,6 +103,7 @@ impl Rig {
                     place.open_socket(None);
                 }
             }
+            place.set("limits.request_timeout", "10m");
             let node = place.start().await;
             node.serves().await;
             nodes.insert(name, node);
@@ -119,7 +121,12 @@ impl Rig {
         Self { nodes: nodes.into_iter().map(with_admin).collect(), keys, stolen }
     }
 
-    fn voter(&self) -> &Client {
+    /// The node that a caller talks to, with an administrator's client.
+    pub fn node(&self, caller: Caller) -> &(Node, Client) {
+        &self.nodes[&node_of(caller)]
+    }
+
+    pub fn voter(&self) -> &Client {
         &self.nodes["n1"].1
     }
 
@@ -181,7 +188,7 @@ impl Rig {
     }
 
     pub async fn sender(&self, caller @ Caller(entrance, scopes): Caller) -> Sender {
-        let (node, admin) = &self.nodes[&node_of(caller)];
+        let (node, admin) = self.node(caller);
         let is_socket = matches!(entrance, Entrance::MemberSocket | Entrance::SiteSocket);
         let mut client =
             if is_socket { Client::on_socket(&node.place.socket()) } else { node.new_client() };
@@ -227,7 +234,7 @@ async fn view(admin: &Client) -> View {
 pub struct Sender {
     client: Client,
     thief: Option<Thief>,
-    session: String,
+    pub session: String,
 }
 
 impl Sender {

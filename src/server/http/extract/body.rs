@@ -156,13 +156,17 @@ impl RequestBody {
             json::check(&body)?;
             parse(&body, &config.limits)
         });
-        Ok((parsed.await?, permit))
+        let parsed = parsed.await?;
+        // It may have waited for memory.
+        self.ops.recheck(caller)?;
+        Ok((parsed, permit))
     }
 
     /// Reads the body and reserves `needs(size)` bytes. Returns `None` if it is larger than `max`.
     ///
     /// # Errors
-    /// `request_timeout`, `overloaded`, or `bad_request` for a truncated body.
+    /// `request_timeout`, `overloaded`, `bad_request` for a truncated body, or the errors of
+    /// [`Ops::recheck`].
     pub(in crate::http) async fn read(
         &mut self,
         caller: &Caller,
@@ -182,6 +186,8 @@ impl RequestBody {
         let mut bytes = Vec::new();
         while !body.is_end_stream() {
             let frame = timeout_at(deadline, body.frame()).await;
+            // A client can take hours over a body.
+            ops.recheck(caller)?;
             let Some(frame) = frame.map_err(|_| Error::REQUEST_TIMEOUT)? else { break };
             let frame = frame
                 .map_err(|_| Error::bad("the body is truncated or malformed; send it again"))?;

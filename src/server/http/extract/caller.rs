@@ -1,7 +1,7 @@
 //! Who sent a request: the client's address and token.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::extract::FromRequestParts;
 use axum::http::header::AUTHORIZATION;
@@ -52,8 +52,17 @@ pub(in crate::http) fn authenticate_with(
     }
     let connection = parts.extensions.get().map(ConnectionInfo::connection);
     let is_on_socket = || parts.extensions.get::<OnSocket>().is_some();
-    ops.gate().authenticate(token, token.is_none() && is_on_socket(), author, connection)
+    let is_admin = token.is_none() && is_on_socket();
+    let caller = ops.gate().authenticate(token, is_admin, author, connection)?;
+    if let Some(CallerSlot(slot)) = parts.extensions.get() {
+        slot.get_or_init(|| caller.clone());
+    }
+    Ok(caller)
 }
+
+/// A request extension in which the layers find the caller, once the handler has authenticated it.
+#[derive(Clone, Default)]
+pub(in crate::http) struct CallerSlot(pub(in crate::http) Arc<OnceLock<Caller>>);
 
 /// Admits a request without a token, within the rate limits of its address.
 pub(in crate::http) struct Anyone;

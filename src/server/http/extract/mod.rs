@@ -18,7 +18,7 @@ mod writes;
 
 pub(super) use body::RequestBody;
 pub(super) use caller::{
-    Anyone, Forwarder, OnSocket, RouteName, authenticate_with, author, bearer_token,
+    Anyone, CallerSlot, Forwarder, OnSocket, RouteName, authenticate_with, author, bearer_token,
 };
 pub(super) use headers::{ReadHeaders, WriteHeaders, prefers_ndjson, range_conditions};
 pub(super) use path::unescape;

@@ -4,6 +4,7 @@
 //!   the audit log.
 //! - [`Guard`] rejects requests from those who cause too much [`load`], and those that [`browsers`]
 //!   send on behalf of foreign pages.
+//! - [`mod@recheck`] withholds a response from a caller whose token is no longer valid.
 //!
 //! They form a single layer, because each further one would add about 5% to the work of a read.
 
@@ -11,6 +12,7 @@ mod browsers;
 mod load;
 mod metrics;
 mod observe;
+mod recheck;
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -26,9 +28,10 @@ use futures_util::FutureExt as _;
 use browsers::OriginPolicy;
 use load::LoadShedder;
 use observe::{Observer, panicked};
+use recheck::recheck;
 
 use crate::http::consul;
-use crate::http::extract::{author, bearer_token};
+use crate::http::extract::{CallerSlot, author, bearer_token};
 use crate::http::server::{ConnectionInfo, TOO_MANY_CONNECTIONS};
 use crate::ops::{Error, Ops};
 use kvs_core::model::client_network;
@@ -46,16 +49,27 @@ struct Steps {
 async fn run(State(steps): State<Arc<Steps>>, mut request: Request, next: Next) -> Response {
     let observation = steps.observer.begin(&mut request);
     let cors = steps.guard.origins.cors_headers(request.headers());
-    let (parts, body) = request.into_parts();
-    let mut response = match steps.guard.intercept(&parts).await {
+    let (mut parts, body) = request.into_parts();
+    let (is_read, is_consul) = (parts.method.is_safe(), consul::serves(&parts.uri));
+    let result = match steps.guard.intercept(&parts).await {
         Ok(None) => {
+            let caller = CallerSlot::default();
+            parts.extensions.insert(caller.clone());
             let handled = AssertUnwindSafe(next.run(Request::from_parts(parts, body)));
-            handled.catch_unwind().await.unwrap_or_else(|panic| panicked(&*panic).into_response())
+            match (handled.catch_unwind().await, caller.0.get()) {
+                (Ok(response), Some(caller)) => {
+                    recheck(&steps.guard.ops, caller, is_read, response)
+                }
+                (Ok(response), None) => Ok(response),
+                (Err(panic), _) => Ok(panicked(&*panic).into_response()),
+            }
         }
-        Ok(Some(preflight)) => preflight,
-        Err(error) if consul::serves(&parts.uri) => {
-            consul::ConsulError::from(error).into_response()
-        }
+        Ok(Some(preflight)) => Ok(preflight),
+        Err(error) => Err(error),
+    };
+    let mut response = match result {
+        Ok(response) => response,
+        Err(error) if is_consul => consul::ConsulError::from(error).into_response(),
         Err(error) => error.into_response(),
     };
     // A page can only read an error if it has these headers too.

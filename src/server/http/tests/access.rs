@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::response::Response;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -18,12 +19,14 @@ use kvs_client::api::code::Code;
 use kvs_runtime::clock::{Clock, Fixed};
 use kvs_runtime::config::{Config, TrustedProxies};
 use kvs_store::audit::Author;
+use kvs_store::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
 use kvs_store::memory::Memory;
 
 const NOW: u64 = 1_800_000_000;
 
 struct Fixture {
     ops: Arc<Ops>,
+    store: kvs_store::Store,
     key: SigningKey,
     clock: Arc<Fixed>,
     keys: watch::Sender<Arc<PublicKeys>>,
@@ -31,6 +34,10 @@ struct Fixture {
 
 impl Fixture {
     fn new(change: impl FnOnce(&mut Config)) -> Self {
+        Self::on(Arc::new(Memory::default()), change)
+    }
+
+    fn on(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (private, public) = SigningKey::make().unwrap();
         std::fs::write(dir.path().join("a.pem"), public).unwrap();
@@ -38,10 +45,10 @@ impl Fixture {
         let keys = watch::Sender::new(Arc::new(PublicKeys::read(dir.path()).unwrap()));
         let key = SigningKey::read(&dir.path().join("a.key")).unwrap();
         let clock = Fixed::still(NOW * 1_000_000, 1);
-        let node =
-            rig::handles(Arc::new(Memory::default()), Clock::from_source(clock.clone()), change);
+        let node = rig::handles(engine, Clock::from_source(clock.clone()), change);
         let node = Handles { keys: Some(keys.subscribe()), ..node };
-        Self { ops: Ops::new(node, CancellationToken::new()), key, clock, keys }
+        let store = node.store.whole().clone();
+        Self { ops: Ops::new(node, CancellationToken::new()), store, key, clock, keys }
     }
 
     fn token(&self, scope: &str) -> String {
@@ -86,6 +93,12 @@ impl Fixture {
             }
             _ => 200,
         }
+    }
+
+    async fn send(&self, token: &str, method: &str, path: &str, body: Body) -> Response {
+        let mut request = rig::request(method, path, body);
+        request.headers_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+        rig::send(&self.ops, request).await
     }
 
     async fn get(&self, token: &str) -> u16 {
@@ -261,6 +274,99 @@ async fn revoking_a_token_or_removing_its_key_ends_a_waiting_request() {
         assert!(problem["detail"].as_str().unwrap().contains(why), "{problem}");
         assert_eq!(node.get(&token("a")).await, 401);
         assert_eq!(node.get(&token(&"a".repeat(129))).await, 401, "the id is too long to revoke");
+    }
+}
+
+/// The clock jumps, so no timer has told these requests that their token has expired.
+#[tokio::test]
+async fn an_expired_token_gets_nothing_after_a_body_or_a_wait() {
+    let node = Fixture::new(|_| {});
+    tokio::spawn(node.store.maintenance().run_watch_dispatcher(CancellationToken::new()));
+    let (old, new) = (node.token("admin"), node.signed(|claims| claims.exp = NOW + 7200));
+    let (send_body, body) = tokio::sync::oneshot::channel::<&'static str>();
+    let body = Body::from_stream(futures_util::stream::once(body));
+    let read =
+        r#"{"compare":[{"key":"a","expected":{"exists":true}}],"success":[{"get":{"key":"a"}}]}"#;
+    let requests = futures_util::future::join_all([
+        node.send(&old, "PUT", "/kv/b", body),
+        node.send(&old, "GET", "/kv/a?wait=5m", Body::empty()),
+        node.send(&old, "POST", "/txn?wait=5m", read.into()),
+    ]);
+    let expire = async {
+        while node.ops.metrics().http_waiting.get() < 2 {
+            tokio::task::yield_now().await;
+        }
+        node.clock.pass(Duration::from_secs(3600));
+        assert_eq!(node.send(&new, "PUT", "/kv/a", "secret".into()).await.status(), 201);
+        send_body.send("stolen").unwrap();
+    };
+    let (responses, ()) = futures_util::future::join(requests, expire).await;
+    assert_eq!(responses.iter().map(Response::status).collect::<Vec<_>>(), [401; 3]);
+    assert_eq!(node.send(&new, "GET", "/kv/b", Body::empty()).await.status(), 404);
+}
+
+/// An engine whose commits wait while a test holds the gate.
+#[derive(Debug, Default)]
+struct Gated {
+    memory: Memory,
+    gate: tokio::sync::Mutex<()>,
+    is_blocked: tokio::sync::Notify,
+}
+
+impl Engine for Gated {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.memory.get(family, key)
+    }
+
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: &mut ScanVisitor<'_>,
+    ) -> Result<(), StorageError> {
+        self.memory.scan(family, from, to, visit)
+    }
+
+    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
+        if self.gate.try_lock().is_err() {
+            self.is_blocked.notify_one();
+            drop(self.gate.blocking_lock());
+        }
+        self.memory.commit(changes)
+    }
+
+    fn reopen(&self) -> Result<(), StorageError> {
+        self.memory.reopen()
+    }
+}
+
+#[tokio::test]
+async fn a_write_that_is_under_way_reports_its_outcome() {
+    let swap = r#"{"expected":{"absent":true},"data":1}"#;
+    let txn = r#"{"compare":[{"key":"a","expected":{"absent":true}}],"success":[{"put":{"key":"a","data":1}}]}"#;
+    for (path, body) in [
+        ("/cas/a", swap),
+        ("/cas/a?wait=5m", swap),
+        ("/cas/strong/a?wait=5m", swap),
+        ("/txn?wait=5m", txn),
+    ] {
+        let engine = Arc::new(Gated::default());
+        let node = Fixture::on(engine.clone(), |it| it.quorum.timeout = Duration::from_secs(60));
+        let token = node.token("admin");
+        // The first strong write founds the quorum.
+        assert_eq!(node.send(&token, "PUT", "/kv/strong/b", "1".into()).await.status(), 201);
+        let gate = engine.gate.lock().await;
+        let mut write = Box::pin(node.send(&token, "POST", path, body.into()));
+        tokio::select! {
+            biased;
+            _ = &mut write => panic!("{path} was answered before its commit"),
+            () = engine.is_blocked.notified() => {}
+        }
+        node.keys.send_replace(Arc::default());
+        assert!(futures_util::poll!(&mut write).is_pending(), "{path}");
+        drop(gate);
+        assert!(write.await.status().is_success(), "{path}");
     }
 }
 

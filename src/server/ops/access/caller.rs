@@ -90,6 +90,11 @@ impl Caller {
         self.token.as_deref().filter(|token| !token.is_anonymous())
     }
 
+    /// The client's token, if this node has verified it. A site checks those of its own clients.
+    pub(super) fn verified_token(&self) -> Option<&Token> {
+        self.own_token().filter(|_| self.site().is_none())
+    }
+
     pub(in crate::ops) fn claims(&self) -> Option<&Claims> {
         self.own_token().map(|token| &token.claims)
     }

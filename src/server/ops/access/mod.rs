@@ -162,11 +162,25 @@ impl AccessControl {
         Some(Tokens { keys, expiring: expiring.into_iter().map(describe).collect() })
     }
 
+    /// Fails if the caller's token has become invalid since it was verified.
+    pub(super) fn recheck(&self, caller: &Caller) -> Result<(), TokenError> {
+        let (Some(token), Some(keys)) = (caller.verified_token(), &self.keys) else {
+            return Ok(());
+        };
+        if token.is_revoked(&self.system.borrow()) {
+            Err(TokenError::Revoked)
+        } else if !keys.borrow().contains(&token.key) {
+            Err(TokenError::UnknownKey)
+        } else if token.claims.expires_at() <= self.clock.now() {
+            Err(TokenError::Expired)
+        } else {
+            Ok(())
+        }
+    }
+
     /// Waits until the caller's token becomes invalid, and returns the reason.
     pub(super) async fn invalidated(&self, caller: &Caller) -> TokenError {
-        // A site watches the tokens of its own clients.
-        let (Some(token), Some(keys), None) = (caller.own_token(), &self.keys, caller.site())
-        else {
+        let (Some(token), Some(keys)) = (caller.verified_token(), &self.keys) else {
             return pending().await;
         };
         let mut keys = keys.clone();

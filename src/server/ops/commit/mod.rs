@@ -37,6 +37,11 @@ trait Commit<T> {
     fn check(&self, caller: &Caller) -> Result<(), Error>;
 
     fn apply(self, on: Context<'_>) -> impl Future<Output = T> + Send + 'static + use<Self, T>;
+
+    /// Whether [`Wait::stop`] has ended the write before it had any effect.
+    fn is_cancelled(_result: &T) -> bool {
+        false
+    }
 }
 
 /// What a write may use once it has been checked.
@@ -51,16 +56,17 @@ struct Context<'a> {
 impl Ops {
     /// Checks the caller's right to `write`, and applies it.
     ///
-    /// A write finishes even if its client leaves, unless it may wait. Then it is cancelled, as it
-    /// is when the caller's token becomes invalid.
+    /// If the client leaves or its token becomes invalid, a write stops waiting for its conditions.
+    /// A write that is already under way finishes, and returns its true outcome.
     #[expect(private_bounds, reason = "an implementation gets the store, so all of them are here")]
-    pub(super) async fn commit<T: Send + 'static>(
+    pub(super) async fn commit<T: Send + 'static, W: Commit<T>>(
         self: &Arc<Self>,
         caller: &Caller,
-        write: impl Commit<T>,
+        write: W,
         options: WriteOptions,
     ) -> Result<T, Error> {
         write.check(caller)?;
+        self.recheck(caller)?;
         let store = match &caller.author {
             Some(author) => self.node.store.0.by(Arc::clone(author)),
             None => self.node.store.0.clone(),
@@ -77,13 +83,18 @@ impl Ops {
         // From here on, the body counts against the memory for waiting requests.
         let _place = self.reserve_wait(caller, options.body.size)?;
         drop(options.body);
-        let wait = Some(Wait { until: self.clock().instant() + wait, stop: self.stop.clone() });
-        tokio::select! {
+        let stop = self.stop.child_token();
+        let wait = Some(Wait { until: self.clock().instant() + wait, stop: stop.clone() });
+        // Both are boxed to keep the future of an ordinary write small.
+        let mut work = Box::pin(write.apply(Context { ops: self, caller, store, wait }));
+        let why = tokio::select! {
             biased;
-            // Both are boxed to keep the future of an ordinary write small.
-            done = Box::pin(write.apply(Context { ops: self, caller, store, wait })) => Ok(done),
-            why = Box::pin(self.interrupted(caller)) => Err(why),
-        }
+            why = Box::pin(self.interrupted(caller)) => why,
+            done = &mut work => return Ok(done),
+        };
+        stop.cancel();
+        let done = work.await;
+        if W::is_cancelled(&done) { Err(why) } else { Ok(done) }
     }
 }
 
@@ -110,6 +121,10 @@ impl Commit<Result<Receipt, WriteError>> for LocalWrite {
             }
         }
     }
+
+    fn is_cancelled(result: &Result<Receipt, WriteError>) -> bool {
+        matches!(result, Err(WriteError::ShuttingDown))
+    }
 }
 
 /// A write of one key that the quorum decides.
@@ -123,6 +138,10 @@ impl Commit<Result<Receipt, QuorumError>> for StrongWrite {
     fn apply(self, on: Context<'_>) -> impl Future<Output = Result<Receipt, QuorumError>> + use<> {
         let (ops, author, wait) = (Arc::clone(on.ops), on.caller.author.clone(), on.wait);
         async move { strong::write(&ops, self.0, author, wait).await }
+    }
+
+    fn is_cancelled(result: &Result<Receipt, QuorumError>) -> bool {
+        matches!(result, Err(QuorumError::Rejected(WriteError::ShuttingDown)))
     }
 }
 

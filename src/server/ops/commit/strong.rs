@@ -26,13 +26,15 @@ pub(super) async fn write(
 ) -> Result<Receipt, QuorumError> {
     if let Some(wait) = wait {
         let conditions = write.conditions.iter().cloned().chain(write.change.tests()).collect();
-        let waiting = WaitingWrite { ops, write: &write, author: author.as_ref(), conditions };
+        let waiting =
+            WaitingWrite { ops, write: &write, author: author.as_ref(), wait: &wait, conditions };
         let mut has_failed = false;
         let look = || waiting.look(std::mem::replace(&mut has_failed, true));
         let scope = Scope::Key(write.key.clone());
         if let Some(receipt) = long_poll(ops, scope, wait.until, stopped(&wait), look).await? {
             return Ok(receipt);
         }
+        wait.check_stop()?;
     }
     ops.node.quorum.0.write(write, author).await
 }
@@ -41,6 +43,7 @@ struct WaitingWrite<'a> {
     ops: &'a Ops,
     write: &'a Write,
     author: Option<&'a Arc<Author>>,
+    wait: &'a Wait,
     /// These include the tests of a patch.
     conditions: Arc<[Condition]>,
 }
@@ -58,6 +61,7 @@ impl WaitingWrite<'_> {
             if !ops.store().blocking(move |_| is_decided(&conditions, found.as_ref())).await {
                 return Ok(Look::NotYet(None, Wake::after(pause)));
             }
+            self.wait.check_stop()?;
         }
         match ops.node.quorum.0.try_write(self.write.clone(), true, self.author.cloned()).await {
             Err(QuorumError::Rejected(WriteError::NotYet(current))) => {
@@ -95,6 +99,7 @@ pub(super) async fn txn(
         if let Some(done) = long_poll(ops, scope, wait.until, stopped(&wait), look).await? {
             return Ok(done);
         }
+        wait.check_stop()?;
     }
     quorum.txn(txn.clone(), false, author).await
 }

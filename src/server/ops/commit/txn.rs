@@ -7,6 +7,7 @@ use crate::ops::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, Res
 use crate::ops::strong::redact_keys;
 use crate::ops::txn::{CommittedTxn, returns_values};
 use crate::ops::{Caller, Error, Ops, Seen};
+use kvs_client::api::code::Code;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::Key;
 use kvs_store::{Operation, OperationResult, Store, Txn, TxnDone, Wait, WriteError};
@@ -48,8 +49,16 @@ impl Commit<Answer> for AnsweredTxn {
                 Some(wait) => (runner.run_waiting(&txn, wait).await?, None),
                 None => runner.run_reserved(&txn).await?,
             };
+            if !branch(&txn, &done).iter().any(|it| matches!(it, Operation::Write(..))) {
+                // There is no outcome to report, only what it has read.
+                runner.ops.recheck(&runner.caller)?;
+            }
             Ok(outcome(runner.ops.store(), &txn, done, permit))
         }
+    }
+
+    fn is_cancelled(result: &Answer) -> bool {
+        result.as_ref().is_err_and(|error| error.code == Code::ShuttingDown)
     }
 }
 
@@ -73,6 +82,8 @@ impl Runner {
         let limits = if reads { 0..=most } else { most..=most };
         let needs = |limit| results_bytes + if reads { CONTENT_FACTOR * limit } else { 0 };
         let attempt = |content_bytes_max| async move {
+            // It may have waited for the memory.
+            self.ops.recheck(&self.caller)?;
             match self.run(Txn { content_bytes_max, ..txn.clone() }, None).await {
                 // Such an attempt has had no effect, so it is safe to repeat.
                 Err(QuorumError::Rejected(WriteError::ContentTooLarge)) => Ok(None),
@@ -106,13 +117,18 @@ impl Runner {
     }
 }
 
+/// The operations that have run.
+fn branch<'a>(txn: &'a Txn, done: &TxnDone) -> &'a [Operation] {
+    if done.failed.is_empty() { &txn.success } else { &txn.failure }
+}
+
 fn outcome(
     store: &StoreReader,
     txn: &Txn,
     done: TxnDone,
     permit: Option<ResponsePermit>,
 ) -> Reserved<CommittedTxn> {
-    let operations = if done.failed.is_empty() { &txn.success } else { &txn.failure };
+    let operations = branch(txn, &done);
     let mut results = Vec::new();
     let mut text_bytes = WRITTEN_BYTES_MAX;
     for (operation, result) in operations.iter().zip(done.results) {

@@ -180,6 +180,8 @@ impl<'a> Plan<'a> {
         }
         // The results come first, because a lack of memory must not fail a write that is stored.
         let Done(mut results) = self.load_results().await? else { return Ok(Again) };
+        // A transaction that only reads may have no commit to check this.
+        self.ops.recheck(self.caller)?;
         let Done(stored) = self.commit().await? else { return Ok(Again) };
         for item in results.value.iter_mut().filter(|item| item.stored.is_none()) {
             item.stored = stored.get(&item.key).copied();
