@@ -196,6 +196,8 @@ pub struct Store {
     may_be_shed: bool,
     /// Whether this handle's writes repeat an attempt that may have reached some node.
     is_retry: bool,
+    /// See [`Self::unless`].
+    is_cancelled: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl std::fmt::Debug for Store {
@@ -263,7 +265,15 @@ impl Store {
         shared.init_disk_state();
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS_MAX);
         let writer = Writer::new(shared.clone(), queue);
-        Ok((Self { shared, jobs, author: None, may_be_shed: true, is_retry: false }, writer))
+        let store = Self {
+            shared,
+            jobs,
+            author: None,
+            may_be_shed: true,
+            is_retry: false,
+            is_cancelled: None,
+        };
+        Ok((store, writer))
     }
 
     /// The persistent identity of this node.
@@ -283,6 +293,14 @@ impl Store {
     #[must_use]
     pub fn for_retry(self) -> Self {
         Self { is_retry: true, ..self }
+    }
+
+    /// Returns a handle that asks `is_cancelled` just before it gives a write or a transaction to the
+    /// writer. Until then, a request can queue for a long time to have its values compared or
+    /// patched. A cancelled request fails with [`WriteError::ShuttingDown`].
+    #[must_use]
+    pub fn unless(self, is_cancelled: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { is_cancelled: Some(Arc::new(is_cancelled)), ..self }
     }
 
     /// Waits until a repair has cost the data its id or its context. This store then stays closed,

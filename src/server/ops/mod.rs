@@ -104,6 +104,7 @@ pub struct Ops {
     followers: health::Followers,
     /// Locked during an atomic prefix delete.
     atomic_delete: Arc<Mutex<()>>,
+    admin_queues: admin::Queues,
     site_reports: Arc<Mutex<SiteReports>>,
     /// Writes that keep running after their client has disconnected.
     detached: TaskTracker,
@@ -147,6 +148,7 @@ impl Ops {
             followers: health::Followers::default(),
             site_limits: SiteLimits::new(),
             atomic_delete: Arc::default(),
+            admin_queues: admin::Queues::default(),
             site_reports: Arc::default(),
             detached: TaskTracker::new(),
             stop,

@@ -170,6 +170,9 @@ impl Store {
         waiter: Option<&mut Waiter>,
         arrived_at: Instant,
     ) -> Result<Option<T>, WriteError> {
+        if self.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled()) {
+            return Err(WriteError::ShuttingDown);
+        }
         let ticket = waiter.as_ref().map(|waiter| waiter.ticket.clone());
         let (reply, response) = oneshot::channel();
         // A request that waits for its conditions is slow by choice, not a sign of overload.
@@ -183,12 +186,11 @@ impl Store {
             arrived_at: may_be_shed.then_some(arrived_at),
         });
         self.jobs.send(job).await.map_err(|_| WriteError::ShuttingDown)?;
-        let Some(waiter) = waiter else { return response.await.map_err(writer_failed)? };
-        let response = waiter.receive(response).await.map_err(writer_failed)?;
-        if matches!(response, Ok(None) | Err(WriteError::PatchNeedsWork)) {
-            waiter.wait.check_stop()?;
-        }
-        response
+        let response = match waiter {
+            Some(waiter) => waiter.receive(response).await,
+            None => response.await,
+        };
+        response.map_err(writer_failed)?
     }
 
     async fn compare(

@@ -39,25 +39,14 @@ const KEY_BYTES: usize = 256;
 pub struct Wait {
     /// At this deadline, the request is decided whether or not its conditions hold.
     pub until: Instant,
-    /// Cancelling this rejects the request with [`WriteError::ShuttingDown`], unless it has
-    /// already been decided.
+    /// Cancelling this rejects the request with [`WriteError::ShuttingDown`].
     pub stop: CancellationToken,
-}
-
-impl Wait {
-    /// Call this before another attempt at the request.
-    ///
-    /// # Errors
-    /// [`WriteError::ShuttingDown`] if the wait has been cancelled.
-    pub fn check_stop(&self) -> Result<(), WriteError> {
-        if self.stop.is_cancelled() { Err(WriteError::ShuttingDown) } else { Ok(()) }
-    }
 }
 
 /// The caller's side of a waiting request. Dropping it cancels the request.
 pub(super) struct Waiter {
     jobs: mpsc::Sender<Job>,
-    pub wait: Wait,
+    wait: Wait,
     pub ticket: Arc<Ticket>,
     pub is_over: bool,
     is_submitted: bool,

@@ -305,7 +305,7 @@ async fn an_expired_token_gets_nothing_after_a_body_or_a_wait() {
     assert_eq!(node.send(&new, "GET", "/kv/b", Body::empty()).await.status(), 404);
 }
 
-/// An engine whose commits wait while a test holds the gate.
+/// An engine whose commits, and reads of the key `slow`, wait while a test holds the gate.
 #[derive(Debug, Default)]
 struct Gated {
     memory: Memory,
@@ -313,8 +313,20 @@ struct Gated {
     is_blocked: tokio::sync::Notify,
 }
 
+impl Gated {
+    fn pass(&self) {
+        if self.gate.try_lock().is_err() {
+            self.is_blocked.notify_one();
+            drop(self.gate.blocking_lock());
+        }
+    }
+}
+
 impl Engine for Gated {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if key == b"slow" {
+            self.pass();
+        }
         self.memory.get(family, key)
     }
 
@@ -329,10 +341,7 @@ impl Engine for Gated {
     }
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
-        if self.gate.try_lock().is_err() {
-            self.is_blocked.notify_one();
-            drop(self.gate.blocking_lock());
-        }
+        self.pass();
         self.memory.commit(changes)
     }
 
@@ -351,23 +360,38 @@ async fn a_write_that_is_under_way_reports_its_outcome() {
         ("/cas/strong/a?wait=5m", swap),
         ("/txn?wait=5m", txn),
     ] {
-        let engine = Arc::new(Gated::default());
-        let node = Fixture::on(engine.clone(), |it| it.quorum.timeout = Duration::from_secs(60));
-        let token = node.token("admin");
-        // The first strong write founds the quorum.
-        assert_eq!(node.send(&token, "PUT", "/kv/strong/b", "1".into()).await.status(), 201);
-        let gate = engine.gate.lock().await;
-        let mut write = Box::pin(node.send(&token, "POST", path, body.into()));
-        tokio::select! {
-            biased;
-            _ = &mut write => panic!("{path} was answered before its commit"),
-            () = engine.is_blocked.notified() => {}
-        }
-        node.keys.send_replace(Arc::default());
-        assert!(futures_util::poll!(&mut write).is_pending(), "{path}");
-        drop(gate);
-        assert!(write.await.status().is_success(), "{path}");
+        assert!(invalidated_at_the_gate(path, body).await.is_success(), "{path}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_is_still_being_prepared_is_refused() {
+    let txn = r#"{"compare":[{"key":"slow","expected":{"data":1}}],"success":[{"put":{"key":"a","data":1}}]}"#;
+    for path in ["/txn", "/txn?wait=5m"] {
+        assert_eq!(invalidated_at_the_gate(path, txn).await, 401, "{path}");
+    }
+}
+
+/// Invalidates the token of a write while the engine holds that write up.
+async fn invalidated_at_the_gate(path: &str, body: &'static str) -> axum::http::StatusCode {
+    let engine = Arc::new(Gated::default());
+    let node = Fixture::on(engine.clone(), |it| it.quorum.timeout = Duration::from_secs(60));
+    let token = node.token("admin");
+    // The first strong write founds the quorum.
+    for path in ["/kv/strong/b", "/kv/slow"] {
+        assert_eq!(node.send(&token, "PUT", path, "1".into()).await.status(), 201);
+    }
+    let gate = engine.gate.lock().await;
+    let mut write = Box::pin(node.send(&token, "POST", path, body.into()));
+    tokio::select! {
+        biased;
+        _ = &mut write => panic!("{path} was not held up"),
+        () = engine.is_blocked.notified() => {}
+    }
+    node.keys.send_replace(Arc::default());
+    assert!(futures_util::poll!(&mut write).is_pending(), "{path}");
+    drop(gate);
+    write.await.status()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,8 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use futures_util::FutureExt as _;
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::access::Caller;
@@ -31,6 +32,14 @@ const SYNC_WAIT: Duration = Duration::from_secs(300);
 const BACKUP_PATH_BYTES_MAX: usize = 255;
 const BACKUPS_LISTED_MAX: usize = 100;
 
+/// The kinds of operation of which a node runs one at a time.
+#[derive(Default)]
+pub(super) struct Queues {
+    backups: Arc<Mutex<()>>,
+    leaving: Arc<Mutex<()>>,
+    sites: Arc<Mutex<()>>,
+}
+
 /// What only a caller with the `admin` scope can do. Having one proves that right.
 #[derive(Clone)]
 pub(crate) struct Admin {
@@ -47,6 +56,18 @@ impl Admin {
 
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
+    }
+
+    /// Waits in `queue`, and then runs `work` to its end if the caller's token is still valid.
+    /// Otherwise a thief could queue up work that begins long after his token has been revoked.
+    async fn in_turn<T: 'static>(
+        &self,
+        queue: &Arc<Mutex<()>>,
+        work: impl Future<Output = Result<T, Error>> + Send + 'static,
+    ) -> Result<T, Error> {
+        let turn = Arc::clone(queue).lock_owned().await;
+        self.ops.recheck(&self.caller)?;
+        run_to_completion(&self.ops.detached, work.inspect(|_| drop(turn))).await
     }
 
     /// Runs a session with every alive peer, or with this site's hub.
@@ -91,7 +112,9 @@ impl Admin {
         if !force {
             self.check_no_site_is_stranded().await?;
         }
-        if let Err(why) = ask(&self.ops.node.leave, |reply| LeaveRequest { force, reply }).await?? {
+        let requests = self.ops.node.leave.clone();
+        let leave = async move { ask(&requests, |reply| LeaveRequest { force, reply }).await };
+        if let Err(why) = self.in_turn(&self.ops.admin_queues.leaving, leave).await?? {
             let detail =
                 format!("{why}, or override with `\"force\":true` or `kvs leave NAME --force`");
             return Err(Error::new(Code::NotReplicated, detail));
@@ -145,10 +168,11 @@ impl Admin {
         self.ops.node.check_fitness(Duty::Hold)?;
         let (ops, dir, name) = (self.ops.clone(), dir.to_owned(), path.clone());
         let began = self.ops.clock().instant();
-        let made = run_to_completion(&self.ops.detached, async move {
-            ops.stop.run_until_cancelled(Backups::new(&ops).make(&dir, &name, false)).await
+        let made = self.in_turn(&self.ops.admin_queues.backups, async move {
+            let made = ops.stop.run_until_cancelled(Backups::new(&ops).make(&dir, &name, false));
+            made.await.ok_or(Error::SHUTTING_DOWN)?.map_err(backup_error)
         });
-        let made = made.await.ok_or(Error::SHUTTING_DOWN)?.map_err(backup_error)?;
+        let made = made.await?;
         let took = self.ops.clock().instant() - began;
         let duration_ms = u64::try_from(took.as_millis()).ok();
         Ok(BackupBody { duration_ms, ..describe_backup(path, &made) })

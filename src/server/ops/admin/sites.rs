@@ -66,7 +66,9 @@ impl Admin {
 
     async fn set_site(&self, name: &str, change: Option<SiteChange>) -> Result<bool, Error> {
         let set = SetSite { hub: self.serving_hub()?.clone(), name: name.to_owned(), change };
-        let done = self.ops.commit(&self.caller, set, WriteOptions::default()).await?;
+        let Self { ops, caller } = self.clone();
+        let commit = async move { ops.commit(&caller, set, WriteOptions::default()).await };
+        let done = self.in_turn(&self.ops.admin_queues.sites, commit).await?;
         done.map_err(|error| explain(error, name))
     }
 

@@ -38,7 +38,8 @@ trait Commit<T> {
 
     fn apply(self, on: Context<'_>) -> impl Future<Output = T> + Send + 'static + use<Self, T>;
 
-    /// Whether [`Wait::stop`] has ended the write before it had any effect.
+    /// Whether the write was cancelled before it had any effect. The store does not know why, and
+    /// calls every cancellation a shutdown.
     fn is_cancelled(_result: &T) -> bool {
         false
     }
@@ -72,29 +73,43 @@ impl Ops {
             None => self.node.store.0.clone(),
         };
         let store = if options.is_retry { store.for_retry() } else { store };
-        let Some(wait) = options.wait else {
+        let (ops, sender) = (Arc::clone(self), caller.clone());
+        let has_lost_access = move || ops.recheck(&sender).is_err();
+        let mut interruption = None;
+        let done = if let Some(wait) = options.wait {
+            // From here on, the body counts against the memory for waiting requests.
+            let _place = self.reserve_wait(caller, options.body.size)?;
+            drop(options.body);
+            let stop = self.stop.child_token();
+            let wait = Some(Wait { until: self.clock().instant() + wait, stop: stop.clone() });
+            let stopped = stop.clone();
+            let store = store.unless(move || stopped.is_cancelled() || has_lost_access());
+            // Both are boxed to keep the future of an ordinary write small.
+            let mut work = Box::pin(write.apply(Context { ops: self, caller, store, wait }));
+            tokio::select! {
+                biased;
+                done = &mut work => done,
+                why = Box::pin(self.interrupted(caller)) => {
+                    interruption = Some(why);
+                    stop.cancel();
+                    work.await
+                }
+            }
+        } else {
             let in_flight = self.in_flight.begin(caller);
             let store = if in_flight.is_within_share { store.never_shed() } else { store };
+            let store = store.unless(has_lost_access);
             // An async block would hold the write's future twice, and copy it.
             let work = write.apply(Context { ops: self, caller, store, wait: None });
             let work = work.inspect(move |_| drop((in_flight, options.body)));
-            return Ok(run_to_completion(&self.detached, work).await);
+            run_to_completion(&self.detached, work).await
         };
-        // From here on, the body counts against the memory for waiting requests.
-        let _place = self.reserve_wait(caller, options.body.size)?;
-        drop(options.body);
-        let stop = self.stop.child_token();
-        let wait = Some(Wait { until: self.clock().instant() + wait, stop: stop.clone() });
-        // Both are boxed to keep the future of an ordinary write small.
-        let mut work = Box::pin(write.apply(Context { ops: self, caller, store, wait }));
-        let why = tokio::select! {
-            biased;
-            why = Box::pin(self.interrupted(caller)) => why,
-            done = &mut work => return Ok(done),
-        };
-        stop.cancel();
-        let done = work.await;
-        if W::is_cancelled(&done) { Err(why) } else { Ok(done) }
+        if W::is_cancelled(&done)
+            && let Some(why) = interruption.or_else(|| self.recheck(caller).err())
+        {
+            return Err(why);
+        }
+        Ok(done)
     }
 }
 

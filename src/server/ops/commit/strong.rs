@@ -34,7 +34,7 @@ pub(super) async fn write(
         if let Some(receipt) = long_poll(ops, scope, wait.until, stopped(&wait), look).await? {
             return Ok(receipt);
         }
-        wait.check_stop()?;
+        check_stop(&wait)?;
     }
     ops.node.quorum.0.write(write, author).await
 }
@@ -61,7 +61,7 @@ impl WaitingWrite<'_> {
             if !ops.store().blocking(move |_| is_decided(&conditions, found.as_ref())).await {
                 return Ok(Look::NotYet(None, Wake::after(pause)));
             }
-            self.wait.check_stop()?;
+            check_stop(self.wait)?;
         }
         match ops.node.quorum.0.try_write(self.write.clone(), true, self.author.cloned()).await {
             Err(QuorumError::Rejected(WriteError::NotYet(current))) => {
@@ -99,9 +99,14 @@ pub(super) async fn txn(
         if let Some(done) = long_poll(ops, scope, wait.until, stopped(&wait), look).await? {
             return Ok(done);
         }
-        wait.check_stop()?;
+        check_stop(&wait)?;
     }
     quorum.txn(txn.clone(), false, author).await
+}
+
+/// Fails if the wait has been cancelled, so that nothing more is proposed.
+fn check_stop(wait: &Wait) -> Result<(), WriteError> {
+    if wait.stop.is_cancelled() { Err(WriteError::ShuttingDown) } else { Ok(()) }
 }
 
 async fn stopped(wait: &Wait) -> QuorumError {

@@ -29,6 +29,10 @@ impl Commit<Result<TxnDone, QuorumError>> for Txn {
         let wait = on.wait;
         async move { runner.run(self, wait).await }
     }
+
+    fn is_cancelled(result: &Result<TxnDone, QuorumError>) -> bool {
+        matches!(result, Err(QuorumError::Rejected(WriteError::ShuttingDown)))
+    }
 }
 
 /// A transaction whose results go into a response. Its `content_bytes_max` is ignored.
