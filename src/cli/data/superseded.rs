@@ -17,6 +17,7 @@ use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::envelope::{EnvelopeExt, or_dash, preview_chars, short_time};
 use crate::output::{Grid, Output, size};
+use kvs_client::api::manifest::is_head;
 use kvs_client::api::{Envelope, SupersededItem};
 use kvs_core::model::{ContentType, Key, Prefix};
 
@@ -377,6 +378,12 @@ async fn show(
     }
     if let Some(site) = &report.site {
         note(&format!("site {site} reported this lost write"));
+    }
+    if is_head(key) {
+        note(
+            "a manifest cannot be restored; run `kvs apply` again, and remove the report with --dismiss",
+        );
+        return Ok(());
     }
     note(&format!(
         "to resolve, run: kvs superseded --resolve '{}' --keep lost{expect} (or keep `winner` \

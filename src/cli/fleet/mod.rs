@@ -50,6 +50,10 @@ struct StoredHead {
     is_from_site: bool,
 }
 
+pub(crate) fn is_site(origin: Uuid) -> bool {
+    SiteNumber::of_node(NodeId::from_u128(origin.as_u128())).is_some()
+}
+
 /// Returns `None` if the prefix has no valid head.
 async fn read_head(client: &Client, prefix: &Prefix) -> Result<Option<StoredHead>> {
     let path = key_path("kv", &key_of(prefix, MANIFEST_HEAD)?) + "?format=envelope";
@@ -59,7 +63,7 @@ async fn read_head(client: &Client, prefix: &Prefix) -> Result<Option<StoredHead
     };
     let found: Envelope<'_> = client.parse(&body)?;
     let head = found.bytes().and_then(|bytes| serde_json::from_slice(bytes).ok());
-    let is_from_site = SiteNumber::of_node(NodeId::from_u128(found.origin.as_u128())).is_some();
+    let is_from_site = is_site(found.origin);
     Ok(head.map(|head| StoredHead { head, uuid: found.uuid, is_from_site }))
 }
 

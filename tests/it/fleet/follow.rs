@@ -133,7 +133,8 @@ async fn no_manifest_leads_out_of_the_directory() {
         let listed: Vec<_> = names.iter().map(|it| format!("{it}\0\0{}", short("x"))).collect();
         let head = json!({ "label": "../\x1b", "author": "", "hash": short(&listed.concat()), "parts": u64::MAX });
         node.client.put_json("/kv/app/.kvs-manifest/0", json!(part).to_string()).await.expect(200);
-        node.client.put_json("/kv/app/.kvs-manifest/head", head.to_string()).await.expect(200);
+        let put = json!({ "put": { "key": "app/.kvs-manifest/head", "data": head } });
+        node.client.post_json("/txn", &json!({ "success": [put] })).await.expect(200);
         assert!(!once(&node, &shop, &[]).failed(1, &[words]).err.contains('\x1b'));
         assert_eq!(current(&shop), source.files());
         assert_eq!(fs::read_dir(shop.path("")).unwrap().count(), 1);

@@ -5,3 +5,4 @@ mod faults;
 mod follow;
 mod health;
 mod rollout;
+mod tills;

@@ -14,6 +14,7 @@ use clap::Args;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
+use serde_json::json;
 use tokio::sync::mpsc;
 
 use self::changed::Mismatch;
@@ -26,7 +27,8 @@ use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::{Counter, Output, size};
 use crate::words::count;
-use kvs_client::api::Written;
+use kvs_client::api::manifest::is_head;
+use kvs_client::api::{Base64, TxnOutcome, Written};
 use kvs_core::model::duration::{DURATION_MAX, DURATION_MIN};
 use kvs_core::model::{Key, Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
@@ -54,6 +56,7 @@ In a file, each line needs `key` and one of `data`, `text` and `data_base64`. It
 `content_type` and either `expires_at` or `ttl`. Version fields (`uuid`, `timestamp`, `origin`)
 are ignored, because every write gets a new version. Unknown fields are an error.
 `expires_at` is converted to a TTL using this machine's clock, and expired records are skipped.
+A manifest of `kvs apply` is skipped unless its `origin` shows that a member wrote it.
 
 With --changed, each key is read first, so the token needs the `read` scope too. A key is written
 only if its bytes or content type differ. If only the lifetime differs, as it always does with a
@@ -304,6 +307,7 @@ async fn store(
     };
     match difference {
         Mismatch::None => return Ok(ImportOutcome::Kept),
+        _ if is_head(&record.key) => return store_head(client, args, record, ttl).await,
         Mismatch::Lifetime(etag) if changed::touch(client, record, &etag, ttl).await? => {
             return Ok(ImportOutcome::Stored);
         }
@@ -325,6 +329,28 @@ async fn store(
         return Err(client.bad_response("it acknowledges a different key"));
     }
     Ok(ImportOutcome::Stored)
+}
+
+/// Writes the head of a manifest, which a node only accepts in a transaction.
+async fn store_head(
+    client: &Client,
+    args: &Import,
+    ImportLine { key, content_type, value, .. }: &ImportLine,
+    ttl: Option<TtlOption>,
+) -> Result<ImportOutcome> {
+    let mut put = BTreeMap::from([
+        ("key", json!(key)),
+        ("content_type", json!(content_type)),
+        ("data_base64", json!(Base64(value.as_ref().into()))),
+    ]);
+    put.extend(ttl.map(|ttl| ("ttl", json!(ttl))));
+    let absent = args.if_absent.then(|| json!({ "key": key, "expected": { "absent": true } }));
+    let txn = json!({ "compare": absent.as_slice(), "success": [{ "put": put }] });
+    let request =
+        NodeRequest::write_key(Method::POST, "/txn", key).header(CONTENT_TYPE, "application/json");
+    let body = client.fetch(request.body(txn.to_string()), RESPONSE_TIMEOUT).await?;
+    let TxnOutcome { succeeded, .. } = client.parse(&body)?;
+    Ok(if succeeded { ImportOutcome::Stored } else { ImportOutcome::Kept })
 }
 
 /// Returns a record's remaining TTL, if it has one, or the time at which it expired.

@@ -6,18 +6,24 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
+use serde::Deserialize;
 use tokio::sync::mpsc;
+use uuid::Uuid;
 
 use super::Import;
 use super::tree::walk;
 use crate::data::lines::{ImportLine, end_of_export, numbered_lines};
 use crate::error::{CliError, Result};
+use crate::fleet::is_site;
 use crate::words::count;
+use kvs_client::api::manifest::is_head;
 use kvs_core::model::{Key, Prefix};
 use kvs_server::ops::consul::is_reserved;
 
 /// Maximum number of records to read ahead.
 const READ_AHEAD_MAX: usize = 4;
+const UNTRUSTED: &str =
+    "only a manifest whose `origin` is a member can be imported; run `kvs apply` for this prefix";
 
 /// A location in the input.
 pub(super) struct InputPosition {
@@ -81,6 +87,9 @@ pub(super) fn start(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
 fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<SourceEvent>) {
     for entry in walk(root, private) {
         let found = match entry.and_then(|file| with_prefix(prefix, file.record)) {
+            Ok(record) if is_head(&record.key) => {
+                SourceEvent::Skipped(format!("key {}: {UNTRUSTED}", record.key))
+            }
             Ok(record) => SourceEvent::Record(
                 InputPosition { name: format!("key {}", record.key), line: None },
                 record,
@@ -99,6 +108,8 @@ fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<S
         let name = format!("line {line} (key {})", record.key);
         let found = if is_reserved(&record.key) {
             SourceEvent::Skipped(format!("{name}: Consul sessions cannot be imported"))
+        } else if is_head(&record.key) && !is_from_member(text) {
+            SourceEvent::Skipped(format!("{name}: {UNTRUSTED}"))
         } else {
             SourceEvent::Record(InputPosition { name, line: Some(line) }, record)
         };
@@ -111,6 +122,15 @@ fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<S
             CliError::Usage(problem),
         ));
     }
+}
+
+/// Whether a line says that a member wrote its value.
+fn is_from_member(line: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Line {
+        origin: Uuid,
+    }
+    serde_json::from_slice(line).is_ok_and(|Line { origin }| !is_site(origin))
 }
 
 /// Calls `each` with the number and text of every record line, starting at line `first`, and checks

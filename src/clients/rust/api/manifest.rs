@@ -137,6 +137,12 @@ pub fn is_manifest(name: &Key) -> bool {
     covers(MANIFEST_FOLDER, name.as_str())
 }
 
+/// Whether `key` is the head of a manifest under any prefix.
+#[must_use]
+pub fn is_head(key: &Key) -> bool {
+    key.as_str().strip_suffix(MANIFEST_HEAD).is_some_and(|it| it.is_empty() || it.ends_with('/'))
+}
+
 /// The folder for a site's reports, inside a prefix that it may write.
 #[must_use]
 pub fn report_folder(site: &str, writable: &str) -> String {

@@ -302,7 +302,8 @@ static SWAP: ApiEndpoint = ApiEndpoint {
 static TXN: ApiEndpoint = ApiEndpoint {
     summary: "Checks conditions, then writes and reads several keys. The transaction is atomic on \
               this node only, so send all clients of these keys to one node. On the keys of one \
-              group, `strong/@NAME/`, it is atomic for the whole cluster.",
+              group, `strong/@NAME/`, it is atomic for the whole cluster. A `put` here is the only \
+              way to write `PREFIX/.kvs-manifest/head`, which tells followers what to run.",
     query: Some(schema_of::<txn::TxnQuery>),
     headers: &[&IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
     body: Some(Payload::json::<TxnBody<'_>>(

@@ -25,11 +25,13 @@ pub(super) use txn::{AnsweredTxn, WAITING_CONTENT_BYTES};
 
 use super::detached::run_to_completion;
 use super::{Caller, Error, Ops, Right, WriteOptions};
+use kvs_client::api::code::Code;
+use kvs_client::api::manifest::is_head;
 use kvs_cluster::quorum::QuorumError;
 use kvs_cluster::site::{Hub, SiteChange, SiteError};
 use kvs_core::model::{Key, Prefix, Receipt, Tags};
 use kvs_store::feed::Scope;
-use kvs_store::{Store, Wait, Write, WriteError};
+use kvs_store::{Change, Store, Wait, Write, WriteError};
 
 /// A kind of write, whose result is a `T`. No other module can add one.
 trait Commit<T> {
@@ -113,6 +115,20 @@ impl Ops {
     }
 }
 
+/// Refuses to give a manifest's head a new version, which followers would trust as this node's.
+/// The value may be a copy of one that a site wrote.
+fn check_not_head(key: &Key, change: &Change) -> Result<(), Error> {
+    if is_head(key) && !matches!(change, Change::Delete) {
+        return Err(Error::fixed(
+            Code::Forbidden,
+            "a manifest cannot be restored, copied or edited, because followers would then run \
+             files that a site may have chosen; run `kvs apply` instead. To import a manifest, use \
+             a `kvs import` newer than 0.2.0",
+        ));
+    }
+    Ok(())
+}
+
 /// A write of one key that this node decides.
 pub(super) struct LocalWrite {
     pub(super) write: Write,
@@ -122,7 +138,8 @@ pub(super) struct LocalWrite {
 
 impl Commit<Result<Receipt, WriteError>> for LocalWrite {
     fn check(&self, caller: &Caller) -> Result<(), Error> {
-        caller.check_write(&self.write)
+        caller.check_write(&self.write)?;
+        check_not_head(&self.write.key, &self.write.change)
     }
 
     fn apply(self, on: Context<'_>) -> impl Future<Output = Result<Receipt, WriteError>> + use<> {
@@ -147,7 +164,8 @@ pub(super) struct StrongWrite(pub(super) Write);
 
 impl Commit<Result<Receipt, QuorumError>> for StrongWrite {
     fn check(&self, caller: &Caller) -> Result<(), Error> {
-        caller.check_write(&self.0)
+        caller.check_write(&self.0)?;
+        check_not_head(&self.0.key, &self.0.change)
     }
 
     fn apply(self, on: Context<'_>) -> impl Future<Output = Result<Receipt, QuorumError>> + use<> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Commit, Context, StoreReader, strong};
+use super::{Commit, Context, StoreReader, check_not_head, strong};
 use crate::ops::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit};
 use crate::ops::strong::redact_keys;
 use crate::ops::txn::{CommittedTxn, returns_values};
@@ -10,7 +10,7 @@ use crate::ops::{Caller, Error, Ops, Seen};
 use kvs_client::api::code::Code;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::Key;
-use kvs_store::{Operation, OperationResult, Store, Txn, TxnDone, Wait, WriteError};
+use kvs_store::{Change, Operation, OperationResult, Store, Txn, TxnDone, Wait, WriteError};
 
 /// The read limit with `wait`. It is low because the memory stays reserved while waiting.
 pub(in crate::ops) const WAITING_CONTENT_BYTES: usize = 64 << 10;
@@ -21,7 +21,8 @@ const KEY_TEXT_FACTOR: usize = 6;
 
 impl Commit<Result<TxnDone, QuorumError>> for Txn {
     fn check(&self, caller: &Caller) -> Result<(), Error> {
-        caller.check_txn(self)
+        caller.check_txn(self)?;
+        changes(self).try_for_each(|(key, change)| check_not_head(key, change))
     }
 
     fn apply(self, on: Context<'_>) -> impl Future<Output = Result<TxnDone, QuorumError>> + use<> {
@@ -42,7 +43,11 @@ type Answer = Result<Reserved<CommittedTxn>, Error>;
 
 impl Commit<Answer> for AnsweredTxn {
     fn check(&self, caller: &Caller) -> Result<(), Error> {
-        self.0.check(caller)
+        caller.check_txn(&self.0)?;
+        // A put in `POST /txn` is how `kvs apply` writes a head.
+        changes(&self.0)
+            .filter(|(_, change)| !matches!(change, Change::Put { .. }))
+            .try_for_each(|(key, change)| check_not_head(key, change))
     }
 
     fn apply(self, on: Context<'_>) -> impl Future<Output = Answer> + use<> {
@@ -64,6 +69,13 @@ impl Commit<Answer> for AnsweredTxn {
     fn is_cancelled(result: &Answer) -> bool {
         result.as_ref().is_err_and(|error| error.code == Code::ShuttingDown)
     }
+}
+
+/// The writes of both branches.
+fn changes(txn: &Txn) -> impl Iterator<Item = (&Key, &Change)> {
+    txn.success.iter().chain(&txn.failure).filter_map(|operation| {
+        if let Operation::Write(key, change) = operation { Some((key, change)) } else { None }
+    })
 }
 
 /// A [`Context`] that can outlive its request.
