@@ -62,8 +62,9 @@ pub(crate) struct Serve {
     /// without a token
     #[arg(long, value_name = "PATH", env = "KVS_SOCKET")]
     socket: Option<OsString>,
-    /// What a request without a token may do, e.g. 'read:config write:shops/7'. The default is
-    /// nothing with `auth.keys_dir` and on a site with --socket, and everything otherwise
+    /// What a request without a token may do, e.g. 'read:prices write:shops/7'. The default is
+    /// nothing with `auth.keys_dir` and on a site with --socket, and everything otherwise. A `read`
+    /// scope also covers the private files that `kvs apply` has put under its prefix
     #[arg(long, value_name = "SCOPES", env = "KVS_ANONYMOUS_SCOPES", value_parser = parse_scopes)]
     anonymous_scopes: Option<String>,
     /// Run a standalone development node. It needs no configuration, and its data is deleted on

@@ -140,8 +140,7 @@ done
 as_nobody '! kvs get config/a --url unix:/run/kvs/kvs.sock' 2>/dev/null || fail "nobody could use the socket"
 printf 'gave another user nothing, not even a private file\n'
 
-# shellcheck disable=SC2016 # expands in the container
-on 'echo "KVS_ANONYMOUS_SCOPES=\"$(kvs site scopes)\"" >>/etc/kvs/environment && systemctl restart kvs'
+on 'echo "KVS_ANONYMOUS_SCOPES=\"read:config read:shops/7 write:shops/7\"" >>/etc/kvs/environment && systemctl restart kvs'
 as_nobody '! kvs mode read_only' 2>/dev/null || fail "a till could make the site read-only"
 attack http://127.0.0.1:8080 || fail "a till cannot write its prefix"
 eventually 'the office is told' on "$hub rollout shops/7/config 2>&1 | grep 'a site wrote this manifest'"
@@ -185,5 +184,6 @@ apply five >/dev/null
 runs five
 as_nobody '! kvs get config/a' 2>/dev/null || fail "the upgrade left the site open"
 on "echo '$grant' >>/etc/kvs/environment && systemctl restart kvs"
-as_nobody 'kvs get config/a && kvs put shops/7/open yes' >/dev/null || fail "the grant does not work:$grant"
+as_nobody 'kvs put shops/7/open yes' >/dev/null || fail "the grant does not work:$grant"
+as_nobody '! kvs get shops/7/config/secret' 2>/dev/null || fail "the grant exposes a private file:$grant"
 printf 'upgraded from 0.1.0, and named the grant:%s\n' "$grant"

@@ -23,7 +23,6 @@ use kvs_core::model::site::HubAddress;
 use kvs_core::model::{Member, Prefix};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::parse_size;
-use kvs_server::ops::TokenScope;
 
 pub(crate) const AFTER_HELP: &str = "\
 Examples:
@@ -84,10 +83,6 @@ pub(crate) enum SiteCommand {
     /// Lock a site out for good. What it has sent stays, and its unsent writes remain on its disk
     #[command(visible_alias = "rm")]
     Remove(Name),
-    /// On a site, print the token scopes that cover all of its keys
-    ///
-    /// Give a part of them to `kvs token new`, or to `kvs serve --anonymous-scopes`.
-    Scopes,
 }
 
 #[derive(Debug, Args)]
@@ -128,16 +123,6 @@ fn parse_quota(text: &str) -> Result<u64, &'static str> {
     parse_size(text).map(i64::unsigned_abs).ok_or("expected a size such as 64MiB or 2GB")
 }
 
-async fn scopes(client: &Client, out: &mut Output<'_>) -> Result {
-    let Cluster { site, .. } = client.parse(&client.get_from_this_node("/cluster").await?)?;
-    let site = site.ok_or_else(|| CliError::usage("this node is not a site; run this on one"))?;
-    let read =
-        site.read.iter().chain(&site.write).flat_map(|it| Prefix::parse(it)).map(TokenScope::Read);
-    let write = site.write.iter().flat_map(|it| Prefix::parse(it)).map(TokenScope::Write);
-    let scopes: Vec<_> = read.chain(write).map(|scope| scope.to_string()).collect();
-    out.json_or_text(json!({ "scopes": scopes }).to_string(), &scopes.join(" "))
-}
-
 pub(crate) async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -> Result {
     match command {
         SiteCommand::Add { site: Name { name }, settings } => {
@@ -153,7 +138,6 @@ pub(crate) async fn site(client: &Client, command: SiteCommand, out: &mut Output
             }
             Ok(())
         }
-        SiteCommand::Scopes => scopes(client, out).await,
         SiteCommand::List { name: None } => list(client, out).await,
         SiteCommand::List { name: Some(name) } => {
             show(client, &client.get(&format!("/sites/{name}")).await?, out)

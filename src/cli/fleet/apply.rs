@@ -84,7 +84,8 @@ pub(crate) struct Apply {
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     author: Option<String>,
     /// Include files and directories that are not world-readable. Their contents are never shown,
-    /// and only the follower's user can read its copies
+    /// and only the follower's user can read its copies. Any client that may read the prefix can
+    /// still read their keys
     #[arg(long)]
     private: bool,
     /// Send .json files even if they are not valid JSON, such as those with comments
@@ -235,6 +236,14 @@ async fn send(
     // The apply has succeeded, whatever becomes of this read.
     if read_head(client, prefix).await.is_ok_and(|it| it.is_some_and(|it| it.is_from_site)) {
         note("followers will not install this, because a site wrote it; apply it on a member");
+    }
+    if pairs.iter().any(|it| !it.was_private && it.new.is_some_and(|new| new.is_private))
+        && !out.is_json()
+    {
+        note(&format!(
+            "any client that may read {prefix}/ can read its private files; check that neither the \
+             tills' tokens nor KVS_ANONYMOUS_SCOPES on the sites cover this prefix"
+        ));
     }
     let ManifestHead { label, author, hash, .. } = head;
     let manifest = AppliedManifest { uuid, label, author, applied_at: timestamp.rfc3339(), hash };

@@ -29,18 +29,48 @@ async fn a_site_with_a_socket_gives_others_only_what_is_granted() {
         on(&shop, command).failed(1, &["KVS_ANONYMOUS_SCOPES", "/etc/kvs/environment"]);
     }
     assert_eq!(as_root(&shop, &["get", "config/a"]).expect(0).text(), "1");
-    let scopes = as_root(&shop, &["site", "scopes"]).expect(0).text();
-    assert_eq!(scopes, "read:config read:shops/a%20b write:shops/a%20b\n");
 
     // The killed process leaves its socket behind.
     shop.kill();
-    shop.place.open_socket(Some(scopes.trim()));
+    shop.place.open_socket(Some("write:shops/a%20b"));
     let shop = shop.restart().await;
     on(&shop, &["put", "shops/a b/open", "yes"]).expect(0);
     on(&shop, &["mode", "read_only"])
         .failed(1, &["lack the scope `admin`", "KVS_ANONYMOUS_SCOPES"]);
     let mode = Client::on_socket(&shop.place.socket()).get("/cluster/mode").await;
     assert_eq!(mode.json(), json!({ "mode": "normal" }));
+}
+
+#[tokio::test]
+async fn no_suggested_grant_exposes_a_private_file() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let source = Source::new(&[("key", "secret")]);
+    source.set_mode("key", 0o600);
+    let prefixes = ["config/stable", "config/tills", "shops/7/config"];
+    let notes =
+        prefixes.map(|it| on(&hub, &["apply", &source.path(""), it, "--private"]).expect(0).err);
+    let mut place =
+        site::place("shop", &site::add(&hub, "shop", &["--read", "config", "--write", "shops/7"]));
+    place.open_socket(None);
+    let mut shop = place.start().await;
+    shop.serves().await;
+
+    let mut advice = vec![on(&shop, &["get", "config/a"]).err, kvs(["serve", "--help"]).text()];
+    for file in ["docs/SITES.md", "release/debian/postinst", "systemd/kvs.service"] {
+        advice.push(fs::read_to_string(format!("deploy/{file}")).unwrap());
+    }
+    let words = advice.iter().flat_map(|text| text.split([' ', '\n', '"', '\'', '`']));
+    let grants: Vec<_> = words.filter(|word| word.starts_with("read:")).collect();
+    assert!(grants.len() >= advice.len(), "{grants:?}");
+    shop.kill();
+    shop.place.open_socket(Some(&grants.join(" ")));
+    let shop = shop.restart().await;
+    for (prefix, note) in prefixes.iter().zip(notes) {
+        let key = format!("{prefix}/key");
+        assert_eq!(as_root(&shop, &["get", &key]).expect(0).text(), "secret");
+        on(&shop, &["get", &key]).failed(1, &["private files"]);
+        assert!(note.contains("KVS_ANONYMOUS_SCOPES"), "{note}");
+    }
 }
 
 #[tokio::test]

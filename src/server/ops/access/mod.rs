@@ -52,8 +52,9 @@ const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const CLOSED: Error = Error::fixed(
     Code::Unauthenticated,
     "this node gives nothing to requests without a token. Run `kvs` as root, or grant them some \
-     scopes: add a line such as KVS_ANONYMOUS_SCOPES=\"read:config write:shops/7\" to \
-     /etc/kvs/environment, and run `systemctl restart kvs`",
+     scopes: add a line such as KVS_ANONYMOUS_SCOPES=\"read:prices write:shops/7\" to \
+     /etc/kvs/environment, and run `systemctl restart kvs`. Do not grant `read` on or above \
+     a prefix that has private files",
 );
 
 pub(super) struct AccessControl {
