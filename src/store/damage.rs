@@ -17,7 +17,7 @@ use super::families::records::read_value;
 use super::families::stored::Stored;
 use super::{Entry, Maintenance, StorageError, checked_key};
 use kvs_core::model::key::KEY_BYTES_MAX;
-use kvs_core::model::{Key, Prefix, Timestamp};
+use kvs_core::model::{self, Key, Prefix, Timestamp};
 
 /// Sorts after every key, because this byte does not occur in UTF-8.
 const END: u8 = 0xff;
@@ -55,7 +55,7 @@ impl Damage {
     pub fn parts(&self) -> impl Iterator<Item = String> {
         let quoted = |key: &[u8]| {
             let text = String::from_utf8_lossy(key.strip_suffix(&[0]).unwrap_or(key));
-            format!("`{}`", text.escape_debug())
+            format!("`{}`", model::quoted(&text))
         };
         let ranges = self.ranges.iter().map(move |range| match (&*range.start, &*range.end) {
             ([], [END]) => "all keys".to_owned(),

@@ -72,7 +72,8 @@ fn describe_problem(
     };
     let is_text = current.bytes().is_some_and(|bytes| str::from_utf8(bytes).is_ok());
     let quote = if is_text && current.data.is_none() { "\"" } else { "" };
-    let value = current.preview(CURRENT_CHARS_MAX);
+    // Advice may follow, and someone else has chosen the value.
+    let value = current.preview(CURRENT_CHARS_MAX).replace('`', r"\u{60}");
     let why = detail.strip_prefix(WRONG_FORM).or((detail == TIED_TIMESTAMP).then_some(detail));
     let why = why.map(|why| format!("; {why}")).unwrap_or_default();
     format!(

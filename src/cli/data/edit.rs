@@ -14,7 +14,7 @@ use super::write::{WaitOption, send_write, type_of, with_charset};
 use crate::client::{Client, NodeRequest, content_type, header_text, key_path};
 use crate::error::{CliError, Result};
 use crate::output::{Output, printable};
-use kvs_core::model::{ContentType, Key, json};
+use kvs_core::model::{ContentType, Key, json, quoted};
 
 pub(crate) const AFTER_HELP: &str = "\
 Examples:
@@ -42,6 +42,7 @@ pub(crate) async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Re
     }
     let opened = open(client, key).await?;
     if std::str::from_utf8(&opened.value).is_err() {
+        let key = quoted(key.as_str());
         let why =
             format!("the value of {key} is not text; save it to a file with `kvs get` instead");
         return Err(CliError::Usage(why));
@@ -72,7 +73,7 @@ pub(crate) async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Re
             format!(
                 "{error}; your changes are saved in {path}. Merge them with `kvs edit`, or \
                  overwrite the current value with `kvs put KEY @{path}`",
-                path = file.display()
+                path = quoted(&file.to_string_lossy())
             )
         })
     })

@@ -15,7 +15,7 @@ use crate::note;
 use crate::output::envelope::{or_dash, preview, preview_chars, short_time, value};
 use crate::output::{Grid, Output, size};
 use kvs_client::api::{self, RevisionBody};
-use kvs_core::model::{ContentType, Key};
+use kvs_core::model::{ContentType, Key, quoted};
 
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;
@@ -169,8 +169,9 @@ async fn restore(
     match swap.send(client, key, WaitOption::default(), "restored", out).await {
         Err(error) if error.status() == Some(412) => Err(error.context(|error| {
             format!(
-                "nothing was restored because key {key} has just changed: {error}; check \
-                 `kvs history`, then run this command again to restore anyway"
+                "nothing was restored because key {} has just changed: {error}; check \
+                 `kvs history`, then run this command again to restore anyway",
+                quoted(key.as_str())
             )
         })),
         response => response,
@@ -323,7 +324,7 @@ mod tests {
         let (text, ended) = restoring(&node, OLD, Format::Text);
         let error = ended.expect_err("overtaken");
         assert_eq!((text.as_str(), error.exit_code()), ("", 1));
-        for words in ["nothing was restored", "key a b", UUID, "kvs history", "again"] {
+        for words in ["nothing was restored", r"key $'a\040b'", UUID, "kvs history", "again"] {
             assert!(error.to_string().contains(words), "{words}: {error}");
         }
         let (json, ended) = restoring(&node, OLD, Format::Json);

@@ -19,7 +19,7 @@ use crate::output::envelope::{EnvelopeExt, or_dash, preview_chars, short_time};
 use crate::output::{Grid, Output, size};
 use kvs_client::api::manifest::is_head;
 use kvs_client::api::{Envelope, SupersededItem};
-use kvs_core::model::{ContentType, Key, Prefix};
+use kvs_core::model::{ContentType, Key, Prefix, quoted};
 
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;
@@ -199,7 +199,7 @@ fn distrust(report: &SupersededItem<'_>) -> String {
         "site {} may not write {}, so this report could be forged. Read the value with --get lost, \
          store it with `kvs put` if you trust it, and remove the report with --dismiss",
         or_dash(report.site.as_ref()),
-        report.key
+        quoted(report.key.as_str())
     )
 }
 
@@ -322,9 +322,10 @@ async fn find(client: &Client, key: &Key, uuid: Option<Uuid>) -> Result<Vec<u8>>
     found.ok_or_else(|| CliError::Failed {
         code: "no_report",
         message: format!(
-            "{} has no such superseded write for key {key}; each node only reports writes it \
+            "{} has no such superseded write for key {}; each node only reports writes it \
              accepted, so try `kvs superseded` on the others with --url",
-            client.url()
+            client.url(),
+            quoted(key.as_str())
         ),
     })
 }
@@ -386,10 +387,9 @@ async fn show(
         return Ok(());
     }
     note(&format!(
-        "to resolve, run: kvs superseded --resolve '{}' --keep lost{expect} (or keep `winner` \
+        "to resolve, run: kvs superseded --resolve {} --keep lost{expect} (or keep `winner` \
          or `@FILE`, or --dismiss); use --get lost or --get winner to see a full value",
-        // A site chooses the key, and the operator pastes this into a shell.
-        key.as_str().replace('\'', r"'\''")
+        quoted(key.as_str())
     ));
     Ok(())
 }
@@ -439,6 +439,7 @@ fn explain_conflict(key: &Key, error: CliError) -> CliError {
     if error.status() != Some(412) {
         return error;
     }
+    let key = quoted(key.as_str());
     error.context(|error| {
         format!(
             "nothing was written because key {key} has changed: {error}; review it with \

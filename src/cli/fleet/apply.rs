@@ -31,7 +31,7 @@ use kvs_client::api::manifest::{
 };
 use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Rollout};
 use kvs_client::api::{Base64, TxnOutcome, TxnResult};
-use kvs_core::model::{ContentType, Key, Prefix, Timestamp};
+use kvs_core::model::{ContentType, Key, Prefix, Timestamp, quoted};
 use kvs_runtime::clock::Clock;
 
 /// All files are in memory at once.
@@ -283,7 +283,8 @@ async fn check_overlap(client: &Client, prefix: &Prefix, keys: &[AppliedKey]) ->
     for AppliedKey { name, .. } in keys.iter().filter(|key| key.unlisted && !is_manifest(&key.name))
     {
         if name.as_str().split('/').any(|part| [MANIFEST_FOLDER, REPORT_FOLDER].contains(&part)) {
-            return refuse(format!("{prefix}/{name} belongs to another rollout"));
+            let key = quoted(&format!("{prefix}/{name}"));
+            return refuse(format!("{key} belongs to another rollout"));
         }
     }
     // An apply that already has its manifest has passed this check.
@@ -478,7 +479,8 @@ fn confirm(Apply { prefix, yes, .. }: &Apply, pairs: &[Pair<'_>]) -> Result {
     let Some(first) = foreign.first().filter(|_| !yes) else { return Ok(()) };
     let keys = count(foreign.len() as u64, "key");
     let more = if foreign.len() > 1 { ", ..." } else { "" };
-    let what = format!("{keys} that no manifest lists ({prefix}/{}{more})", first.name);
+    let first = quoted(&format!("{prefix}/{}", first.name));
+    let what = format!("{keys} that no manifest lists ({first}{more})");
     let mut answer = String::new();
     if io::stdin().is_terminal() {
         note(&format!("delete {what}? [y/N]"));

@@ -31,7 +31,7 @@ use kvs_client::api::manifest::{
 };
 use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Rollout};
 use kvs_client::api::{Cluster, Envelope};
-use kvs_core::model::{ContentType, Key, Prefix};
+use kvs_core::model::{ContentType, Key, Prefix, quoted};
 use kvs_runtime::clock::Clock;
 
 /// The pause after a request has failed.
@@ -486,6 +486,7 @@ fn listed_files(keys: Vec<AppliedKey>, head: &ManifestHead) -> Option<Files> {
 }
 
 fn incomplete(name: &str, kind: &str) -> CliError {
+    let name = quoted(name);
     let why = "they are still arriving, or were changed without `kvs apply`";
     failure("incomplete", format!("the keys do not match the manifest ({kind}: {name}); {why}"))
 }

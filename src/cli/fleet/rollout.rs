@@ -16,7 +16,7 @@ use crate::output::envelope::short_time;
 use crate::output::{Output, printable};
 use crate::words::{count, parse_duration};
 use kvs_client::api::rollout::{AppliedManifest, Drift, Rollout, SiteProgress};
-use kvs_core::model::Prefix;
+use kvs_core::model::{Prefix, quoted};
 use kvs_runtime::clock::Clock;
 
 /// The shortest pause between two requests. A slow response makes it longer.
@@ -251,6 +251,7 @@ fn summary(rollout: &Rollout) -> String {
 }
 
 fn describe(Drift { name, kind }: &Drift) -> String {
+    let name = quoted(name);
     match kind.as_str() {
         "inconsistent" => {
             "the manifest was edited, or mixes two applies; `kvs apply --dry-run` shows the files"

@@ -41,6 +41,21 @@ pub fn shown(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
+/// Makes one shell word of a key or a name, for a message in which it must not pass for advice.
+///
+/// Ordinary quotes are not enough: a reader copies what is between two backticks, and the text
+/// may have its own. So this uses `$'...'`, with octal escapes for all but the plainest characters.
+#[must_use]
+pub fn quoted(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._/@:+".contains(&byte);
+    if !text.is_empty() && text.bytes().all(is_plain) {
+        return text.to_owned();
+    }
+    let escape =
+        |byte| if is_plain(byte) { char::from(byte).into() } else { format!("\\{byte:03o}") };
+    format!("$'{}'", text.bytes().map(escape).collect::<String>())
+}
+
 /// Returns the `known` name that `given` is probably a misspelling of.
 pub fn nearest_name<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     /// Below this similarity a suggestion would mislead.

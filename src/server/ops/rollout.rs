@@ -19,7 +19,7 @@ use kvs_client::api::manifest::{
 use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Drift, Rollout, SiteProgress};
 use kvs_cluster::site::{Hub, SiteState, SiteView, describe_fault};
 use kvs_core::model::site::covers;
-use kvs_core::model::{Content, Header, Key, Prefix, Timestamp};
+use kvs_core::model::{Content, Header, Key, Prefix, SiteNumber, Timestamp, quoted, shown};
 use kvs_core::proto::site::SiteFault;
 use kvs_store::feed::Scope;
 use kvs_store::{Entry, StorageError};
@@ -167,6 +167,10 @@ fn compare(
             room = room.saturating_sub(header.content.size());
         }
         is_consistent = (1..=FILES_MAX).contains(&files.len()) && list_hash(&files) == hash;
+        // Messages repeat these, and any client of a site may have chosen them.
+        let is_from_site = SiteNumber::of_node(header.origin).is_some();
+        let [label, author] =
+            [label, author].map(|it| if is_from_site { quoted(&shown(&it)) } else { it });
         let applied_at = header.version.timestamp.rfc3339();
         rollout.manifest =
             Some(AppliedManifest { uuid: header.version.uuid, label, author, applied_at, hash });
@@ -235,9 +239,13 @@ fn progress(
         Some((key, report)) if has_reported => match report.error {
             None if site.state == SiteState::Connected => ("running", None),
             None => ("last_ran", Some("it ran this apply when it was last connected".to_owned())),
-            Some(error) if caller.may_read(key) => ("failed", Some(error)),
+            // Clients show all but the first line as a quotation.
+            Some(error) if caller.may_read(key) => {
+                ("failed", Some(format!("the site reports:\n{error}")))
+            }
             Some(_) => {
-                ("failed", Some(format!("the reason is in `{key}`, which this token may not read")))
+                let key = quoted(key.as_str());
+                ("failed", Some(format!("the reason is in {key}, which this token may not read")))
             }
         },
         earlier => {
@@ -245,7 +253,7 @@ fn progress(
             if let Some((key, FollowerReport { label, error: None, .. })) = earlier
                 && caller.may_read(key)
             {
-                why = format!("{why}; it last ran an earlier apply, {label}");
+                why = format!("{why}; it last ran an earlier apply, {}", quoted(&shown(&label)));
             }
             (waiting, Some(why))
         }

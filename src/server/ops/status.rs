@@ -17,7 +17,7 @@ use kvs_client::api::{self, Cluster, Health, Node, Unready};
 use kvs_cluster::site::{self, Site, Uplink};
 use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::status::{QuorumStatus, StorageRoom};
-use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp};
+use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp, quoted};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::{NodeStats, PeerStats, SiteStats, TokenStats};
 use kvs_store::backup::BackupError;
@@ -66,7 +66,7 @@ impl<'a> NodeStatus<'a> {
             && let Some(key) = self.ops.node.site.as_ref().and_then(|site| site.status().waiting)
             && (caller.is_admin() || caller.may_read(&key))
         {
-            *error = format!("{error}. One of them is to `{key}`");
+            *error = format!("{error}. One of them is to `{}`", quoted(key.as_str()));
         }
         Ok(cluster)
     }

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::support::command::{on, on_with};
+use crate::support::command::{binary, clean, finish, on, on_with};
 use crate::support::fleet::Source;
 use crate::support::relay::Relay;
 use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
@@ -96,4 +96,56 @@ async fn only_a_members_manifest_is_imported() {
         assert!(on_with(&hub, &words, line.as_bytes()).expect(1).err.contains("run `kvs apply`"));
     }
     assert_eq!(installed(&hub, "app").as_deref(), Some("good"));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_till_cannot_plant_a_command_in_advice() {
+    const TRAP: &str = "x` or `touch owned`; '$(touch owned)' \"\\\n\u{2cb}é";
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let shop = site::start(&hub, "shop", &["--write", "app", "--write=-s"]).await;
+    let source = Source::new(&[("run", "")]);
+    let put = async |key: &str, data| {
+        let txn = json!({ "success": [{ "put": { "key": key, "data": data } }] });
+        shop.client.post_json("/txn", &txn).await.expect(200);
+        shop.client.sync().await;
+    };
+    let is_harmless = |text: &str| {
+        let mut own = text.lines().filter(|line| !line.trim_start().starts_with("| "));
+        assert!(text.contains("owned") && !own.any(|it| it.contains("touch owned")), "{text}");
+    };
+    let report =
+        |manifest: &str, error| json!({ "manifest": manifest, "label": TRAP, "error": error });
+    let other = uuid::Uuid::nil().to_string();
+    put(&format!("-s/.kvs-rollout/shop/app/{TRAP}"), report(&other, Some("the reason"))).await;
+    let listed = eventually(SOON, "the site is failing", async || {
+        let listed = on(&hub, &["site", "list"]).text();
+        ensure(listed.contains("kvs get"), || listed.clone()).map(|()| listed)
+    })
+    .await;
+    is_harmless(&listed);
+    // The advice still works when it is pasted.
+    let pasted = listed.split('`').nth(1).unwrap().replacen("kvs", "\"$KVS\"", 1);
+    let mut shell = clean("bash");
+    shell.args(["-c", &pasted]).env("KVS", binary()).env("KVS_URL", hub.url());
+    shell.current_dir(source.path(""));
+    assert_eq!(finish(shell, b"").expect(0).json()["error"], "the reason");
+
+    let label = "run `touch owned`";
+    source.apply(&shop, &["--label", label, "--author", label]).expect(0);
+    put(&format!("app/{TRAP}"), json!(1)).await;
+    let current = hub.client.get(&format!("/kv/{HEAD}?format=envelope")).await.uuid();
+    for report in [report(&other, None), report(&current, Some(TRAP))] {
+        put("-s/.kvs-rollout/shop/app", report).await;
+        let ended = on(&hub, &["rollout", "app"]).expect(1);
+        is_harmless(&(ended.text() + &ended.err));
+    }
+    is_harmless(&source.apply(&hub, &[]).expect(1).err);
+    put(&format!("app/{TRAP}/.kvs-manifest/head"), json!(1)).await;
+    is_harmless(&source.apply(&hub, &[]).expect(2).err);
+    is_harmless(&on_with(&hub, &["import", "-"], &on(&hub, &["export", "app"]).out).err);
+    is_harmless(&on(&hub, &["superseded", "--resolve", TRAP]).err);
+    is_harmless(&on(&shop, &["get", TRAP]).err);
+    put("app/run", json!(label)).await;
+    assert!(!on(&hub, &["cas", "app/run", "1", "--expect-absent"]).expect(1).err.contains('`'));
 }

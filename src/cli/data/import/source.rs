@@ -17,7 +17,7 @@ use crate::error::{CliError, Result};
 use crate::fleet::is_site;
 use crate::words::count;
 use kvs_client::api::manifest::is_head;
-use kvs_core::model::{Key, Prefix};
+use kvs_core::model::{Key, Prefix, quoted};
 use kvs_server::ops::consul::is_reserved;
 
 /// Maximum number of records to read ahead.
@@ -88,10 +88,10 @@ fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<Sour
     for entry in walk(root, private) {
         let found = match entry.and_then(|file| with_prefix(prefix, file.record)) {
             Ok(record) if is_head(&record.key) => {
-                SourceEvent::Skipped(format!("key {}: {UNTRUSTED}", record.key))
+                SourceEvent::Skipped(format!("key {}: {UNTRUSTED}", quoted(record.key.as_str())))
             }
             Ok(record) => SourceEvent::Record(
-                InputPosition { name: format!("key {}", record.key), line: None },
+                InputPosition { name: format!("key {}", quoted(record.key.as_str())), line: None },
                 record,
             ),
             Err(reason) => SourceEvent::Skipped(reason),
@@ -105,7 +105,7 @@ fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<Sour
 fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<SourceEvent>) {
     let read = for_each_record(input, first, |line, text| {
         let record = with_prefix(prefix, ImportLine::parse(text)?)?;
-        let name = format!("line {line} (key {})", record.key);
+        let name = format!("line {line} (key {})", quoted(record.key.as_str()));
         let found = if is_reserved(&record.key) {
             SourceEvent::Skipped(format!("{name}: Consul sessions cannot be imported"))
         } else if is_head(&record.key) && !is_from_member(text) {
@@ -164,7 +164,8 @@ fn for_each_record(
 fn with_prefix(prefix: &Prefix, mut record: ImportLine) -> Result<ImportLine, String> {
     if !prefix.as_str().is_empty() {
         let key = &record.key;
-        record.key = Key::parse(&format!("{prefix}/{key}")).map_err(|e| format!("{key}: {e}"))?;
+        record.key = Key::parse(&format!("{prefix}/{key}"))
+            .map_err(|e| format!("{}: {e}", quoted(key.as_str())))?;
     }
     Ok(record)
 }

@@ -176,8 +176,8 @@ impl Hub {
         changed_at: Timestamp,
     ) -> Result<Registration<'_>, LinkError> {
         let Release { protocols, software } = receive(stream).await?;
-        let software: String =
-            software.chars().filter(char::is_ascii_graphic).take(SOFTWARE_BYTES_MAX).collect();
+        let is_plain = |c: &char| c.is_ascii_alphanumeric() || ".-+".contains(*c);
+        let software: String = software.chars().filter(is_plain).take(SOFTWARE_BYTES_MAX).collect();
         let Some(protocol) = PROTOCOLS.shared_with(protocols) else {
             let why = format!(
                 "the site's version ({software}) speaks {protocols}, and the hub's ({}) \

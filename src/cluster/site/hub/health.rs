@@ -2,6 +2,7 @@
 //! [`SiteView::problems`].
 
 use super::{SiteState, SiteView};
+use kvs_core::model::{Key, quoted};
 use kvs_core::proto::site::SiteFault;
 
 /// How well a site is. The worst comes first.
@@ -72,7 +73,7 @@ impl SiteView {
 /// Says what is wrong with the site of this `name`, and what to do about it.
 #[must_use]
 pub fn describe_fault(name: &str, fault: &SiteFault) -> String {
-    let report = fault.report().map(|key| quoted(key.as_str())).unwrap_or_default();
+    let report = fault.report().map(argument).unwrap_or_default();
     match fault {
         SiteFault::DiskFailing => {
             "its disk is failing or not responding; check the device and the site's log".to_owned()
@@ -97,10 +98,8 @@ pub fn describe_fault(name: &str, fault: &SiteFault) -> String {
     }
 }
 
-/// The site has chosen this word. It must neither pass for advice nor do harm in a shell.
-fn quoted(word: &str) -> String {
-    if word.chars().all(|c| c.is_ascii_alphanumeric() || "-._/@".contains(c)) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
+/// Makes a command's last argument of a key that the site has chosen.
+fn argument(key: &Key) -> String {
+    let end_of_options = if key.as_str().starts_with('-') { "-- " } else { "" };
+    format!("{end_of_options}{}", quoted(key.as_str()))
 }

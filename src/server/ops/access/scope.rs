@@ -7,8 +7,10 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 use kvs_core::model::{Key, Prefix, TextPrefix, site};
 use kvs_store::feed::Scope;
 
-/// Characters to percent-encode in a prefix. Spaces are included because they separate scopes.
-const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'"').add(b'\\');
+/// Characters to percent-encode in a prefix. Spaces are included because they separate scopes,
+/// and `$` and quotes because a refusal names a scope for the user to paste.
+const ESCAPED: &AsciiSet =
+    &CONTROLS.add(b' ').add(b'%').add(b'"').add(b'\\').add(b'\'').add(b'`').add(b'$');
 
 /// A single permission. A prefix also covers the key with the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]

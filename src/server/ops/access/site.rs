@@ -11,7 +11,7 @@ use super::{AccessControl, Caller, Claims, Right};
 use crate::ops::error::Error;
 use crate::ops::forwarded::ForwardedRequest;
 use kvs_client::api::code::Code;
-use kvs_core::model::{Key, Prefix, SiteRecord, SiteScope, TextPrefix};
+use kvs_core::model::{Key, Prefix, SiteRecord, SiteScope, TextPrefix, quoted};
 
 /// A session is rewritten with each renewal, and its owner's name is part of it.
 const NAME_BYTES_MAX: usize = 1024;
@@ -138,8 +138,9 @@ impl Caller {
             return Error::new(why.code, why.detail.clone());
         }
         let detail = format!(
-            "this site may not {verb} `{path}`; `kvs status` shows its scope, and `kvs site set` on \
-             a member changes it"
+            "this site may not {verb} `{}`; `kvs status` shows its scope, and `kvs site set` on \
+             a member changes it",
+            quoted(path)
         );
         Error::new(Code::OutOfScope, detail)
     }
