@@ -34,6 +34,9 @@ them run the last apply, or did when they were last connected. It is 1 if any ha
 reported, or if the keys have drifted from the manifest. Waiting ends early once a site has failed
 and the other connected ones have reported.
 
+The status is also 1 if none of the sites is connected, because the apply may have cut them all off.
+With --ignore-away, it is enough that a site confirmed this apply before it left.
+
 In a pipeline, use `kvs apply --wait`. This command judges whichever apply its node has, which may
 not be yours. The token needs the `read` scope for the prefix. To show why a site has failed, it
 must also be able to read that site's keys.";
@@ -57,7 +60,8 @@ pub(crate) struct Gate {
     /// Expect only this site, if others may read the prefix but do not follow it (repeatable)
     #[arg(long = "site", value_name = "NAME", value_delimiter = ',')]
     sites: Vec<String>,
-    /// Succeed without the sites that have been away since before the apply, as long as one runs it
+    /// Succeed without the sites that have been away since before the apply, as long as one site
+    /// has confirmed it
     #[arg(long)]
     ignore_away: bool,
 }
@@ -142,7 +146,9 @@ impl Watch<'_> {
         rollout.manifest.is_none()
             || number(rollout, "pending") > 0
             || (number(rollout, "failed") == 0
-                && (missing(self.gate, rollout) > 0 || may_be_arriving))
+                && (missing(self.gate, rollout) > 0
+                    || is_deserted(self.gate, rollout)
+                    || may_be_arriving))
     }
 
     /// Reads until the outcome is clear.
@@ -202,6 +208,11 @@ fn missing(gate: &Gate, rollout: &Rollout) -> u64 {
     number(rollout, "pending") + away
 }
 
+/// Whether the gate needs a site that runs the apply right now, and has none.
+fn is_deserted(gate: &Gate, rollout: &Rollout) -> bool {
+    !gate.ignore_away && confirmed(rollout) > 0 && number(rollout, "running") == 0
+}
+
 fn label(rollout: &Rollout) -> &str {
     rollout.manifest.as_ref().map_or("", |manifest| &manifest.label)
 }
@@ -219,6 +230,13 @@ fn verdict(prefix: &Prefix, gate: &Gate, rollout: &Rollout) -> Result {
             format!(
                 "this node knows of no site that may read {prefix}/; add one with `kvs site add`, \
                  or ask a member if this node is a site"
+            ),
+        ),
+        (0, 0) if is_deserted(gate, rollout) => failure(
+            "none_running",
+            format!(
+                "no site is running {label}: those that confirmed it are no longer connected. Check \
+                 that it has not cut them off, or pass --ignore-away if you expect them to be away"
             ),
         ),
         (0, 0) => return Ok(()),

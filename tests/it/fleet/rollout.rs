@@ -192,6 +192,12 @@ async fn only_a_site_that_was_away_before_an_apply_is_excused() {
     };
     off.stop().await;
     shows(&[], "2 run 1, 1 last ran it").await.expect(0);
+    let only_off =
+        |options: &[&str]| on(&hub, &[&["rollout", "app", "--site", "off"], options].concat());
+    only_off(&[]).failed(1, &["no site is running 1", "--ignore-away"]);
+    let again = apply(hub.url(), &source, &["--site", "off", "--wait", "300ms"]);
+    fails(again, "no site is running 1").await;
+    only_off(&["--ignore-away"]).expect(0);
 
     source.write("v", "2");
     source.apply(&hub, &["--label", "2"]).expect(0);
@@ -200,4 +206,5 @@ async fn only_a_site_that_was_away_before_an_apply_is_excused() {
     let ended = shows(&["--ignore-away"], "1 runs 2, 2 are away").await;
     assert!(ended.failed(1, &["waiting for 1 site"]).text().contains("may have cut it off"));
     on(&hub, &["rollout", "app", "--ignore-away", "--site", "well,off"]).expect(0);
+    only_off(&["--ignore-away"]).failed(1, &["waiting for 1 site"]);
 }
