@@ -1,5 +1,5 @@
 # Prometheus alert rules. Load them with `rule_files`. The scrape job must be named `kvs`.
-# Scrape only the members. They report totals over all sites, and a site that is away is no alarm.
+# Scrape only the members. They report totals over all sites, and one site being away is no alarm.
 groups:
   - name: kvs
     rules:
@@ -99,6 +99,15 @@ groups:
         annotations:
           summary: "Failing sites: {{ $value }}"
           description: "Run `kvs site list` to see which and why, such as a full disk, a stopped follower, a wrong clock or a full quota."
+
+      - alert: KvsNoSiteConnected
+        expr: max(kvs_sites) > 0 and sum(kvs_sites_connected) == 0
+        # Longer than a night. Use 66h if all sites are off at weekends, or 15m if some never are.
+        for: 18h
+        labels: { severity: warning }
+        annotations:
+          summary: "No site is connected"
+          description: "Run `kvs site list` to see when they left. Check the last `kvs apply`, and that the sites can reach their hubs."
 
       - alert: KvsSitesNearCap
         expr: max(kvs_sites_near_cap) > 0

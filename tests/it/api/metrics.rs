@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::command::finish;
 use crate::support::{Testbed, skip};
@@ -32,6 +32,35 @@ fn check(tool: &Path, what: &[&str], input: &[u8]) {
     command.arg("check").args(what);
     let ended = finish(command, input);
     assert!(ended.code == 0 && ended.err.is_empty(), "{what:?}: {}{}", ended.text(), ended.err);
+}
+
+#[test]
+#[ignore = "needs promtool"]
+fn an_alert_fires_if_no_site_is_connected_for_longer_than_a_night() {
+    let Some(tool) = promtool() else { return };
+    let case = |sites: u8, connected: u8, after: &str, alerts: u8| {
+        let series = |name, value| json!({ "series": name, "values": format!("{value}+0x400") });
+        json!({
+            "interval": "4m",
+            "input_series": [
+                series("kvs_sites{instance='a'}", sites),
+                series("kvs_sites_connected{instance='a'}", 0),
+                series("kvs_sites_connected{instance='b'}", connected),
+            ],
+            "promql_expr_test": [{
+                "expr": "count(ALERTS{alertstate='firing'}) or vector(0)",
+                "eval_time": after,
+                "exp_samples": [{ "labels": "{}", "value": alerts }],
+            }],
+        })
+    };
+    let tests =
+        [case(9, 0, "16h", 0), case(9, 0, "24h", 1), case(9, 1, "24h", 0), case(0, 0, "24h", 0)];
+    let rules = fs::canonicalize("deploy/examples/grafana/alerts.yml").unwrap();
+    let suite = json!({ "rule_files": [rules], "evaluation_interval": "1h", "tests": tests });
+    let mut command = Command::new(tool);
+    command.args(["test", "rules", "/dev/stdin"]);
+    finish(command, suite.to_string().as_bytes()).expect(0);
 }
 
 /// Extracts the metric names from `text`.
