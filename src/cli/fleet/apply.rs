@@ -58,8 +58,9 @@ With --wait, the exit status is that of `kvs rollout` for this very apply, and J
 second document with the rollout.
 
 `.git` is left out, and so is whatever .kvsignore names. So is what .gitignore or .ignore names,
-unless git tracks it. If any other file cannot be sent, a submodule is not checked out, or a .json
-file is invalid, nothing is written. The token needs the `read` and `write` scopes for the prefix.";
+unless git tracks it. If any other file cannot be sent, a submodule is not checked out, a file is
+only a Git LFS pointer, or a .json file is invalid, nothing is written. The token needs the `read`
+and `write` scopes for the prefix.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -335,6 +336,7 @@ impl Tree {
     fn add(&mut self, args: &Apply, file: Result<TreeFile, String>) -> Result {
         let file =
             file.map_err(|why| refusal(&format!("{why}; fix that, or list it in .kvsignore")))?;
+        file.check_fetched(&args.dir).map_err(|why| refusal(&why))?;
         if !args.no_json_check {
             file.check(&args.dir)
                 .map_err(|why| refusal(&format!("{why}; fix that, or pass --no-json-check")))?;

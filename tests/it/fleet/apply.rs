@@ -167,3 +167,20 @@ async fn what_git_tracks_is_sent_or_the_apply_is_refused() {
     source.write(".git/index", "damaged");
     source.apply(&node, &[]).failed(2, &["git cannot say"]);
 }
+
+#[tokio::test]
+async fn a_git_lfs_pointer_is_refused() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    let oid = "0".repeat(64);
+    let pointer = format!("version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize 9\n");
+    for (name, text) in [("a/logo.png", &pointer), ("big.json", &pointer.replace('\n', "\r\n"))] {
+        let source = Source::new(&[(name, text), ("notes", &format!("For example:\n{pointer}"))]);
+        for options in [&[][..], &["--no-json-check"], &["--dry-run"]] {
+            source.apply(&node, options).failed(2, &[name, "git lfs pull"]);
+        }
+        on(&node, &["import", &source.path("")]).failed(2, &[name, "git lfs pull"]);
+        source.write(".kvsignore", name);
+        source.apply(&node, &["--dry-run"]).expect(0);
+    }
+    assert_eq!(node.client.cluster().await["keys"], 0);
+}

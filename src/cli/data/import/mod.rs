@@ -50,7 +50,8 @@ When importing a directory, each regular file becomes a key, with a content type
 extension. Symlinks to files inside the directory are followed. Other symlinks and names starting
 with `..` are skipped, as is anything that is not world-readable unless you pass --private.
 `.git` is left out, and so is whatever .gitignore, .ignore or .kvsignore names. If a .json file is
-invalid, nothing is imported. To also delete the keys of files that are gone, use `kvs apply`.
+invalid, or a file is only a Git LFS pointer, nothing is imported. To also delete the keys of files
+that are gone, use `kvs apply`.
 
 In a file, each line needs `key` and one of `data`, `text` and `data_base64`. It can also have
 `content_type` and either `expires_at` or `ttl`. Version fields (`uuid`, `timestamp`, `origin`)

@@ -76,7 +76,9 @@ pub(super) fn start(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
             return Err(CliError::usage("--from cannot be used when importing a directory"));
         }
         None => {
-            let checked = walk(&from, private).flatten().try_for_each(|file| file.check(&from));
+            let checked = walk(&from, private)
+                .flatten()
+                .try_for_each(|file| file.check_fetched(&from).and_then(|()| file.check(&from)));
             checked.map_err(|why| CliError::Usage(format!("nothing was imported: {why}")))?;
             std::thread::spawn(move || read_tree(&from, private, &prefix, &to))
         }

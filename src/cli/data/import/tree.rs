@@ -22,6 +22,8 @@ const OWNER_MAY_RUN: u32 = 0o100;
 const OTHERS_MAY_READ: u32 = 0o004;
 const OTHERS_MAY_ENTER: u32 = 0o001;
 const USE_PRIVATE: &str = "use --private to include it";
+const LFS_POINTER_START: &[u8] = b"version https://git-lfs.github.com/spec/";
+const LFS_POINTER_BYTES_MAX: usize = 1024;
 
 /// Neither a repository nor its rules are content.
 const NEVER_SENT: [&str; 7] = [".git", ".hg", ".jj", ".svn", ".gitignore", ".ignore", ".kvsignore"];
@@ -37,6 +39,19 @@ impl TreeFile {
     /// Fails if the file is not what its name says.
     pub(crate) fn check(&self, root: &Path) -> Result<(), String> {
         check_file(&root.join(self.record.key.as_str()), &self.record.value)
+    }
+
+    /// Fails if the file is the pointer that a clone without Git LFS has in place of the content.
+    pub(crate) fn check_fetched(&self, root: &Path) -> Result<(), String> {
+        let ImportLine { key, value, .. } = &self.record;
+        if value.len() <= LFS_POINTER_BYTES_MAX && value.starts_with(LFS_POINTER_START) {
+            return Err(format!(
+                "{} is only a Git LFS pointer; run `git lfs install` and `git lfs pull` in its \
+                 repository, or list it in .kvsignore",
+                root.join(key.as_str()).display()
+            ));
+        }
+        Ok(())
     }
 }
 
