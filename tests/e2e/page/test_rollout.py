@@ -12,9 +12,10 @@ def test_a_rollout_is_shown_and_an_edit_by_hand_needs_a_second_look(page):
         (cluster.home / "web/motd.txt").write_text("hello")
         kvs("apply", "web", "config", "--private", "--label", "a1b2c3", "--author", "Ann")
         cluster.add_unused_sites(1)
+        sites = {}
         for name, check in [("good", "true"), ("bad", "echo '<b>no way</b>'; false")]:
             scope = ["--read", "config", "--write", name, "--hub", Uplink(hub).address]
-            site = cluster.start_site(name, kvs("site", "add", name, *scope))
+            site = sites[name] = cluster.start_site(name, kvs("site", "add", name, *scope))
             follow = ["follow", "config", f"{name}-files", "--check", check, "--url", site.url]
             cluster.spawn([cluster.binary, *follow])
 
@@ -28,12 +29,16 @@ def test_a_rollout_is_shown_and_an_edit_by_hand_needs_a_second_look(page):
         shows(page, "2 connected")
         shows(page, "1 of 3 sites runs a1b2c3")
         shows(page, "1 failing")
+        shows(page, "1 of 3 sites is failing")
+        assert page.locator(".finding.good").count() == 0
         check_accessible(page)
         click(page, "config/", "link")
         shows(page, "<b>no way</b>")
         page.goto(f"{hub.url}/ui/#/sites")
         shows(page, "Needs attention 1")
         shows(page, "follower of config/ has failed")
+        click(page, "bad", "link")
+        shows(page, "<b>no way</b>")
 
         page.goto(f"{hub.url}/ui/#/keys/config/motd.txt?edit")
         save(page, "by hand")
@@ -46,3 +51,10 @@ def test_a_rollout_is_shown_and_an_edit_by_hand_needs_a_second_look(page):
         shows(page, "motd.txt was changed.")
         page.set_viewport_size({"width": 360, "height": 700})
         check_accessible(page)
+
+        page.goto(f"{hub.url}/ui/#/")
+        sites["good"].stop()
+        shows(page, "1 rollout without a running site")
+        kvs("site", "remove", "bad")
+        shows(page, "No site is connected")
+        assert page.locator(".finding.good").count() == 0

@@ -18,11 +18,16 @@ export function clusterView(place, signal) {
   const verdict = h('div', { class: 'stack' }, loading());
   const overview = h('div', { class: 'overview' });
   const members = h('div', {});
+  /** @type {Fleet} */
+  let fleet = { sites: [], rollouts: new Map() };
   show(
     place,
     h('h1', { class: 'unseen' }, 'Cluster'),
     verdict,
-    fleetSummary(signal),
+    fleetSummary(signal, (loaded) => {
+      fleet = loaded;
+      render();
+    }),
     overview,
     may.seeMetrics() && charts(signal),
     members,
@@ -37,7 +42,7 @@ export function clusterView(place, signal) {
     const { cluster } = status;
     if (!cluster) return;
     place.classList.toggle('stale', !status.isConnected);
-    show(verdict, status.isConnected && diagnose(cluster, quorum).map(finding));
+    show(verdict, status.isConnected && diagnose(cluster, fleet, quorum).map(finding));
     show(
       overview,
       cluster.site

@@ -2,7 +2,8 @@
 
 import { command, kvsCommand, quote } from './command.js';
 import { h } from './dom.js';
-import { count, now, sentence, span, time, visible } from './format.js';
+import { count, now, number, sentence, span, time, visible } from './format.js';
+import { rolloutHref } from './rollout.js';
 import { currentToken } from './session.js';
 import { memberUrl, servesHttps, status } from './status.js';
 
@@ -13,9 +14,10 @@ const NAMES_MAX = 5;
 /**
  * Returns findings, the worst first.
  * @param {Api.Cluster} cluster
+ * @param {Fleet} fleet
  * @param {Api.Quorum | null} [quorum]
  */
-export function diagnose(cluster, quorum) {
+export function diagnose(cluster, fleet, quorum) {
   const { unready, hasLostWrites } = status;
   const peers = cluster.members.filter((member) => member.id !== cluster.node.id);
   const { certificates, tokens } = cluster.node;
@@ -24,6 +26,7 @@ export function diagnose(cluster, quorum) {
     ...ofNode(cluster, unready),
     ...ofPeers(cluster.node, peers),
     ...ofQuorum(quorum),
+    ...ofFleet(fleet),
     ...ofAuthority(caExpiry),
     ...certificates.flatMap((certificate) => ofCertificate(certificate, caExpiry)),
     ...ofTokens(tokens?.expiring ?? []),
@@ -241,6 +244,46 @@ function* ofQuorum(quorum) {
         : `Requests under strong/ fail until a majority is back. Missing: ${names(missing)}. This node may just be cut off, so look at another node’s page too. To list the voters:`,
     command: kvs('quorum'),
   };
+}
+
+/** @param {Fleet} fleet @returns {Generator<Finding>} */
+function* ofFleet({ sites, rollouts }) {
+  const link = sites.length > 0 && h('a', { href: '#/sites' }, 'See the sites');
+  // Without the admin scope, only the rollouts name any sites.
+  const known = [...sites, ...[...rollouts.values()].flatMap((rollout) => rollout.sites)];
+  /** @param {{name: string}[]} list */
+  const distinct = (list) => [...new Map(list.map((site) => [site.name, site])).values()];
+  const failing = distinct(known.filter((it) => it.health === 'failing' || it.state === 'failed'));
+  if (failing.length > 0) {
+    const share = `${number(failing.length)} of ${count(distinct(known).length, 'site')}`;
+    yield {
+      tone: 'bad',
+      title: `${share} ${failing.length === 1 ? 'is' : 'are'} failing`,
+      text: `Check ${names(failing)}.`,
+      link,
+    };
+  }
+  /** @param {{state: string}[]} list @param {string[]} states */
+  const has = (list, ...states) => list.some(({ state }) => states.includes(state));
+  const deserted = [...rollouts].filter(
+    ([, it]) => has(it.sites, 'last_ran', 'away', 'pending') && !has(it.sites, 'running'),
+  );
+  if (has(sites, 'away') && !has(sites, 'connected')) {
+    yield {
+      tone: 'warn',
+      title: 'No site is connected',
+      text: 'Unless the sites are switched off, check the last apply, and that they can reach their hubs.',
+      link,
+    };
+  } else if (deserted.length > 0) {
+    // A site can choose a prefix, so its name must not become part of the advice.
+    yield {
+      tone: 'warn',
+      title: `${count(deserted.length, 'rollout')} without a running site`,
+      text: 'If the sites are away, check that the last apply has not cut them off.',
+      link: h('a', { href: rolloutHref(deserted[0][0]) }, 'See the rollout'),
+    };
+  }
 }
 
 /** @param {string} [expiry] @returns {Generator<Finding>} */

@@ -58,8 +58,9 @@ function progress({ manifest, sites, drift }) {
 /**
  * The sites and their rollouts. It stays empty in a cluster without sites.
  * @param {AbortSignal} signal
+ * @param {(fleet: Fleet) => void} onLoad
  */
-export function fleetSummary(signal) {
+export function fleetSummary(signal, onLoad) {
   const place = h('div', {});
   poll(SUMMARY_POLL_MS, signal, async () => {
     if (status.cluster?.site) return;
@@ -68,12 +69,16 @@ export function fleetSummary(signal) {
       ? await unless(['feature_disabled'], getJson('/sites', signal))
       : null;
     const sites = listed?.sites ?? [];
-    const rows = [];
+    const rollouts = new Map();
     for (const prefix of (await getJson('/rollouts', signal)).prefixes) {
       const found = await unless(['too_many_operations'], getJson(path('rollout', prefix), signal));
-      const link = h('a', { href: rolloutHref(prefix) }, name(`${prefix}/`));
-      if (found?.manifest) rows.push(h('div', { class: 'progress' }, link, progress(found)));
+      if (found?.manifest) rollouts.set(prefix, found);
     }
+    onLoad({ sites, rollouts });
+    const rows = [...rollouts].map(([prefix, rollout]) => {
+      const link = h('a', { href: rolloutHref(prefix) }, name(`${prefix}/`));
+      return h('div', { class: 'progress' }, link, progress(rollout));
+    });
     /** @type {[Tone, number, string][]} */
     const groups = [
       ['good', inState(sites, 'connected'), 'connected'],

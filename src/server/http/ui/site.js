@@ -15,9 +15,12 @@ import {
   toast,
   whileBusy,
 } from './dom.js';
-import { count, name, sentence, size, time } from './format.js';
+import { count, name, sentence, size, time, visible } from './format.js';
 
 const POLL_MS = 2000;
+/** A site looks at no more reports in one folder, and at no larger ones. */
+const REPORTS_MAX = 16;
+const REPORT_BYTES_MAX = 4096;
 const MIB = 1 << 20;
 /** @type {Record<Api.Site['state'], [Tone, string]>} */
 const STATES = {
@@ -108,7 +111,9 @@ export function sitePane(place, siteName, signal) {
   poll(POLL_MS, signal, async () => {
     try {
       const site = await getJson(path('sites', siteName), signal);
-      show(about, summary(site));
+      // The site must stay removable, whatever it has put in its reports.
+      const errors = site.health === 'failing' && (await reported(site, signal).catch(() => null));
+      show(about, summary(site, errors));
       form ??= place.appendChild(settingsForm(h('h2', {}, 'Settings'), site, 'Save', save));
     } catch (error) {
       const { isTemporary, message } = asProblem(error);
@@ -118,8 +123,30 @@ export function sitePane(place, siteName, signal) {
   });
 }
 
-/** @param {Api.Site} site */
-function summary(site) {
+/**
+ * Quotes the errors in the reports of a site's followers.
+ * @param {Api.Site} site
+ * @param {AbortSignal} signal
+ */
+async function reported(site, signal) {
+  const errors = [];
+  for (const writable of site.write) {
+    const folder = `${writable}/.kvs-rollout/${site.name}`.replace(/^\//, '');
+    const { items } = await getJson(path('scan', folder, { limit: REPORTS_MAX }), signal);
+    for (const item of items) {
+      if (item.deleted || item.origin !== site.id || item.size > REPORT_BYTES_MAX) continue;
+      const response = await request(path('kv', item.key), { signal });
+      const error = (await response.json().catch(() => null))?.error;
+      if (typeof error !== 'string') continue;
+      const text = `${item.key.slice(folder.length + 1)}/: ${error}`;
+      errors.push(h('pre', { class: 'value', tabindex: 0 }, visible(text, '\n')));
+    }
+  }
+  return errors.length > 0 && [h('h2', {}, 'The site reports'), errors];
+}
+
+/** @param {Api.Site} site @param {Content} errors */
+function summary(site, errors) {
   const known = Object.entries(describe).map(([title, of]) => [title, of(site)]);
   return [
     heading(
@@ -128,6 +155,7 @@ function summary(site) {
       button('Remove', () => remove(site.name), { class: 'danger' }),
     ),
     site.problems.map((problem) => notice('warn', sentence(problem))),
+    errors,
     facts(
       ...known.filter(([, about]) => about),
       ['Stored', `${size(site.used_bytes)} of ${size(site.quota_bytes)}`],

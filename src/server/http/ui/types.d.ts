@@ -38,6 +38,12 @@ interface Child {
     isUnsent?: boolean;
 }
 
+/** What the token may see of the sites, and of the rollout of each prefix. */
+interface Fleet {
+    sites: Api.Site[];
+    rollouts: Map<string, Api.Rollout>;
+}
+
 interface Finding {
     tone: Tone;
     title: Content;
