@@ -148,6 +148,16 @@ is_safe "a till made the follower run its script"
 apply three >/dev/null
 runs three
 
+on "chown -R nobody ${live%/*}"
+as_nobody "cd ${live%/*} && mkdir .versions/99-x && echo 'touch /run/owned' >.versions/99-x/run &&
+    ln -s .versions/99-x .fallback"
+on 'echo "RELOAD=sh run" >>/etc/kvs/follow-shop && systemctl restart kvs-follow@shop'
+eventually 'the office is told' on "$hub rollout shops/7/config 2>&1 | grep 'user 65534 owns'"
+is_safe "the owner of the follower's directory made it run a script"
+on "rm /run/ran && mv ${live%/*} /srv/refused"
+runs three
+printf 'refused a directory of another user, and said so\n'
+
 on 'systemctl stop kvs'
 $docker exec --detach --user nobody "$machine" kvs serve --dev
 eventually 'another user has the port' attack http://127.0.0.1:8080

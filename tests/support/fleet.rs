@@ -77,13 +77,21 @@ pub struct Follower {
 
 impl Follower {
     pub fn start(node: &Node, dir: impl AsRef<Path>, options: &[&str]) -> Self {
+        Self::of_prefix(node, "app", dir, options)
+    }
+
+    pub fn of_prefix(node: &Node, prefix: &str, dir: impl AsRef<Path>, options: &[&str]) -> Self {
         let dir = dir.as_ref().to_owned();
         let log = node.place.dir.join("follower.log");
         let file = || File::options().append(true).create(true).open(&log).expect("a log");
         let mut command = clean(&node.place.binary);
-        command.args(["--url", node.url(), "follow", "app"]).arg(&dir).args(options);
+        command.args(["--url", node.url(), "follow", prefix]).arg(&dir).args(options);
         let child = command.stdout(file()).stderr(file()).spawn().expect("it starts");
         Self { child, dir, log }
+    }
+
+    pub fn runs(&mut self) -> bool {
+        self.child.try_wait().expect("its status").is_none()
     }
 
     pub async fn has(&self, files: &Files) {
@@ -97,7 +105,7 @@ impl Follower {
         eventually(SOON, words, async || ensure(self.log().contains(words), || self.log())).await;
     }
 
-    fn log(&self) -> String {
+    pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 }

@@ -78,6 +78,9 @@ pub(crate) struct Apply {
     /// Do not ask before deleting keys that no earlier apply has listed
     #[arg(short, long)]
     yes: bool,
+    /// Make the followers replace files that were edited on their machines, even if nothing differs
+    #[arg(long)]
+    restore: bool,
     /// A name for this version. Defaults to the git commit, or to a hash of the files
     #[arg(long, value_name = "TEXT", value_parser = parse_name)]
     label: Option<String>,
@@ -197,7 +200,8 @@ async fn send(
     let is_same = old_head.is_some_and(|StoredHead { head: old, is_from_site, .. }| {
         is_sound && !is_from_site && old.hash == head.hash && old.private == head.private
     });
-    let mut same = stored.manifest.clone().filter(|it| is_same && it.hash == head.hash);
+    let mut same =
+        stored.manifest.clone().filter(|it| is_same && it.hash == head.hash && !args.restore);
     // Only a new head makes a follower repeat a reload that it has rolled back.
     if same.is_some() && has_failed(client, prefix).await? {
         note("nothing differs, but a site has failed; a new manifest makes it try again");
@@ -405,6 +409,7 @@ fn add_manifest(args: &Apply, wanted: &mut BTreeMap<Key, Wanted>) -> Result<Mani
         hash,
         parts: parts.len(),
         private: ManifestHead::mark_private(&files, &private.collect()),
+        restore: args.restore,
     };
     let values =
         parts.iter().enumerate().map(|(n, it)| (format!("{MANIFEST_FOLDER}/{n}"), json!(it)));

@@ -1,37 +1,37 @@
 //! The `follow` command, which keeps a directory at a prefix's latest complete, working version.
 
-use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use reqwest::Method;
-use reqwest::header::{CONTENT_TYPE, ETAG, IF_NONE_MATCH};
+use reqwest::header::{ETAG, IF_NONE_MATCH};
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep};
-use uuid::Uuid;
 
+use super::attempt::{Attempt, RETRY_MAX, RETRY_MIN};
+use super::ownership::{self, UNSAFE};
+use super::report::{Reporter, without_files};
 use super::versions::{Files, Versions, WantedFile, first_altered};
 use super::{
     failure, hash_of, hook, key_of, not_applied, parse_prefix, read_file, read_head, read_keys,
 };
 use crate::client::retry::with_retries;
-use crate::client::{
-    Client, ClientOptions, NodeRequest, RESPONSE_TIMEOUT, header_text, key_path, prefix_path,
-};
+use crate::client::{Client, ClientOptions, NodeRequest, header_text, prefix_path};
 use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::Output;
-use crate::output::envelope::{EnvelopeExt as _, start};
+use crate::output::envelope::start;
 use crate::words::parse_duration;
+use kvs_client::api::Cluster;
 use kvs_client::api::manifest::{
     FileList, FollowerReport, HEARTBEAT, ListedFile, MANIFEST_HEAD, ManifestHead, NAME_CHARS_MAX,
-    NOTE_BYTES_MAX, list_hash, report_keys,
+    list_hash,
 };
 use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Rollout};
-use kvs_client::api::{Cluster, Envelope};
-use kvs_core::model::{ContentType, Key, Prefix, quoted};
+use kvs_core::model::{Key, Prefix, quoted};
 use kvs_runtime::clock::Clock;
 
 /// The pause after a request has failed.
@@ -40,9 +40,10 @@ const ERROR_PAUSE: Duration = Duration::from_secs(1);
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
 /// How often the files and the report are checked while nothing changes.
 const IDLE_WAIT: Duration = Duration::from_secs(20);
-/// The pause before a version that has failed is tried again. It doubles each time.
-const RETRY_MIN: Duration = Duration::from_secs(5);
-const RETRY_MAX: Duration = Duration::from_secs(600);
+
+const NO_FILES: &str = "the follower has not installed any files yet";
+const INTERRUPTED: &str = "the follower was killed during the check or the reload; make sure that \
+                           these commands neither stop the follower nor reboot the machine";
 
 const AFTER_HELP: &str = r#"Example:
   kvs follow config/nginx /srv/nginx --check 'nginx -t -c "$PWD/nginx.conf"' \
@@ -52,14 +53,18 @@ Point your program at DIR/current. Once all files of a `kvs apply` have arrived,
 a new directory and checked. Then that symlink is switched, and the program is reloaded. If the
 reload fails, the last good files are put back and reloaded. Both commands run in a shell, in the
 directory of the version that is being checked or loaded. Only an apply that was sent to a member
-counts, so the clients of a site cannot choose the files. If someone edits or deletes a file, all are
-installed again.
+counts, so the clients of a site cannot choose the files.
+
+No other user may own or be able to write to DIR, or a directory above it. If a file is edited or
+deleted there, the follower only reports a warning. The next version replaces the file, and so does
+`kvs apply --restore`. A program that rewrites its own settings should work on a copy.
 
 On a site, the outcome is reported to `kvs rollout` in the key WRITE/.kvs-rollout/SITE/PREFIX, where
 WRITE is a prefix that the site may write. Run only one follower for each prefix on a site. Unless
 it ran with --once, the site's health shows if it stops.
 
-It keeps trying while its node is down or refuses the token, and reads --token-file again."#;
+It keeps trying while it cannot use DIR, or its node is down or refuses the token. It reads
+--token-file again for each try."#;
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -89,26 +94,34 @@ pub(crate) struct Follow {
     no_plain_http: bool,
 }
 
+impl Follow {
+    fn settings_hash(&self) -> String {
+        let all = json!([self.prefix.as_str(), self.check, self.reload, self.timeout]);
+        hash_of(all.to_string().as_bytes())
+    }
+}
+
 struct Follower<'a> {
     args: &'a Follow,
     client: Client,
     versions: Versions,
-    /// The outcome for the latest whole manifest.
+    reporter: Reporter<'a>,
+    /// What an earlier process has left unfinished.
+    earlier: Option<Attempt>,
+    /// The outcome for the latest whole manifest, or why there is none.
     report: Option<FollowerReport>,
     /// When to try that manifest again, and the pause before that.
     retry: Option<(Instant, Duration)>,
     /// Set while that manifest's files are in use.
     running: Option<Running>,
-    /// What has been written, in case the token may not read it back.
-    sent: BTreeMap<Key, String>,
     /// The prefix's `ETag` from before the last look.
     tag: Option<String>,
 }
 
 struct Running {
     files: Files,
-    /// From when they were last known to be right.
-    fingerprint: blake3::Hash,
+    /// From when they were last compared with the manifest.
+    fingerprint: Option<blake3::Hash>,
     /// Whether they have been copied to the draft.
     is_copied: bool,
 }
@@ -132,31 +145,14 @@ pub(crate) async fn follow(
     }
     // The default must not change from the socket to TCP when the client is opened again.
     let connection = &ClientOptions { url: Some(urls.join(",")), ..connection.clone() };
-    let mut follower = Follower {
-        args,
-        client: Client::open(connection)?,
-        versions: Versions::open(&args.dir)?,
-        report: None,
-        retry: None,
-        running: None,
-        sent: BTreeMap::new(),
-        tag: None,
-    };
-    if follower.versions.fallback().is_some() {
-        note("the last reload did not finish; going back to the last good files");
-        if let Err(why) = follower.fall_back().await {
-            why.lines().for_each(note);
-        }
-    }
+    let client = Client::open(connection)?;
     if !args.once {
-        // Writing and syncing a large version keeps this thread busy for longer than a site waits.
-        let (options, prefix) = (connection.clone(), args.prefix.clone());
-        std::thread::Builder::new()
-            .spawn(move || crate::block_on(send_heartbeats(&options, &prefix)))
-            .map_err(CliError::usage)?;
-        return follower.run(connection, out).await;
+        return keep_following(connection, client, args, out).await;
     }
+    let versions = Versions::open(&args.dir)?.ok_or_else(|| in_use(&args.dir))?;
+    let mut follower = Follower::start(args, client, versions, out).await;
     follower.update(out).await?;
+    follower.check_files();
     match follower.send_report().await {
         Err(error) if error.code() == "cannot_report" => note(&error.to_string()),
         sent => sent?,
@@ -166,6 +162,76 @@ pub(crate) async fn follow(
     } else {
         Err(CliError::Exit(1))
     }
+}
+
+/// Follows whenever the directory can be used, and otherwise reports why not.
+async fn keep_following(
+    connection: &ClientOptions,
+    mut client: Client,
+    args: &Follow,
+    out: &mut Output<'_>,
+) -> Result {
+    // SIGTERM lets an update finish. Any other end is treated like a power cut.
+    let mut stop = signal(SignalKind::terminate()).map_err(CliError::usage)?;
+    // Writing and syncing a large version keeps this thread busy for longer than a site waits.
+    let (options, prefix) = (connection.clone(), args.prefix.clone());
+    std::thread::Builder::new()
+        .spawn(move || crate::block_on(send_heartbeats(&options, &prefix)))
+        .map_err(CliError::usage)?;
+    let mut reporter = Reporter::new(&args.prefix, args.report.as_ref());
+    let (mut last_problem, mut was_unsafe) = (String::new(), false);
+    loop {
+        let opened = match Versions::open(&args.dir) {
+            Ok(Some(versions)) if was_unsafe => versions.distrust().map(|()| Some(versions)),
+            opened => opened,
+        };
+        match opened {
+            // The report is the other follower's.
+            Ok(None) => return Err(in_use(&args.dir)),
+            Ok(Some(versions)) => {
+                let mut follower = Follower::start(args, client, versions, out).await;
+                if follower.run(connection, &mut stop, out).await.is_break() {
+                    return Ok(());
+                }
+                (client, reporter) = (follower.client, follower.reporter);
+                (last_problem, was_unsafe) = (String::new(), false);
+            }
+            Err(error) => {
+                was_unsafe |= error.code() == UNSAFE;
+                if last_problem != error.to_string() {
+                    last_problem = error.to_string();
+                    note(&format!("waiting: {error}"));
+                }
+                let report = async {
+                    if report_refusal(&client, &args.prefix, &mut reporter, &error).await.is_err()
+                        && let Ok(reopened) = Client::open(connection)
+                    {
+                        client = reopened;
+                    }
+                    sleep(RETRY_MIN).await;
+                };
+                tokio::select! {
+                    biased;
+                    _ = stop.recv() => return Ok(()),
+                    () = report => {}
+                }
+            }
+        }
+    }
+}
+
+/// Fails the node's apply, so that a pipeline does not wait for it in vain.
+async fn report_refusal(
+    client: &Client,
+    prefix: &Prefix,
+    reporter: &mut Reporter<'_>,
+    error: &CliError,
+) -> Result {
+    let mut report = without_files(error.to_string());
+    if let Ok(Some(stored)) = read_head(client, prefix).await {
+        (report.manifest, report.label) = (stored.uuid, start(&stored.head.label, NAME_CHARS_MAX));
+    }
+    reporter.send(client, &report).await
 }
 
 async fn send_heartbeats(connection: &ClientOptions, prefix: &Prefix) -> Result {
@@ -180,33 +246,81 @@ async fn send_heartbeats(connection: &ClientOptions, prefix: &Prefix) -> Result 
     }
 }
 
-impl Follower<'_> {
-    async fn run(mut self, connection: &ClientOptions, out: &mut Output<'_>) -> Result {
-        // SIGTERM lets an update finish. Any other end is treated like a power cut.
-        let mut stop = signal(SignalKind::terminate()).map_err(CliError::usage)?;
-        let mut last_problem = None;
+impl<'a> Follower<'a> {
+    /// Takes over from the process that last used the directory.
+    async fn start(
+        args: &'a Follow,
+        client: Client,
+        versions: Versions,
+        out: &mut Output<'_>,
+    ) -> Self {
+        let earlier = versions.attempt().filter(|it| it.settings == args.settings_hash());
+        let is_empty = !args.once && versions.current().is_none();
+        let mut follower = Self {
+            args,
+            client,
+            versions,
+            reporter: Reporter::new(&args.prefix, args.report.as_ref()),
+            earlier: None,
+            report: is_empty.then(|| without_files(NO_FILES.to_owned())),
+            retry: None,
+            running: None,
+            tag: None,
+        };
+        // If the good files are current already, their reload may be what has killed the follower.
+        if follower.versions.fallback().is_some_and(|it| Some(it) != follower.versions.current()) {
+            note("the last reload did not finish; going back to the last good files");
+            if let Err(why) = follower.fall_back().await {
+                why.lines().for_each(note);
+            }
+        }
+        let clock = Clock::system();
+        if let Some(attempt) = &earlier
+            && let Some(wait) = attempt.wait(clock.now())
+        {
+            follower.conclude(&attempt.manifest, Some(attempt.error.clone()), out);
+            follower.retry = Some((clock.instant() + wait, wait.max(RETRY_MIN)));
+            note(&format!("the next try is in {} s, or after another `kvs apply`", wait.as_secs()));
+        }
+        Self { earlier, ..follower }
+    }
+
+    /// Breaks when it is told to `stop`, and continues when the directory has to be opened again.
+    async fn run(
+        &mut self,
+        connection: &ClientOptions,
+        stop: &mut Signal,
+        out: &mut Output<'_>,
+    ) -> ControlFlow<()> {
+        let mut last_problem: Option<String> = None;
         loop {
             let tag = self.tag.clone();
             let waited = tokio::select! {
                 biased;
-                _ = stop.recv() => return Ok(()),
+                _ = stop.recv() => return ControlFlow::Break(()),
                 waited = self.wait_for_change() => waited,
             };
             if self.versions.is_lost() {
-                self.versions = Versions::open(&self.args.dir)?;
-                self.report = None;
+                return ControlFlow::Continue(());
             }
-            self.check_files();
             let is_settled = last_problem.is_none()
                 && self.report.is_some()
                 && self.retry.is_none()
                 && self.versions.current().is_some();
-            let problem = match waited {
-                Ok(()) if is_settled && tag.is_some() && tag == self.tag => {
-                    self.send_report().await.err()
-                }
-                Ok(()) => self.update(out).await.and(self.send_report().await).err(),
-                Err(error) => Some(error),
+            let updated = match waited {
+                Ok(()) if is_settled && tag.is_some() && tag == self.tag => Ok(()),
+                Ok(()) => self.update(out).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = &updated
+                && last_problem.as_deref() != Some(error.code())
+            {
+                self.explain_lack_of_files(error);
+            }
+            self.check_files();
+            let problem = match updated {
+                Err(error @ CliError::Unreachable { .. }) => Some(error),
+                updated => updated.and(self.send_report().await).err(),
             };
             let code = problem.as_ref().map(|error| error.code().to_owned());
             if let Some(error) = problem.as_ref().filter(|_| code != last_problem) {
@@ -217,8 +331,18 @@ impl Follower<'_> {
                 sleep(ERROR_PAUSE).await;
                 self.tag = None;
                 // The token or the CA may have been replaced.
-                self.client = Client::open(connection).unwrap_or(self.client);
+                if let Ok(reopened) = Client::open(connection) {
+                    self.client = reopened;
+                }
             }
+        }
+    }
+
+    /// Reports why no apply has arrived. Files from before a restart excuse only a passing cause.
+    fn explain_lack_of_files(&mut self, error: &CliError) {
+        let is_lasting = error.code() == "no_manifest" || error.status() == Some(403);
+        if self.report.as_ref().map_or(is_lasting, |it| it.manifest.is_nil()) {
+            self.report = Some(without_files(format!("the follower gets no files: {error}")));
         }
     }
 
@@ -254,22 +378,22 @@ impl Follower<'_> {
         }
     }
 
-    /// Counts the running version as failed if one of its files has changed, so that it is installed again.
+    /// Reports an edit of the files in use. Undoing it would restart a program that rewrites its own
+    /// settings for ever.
     fn check_files(&mut self) {
         let Some((running, report)) = self.running.as_mut().zip(self.report.as_mut()) else {
             return;
         };
         let fingerprint = self.versions.fingerprint(&running.files);
-        if std::mem::replace(&mut running.fingerprint, fingerprint) == fingerprint {
+        if running.fingerprint.replace(fingerprint) == Some(fingerprint) {
             return;
         }
         let current = self.versions.current().unwrap_or_default();
-        let Some(name) = first_altered(&current, &running.files) else { return };
-        let why = format!("{name} was changed or deleted in the shop, and has yet to be restored");
-        note(&why);
-        *report = fit(FollowerReport { error: Some(why), ..report.clone() });
-        self.retry = Some((Clock::system().instant(), RETRY_MIN));
-        self.running = None;
+        let edited = first_altered(&current, &running.files).map(Key::to_string);
+        if let Some(name) = edited.as_ref().filter(|_| edited != report.edited) {
+            note(&format!("{name} was edited or deleted; `kvs apply --restore` puts it back"));
+        }
+        report.edited = edited;
     }
 
     /// Tries the node's version if it is whole and new. The outcome goes into `self.report`.
@@ -296,11 +420,12 @@ impl Follower<'_> {
             let why = "a site wrote this manifest, and followers only install those of members; run \
                        `kvs apply` on a member";
             (self.retry, self.running) = (None, None);
-            self.conclude(&manifest, Some(&failure("untrusted", why)), out);
+            self.conclude(&manifest, Some(why.to_owned()), out);
             return Ok(());
         }
         if self.versions.current().is_some() && self.versions.is_past(&manifest.applied_at) {
-            let Cluster { site, converged, .. } = self.cluster().await?;
+            let Cluster { site, converged, .. } =
+                self.client.parse(&self.client.get("/cluster").await?)?;
             if site.is_some() && converged != Some(true) {
                 let why = "the site has an older version than the one in use, and has yet to sync";
                 return Err(failure("outdated", why));
@@ -310,7 +435,16 @@ impl Follower<'_> {
         let contents = manifest.hash.clone() + &stored.head.private;
         let hash =
             hash_of(json!([contents, self.args.check, self.args.reload]).to_string().as_bytes());
-        let error = match self.install(&hash, &files).await {
+        let earlier = self.earlier.as_ref().filter(|it| it.manifest.uuid == manifest.uuid);
+        let attempt = Attempt {
+            manifest: manifest.clone(),
+            settings: self.args.settings_hash(),
+            starts: earlier.map_or(1, |it| it.starts.saturating_add(1)),
+            began_at: Clock::system().now(),
+            error: INTERRUPTED.to_owned(),
+        };
+        let must_restore = stored.head.restore && !self.versions.is_in_use(&manifest.applied_at);
+        let error = match self.install(&hash, &files, must_restore, &attempt).await {
             Ok(()) => None,
             Err(error) if matches!(error.code(), "file" | "failed" | "rolled_back") => Some(error),
             Err(error) => return Err(error),
@@ -323,15 +457,21 @@ impl Follower<'_> {
             self.versions.note_in_use(&manifest.applied_at);
             self.versions.hide_earlier_copies(&files);
         }
-        let fingerprint = self.versions.fingerprint(&files);
-        self.running = error.is_none().then_some(Running { files, fingerprint, is_copied: false });
+        let why = error.as_ref().map(ToString::to_string);
+        // Whoever uses --once gets the outcome, and decides when to try again.
+        match why.clone().filter(|_| !self.args.once) {
+            Some(error) => drop(self.versions.save_attempt(&Attempt { error, ..attempt })),
+            None => self.versions.forget_attempt(),
+        }
+        self.running =
+            error.is_none().then_some(Running { files, fingerprint: None, is_copied: false });
         // A full disk or a stopped program may recover. But if only the new files fail to reload,
         // each further try would disturb a program that works.
         let pause =
             self.retry.filter(|_| is_tried).map_or(RETRY_MIN, |(_, it)| RETRY_MAX.min(2 * it));
         let may_recover = error.as_ref().is_some_and(|error| error.code() != "rolled_back");
         self.retry = may_recover.then(|| (Clock::system().instant() + pause, pause));
-        self.conclude(&manifest, error.as_ref(), out);
+        self.conclude(&manifest, why, out);
         Ok(())
     }
 
@@ -339,16 +479,17 @@ impl Follower<'_> {
     fn conclude(
         &mut self,
         manifest: &AppliedManifest,
-        error: Option<&CliError>,
+        error: Option<String>,
         out: &mut Output<'_>,
     ) {
-        let report = fit(FollowerReport {
+        let report = FollowerReport {
             manifest: manifest.uuid,
             label: start(&manifest.label, NAME_CHARS_MAX),
             follower: self.versions.id(),
-            error: error.map(ToString::to_string),
+            error,
+            edited: None,
             has_heartbeat: !self.args.once,
-        });
+        };
         // The output of a retry often differs only in its times, which are not worth sending.
         let gist = |it: &FollowerReport| {
             (it.manifest, it.error.as_ref().and_then(|why| why.lines().next().map(str::to_owned)))
@@ -360,11 +501,25 @@ impl Follower<'_> {
         }
     }
 
-    async fn install(&mut self, hash: &str, files: &Files) -> Result {
-        let Self { args, client, versions, .. } = self;
-        if versions.is_confirmed() && versions.has(hash, files) {
+    async fn install(
+        &mut self,
+        hash: &str,
+        files: &Files,
+        must_restore: bool,
+        attempt: &Attempt,
+    ) -> Result {
+        let versions = &self.versions;
+        let current = versions.current().filter(|it| it.to_string_lossy().ends_with(hash));
+        if versions.is_confirmed()
+            && current.is_some_and(|it| !must_restore || first_altered(&it, files).is_none())
+        {
             return Ok(());
         }
+        if self.report.as_ref().is_some_and(|it| it.error.is_some()) {
+            // This is the last chance if a command kills the follower.
+            let _ = self.send_report().await;
+        }
+        let Self { args, client, versions, .. } = self;
         versions.prune();
         for (name, file) in versions.draft(files)? {
             let key = key_of(&args.prefix, name.as_str())?;
@@ -377,6 +532,7 @@ impl Follower<'_> {
             )?;
         }
         let new = versions.seal(hash)?;
+        versions.save_attempt(attempt)?;
         let checked = hook::run(args.check.as_deref(), &new, args.timeout).await;
         checked.map_err(|why| failure("failed", format!("the check {why}")))?;
         if let Some(name) = args.check.as_ref().and_then(|_| first_altered(&new, files)) {
@@ -399,6 +555,11 @@ impl Follower<'_> {
 
     async fn activate(&self, version: &Path) -> Result<(), String> {
         self.versions.switch(version).map_err(|error| error.to_string())?;
+        if self.args.reload.is_some() {
+            ownership::check_tree(version).map_err(|why| {
+                format!("the reload was not run: {why}; give your program a copy of the files")
+            })?;
+        }
         let reloaded = hook::run(self.args.reload.as_deref(), version, self.args.timeout).await;
         reloaded.map_err(|why| format!("the reload {why}"))?;
         self.versions.confirm().map_err(|error| error.to_string())
@@ -411,61 +572,9 @@ impl Follower<'_> {
         self.activate(&good).await.map(|()| true)
     }
 
-    async fn cluster(&self) -> Result<Cluster> {
-        self.client.parse(&self.client.get("/cluster").await?)
-    }
-
     async fn send_report(&mut self) -> Result {
         let Some(report) = &self.report else { return Ok(()) };
-        let text = json!(report).to_string();
-        let mut copied = Ok(());
-        if let Some(key) = &self.args.report {
-            copied = self.store(key, None, &text).await;
-        }
-        let cluster = self.cluster().await?;
-        let Some(site) = cluster.site else { return copied };
-        let mut why = "this site needs a prefix to write; use `kvs site set --write`".to_owned();
-        for key in report_keys(&site.name, site.write.iter().map(String::as_str), &self.args.prefix)
-        {
-            match self.store(&key, Some(cluster.node.member.id), &text).await {
-                Err(error) if error.status() == Some(403) => why = error.to_string(),
-                stored => return stored.and(copied),
-            }
-        }
-        copied.and(Err(failure("cannot_report", format!("cannot report to `kvs rollout`: {why}"))))
-    }
-
-    /// Someone who fetches the rejected files into another directory must not hide the failure.
-    fn is_another_failure(&self, stored: &[u8]) -> bool {
-        let stored = serde_json::from_slice::<FollowerReport>(stored).ok();
-        stored.zip(self.report.as_ref()).is_some_and(|(stored, own)| {
-            stored.error.is_some()
-                && stored.manifest == own.manifest
-                && stored.follower != own.follower
-        })
-    }
-
-    /// Writes a report unless it is there already. Someone else may have replaced or deleted it.
-    async fn store(&mut self, key: &Key, origin: Option<Uuid>, text: &str) -> Result {
-        let path = key_path("kv", key);
-        let is_stored = match self.client.get(&format!("{path}?format=envelope")).await {
-            Ok(body) => {
-                let found: Envelope<'_> = self.client.parse(&body)?;
-                let bytes = found.bytes().unwrap_or_default();
-                (bytes == text.as_bytes() || self.is_another_failure(bytes))
-                    && origin.is_none_or(|it| it == found.origin)
-            }
-            Err(error) => {
-                error.code() == "forbidden" && self.sent.get(key).is_some_and(|it| it == text)
-            }
-        };
-        if !is_stored {
-            let request = NodeRequest::write(Method::PUT, &path)
-                .header(CONTENT_TYPE, ContentType::json().as_str());
-            self.client.fetch(request.body(text.to_owned()), RESPONSE_TIMEOUT).await?;
-            self.sent.insert(key.clone(), text.to_owned());
-        }
-        Ok(())
+        self.reporter.send(&self.client, report).await
     }
 }
 
@@ -491,13 +600,11 @@ fn incomplete(name: &str, kind: &str) -> CliError {
     failure("incomplete", format!("the keys do not match the manifest ({kind}: {name}); {why}"))
 }
 
-/// Shortens the error until the report is small enough.
-fn fit(mut report: FollowerReport) -> FollowerReport {
-    // A file's name can be long, and full of characters that need escapes.
-    while json!(report).to_string().len() as u64 > NOTE_BYTES_MAX {
-        report.error = report.error.map(|it| it.chars().take(it.chars().count() / 2).collect());
-    }
-    report
+fn in_use(dir: &Path) -> CliError {
+    CliError::Usage(format!(
+        "another `kvs follow` is using {}; stop it, or choose another directory",
+        dir.display()
+    ))
 }
 
 fn print(prefix: &Prefix, report: &FollowerReport, out: &mut Output<'_>) -> Result {

@@ -1,12 +1,16 @@
 //! The commands that take a directory to every site: `apply`, `follow` and `rollout`.
 //!
-//! A follower keeps its files in `versions`, and runs the user's commands through `hook`. An apply
-//! asks `git` which files belong to the directory.
+//! A follower keeps its files in `versions`, whose `ownership` it checks. It notes each `attempt`,
+//! runs the user's commands through `hook`, and sends a `report`. An apply asks `git` which files
+//! belong to the directory.
 
 pub(crate) mod apply;
+mod attempt;
 pub(crate) mod follow;
 mod git;
 mod hook;
+mod ownership;
+mod report;
 pub(crate) mod rollout;
 mod versions;
 

@@ -3,8 +3,9 @@
 //! ```text
 //! current -> .versions/8-HASH     what programs read
 //! .fallback -> .versions/7-HASH   the last good version; exists only until a reload succeeds
-//! .versions/N-HASH                a whole version, which never changes
+//! .versions/N-HASH                a whole version, which the follower never changes
 //! .versions/draft                 where the next version is put together
+//! .versions/attempt               describes the last try, unless that has succeeded
 //! .versions/lock                  contains the time of the last apply that was in use
 //! ```
 //!
@@ -16,7 +17,12 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Mode, OFlags};
+use serde_json::json;
+
+use super::attempt::Attempt;
 use super::hash_of;
+use super::ownership::{self, UNSAFE, dir_builder};
 use crate::data::write::VALUE_BYTES_MAX;
 use crate::error::{CliError, Result};
 use kvs_core::model::Key;
@@ -25,6 +31,9 @@ const CURRENT: &str = "current";
 const FALLBACK: &str = ".fallback";
 const VERSIONS: &str = ".versions";
 const DRAFT: &str = ".versions/draft";
+const ATTEMPT: &str = ".versions/attempt";
+/// The target of [`FALLBACK`] while there is no good version.
+const NONE: &str = ".versions/none";
 const LOCK: &str = ".versions/lock";
 
 /// The bits of a mode that concern other users.
@@ -56,11 +65,21 @@ pub(super) struct Versions {
 }
 
 impl Versions {
-    /// Creates the directory if needed, and locks it for as long as this process lives.
-    pub(super) fn open(dir: &Path) -> Result<Self> {
+    /// Creates the directory if needed, and locks it. Returns `None` if another follower has it.
+    pub(super) fn open(dir: &Path) -> Result<Option<Self>> {
+        // A `chown` would keep whatever that user has put there.
+        let advice = "choose a new directory that only the follower's user can change, such as one \
+                      in /var/lib/kvs-follow, and do not reuse the old files";
+        Self::lock(dir).map_err(|error| match error.code() {
+            UNSAFE => error.context(|why| format!("{why}; {advice}")),
+            _ => error,
+        })
+    }
+
+    fn lock(dir: &Path) -> Result<Option<Self>> {
         let fail = CliError::file("use", dir);
-        fs::create_dir_all(dir).map_err(&fail)?;
-        let root = dir.canonicalize().map_err(&fail)?;
+        let root = ownership::reach(dir)?;
+        check_owners(&root)?;
         for (name, is_link) in [(CURRENT, true), (FALLBACK, true), (VERSIONS, false), (LOCK, false)]
         {
             let path = root.join(name);
@@ -68,28 +87,35 @@ impl Versions {
                 return Err(CliError::Usage(format!("{} is in the way; move it", path.display())));
             }
         }
-        fs::create_dir_all(root.join(VERSIONS)).map_err(&fail)?;
+        dir_builder().recursive(true).create(root.join(VERSIONS)).map_err(&fail)?;
         // Anyone who can open the file could hold the lock.
         let lock = File::options().append(true).create(true).mode(0o600).open(root.join(LOCK));
         let lock = lock.map_err(&fail)?;
-        lock.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => CliError::Usage(format!(
-                "another `kvs follow` is using {}; stop it, or choose another directory",
-                dir.display()
-            )),
-            TryLockError::Error(error) => fail(error),
-        })?;
-        Ok(Self { root, lock, drafted: Vec::new() })
+        match lock.try_lock() {
+            Ok(()) => Ok(Some(Self { root, lock, drafted: Vec::new() })),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(fail(error)),
+        }
     }
 
-    /// Whether someone has removed or replaced the directory, and the lock with it.
+    /// Whether someone has removed or replaced the directory, or opened it to other users.
     pub(super) fn is_lost(&self) -> bool {
         let inode = |found: io::Result<fs::Metadata>| found.ok().map(|it| it.ino());
         inode(self.lock.metadata()) != inode(self.root.join(LOCK).metadata())
+            || check_owners(&self.root).is_err()
     }
 
+    /// Counts no version as good any more, because another user may have changed it.
+    pub(super) fn distrust(&self) -> Result {
+        self.forget_attempt();
+        self.link(FALLBACK, NONE.as_ref()).map_err(CliError::file("write to", &self.root))
+    }
+
+    /// Ignores a link that leads anywhere but to a version.
     fn target(&self, link: &str) -> Option<PathBuf> {
-        Some(self.root.join(self.root.join(link).read_link().ok()?)).filter(|it| it.is_dir())
+        let target = self.root.join(self.root.join(link).read_link().ok()?);
+        let mut versions = self.numbered().into_iter().map(|(_, path)| path);
+        versions.find(|it| *it == target && it.symlink_metadata().is_ok_and(|found| found.is_dir()))
     }
 
     pub(super) fn current(&self) -> Option<PathBuf> {
@@ -105,10 +131,23 @@ impl Versions {
         !self.root.join(FALLBACK).is_symlink()
     }
 
-    /// Whether the current version was made for this hash, and still has these files.
-    pub(super) fn has(&self, hash: &str, files: &Files) -> bool {
-        let current = self.current().filter(|it| it.to_string_lossy().ends_with(hash));
-        current.is_some_and(|current| first_altered(&current, files).is_none())
+    pub(super) fn attempt(&self) -> Option<Attempt> {
+        serde_json::from_slice(&read_regular(&self.root.join(ATTEMPT))?.0).ok()
+    }
+
+    /// The [`Self::sync`] before each switch makes it durable.
+    pub(super) fn save_attempt(&self, attempt: &Attempt) -> Result {
+        self.forget_attempt();
+        let path = self.root.join(ATTEMPT);
+        // The output of a command may quote a private file.
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+        file.and_then(|mut file| file.write_all(json!(attempt).to_string().as_bytes()))
+            .map_err(CliError::file("write", &path))
+    }
+
+    pub(super) fn forget_attempt(&self) {
+        // If it is still there, saving the next one fails.
+        let _ = fs::remove_file(self.root.join(ATTEMPT));
     }
 
     /// Sums up the metadata of the current `files`. That is cheap, and changes when any of them does.
@@ -132,8 +171,16 @@ impl Versions {
         fs::read_to_string(self.root.join(LOCK)).is_ok_and(|last| last.as_str() > applied_at)
     }
 
+    pub(super) fn is_in_use(&self, applied_at: &str) -> bool {
+        fs::read_to_string(self.root.join(LOCK)).is_ok_and(|last| last == applied_at)
+    }
+
     pub(super) fn note_in_use(&mut self, applied_at: &str) {
-        // Without the note, a restored node's version is merely taken for the latest.
+        if self.is_in_use(applied_at) {
+            return;
+        }
+        // Without the note, a restored node's version is merely taken for the latest, and
+        // `kvs apply --restore` may take effect a second time.
         let _ = self.lock.set_len(0).and_then(|()| self.lock.write_all(applied_at.as_bytes()));
     }
 
@@ -141,10 +188,10 @@ impl Versions {
     pub(super) fn draft(&mut self, files: &Files) -> Result<Files> {
         let draft = self.root.join(DRAFT);
         let modes: Vec<_> = files.iter().map(|(name, file)| (name.clone(), file.mode())).collect();
-        let is_reused = self.drafted == modes;
+        let is_reused = self.drafted == modes && ownership::check_tree(&draft).is_ok();
         if !is_reused {
             self.discard_draft();
-            fs::create_dir(&draft).map_err(CliError::file("create", &draft))?;
+            dir_builder().create(&draft).map_err(CliError::file("create", &draft))?;
             self.drafted = modes;
         }
         let current = self.current();
@@ -171,7 +218,7 @@ impl Versions {
     pub(super) fn add(&self, name: &Key, file: &WantedFile, bytes: &[u8]) -> Result {
         let path = self.root.join(DRAFT).join(name.as_str());
         let add = || {
-            path.parent().map(fs::create_dir_all).transpose()?;
+            path.parent().map(|dir| dir_builder().recursive(true).create(dir)).transpose()?;
             File::options()
                 .write(true)
                 .create_new(true)
@@ -206,7 +253,7 @@ impl Versions {
     pub(super) fn switch(&self, version: &Path) -> Result {
         let switch = || {
             if self.is_confirmed() {
-                self.link(FALLBACK, &self.current().unwrap_or(Path::new(VERSIONS).join("none")))?;
+                self.link(FALLBACK, &self.current().unwrap_or(NONE.into()))?;
             }
             self.link(CURRENT, version)
         };
@@ -254,8 +301,7 @@ impl Versions {
                 if let Ok(found) = path.symlink_metadata()
                     && found.is_file()
                     && found.mode() & OTHERS != 0
-                    && let Err(error) =
-                        fs::set_permissions(&path, Permissions::from_mode(found.mode() & !OTHERS))
+                    && let Err(error) = set_mode(&version, &path, found.mode() & !OTHERS)
                 {
                     crate::note(&format!("cannot make {} private: {error}", path.display()));
                 }
@@ -274,6 +320,29 @@ impl Versions {
     }
 }
 
+/// Checks the directory, and those of the follower's own entries in it that exist.
+fn check_owners(root: &Path) -> Result {
+    let paths = [root.to_owned(), root.join(VERSIONS), root.join(LOCK)];
+    paths.iter().filter(|it| it.symlink_metadata().is_ok()).try_for_each(|it| ownership::check(it))
+}
+
+/// Whoever can write to the `version` could replace `path` with a symlink to any file.
+fn set_mode(version: &Path, path: &Path, mode: u32) -> Result<(), String> {
+    ownership::check_tree(version).map_err(|error| error.to_string())?;
+    fs::set_permissions(path, Permissions::from_mode(mode)).map_err(|error| error.to_string())
+}
+
+/// Reads a file without following a symlink or waiting for a pipe.
+fn read_regular(path: &Path) -> Option<(Vec<u8>, fs::Metadata)> {
+    path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let mut file = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
+    let found = file.metadata().ok()?;
+    let mut bytes = vec![0; usize::try_from(found.len()).ok().filter(|it| *it <= VALUE_BYTES_MAX)?];
+    file.read_exact(&mut bytes).ok()?;
+    Some((bytes, found))
+}
+
 /// Returns a file of `version` that is not as the manifest lists it.
 pub(super) fn first_altered<'a>(version: &Path, files: &'a Files) -> Option<&'a Key> {
     files.iter().find(|(name, file)| read(version, name, file).is_none()).map(|(name, _)| name)
@@ -281,10 +350,7 @@ pub(super) fn first_altered<'a>(version: &Path, files: &'a Files) -> Option<&'a 
 
 /// Returns a file's bytes if it is as the manifest lists it.
 fn read(version: &Path, name: &Key, file: &WantedFile) -> Option<Vec<u8>> {
-    let path = version.join(name.as_str());
-    let found = path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
-    let mut bytes = vec![0; usize::try_from(found.len()).ok().filter(|it| *it <= VALUE_BYTES_MAX)?];
-    File::open(path).ok()?.read_exact(&mut bytes).ok()?;
+    let (bytes, found) = read_regular(&version.join(name.as_str()))?;
     // The umask may have taken bits away from any file.
     let has_mode = (found.mode() & 0o100 != 0) == file.is_executable
         && !(file.is_private && found.mode() & OTHERS != 0);

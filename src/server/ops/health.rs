@@ -10,11 +10,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::rollout::{parse, reports_under};
+use super::rollout::latest_reports;
 use super::{Caller, Error, Ops, Right};
-use kvs_client::api::manifest::{FollowerReport, HEARTBEAT, NOTE_BYTES_MAX};
+use kvs_client::api::manifest::{FollowerReport, HEARTBEAT};
 use kvs_cluster::site::Site;
-use kvs_core::model::site::covers;
 use kvs_core::model::{Key, Prefix};
 use kvs_core::proto::site::SiteFault;
 use kvs_store::{Duty, Obstacle, StorageError, Unfit};
@@ -38,11 +37,14 @@ struct Follower {
 impl Ops {
     /// Notes that the follower of `prefix` is running, if the caller could be that follower.
     pub(crate) fn hear_follower(&self, caller: &Caller, prefix: &Prefix) -> Result<(), Error> {
-        caller.check_read_prefix(prefix)?;
-        if let Some(follower) = self.followers.0.lock().get_mut(prefix) {
-            caller.check(&follower.report, Right::WRITE)?;
-            (follower.heard_at, follower.is_awaited) = (self.clock().instant(), false);
+        // A follower that may not read its prefix is still running, and has reported that.
+        let may_read = caller.check_read_prefix(prefix);
+        let mut followers = self.followers.0.lock();
+        let Some(follower) = followers.get_mut(prefix) else { return may_read };
+        if let Err(error) = caller.check(&follower.report, Right::WRITE) {
+            return may_read.and(Err(error));
         }
+        (follower.heard_at, follower.is_awaited) = (self.clock().instant(), false);
         Ok(())
     }
 
@@ -73,22 +75,9 @@ impl Ops {
 
     /// Finds the faults that only the store can tell.
     async fn stored_faults(&self) -> Result<Vec<SiteFault>, StorageError> {
-        let (store, me) = (self.store(), &self.node.me);
-        let scope = store.served_scope();
-        let mut found = Vec::new();
-        for writable in scope.write() {
-            found.extend(reports_under(store, &me.name, writable).await?);
-        }
-        found.retain(|(prefix, _, header)| {
-            header.origin == me.id && scope.prefixes().any(|own| covers(own, prefix.as_str()))
-        });
-        found.sort_by_key(|(_, _, header)| header.version);
-        let read = store.blocking(move |store| {
-            let mut latest = BTreeMap::new();
-            for (prefix, key, header) in found {
-                let report = parse::<FollowerReport>(store, &key, &header, NOTE_BYTES_MAX)?;
-                latest.extend(report.map(|report| (prefix, (key, report))));
-            }
+        let (name, id) = (self.node.me.name.clone(), self.node.me.id);
+        let read = self.store().blocking(move |store| {
+            let latest = latest_reports(store, &name, id, &store.served_scope())?;
             Ok::<_, StorageError>((latest, store.has_lost_data()))
         });
         let (latest, has_lost_data) = read.await?;

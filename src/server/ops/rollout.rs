@@ -19,10 +19,12 @@ use kvs_client::api::manifest::{
 use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Drift, Rollout, SiteProgress};
 use kvs_cluster::site::{Hub, SiteState, SiteView, describe_fault};
 use kvs_core::model::site::covers;
-use kvs_core::model::{Content, Header, Key, Prefix, SiteNumber, Timestamp, quoted, shown};
+use kvs_core::model::{
+    Content, Header, Key, NodeId, Prefix, SiteNumber, SiteScope, Timestamp, quoted, shown,
+};
 use kvs_core::proto::site::SiteFault;
+use kvs_store::StorageError;
 use kvs_store::feed::Scope;
-use kvs_store::{Entry, StorageError};
 
 /// Leaves room for the manifest, and for keys that it does not list.
 const KEYS_MAX: usize = 2 * FILES_MAX;
@@ -31,6 +33,8 @@ const ITEM_BYTES: usize = 2 << 10;
 const ITEM_TEXT_BYTES: usize = 160;
 /// The most prefixes that are listed, and that are looked for in one folder of reports.
 const FOLLOWED_MAX: usize = 16;
+/// Leaves room for reports that have been deleted.
+const REPORT_KEYS_MAX: usize = 8 * FOLLOWED_MAX;
 
 /// The rollouts that one caller may see.
 #[derive(Clone, Copy)]
@@ -74,8 +78,9 @@ impl RolloutReader<'_> {
             let mut rollout = compare(store, &prefix, &found)?;
             rollout.keys.retain(|_| with_keys);
             if let Some(manifest) = &rollout.manifest {
-                for site in &sites {
-                    rollout.sites.push(progress(store, &caller, &prefix, manifest.uuid, site)?);
+                for site in sites {
+                    let site = with_edits(store, site)?;
+                    rollout.sites.push(progress(store, &caller, &prefix, manifest.uuid, &site)?);
                 }
             }
             Ok::<_, StorageError>(rollout)
@@ -87,12 +92,13 @@ impl RolloutReader<'_> {
     pub(crate) async fn followed(self) -> Result<Vec<String>, Error> {
         self.caller.check_token()?;
         self.ops.check_serving()?;
-        let store = self.ops.store();
-        let mut followers = BTreeMap::<String, usize>::new();
-        for record in self.ops.node.hub.as_ref().map(Hub::records).unwrap_or_default() {
-            for writable in record.scope.write() {
-                for (prefix, ..) in reports_under(store, &record.name, writable).await? {
-                    if self.caller.check_read_prefix(&prefix).is_ok()
+        let records = self.ops.node.hub.as_ref().map(Hub::records).unwrap_or_default();
+        let caller = self.caller.clone();
+        let followers = self.ops.store().blocking(move |store| {
+            let mut followers = BTreeMap::<String, usize>::new();
+            for site in records {
+                for prefix in latest_reports(store, &site.name, site.id, &site.scope)?.keys() {
+                    if caller.check_read_prefix(prefix).is_ok()
                         && let Ok(head) = Key::parse(&format!("{prefix}/{MANIFEST_HEAD}"))
                         && store.head(&head)?.is_some()
                     {
@@ -100,27 +106,46 @@ impl RolloutReader<'_> {
                     }
                 }
             }
-        }
-        let mut prefixes = Vec::from_iter(followers);
+            Ok::<_, StorageError>(followers)
+        });
+        let mut prefixes = Vec::from_iter(followers.await?);
         prefixes.sort_by_key(|(_, sites)| Reverse(*sites));
         Ok(prefixes.into_iter().take(FOLLOWED_MAX).map(|(prefix, _)| prefix).collect())
     }
 }
 
-/// Lists the reports that `site` may have below a prefix that it writes, each with its own prefix.
-pub(super) async fn reports_under(
+/// Finds a site's latest report on each prefix that it follows.
+pub(super) fn latest_reports(
     store: &StoreReader,
-    site: &str,
-    writable: &Prefix,
-) -> Result<Vec<(Prefix, Key, Header)>, StorageError> {
-    let Ok(folder) = Prefix::parse(&report_folder(site, writable.as_str())) else {
-        return Ok(Vec::new());
-    };
-    let found = store.scan(&folder, None, FOLLOWED_MAX, None).await?.items.into_iter();
-    let describe = |(key, entry): (Key, Entry)| {
-        Some((Prefix::parse(relative(&folder, &key)).ok()?, key, entry.header))
-    };
-    Ok(found.filter_map(describe).collect())
+    name: &str,
+    id: NodeId,
+    scope: &SiteScope,
+) -> Result<BTreeMap<Prefix, (Key, FollowerReport)>, StorageError> {
+    let mut found = Vec::new();
+    for writable in scope.write() {
+        let Ok(folder) = Prefix::parse(&report_folder(name, writable.as_str())) else { continue };
+        let most = found.len() + FOLLOWED_MAX;
+        for key in store.keys_now(&folder, REPORT_KEYS_MAX)? {
+            if found.len() < most && let Ok(prefix) = Prefix::parse(relative(&folder, &key))
+                && let Some(header) = store.head(&key)?.filter(|it| it.origin == id)
+                && let Some(report) = parse::<FollowerReport>(store, &key, &header, NOTE_BYTES_MAX)?
+                // The scope may be the very reason why a follower gets no files.
+                && (report.manifest.is_nil() || scope.prefixes().any(|own| covers(own, prefix.as_str())))
+            {
+                found.push((header.version, prefix, (key, report)));
+            }
+        }
+    }
+    found.sort_by_key(|(version, ..)| *version);
+    Ok(found.into_iter().map(|(_, prefix, report)| (prefix, report)).collect())
+}
+
+/// Adds the edits that a site's followers have reported.
+pub(super) fn with_edits(store: &StoreReader, site: SiteView) -> Result<SiteView, StorageError> {
+    let record = &site.record;
+    let reports = latest_reports(store, &record.name, record.id, &record.scope)?.into_values();
+    let edit_reports = reports.filter_map(|(key, report)| report.edited.map(|_| key)).collect();
+    Ok(SiteView { edit_reports, ..site })
 }
 
 fn relative<'a>(prefix: &Prefix, key: &'a Key) -> &'a str {
@@ -128,7 +153,7 @@ fn relative<'a>(prefix: &Prefix, key: &'a Key) -> &'a str {
 }
 
 /// Parses the value that `header` describes, unless it is too large, malformed or replaced by now.
-pub(super) fn parse<T: DeserializeOwned>(
+fn parse<T: DeserializeOwned>(
     store: &StoreReader,
     key: &Key,
     header: &Header,
@@ -250,14 +275,26 @@ fn progress(
         },
         earlier => {
             let mut why = hindrance(site, !keys.is_empty(), earlier.is_some());
-            if let Some((key, FollowerReport { label, error: None, .. })) = earlier
-                && caller.may_read(key)
-            {
-                why = format!("{why}; it last ran an earlier apply, {}", quoted(&shown(&label)));
+            if let Some((_, report)) = earlier.filter(|(key, _)| caller.may_read(key)) {
+                match report.error {
+                    None => {
+                        let label = quoted(&shown(&report.label));
+                        why = format!("{why}; it last ran an earlier apply, {label}");
+                    }
+                    Some(error) if report.manifest.is_nil() => {
+                        why = format!("{why}; it last said:\n{error}");
+                    }
+                    Some(_) => {}
+                }
             }
             (waiting, Some(why))
         }
     };
+    // A site takes a few seconds longer to withdraw a fault than to send the report that ends it.
+    let mut site = site.clone();
+    if let Some(faults) = site.faults.as_mut().filter(|_| state == "running") {
+        faults.retain(|it| !matches!(it, SiteFault::FollowerFailed(of, _) if of == prefix));
+    }
     let last_contact_at = site.last_contact_at.map(Timestamp::rfc3339);
     Ok(SiteProgress {
         name: record.name.clone(),

@@ -141,16 +141,24 @@ async fn no_shop_has_a_mixture_or_is_counted_too_early() {
     let spoilt = dirs[(dead + 1) % 3].join("current");
     fs::remove_file(spoilt.join("version")).unwrap();
     for node in &cluster.nodes {
-        eventually(SOON, "the office sees the dead follower, and no other fault", async || {
-            let sites = node.client.get("/sites").await.json();
-            let failing =
-                sites["sites"].as_array().unwrap().iter().filter(|it| it["health"] != "good");
-            let names: Vec<_> = failing.map(|site| text(&site["name"])).collect();
-            let is_restored = read_files(&spoilt) == Some(source.files());
-            ensure(names == [dead.to_string()] && is_restored, || sites.to_string())
-        })
+        eventually(
+            SOON,
+            "the office sees the dead follower, the edit, and nothing else",
+            async || {
+                let sites = node.client.get("/sites").await.json();
+                let unwell =
+                    sites["sites"].as_array().unwrap().iter().filter(|it| it["health"] != "good");
+                let found: Vec<_> =
+                    unwell.map(|it| text(&it["name"]) + " " + &text(&it["health"])).collect();
+                let expected = [format!("{dead} failing"), format!("{} warning", (dead + 1) % 3)];
+                ensure(found == expected, || sites.to_string())
+            },
+        )
         .await;
     }
+    let edited = ((dead + 1) % 3).to_string();
+    source.apply(&cluster.nodes[0], &["--restore", "--wait", "3m", "--site", &edited]).expect(0);
+    assert!(read_files(&spoilt) == Some(source.files()));
 }
 
 #[tokio::test]

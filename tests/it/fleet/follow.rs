@@ -1,12 +1,12 @@
 //! A follower among failing commands and hostile keys.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{lchown, symlink};
 
 use reqwest::Method;
 use serde_json::json;
 
-use crate::support::command::{Ended, binary, clean, mode, on};
+use crate::support::command::{Ended, binary, clean, finish, mode, on};
 use crate::support::fleet::{Files, Follower, Source, read_files};
 use crate::support::guarded::Guarded;
 use crate::support::{Node, SOON, Testbed, ensure, eventually, site, skip};
@@ -55,6 +55,8 @@ async fn the_directory_has_exactly_the_files_and_does_not_grow() {
 
     fs::remove_file(shop.path("out/current/a")).unwrap();
     symlink(shop.path("out/mine"), shop.path("out/current/a")).unwrap();
+    assert!(once(&node, &shop, &[]).expect(0).err.contains("a was edited"));
+    source.apply(&node, &["--restore"]).expect(0);
     once(&node, &shop, &[]).expect(0);
     assert_eq!(current(&shop), source.files());
     assert_eq!(fs::read(shop.path("out/mine")).unwrap(), b"");
@@ -277,32 +279,58 @@ async fn a_private_file_is_never_shown_and_stays_private() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
-async fn files_that_are_changed_in_the_shop_are_restored_or_reported() {
+async fn no_command_runs_where_another_user_can_write() {
     let node = Testbed::alone().node("n1", &[]).await;
-    let (source, shop) = (Source::new(&[("edited", "right"), ("gone", "")]), Source::new(&[]));
-    source.apply(&node, &[]).expect(0);
-    let follower = Follower::start(&node, shop.path("out"), &["--report", "state"]);
-    follower.logs("running").await;
-    shop.write("out/current/edited", "wrong");
-    fs::remove_file(shop.path("out/current/gone")).unwrap();
-    follower.has(&source.files()).await;
-    let reports = async |is_failure: bool| {
-        eventually(SOON, "it reports", async || {
-            let report = node.client.get("/kv/state").await.text();
-            ensure(report.contains("edited was changed") == is_failure, || report)
-        })
-        .await;
+    Source::new(&[("bin/run", "")]).apply(&node, &[]).expect(0);
+    // The follower is given `a/link/out`, and that leads to `b/c/out`.
+    let attack = |name: &str, open: &dyn Fn(&Source)| {
+        let shop = Source::new(&[("a/x", ""), ("b/c/out/.versions/lock", "")]);
+        shop.write("b/c/out/.versions/1-x/bin/run", format!("touch {}", shop.path("owned")));
+        symlink("../b/c", shop.path("a/link")).unwrap();
+        symlink(".versions/1-x", shop.path("b/c/out/.fallback")).unwrap();
+        open(&shop);
+        let dir = shop.path("a/link/out");
+        let said = on(&node, &["follow", "app", &dir, "--once", "--reload", "sh bin/run"]).err;
+        let is_refused = said.contains(&format!("{name}, and could make the follower run"));
+        assert_eq!(is_refused, !fs::exists(shop.path("owned")).unwrap(), "{name}: {said}");
+        is_refused
     };
+    let above = ["a", "b", "b/c"];
+    let inside = [
+        "b/c/out",
+        "b/c/out/.versions",
+        "b/c/out/.versions/lock",
+        "b/c/out/.versions/1-x",
+        "b/c/out/.versions/1-x/bin",
+    ];
+    for name in above.into_iter().chain(inside) {
+        assert!(attack(name, &|shop| shop.set_mode(name, 0o757)), "{name}");
+        let is_refused = attack(name, &|shop| shop.set_mode(name, 0o1777));
+        assert_eq!(is_refused, inside.contains(&name), "sticky {name}");
+    }
+    if lchown(Source::new(&[]).path(""), Some(4242), None).is_err() {
+        return skip("only root can give a directory to another user");
+    }
+    for name in above.into_iter().chain(inside).chain(["a/link"]) {
+        assert!(attack(name, &|shop| lchown(shop.path(name), Some(4242), None).unwrap()), "{name}");
+    }
+    assert!(attack("b", &|shop| shop.set_mode("b", 0o775)));
+}
 
-    // It cannot restore them while the keys have drifted.
-    node.client.delete("/kv/app/gone").await.expect(200);
-    follower.logs("missing: gone").await;
-    shop.write("out/current/edited", "wrong");
-    reports(true).await;
-    source.apply(&node, &[]).expect(0);
-    follower.has(&source.files()).await;
-    reports(false).await;
+#[tokio::test]
+async fn neither_a_planted_link_nor_a_lax_umask_lets_others_in() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    Source::new(&[("bin/run", "")]).apply(&node, &[]).expect(0);
+    let shop = Source::new(&[("evil/bin/run", "touch owned"), ("out/x", "")]);
+    symlink("../evil", shop.path("out/.fallback")).unwrap();
+    let mut command = clean("sh");
+    command.args(["-c", r#"umask 0; "$0" follow app out --once --reload 'sh bin/run'"#]);
+    command.arg(binary()).env("KVS_URL", node.url()).current_dir(shop.path(""));
+    finish(command, b"").expect(0);
+    assert!(!fs::exists(shop.path("evil/owned")).unwrap());
+    for name in ["out/.versions", "out/current", "out/current/bin"] {
+        assert_eq!(mode(shop.path(name).as_ref()), 0o755);
+    }
 }
 
 /// A bind mount of `current` would stay with one version, which is removed in the end.
@@ -310,7 +338,7 @@ async fn files_that_are_changed_in_the_shop_are_restored_or_reported() {
 async fn a_container_that_mounts_the_directory_sees_every_version() {
     let node = Testbed::alone().node("n1", &[]).await;
     let shop = Source::new(&[("v1/v", "1"), ("v2/v", "2"), ("v3/v", "3"), ("mount/point", "")]);
-    let script = r#"mkdir out && mount --bind out mount && echo mounted || exit
+    let script = r#"chmod go-w . && mkdir -m 755 out && mount --bind out mount && echo mounted || exit
         for v in v1 v2 v3; do
             "$KVS" apply $v app --private >&2 && "$KVS" follow app out --once >&2 && cat mount/current/v
         done"#;

@@ -13,7 +13,7 @@ use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 const SHOP: [&str; 4] = ["--read", "app", "--write", "shop"];
 
 /// Waits until the site has this health, and its worst problem these words.
-async fn shows(hub: &Node, name: &str, health: &str, words: &str) -> Value {
+pub(super) async fn shows(hub: &Node, name: &str, health: &str, words: &str) -> Value {
     eventually(SOON, &format!("{name} is {health}: {words}"), async || {
         let site = hub.client.get(&format!("/sites/{name}")).await.json();
         let worst = site["problems"][0].as_str().unwrap_or_default();
@@ -89,6 +89,158 @@ async fn a_follower_that_fails_or_dies_shows_everywhere() {
 
     on(&hub, &["del", "dead/.kvs-rollout/dead/app"]).expect(0);
     shows(&hub, "dead", "good", "").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_edit_is_a_warning_until_a_new_version_or_a_request_undoes_it() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let site = site::start(&hub, "shop", &SHOP).await;
+    let (source, shop) = (Source::new(&[("conf", "1"), ("gone", "")]), Source::new(&[]));
+    let reload = format!("cat conf >>{}", shop.path("loaded"));
+    let follow = || Follower::start(&site, shop.path("out"), &["--reload", &reload]);
+    let apply = |options: &[&str]| {
+        source.apply(&hub, &[options, &["--wait", "5m"]].concat()).expect(0).text()
+    };
+    let read = |name| fs::read_to_string(shop.path(name)).unwrap();
+    let follower = follow();
+    assert!(!apply(&[]).contains("failing"));
+    shop.write("out/current/conf", "mine");
+    shop.write("out/current/added", "mine");
+    shows(&hub, "shop", "warning", "`kvs get shop/.kvs-rollout/shop/app` names it").await;
+    // Older releases only look at the error.
+    let report = hub.client.get("/kv/shop/.kvs-rollout/shop/app").await.json();
+    assert_eq!((&report["edited"], &report["error"]), (&json!("conf"), &Value::Null));
+    assert!(apply(&[]).contains("nothing differs"));
+
+    // The repair of drift makes a new manifest of the same files.
+    drop(follower);
+    let follower = follow();
+    hub.client.delete("/kv/app/gone").await.expect(200);
+    apply(&[]);
+    assert_eq!(
+        ["out/current/conf", "out/current/added", "loaded"].map(read),
+        ["mine", "mine", "1"]
+    );
+    shows(&hub, "shop", "warning", "was edited").await;
+
+    for _ in 0..2 {
+        apply(&["--restore"]);
+        assert_eq!(["out/current/conf", "loaded"].map(read), ["1", "11"]);
+    }
+    shows(&hub, "shop", "good", "").await;
+
+    // A request counts only once.
+    drop(follower);
+    fs::remove_file(shop.path("out/current/gone")).unwrap();
+    let follower = follow();
+    shows(&hub, "shop", "warning", "was edited").await;
+    source.write("conf", "2");
+    apply(&[]);
+    follower.has(&source.files()).await;
+    assert_eq!(read("loaded"), "112");
+    shows(&hub, "shop", "good", "").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_follower_that_gets_no_files_says_why() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let source = Source::new(&[("v", "")]);
+    source.apply(&hub, &[]).expect(0);
+    hub.client.delete("/kv/app/v").await.expect(200);
+    let site = site::start(&hub, "shop", &[&SHOP[..], &["--read", "empty"]].concat()).await;
+    let cases = [("app", "missing: v"), ("empty", "no valid manifest"), ("typo", "scope")];
+    let _followers =
+        cases.map(|(it, _)| Follower::of_prefix(&site, it, site.place.dir.join(it), &[]));
+    for (prefix, words) in cases {
+        eventually(SOON, words, async || {
+            let site = hub.client.get("/sites/shop").await.text();
+            let report =
+                hub.client.get(&format!("/kv/shop/.kvs-rollout/shop/{prefix}")).await.text();
+            let is_shown =
+                site.contains(&format!("{prefix}/ has failed")) && report.contains(words);
+            ensure(is_shown, || site + &report)
+        })
+        .await;
+    }
+    site.client.post_json("/rollout/typo", &Value::Null).await.expect(204);
+    assert!(on(&hub, &["rollout", "app"]).expect(1).text().contains("gets no files"));
+    source.apply(&hub, &["--wait", "5m"]).expect(0);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_reload_that_kills_the_follower_shows_and_backs_off() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let site = site::start(&hub, "shop", &SHOP).await;
+    let (source, shop) = (Source::new(&[]), Source::new(&[]));
+    let reload = format!("v=$(cat v); . {}", shop.path("reload"));
+    let follow = || Follower::start(&site, shop.path("out"), &["--reload", &reload]);
+    let mut follower = follow();
+    // The first case has nothing to go back to. In the third, going back kills the follower too.
+    for (label, script, words) in [
+        ("first", "kill -KILL $PPID", "was killed"),
+        ("new", "test $v = good || kill -KILL $PPID", "was killed"),
+        ("any", "kill -KILL $PPID", "was killed"),
+        ("term", "test $v = good || { kill $PPID; false; }", "the reload failed"),
+    ] {
+        shop.write("reload", script);
+        source.write("v", label);
+        source.apply(&hub, &["--label", label]).expect(0);
+        let logged = follower.log().len();
+        let mut starts = 0;
+        // However slow the machine is, the pauses soon outgrow a restart.
+        eventually(SOON, "a restarted follower waits, and the office knows why", async || {
+            if !follower.runs() {
+                (follower, starts) = (follow(), starts + 1);
+                assert!(starts < 15, "{label}: {}", follower.log());
+            }
+            let log = follower.log().split_off(logged);
+            let is_waiting = log.split("next try is in ").skip(1).any(|it| !it.starts_with('0'));
+            let site = hub.client.get("/rollout/app").await.json()["sites"][0].take();
+            let is_shown = site["state"] == "failed" && site["health"] == "failing";
+            ensure(is_waiting && is_shown && site.to_string().contains(words), || log)
+        })
+        .await;
+
+        drop(follower);
+        shop.write("reload", "");
+        source.write("v", "good");
+        follower = follow();
+        source.apply(&hub, &["--wait", "5m"]).expect(0);
+    }
+    shows(&hub, "shop", "good", "").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_follower_that_refuses_its_directory_keeps_running_and_says_why() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let site = site::start(&hub, "shop", &SHOP).await;
+    let (source, shop) = (Source::new(&[("run", "")]), Source::new(&[("open/x", "")]));
+    let follow = |dir| Follower::start(&site, shop.path(dir), &["--reload", "sh run"]);
+    let is_refused = async || {
+        let shown = source.apply(&hub, &["--wait", "5m"]).expect(1).text();
+        assert!(shown.contains("other users may write to"), "{shown}");
+        shows(&hub, "shop", "failing", "has failed").await;
+    };
+    shop.set_mode("open", 0o777);
+    let mut follower = follow("open/out");
+    is_refused().await;
+    assert!(follower.runs() && !fs::exists(shop.path("open/out")).unwrap());
+    drop(follower);
+    let follower = follow("out");
+    shows(&hub, "shop", "good", "").await;
+
+    // What was planted while the directory was open is no version to go back to.
+    shop.set_mode("out", 0o777);
+    shop.write("out/current/run", format!("touch {}", shop.path("owned")));
+    source.write("run", "false");
+    is_refused().await;
+    shop.set_mode("out", 0o755);
+    follower.logs("the reload failed").await;
+    assert!(!fs::exists(shop.path("owned")).unwrap());
 }
 
 #[tokio::test]

@@ -45,6 +45,9 @@ pub struct ManifestHead {
     /// base64. A part cannot say that, because 0.1.0 would refuse it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub private: String,
+    /// Asks each follower to undo, once, the edits that were made on its machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restore: bool,
 }
 
 impl ManifestHead {
@@ -85,12 +88,14 @@ pub type FileList = BTreeMap<Key, ListedFile>;
 /// What a follower has made of a manifest.
 ///
 /// Its format is frozen.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowerReport {
-    /// The version of the head. Unlike the hash or the label, it is new after a rollback.
+    /// The version of the head. Unlike the hash or the label, it is new after a rollback. It is nil
+    /// if the follower has not got any apply.
     pub manifest: Uuid,
     pub label: String,
-    /// A hash of the follower's directory, which tells two followers on one site apart.
+    /// A hash of the follower's directory, which tells two followers on one site apart. It is
+    /// empty if the follower has not tried the files.
     #[serde(default)]
     pub follower: String,
     /// `None` if the files have been checked, switched to and reloaded.
@@ -98,6 +103,9 @@ pub struct FollowerReport {
     /// Whether the follower goes on running, and tells its node so every [`HEARTBEAT`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_heartbeat: bool,
+    /// The first file that has been edited or deleted since it was installed. That is no failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub edited: Option<String>,
 }
 
 /// The first 128 bits of a BLAKE3 hash, in hex.
@@ -178,6 +186,7 @@ mod tests {
             hash: list_hash(&files),
             parts: PARTS_MAX,
             private: ManifestHead::mark_private(&files, &private),
+            restore: true,
         };
         assert!(serde_json::to_vec(&head).unwrap().len() as u64 <= NOTE_BYTES_MAX);
         assert_eq!(head.private_among(files.keys()), private);

@@ -65,7 +65,15 @@ impl SiteView {
             (self.lost_writes > 0)
                 .then(|| "it has lost writes; resolve them with `kvs superseded`".to_owned()),
         ];
-        let warnings = warnings.into_iter().flatten().map(|text| (Health::Warning, text));
+        let edits = self.edit_reports.iter().map(|report| {
+            format!(
+                "a follower's file was edited there; `kvs get {}` names it, and `kvs apply \
+                 --restore` puts it back",
+                argument(report)
+            )
+        });
+        let warnings =
+            warnings.into_iter().flatten().chain(edits).map(|text| (Health::Warning, text));
         failures.map(|text| (Health::Failing, text)).chain(warnings).collect()
     }
 }

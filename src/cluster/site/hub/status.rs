@@ -67,6 +67,8 @@ pub struct SiteView {
     pub faults: Option<Vec<SiteFault>>,
     /// Whether it will stop sending unless every member is reached again, or retired.
     pub is_nearing_cap: bool,
+    /// Its followers' reports of edited files. Those are clients' keys, so the server fills this in.
+    pub edit_reports: Vec<Key>,
 }
 
 /// Its format is frozen.
@@ -218,6 +220,7 @@ impl Hub {
             error,
             faults: latest.and_then(|it| it.faults.clone()),
             is_nearing_cap: self.store().hub().is_nearing_cap(number) && !self.reaches_all(),
+            edit_reports: Vec::new(),
         })
     }
 

@@ -10,7 +10,7 @@ pub(super) fn key(path: &str) -> Result<Key, KeyError> {
 }
 
 /// Returns the prefix that follows the first segment. Without one, it covers everything.
-pub(super) fn prefix(path: &str) -> Result<Prefix, KeyError> {
+pub(in crate::http) fn prefix(path: &str) -> Result<Prefix, KeyError> {
     Prefix::parse(&unescape(rest(path), false)?)
 }
 

@@ -514,7 +514,7 @@ static ROLLOUT: ApiEndpoint = ApiEndpoint {
 
 static FOLLOWER_HEARTBEAT: ApiEndpoint = ApiEndpoint {
     summary: "Tells a site that its follower of a prefix is running. `kvs follow` sends this every \
-              10 s. If the site has that follower's report, the token must also be able to write it.",
+              10 s. If the site has that follower's report, the token must be able to write that instead.",
     replies: &[Success::raw(204, &[], "Noted. A member has no use for it.")],
     errors: &[KEY_ERRORS],
     example_path: Some("/rollout/app"),

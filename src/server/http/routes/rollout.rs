@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use axum::response::{Json, Response};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::http::extract::{NoParams, Params, ReadPrefix};
+use crate::http::extract::{NoParams, Params, ReadPrefix, prefix};
 use crate::http::respond::{self, JSON};
 use crate::ops::{Caller, Error, Ops, RolloutReader};
 use kvs_client::api::rollout::Rollouts;
@@ -31,10 +31,12 @@ pub(in crate::http) async fn get(
 
 pub(in crate::http) async fn heartbeat(
     State(ops): State<Arc<Ops>>,
-    ReadPrefix(caller, prefix): ReadPrefix,
-    _: Params<NoParams>,
+    caller: Caller,
+    uri: Uri,
+    params: Result<Params<NoParams>, Error>,
 ) -> Result<StatusCode, Error> {
-    ops.hear_follower(&caller, &prefix).map(|()| StatusCode::NO_CONTENT)
+    // `ReadPrefix` would reject a follower whose prefix is outside the site's scope.
+    ops.hear_follower(&caller, &prefix(uri.path())?).and(params).map(|_| StatusCode::NO_CONTENT)
 }
 
 pub(in crate::http) async fn list(

@@ -2,6 +2,7 @@
 
 use super::Admin;
 use crate::ops::commit::SetSite;
+use crate::ops::rollout::with_edits;
 use crate::ops::{Error, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_client::api::sites::{SiteBody, SiteStatus};
@@ -16,7 +17,11 @@ const NAMED_MAX: usize = 20;
 impl Admin {
     pub(crate) async fn sites(&self) -> Result<Vec<SiteStatus>, Error> {
         let hub = self.serving_hub()?;
-        let mut views = hub.sites().await.map_err(|error| explain(error, ""))?;
+        let views = hub.sites().await.map_err(|error| explain(error, ""))?;
+        let views = self.ops.store().blocking(|store| {
+            views.into_iter().map(|view| with_edits(store, view)).collect::<Result<Vec<_>, _>>()
+        });
+        let mut views = views.await?;
         views.sort_by_cached_key(SiteView::health);
         Ok(views.into_iter().map(|view| describe(hub, view)).collect())
     }
@@ -24,7 +29,7 @@ impl Admin {
     pub(crate) async fn site_named(&self, name: &str) -> Result<SiteStatus, Error> {
         check_name(name)?;
         let hub = self.serving_hub()?;
-        Ok(describe(hub, hub.site(name).await.map_err(|error| explain(error, name))?))
+        Ok(describe(hub, self.site_view(hub, name).await?))
     }
 
     /// Adds or changes a site, and returns whether it is new. `is_new` can demand one or the other.
@@ -42,7 +47,7 @@ impl Admin {
             SiteChange { is_new, key, read, write, hubs, quota_bytes, accepts_loss: accept_loss };
         let hub = self.serving_hub()?;
         let is_created = self.set_site(name, Some(change)).await?;
-        let view = hub.site(name).await.map_err(|error| explain(error, name))?;
+        let view = self.site_view(hub, name).await?;
         tracing::info!("site {name} was {}", if is_created { "added" } else { "changed" });
         let join = Join {
             name: name.to_owned(),
@@ -62,6 +67,11 @@ impl Admin {
         self.set_site(name, None).await?;
         tracing::info!("site {name} was removed");
         Ok(())
+    }
+
+    async fn site_view(&self, hub: &Hub, name: &str) -> Result<SiteView, Error> {
+        let view = hub.site(name).await.map_err(|error| explain(error, name))?;
+        Ok(self.ops.store().blocking(|store| with_edits(store, view)).await?)
     }
 
     async fn set_site(&self, name: &str, change: Option<SiteChange>) -> Result<bool, Error> {

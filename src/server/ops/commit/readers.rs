@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use crate::ops::Admin;
 use kvs_cluster::quorum::{Pages, Quorum, QuorumError};
+use kvs_core::model::site::below;
 use kvs_core::model::status::QuorumStatus;
 use kvs_core::model::{
     Dot, Header, Key, NodeId, Prefix, Record, SiteRecord, SiteScope, TextPrefix, Timestamp,
@@ -84,6 +85,11 @@ impl StoreReader {
         content_bytes_max: Option<usize>,
     ) -> Read<Page> {
         self.0.scan(prefix, after, limit, content_bytes_max).await
+    }
+
+    /// Lists the first keys below `folder`, including those that are deleted or expired.
+    pub(in crate::ops) fn keys_now(&self, folder: &Prefix, limit: usize) -> Read<Vec<Key>> {
+        self.0.shared_ranges().find(&below(folder.as_str()), limit, |key, _| Some(key))
     }
 
     pub(in crate::ops) async fn children(
