@@ -16,6 +16,8 @@
 #               killed, then 10,000 strong increments while each voter in turn is emptied.
 #   rollouts    Makes 200 applies under cuts, slow links and `kill -9`, and cuts a follower's power 80
 #               times. KVS_CHAOS_SEED (random) repeats the faults.
+#   sentinel    Runs a real Redis Sentinel under a follower for KVS_TEST_SCALE (5) minutes, with the
+#               recipe in deploy/docs/FLEET.md and without a copy. Requires Redis or micromamba.
 #   machine     Compares both storage engines with a model for KVS_SIM_MINUTES (30). A failure
 #               prints its seed and a minimal history.
 #   crash [MODULE]
@@ -170,6 +172,13 @@ run_crash() { count_tests "crash::${1:-}" && slow_tests "crash::${1:-}"; }
 run_rollouts() {
     count_tests fleet::faults &&
         KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} KVS_TEST_SCALE=20 slow_tests fleet::faults
+}
+
+run_sentinel() {
+    local -x PATH=$PATH:$kvs_tools/redis/bin
+    command -v redis-server >/dev/null || conda_create "$kvs_tools/redis" redis-server=7.2 ||
+        stop "cannot install Redis; install redis-server, or micromamba"
+    count_tests fleet::sentinel && slow_tests fleet::sentinel
 }
 
 run_locks() {

@@ -5,4 +5,5 @@ mod faults;
 mod follow;
 mod health;
 mod rollout;
+mod sentinel;
 mod tills;
