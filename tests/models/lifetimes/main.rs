@@ -1,8 +1,9 @@
 //! Plays the rules for a site's time on random schedules, and judges each value's lifetime.
 //!
 //! There is one site, and the members' clocks are right. The machine may have no clock battery, and
-//! it sleeps, loses power and meets NTP. Times are in seconds, and the link takes none. Clocks that
-//! are far ahead are left to the model of contexts, and so is all that concerns timestamps.
+//! it sleeps, loses power and meets NTP. In some schedules it is also paused, as a virtual machine
+//! is, or its clock is set 20 days ahead. Times are in seconds, and a contact with a hub takes none.
+//! All that concerns timestamps is left to the model of contexts.
 //!
 //! - `KVS_SIM_SEEDS` (20000): the number of schedules that must pass
 //! - `KVS_SIM_FIRST` (0): the seed of the first
@@ -15,6 +16,11 @@ use rand::{RngExt, SeedableRng};
 /// `sync.clock_drift_max`.
 const DRIFT: i64 = 60;
 const HOUR: i64 = 3600;
+const DAY: i64 = 24 * HOUR;
+/// An idle site saves its time this often.
+const SAVE_EVERY: i64 = 120;
+/// A clock without a battery seems to gain up to this much across a stop.
+const REBOOT_MAX: i64 = 300;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rule {
@@ -22,20 +28,38 @@ enum Rule {
     Known,
     /// It allows for how far its machine was ahead of its last hub.
     Ahead,
+    /// That allowance shrinks when the machine's clock is set back.
+    Shrink,
     /// Sleep counts as time that has passed.
     Sleep,
     /// It follows its hub, however small the difference.
     Follow,
-    /// A correction moves the end of an unsent value that this process has written.
+    /// Offline, it follows its machine, even if this process has met a hub.
+    Machine,
+    /// The machine can take back time that the site has only from the machine.
+    TakeBack,
+    /// It cannot take back a hub's time, or what the site has counted since.
+    Certain,
+    /// It cannot take back as little as a board without a battery loses.
+    Loss,
+    /// A correction moves the end of a value that this process has written, if no hub can have it.
     Keep,
-    /// A small correction does that for an earlier process's unchecked value too.
+    /// A small correction does that for an earlier process's value too.
     Small,
-    /// After a large one, such a value is reported instead.
+    /// So does one that goes back to before the value was written.
+    Future,
+    /// After a large step forward, any other unsent value is reported.
     Report,
-    /// So is one that a start has ended.
+    /// So is an unchecked one that a start has ended.
     Start,
-    /// A lifetime that was set by a hub's time needs neither.
+    /// A lifetime that was set by a hub's time is not unchecked.
     Checked,
+    /// Nor is one that was set by a clock that has advanced across the last stop.
+    Advanced,
+    /// That counts only if the clock agreed with the last hub's.
+    Agreed,
+    /// An idle site saves its time, so that idle hours do not look like a stop.
+    Save,
 }
 
 /// A fault, or else the documented exception that the schedule has met, if any.
@@ -45,22 +69,30 @@ type Verdict = Result<Option<&'static str>, &'static str>;
 #[expect(clippy::struct_excessive_bools, reason = "independent facts about a value")]
 struct Value {
     /// By the site's time.
+    set_at: i64,
     end: i64,
     is_sent: bool,
+    /// It was written by a hub's time, so a hub may have it and its end is final.
+    is_confirmed: bool,
     is_fresh: bool,
     is_unchecked: bool,
     is_reported: bool,
     // The rest is for the judge.
     true_end: i64,
-    /// How much of its lifetime is left, counting only while a process of the site exists.
+    /// How much of its lifetime is left, counting only while a process of the site runs or sleeps.
     left: i64,
-    had_hub_time: bool,
+    /// It was written after a short stop, before any contact with a hub.
+    follows_short_stop: bool,
+    /// It was written by a time that was wrong, although nothing showed that.
+    is_misdated_unseen: bool,
     has_expired: bool,
-    /// A start has taken more than the downtime from it, which a site cannot tell.
+    /// A start has taken more than the downtime from it, which a site cannot tell. Or it was
+    /// misdated, and a step that is too small for a report has shortened it.
     is_cut_unseen: bool,
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about a site")]
 struct World {
     dropped: Option<Rule>,
     has_battery: bool,
@@ -68,11 +100,24 @@ struct World {
     machine: i64,
     /// The site's time.
     now: i64,
-    /// The last time of the previous process, plus what has passed in this one.
-    floor: i64,
-    is_from_hub: bool,
+    /// The time of the hub or else of the previous process, plus what has passed in this one.
+    known: i64,
+    /// The time of the last hub, plus what has passed in all processes.
+    certain: i64,
+    /// How long ago the time was saved, and what that was at the last stop.
+    unsaved: i64,
+    unsaved_at_stop: i64,
+    has_met_hub: bool,
     ahead: i64,
+    was_right: bool,
     values: Vec<Value>,
+    // The rest is for the judge.
+    last_stop: i64,
+    /// How far the machine was ahead of the last hub, until NTP visibly corrects that.
+    error_at_hub: i64,
+    was_ever_wrong: bool,
+    /// The machine has been paused or set wrong since the last contact with a hub.
+    is_disturbed: bool,
     exception: Option<&'static str>,
 }
 
@@ -86,97 +131,202 @@ impl World {
         self.truth += span;
         self.machine += span;
         self.now += counted;
-        self.floor += counted;
+        self.known += counted;
+        self.certain += counted;
+        self.unsaved += counted;
+        if self.obeys(Rule::Save) {
+            self.unsaved %= SAVE_EVERY;
+        }
         self.values.iter_mut().for_each(|value| value.left -= span);
     }
 
+    /// None of the machine's clocks counts this time.
+    fn pause(&mut self, span: i64) {
+        self.truth += span;
+        self.is_disturbed = true;
+    }
+
+    fn is_checked(&self) -> bool {
+        let has_advanced = self.now - self.known + self.unsaved_at_stop > REBOOT_MAX
+            && (self.was_right || !self.obeys(Rule::Agreed));
+        (self.has_met_hub && self.obeys(Rule::Checked))
+            || (has_advanced && self.obeys(Rule::Advanced))
+    }
+
     fn write(&mut self, ttl: i64) {
+        self.unsaved = 0;
         self.values.push(Value {
+            set_at: self.now,
             end: self.now + ttl,
+            is_confirmed: self.has_met_hub && self.now - self.known <= DRIFT,
             is_fresh: true,
-            is_unchecked: !self.is_from_hub || !self.obeys(Rule::Checked),
+            is_unchecked: !self.is_checked(),
             true_end: self.truth + ttl,
             left: ttl,
-            had_hub_time: self.is_from_hub,
+            follows_short_stop: !self.has_met_hub && self.last_stop <= REBOOT_MAX,
+            is_misdated_unseen: self.is_disturbed && self.now != self.truth,
             ..Value::default()
         });
     }
 
-    /// The site is stopped for `span`. NTP may set the machine's clock before it starts again.
-    fn restart(&mut self, span: i64, meets_ntp: bool) {
+    /// The site is stopped for `span`. The machine's clock may be set, with some `error`, before it
+    /// starts again.
+    fn restart(&mut self, span: i64, error: Option<i64>) {
         self.truth += span;
-        self.machine = match (meets_ntp, self.has_battery) {
-            (true, _) => self.truth,
-            (false, true) => self.machine + span,
-            (false, false) => self.machine - self.machine % HOUR,
-        };
-        let known = self.now;
-        self.floor = if self.obeys(Rule::Known) { known } else { 0 };
-        (self.now, self.is_from_hub) = (self.floor.max(self.machine - self.ahead), false);
-        let reports = self.obeys(Rule::Start);
+        match error {
+            Some(error) => self.set_machine(error),
+            None if self.has_battery => self.machine += span,
+            None => self.machine -= self.machine % HOUR,
+        }
+        let before = self.now;
+        self.known = if self.obeys(Rule::Known) { before } else { 0 };
+        (self.now, self.has_met_hub) = (self.known.max(self.machine - self.ahead), false);
+        (self.last_stop, self.unsaved_at_stop) = (span, std::mem::take(&mut self.unsaved));
+        let (reports, excess) = (self.obeys(Rule::Start), self.now - before - span);
         for value in &mut self.values {
             value.is_fresh = false;
-            let is_ended = value.end > known + DRIFT && value.end <= self.now;
+            let is_ended = value.end > before + DRIFT && value.end <= self.now;
             value.is_reported |= value.is_unchecked && is_ended && reports;
-            value.is_cut_unseen |= !value.had_hub_time && self.now - known > span && !is_ended;
+            let looks_parked = value.is_misdated_unseen || self.now > self.truth || excess <= DRIFT;
+            value.is_cut_unseen |= !value.is_sent && excess > 0 && (!is_ended || looks_parked);
         }
+        self.follow_machine();
     }
 
     fn correct(&mut self, to: i64) {
         let (from, step) = (self.now, to - self.now);
-        let [keeps, keeps_small, reports] =
-            [Rule::Keep, Rule::Small, Rule::Report].map(|it| self.obeys(it));
-        for value in self.values.iter_mut().filter(|it| !it.is_sent && it.end > from.min(to)) {
-            let is_small = value.is_unchecked && step.abs() <= DRIFT;
-            if if value.is_fresh { keeps } else { is_small && keeps_small } {
+        let [keeps, keeps_small, keeps_future, reports] =
+            [Rule::Keep, Rule::Small, Rule::Future, Rule::Report].map(|it| self.obeys(it));
+        self.now = to;
+        let is_checked = self.is_checked();
+        for value in self.values.iter_mut().filter(|it| !it.is_sent) {
+            value.is_unchecked &= !is_checked;
+            if value.end <= from.min(to) {
+                continue;
+            }
+            let is_known_error = (value.is_fresh && keeps)
+                || (step.abs() <= DRIFT && keeps_small)
+                || (step < 0 && value.set_at > to + DRIFT && keeps_future);
+            if is_known_error && !value.is_confirmed {
+                value.set_at += step;
                 value.end += step;
-            } else {
-                value.is_reported |= value.is_unchecked && step > DRIFT && reports;
+                value.is_unchecked |= step < 0 && !is_checked;
+                continue;
+            }
+            value.is_reported |= step > DRIFT && reports;
+            value.is_cut_unseen |= value.is_misdated_unseen && (1..=DRIFT).contains(&step);
+            if step < -DRIFT && value.set_at <= to + DRIFT && value.end > value.true_end + DRIFT {
+                self.exception = Some("a fast clock's time had passed before it was corrected");
+                (value.left, value.has_expired) = (value.left - step, false);
             }
         }
-        self.now = to;
     }
 
-    fn meet_ntp(&mut self) {
-        self.machine = self.truth;
-        if !self.is_from_hub {
-            self.correct(self.floor.max(self.machine - self.ahead));
+    fn set_machine(&mut self, error: i64) {
+        self.machine = self.truth + error;
+        self.is_disturbed |= error != 0 || self.error_at_hub > DRIFT;
+    }
+
+    /// NTP, or a person, sets the clock while the site runs.
+    fn step_machine(&mut self, error: i64) {
+        self.set_machine(error);
+        if error == 0 && self.now == self.truth {
+            self.error_at_hub = 0;
+        }
+        if self.has_met_hub && !self.obeys(Rule::Machine) {
+            self.ahead = (self.machine - self.now).max(0);
+        }
+        self.follow_machine();
+    }
+
+    fn follow_machine(&mut self) {
+        if self.obeys(Rule::Shrink) {
+            let reference = if self.machine + DRIFT >= self.now { self.now } else { self.certain };
+            self.ahead = self.ahead.min(self.machine - reference).max(0);
+        }
+        let certain = if self.obeys(Rule::Certain) { self.certain } else { 0 };
+        let loss_max = ((self.known - self.certain) / 2).clamp(HOUR, DAY);
+        if self.obeys(Rule::TakeBack)
+            && self.machine + DRIFT >= certain
+            && self.known - self.machine > if self.obeys(Rule::Loss) { loss_max } else { 0 }
+        {
+            self.known = certain.max(self.machine - self.ahead);
+        }
+        let (from, to) = (self.now, self.known.max(self.machine - self.ahead));
+        self.correct(to);
+        let is_set_back = from - to > HOUR || from > self.truth + DRIFT;
+        if is_set_back && self.certain <= to && to < self.truth {
+            self.exception = Some("a clock that was set back is still wrong");
+            for value in &mut self.values {
+                value.has_expired = false;
+                value.left += from.min(self.truth) - to;
+            }
         }
     }
 
     fn meet_hub(&mut self) {
+        self.has_met_hub = true;
         if self.obeys(Rule::Follow) || (self.truth - self.now).abs() > DRIFT / 2 {
             self.correct(self.truth);
         }
-        self.is_from_hub = true;
+        (self.known, self.certain) = (self.now, self.now);
+        (self.error_at_hub, self.is_disturbed) = (self.machine - self.truth, false);
+        self.was_right = self.error_at_hub.abs() <= DRIFT;
         if self.obeys(Rule::Ahead) {
-            self.ahead = (self.machine - self.truth).max(0);
+            self.ahead = self.error_at_hub.max(0);
         }
         for value in &mut self.values {
             (value.is_sent, value.is_unchecked) = (true, false);
         }
     }
 
-    fn judge(&mut self) -> Result<(), &'static str> {
+    /// Tokens expire by the site's time, so this judges that time.
+    fn judge_tokens(&self) -> Result<(), &'static str> {
+        let is_machine_right = self.machine == self.truth;
+        if is_machine_right && self.now > self.truth + DAY {
+            return Err("a valid token is refused, although the machine's clock is right");
+        }
+        if is_machine_right && self.now < self.truth - self.error_at_hub.max(0) {
+            return Err("an expired token is accepted, although the machine's clock is right");
+        }
+        if self.now < self.certain {
+            return Err("a token is accepted that has certainly expired");
+        }
+        Ok(())
+    }
+
+    fn judge_values(&mut self) -> Result<(), &'static str> {
+        self.was_ever_wrong |= self.machine != self.truth;
         for value in &mut self.values {
             let is_live = value.end > self.now;
             let is_live_in_office = !value.is_sent || value.end > self.truth;
             if !(is_live && is_live_in_office) && self.truth < value.true_end && !value.is_reported
             {
-                if !value.is_cut_unseen {
+                self.exception = Some(if value.is_cut_unseen {
+                    "the clock was set while the site was stopped, or only a little"
+                } else if self.is_disturbed && value.end > self.truth {
+                    "a clock that was set ahead hides a value"
+                } else {
                     return Err("a value has ended early, unreported");
-                }
-                self.exception = Some("the clock was set while the site was stopped");
+                });
             }
             if is_live && value.has_expired {
                 return Err("an expired value is back");
             }
-            value.has_expired |= !is_live && self.truth >= value.true_end + DRIFT;
+            value.has_expired |= !is_live
+                && self.truth >= value.true_end + DRIFT
+                && (self.now <= self.truth + DRIFT || value.left < -DRIFT);
             if is_live && value.left < -2 * DRIFT {
                 return Err("a value has outlived its lifetime");
             }
-            if value.is_reported && value.had_hub_time {
-                return Err("a value is reported, although its lifetime was right");
+            if value.is_reported && value.is_fresh && !value.is_confirmed {
+                return Err("a value is reported, although the site could have kept it");
+            }
+            if value.is_reported && !self.was_ever_wrong {
+                if !value.follows_short_stop {
+                    return Err("a value is reported, although all clocks were right");
+                }
+                self.exception = Some("a short stop looks like a clock that has stood still");
             }
         }
         Ok(())
@@ -186,22 +336,29 @@ impl World {
 fn play(dropped: Option<Rule>, seed: u64) -> Verdict {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut pick = |all: &[i64]| all[rng.random_range(0..all.len())];
-    let (truth, error) = (1000 * HOUR + 1800, pick(&[0, 0, 20, -20, -14 * HOUR]));
-    let has_battery = pick(&[0, 1]) == 1;
+    let (truth, error) = (1000 * HOUR + 1800, pick(&[0, 0, 20, -20, 2 * HOUR, -14 * HOUR]));
+    let (has_battery, is_virtual) = (pick(&[0, 1]) == 1, pick(&[0, 0, 1]) == 1);
+    let jump = pick(&[0, 0, 20 * DAY]);
     let machine = truth + error;
     let mut world =
         World { dropped, has_battery, truth, machine, now: machine, ..World::default() };
+    // A site serves nothing before its first contact.
+    world.meet_hub();
+    world.was_ever_wrong = error != 0;
     for _ in 0..30 {
         let span = pick(&[1, 10, 40, 600, 5 * HOUR, 14 * HOUR]);
+        let error = pick(&[0, 0, jump]);
         match pick(&[0, 0, 0, 1, 1, 2, 3, 3, 4, 5]) {
             0 => world.write(pick(&[5, 15, 300, 12 * HOUR])),
             1 => world.pass(span, false),
+            2 if is_virtual && span > DRIFT => world.pause(span),
             2 => world.pass(span, true),
-            3 => world.restart(span, pick(&[0, 0, 1]) == 1),
-            4 => world.meet_ntp(),
+            3 => world.restart(span, (pick(&[0, 0, 1]) == 1).then_some(error)),
+            4 => world.step_machine(error),
             _ => world.meet_hub(),
         }
-        world.judge()?;
+        world.judge_values()?;
+        world.judge_tokens()?;
     }
     Ok(world.exception)
 }
@@ -229,7 +386,9 @@ fn the_rules_keep_the_promise() {
 fn every_rule_is_needed() {
     use Rule::*;
 
-    for rule in [Known, Ahead, Sleep, Follow, Keep, Small, Report, Start, Checked] {
+    let for_time = [Known, Ahead, Shrink, Sleep, Follow, Machine, TakeBack, Certain, Loss];
+    let for_values = [Keep, Small, Future, Report, Start, Checked, Advanced, Agreed, Save];
+    for rule in for_time.into_iter().chain(for_values) {
         let fault = (0..100_000).find_map(|seed| Some((play(Some(rule), seed).err()?, seed)));
         let (fault, seed) = fault.unwrap_or_else(|| panic!("nothing goes wrong without {rule:?}"));
         println!("without {rule:?}: {fault} with seed {seed}");
