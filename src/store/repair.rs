@@ -445,6 +445,7 @@ impl<'a> NewDatabase<'a> {
             self.entry::<()>(source, last, meta::FILLED)?;
             self.entry::<Timestamp>(source, last, meta::UNCHECKED_SINCE)?;
             self.entry::<Duration>(source, last, meta::MACHINE_AHEAD)?;
+            self.entry::<bool>(source, last, meta::MACHINE_WAS_RIGHT)?;
         }
         // An operator's repair counts commits as lost only because nothing can vouch for them.
         if self.done.kept == Kept::CausalContext && cause == Cause::Order {

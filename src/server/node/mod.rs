@@ -215,6 +215,11 @@ async fn serve(
     let me = describe(config, &store, clock.now(), http_address, bound);
     // Unlike a thread of its own, a blocking task is awaited when the runtime shuts down.
     let mut writer = tokio::task::spawn_blocking(|| writer.run_blocking());
+    if join.is_some() {
+        // The saved time may be far ahead, and would fail the first tokens. After an error, the sweep
+        // tries again and logs the cause.
+        let _ = store.site().take_machine_time().await;
+    }
     let mut tasks = Tasks::default();
     let mut certificates = Vec::from_iter(sockets.as_ref().and_then(|s| s.peer.certificates()));
     let https = https.map(|(https, renewal)| {

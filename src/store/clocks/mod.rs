@@ -1,13 +1,13 @@
-//! The defence against wrong clocks. The rules are pure, and answer three questions:
+//! The defence against wrong clocks. The rules are pure, and answer four questions:
 //!
 //! | file | question |
 //! |---|---|
 //! | [`trust`] | May this node exchange data, given what its clock and its peers' clocks show? |
 //! | [`hlc`] | What timestamp does a write get, and how is it corrected if the clock was wrong? |
 //! | [`horizon`] | What time is certain enough to drop dead records by? |
+//! | [`site_time`] | What time does a site go by, and what does a step of it do to lifetimes? |
 //!
-//! [`batch`] applies them in the writer, and [`Clocks`] for the rest of the node. A [`site`] keeps a
-//! time of its own.
+//! [`batch`] and [`site`] apply them in the writer, and [`Clocks`] for the rest of the node.
 //!
 //! Readings of the wall clock, local or a peer's, are paired with the monotonic clock, which cannot
 //! be set. A step of the local clock therefore shows at once, both against its own past and against
@@ -16,7 +16,8 @@
 mod batch;
 mod hlc;
 pub(crate) mod horizon;
-pub(crate) mod site;
+mod site;
+pub(crate) mod site_time;
 pub(crate) mod trust;
 
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ use hlc::SkewCheck;
 use horizon::GcHorizon;
 use kvs_core::model::{Header, Member, MemberState, NodeId, Timestamp};
 use kvs_runtime::clock::Clock;
-use site::SiteTime;
+use site::SiteClock;
 pub use trust::{ClockReading, ClockVote};
 use trust::{ClockRules, ClockTally, advanced};
 
@@ -100,7 +101,7 @@ pub(super) struct ClockState {
     /// What [`Clock::elapsed`] showed then.
     opened_after: Duration,
     /// `None` on a member.
-    site: Option<SiteTime>,
+    site: Option<SiteClock>,
     clock: Clock,
     /// The latest reading from each connected peer.
     peers: Mutex<BTreeMap<NodeId, PeerClock>>,
@@ -124,7 +125,7 @@ impl ClockState {
             ClockRules { drift_max: settings.clock_drift_max, earliest: settings.clock_min };
         let opened_after = clock.elapsed();
         let site =
-            settings.site.map(|_| SiteTime::start(engine, clock, rules, saved)).transpose()?;
+            settings.site.map(|_| SiteClock::start(engine, clock, rules, saved)).transpose()?;
         let now = clock.now();
         let has_jumped = saved.clock != Timestamp::ZERO && now.since(saved.clock) > DOWNTIME_MAX;
         let baseline = saved.before_jump.unwrap_or(if has_jumped { saved.clock } else { now });
@@ -176,9 +177,17 @@ impl ClockState {
             && self.readings().into_iter().any(|peer| advanced(peer, self.clock.instant()) < end)
     }
 
+    /// Returns what [`Totals::before_jump`] has to be while the clock shows `now`.
+    pub(crate) fn before_jump(&self, now: Timestamp, horizon: Timestamp) -> Option<Timestamp> {
+        match self.site_time() {
+            Some(time) => Some(time.certain.plus(self.uptime())),
+            None => self.jump(now, horizon).map(|jump| jump.from),
+        }
+    }
+
     /// Returns the jump that has brought the clock to `now`, until the GC `horizon` has followed
     /// it.
-    pub(crate) fn jump(&self, now: Timestamp, horizon: Timestamp) -> Option<Jump> {
+    fn jump(&self, now: Timestamp, horizon: Timestamp) -> Option<Jump> {
         let instant = self.clock.instant();
         let mut baseline = self.baseline.lock();
         let expected = advanced(*baseline, instant).max(horizon);

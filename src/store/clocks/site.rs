@@ -1,19 +1,16 @@
-//! A site's own time. Its machine may have no clock battery and no NTP.
+//! Applies the [rules for a site's time](super::site_time): reads the clocks, and stores the results.
 //!
-//! It starts from the last time that it knew, and counts what passes, sleep included. Only a
-//! *correction* makes it step: to its hub's time or, until it has met a hub, to its machine's. Each
-//! correction keeps what is left of a lifetime, or has the value reported. "Why a site's values get
-//! their lifetime" in `src/DESIGN.md` has the rules.
+//! A correction takes effect with the commit that has adapted the lifetimes.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::ClockState;
 use super::batch::RESTAMPED_MAX;
 use super::horizon::STEP_MIN;
+use super::site_time::{MachineError, OwnLifetime, Remedy, SAVE_EVERY, SiteTime, Step};
 use super::trust::{ClockReading, ClockRules, advanced};
-use super::{ClockState, DOWNTIME_MAX};
 use crate::engine::{Engine, Family};
 use crate::families::context::Totals;
 use crate::families::feed::Cause;
@@ -26,84 +23,57 @@ use kvs_runtime::clock::Clock;
 
 /// A smaller difference from the hub is not worth a correction.
 const TOLERANCE: Duration = Duration::from_millis(50);
+/// How long a call of [`SiteSide::keep_hub_time`] lasts.
+const HUB_TIME_KEPT: Duration = Duration::from_secs(2);
 
-/// What this process knows about its time.
-pub(super) struct SiteTime {
-    /// The last time of the process before it, and its own first one.
-    known: Timestamp,
-    started_at: Timestamp,
+/// What a site keeps in memory about its time.
+pub(super) struct SiteClock {
+    /// As of the last commit.
+    time: Mutex<SiteTime>,
+    /// From the last time of the previous process to the first time of this one.
+    stop: Step,
     /// What [`meta::UNCHECKED_SINCE`] was at the start.
     unchecked_since: Option<Timestamp>,
-    is_from_hub: AtomicBool,
-    /// See [`meta::MACHINE_AHEAD`].
-    machine_ahead: Mutex<Duration>,
+    /// The uptime until which the site ignores its machine's clock.
+    connected_until: Mutex<Duration>,
 }
 
-/// A step of a site's time. It takes effect with the commit that has adapted the lifetimes.
-#[derive(Clone, Copy)]
-pub(crate) struct Correction {
-    /// When this process started, by the new time.
-    started_at: Timestamp,
-    /// Set if that time is a hub's: how far the machine's clock is ahead of it.
-    machine_ahead: Option<Duration>,
-}
-
-impl Correction {
-    fn is_from_hub(self) -> bool {
-        self.machine_ahead.is_some()
-    }
-}
-
-/// What a correction does to a value.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Remedy {
-    /// Its end moves by the same step.
-    Move,
-    /// It is reported when it expires.
-    Report,
-}
-
-impl SiteTime {
+impl SiteClock {
     pub(super) fn start(
         engine: &dyn Engine,
         clock: &Clock,
         rules: ClockRules,
         saved: &Totals,
     ) -> Result<Self, StorageError> {
-        let ahead = meta::get(engine, meta::MACHINE_AHEAD)?.unwrap_or_default();
-        let machine = machine_time(clock, rules, ahead);
-        // The machine can take back a jump of months. A board without a battery loses less than that.
-        let is_taken_back = |from: &Timestamp| {
-            machine.is_some_and(|now| *from <= now && saved.clock.since(now) > DOWNTIME_MAX)
+        let error = MachineError {
+            ahead: meta::get(engine, meta::MACHINE_AHEAD)?.unwrap_or_default(),
+            was_right: meta::get(engine, meta::MACHINE_WAS_RIGHT)?.unwrap_or_default(),
         };
-        let known = saved.before_jump.filter(is_taken_back).unwrap_or(saved.clock);
-        let started_at = known.max(machine.unwrap_or_default());
-        if rules.is_plausible(started_at) {
-            clock.set(started_at);
+        let known = saved.clock;
+        let certain = saved.before_jump.map_or(known, |it| it.min(known));
+        let time = SiteTime::start(rules, known, certain, error, clock.machine_time());
+        if rules.is_plausible(time.started_at) {
+            clock.set(time.started_at);
         }
-        let unchecked_since = meta::get(engine, meta::UNCHECKED_SINCE)?;
         Ok(Self {
-            known,
-            started_at,
-            unchecked_since,
-            is_from_hub: false.into(),
-            machine_ahead: ahead.into(),
+            time: time.into(),
+            stop: Step { from: known, to: time.started_at },
+            unchecked_since: meta::get(engine, meta::UNCHECKED_SINCE)?,
+            connected_until: Mutex::default(),
         })
     }
 }
 
-/// What the machine's clock shows, less what it is known to be `ahead`, if that is plausible.
-fn machine_time(clock: &Clock, rules: ClockRules, ahead: Duration) -> Option<Timestamp> {
-    Some(clock.machine_time().minus(ahead)).filter(|it| rules.is_plausible(*it))
-}
-
 impl ClockState {
-    pub(crate) fn publish(&self, Correction { started_at, machine_ahead }: Correction) {
-        self.clock.set(started_at.plus(self.uptime()));
-        if let Some((site, ahead)) = self.site.as_ref().zip(machine_ahead) {
-            *site.machine_ahead.lock() = ahead;
-            site.is_from_hub.store(true, Relaxed);
-            *self.baseline.lock() = (self.clock.now(), self.clock.instant());
+    /// Returns `None` on a member.
+    pub(super) fn site_time(&self) -> Option<SiteTime> {
+        self.site.as_ref().map(|site| *site.time.lock())
+    }
+
+    pub(crate) fn publish(&self, time: SiteTime) {
+        if let Some(site) = &self.site {
+            self.clock.set(time.started_at.plus(self.uptime()));
+            *site.time.lock() = time;
         }
     }
 }
@@ -119,130 +89,157 @@ impl SiteSide<'_> {
         uncertainty: Duration,
     ) -> Result<(), WriteError> {
         let clocks = &self.store.shared.clocks;
+        let Some(old) = clocks.site_time() else { return Ok(()) };
+        self.keep_hub_time();
         let (now, earliest) = (clocks.clock.now(), advanced(reading, clocks.clock.instant()));
         let right = now.clamp(earliest, earliest.plus(uncertainty));
-        let ahead = clocks.clock.machine_time().since(right);
-        let is_known = clocks.site.as_ref().is_some_and(|it| {
-            it.is_from_hub.load(Relaxed) && it.machine_ahead.lock().abs_diff(ahead) < STEP_MIN
-        });
+        let error = old.error.measured(clocks.rules, clocks.clock.machine_time(), right);
+        let is_known = old == SiteTime::by_hub(old.started_at, error);
         if (is_known && right.distance(now) < TOLERANCE) || !clocks.rules.is_plausible(right) {
             return Ok(());
         }
-        let correction =
-            Correction { started_at: right.minus(clocks.uptime()), machine_ahead: Some(ahead) };
-        while !self.store.run(None, move |batch| Ok(batch.correct(correction)?)).await? {}
+        let time = SiteTime::by_hub(right.minus(clocks.uptime()), error);
+        while !self.store.run(None, move |batch| Ok(batch.correct(time)?)).await? {}
         if !clocks.rules.are_close(right, now) {
             let seconds = right.distance(now).as_secs();
             tracing::warn!("this site's clock was off by {seconds} s; using the hub's time");
         }
         Ok(())
     }
+
+    /// Keeps the site from following its machine's clock. Call this at least once a second while its
+    /// hub answers.
+    pub fn keep_hub_time(self) {
+        let clocks = &self.store.shared.clocks;
+        if let Some(site) = &clocks.site {
+            *site.connected_until.lock() = clocks.uptime() + HUB_TIME_KEPT;
+        }
+    }
+
+    /// Whether the machine's clock has been set since [`Self::take_time`] compared it with a hub's.
+    #[must_use]
+    pub fn has_machine_stepped(self) -> bool {
+        let clocks @ ClockState { rules, clock, .. } = &self.store.shared.clocks;
+        clocks.site_time().is_some_and(|SiteTime { error, .. }| {
+            error != error.measured(*rules, clock.machine_time(), clock.now())
+        })
+    }
+
+    /// Follows the machine's clock now, without waiting for the next sweep.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn take_machine_time(self) -> Result<(), WriteError> {
+        while !self.store.run(None, |batch| Ok(batch.follow_machine()?)).await? {}
+        Ok(())
+    }
 }
 
-impl<'a> WriteBatch<'a> {
-    /// Returns `None` unless this is a site that has yet to get its time from a hub.
-    fn unchecked_time(&self) -> Option<&'a SiteTime> {
-        let has_just_got_it = self.pending.correction.is_some_and(Correction::is_from_hub);
-        self.shared
-            .clocks
-            .site
-            .as_ref()
-            .filter(|it| !it.is_from_hub.load(Relaxed) && !has_just_got_it)
+impl WriteBatch<'_> {
+    fn site_time(&self) -> Option<SiteTime> {
+        self.pending.correction.or_else(|| self.shared.clocks.site_time())
     }
 
     /// Call this for each local write that sets a lifetime.
     pub(crate) fn note_lifetime(&mut self) {
-        if let Some(site) = self.unchecked_time()
-            && self.overlay.get_or_fail(Family::Meta, meta::UNCHECKED_SINCE.as_bytes()).is_none()
-        {
-            self.overlay.put_meta(meta::UNCHECKED_SINCE, &site.known);
+        let Some(time) = self.site_time() else { return };
+        let ClockState { rules, clock, .. } = &self.shared.clocks;
+        if !time.is_checked() {
+            self.mark_unchecked(time.known);
+        } else if rules.is_far_ahead(clock.machine_time().minus(time.error.ahead), self.now) {
+            // The site may be stopped before it has followed this step, or its hub has refuted it.
+            self.mark_unchecked(self.now.minus(TOLERANCE));
         }
     }
 
-    /// Follows a step of the machine's clock, while that is the best that a site has. Returns `false`
-    /// if it has to be called again.
+    /// Makes the lifetimes that were set after `since` count as unchecked.
+    fn mark_unchecked(&mut self, since: Timestamp) {
+        match self.overlay.meta::<Timestamp>(meta::UNCHECKED_SINCE) {
+            Ok(Some(stored)) if stored <= since => {}
+            Ok(_) => self.overlay.put_meta(meta::UNCHECKED_SINCE, &since),
+            Err(error) => self.overlay.fail(error),
+        }
+    }
+
+    /// Saves a site's time when that is due, and follows its machine's clock while it is offline.
+    /// Returns `false` if it has to be called again.
     pub(crate) fn follow_machine(&mut self) -> Result<bool, StorageError> {
-        let ClockState { rules, clock, .. } = &self.shared.clocks;
-        let Some(site) = self.unchecked_time() else { return self.note_machine_step() };
-        let machine = machine_time(clock, *rules, *site.machine_ahead.lock());
-        let uptime = self.shared.clocks.uptime();
-        let started_at = site.known.max(machine.unwrap_or_default().minus(uptime));
-        let right = started_at.plus(self.uptime);
-        if !rules.is_plausible(right) {
+        let clocks = &self.shared.clocks;
+        let Some((site, old)) = clocks.site.as_ref().zip(self.site_time()) else { return Ok(true) };
+        let saved = self.shared.causal_state.lock().stored.clock;
+        self.pending.stores_totals |= self.totals().clock.since(saved) >= SAVE_EVERY;
+        if self.uptime < *site.connected_until.lock() {
             return Ok(true);
         }
-        if right.distance(self.clock) >= STEP_MIN
-            && !self.correct(Correction { started_at, machine_ahead: None })?
-        {
+        let time = old.by_machine(clocks.rules, clocks.clock.machine_time().minus(clocks.uptime()));
+        if time == old || !clocks.rules.is_plausible(time.started_at) {
+            self.forget_unchecked(old)?;
+            return Ok(true);
+        }
+        self.correct(time)
+    }
+
+    /// Once the `time` is checked, the step to it has dealt with the unchecked lifetimes.
+    fn forget_unchecked(&mut self, time: SiteTime) -> Result<(), StorageError> {
+        if time.is_checked() && self.overlay.meta::<Timestamp>(meta::UNCHECKED_SINCE)?.is_some() {
+            self.overlay.delete(Family::Meta, meta::UNCHECKED_SINCE.as_bytes());
+        }
+        Ok(())
+    }
+
+    /// Makes a correction, or else a part of the work for it. Returns whether it is done.
+    fn correct(&mut self, time: SiteTime) -> Result<bool, StorageError> {
+        let Some(old) = self.site_time() else { return Ok(true) };
+        let (from, to) = (self.now, time.started_at.plus(self.uptime));
+        if to.distance(from) >= TOLERANCE && !self.adapt_lifetimes(Step { from, to })? {
             return Ok(false);
         }
-        // Otherwise the next start would repeat a jump that has been taken back.
-        if rules.is_far_ahead(self.totals().clock, right) {
-            self.totals().clock = right;
-            self.pending.stores_totals = true;
+        self.forget_unchecked(time)?;
+        (self.clock, self.now) = (to, to);
+        self.pending.correction = Some(time);
+        self.totals().clock = to;
+        self.totals().before_jump = Some(time.certain.plus(self.uptime));
+        self.pending.stores_totals |=
+            to.distance(from).max(time.certain.distance(old.certain)) >= STEP_MIN;
+        if time.error != old.error {
+            self.overlay.put_meta(meta::MACHINE_AHEAD, &time.error.ahead);
+            self.overlay.put_meta(meta::MACHINE_WAS_RIGHT, &time.error.was_right);
         }
         Ok(true)
     }
 
-    /// With a hub's time, a site ignores a step of its machine's clock. Its next start has to as well.
-    fn note_machine_step(&mut self) -> Result<bool, StorageError> {
-        let ClockState { clock, site, .. } = &self.shared.clocks;
-        let ahead = clock.machine_time().since(clock.now());
-        let has_stepped =
-            site.as_ref().is_some_and(|it| it.machine_ahead.lock().abs_diff(ahead) >= STEP_MIN);
-        if !has_stepped || self.pending.correction.is_some() {
+    /// Gives each value its remedy for a `step`. Returns `false` if it has to be called again.
+    fn adapt_lifetimes(&mut self, step: Step) -> Result<bool, StorageError> {
+        let rules = self.shared.clocks.rules;
+        let Totals { latest, high_water, .. } = *self.totals();
+        if latest <= high_water && !rules.is_far_ahead(step.to, step.from) {
             return Ok(true);
         }
-        let started_at = self.clock.minus(self.uptime);
-        self.correct(Correction { started_at, machine_ahead: Some(ahead) })
-    }
-
-    /// Makes a correction, or else a part of the work for it. Returns whether it is done.
-    fn correct(&mut self, correction: Correction) -> Result<bool, StorageError> {
-        let (from, to) = (self.now, correction.started_at.plus(self.uptime));
-        let Totals { latest, high_water, .. } = *self.totals();
-        let unchecked_since = self.overlay.meta(meta::UNCHECKED_SINCE)?;
-        let stored_ahead = self.overlay.meta(meta::MACHINE_AHEAD)?.unwrap_or_default();
-        let may_affect_values =
-            latest > high_water || self.shared.clocks.rules.is_far_ahead(to, from);
-        if may_affect_values && to.distance(from) >= TOLERANCE {
-            let find = |batch: &Self, wanted| {
-                batch.find_keys(RESTAMPED_MAX, |header, flags| {
-                    batch.remedy(header, flags, to, unchecked_since) == Some(wanted)
-                })
-            };
-            let doomed = find(self, Remedy::Report)?;
-            for key in &doomed {
-                let Some(old) = self.current(key)? else { continue };
-                let flags = LocalFlags { ends_early: true, ..old.flags };
-                self.restate(key, old.header.clone(), flags, from);
-            }
-            if doomed.len() >= RESTAMPED_MAX {
-                return Ok(false);
-            }
-            // This cannot be spread over commits. Any others expire early, and are reported then.
-            for key in &find(self, Remedy::Move)? {
-                let Some(old) = self.current(key)? else { continue };
-                let moved = |end: Timestamp| to.plus(end.since(from)).minus(from.since(end));
-                let header =
-                    Header { expires_at: old.header.expires_at.map(moved), ..old.header.clone() };
-                // Otherwise restamping would take the lifetime for one of the old clock, and move it again.
-                let lifetime_set_at = Some(moved(old.lifetime_set_at()));
-                self.restate(key, header, LocalFlags { lifetime_set_at, ..old.flags }, to);
-            }
+        let doomed = self.find_keys(RESTAMPED_MAX, |header, flags| {
+            !flags.ends_early && self.remedy_for(step, header, flags) == Some(Remedy::Report)
+        })?;
+        for key in &doomed {
+            let Some(old) = self.current(key)? else { continue };
+            let flags = LocalFlags { ends_early: true, ..old.flags };
+            self.restate(key, old.header.clone(), flags, step.from);
         }
-        (self.clock, self.now) = (to, to);
-        self.pending.correction = Some(correction);
-        let totals = self.totals();
-        totals.clock = totals.clock.max(to);
-        let had_jumped = correction.is_from_hub() && totals.before_jump.take().is_some();
-        self.pending.stores_totals |= had_jumped || to.distance(from) >= STEP_MIN;
-        if let Some(ahead) = correction.machine_ahead {
-            if unchecked_since.is_some() {
-                self.overlay.delete(Family::Meta, meta::UNCHECKED_SINCE.as_bytes());
-            }
-            if ahead.abs_diff(stored_ahead) >= STEP_MIN {
-                self.overlay.put_meta(meta::MACHINE_AHEAD, &ahead);
+        if doomed.len() >= RESTAMPED_MAX {
+            return Ok(false);
+        }
+        // This cannot be spread over commits. Any others expire early, and are reported then.
+        let moving = self.find_keys(RESTAMPED_MAX, |header, flags| {
+            self.remedy_for(step, header, flags) == Some(Remedy::Move)
+        })?;
+        for key in &moving {
+            let Some(old) = self.current(key)? else { continue };
+            let expires_at = old.header.expires_at.map(|end| step.moved(end));
+            // Otherwise restamping would take the lifetime for one of the old clock, and move it again.
+            let set_at = step.moved(old.lifetime_set_at());
+            let flags = LocalFlags { lifetime_set_at: Some(set_at), ..old.flags };
+            self.restate(key, Header { expires_at, ..old.header.clone() }, flags, step.to);
+            // It may be the step back that is wrong.
+            if step.to < step.from {
+                self.mark_unchecked(set_at.minus(TOLERANCE));
             }
         }
         Ok(true)
@@ -255,42 +252,29 @@ impl<'a> WriteBatch<'a> {
         self.put(key, Draft { header, value: NewValue::Restamped, flags }, cause);
     }
 
-    /// Decides what a step from the present time `to` another does to a record.
-    fn remedy(
-        &self,
-        header: &Header,
-        flags: LocalFlags,
-        to: Timestamp,
-        unchecked_since: Option<Timestamp>,
-    ) -> Option<Remedy> {
-        let (rules, high_water) = (self.shared.clocks.rules, self.pending.stamps.totals.high_water);
-        let end = header.expires_at.filter(|_| self.is_local(header))?;
+    fn remedy_for(&self, step: Step, header: &Header, flags: LocalFlags) -> Option<Remedy> {
         let set_at = flags.lifetime_set_at.unwrap_or(header.version.timestamp);
-        // A value that has expired must not return when the time goes back.
-        if end <= self.now.min(to) {
-            return None;
-        }
-        let is_fresh = self.skew_check().is_fresh(header) && flags.ends_after.is_some();
-        let is_unchecked = unchecked_since.is_some_and(|since| set_at > since);
-        // After a restart, a large step may be time that has really passed while the power was off.
-        let is_known_error = is_fresh || (is_unchecked && rules.are_close(to, self.now));
-        if is_known_error && flags.unconfirmed && set_at > high_water {
-            return Some(Remedy::Move);
-        }
-        let may_be_early = is_unchecked || (is_fresh && self.has_seen(header.dot));
-        (may_be_early && !flags.ends_early && rules.is_far_ahead(to, self.now))
-            .then_some(Remedy::Report)
+        let lifetime = OwnLifetime {
+            set_at,
+            end: header.expires_at.filter(|_| self.is_local(header))?,
+            is_fresh: self.skew_check().is_fresh(header) && flags.ends_after.is_some(),
+            is_private: flags.unconfirmed && set_at > self.pending.stamps.totals.high_water,
+            is_unsent: self.has_seen(header.dot),
+        };
+        step.remedy(self.shared.clocks.rules, lifetime)
     }
 
-    /// Whether a value has ended while this site was stopped, by a clock that may have been set
-    /// meanwhile. One that was about to end anyway does not count.
-    pub(crate) fn has_ended_by_start(&self, stored: &Stored) -> bool {
+    /// Whether a site has to report an expired value: a correction has marked it, or it was unchecked
+    /// and has ended while the site was stopped.
+    pub(crate) fn was_cut_short_on_site(&self, stored: &Stored) -> bool {
         let ClockState { rules, site, .. } = &self.shared.clocks;
         let Some((site, end)) = site.as_ref().zip(stored.header.expires_at) else { return false };
-        site.unchecked_since.is_some_and(|since| stored.lifetime_set_at() > since)
+        let set_at = stored.lifetime_set_at();
+        // A lifetime that has moved back leaves its write's timestamp in the future.
+        let is_marked = stored.flags.ends_early && !rules.is_far_ahead(set_at, self.now);
+        let was_unchecked = site.unchecked_since.is_some_and(|since| set_at > since)
             && self.is_local(&stored.header)
-            && !self.skew_check().is_fresh(&stored.header)
-            && rules.is_far_ahead(end, site.known)
-            && end <= site.started_at
+            && !self.skew_check().is_fresh(&stored.header);
+        is_marked || (was_unchecked && site.stop.skips(*rules, end))
     }
 }

@@ -35,7 +35,8 @@ pub(crate) struct Totals {
     pub latest: Timestamp,
     /// The greatest plausible reading of the local clock since a peer last confirmed it.
     pub clock: Timestamp,
-    /// The last reading before a [jump](crate::clocks::Jump) that has yet to last.
+    /// The last reading before a [jump](crate::clocks::Jump) that has yet to last. On a site, the
+    /// time without any step of its machine's clock: its last hub's, plus what it has counted since.
     pub before_jump: Option<Timestamp>,
     pub horizon: GcHorizon,
     pub dead_bytes: u64,

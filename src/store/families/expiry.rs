@@ -237,7 +237,7 @@ impl WriteBatch<'_> {
 
     /// Announces an expiry, and reports the write as lost if a clock correction cut it short.
     fn announce_expiry(&mut self, key: &Key, stored: &Stored) {
-        if self.skew_check().was_cut_short(stored) || self.has_ended_by_start(stored) {
+        if self.skew_check().was_cut_short(stored) || self.was_cut_short_on_site(stored) {
             self.report(key, stored, None, Causal::Unknown);
         }
         self.announce(key, &stored.header, Cause::Expiry);

@@ -35,10 +35,13 @@ pub(crate) const MUST_SYNC: &str = "must_sync";
 pub const GRANT: &str = "grant";
 /// Present if a repair has lost records. Only a site reads it, and adds the date of its next terms.
 pub(crate) const DATA_LOST: &str = "data_lost";
-/// On a site, the lifetimes that it has set after this time are by a clock that no hub has checked.
+/// On a site, the lifetimes that it has set after this time are by a clock that may have missed
+/// the last downtime.
 pub(crate) const UNCHECKED_SINCE: &str = "unchecked_since";
 /// On a site, how far its machine's clock was ahead of its last hub's, as one in local time is.
 pub(crate) const MACHINE_AHEAD: &str = "machine_ahead";
+/// On a site, `true` if its machine's clock agreed with its last hub's.
+pub(crate) const MACHINE_WAS_RIGHT: &str = "machine_was_right";
 pub(crate) const SYSTEM: &str = "system";
 pub(crate) const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
@@ -190,6 +193,7 @@ pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<Option<Timestamp>>(DATA_LOST);
     check.meta::<Timestamp>(UNCHECKED_SINCE);
     check.meta::<Duration>(MACHINE_AHEAD);
+    check.meta::<bool>(MACHINE_WAS_RIGHT);
     if check.engine.get(Family::Meta, IDENTITY.as_bytes())?.is_none() {
         check.found(Family::Meta, IDENTITY.as_bytes(), "the node's identity is missing", REPAIR);
     }

@@ -50,7 +50,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::audit::{AuditedWrite, Author};
-use super::clocks::site::Correction;
+use super::clocks::site_time::SiteTime;
 use super::engine::{Engine, Family};
 use super::read::merkle::Summand;
 use super::{Causal, Shared, StorageError};
@@ -103,7 +103,7 @@ pub(crate) struct Pending {
     /// Forces the totals to disk even if the context is unchanged.
     pub stores_totals: bool,
     /// Set if the batch has corrected a site's time.
-    pub correction: Option<Correction>,
+    pub correction: Option<SiteTime>,
     /// Dots to add to the context.
     pub seen: CausalContext,
     /// Dots to remove from the context.
@@ -185,8 +185,8 @@ impl<'a> WriteBatch<'a> {
         let mut stamps = causal_state.stamps;
         let now = if shared.clocks.rules.is_plausible(clock) {
             stamps.totals.clock = stamps.totals.clock.max(clock);
-            let jump = shared.clocks.jump(clock, stamps.totals.horizon.time);
-            stamps.totals.before_jump = jump.map(|jump| jump.from);
+            stamps.totals.before_jump =
+                shared.clocks.before_jump(clock, stamps.totals.horizon.time);
             clock
         } else {
             stamps.totals.known_time()

@@ -72,7 +72,7 @@ struct Value {
     set_at: i64,
     end: i64,
     is_sent: bool,
-    /// It was written by a hub's time, so a hub may have it and its end is final.
+    /// The site seemed connected when it wrote this, so a hub may have it and its end is final.
     is_confirmed: bool,
     is_fresh: bool,
     is_unchecked: bool,
@@ -153,12 +153,12 @@ impl World {
             || (has_advanced && self.obeys(Rule::Advanced))
     }
 
-    fn write(&mut self, ttl: i64) {
+    fn write(&mut self, ttl: i64, seems_connected: bool) {
         self.unsaved = 0;
         self.values.push(Value {
             set_at: self.now,
             end: self.now + ttl,
-            is_confirmed: self.has_met_hub && self.now - self.known <= DRIFT,
+            is_confirmed: seems_connected && self.has_met_hub && self.now - self.known <= DRIFT,
             is_fresh: true,
             is_unchecked: !self.is_checked(),
             true_end: self.truth + ttl,
@@ -349,7 +349,7 @@ fn play(dropped: Option<Rule>, seed: u64) -> Verdict {
         let span = pick(&[1, 10, 40, 600, 5 * HOUR, 14 * HOUR]);
         let error = pick(&[0, 0, jump]);
         match pick(&[0, 0, 0, 1, 1, 2, 3, 3, 4, 5]) {
-            0 => world.write(pick(&[5, 15, 300, 12 * HOUR])),
+            0 => world.write(pick(&[5, 15, 300, 12 * HOUR]), pick(&[0, 1]) == 1),
             1 => world.pass(span, false),
             2 if is_virtual && span > DRIFT => world.pause(span),
             2 => world.pass(span, true),

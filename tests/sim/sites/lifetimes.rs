@@ -1,7 +1,9 @@
 //! While the members' clocks are right, a site's value lives for its TTL, or its loss is reported.
 //!
-//! The site may have no clock battery, and it sleeps, loses power and meets NTP. Hours go by in one
-//! step of every clock that would have run, so the members seem to sleep too.
+//! The site may have no clock battery, and it sleeps, is paused, loses power and meets NTP. Hours go
+//! by in one step of every clock that would have run, so the members seem to sleep too.
+//!
+//! Tokens expire by the site's time, so the tests of that time cover them.
 
 use std::time::Duration;
 
@@ -96,6 +98,31 @@ impl Shop {
         self.fleet.nodes.iter().for_each(|node| node.clock.wake(span));
     }
 
+    /// Pauses the site's virtual machine. None of its clocks counts this time.
+    fn pause(&mut self, span: Duration) {
+        self.fleet.nodes[..SITE].iter().for_each(|node| node.clock.wake(span));
+        self.values.iter_mut().for_each(|value| value.latest_end = Timestamp::MAX);
+    }
+
+    /// Restarts the site offline, and steps its machine's clock while it is stopped.
+    async fn boot_with_step(&mut self, by_us: i64) {
+        self.disconnect().await;
+        self.fleet.kill(SITE);
+        self.fleet.nodes[SITE].clock.step(by_us);
+        self.fleet.start(SITE);
+        self.fleet.pass(SLACK).await;
+    }
+
+    fn has_right_time(&self) -> bool {
+        self.site_time().distance(self.truth()) < SLACK
+    }
+
+    /// Which of the values the node in `slot` serves.
+    fn live_on(&self, slot: usize) -> Vec<bool> {
+        let store = self.fleet.store(slot).expect("it is up");
+        self.values.iter().map(|it| store.head(&it.key).expect("a good disk").is_some()).collect()
+    }
+
     fn meet_ntp(&self) {
         let clock = &self.fleet.nodes[SITE].clock;
         clock.set(clock.skew_for(self.truth(), tokio::time::Instant::now()));
@@ -163,7 +190,7 @@ pub fn play(seed: u64) {
         let mut shop = Shop::open(2, skew_us, rng.random()).await;
         for _ in 0..20 {
             let span = *pick(rng, &[10 * SECOND, 40 * SECOND, 600 * SECOND, 14 * HOUR]);
-            let step = rng.random_range(0..10);
+            let step = rng.random_range(0..11);
             shop.fleet.report(format!("step {step} with {span:?}"));
             match step {
                 0..4 => {
@@ -173,6 +200,12 @@ pub fn play(seed: u64) {
                 4 => shop.sleep(span).await,
                 5 | 6 => shop.lose_power(span, rng.random_bool(0.3)).await,
                 7 => shop.meet_ntp(),
+                // A site would take the correction of a fast machine for a shorter pause.
+                8 if skew_us <= 0 => {
+                    shop.disconnect().await;
+                    shop.pause(span);
+                    shop.meet_ntp();
+                }
                 _ => shop.connect().await,
             }
             shop.judge().await;
@@ -191,6 +224,9 @@ fn a_board_that_is_hours_behind_keeps_its_values_or_reports_them() {
     for (restarts, meets_ntp, reports) in [(false, false, 0), (true, false, 1), (true, true, 1)] {
         in_virtual_time(1, async {
             let mut shop = Shop::open(2, 0, false).await;
+            // These idle hours must not look like a stop during which the clock has run.
+            shop.sleep(2 * HOUR).await;
+            shop.fleet.pass(SLACK).await;
             shop.lose_power(14 * HOUR, false).await;
             shop.write(12 * HOUR).await;
             if restarts {
@@ -208,11 +244,14 @@ fn a_fast_machine_ends_no_value_early() {
     in_virtual_time(1, async {
         let mut shop = Shop::open(2, 2 * HOUR_US, true).await;
         shop.write(HOUR).await;
-        shop.disconnect().await;
+        // The hub refutes this step, so the site never follows it.
         shop.fleet.nodes[SITE].clock.step(2 * HOUR_US);
-        shop.fleet.pass(SLACK).await;
+        for _ in 0..200 {
+            shop.fleet.pass(SECOND / 100).await;
+            assert!(shop.has_right_time());
+        }
         shop.lose_power(SECOND, false).await;
-        assert!(shop.site_time().distance(shop.truth()) < SLACK);
+        assert!(shop.has_right_time());
 
         // This lifetime is moved back once, and must not be again when it is restamped.
         shop.fleet.nodes[SITE].clock.step(5 * HOUR_US);
@@ -222,8 +261,152 @@ fn a_fast_machine_ends_no_value_early() {
         shop.fleet.pass(SLACK).await;
         shop.lose_power(SECOND, false).await;
         shop.connect().await;
-        let office = shop.fleet.store(0).expect("it is up");
-        assert!(shop.values.iter().all(|it| office.head(&it.key).expect("a good disk").is_some()));
+        assert_eq!(shop.live_on(0), [true, true]);
+    });
+}
+
+#[test]
+fn a_resumed_machine_keeps_its_values_if_its_clock_is_corrected_and_else_reports_them() {
+    for (meets_ntp, was_connected) in [(true, false), (true, true), (false, false)] {
+        in_virtual_time(1, async {
+            let mut shop = Shop::open(2, 0, true).await;
+            if !was_connected {
+                shop.disconnect().await;
+            }
+            shop.pause(14 * HOUR);
+            if meets_ntp {
+                shop.meet_ntp();
+            }
+            shop.disconnect().await;
+            shop.fleet.pass(SLACK).await;
+            for _ in 0..20 {
+                shop.write(12 * HOUR).await;
+            }
+            shop.lose_power(SECOND, false).await;
+            shop.connect().await;
+            shop.judge().await;
+            assert_eq!(shop.live_on(0), [meets_ntp; 20]);
+            assert_eq!(shop.reports().await, if meets_ntp { 0 } else { 20 });
+        });
+    }
+}
+
+#[test]
+fn a_resumed_machine_that_stops_before_it_misses_its_hub_reports_its_values() {
+    in_virtual_time(1, async {
+        let mut shop = Shop::open(2, 0, true).await;
+        shop.cut = Some(shop.fleet.cut(&[SITE], &[0, 1]));
+        shop.pause(14 * HOUR);
+        shop.meet_ntp();
+        shop.write(12 * HOUR).await;
+        shop.lose_power(SECOND, false).await;
+        shop.judge().await;
+        assert_eq!(shop.reports().await, 1);
+    });
+}
+
+#[test]
+fn a_wrong_step_of_an_offline_machine_loses_no_value() {
+    in_virtual_time(1, async {
+        let mut shop = Shop::open(2, 0, true).await;
+        shop.write(HOUR).await;
+        shop.fleet.pass(SLACK).await;
+        shop.disconnect().await;
+        shop.write(HOUR).await;
+        shop.fleet.nodes[SITE].clock.step(2 * HOUR_US);
+        shop.fleet.pass(SLACK).await;
+        shop.write(HOUR).await;
+        shop.lose_power(SECOND, false).await;
+        shop.connect().await;
+        shop.judge().await;
+        assert_eq!([shop.live_on(0), shop.live_on(SITE)], [[true; 3]; 2]);
+        assert_eq!(shop.reports().await, 0);
+    });
+}
+
+#[test]
+fn a_boot_in_the_future_is_taken_back_without_a_hub() {
+    for by_us in [20 * 24 * HOUR_US, 2 * HOUR_US, YEAR_US] {
+        for is_running in [false, true] {
+            in_virtual_time(1, async {
+                let mut shop = Shop::open(2, 0, true).await;
+                shop.write(HOUR).await;
+                shop.boot_with_step(by_us).await;
+                for ttl in [SECOND, 30 * SECOND, HOUR] {
+                    shop.write(ttl).await;
+                }
+                shop.boot_with_step(0).await;
+                if is_running {
+                    shop.meet_ntp();
+                    shop.fleet.pass(SLACK).await;
+                } else {
+                    shop.boot_with_step(-by_us).await;
+                }
+                assert!(shop.has_right_time(), "{by_us} {is_running}");
+                assert_eq!(shop.live_on(SITE), [true, false, true, true]);
+                shop.fleet.pass(30 * SECOND).await;
+                shop.boot_with_step(0).await;
+                assert!(shop.has_right_time());
+                shop.connect().await;
+                assert_eq!(shop.live_on(0), [true, false, false, true]);
+                assert_eq!(shop.reports().await, 0);
+            });
+        }
+    }
+}
+
+#[test]
+fn a_machine_takes_back_neither_counted_time_nor_what_a_board_loses() {
+    for (stopped, counted, lost_hours) in [(SECOND, 14 * HOUR, 10), (14 * HOUR, SECOND, 2)] {
+        in_virtual_time(1, async {
+            let mut shop = Shop::open(2, 0, true).await;
+            shop.lose_power(stopped, false).await;
+            shop.sleep(counted).await;
+            shop.write(HOUR).await;
+            shop.boot_with_step(-lost_hours * HOUR_US).await;
+            assert!(shop.has_right_time(), "{lost_hours}");
+        });
+    }
+}
+
+#[test]
+fn a_fast_machine_that_is_corrected_offline_is_believed() {
+    in_virtual_time(1, async {
+        let mut shop = Shop::open(2, 2 * HOUR_US, true).await;
+        shop.lose_power(14 * HOUR, false).await;
+        shop.meet_ntp();
+        shop.fleet.pass(SLACK).await;
+        shop.lose_power(HOUR, false).await;
+        assert!(shop.has_right_time());
+    });
+}
+
+#[test]
+fn values_that_expire_while_a_van_is_parked_are_not_reported() {
+    in_virtual_time(1, async {
+        let mut shop = Shop::open(2, 0, true).await;
+        // A value that follows a short stop is the exception. It casts no doubt on later ones.
+        for (stop, reports) in [(14 * HOUR, 0), (600 * SECOND, 0), (SECOND, 1), (HOUR, 1)] {
+            shop.lose_power(stop, false).await;
+            shop.write(12 * HOUR).await;
+            shop.lose_power(14 * HOUR, false).await;
+            shop.judge().await;
+            assert_eq!(shop.reports().await, reports, "{stop:?}");
+        }
+        shop.connect().await;
+        assert_eq!(shop.reports().await, 1);
+    });
+}
+
+#[test]
+fn a_slow_clock_is_not_trusted_for_having_a_battery() {
+    in_virtual_time(1, async {
+        let mut shop = Shop::open(2, -14 * HOUR_US, true).await;
+        shop.lose_power(20 * HOUR, false).await;
+        shop.write(12 * HOUR).await;
+        shop.lose_power(SECOND, true).await;
+        shop.judge().await;
+        assert_eq!(shop.reports().await, 1);
     });
 }
 

@@ -217,12 +217,22 @@ impl Connection {
     /// Asks for heartbeats while nothing arrives, and fails when it is time to give up.
     pub(super) async fn watch(&self) -> Result<Infallible, LinkError> {
         let Self { site, link, .. } = self;
+        let mut has_stepped = false;
         loop {
             site.clock().tick(TICK).await;
             if !site.store().clocks().accepts_push(self.hub_time()) {
                 return Err(clocks_parted().into());
             }
+            // The machine may have been paused, or set wrong. A session ends with the hub's time.
+            let was_noticed =
+                std::mem::replace(&mut has_stepped, site.store().site().has_machine_stepped());
+            if has_stepped && !was_noticed {
+                self.change(|work| work.pacer.request_session());
+            }
             let was_silent = self.work().pacer.is_silent();
+            if !was_silent {
+                site.store().site().keep_hub_time();
+            }
             let liveness = self.work().pacer.tick(link.received(), link.round_trip());
             match liveness {
                 Liveness::Heard => site.state().uplink.last_contact_at = Some(site.clock().now()),
