@@ -51,7 +51,9 @@ impl Drop for Registration<'_> {
     fn drop(&mut self) {
         let Self(hub, connection) = self;
         connection.ended.cancel();
-        let heard_at = hub.clock().now().minus(connection.silence.lock().lasted);
+        // The site may have been heard since the last tick.
+        let silence = connection.silence.lock().tick(Duration::ZERO, connection.link.received());
+        let heard_at = hub.clock().now().minus(silence);
         if hub.site_table().leave(connection) {
             hub.change_status(&connection.site, |status| status.leave(connection.id, heard_at));
         }
