@@ -63,16 +63,20 @@ pub(super) fn check(path: &Path) -> Result {
     path.ancestors().try_for_each(|step| check_step(step, step != path).map(drop))
 }
 
-/// Checks a version and the directories in it, which a command may have given to its program.
+/// Checks the directories and files of a version, which a command may have given to its program.
 pub(super) fn check_tree(version: &Path) -> Result {
     check(version)?;
-    let mut dirs = vec![version.to_owned()];
-    while let Some(dir) = dirs.pop() {
-        check_step(&dir, false)?;
-        let entries: io::Result<Vec<_>> = dir.read_dir().and_then(Iterator::collect);
-        let entries = entries.map_err(CliError::file("read", &dir))?.into_iter();
-        let inner = entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir()));
-        dirs.extend(inner.map(|it| it.path()));
+    let mut paths = vec![version.to_owned()];
+    while let Some(path) = paths.pop() {
+        if !check_step(&path, false)?.is_dir() {
+            continue;
+        }
+        let entries: io::Result<Vec<_>> = path.read_dir().and_then(Iterator::collect);
+        for entry in entries.map_err(CliError::file("read", &path))? {
+            if entry.file_type().is_ok_and(|kind| kind.is_dir() || kind.is_file()) {
+                paths.push(entry.path());
+            }
+        }
     }
     Ok(())
 }

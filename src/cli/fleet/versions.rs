@@ -69,7 +69,7 @@ impl Versions {
     pub(super) fn open(dir: &Path) -> Result<Option<Self>> {
         // A `chown` would keep whatever that user has put there.
         let advice = "choose a new directory that only the follower's user can change, such as one \
-                      in /var/lib/kvs-follow, and do not reuse the old files";
+                      in /var/lib/kvs-follow. Do not chown the old one, which may have planted files";
         Self::lock(dir).map_err(|error| match error.code() {
             UNSAFE => error.context(|why| format!("{why}; {advice}")),
             _ => error,

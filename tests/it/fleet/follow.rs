@@ -302,6 +302,7 @@ async fn no_command_runs_where_another_user_can_write() {
         "b/c/out/.versions/lock",
         "b/c/out/.versions/1-x",
         "b/c/out/.versions/1-x/bin",
+        "b/c/out/.versions/1-x/bin/run",
     ];
     for name in above.into_iter().chain(inside) {
         assert!(attack(name, &|shop| shop.set_mode(name, 0o757)), "{name}");
