@@ -341,7 +341,10 @@ impl<'a> Follower<'a> {
     /// Reports why no apply has arrived. Files from before a restart excuse only a passing cause.
     fn explain_lack_of_files(&mut self, error: &CliError) {
         let is_lasting = error.code() == "no_manifest" || error.status() == Some(403);
-        if self.report.as_ref().map_or(is_lasting, |it| it.manifest.is_nil()) {
+        // A renewed token may lack the `read` scope. The site still accepts its heartbeats.
+        let has_lost_access = error.code() == "forbidden";
+        if has_lost_access || self.report.as_ref().map_or(is_lasting, |it| it.manifest.is_nil()) {
+            (self.retry, self.running) = (None, None);
             self.report = Some(without_files(format!("the follower gets no files: {error}")));
         }
     }

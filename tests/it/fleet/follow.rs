@@ -181,6 +181,26 @@ async fn a_follower_outlasts_its_token_its_directory_and_a_passing_failure() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_follower_whose_new_token_cannot_read_reports_that() {
+    let guarded = Guarded::new().await;
+    let (node, admin) = (&guarded.node, guarded.token(&["admin"], "1h"));
+    let first = guarded.token(&["read:app", "write:report"], "1h");
+    let shop = Source::new(&[("token", &first)]);
+    Source::new(&[("v", "1")]).apply(node, &["--token", &admin]).expect(0);
+    let options = ["--token-file", &shop.path("token"), "--report", "report"];
+    let follower = Follower::start(node, shop.path("out"), &options);
+    follower.logs("running").await;
+    shop.write("token", guarded.token(&["write:report"], "1h"));
+    on(node, &["--token", &admin, "token", "revoke", &first]).expect(0);
+    eventually(SOON, "it reports the missing scope", async || {
+        let report = on(node, &["--token", &admin, "get", "report"]).text();
+        ensure(report.contains("read:app"), || report)
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_daemon_can_write_after_the_follower_has_exited() {
     let node = Testbed::alone().node("n1", &[]).await;
     let shop = Source::new(&[("wait", "")]);
