@@ -16,6 +16,7 @@ use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::Output;
 use kvs_client::api::Base64;
+use kvs_client::api::manifest::is_head;
 use kvs_client::api::request::{ExpectedBody, SwapBody};
 use kvs_core::model::{ContentType, Key, Timestamp};
 
@@ -170,6 +171,12 @@ impl OwnedSwap {
         verb: &str,
         out: &mut Output<'_>,
     ) -> Result {
+        // A node refuses this too, but not if it still runs 0.2.0.
+        if is_head(key) && !self.0.delete {
+            let message =
+                "a manifest cannot be restored or swapped; run `kvs apply` instead".into();
+            return Err(CliError::Failed { code: "forbidden", message });
+        }
         let mut request = NodeRequest::write_key(Method::POST, &wait.on(key_path("cas", key)), key)
             .header(CONTENT_TYPE, ContentType::json().as_str())
             .uuid(self.0.uuid)
