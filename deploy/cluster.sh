@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
 # Installs, upgrades and manages the members of a kvs cluster over SSH. For sites, see `kvs site`.
 #
-#   deploy/cluster.sh [OPTION ...] COMMAND [ARGUMENT]
+#   deploy/cluster.sh COMMAND [ARGUMENT] [OPTION ...]
 #
 #   up, upgrade          make the hosts match the inventory and the keys. Stopped nodes are started.
 #                        Running ones change one at a time, while the other voters have a majority,
-#                        and one that then fails to sync is rolled back. Ends with a strong read
-#   status               show each node; fails unless all are ready and in sync, and strong keys work
+#                        and one that then fails to sync is rolled back. Ends with a check of HTTPS and
+#                        of strong keys, and gives the cluster three voters if it has fewer
+#   status               show each node; fails unless all are in sync and serve HTTPS and strong keys
 #   remove NODE          hand a node's vote to another, stop it and take it out of the inventory
 #   renew-certs          issue new certificates from the same CA; clients notice nothing
 #   rotate-certs         replace the CA; HTTPS clients need the new one. The old CA vouches for the
-#                        new, so that sites can return later, except after `--force remove`
+#                        new, so that sites can return later, except after a theft
 #   rotate-gossip-key    replace the gossip key without downtime
-#   rotate-token-key     replace keys/ops.key, which ends all the tokens that it has signed
+#   rotate-token-key     replace keys/ops.key, which invalidates all the tokens that it has signed
 #   backup [DIR]         download a verified backup to DIR (default: backups), from a node that has
 #                        just synced with all running nodes
 #   restore BACKUP       start a new cluster from a backup. Any data is moved aside, after confirmation
@@ -24,16 +25,22 @@
 #   --yes                do not ask for confirmation
 #   --overwrite NODE     replace that host's credentials although they differ (repeatable). This
 #                        never brings back one that a command has retired
-#   --force              with remove: do not contact the node, because it is lost or stolen
-#                        with rotate-certs: after a theft. Cuts off unreachable hosts until `up`
-#                        reaches them, and sites that are away until they get a new join string
-#                        with rotate-token-key: succeed although some hosts cannot be reached
+#   --dead               with remove: the host is gone for good, and nobody else has its disk
+#   --stolen             with remove: somebody else may have the host or its disk. Also after --dead
+#                        with rotate-certs: a node's key or the CA's key has leaked
+#   --drop-old-names     with renew-certs: keep only the names and addresses in the inventory
+#   --force              with remove: the same as --stolen
+#                        with rotate-certs: --stolen, without waiting for the sites that are away.
+#                        Each of them then needs a new join string
 #                        with backup: use any ready node, even if it cannot sync with the others
 #                        with up and restore: any members that the inventory lacks are gone for good
 #
 # A command looks at the hosts first, and refuses keys that are older than theirs or belong to another
-# cluster. It stops at the first failure and is safe to run again. Hosts that cannot be reached are
-# skipped and listed, except by rotate-certs and restore, or if they are new.
+# cluster. It is safe to run again. Hosts that cannot be reached are skipped and listed, except by
+# restore and a routine rotate-certs, or if they are new. A command that revokes a credential changes
+# every member that it can, and fails if it has missed any. Other commands stop at the first failure.
+#
+# Options work in any position. This machine must run Linux, and ssh must know the hosts' keys.
 # Exit status: 0 success, 1 failure, 2 usage error.
 set -euo pipefail
 unset "${!KVS_@}"
@@ -41,7 +48,11 @@ unset "${!KVS_@}"
 # This script decides nothing. `kvs cluster plan` turns the inventory, the keys and the hosts' facts
 # into a list of calls to the steps below, and src/cli/cluster/deploy/host.sh runs on the hosts.
 
-inventory=cluster.conf yes='' kvs='' options=() limit=()
+inventory=cluster.conf yes='' kvs='' saved='' words=() options=() limit=()
+# The hosts that get no further changes, and the members that a revocation has missed.
+declare -A skipped=() missed=()
+# A kvs of another release may write other steps.
+planner=(cluster plan --script-version 2)
 patience=${CLUSTER_CONVERGE_S:-120}
 
 usage() {
@@ -58,6 +69,9 @@ at_exit() {
     done
     rm -rf "$work"
     rmdir "${locked:-}" 2>/dev/null || true
+    [[ -z $saved ]] || warn "$saved has changed; save a copy, and pass it on to your team"
+    ((${#missed[@]} == 0)) || fail "the old credentials may still work on ${!missed[*]};" \
+        "once the cause above is fixed, run: deploy/cluster.sh up"
 }
 trap at_exit EXIT
 # Extra options for tests, or for ports and keys that are not in ~/.ssh/config.
@@ -94,6 +108,7 @@ lock() {
 # save PAYLOAD DIR: changes the keys, one whole file at a time.
 save() {
     local verb name
+    saved=$2
     while read -r verb name; do
         if [[ $verb == put ]]; then
             (umask 077 && mkdir -p "$(dirname "$2/$name")")
@@ -122,13 +137,21 @@ verify() {
 
 # call NODE LOGIN@HOST COMMAND [PAYLOAD]: COMMAND reads host.sh from stdin, and that reads the payload.
 call() {
+    [[ -z ${skipped[$1]:-} || -z ${4:-} ]] || return 0
     { cat "$dir/host.sh" && printf '\0' && { [[ -z ${4:-} ]] || tar -ch -C "$4" .; }; } |
         "${limit[@]}" ssh "${ssh_options[@]}" "$2" "$3"
+}
+
+# attempt NODE LOGIN@HOST COMMAND [PAYLOAD]: like `call`, but a host that hangs holds up no other.
+attempt() {
+    local limit=(timeout --foreground $((2 * patience + 60)))
+    [[ ${skipped[$1]:-} ]] || call "$@"
 }
 
 # look NODE LOGIN@HOST COMMAND: saves a host's facts. The next plan decides what a failure means.
 look() {
     local facts=$work/facts/$1 limit=(timeout --foreground $((patience + 60)))
+    [[ -z ${skipped[$1]:-} ]] || { rm -f "$facts" && return; }
     call "$@" 2>"$facts!" | head -c 64M >"$facts" || : >"$facts"
 }
 
@@ -138,33 +161,46 @@ download() {
     mkdir -p "$4.partial"
     # shellcheck disable=SC2064 # the name is known now
     trap "rm -rf ${4@Q}.partial" EXIT
-    call "${@:1:3}" | tar -x --no-same-{owner,permissions} -C "$4.partial"
+    # A login script may print something before the archive, or after it.
+    call "${@:1:3}" | {
+        sed -nu '/^= archive$/q' && tar -x --no-same-{owner,permissions} -C "$4.partial" && cat >/dev/null
+    }
     verify "$4.partial"
     mv "$4.partial" "$4"
 }
 
-# begin STEP NODE ARGUMENT...: starts one of the three steps above, beside those of other nodes.
-declare -A begun=()
+# begin STEP NODE ARGUMENT...: starts one of the four steps above, beside those of other nodes.
+declare -A begun=() kind=()
 order=()
 begin() {
     # What outlives this script must not keep the lock.
     ("$@") >"$work/$2.out" 2>"$work/$2.err" 9<&- &
-    begun[$2]=$! order+=("$2")
+    begun[$2]=$! kind[$2]=$1 order+=("$2")
 }
 
 # A host must not be able to steer the terminal.
 printable() { tr -d '\000-\010\013-\037\177'; }
 
-# await ADVICE: waits for the steps that have begun, and fails if any of them has.
+# miss NODE: makes this command fail, once it has done all else.
+miss() { missed[$1]=1; }
+
+# await ADVICE: waits for the steps that have begun, and fails if any of them has. A failed attempt
+# only skips its host, unless another command has claimed that host (status 75).
 await() {
     local node status failed=()
     for node in "${order[@]}"; do
         status=0
         wait "${begun[$node]}" || status=$?
         ((status != 255)) || say "ssh failed" >>"$work/$node.err"
+        ((status != 124)) || say "timed out" >>"$work/$node.err"
         printable <"$work/$node.out"
         printable <"$work/$node.err" | sed "s/^/$(printf '%-12s ' "$node")/" >&2
-        ((status == 0)) || failed+=("$node")
+        case ${kind[$node]}/$status in
+            */0) ;;
+            attempt/75) failed+=("$node") ;;
+            attempt/*) skipped[$node]=1 && miss "$node" ;;
+            *) failed+=("$node") ;;
+        esac
     done
     order=()
     ((${#failed[@]} == 0)) || fail "failed on ${failed[*]}; $1"
@@ -174,7 +210,7 @@ await() {
 plan() {
     local dir
     dir=$(mktemp -d -p "$work")
-    "$kvs" cluster plan --inventory "$inventory" --facts "$work/facts" --out "$dir" \
+    "$kvs" "${planner[@]}" --inventory "$inventory" --facts "$work/facts" --out "$dir" \
         --patience "$patience" "${options[@]}" -- "$@" || exit
     # shellcheck disable=SC1091 # just written
     . "$dir/steps"
@@ -199,6 +235,8 @@ add_program() {
         file=$work/$architecture/usr/bin/kvs
     fi
     [[ -x $file ]] || usage "$inventory: $file is not executable; build it first"
+    [[ $("$file" --version 2>/dev/null) != 'kvs 0.1.'* ]] ||
+        usage "$inventory: $file is kvs 0.1.0; use the script of 0.2.0 to manage that release"
     programs[$architecture]=$file
 }
 
@@ -212,7 +250,7 @@ find_programs() {
         add_program "$file" "${architecture:-$here}"
     done < <(awk '{ sub(/[ \t]#.*|\r/, "") } $1 == "program" { print $2, $3 }' "$inventory")
     for file in "${programs[$here]:-}" "$on_path" "$root"/{.,target/release}/kvs; do
-        if [[ -f $file ]] && "$file" cluster plan --help &>/dev/null; then kvs=$file && break; fi
+        if [[ -f $file ]] && "$file" "${planner[@]}" --help &>/dev/null; then kvs=$file && break; fi
     done
     [[ $kvs ]] || usage "this machine needs the kvs of this script's release; put it on the PATH"
     ((${#programs[@]} > 0)) || programs[$here]=$kvs
@@ -227,14 +265,15 @@ while (($# > 0)); do
             if [[ $1 == --inventory ]]; then inventory=$2; else options+=("$1=$2"); fi
             shift
             ;;
-        --dry-run | --force) options+=("$1") ;;
+        --dry-run | --force | --dead | --stolen | --drop-old-names) options+=("$1") ;;
         --yes) yes=1 ;;
         -h | --help) sed -n '2,/^set /p' "${BASH_SOURCE[0]}" | sed '$d; s/^# \{0,1\}//' && exit ;;
         -*) usage "unknown option: $1" ;;
-        *) break ;;
+        *) words+=("$1") ;;
     esac
     shift
 done
-(($# > 0)) || usage "missing command"
+((${#words[@]} > 0)) || usage "missing command"
+((${#words[@]} < 3)) || usage "unexpected argument: ${words[2]}"
 find_programs
-plan "$@"
+plan "${words[@]}"

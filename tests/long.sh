@@ -48,8 +48,7 @@
 #   deploy [BIN]
 #               Fails every remote call of deploy/cluster.sh in turn, and plays KVS_SIM_SEEDS (1000)
 #               random sequences of its commands against the planner.
-#   hosts       Tests deploy/cluster.sh with a release build on six hosts with real systemd. If
-#               KVS_TEST_OLD_BIN is the binary of 0.1.0, it also takes over a cluster of that. Requires
+#   hosts       Tests deploy/cluster.sh with a release build on six hosts with real systemd. Requires
 #               Debian 12, root and cgroup v1.
 #   kubernetes  Runs deploy/kubernetes/README.md on a real Kubernetes, with IPv4 and then with IPv6.
 #               Requires the same, and micromamba.

@@ -31,7 +31,8 @@ in places that you do not trust need none of these files: add them with `kvs sit
 
 Keep this directory safe, because anyone who has it has full control of the cluster. To add a
 node, run the command again with the full list of nodes. That also reissues each certificate that
-expires within 30 days or no longer fits the CA or its node's address.";
+expires within 30 days or no longer fits the CA or its node's address. A certificate keeps its
+earlier addresses; to drop them, delete NAME.pem first.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
@@ -126,7 +127,7 @@ mod tests {
         };
         run("a=10.0.0.1");
         let moved = run("a=0::1");
-        assert_eq!(moved.addresses, ["::1"]);
+        assert_eq!(moved.addresses, ["::1", "10.0.0.1"]);
         assert_eq!(run("a=0::1"), moved);
 
         identity::write_ca(dir, None, true).unwrap();

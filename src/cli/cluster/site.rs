@@ -289,7 +289,7 @@ async fn warn_of_unreached(client: &Client) {
     }
 }
 
-fn prefixes(list: &[String]) -> String {
+pub(super) fn prefixes(list: &[String]) -> String {
     match list {
         [] => "-".to_owned(),
         _ if list.iter().any(String::is_empty) => "every key".to_owned(),

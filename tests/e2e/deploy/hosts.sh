@@ -189,9 +189,9 @@ site_syncs 'with the new CA'
 for n in 4 5; do on "$n" 'systemctl stop kvs ssh'; done
 in_vain 'nothing was changed' cluster remove edge-4
 in_vain 'would cut off edge-4' cluster rotate-certs
-must cluster --force rotate-certs
+in_vain 'may still work on edge-4' cluster rotate-certs --force
 said 'need a new join string.*: shop$'
-must cluster rotate-gossip-key
+in_vain 'may still work on edge-4' cluster rotate-gossip-key
 must cluster up
 said 'except for edge-4'
 on 4 'systemctl start ssh'
@@ -228,7 +228,7 @@ did "the restored cluster works over IPv6"
 
 runc delete --force h4
 eventually prints 'edge-4 *down' client 2 members
-must cluster --force remove edge-4
+must cluster remove edge-4 --dead
 eventually is_quiet 2
 did "removed a dead host"
 
@@ -236,7 +236,7 @@ eventually prints 'live record' client 2 backup --list
 must cluster --yes uninstall
 must on 2 'test ! -e /var/lib/kvs/data && ls /var/lib/kvs/backups/*/backup.json'
 
-# --- 0.1.0 ----------------------------------------------------------------------------------------
+# --- follow the advice ----------------------------------------------------------------------------
 
 rm -r keys acknowledged
 for n in 1 2 3; do
@@ -245,29 +245,33 @@ for n in 1 2 3; do
 done
 hosts=('' 10.0.0.1 10.0.0.2 10.0.0.3)
 sed 's/^program .*/program kvs/; s/^login .*/login ops/' deploy/cluster.conf >cluster.conf
-if [[ -d old ]]; then
-    sed -i 's|^program .*|program old/kvs|' cluster.conf
-    must old/cluster.sh up
-    for command in status rotate-certs rotate-gossip-key rotate-token-key backup; do must cluster "$command"; done
-    start_load 1 2 3
-    for program in kvs old/kvs kvs; do
-        sed -i "s|^program .*|program $program|" cluster.conf
-        must cluster upgrade
-        for n in 1 2 3; do on "$n" 'cmp - /usr/local/bin/kvs' <"$program"; done
-    done
-    stop_load
-    ! grep no_quorum failed || fail "the upgrade interrupted the strong keys"
-    for n in 1 2 3; do eventually has_all_writes "$n"; done
-    must on 1 'kvs status && ! ls /etc/kvs/keys/cluster.sh-*'
-    did "took over a cluster of 0.1.0, rotated its keys, upgraded it and rolled it back"
-else
-    must cluster up
-fi
+must cluster up
+must client 1 put strong/kept yes
+for n in 1 2 3; do on "$n" 'sed -i "1i echo Welcome" /ops/.bashrc'; done
 
-cp -r keys older-keys.2
-must cluster rotate-token-key
-rm -r keys && mv older-keys.2 keys
-guide 'The keys are refused'
+# shellcheck disable=SC2086,SC2317 # the guide calls this, with several options
+ssh() { command ssh $CLUSTER_SSH_OPTIONS "$@"; }
+rm -r keys
+in_vain 'The keys are lost' cluster up
+guide 'The keys are lost'
+
+# The new system gives the user kvs another id than that of the files on the data disk.
+on 2 'systemctl stop kvs; tar -c -C /var/lib/kvs data' >disk.tar
+boot 2
+on 2 'useradd --system kvs; install -d -o kvs -g kvs /var/lib/kvs; tar -x -C /var/lib/kvs; chown -R 555 /var/lib/kvs/data' <disk.tar
+in_vain 'add --overwrite edge-2' cluster up
+must cluster up --overwrite edge-2
+did "reinstalled a host, and kept its data"
+
+runc delete --force h3
+boot 6
+hosts[6]=10.0.0.6
+echo 'node edge-6 10.0.0.6' >>cluster.conf
+for n in 1 2; do eventually prints 'edge-3 *down' client "$n" members; done
+guide 'A member is gone for good'
+eventually is_quiet 1 2 6
+must prints '3 of 3 voting' client 6 quorum
+must prints yes client 6 get strong/kept
 
 # This filter gives the same error as a kernel without IPv6.
 must on 5 'systemd-run -p Type=notify -p RestrictAddressFamilies=~AF_INET6 kvs serve --dev \

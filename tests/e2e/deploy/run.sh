@@ -7,8 +7,6 @@
 # The test is process 1 of its own namespaces, so everything ends with it. It has no route out, sees
 # only a cgroup below the caller's, and cannot change the kernel's global settings.
 #
-# If KVS_TEST_OLD_BIN is the binary of 0.1.0, `hosts` also takes over a cluster of that release.
-#
 # Requires Debian 12, root and cgroup v1. Installs its tools with apt and micromamba. With
 # KVS_TEST_HOLD=SECONDS, it waits that long after a failure, so that you can look around with nsenter.
 # Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
@@ -69,13 +67,6 @@ at_exit() {
 trap at_exit EXIT
 mkdir -p "$work"/{bin,libraries/usr/lib}
 strip -o "$work/bin/kvs" "$bin"
-if [[ $suite == hosts && ${KVS_TEST_OLD_BIN:-} ]]; then
-    mkdir "$work/old"
-    strip -o "$work/old/kvs" "$KVS_TEST_OLD_BIN"
-    git show 1f5a30a6:deploy/cluster.sh | install /dev/stdin "$work/old/cluster.sh"
-elif [[ $suite == hosts ]]; then
-    skip "the takeover from 0.1.0" "KVS_TEST_OLD_BIN is not set"
-fi
 # A debug build may use a RocksDB from outside the system's directories.
 ldd "$bin" | awk '$3 ~ /^\// && $3 !~ /^(\/usr)?\/lib/ { print $3 }' |
     xargs -r install -D -t "$work/libraries/usr/lib/$(uname -m)-linux-gnu"

@@ -36,6 +36,20 @@ fn the_script_refuses_a_bad_inventory_before_it_contacts_a_host() {
     }
 }
 
+#[test]
+#[ignore = "slow"]
+fn the_sample_inventory_finds_the_guides_build_and_options_work_in_any_position() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("cluster.conf");
+    fs::copy("deploy/cluster.conf", &file).unwrap();
+    fs::create_dir_all(dir.path().join("target/release")).unwrap();
+    symlink(binary(), dir.path().join("target/release/kvs")).unwrap();
+    // Without keys, this command contacts no host.
+    let mut script = clean("deploy/cluster.sh");
+    script.args(["remove", "--stolen", "edge-1", "--inventory"]).arg(&file);
+    finish(script, b"").failed(1, &["has no keys"]);
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn waiting_names_the_member_that_is_missing() {

@@ -1,16 +1,34 @@
 //! The reasons for which a command is refused before it changes anything.
 
+use std::collections::BTreeSet;
+
 use uuid::Uuid;
 
 use super::facts::Facts;
 use super::keys::Keys;
 use super::ledger::{self, Credentials, Difference, Record};
-use super::{Command, Files, Situation};
+use super::{Command, Files, IF_KEYS_ARE_LOST, RECORD, Situation};
 use crate::cluster::inventory::Node;
+use crate::offline::identity::check_name;
 use kvs_core::proto::secret::Secret;
 use kvs_runtime::certificate;
 
-pub(super) const RECORD: &str = "deployment.json";
+/// Why a command must leave a host alone, and how to go on.
+pub(super) enum Objection {
+    /// The keys may be out of date, so no host may get them.
+    ToKeys(Vec<String>),
+    /// This concerns no other host, so a revocation goes on without this one.
+    ToHost(String),
+}
+
+impl Objection {
+    pub(super) fn lines(self) -> Vec<String> {
+        match self {
+            Self::ToKeys(lines) => lines,
+            Self::ToHost(line) => vec![line],
+        }
+    }
+}
 
 /// A host that has answered, as the steps so far will leave it.
 #[derive(Clone)]
@@ -20,15 +38,18 @@ pub(super) struct Host<'a> {
     pub record: Record,
 }
 
+fn record(files: &Files) -> Option<Record> {
+    serde_json::from_str(files.get(RECORD)?).ok()
+}
+
 impl<'a> Host<'a> {
     pub(super) fn new(node: &'a Node, facts: &Facts, keys: &Keys) -> Self {
-        let record = |files: &Files| serde_json::from_str::<Record>(files.get(RECORD)?).ok();
         let mut host = Self { node, facts: facts.clone(), record: Record::default() };
         if let Some(record) = record(&facts.files) {
             host.record = record;
-        } else if host.is_installed() {
-            // 0.1.0 kept no record. Assume that it installed what the keys had when they were first
-            // seen, so that a key that was deleted by hand shows.
+        } else if host.is_installed() && facts.files.contains_key("ca.pem") {
+            // `kvs cluster init` writes no record. Assume that the host got what the keys had when they
+            // were first seen, so that a key that was deleted by hand shows.
             let all = keys.ledger.in_force();
             let first = all.filter(|(_, entry)| entry.added == 1 && entry.credential.is_shared());
             host.record.installed = host.credentials();
@@ -60,68 +81,144 @@ impl<'a> Host<'a> {
         self.cluster().is_some()
     }
 
-    fn is_foreign(&self, keys: &Keys) -> bool {
-        let theirs = &self.record.ledger.entries;
-        self.cluster().is_some_and(|cluster| keys.cluster() != Some(cluster))
-            || !(theirs.is_empty() || theirs.keys().any(|id| keys.ledger.entries.contains_key(id)))
+    /// Whether it belongs to the cluster of the keys, or to one that was restored from it.
+    pub(super) fn is_related_to(&self, keys: &Keys) -> bool {
+        self.cluster() == keys.cluster()
+            || self.record.ledger.entries.keys().any(|id| keys.ledger.entries.contains_key(id))
+    }
+
+    /// Whether it may be the stolen host, and not the member that 0.2.0 has given the same name. That
+    /// member knows of the theft, and proves a move with its private key.
+    pub(super) fn may_be_stolen(&self, keys: &Keys) -> bool {
+        let (name, theirs) = (&self.node.name, &self.record.ledger);
+        let key = self.files().get("node-key.pem");
+        let has_key = key.is_some() && key == keys.files.get(&format!("{name}-key.pem"));
+        (keys.ledger.suspects(self.node) && !has_key)
+            || (keys.ledger.was_stolen(name) && theirs.revision > 0 && !theirs.was_stolen(name))
     }
 
     /// Whether it runs a node, or has the data of one, that this cluster has not installed.
-    fn has_other_data(&self) -> bool {
+    pub(super) fn has_other_data(&self) -> bool {
         let Facts { has_data, is_active, node, .. } = &self.facts;
         ((*has_data || *is_active) && !self.is_installed())
             || node.as_ref().is_some_and(|node| node.cluster != self.cluster())
     }
 
     /// Returns the name in its certificate, if that is not its name in the inventory.
-    fn other_name(&self) -> Option<String> {
+    pub(super) fn other_name(&self) -> Option<String> {
         let names = certificate::describe(self.files().get("node.pem")?).ok()?.names;
-        let is_renamed = self.is_installed() && !certificate::carries(&names, &self.node.name);
+        let is_renamed = !certificate::carries(&names, &self.node.name) && self.is_installed();
         names.into_iter().next().filter(|_| is_renamed)
     }
 
-    /// Says why the command must leave this host alone, and how to go on.
-    pub(super) fn objections(&self, situation: &Situation, keys: &Keys) -> Vec<String> {
+    pub(super) fn objection(&self, situation: &Situation, keys: &Keys) -> Option<Objection> {
+        let Situation { order, inventory, .. } = situation;
+        let overwrites = order.overwrite.contains(&self.node.name);
+        if overwrites && order.command == Command::Uninstall {
+            return None;
+        }
+        if let Some(why) = self.why_foreign(situation, keys) {
+            return Some(Objection::ToHost(why));
+        }
+        let differences = self.record.differences(&self.credentials(), &keys.ledger);
+        let theirs = &self.record.ledger;
+        let stolen = inventory.nodes.iter().find(|node| {
+            theirs.suspects(node)
+                && theirs.thefts(&node.name).any(|id| !keys.ledger.entries.contains_key(id))
+        });
+        let is_final = stolen.is_some()
+            || differences.iter().any(Difference::is_final)
+            || (differences.iter().any(Difference::is_by_hand)
+                && !order.force
+                && self.was_rotated_by_hand(situation, keys));
+        let unfit = self.why_unfit(situation, keys);
+        // Older keys come first, because they would make any other advice wrong.
+        if differences.is_empty()
+            || (overwrites && !is_final)
+            || (unfit.is_some() && differences.iter().all(Difference::is_by_hand))
+        {
+            return unfit.map(Objection::ToHost);
+        }
+        let mut lines = self.explain(&differences, is_final, keys);
+        lines.extend(stolen.map(|node| format!("says that {}", banned(&node.name))));
+        Some(Objection::ToKeys(lines))
+    }
+
+    /// Says why the host's record must not even be compared with the keys.
+    fn why_foreign(&self, situation: &Situation, keys: &Keys) -> Option<String> {
+        let (place, name) = (&keys.place, &self.node.name);
+        let cluster = self.cluster();
+        Some(if self.may_be_stolen(keys) {
+            let ssh = keys.ledger.hosts.get(name).map_or("", String::as_str);
+            format!(
+                "may be the host that was stolen under this name. The present {name} was installed \
+                 on {ssh}; correct the inventory. A new machine needs a new name"
+            )
+        } else if cluster.is_some() && self.facts.version.starts_with("kvs 0.1.") {
+            "runs kvs 0.1.0; first upgrade it to 0.2.0, with the script of that release".to_owned()
+        } else if cluster.is_none() || cluster == keys.cluster() {
+            return None;
+        } else if keys.cluster().is_none() {
+            format!("is a member of a cluster, but {}", no_keys(keys))
+        } else if situation.views().any(|node| node.cluster == keys.cluster()) {
+            "belongs to another cluster than the other hosts; correct its line in the inventory. If \
+             that cluster no longer needs the host, stop kvs there, and move /etc/kvs and \
+             /var/lib/kvs/data away"
+                .to_owned()
+        } else {
+            format!(
+                "belongs to another cluster than {place}, or was restored since; point `keys` in \
+                 the inventory at the latest copy of its keys or, {IF_KEYS_ARE_LOST}"
+            )
+        })
+    }
+
+    /// Says why the host cannot be the member that the inventory calls it.
+    fn why_unfit(&self, situation: &Situation, keys: &Keys) -> Option<String> {
         let (order, place, name) = (&situation.order, &keys.place, &self.node.name);
         let overwrites = order.overwrite.contains(name);
-        let is_leaving = order.command == Command::Remove && order.argument.as_ref() == Some(name);
         let replaces_data = [Command::Restore, Command::Uninstall].contains(&order.command);
-        let objection = if overwrites && order.command == Command::Uninstall {
-            return Vec::new();
-        } else if self.is_foreign(keys) {
+        let has_other_data = self.has_other_data() && order.command != Command::Restore;
+        let was_member = || {
+            let mut records = situation.facts.values().flatten().filter_map(|it| record(&it.files));
+            keys.ledger.knows(name) || records.any(|it| it.ledger.knows(name))
+        };
+        Some(if has_other_data && (self.facts.is_active || !was_member()) {
             format!(
-                "belongs to another cluster, not that of {place}; correct `keys` in the inventory. \
-                 To reuse the host, stop kvs there, and move /etc/kvs and /var/lib/kvs/data away"
+                "has other data, which would mix with that of the cluster in {place}. If \
+                 the name and `keys` in the inventory are right, stop kvs there, and move the data \
+                 out of /var/lib/kvs/data"
             )
-        } else if self.has_other_data() && order.command != Command::Restore {
+        } else if has_other_data && !overwrites {
             format!(
-                "has other data, which would mix with the cluster's. Stop kvs there and move \
-                 /var/lib/kvs/data away, or, if that is this cluster's, copy {place}gossip.key to \
-                 /etc/kvs"
+                "has data, but no keys. If this is the old data disk of {name}, add --overwrite \
+                 {name}. Any other data would mix with the cluster's, so move it out of \
+                 /var/lib/kvs/data"
             )
         } else if self.facts.is_cleared && !replaces_data {
             "has had its data moved aside by a restore that failed; run restore again".to_owned()
         } else if let Some(other) = self.other_name() {
-            format!("is the member {other}; correct the inventory, which cannot rename a member")
-        } else if self.is_installed() && !keys.has_node(name) && !overwrites && !is_leaving {
+            if keys.ledger.bans(&other) {
+                format!("is the stolen host {other}; if you have it back, reinstall its system")
+            } else {
+                format!(
+                    "is the member {other}; correct the inventory, which cannot rename a member"
+                )
+            }
+        } else if !keys.has_node(name) && self.is_installed() && !overwrites && !order.removes(name)
+        {
+            let flag = if self.facts.is_active || self.facts.has_left { "" } else { " --dead" };
             format!(
-                "was removed, or {place} has lost its certificate; delete its line from the \
-                 inventory, or add it again with --overwrite {name}"
+                "was removed, or {place} has lost its certificate. To keep it, add --overwrite \
+                 {name}. Otherwise run: deploy/cluster.sh remove {name}{flag}"
             )
         } else {
-            let differences = self.record.differences(&self.credentials(), &keys.ledger);
-            let is_final = differences.iter().any(|it| it.is_final(&situation.inventory))
-                || (self.has_lost_what_none_has(situation, keys) && !order.force);
-            if differences.is_empty() || (overwrites && !is_final) {
-                return Vec::new();
-            }
-            return self.explain(&differences, is_final, keys);
-        };
-        vec![objection]
+            return None;
+        })
     }
 
     /// Whether a CA or a token key is gone from all hosts. That is a rotation, not an accident.
-    fn has_lost_what_none_has(&self, situation: &Situation, keys: &Keys) -> bool {
+    fn was_rotated_by_hand(&self, situation: &Situation, keys: &Keys) -> bool {
         let all = situation.facts.values().flatten();
         let all: Credentials = all.flat_map(|it| ledger::credentials(&it.files, "")).collect();
         keys.ledger.in_force().any(|(id, entry)| {
@@ -162,32 +259,48 @@ impl<'a> Host<'a> {
         lines.dedup();
         lines.insert(0, headline);
         lines.push(if is_final {
-            format!("{way_on}, or see \"The keys are refused\" in deploy/docs/RUNBOOKS.md")
+            format!("{way_on}; {IF_KEYS_ARE_LOST}")
         } else {
             format!("{way_on}; to discard them, add --overwrite {name}")
         });
         lines.push(format!(
-            "if the host may be stolen, copy nothing from it, and run: deploy/cluster.sh --force \
-             remove {name}"
+            "if the host may be stolen, copy nothing from it, and run: deploy/cluster.sh remove \
+             {name} --stolen"
         ));
         lines
     }
 }
 
-/// Says why a node in the inventory must not even be contacted.
-pub(super) fn stolen(node: &Node, situation: &Situation, keys: &Keys) -> Option<String> {
-    let name = &node.name;
-    let is_stolen = keys.ledger.was_stolen(name) && !keys.has_node(name);
-    (is_stolen && !situation.order.overwrite.contains(name)).then(|| {
-        format!(
-            "{name} was removed as lost or stolen; delete its line from the inventory or, if this is \
-             a new machine, add --overwrite {name}"
-        )
-    })
+pub(super) fn banned(name: &str) -> String {
+    format!(
+        "{name} was removed as stolen; delete its line from the inventory. A new machine needs a \
+         new name"
+    )
+}
+
+pub(super) fn no_keys(keys: &Keys) -> String {
+    let place = &keys.place;
+    format!("{place} has no keys; point `keys` in the inventory at a copy or, {IF_KEYS_ARE_LOST}")
+}
+
+/// Says how to remove a member that will not come back.
+pub(super) fn if_gone(name: &str) -> String {
+    format!(
+        "If it is gone for good, run: deploy/cluster.sh remove {name} --dead (or --stolen, if \
+         somebody else may have its disk)"
+    )
+}
+
+pub(super) fn not_in_inventory(name: &str) -> String {
+    format!("the inventory lacks the member {name}; add its line. {}", if_gone(name))
 }
 
 /// Says why the keys may belong to other hosts than these, or be out of date without a host showing it.
-pub(super) fn elsewhere(situation: &Situation, keys: &Keys, hosts: &[Host<'_>]) -> Option<String> {
+pub(super) fn why_keys_are_for_other_hosts(
+    situation: &Situation,
+    keys: &Keys,
+    hosts: &[Host<'_>],
+) -> Option<String> {
     let Situation { order, inventory, .. } = situation;
     let has_witness = hosts.iter().any(|it| it.is_installed() || it.record.ledger.revision > 0);
     // One member vouches for `up`, but a restore replaces the secret of all.
@@ -214,14 +327,15 @@ pub(super) fn elsewhere(situation: &Situation, keys: &Keys, hosts: &[Host<'_>]) 
     })
 }
 
-/// Returns the members that the inventory leaves out. A rotation would miss them, or lock them out.
-pub(super) fn unlisted(situation: &Situation, keys: &Keys) -> Vec<String> {
-    let nodes = || situation.facts.values().flatten().flat_map(|facts| &facts.node);
-    // The directory may also have certificates for other purposes.
-    let is_member = |name: &&str| {
-        keys.ledger.hosts.contains_key(*name)
-            || nodes().any(|node| node.members.iter().any(|member| member == name))
+/// Returns the members that the keys or any node know of, and that the inventory leaves out.
+pub(super) fn unlisted(situation: &Situation, keys: &Keys) -> BTreeSet<String> {
+    let cluster = keys.cluster();
+    let ours = situation.views().filter(|node| node.cluster == cluster);
+    let all = ours.flat_map(|node| &node.members).chain(keys.ledger.hosts.keys());
+    let is_unlisted = |name: &&String| {
+        situation.inventory.node(name).is_none()
+            && !keys.ledger.bans(name)
+            && check_name(name).is_ok()
     };
-    let others = keys.nodes().filter(|name| situation.inventory.node(name).is_none());
-    others.filter(is_member).map(str::to_owned).collect()
+    all.filter(is_unlisted).cloned().collect()
 }

@@ -7,11 +7,11 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::checks::RECORD;
-use super::{Files, checksum};
-use crate::cluster::manage;
-use kvs_client::api::sites::Sites;
-use kvs_client::api::{Cluster, QuorumStatus};
+use super::{Files, RECORD, checksum};
+use crate::cluster::{manage, site};
+use kvs_client::api::manifest::MANIFEST_HEAD;
+use kvs_client::api::sites::{SiteStatus, Sites};
+use kvs_client::api::{Cluster, Envelope, QuorumStatus};
 
 #[derive(Clone, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "a host can be in any combination of them")]
@@ -21,6 +21,8 @@ pub(super) struct Facts {
     pub architecture: String,
     /// The checksum of the binary.
     pub program: Option<String>,
+    /// What `kvs --version` prints.
+    pub version: String,
     /// The files in `/etc/kvs`, and `kvs.service`.
     pub files: Files,
     /// The files that an unfinished step has yet to move into place.
@@ -37,10 +39,20 @@ pub(super) struct Facts {
     /// `None` if the node has not answered.
     pub node: Option<NodeFacts>,
     pub quorum: Quorum,
-    /// Each site, with its last contact unless it is connected.
-    pub sites: Option<Vec<(String, Option<String>)>>,
-    /// Why the node cannot sync with all others or read a strong key, if it was asked to.
+    pub sites: Option<Vec<Site>>,
+    /// Each applied prefix, with the time of its last apply.
+    pub applied: Option<Vec<String>>,
+    /// Why the node cannot sync with all others, read a strong key or serve HTTPS, if it was asked to.
     pub failures: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Site {
+    pub name: String,
+    /// Its last contact, unless it is connected.
+    pub away_since: Option<String>,
+    /// Its scope, hubs and key.
+    pub access: String,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -103,6 +115,7 @@ impl Facts {
             "problems" => self.problems = value.lines().map(str::to_owned).collect(),
             "architecture" => value.trim().clone_into(&mut self.architecture),
             "program" => self.program = Some(value.trim().to_owned()),
+            "version" => value.trim().clone_into(&mut self.version),
             "data" => self.has_data = true,
             "active" => self.is_active = true,
             "stale" => self.is_stale = true,
@@ -118,13 +131,15 @@ impl Facts {
             }
             "sites" => {
                 let sites = serde_json::from_str::<Sites>(value).ok().map(|it| it.sites);
-                self.sites = sites.map(|sites| {
-                    let sites = sites.into_iter().map(|site| {
-                        let is_away = site.state != "connected";
-                        (site.name, is_away.then(|| site.last_contact_at.unwrap_or_default()))
-                    });
-                    sites.collect()
-                });
+                self.sites = sites.map(|sites| sites.into_iter().map(Site::of).collect());
+            }
+            "manifests" => {
+                let describe = |line| {
+                    let Envelope { key, timestamp, .. } = serde_json::from_str(line).ok()?;
+                    let prefix = key.as_str().trim_end_matches(MANIFEST_HEAD);
+                    Some(format!("{:.19}Z {prefix}", timestamp.rfc3339()))
+                };
+                self.applied = value.lines().map(describe).collect();
             }
             "failure" => self.failures.push(error("detail").unwrap_or("no answer".to_owned())),
             _ => {
@@ -135,6 +150,19 @@ impl Facts {
                 };
             }
         }
+    }
+}
+
+impl Site {
+    fn of(site: SiteStatus) -> Self {
+        let SiteStatus { name, public_key, read, write, mut hubs, state, last_contact_at, .. } =
+            site;
+        let (read, write) = (site::prefixes(&read), site::prefixes(&write));
+        hubs.sort();
+        let hubs = hubs.join(", ");
+        let access = format!("read: {read}; write: {write}; hubs: {hubs}; key: {public_key}");
+        let away_since = (state != "connected").then(|| last_contact_at.unwrap_or_default());
+        Self { name, away_since, access }
     }
 }
 

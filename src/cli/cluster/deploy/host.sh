@@ -2,15 +2,17 @@
 # Runs on a host, as root: ACTION RECORD URL PATIENCE [ARGUMENT...]
 #
 # RECORD is the checksum of the record that the plan expects here, or `-` for an action that changes
-# nothing. Files arrive on stdin, as a tar archive. The node and its binary may be those of 0.1.0.
+# nothing. Files arrive on stdin, as a tar archive. The node and its binary may be those of 0.2.0.
 set -euo pipefail
 action=$1 expected=$2 url=$3 patience=$4
 shift 4
-# sudo's PATH may lack these. It may lack /usr/local/bin too, so kvs is always called by its path.
-export PATH=$PATH:/usr/sbin:/sbin LC_ALL=C
+# sudo's PATH may lack these.
+export PATH=/usr/local/bin:$PATH:/usr/sbin:/sbin LC_ALL=C
 # The node loads hidden files too.
 shopt -s dotglob
-unset "${!KVS_@}"
+# An update may replace the package's kvs with one in another directory.
+set +h
+unset "${!KVS_@}" {https,all}_proxy {HTTPS,ALL}_PROXY
 umask 077
 
 program=/usr/local/bin/kvs unit=/etc/systemd/system/kvs.service data=/var/lib/kvs/data
@@ -18,16 +20,18 @@ release=("$program" "$unit" /etc/kvs/kvs.toml /etc/kvs/environment)
 # These exist while the node has yet to restart, while the release before is kept, once the node has
 # left, and during a restore.
 stale=/etc/kvs.restart before=/var/lib/kvs.before left=/etc/kvs.left cleared=/etc/kvs.cleared
-temporary_key=/etc/kvs/keys/cluster.sh-$$.pem
+# No token of the operator's ever comes here, because the host may be in a thief's hands.
+client=(kvs --url unix:/run/kvs/kvs.sock)
 
 work=$(mktemp -d -p /var/lib kvs.XXXXXX 2>/dev/null || mktemp -d)
-trash=("$work" "$temporary_key")
+trash=("$work")
 exec 3>&2
 trap 'cat "$work/log" >&3 2>/dev/null || true; rm -rf "${trash[@]}"' EXIT
 
+# fail MESSAGE [STATUS]
 fail() {
-    printf '%s\n' "$*" >&2
-    exit 1
+    printf '%s\n' "$1" >&2
+    exit "${2:-1}"
 }
 
 # retry SECONDS COMMAND...: shows only the last attempt's error.
@@ -41,8 +45,8 @@ retry() {
 
 # --- the service and its node ---------------------------------------------------------------------
 
-# The locks must not pass to anything that outlives this script.
-service() { timeout "$patience" systemctl "$@" 8<&- 9<&-; }
+# The lock must not pass to anything that outlives this script.
+service() { timeout "$patience" systemctl "$@" 9<&-; }
 
 is_active() {
     local why
@@ -61,23 +65,10 @@ stop() {
     ! is_active || fail "cannot stop the service"
 }
 
-# Sets `client` to a command that the node obeys. No token of the operator's ever comes here, because
-# the host may be in a thief's hands.
-connect() {
-    local kvs=$program
-    [[ -x $kvs ]] || kvs=/usr/bin/kvs
-    client=("$kvs" --url unix:/run/kvs/kvs.sock)
-    ! timeout 10 "${client[@]}" mode &>/dev/null || return 0
-    # 0.1.0 has no socket, so it gets a key of its own for as long as this script locks that.
-    client=("$kvs" --url "$url" --ca /etc/kvs/ca.pem --token-file "$work/token")
-    if [[ ! -e $temporary_key ]]; then
-        "$kvs" token key --force --file "$work/own.key" >/dev/null &&
-            install -m 644 "$work/own.pub.pem" "$temporary_key.new" && exec 8<"$temporary_key.new" &&
-            flock 8 && mv "$temporary_key.new" "$temporary_key" || return
-    fi
-    "$kvs" token new --key "$work/own.key" --scope admin --sub cluster.sh \
-        --expires $((patience + 600)) >"$work/token" && retry 10 timeout 10 "${client[@]}" mode
-}
+connect() { retry 10 timeout 10 "${client[@]}" mode; }
+
+# URL has the host's own address, because a host behind NAT may not reach its public one.
+https=(kvs --url "$url" --ca /etc/kvs/ca.pem status --health live)
 
 ask() { connect && "${client[@]}" "$@" >/dev/null; }
 
@@ -182,16 +173,11 @@ look_at_files() {
     lock_files
     for file in /etc/kvs/{deployment.json,{ca,node,node-key}.pem,gossip.key,kvs.toml,environment,keys/*.pem}{,.staged}; do
         [[ $file != *[![:print:]]* ]] || fail "delete or rename ${file@Q}"
-        if [[ $file == */cluster.sh-* ]]; then
-            # A script that was killed has left it behind, unless it is locked.
-            [[ ! -f $file ]] || flock --nonblock "$file" rm "$file" || true
-        elif [[ -f $file ]]; then
-            fact "file ${file#/etc/kvs/}" <"$file"
-        fi
+        [[ ! -f $file ]] || fact "file ${file#/etc/kvs/}" <"$file"
     done
 } 7>"$files_lock"
 
-# do_look [install ADDRESS NOW | sites | sync NAME...]
+# do_look [install ADDRESS NOW | sites | access | sync NAME...]
 do_look() {
     local file
     if [[ ${1:-} == install ]]; then
@@ -200,6 +186,7 @@ do_look() {
         [[ ! -e $program ]] || sha256sum <"$program" | cut -c 1-64 | fact program
     fi
     look_at_files
+    { timeout 10 kvs --version 2>/dev/null || true; } | fact version
     [[ ! -f $unit ]] || fact 'file kvs.service' <"$unit"
     [[ ! -e $stale ]] || fact stale </dev/null
     [[ ! -e $before ]] || fact unproven </dev/null
@@ -216,16 +203,25 @@ do_look() {
 # An error is an answer too, in JSON.
 question() { { timeout 70 "${client[@]}" -o json "${@:2}" 2>&1 || true; } | fact "$1"; }
 
-attempt() { timeout 70 "${client[@]}" -o json "$@" >/dev/null 2>"$work/error" || fact failure <"$work/error"; }
+# attempt SECONDS COMMAND...
+attempt() { timeout "$@" -o json >/dev/null 2>"$work/error" || fact failure <"$work/error"; }
+
+# Searches all keys, because a thief may have applied a prefix that no site has reported on yet.
+manifests() { timeout 50 "${client[@]}" -o json scan | sed -n '\|/\.kvs-manifest/head"|p'; }
 
 look_at_node() {
     question cluster status
     question quorum quorum
     case ${1:-} in
         sites) question sites site list ;;
+        access)
+            question sites site list
+            if manifests >"$work/manifests"; then fact manifests <"$work/manifests"; fi
+            ;;
         sync)
-            attempt cluster wait --timeout 1 "${@:2}"
-            attempt ls strong/kvs --consistency quorum
+            attempt 70 "${client[@]}" cluster wait --timeout 1 "${@:2}"
+            attempt 70 "${client[@]}" ls strong/kvs --consistency quorum
+            attempt 20 "${https[@]}"
             ;;
     esac
 }
@@ -233,6 +229,8 @@ look_at_node() {
 do_ask() { ask "$@"; }
 
 do_sync() { await "$@"; }
+
+do_https() { retry 10 timeout 20 "${https[@]}"; }
 
 do_read() { connect && retry $((patience < 30 ? patience : 30)) "${client[@]}" ls strong/kvs --consistency quorum; }
 
@@ -250,6 +248,7 @@ do_forget() {
 do_backup() {
     ask backup "$1"
     trash+=("/var/lib/kvs/backups/$1")
+    printf '\n= archive\n'
     tar -c -C "/var/lib/kvs/backups/$1" .
 }
 
@@ -278,6 +277,10 @@ do_start() {
     undo_release
     touch "$stale"
     put_files
+    # On a reinstalled host, the user kvs may have another id than the owner of the old disk's files.
+    [[ -e $program ]] || chown -fR kvs:kvs /var/lib/kvs/backups || true
+    chown -fR kvs:kvs "$data" /etc/kvs/gossip.key || true
+    chmod 600 /etc/kvs/gossip.key
     if [[ -e $program ]] && restart; then return; fi
     if [[ -e $work/kvs ]]; then
         put_program
@@ -287,7 +290,7 @@ do_start() {
     fail "the node did not start"
 }
 
-# do_update MAY_VOTE PEER...: the node must be ready afterwards, and sync with these peers.
+# do_update MAY_VOTE PEER...: the node must serve HTTPS afterwards, and sync with these peers.
 do_update() {
     [[ $1 == false ]] || await --restartable || fail "the node was not restarted"
     undo_release
@@ -295,7 +298,7 @@ do_update() {
     touch "$stale"
     put_program
     put_files
-    if restart && await "${@:2}"; then
+    if restart && await "${@:2}" && do_https; then
         mv "$before" "$work/proven"
         return
     fi
@@ -363,6 +366,6 @@ if [[ $expected != - ]]; then
     exec >"$work/log" 2>&1 9>/run/kvs-deployment.lock
     flock --wait "$patience" 9 || fail "another command is changing this host"
     found=$({ cat /etc/kvs/deployment.json{,.staged} 2>/dev/null || true; } | sha256sum)
-    [[ $found == "$expected "* ]] || fail "another command has taken over this host"
+    [[ $found == "$expected "* ]] || fail "another command has taken over this host" 75
 fi
 "do_$action" "$@"

@@ -11,11 +11,11 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::sign::CertifiedKey;
 use uuid::Uuid;
 
-use super::ledger::{self, Credential, Credentials, Entry, Ledger, Record};
-use super::{Changes, Files, refused};
+use super::ledger::{self, Credential, Credentials, Entry, Ledger};
+use super::{Changes, Files, IF_KEYS_ARE_LOST, refused};
 use crate::cluster::inventory::Node;
 use crate::error::{CliError, Result};
-use crate::offline::identity::{CHAIN, hosts_in, new_secret};
+use crate::offline::identity::{CHAIN, check_name, hosts_in, new_secret};
 use crate::offline::{files, token};
 use kvs_core::model::Timestamp;
 use kvs_core::model::member::{RENEW_BEFORE, REPLACE_CA_ADVICE};
@@ -80,9 +80,6 @@ impl Keys {
             let all = ledger.in_force().map(|(id, it)| (id.clone(), it.credential.clone()));
             keys.stolen = all.filter(|(_, it)| matches!(it, Credential::Stolen { .. })).collect();
             keys.ledger = ledger;
-        } else if keys.has(NEW_CA) && keys.has(SECRET) {
-            // This is all that `--force remove` left behind in 0.1.0.
-            keys.stolen.insert("0.1.0".into(), Credential::Stolen { node: THIEF.into() });
         }
         Ok(keys)
     }
@@ -96,7 +93,9 @@ impl Keys {
     }
 
     fn need(&self, name: &str) -> Result<&str> {
-        let missing = || refused(format!("{}{name} is missing; put it back", self.place));
+        let place = &self.place;
+        let missing =
+            || refused(format!("{place}{name} is missing; put it back or, {IF_KEYS_ARE_LOST}"));
         self.files.get(name).map(String::as_str).ok_or_else(missing)
     }
 
@@ -124,8 +123,21 @@ impl Keys {
         self.nodes().any(|node| node == name)
     }
 
+    /// Also counts a member that another copy of the keys has added.
+    pub(crate) fn has_member(&self, name: &str) -> bool {
+        self.has_node(name) || self.ledger.hosts.contains_key(name)
+    }
+
     pub(crate) fn covers(&self, name: &str, host: &str) -> bool {
         certificate::describe(self.text(&format!("{name}.pem"))).is_ok_and(|it| it.covers(host))
+    }
+
+    /// Returns the names and addresses in a node's certificate that the inventory does not ask for.
+    pub(crate) fn old_names(&self, node: &Node, shared: &[String]) -> Vec<String> {
+        let wanted = [node.hosts(shared), vec![node.name.clone()]].concat();
+        let mut names = hosts_in(self.text(&format!("{}.pem", node.name)));
+        names.retain(|name| !certificate::carries(&wanted, name));
+        names
     }
 
     /// Returns the names of the token keys, such as `ops`.
@@ -153,7 +165,7 @@ impl Keys {
         ledger::credentials(&files, name)
     }
 
-    /// Returns the lost or stolen nodes that are not locked out yet.
+    /// Returns the stolen nodes that are not locked out yet.
     pub(crate) fn stolen(&self) -> Vec<&str> {
         let nodes = self.stolen.values().filter_map(|credential| match credential {
             Credential::Stolen { node } => Some(node.as_str()),
@@ -169,8 +181,12 @@ impl Keys {
         }
         self.check_files()?;
         let mut held = self.stolen.clone();
-        // The empty name has no certificate, but the rest counts even without any nodes.
-        held.extend(self.nodes().chain([""]).flat_map(|name| self.credentials_for(name)));
+        // The empty name has no certificate, so this adds what all nodes share.
+        held.extend(self.credentials_for(""));
+        for name in self.nodes() {
+            let own = [("node.pem".into(), self.text(&format!("{name}.pem")).into())];
+            held.extend(ledger::credentials(&own.into(), name));
+        }
         self.ledger.update(&held, changed_by).map_err(|Entry { credential, retired, .. }| {
             refused(format!(
                 "{} has {credential} again, which revision {} retired; delete its files, or use \
@@ -246,20 +262,25 @@ impl Keys {
         Some(ends_with_ca || end.since(clock.now()) >= RENEW_BEFORE)
     }
 
-    /// Gives a node a new key and certificate. That keeps any further hosts of the old one, unless
-    /// the node has moved.
+    /// Gives a node a new key and certificate. That keeps the names of the old certificate, because
+    /// clients may still use them, and a move may be rolled back.
     pub(crate) fn issue(&mut self, node: &Node, shared: &[String], clock: &Clock) -> Result {
+        self.issue_only(node, &[shared, &self.old_names(node, shared)].concat(), clock)
+    }
+
+    /// Like [`Self::issue`], but only for the node's present addresses and these `others`.
+    pub(crate) fn issue_only(&mut self, node: &Node, others: &[String], clock: &Clock) -> Result {
         let name = &node.name;
+        if self.ledger.bans(name) {
+            return Err(refused(format!("{name} was removed as stolen; choose a new name")));
+        }
         if self.ca_end().is_some_and(|end| end <= clock.now()) {
             return Err(refused(format!(
                 "the CA in {} has expired; {REPLACE_CA_ADVICE}",
                 self.place
             )));
         }
-        let mut hosts = node.hosts(shared);
-        if self.covers(name, &node.address) {
-            hosts.extend(hosts_in(self.text(&format!("{name}.pem"))));
-        }
+        let hosts = node.hosts(others);
         let made = certificate::make_node(clock, self.text(CA), self.need(CA_KEY)?, name, &hosts);
         let (cert, key) = made.map_err(|error| refused(format!("{}: {error}", self.place)))?;
         self.put(&format!("{name}.pem"), cert + self.text(CHAIN));
@@ -268,8 +289,10 @@ impl Keys {
     }
 
     pub(crate) fn remove_node(&mut self, name: &str) {
-        self.files.remove(&format!("{name}.pem"));
-        self.files.remove(&format!("{name}-key.pem"));
+        if self.has_node(name) {
+            self.files.remove(&format!("{name}.pem"));
+            self.files.remove(&format!("{name}-key.pem"));
+        }
         self.ledger.hosts.remove(name);
     }
 
@@ -324,23 +347,38 @@ impl Keys {
     }
 
     /// Prepares to overwrite a host that has the credentials `found`. What is unknown here counts as
-    /// retired, so that whoever has put it there cannot do so again. Only a lockout stays in force.
+    /// retired, so that whoever has put it there cannot do so again. But the keys learn of the host's
+    /// thefts and members, because later revocations depend on both.
     pub(crate) fn overrule(
         &mut self,
-        record: &Record,
+        theirs: &Ledger,
         found: Credentials,
+        changed_by: &str,
         clock: &Clock,
     ) -> Result {
-        let known =
-            record.ledger.entries.iter().map(|(id, it)| (id.clone(), it.credential.clone()));
+        let known = theirs.entries.iter().map(|(id, it)| (id.clone(), it.credential.clone()));
+        let mut certified = Vec::new();
         for (id, credential) in known.chain(found) {
-            if self.ledger.entries.contains_key(&id) || self.stolen.contains_key(&id) {
+            if self.ledger.entries.contains_key(&id) {
                 continue;
             }
-            let is_in_force = record.ledger.in_force().any(|(other, _)| *other == id);
-            match credential {
-                Credential::Stolen { node } if is_in_force => self.add_theft(id, &node, clock)?,
-                credential => self.ledger.add_retired(id, credential),
+            let is_in_force = theirs.in_force().any(|(other, _)| *other == id);
+            match &credential {
+                Credential::Stolen { node } if is_in_force => {
+                    self.add_theft(id, node, clock)?;
+                    continue;
+                }
+                Credential::Stolen { node } => self.remove_node(node),
+                Credential::Certificate { node } if is_in_force => certified.push(node.clone()),
+                _ => {}
+            }
+            self.ledger.add_retired(id, credential);
+        }
+        self.record(changed_by)?;
+        for (name, ssh) in theirs.hosts.iter().filter(|(name, _)| certified.contains(name)) {
+            let knows_thefts = self.ledger.thefts(name).all(|id| theirs.entries.contains_key(id));
+            if knows_thefts && check_name(name).is_ok() {
+                self.ledger.hosts.entry(name.clone()).or_insert_with(|| ssh.clone());
             }
         }
         Ok(())
@@ -348,15 +386,16 @@ impl Keys {
 
     fn add_theft(&mut self, id: String, name: &str, clock: &Clock) -> Result {
         self.stolen.insert(id, Credential::Stolen { node: name.to_owned() });
-        if self.has_node(name) {
-            self.remove_node(name);
-        }
+        self.remove_node(name);
         if self.is_rotating() || !self.has(NEW_CA) { self.make_new_ca(clock) } else { Ok(()) }
     }
 
     /// With `vouches`, the old CA signs the new one, unless it has expired.
     pub(crate) fn trust_new_ca(&mut self, vouches: bool, clock: &Clock) -> Result {
-        if !self.has(NEW_CA) {
+        // Another copy of the keys may have begun with the same CA, and have been overwritten.
+        let next = ledger::credentials(&[(CA.into(), self.text(NEW_CA).into())].into(), "");
+        let is_retired = |id| self.ledger.entries.get(id).is_some_and(|it| it.retired.is_some());
+        if !self.has(NEW_CA) || next.keys().any(is_retired) {
             self.make_new_ca(clock)?;
         }
         let old = (self.text(CA), self.text(CA_KEY));

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Files;
-use crate::cluster::inventory::Inventory;
+use crate::cluster::inventory::Node;
 use kvs_core::proto::secret::Secret;
 use kvs_runtime::certificate;
 
@@ -33,7 +33,7 @@ pub(crate) enum Credential {
     GossipKey {
         cluster: Uuid,
     },
-    /// The access that a lost or stolen node's files give. Replacing the CA retires it.
+    /// The access that a stolen node's files give. Replacing the CA retires it.
     Stolen {
         node: String,
     },
@@ -99,14 +99,14 @@ pub(crate) struct Entry {
     pub retired: Option<u64>,
 }
 
-/// Only the entries are compared. The rest is for people, and for telling a drill from a disaster.
+/// Only the entries decide whether one ledger is older than another.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ledger {
     /// Rises with each change of the entries.
     pub revision: u64,
     /// The command that made this revision, and when.
     pub changed_by: String,
-    /// The name that ssh has used for each node.
+    /// The members, each with the name that ssh has used for it.
     pub hosts: BTreeMap<String, String>,
     pub entries: BTreeMap<String, Entry>,
 }
@@ -153,16 +153,40 @@ impl Ledger {
 
     /// Whether a node of this name has ever had a certificate.
     pub(crate) fn knows(&self, name: &str) -> bool {
-        self.has(&Credential::Certificate { node: name.to_owned() }) || self.was_stolen(name)
+        let certificate = Credential::Certificate { node: name.to_owned() };
+        self.entries.values().any(|entry| entry.credential == certificate) || self.was_stolen(name)
     }
 
-    fn has(&self, credential: &Credential) -> bool {
-        self.entries.values().any(|entry| entry.credential == *credential)
+    /// Returns the ids of the thefts of nodes with this name. Like TLS, this ignores case.
+    pub(crate) fn thefts(&self, name: &str) -> impl Iterator<Item = &String> {
+        self.entries.iter().filter_map(move |(id, entry)| match &entry.credential {
+            Credential::Stolen { node } if node.eq_ignore_ascii_case(name) => Some(id),
+            _ => None,
+        })
     }
 
-    /// Whether a node of this name was ever removed as lost or stolen.
     pub(crate) fn was_stolen(&self, name: &str) -> bool {
-        self.has(&Credential::Stolen { node: name.to_owned() })
+        self.thefts(name).next().is_some()
+    }
+
+    /// Whether no node may have this name. 0.2.0 could give a stolen name to a new member, which
+    /// keeps it.
+    pub(crate) fn bans(&self, name: &str) -> bool {
+        self.was_stolen(name) && !self.hosts.contains_key(name)
+    }
+
+    /// Whether this line of an inventory may lead to a stolen host.
+    pub(crate) fn suspects(&self, node: &Node) -> bool {
+        self.was_stolen(&node.name) && self.hosts.get(&node.name) != Some(&node.ssh)
+    }
+
+    /// Whether it has retired a CA or a token key that the `earlier` ledger has not.
+    pub(crate) fn revokes_more_than(&self, earlier: &Self) -> bool {
+        self.entries.iter().any(|(id, entry)| {
+            entry.credential.is_shared()
+                && entry.retired.is_some()
+                && earlier.entries.get(id).is_none_or(|it| it.retired.is_none())
+        })
     }
 }
 
@@ -214,14 +238,10 @@ impl Record {
 }
 
 impl Difference {
-    /// Whether ignoring it would undo a rotation, or the lockout of a node in the `inventory`.
-    pub(crate) fn is_final(&self, inventory: &Inventory) -> bool {
-        match self {
-            Self::Added(Credential::Stolen { node }) => inventory.node(node).is_some(),
-            // A renewal revokes nothing.
-            Self::Retired(credential) => !matches!(credential, Credential::Certificate { .. }),
-            Self::Added(_) | Self::AddedByHand(_) | Self::RemovedByHand(_) => false,
-        }
+    /// Whether ignoring it would undo a rotation. A renewal revokes nothing.
+    pub(crate) fn is_final(&self) -> bool {
+        use Credential::{Ca, GossipKey, TokenKey};
+        matches!(self, Self::Retired(Ca { .. } | TokenKey { .. } | GossipKey { .. }))
     }
 
     pub(crate) fn is_by_hand(&self) -> bool {

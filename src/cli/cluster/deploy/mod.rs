@@ -25,13 +25,20 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 
-use self::facts::Facts;
+use self::facts::{Facts, NodeFacts};
 pub(crate) use self::keys::Keys;
 use super::inventory::Inventory;
 use crate::error::{CliError, Result};
 use crate::offline::files;
 use crate::serve::pair;
 use kvs_runtime::clock::Clock;
+
+/// Rises whenever the functions of the script change, because a plan calls them.
+const SCRIPT_VERSION: u32 = 2;
+/// A host's [`ledger::Record`], in `/etc/kvs`.
+const RECORD: &str = "deployment.json";
+const IF_KEYS_ARE_LOST: &str =
+    "if no copy is left, see \"The keys are lost\" in deploy/docs/RUNBOOKS.md";
 
 /// The contents of files, by their paths inside a directory.
 pub(crate) type Files = BTreeMap<String, String>;
@@ -40,6 +47,9 @@ pub(crate) type Changes = Vec<(String, Option<String>)>;
 
 #[derive(Debug, Args)]
 pub(crate) struct Plan {
+    /// Which functions the script has
+    #[arg(long, default_value_t = 1)]
+    script_version: u32,
     /// The hosts and settings
     #[arg(long)]
     inventory: PathBuf,
@@ -64,10 +74,20 @@ pub(crate) struct Plan {
 
 /// What the operator has asked for.
 #[derive(Clone, Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the script's flags")]
 struct Order {
     /// As in `deploy/cluster.sh --help`
     #[arg(long)]
     force: bool,
+    /// The node's host is gone for good
+    #[arg(long)]
+    dead: bool,
+    /// Somebody else may have a node's key
+    #[arg(long)]
+    stolen: bool,
+    /// Keep only the inventory's names in the certificates
+    #[arg(long)]
+    drop_old_names: bool,
     /// A host whose credentials may be replaced although they differ
     #[arg(long, value_name = "NODE")]
     overwrite: Vec<String>,
@@ -101,16 +121,35 @@ enum Command {
     /// The rest of `rotate-certs` after a theft, once the sites have had their chance.
     #[value(hide = true)]
     SwitchCa,
+    /// The end of a rotation, which lists what a thief may have left behind.
+    #[value(hide = true)]
+    ListAccess,
 }
 
 impl Order {
-    /// Whether it removes a node that is lost or stolen.
-    fn is_lockout(&self) -> bool {
-        self.command == Command::Remove && self.force
+    /// In 0.2.0, `--force` said so. Refusing that would let the next line of an operator's script give
+    /// the stolen host new keys.
+    fn declares_theft(&self) -> bool {
+        matches!(self.command, Command::Remove | Command::RotateCerts)
+            && (self.stolen || self.force)
+    }
+
+    fn removes(&self, name: &str) -> bool {
+        self.command == Command::Remove && self.argument.as_deref() == Some(name)
+    }
+
+    /// Whether it removes a node without contacting it.
+    fn abandons_node(&self) -> bool {
+        self.command == Command::Remove && (self.dead || self.declares_theft())
     }
 }
 
 impl Command {
+    /// Whether it continues another command, which may have changed something already.
+    fn is_continuation(self) -> bool {
+        matches!(self, Self::Conclude | Self::SwitchCa | Self::ListAccess)
+    }
+
     /// Whether it may turn a bare host into a member.
     fn installs(self) -> bool {
         matches!(self, Self::Up | Self::Restore)
@@ -139,7 +178,24 @@ struct Situation {
     facts: BTreeMap<String, Result<Facts, String>>,
 }
 
+impl Situation {
+    /// Returns what the nodes that have answered say.
+    fn views(&self) -> impl Iterator<Item = &NodeFacts> {
+        self.facts.values().flatten().flat_map(|facts| &facts.node)
+    }
+
+    /// Whether any node has a connection to this member.
+    fn is_connected(&self, name: &str) -> bool {
+        self.views().flat_map(|node| &node.connected).any(|member| member == name)
+    }
+}
+
 pub(crate) fn plan(args: &Plan) -> Result {
+    if args.script_version != SCRIPT_VERSION {
+        return Err(CliError::usage(
+            "nothing was changed: use the deploy/cluster.sh of the same release as this kvs",
+        ));
+    }
     let inventory = Inventory::parse(&args.inventory, &files::read(&args.inventory)?)?;
     let read = |name: &String| {
         let answer = fs::read(args.facts.join(name)).ok()?;

@@ -1,8 +1,10 @@
-//! What `status` and a finished `up` tell the operator.
+//! What `status`, a finished `up` and a rotation tell the operator.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::checks::{self, Host};
+use super::checks::{self, Host, Objection};
+use super::facts::Facts;
 use super::keys::Keys;
 use super::step::Step;
 use super::{Situation, absolute, quote};
@@ -30,18 +32,24 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
             other => {
                 let why = other.and_then(|it| it.as_ref().err()).map_or("", String::as_str);
                 steps.push(row([name, address, "unreached", "-", "-", "-", why]));
+                steps.push(Step::Say(format!("{:<12} {}", "", checks::if_gone(name))));
                 troubled.push(name.as_str());
                 continue;
             }
         };
         let host = Host::new(node, facts, keys);
-        let mut notes = host.objections(situation, keys);
+        let mut notes = host.objection(situation, keys).map(Objection::lines).unwrap_or_default();
         let found = host.credentials();
         if notes.is_empty() && found.keys().ne(keys.credentials_for(name).keys()) {
             notes.push(format!(
                 "has older credentials than {}; run: deploy/cluster.sh up",
                 keys.place
             ));
+        }
+        // The host has tried only its own address, not a public one or a balancer's.
+        let mut names = node.hosts(&situation.inventory.balancers).into_iter();
+        if let Some(lacking) = names.find(|it| notes.is_empty() && !keys.covers(name, it)) {
+            notes.push(format!("has no certificate for {lacking}; run: deploy/cluster.sh up"));
         }
         let state = match &facts.node {
             None if facts.is_active => "not answering".to_owned(),
@@ -64,6 +72,7 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
     let unlisted = checks::unlisted(situation, keys);
     for name in &unlisted {
         steps.push(row([name, "-", "-", "-", "-", "-", "a member, but not in the inventory"]));
+        steps.push(Step::Say(format!("{:<12} Add its line. {}", "", checks::if_gone(name))));
         troubled.push(name);
     }
     if !troubled.is_empty() {
@@ -83,20 +92,62 @@ pub(super) fn unfinished(keys: &Keys) -> Option<String> {
 }
 
 /// Names the voters that are not in the inventory, and says if there could be more.
-pub(super) fn odd_voters(situation: &Situation) -> Vec<String> {
+fn odd_voters(situation: &Situation) -> Vec<String> {
     let known = situation.facts.values().flatten().filter_map(|facts| facts.quorum.known());
     let Some(status) = known.max_by_key(|it| (it.generation, it.epoch)) else { return vec![] };
     let inventory = &situation.inventory;
     let gone =
         status.voters.iter().map(|it| &it.name).filter(|name| inventory.node(name).is_none());
-    let mut lines: Vec<_> = gone
-        .map(|it| format!("{it} is still a voter; run: deploy/cluster.sh --force remove {it}"))
-        .collect();
-    if let ([a, b, c, ..], ..3) = (inventory.nodes.as_slice(), status.voters.len()) {
-        let names = [a, b, c].map(|node| node.name.as_str()).join(",");
-        lines.push(format!("strong keys stop if one voter fails; run: kvs quorum set {names}"));
+    let mut lines: Vec<_> =
+        gone.map(|it| format!("{it} is still a voter; run: deploy/cluster.sh up")).collect();
+    if inventory.nodes.len() >= 3 && status.voters.len() < 3 {
+        lines.push("strong keys stop if one voter fails; run: deploy/cluster.sh up".to_owned());
     }
     lines
+}
+
+/// Lists the names that the certificates have kept from earlier inventories.
+pub(super) fn old_names(situation: &Situation, keys: &Keys) -> Vec<Step> {
+    let inventory = &situation.inventory;
+    let line = |node: &Node| {
+        let names = keys.old_names(node, &inventory.balancers).join(", ");
+        let text = format!("keep {names} in its certificate, until renew-certs --drop-old-names");
+        (!names.is_empty()).then(|| Step::Detail { node: node.name.clone(), text })
+    };
+    inventory.nodes.iter().filter_map(line).collect()
+}
+
+/// Lists what outlasts a rotation. It merges all answers, because a member may be cut off.
+pub(super) fn access(situation: &Situation, keys: &Keys) -> Vec<Step> {
+    let mut lines = vec![
+        "A rotation does not undo what a thief has set up. After a leak, check this list, as in \
+         \"Credentials are compromised\" in deploy/docs/RUNBOOKS.md:"
+            .to_owned(),
+    ];
+    let mut list = |label: &str, items: &dyn Fn(&Facts) -> Option<Vec<String>>| {
+        let answers: Vec<_> = situation.facts.values().flatten().filter_map(items).collect();
+        let mut all: BTreeSet<_> = answers.iter().flatten().map(String::as_str).collect();
+        if all.is_empty() {
+            all.insert(if answers.is_empty() { "unknown, so check by hand" } else { "none" });
+        }
+        lines.extend(all.iter().map(|item| format!("{label:<12} {item}")));
+    };
+    list("site", &|facts| {
+        let sites = facts.sites.as_ref()?.iter();
+        Some(sites.map(|site| format!("{} ({})", site.name, site.access)).collect())
+    });
+    list("voters", &|facts| {
+        let voters = facts.quorum.known()?.voters.iter().map(|voter| voter.name.as_str());
+        Some(vec![voters.collect::<Vec<_>>().join(", ")])
+    });
+    list("applied", &|facts| facts.applied.clone());
+    for (name, why) in
+        situation.facts.iter().filter_map(|(name, it)| Some((name, it.as_ref().err()?)))
+    {
+        lines.push(format!("{name:<12} cannot be reached, and may know of more: {why}"));
+    }
+    let warnings = unfinished(keys).map(Step::Warn);
+    lines.into_iter().map(Step::Say).chain(warnings).collect()
 }
 
 pub(super) fn ca_warning(keys: &Keys, clock: &Clock) -> Option<Step> {

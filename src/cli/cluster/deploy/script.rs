@@ -58,13 +58,14 @@ impl Script<'_> {
     fn announce(&mut self, step: &Step) {
         match step {
             Step::Warn(text) => self.add(&["warn", &printable(text)]),
+            Step::Detail { node, text } => self.tell(node, text),
             Step::Fail(text) => self.add(&["fail", &printable(text)]),
             Step::Verify(backup) => self.add(&["verify", &backup.to_string_lossy()]),
             Step::Save { text, .. } => self.tell("here", text),
             Step::Drop(node) => self.tell("here", &format!("take {node} out of the inventory")),
             Step::Together(calls) => calls.iter().for_each(|it| self.tell(&it.node, &it.text)),
             Step::Then(Command::Conclude) => {
-                self.tell("all", "begin the quorum if there is none, and read a strong key");
+                self.tell("all", "check HTTPS and strong keys, and add any missing voters");
             }
             Step::Then(Command::SwitchCa) => {
                 self.tell("all", "switch to the new CA, if every site has learned it");
@@ -83,6 +84,7 @@ impl Script<'_> {
                 let payload = self.payload(changes)?;
                 self.add(&["save", &payload.to_string_lossy(), &keys.place]);
             }
+            Step::Miss(node) => self.add(&["miss", node]),
             Step::Drop(node) => self.add(&["drop", node]),
             Step::Together(calls) => {
                 calls.iter().try_for_each(|call| self.begin(call))?;
@@ -93,7 +95,7 @@ impl Script<'_> {
                 let argument = order.argument.as_deref().filter(|_| *command == order.command);
                 self.add(&["plan", &name].into_iter().chain(argument).collect::<Vec<_>>());
             }
-            Step::Lock | Step::Verify(_) | Step::Warn(_) | Step::Fail(_) => {}
+            Step::Lock | Step::Verify(_) | Step::Warn(_) | Step::Detail { .. } | Step::Fail(_) => {}
         }
         Ok(())
     }
@@ -118,10 +120,11 @@ impl Script<'_> {
         let mut words = if inventory.login == "root" { vec![] } else { vec!["sudo", "-n"] };
         words.extend(["bash", "-c", RUN_STDIN, "cluster.sh", name, expected, &url, &patience]);
         words.extend(arguments.iter().map(String::as_str));
+        let usual = if call.is_attempt { "attempt" } else { "call" };
         let (step, dir) = match &call.action {
             Action::Look(_) => ("look", PathBuf::new()),
             Action::Backup { to, .. } => ("download", to.clone()),
-            _ if call.expected.is_none() => ("call", PathBuf::new()),
+            _ if call.expected.is_none() => (usual, PathBuf::new()),
             action => {
                 let payload = self.payload(&call.changes)?;
                 if let Some(program) = &call.program {
@@ -130,7 +133,7 @@ impl Script<'_> {
                 if let Action::Restore(backup) = action {
                     link(backup, &payload.join("backup"))?;
                 }
-                ("call", payload)
+                (usual, payload)
             }
         };
         let host = format!("{}@{}", inventory.login, node.ssh);
@@ -166,6 +169,7 @@ fn host_words(action: &Action, node: &Node) -> (&'static str, Vec<String>) {
             ("look", words(&["install", &node.private, &now], &[]))
         }
         Action::Look(Question::Sites) => ("look", words(&["sites"], &[])),
+        Action::Look(Question::Access) => ("look", words(&["access"], &[])),
         Action::Look(Question::Health(peers)) => ("look", words(&["sync"], peers)),
         Action::Claim => ("claim", vec![]),
         Action::Install { reloads } => ("install", vec![reloads.to_string()]),
@@ -173,6 +177,7 @@ fn host_words(action: &Action, node: &Node) -> (&'static str, Vec<String>) {
         Action::Update { may_vote, peers } => ("update", words(&[&may_vote.to_string()], peers)),
         Action::Sync(peers) => ("sync", peers.clone()),
         Action::StrongRead => ("read", vec![]),
+        Action::CheckHttps => ("https", vec![]),
         Action::AwaitGossipKey => ("gossip", vec![]),
         Action::BeginQuorum(voters) => {
             ("ask", words(&["quorum", "init", "--force", &voters.join(",")], &[]))
@@ -189,11 +194,12 @@ fn host_words(action: &Action, node: &Node) -> (&'static str, Vec<String>) {
 }
 
 /// Says what to do if the action fails.
-fn advice(action: &Action) -> &'static str {
+pub(super) fn advice(action: &Action) -> &'static str {
     match action {
-        Action::Claim => "nothing was changed",
+        Action::Claim => "nothing was changed; once the cause is fixed, run this command again",
         Action::Update { .. } => "no further node was changed",
         Action::Sync(_) => "see `deploy/cluster.sh logs`, and run this command again",
+        Action::CheckHttps => "clients cannot use HTTPS there; see `deploy/cluster.sh logs`",
         Action::StrongRead => {
             "all else is done, but strong keys do not work. See \"Strong keys have no majority\" in \
              deploy/docs/RUNBOOKS.md"

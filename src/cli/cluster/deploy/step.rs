@@ -11,6 +11,13 @@ pub(super) enum Step {
     /// Tells the operator how things stand. A dry run leaves it out.
     Say(String),
     Warn(String),
+    /// Shows a detail of the plan, also in a dry run.
+    Detail {
+        node: String,
+        text: String,
+    },
+    /// Notes that a revocation has missed this member. The command goes on, and fails at its end.
+    Miss(String),
     Fail(String),
     /// Has the operator type `word`.
     Confirm {
@@ -26,7 +33,8 @@ pub(super) enum Step {
     },
     /// Takes a node out of the inventory.
     Drop(String),
-    /// Calls on different hosts, which run at the same time. The plan ends if one of them fails.
+    /// Calls on different hosts, which run at the same time. The plan ends if one of them fails,
+    /// unless that is only an attempt.
     Together(Vec<Call>),
     /// Plans again, with the facts of the looks so far.
     Then(Command),
@@ -43,6 +51,8 @@ pub(super) struct Call {
     /// In `/etc/kvs`, except for `kvs.service`.
     pub changes: Changes,
     pub program: Option<PathBuf>,
+    /// Whether a failure counts as a [`Step::Miss`], after which the host gets no further changes.
+    pub is_attempt: bool,
 }
 
 /// What a host does. `host.sh` has the details.
@@ -51,7 +61,7 @@ pub(super) enum Action {
     Look(Question),
     /// Makes this command the only one that may change the host, and discards any staged files.
     Claim,
-    /// Replaces credentials and, with `reloads`, waits until the node uses them.
+    /// Replaces files and, with `reloads`, waits until the node uses them.
     Install {
         reloads: bool,
     },
@@ -66,6 +76,8 @@ pub(super) enum Action {
     /// Waits until the node is ready, and has synced with these.
     Sync(Vec<String>),
     StrongRead,
+    /// Makes a request as a client would, from the node's own host.
+    CheckHttps,
     AwaitGossipKey,
     BeginQuorum(Vec<String>),
     SetVoters(Vec<String>),
@@ -94,7 +106,9 @@ pub(super) enum Question {
     /// Whether a node can be installed, and which binary there is.
     Requirements,
     Sites,
-    /// Whether the node can sync with these, and read a strong key.
+    /// The sites and the applied prefixes.
+    Access,
+    /// Whether the node can sync with these, read a strong key and serve HTTPS.
     Health(Vec<String>),
 }
 
@@ -102,6 +116,14 @@ impl Call {
     /// Returns a call that leaves the host's files alone.
     pub(super) fn new(node: &str, action: Action, text: impl Into<String>) -> Self {
         let (node, text) = (node.to_owned(), text.into());
-        Self { node, action, text, expected: None, changes: Vec::new(), program: None }
+        Self {
+            node,
+            action,
+            text,
+            expected: None,
+            changes: Vec::new(),
+            program: None,
+            is_attempt: false,
+        }
     }
 }

@@ -100,10 +100,10 @@ def remove(world):
     retire([leaving])
 
 
-def force_remove(world):
+def remove_stolen(world):
     lost = a_voter_with_a_spare(world)
     retire([lost])
-    yield f"--force remove {lost}"
+    yield f"remove {lost} --stolen"
     check_three_voters(world)
 
 
@@ -166,7 +166,7 @@ WITH_QUORUM = [
     up_with_a_new_setting_and_binary,
     up_with_an_added_host,
     remove,
-    force_remove,
+    remove_stolen,
     renew_certs,
     rotate_certs,
     rotate_gossip_key,
@@ -218,7 +218,7 @@ def play(world, scenario, case=None):
 @pytest.mark.parametrize("scenario", WITHOUT_QUORUM + WITH_QUORUM, ids=lambda one: one.__name__)
 def test_a_failed_call(world, scenario, record_property):
     if scenario not in [up_on_bare_hosts, uninstall]:
-        world.install(4 if scenario in [remove, force_remove] else 3)
+        world.install(4 if scenario in [remove, remove_stolen] else 3)
     cases = [
         (place, call, when)
         for place, count in enumerate(play(world, scenario))

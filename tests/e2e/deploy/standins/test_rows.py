@@ -1,5 +1,6 @@
 """Mistakes and mishaps in operation. Each test checks for the harm first, then the message."""
 
+import json
 import re
 import shutil
 import time
@@ -127,6 +128,11 @@ def test_an_old_copy_does_not_let_a_stolen_member_back_in(world):
         assert [host.credentials() for host in hosts] == before, "credentials have changed"
         ended.was_refused(why)
 
+    world.write_inventory(others, f"node {thief} {world.boot().address}")
+    world.cluster(f"--overwrite {thief} up").was_refused("needs a new name")
+    world.write_inventory([thief, *others], file="old.conf", keys="older-keys")
+    assert f"from {others[0]}" in world.must("--inventory old.conf backup")
+
 
 def test_a_thief_can_neither_plant_a_key_nor_block_the_lockout(world):
     thief, *others = world.install(3)
@@ -249,8 +255,9 @@ def test_a_dead_quorum_blocks_no_renewal_lockout_or_repair(world):
         ("--force rotate-token-key", "keys/ops.pub.pem"),
     ]:
         before = survivor.credentials()[file]
-        world.must(command)
+        ended = world.cluster(command)
         assert before not in survivor.credentials()[file]
+        assert ended.status == (command != "renew-certs"), "only a revocation needs every member"
     assert survivor.answers(leaked) == 401
 
     for host in dead:
@@ -380,9 +387,9 @@ def test_an_absent_site_stays_out_if_the_old_ca_is_not_trusted(world, theft):
     hub, *stolen = world.install(2 if theft else 1)
     site = add_absent_site(world, hub)
     if theft:
-        world.must(f"--force remove {stolen[0]}")
+        assert re.search("strand.*shop", world.must(f"remove {stolen[0]} --stolen"))
         world.cluster("rotate-certs").failed("shop")
-    world.must("--force rotate-certs")
+    assert re.search("strand.*shop", world.must("rotate-certs --force"))
     hub.put("shop/down", "new")
     assert not return_of(site)
     assert hub.get("shop/up") == "before"
@@ -447,13 +454,12 @@ def test_a_host_that_was_off_during_rotations_catches_up(world):
     old = world.token()
     world.forget_history()
     late.switch_off()
-    world.cluster("rotate-certs").failed(late.name)
-    world.must("--force rotate-certs")
-    for command in ["rotate-gossip-key", "renew-certs", "up"]:
+    world.cluster("rotate-certs").was_refused(f"remove {late} --dead")
+    for command in ["rotate-certs --stolen", "rotate-gossip-key", "--force rotate-token-key"]:
+        world.cluster(command).failed(f"may still work on {late}")
+    for command in ["renew-certs", "up"]:
         output = world.must(command)
         assert f"except for {late}" in output and "cannot be reached" in output
-    world.cluster("rotate-token-key").failed(late.name)
-    world.must("--force rotate-token-key")
     first.put("app/value", "missed")
 
     late.switch_on()
@@ -464,3 +470,118 @@ def test_a_host_that_was_off_during_rotations_catches_up(world):
     for name in ["ca.pem", "gossip.key"]:
         assert late.credentials()[name] == first.credentials()[name]
     world.check_nothing_was_revived()
+
+
+def test_a_rotation_lists_what_a_thief_has_left(world):
+    (host,) = world.install(1)
+    host.kvs("site", "add", "backdoor", "--read", "").succeeded()
+    key = json.loads(host.request("sites/backdoor").body)["public_key"]
+    (world.work / "files").mkdir()
+    (world.work / "files/run").write_text("evil")
+    host.kvs("apply", "files", "config/till").succeeded()
+    output = world.must("rotate-token-key")
+    for line in [f"site .*backdoor.*every key.*{key}", f"voters +{host}", "applied .* config/till/"]:
+        assert re.search(line, output)
+    assert "save a copy" in output and "save a copy" not in world.must("up")
+
+
+def test_a_revocation_reaches_every_member_that_it_can(world):
+    stuck, healthy = hosts = world.install(2)
+    shutil.copytree(world.keys, world.work / "older-keys")
+    world.write_inventory(hosts, file="old.conf", keys="older-keys")
+    hidden = world.boot()
+    world.write_inventory([*hosts, hidden])
+    world.must("up")
+    leaked = world.token()
+    stuck.run("mount --bind -o ro /etc/kvs /etc/kvs").succeeded()
+
+    older = f"--inventory old.conf --overwrite {stuck} --overwrite {healthy}"
+    refused = world.cluster(f"{older} up")
+    ended = world.cluster(f"{older} rotate-token-key")
+    assert healthy.answers(leaked) == 401, "one host has blocked the revocation on another"
+    refused.was_refused(f"lacks the member {hidden}")
+    ended.failed()
+    assert set(re.findall(r"edge-\d", ended.output.splitlines()[-1])) == {stuck.name, hidden.name}
+
+    stuck.run("umount /etc/kvs").succeeded()
+    world.write_inventory([*hosts, hidden], keys="older-keys")
+    world.must(f"up --overwrite {hidden}")
+    assert [host.answers(leaked) for host in world.hosts] == [401] * 3
+
+
+def test_a_certificate_keeps_its_names_until_they_are_dropped(world):
+    (host,) = world.install(1, "set sync.interval 7s")
+    (host.home / "etc/hosts").write_text(f"{host.address} new.test\n")
+    world.write_inventory([], f"node {host} new.test {host.address}")
+    status = world.cluster("status")
+    plan = world.must("--dry-run up")
+    assert f"keep {host.address}" in world.must("up")
+    host.put("app/by", "address")
+    status.failed("not new.test")
+    assert '- KVS_SYNC__INTERVAL="7s"' in plan and '+ listen = "new.test:8080"' in plan
+    world.must("renew-certs --drop-old-names", "status")
+    assert f"not {host.address}" in host.kvs("get", "app/by").output
+
+
+def test_a_move_that_is_rolled_back_leaves_https_working(world):
+    hosts = world.install(2)
+    # The hosts have no route to each other's new address.
+    for at, host in enumerate(hosts, 1):
+        host.run(f"ip address add 10.0.{at}.1/32 dev eth0").succeeded()
+    moved = [f"node {host} 10.0.{at}.1 {host.address}" for at, host in enumerate(hosts, 1)]
+    world.write_inventory([], *moved)
+    world.cluster("up", converge=BRIEFLY).failed("rolled back")
+    for host in hosts:
+        host.put("app/value", "works")
+    world.cluster("renew-certs --drop-old-names").was_refused("may still be listening")
+
+
+@pytest.mark.parametrize("removes_first", [True, False])
+def test_a_dead_voter_is_replaced_with_two_commands(world, removes_first):
+    *others, dead = hosts = world.install(3)
+    dead.put("strong/value", "kept")
+    dead.switch_off()
+    new = world.boot()
+    if removes_first:
+        # The new setting restarts the other voters, which the majority depends on.
+        world.write_inventory([*others, new], "set sync.interval 7s")
+        world.must(f"remove {dead} --dead", "up")
+    else:
+        world.write_inventory([*hosts, new])
+        world.must("up", f"remove {dead} --dead")
+    assert new.voters() == [host.name for host in [*others, new]]
+    assert new.get("strong/value") == "kept"
+    world.must("status")
+
+
+def test_the_runbook_replaces_lost_keys_although_a_login_script_prints(world):
+    hosts = world.install(3)
+    hosts[0].put("strong/value", "kept")
+    lost = world.token()
+    shutil.rmtree(world.keys)
+    ended = world.cluster("up")
+    assert "/var/lib/kvs" not in ended.output, "the advice is to move the cluster's data away"
+    ended.was_refused("The keys are lost")
+
+    for host in hosts:
+        (host.home / "greeting").write_text("Welcome\nback")
+    shutil.copy(HERE / "bin/sudo", hosts[0].home / "usr-bin")
+    (world.work / "deploy").symlink_to(DEPLOY)
+    (world.home / "path/kvs").symlink_to(world.program)
+    page = (DEPLOY / "docs/RUNBOOKS.md").read_text()
+    runbook = page.split("## The keys are lost")[1].split("\n## ")[0]
+    for commands in re.findall(r"```sh hosts\n(.*?)```", runbook, re.DOTALL):
+        world.run("bash", "-ec", commands).succeeded()
+    assert world.backups() and (world.keys / "gossip.key").stat().st_mode & 0o077 == 0
+    for host in hosts:
+        assert (host.get("strong/value"), host.answers(lost)) == ("kept", 401)
+
+
+def test_a_reinstalled_host_keeps_its_data_disk(world):
+    (host,) = world.install(1)
+    host.put("strong/value", "kept")
+    host.systemctl("stop")
+    host.run("rm -r /etc/kvs /etc/systemd/system/kvs.service /usr/local/bin/kvs").succeeded()
+    world.cluster("up").was_refused(f"add --overwrite {host}")
+    world.must(f"up --overwrite {host}")
+    assert host.get("strong/value") == "kept"

@@ -18,8 +18,6 @@ from rig import ENVIRONMENT, PATIENCE, eventually
 
 HERE = Path(__file__).resolve().parent
 DEPLOY = Path(os.environ.get("KVS_TEST_DEPLOY") or HERE.parents[3] / "deploy").resolve()
-# The script of release 0.1.0 works only if the login shell is bash.
-LOGIN_SHELL = "bash" if os.environ.get("KVS_TEST_DEPLOY") else "sh"
 UNSHARE = ["unshare", "-Urnpf", "--mount-proc", "--kill-child"]
 NETWORK = (
     "ip link set lo up; ip link add switch address 02:00:00:00:00:01 type bridge; "
@@ -119,7 +117,7 @@ class Host:
         return {
             name: content
             for name, content in files_in(self.etc).items()
-            if name.endswith((".pem", ".key")) and not name.startswith("keys/cluster.sh-")
+            if name.endswith((".pem", ".key"))
         }
 
 
@@ -165,7 +163,6 @@ class World:
                 "TMPDIR": str(self.home / "tmp"),
                 "RIG": str(self.home),
                 "RIG_CALLS": calls,
-                "RIG_SHELL": LOGIN_SHELL,
                 **variables,
             },
             input=input,
@@ -242,7 +239,7 @@ class World:
             for name, text in zip(parts[1::2], parts[2::2]):
                 if name == "gossip.key":
                     held.update(re.findall(r"^gossip_key = .*", text, re.MULTILINE))
-                elif not name.startswith("keys/cluster.sh-"):
+                else:
                     held.update(PEM.findall(text))
             yield file.name.partition("-")[2], held
 

@@ -4,9 +4,9 @@
 //! neither a failure nor a thief can stop them.
 
 use super::Planner;
-use crate::cluster::deploy::checks::Host;
+use crate::cluster::deploy::checks::{self, Host};
 use crate::cluster::deploy::keys::{Keys, THIEF};
-use crate::cluster::deploy::step::{Action, Call, Question};
+use crate::cluster::deploy::step::{Action, Call, Question, Step};
 use crate::cluster::deploy::{Changes, Command, refused, report};
 use crate::cluster::inventory::Node;
 use crate::error::Result;
@@ -54,45 +54,82 @@ impl Planner<'_> {
 
     /// Returns the nodes of the inventory that have a certificate.
     fn members(&self) -> Vec<Node> {
-        let nodes = self.situation.inventory.nodes.iter();
+        let nodes = self.nodes().into_iter();
         nodes.filter(|node| self.keys.has_node(&node.name)).cloned().collect()
     }
 
-    /// Returns the nodes that may go on using their old credentials.
-    fn unconfirmed(&self) -> String {
-        let silent = self.names(|host| host.facts.is_active && !host.answers());
-        let all = self.absent.iter().copied().chain(silent.iter().map(String::as_str));
-        all.filter(|name| self.keys.has_node(name)).collect::<Vec<_>>().join(", ")
+    /// Returns the members in the inventory that may go on using their old credentials.
+    fn unconfirmed(&self) -> Vec<String> {
+        let is_connected = |name: &str| self.situation.is_connected(name);
+        // A member that is stopped here and connected all the same is running on another host.
+        let mut all =
+            self.names(|it| !it.answers() && (it.facts.is_active || is_connected(&it.node.name)));
+        let is_listed = |name: &str| self.hosts.iter().any(|host| host.lists(name));
+        let absent = self.absent.iter().filter(|it| self.keys.has_member(it) || is_listed(it));
+        all.extend(absent.map(|name| (*name).to_owned()));
+        all
+    }
+
+    /// Makes a revocation fail at its end, if there are members that it has not reached.
+    pub(super) fn name_missed_members(&mut self) {
+        if !self.is_revoking {
+            return;
+        }
+        for name in self.unconfirmed() {
+            self.warn(format!("{name} has not confirmed the change. {}", checks::if_gone(&name)));
+            self.steps.push(Step::Miss(name));
+        }
+        for name in checks::unlisted(self.situation, &self.keys) {
+            self.warn(checks::not_in_inventory(&name));
+            self.steps.push(Step::Miss(name));
+        }
+    }
+
+    /// The list comes last, when the old credential can no longer add anything to it.
+    fn finish_rotation(&mut self) {
+        self.name_missed_members();
+        self.look_again(&Question::Access, Command::ListAccess);
     }
 
     pub(super) fn renew_certs(&mut self) -> Result {
+        let inventory = &self.situation.inventory;
         for node in self.members() {
-            self.keys.issue(&node, &self.situation.inventory.balancers, self.clock)?;
+            let (name, shared) = (&node.name, &inventory.balancers);
+            let old = self.keys.old_names(&node, shared).join(", ");
+            let drops = self.order.drop_old_names && !old.is_empty();
+            match self.hosts.iter().find(|host| drops && host.node.name == *name) {
+                None => self.keys.issue(&node, shared, self.clock)?,
+                Some(host) if host.needs_restart(self.situation) => {
+                    return Err(refused(format!(
+                        "{name} may still be listening on {old}; first run: deploy/cluster.sh up"
+                    )));
+                }
+                Some(_) => {
+                    self.keys.issue_only(&node, shared, self.clock)?;
+                    let text = format!("drop {old} from its certificate");
+                    self.steps.push(Step::Detail { node: name.clone(), text });
+                }
+            }
         }
+        self.steps.extend(report::old_names(self.situation, &self.keys));
         self.publish("issue new certificates", "switch to a new certificate")?;
-        self.finish("renewed all certificates");
+        self.finish("renewed the certificates");
         self.steps.extend(report::ca_warning(&self.keys, self.clock));
+        self.name_missed_members();
         Ok(())
     }
 
     pub(super) fn rotate_token_key(&mut self) -> Result {
         self.keys.replace_token_key()?;
         self.publish("replace ops.key", "accept the new token key instead of the old")?;
-        let (place, unconfirmed) = (self.keys.place.clone(), self.unconfirmed());
-        if !unconfirmed.is_empty() && !self.order.force {
-            self.fail(format!(
-                "{place}ops.key is new, but the old one may still work on {unconfirmed}; once \
-                 reachable, run: deploy/cluster.sh up"
-            ));
-            return Ok(());
-        }
-        self.finish(&format!("replaced {place}ops.key; give your clients new tokens"));
+        self.say(format!("replaced {}ops.key; give your clients new tokens", self.keys.place));
         let others = self.keys.token_keys().filter(|name| *name != "ops");
         for name in others.map(str::to_owned).collect::<Vec<_>>() {
             self.say(format!(
-                "{name}.key still works; to end that, delete {name}.pub.pem, and run up"
+                "{name}.key still works; to revoke it, delete {name}.pub.pem, and run up"
             ));
         }
+        self.finish_rotation();
         Ok(())
     }
 
@@ -105,25 +142,56 @@ impl Planner<'_> {
         self.save("replace the gossip key")?;
         self.install_secret();
         let running = self.names(Host::answers);
-        self.together(running.iter().map(|it| Call::new(it, Action::AwaitGossipKey, "")).collect());
-        self.finish("all nodes have the new gossip key");
+        let wait = |name: &String| Call {
+            is_attempt: true,
+            ..Call::new(name, Action::AwaitGossipKey, "")
+        };
+        self.together(running.iter().map(wait).collect());
+        self.say("replaced the gossip key");
+        self.finish_rotation();
         Ok(())
     }
 
+    /// Only a theft is a reason to cut a member off.
     fn check_none_cut_off(&self) -> Result {
-        let unconfirmed = self.unconfirmed();
-        if unconfirmed.is_empty() || self.order.force {
-            return Ok(());
+        match self.unconfirmed().first() {
+            Some(name) if !self.is_revoking => Err(refused(format!(
+                "a new CA would cut off {name}; bring it back first, or use renew-certs if you only \
+                 need new certificates. {}",
+                checks::if_gone(name)
+            ))),
+            _ => Ok(()),
         }
-        Err(refused(format!(
-            "a new CA would cut off {unconfirmed}. To accept that, add --force. If you only need new \
-             certificates, use renew-certs"
-        )))
+    }
+
+    /// Names the sites that have not been connected since `time`.
+    fn sites_away_since(&self, time: &str) -> String {
+        let Some(sites) = self.hosts.iter().find_map(|host| host.facts.sites.as_ref()) else {
+            return "(unknown, because no node lists them)".to_owned();
+        };
+        let away = sites.iter().filter(|it| it.away_since.as_deref().is_some_and(|at| at < time));
+        away.map(|site| site.name.as_str()).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Says what a theft costs before anything changes, so that a dry run shows it too.
+    pub(super) fn warn_of_theft(&mut self) {
+        if self.order.force && !self.order.stolen {
+            self.warn("--force declares a theft, as --stolen does");
+        }
+        let away = self.sites_away_since(&self.clock.now().rfc3339());
+        if !away.is_empty() {
+            self.warn(format!(
+                "the lockout will strand these sites, unless they connect during rotate-certs: {away}"
+            ));
+        }
     }
 
     pub(super) fn rotate_certs(&mut self) -> Result {
         self.check_none_cut_off()?;
-        if self.order.force && self.keys.stolen().is_empty() {
+        if self.is_revoking {
+            self.warn_of_theft();
+        }
+        if self.order.declares_theft() && self.keys.stolen().is_empty() {
             self.keys.report_theft(THIEF, self.clock)?;
         }
         // A site that returned unnoticed would hide that it may have been talking to the thief.
@@ -132,6 +200,7 @@ impl Planner<'_> {
         if let Some(end) = self.keys.vouched_until() {
             self.switch_ca()?;
             self.say(format!("sites that are away can return until {end:.10}"));
+            self.finish_rotation();
         } else {
             self.look_again(&Question::Sites, Command::SwitchCa);
         }
@@ -145,14 +214,7 @@ impl Planner<'_> {
             return Err(refused("the keys have changed meanwhile; run this command again"));
         }
         let since = self.keys.trusted_since(self.clock.now());
-        let away = match self.hosts.iter().find_map(|host| host.facts.sites.as_ref()) {
-            None => "(unknown, because no node lists them)".to_owned(),
-            Some(sites) => {
-                let away =
-                    sites.iter().filter(|(_, last)| last.as_ref().is_some_and(|at| *at < since));
-                away.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
-            }
-        };
+        let away = self.sites_away_since(&since);
         if !away.is_empty() && !self.order.force {
             self.save("")?;
             self.fail(format!(
@@ -166,6 +228,7 @@ impl Planner<'_> {
         if !away.is_empty() {
             self.say(format!("these sites need a new join string from kvs site rekey: {away}"));
         }
+        self.finish_rotation();
         Ok(())
     }
 
@@ -177,7 +240,7 @@ impl Planner<'_> {
         self.publish("retire the old CA", "trust only the new CA")?;
         self.keys.end_rotation();
         self.save("")?;
-        self.finish("replaced the CA and all certificates");
+        self.say("replaced the CA and the certificates");
         self.say(format!("HTTPS clients now need {}ca.pem", self.keys.place));
         Ok(())
     }

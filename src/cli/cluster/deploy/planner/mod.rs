@@ -9,12 +9,13 @@ mod nodes;
 
 use uuid::Uuid;
 
-use super::checks::{self, Host, RECORD};
+use super::checks::{self, Host, Objection};
 use super::keys::Keys;
 use super::step::{Action, Call, Question, Step};
-use super::{Changes, Command, Files, Order, Situation, refused, report};
+use super::{Changes, Command, Files, Order, RECORD, Situation, refused, report};
 use crate::cluster::inventory::Node;
 use crate::error::{CliError, Result};
+use crate::offline::identity::hosts_in;
 use kvs_runtime::clock::Clock;
 
 struct Planner<'a> {
@@ -27,8 +28,10 @@ struct Planner<'a> {
     keys: Keys,
     saved: Keys,
     hosts: Vec<Host<'a>>,
-    /// The nodes that the command skips, because their hosts have not answered or are not installed.
+    /// The nodes that the command skips, for example because their hosts have not answered.
     absent: Vec<&'a str>,
+    /// Whether the steps revoke a credential, so that a host that fails must not hold up the others.
+    is_revoking: bool,
     steps: Vec<Step>,
 }
 
@@ -45,12 +48,13 @@ pub(super) fn plan(situation: &Situation, clock: &Clock) -> Result<Vec<Step>> {
         saved: keys.clone(),
         hosts: Vec::new(),
         absent: Vec::new(),
+        is_revoking: false,
         steps: Vec::new(),
     };
     planner.check_order()?;
     if let Err(why) = planner.decide() {
         planner.steps.retain(|step| matches!(step, Step::Warn(_)));
-        let has_begun = [Command::Conclude, Command::SwitchCa].contains(&order.command);
+        let has_begun = order.command.is_continuation();
         planner.fail(format!("{}{why}", if has_begun { "" } else { "nothing was changed: " }));
     }
     Ok(planner.steps)
@@ -60,16 +64,39 @@ impl<'a> Planner<'a> {
     /// Adds the steps, or fails with the reason for a refusal.
     fn decide(&mut self) -> Result {
         let author = if self.keys.ledger.revision == 0 { "first seen" } else { "changed by hand" };
-        self.keys.record(&format!("{author} at {}", self.now()))?;
-        if self.situation.facts.is_empty() {
+        if self.order.command != Command::Backup {
+            self.keys.record(&format!("{author} at {}", self.now()))?;
+        }
+        self.is_revoking = match self.order.command {
+            Command::RotateTokenKey | Command::RotateGossipKey => true,
+            Command::RotateCerts | Command::SwitchCa => {
+                self.order.declares_theft() || !self.keys.stolen().is_empty()
+            }
+            Command::RenewCerts => self.has_revoked(),
+            _ => self.order.abandons_node(),
+        };
+        if self.situation.facts.is_empty() && !self.order.command.is_continuation() {
             return self.begin();
         }
-        if self.order.command == Command::Status {
-            self.steps = report::status(self.situation, &self.keys);
-            return Ok(());
+        match self.order.command {
+            Command::Status => self.steps = report::status(self.situation, &self.keys),
+            Command::ListAccess => self.steps = report::access(self.situation, &self.keys),
+            Command::Backup => self.backup()?,
+            _ => {
+                self.admit()?;
+                self.plan_changes()?;
+            }
         }
-        self.admit()?;
-        self.carry_on()
+        Ok(())
+    }
+
+    /// Whether the keys have lost a CA or a token key since they were last saved.
+    fn has_revoked(&self) -> bool {
+        self.keys.ledger.revokes_more_than(&self.saved.ledger)
+    }
+
+    fn changed_by(&self) -> String {
+        format!("{} at {}", self.order.command.name(), self.now())
     }
 
     fn argument(&self) -> &'a str {
@@ -83,16 +110,30 @@ impl<'a> Planner<'a> {
     /// Returns the nodes that may be contacted. Whoever has a stolen one must not get a say.
     fn nodes(&self) -> Vec<&'a Node> {
         let nodes = self.situation.inventory.nodes.iter();
-        nodes.filter(|node| !(self.order.is_lockout() && node.name == self.argument())).collect()
+        let is_abandoned = |name| self.order.abandons_node() && self.order.removes(name);
+        nodes.filter(|it| !is_abandoned(&it.name) && !self.keys.ledger.bans(&it.name)).collect()
     }
 
     fn check_order(&self) -> Result {
-        let Order { command, argument, overwrite, .. } = self.order;
-        let name = command.name();
-        match (command, argument) {
-            (_, Some(option)) if option.starts_with('-') => {
-                return Err(CliError::Usage(format!("put {option} before the command")));
+        let Order { command, argument, overwrite, dead, stolen, drop_old_names, .. } = self.order;
+        let (name, is_theft) = (command.name(), self.order.declares_theft());
+        if command.is_continuation() {
+            return Ok(());
+        }
+        for (is_misplaced, usage) in [
+            (*dead && *command != Command::Remove, "--dead only goes with remove NODE"),
+            (*dead && is_theft, "--dead contradicts --stolen and --force, which declare a theft"),
+            (*stolen && !is_theft, "--stolen only goes with remove NODE or rotate-certs"),
+            (
+                *drop_old_names && *command != Command::RenewCerts,
+                "--drop-old-names only goes with renew-certs",
+            ),
+        ] {
+            if is_misplaced {
+                return Err(CliError::usage(usage));
             }
+        }
+        match (command, argument) {
             (Command::Remove | Command::Restore, None) => {
                 return Err(CliError::Usage(format!("{name} takes one argument")));
             }
@@ -100,9 +141,9 @@ impl<'a> Planner<'a> {
             | (_, None) => {}
             _ => return Err(CliError::Usage(format!("{name} takes no arguments"))),
         }
-        // A lockout can be repeated once its node has left the inventory.
+        // A dead or stolen node may have left the inventory already.
         let names_node =
-            *command == Command::Logs || *command == Command::Remove && !self.order.force;
+            *command == Command::Logs || *command == Command::Remove && !self.order.abandons_node();
         let mut named = overwrite.iter().chain(argument.iter().filter(|_| names_node));
         match named.find(|name| self.situation.inventory.node(name).is_none()) {
             Some(name) => Err(self.no_such_node(name)),
@@ -118,10 +159,13 @@ impl<'a> Planner<'a> {
 
     fn begin(&mut self) -> Result {
         let (command, nodes) = (self.order.command, self.nodes());
-        if let Some(why) =
-            nodes.iter().find_map(|it| checks::stolen(it, self.situation, &self.keys))
-        {
-            return Err(refused(why));
+        for Node { name, .. } in &self.situation.inventory.nodes {
+            if self.keys.ledger.bans(name) {
+                if nodes.is_empty() || !(self.is_revoking || command == Command::Backup) {
+                    return Err(refused(checks::banned(name)));
+                }
+                self.warn(checks::banned(name));
+            }
         }
         let question = match command {
             Command::Logs => {
@@ -131,18 +175,15 @@ impl<'a> Planner<'a> {
             }
             Command::Up | Command::Restore => Question::Requirements,
             Command::Status => Question::Health(nodes.iter().map(|it| it.name.clone()).collect()),
-            Command::Uninstall => Question::Nothing,
-            _ if self.keys.cluster().is_none() => {
-                let place = &self.keys.place;
-                let advice = "correct `keys` in the inventory, or run: deploy/cluster.sh up";
-                return Err(refused(format!("{place} has no keys; {advice}")));
-            }
+            Command::Uninstall | Command::Backup => Question::Nothing,
+            _ if self.keys.cluster().is_none() => return Err(refused(checks::no_keys(&self.keys))),
             Command::Remove if nodes.iter().all(|node| node.name == self.argument()) => {
                 return Err(refused(format!(
                     "{} is the last node; use uninstall",
                     self.argument()
                 )));
             }
+            Command::Remove | Command::RotateCerts if self.is_revoking => Question::Sites,
             _ => Question::Nothing,
         };
         if ![Command::Status, Command::Backup].contains(&command) {
@@ -172,72 +213,104 @@ impl<'a> Planner<'a> {
             let why = match self.situation.facts.get(name) {
                 Some(Ok(facts)) => {
                     let host = Host::new(node, facts, &self.keys);
-                    let lines = [host.objections(self.situation, &self.keys), self.unmet(&host)];
-                    objections
-                        .extend(lines.concat().iter().map(|line| format!("{name:<12} {line}")));
+                    let mut lines = self.unmet(&host);
+                    match host.objection(self.situation, &self.keys) {
+                        Some(Objection::ToHost(why)) if self.is_revoking => {
+                            self.skip(name, &why);
+                            continue;
+                        }
+                        objection => lines.extend(objection.into_iter().flat_map(Objection::lines)),
+                    }
+                    objections.extend(lines.iter().map(|line| format!("{name:<12} {line}")));
                     // The member of this name may still be running on another host.
                     if host.is_installed() || command.installs() || command == Command::Uninstall {
                         self.hosts.push(host);
                         continue;
                     }
-                    "is not installed".to_owned()
+                    "is not installed; run: deploy/cluster.sh up".to_owned()
                 }
                 Some(Err(why)) => format!("cannot be reached through {}: {why}", node.ssh),
-                None => "was not looked at".to_owned(),
+                None => "has failed an earlier step".to_owned(),
             };
-            self.warn(format!("{name:<12} {why}"));
-            self.absent.push(name);
+            self.skip(name, &why);
         }
         if !objections.is_empty() {
             self.steps.extend(objections.into_iter().map(Step::Warn));
             return Err(refused("see above"));
         }
         if self.hosts.is_empty() {
-            return Err(refused("no member can be reached"));
+            return Err(refused("no member can be used; see above"));
         }
-        for host in self.hosts.iter().filter(|it| self.order.overwrite.contains(&it.node.name)) {
-            self.keys.overrule(&host.record, host.credentials(), self.clock)?;
+        if !command.is_continuation() && command != Command::Uninstall {
+            self.overrule()?;
         }
         self.check_inventory()
+    }
+
+    fn skip(&mut self, name: &'a str, why: &str) {
+        self.warn(format!("{name:<12} {why}"));
+        self.absent.push(name);
+    }
+
+    /// Prepares the keys for the hosts that the operator wants to overwrite.
+    fn overrule(&mut self) -> Result {
+        let (inventory, changed_by) = (&self.situation.inventory, self.changed_by());
+        let hosts = self.hosts.iter().filter(|it| self.order.overwrite.contains(&it.node.name));
+        for host in hosts.clone() {
+            self.keys.overrule(&host.record.ledger, host.credentials(), &changed_by, self.clock)?;
+        }
+        // An expired CA can issue nothing, and must not block its own rotation.
+        if self.keys.ca_end().is_none_or(|end| end <= self.clock.now()) {
+            return Ok(());
+        }
+        for host in hosts {
+            // Clients may use names that only the host remembers. It must not gain another node's.
+            let mut names = hosts_in(host.files().get("node.pem").map_or("", String::as_str));
+            let nodes =
+                || inventory.nodes.iter().map(|it| &it.name).chain(self.keys.ledger.hosts.keys());
+            names.retain(|name| !nodes().any(|node| node.eq_ignore_ascii_case(name)));
+            names.extend(inventory.balancers.clone());
+            self.keys.issue(host.node, &names, self.clock)?;
+        }
+        Ok(())
     }
 
     /// Fails unless the inventory describes the cluster that the keys are for.
     fn check_inventory(&mut self) -> Result {
         let Order { command, force, .. } = *self.order;
-        if let Some(why) = checks::elsewhere(self.situation, &self.keys, &self.hosts) {
+        if let Some(why) =
+            checks::why_keys_are_for_other_hosts(self.situation, &self.keys, &self.hosts)
+        {
             return Err(refused(why));
         }
-        // A lockout has to work while the lines of other stolen nodes are gone.
-        if self.order.is_lockout() || command == Command::Backup {
+        // A revocation names the missing members at its end.
+        if self.is_revoking {
             return Ok(());
         }
         for name in checks::unlisted(self.situation, &self.keys) {
-            if !(force && command.installs()) {
-                return Err(refused(format!(
-                    "the inventory lacks the member {name}. Add its line or, if it is lost or \
-                     stolen, run: deploy/cluster.sh --force remove {name}"
-                )));
+            let is_running = self.situation.is_connected(&name) && command != Command::Restore;
+            if is_running || (self.keys.has_member(&name) && !(force && command.installs())) {
+                return Err(refused(checks::not_in_inventory(&name)));
             }
             self.keys.remove_node(&name);
         }
         Ok(())
     }
 
-    fn carry_on(&mut self) -> Result {
+    fn plan_changes(&mut self) -> Result {
         match self.order.command {
             Command::Up => self.up(),
             Command::Conclude => self.conclude(),
-            Command::Remove if self.order.is_lockout() => self.lock_out(),
+            Command::Remove if self.order.abandons_node() => self.abandon(),
             Command::Remove => self.remove(),
             Command::RenewCerts => self.renew_certs(),
             Command::RotateCerts => self.rotate_certs(),
             Command::SwitchCa => self.switch_ca_if_learned(),
             Command::RotateGossipKey => self.rotate_gossip_key(),
             Command::RotateTokenKey => self.rotate_token_key(),
-            Command::Backup => self.backup(),
             Command::Restore => self.restore(),
             Command::Uninstall => self.uninstall(),
-            Command::Status | Command::Logs => Ok(()),
+            Command::Status | Command::Logs | Command::Backup | Command::ListAccess => Ok(()),
         }
     }
 
@@ -285,7 +358,7 @@ impl<'a> Planner<'a> {
         for host in self.hosts.iter_mut().filter(|host| host.record.claimed_by != self.id) {
             host.record.claimed_by = self.id;
             let call = host.call(Action::Claim, "", Vec::new());
-            self.steps.push(Step::Together(vec![call]));
+            self.steps.push(Step::Together(vec![Call { is_attempt: self.is_revoking, ..call }]));
         }
     }
 
@@ -296,7 +369,7 @@ impl<'a> Planner<'a> {
                 self.keys.ledger.hosts.insert(node.name.clone(), node.ssh.clone());
             }
         }
-        self.keys.record(&format!("{} at {}", self.order.command.name(), self.now()))?;
+        self.keys.record(&self.changed_by())?;
         let changes = self.keys.changes_since(&self.saved);
         if !changes.is_empty() {
             // The copies that `kvs cluster init` has made for the hosts would now be out of date.
@@ -319,7 +392,8 @@ impl<'a> Planner<'a> {
         for (host, wanted) in self.hosts.iter_mut().zip(wanted) {
             let Some(Call { action, text, changes, program, .. }) = wanted else { continue };
             host.record.ledger = self.keys.ledger.clone();
-            calls.push(Call { program, ..host.call(action, &text, changes) });
+            let is_attempt = self.is_revoking;
+            calls.push(Call { program, is_attempt, ..host.call(action, &text, changes) });
         }
         self.together(calls);
     }

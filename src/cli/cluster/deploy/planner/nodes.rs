@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use similar::{ChangeTag, TextDiff};
+
 use super::Planner;
-use crate::cluster::deploy::checks::Host;
+use crate::cluster::deploy::checks::{self, Host};
 use crate::cluster::deploy::facts::{Facts, Quorum};
 use crate::cluster::deploy::step::{Action, Call, Question, Step};
 use crate::cluster::deploy::{Command, Files, Situation, refused, report};
@@ -24,6 +26,29 @@ impl Host<'_> {
             ("kvs.toml", self.node.configuration(&inventory.nodes)),
         ];
         files.map(|(name, text)| (name.to_owned(), text)).into()
+    }
+
+    /// Returns the lines of its settings that the inventory changes, as in a diff, by file.
+    fn changed_lines(&self, situation: &Situation) -> Vec<(String, ChangeTag, String)> {
+        let mut lines = Vec::new();
+        for (name, new) in self.settings(situation) {
+            let old = self.files().get(&name).map_or("", String::as_str);
+            let diff = TextDiff::from_lines(old, new.as_str());
+            let changed = diff.iter_all_changes().filter(|it| it.tag() != ChangeTag::Equal);
+            lines.extend(
+                changed.map(|it| (name.clone(), it.tag(), it.value().trim_end().to_owned())),
+            );
+        }
+        lines
+    }
+
+    /// A node that is ready needs new seeds only for its next start. So a dead voter can be replaced
+    /// without restarting the other two, which the majority depends on.
+    pub(super) fn needs_restart(&self, situation: &Situation) -> bool {
+        let can_wait = |line: &str| line.starts_with("seeds = ") && self.is_ready();
+        self.facts.is_stale
+            || self.facts.is_unproven
+            || !self.changed_lines(situation).iter().all(|(_, _, line)| can_wait(line))
     }
 
     /// Returns the binary that it should have, unless it has that for certain.
@@ -54,12 +79,12 @@ impl Host<'_> {
         Some(self.quorum()?.voters.iter().find(|voter| voter.name == name)?.state)
     }
 
-    fn lists(&self, name: &str) -> bool {
+    pub(super) fn lists(&self, name: &str) -> bool {
         self.facts.node.iter().flat_map(|node| &node.members).any(|member| member == name)
     }
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
     /// Says why no node can be installed on the host.
     pub(super) fn unmet(&self, host: &Host<'_>) -> Vec<String> {
         let Facts { problems, architecture, .. } = &host.facts;
@@ -72,18 +97,37 @@ impl Planner<'_> {
 
     fn require_hosts(&self, is_needed: impl Fn(&str) -> bool) -> Result {
         match self.absent.iter().find(|name| is_needed(name)) {
-            Some(name) => {
-                Err(refused(format!("{name} has to be installed, but cannot be reached")))
-            }
+            Some(name) => Err(refused(format!(
+                "{name} has to be installed, but cannot be reached. {}",
+                checks::if_gone(name)
+            ))),
             None => Ok(()),
         }
     }
 
     pub(super) fn up(&mut self) -> Result {
-        self.require_hosts(|name| !self.keys.has_node(name))?;
+        self.require_hosts(|name| !self.keys.has_member(name))?;
+        self.show_changes();
+        // Deleting a token key and running `up` is a revocation too.
+        self.is_revoking = self.has_revoked();
         self.install_keys()?;
+        self.name_missed_members();
+        self.is_revoking = false;
         self.start_and_update();
         Ok(())
+    }
+
+    /// An older inventory must not revert a setting unnoticed.
+    fn show_changes(&mut self) {
+        for host in self.hosts.iter().filter(|host| host.files().contains_key("kvs.toml")) {
+            let lines = host.changed_lines(self.situation).into_iter();
+            let lines = lines.map(|(file, sign, line)| format!("{file}: {sign} {line}"));
+            let program = host.missing_program(self.situation);
+            let program = program
+                .map(|it| format!("binary: {} replaces {}", it.display(), host.facts.version));
+            let detail = |text| Step::Detail { node: host.node.name.clone(), text };
+            self.steps.extend(lines.chain(program).map(detail));
+        }
     }
 
     fn install_keys(&mut self) -> Result {
@@ -93,6 +137,7 @@ impl Planner<'_> {
             Some(_) => format!("update the keys in {}", self.keys.place),
         };
         self.keys.complete(&inventory.nodes, &inventory.balancers, self.clock)?;
+        self.steps.extend(report::old_names(self.situation, &self.keys));
         self.save(&text)?;
         let is_behind = |host: &Host<'_>| {
             !host.certificate_changes(&self.keys).is_empty()
@@ -117,14 +162,28 @@ impl Planner<'_> {
             Some(call).filter(|_| !host.facts.is_active)
         });
         let needs_update = |host: &Host<'_>| {
-            let Facts { is_active, is_stale, program, .. } = &host.facts;
-            let has_old_settings = *is_stale || !host.lacks(host.settings(situation)).is_empty();
-            (*is_active && has_old_settings)
+            let Facts { is_active, program, .. } = &host.facts;
+            (*is_active && host.needs_restart(situation))
                 || ((*is_active || program.is_some()) && host.missing_program(situation).is_some())
         };
+        self.change(|host, _| {
+            let changes = host.lacks(host.settings(situation));
+            let call =
+                Call::new(&host.node.name, Action::Install { reloads: false }, "update the seeds");
+            (!changes.is_empty() && !needs_update(host)).then_some(Call { changes, ..call })
+        });
         let mut due: Vec<_> = self.hosts.iter().filter(|it| needs_update(it)).cloned().collect();
         // A bad binary stays on one host, and a repair does not wait behind a voter that is needed.
         due.sort_by_key(|host| (!host.facts.is_unproven, host.is_ready()));
+        // No voter can restart until the successor of a dead one has its vote.
+        let new = self.names(|host| !host.facts.has_data);
+        if !due.is_empty()
+            && !new.is_empty()
+            && let Ok(Some(handover)) = self.handover(|it| it.is_ready() || !it.facts.has_data)
+        {
+            self.together(new.iter().map(|it| Call::new(it, Action::Sync(vec![]), "")).collect());
+            self.together(vec![handover]);
+        }
         for host in due {
             let action =
                 Action::Update { may_vote: self.may_vote(&host), peers: self.peers(&host) };
@@ -156,9 +215,9 @@ impl Planner<'_> {
         let Some(asked) = self.hosts.iter().find(|host| host.answers()).cloned() else {
             return Err(refused("no node answers; run this command again"));
         };
-        let members = asked.facts.node.iter().flat_map(|node| node.members.clone());
+        let members = self.situation.views().flat_map(|node| &node.members);
         for member in members.filter(|it| inventory.node(it).is_none()).collect::<BTreeSet<_>>() {
-            self.ask(&asked, Action::Forget { member, seconds: DOWN_SECONDS }, "");
+            self.forget(member, DOWN_SECONDS);
         }
         // A node that has been emptied must not begin a second quorum, so all have to know of none.
         let knows_none = |host: &Host<'_>| match &host.facts.quorum {
@@ -180,7 +239,9 @@ impl Planner<'_> {
             self.ask(&asked, Action::BeginQuorum(voters), &text);
         }
         self.ask(&asked, Action::StrongRead, "");
-        self.steps.extend(report::odd_voters(self.situation).into_iter().map(Step::Warn));
+        self.hand_over_or_warn();
+        let all = self.names(|_| true);
+        self.together(all.iter().map(|name| Call::new(name, Action::CheckHttps, "")).collect());
         self.steps.extend(report::unfinished(&self.keys).map(Step::Warn));
         self.steps.extend(report::ca_warning(&self.keys, self.clock));
         self.finish("all nodes are ready and have converged");
@@ -188,9 +249,16 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Returns the call that replaces a voter with a running node, or `None` if it is no voter.
-    fn handover(&self, name: &str) -> Result<Option<Call>, String> {
-        let others = || self.hosts.iter().filter(|host| host.node.name != name);
+    /// Has a node that lists the member drop it. That node tells the others.
+    fn forget(&mut self, member: &str, seconds: u32) {
+        if let Some(asked) = self.hosts.iter().find(|host| host.lists(member)).cloned() {
+            self.ask(&asked, Action::Forget { member: member.to_owned(), seconds }, "");
+        }
+    }
+
+    /// Returns the call that replaces the voters that were removed, and adds voters up to three.
+    fn handover(&self, can_vote: impl Fn(&Host<'a>) -> bool) -> Result<Option<Call>, String> {
+        let others = || self.hosts.iter().filter(|host| !self.order.removes(&host.node.name));
         let known = others().filter_map(|host| Some((host, host.quorum()?)));
         let newest = known.max_by_key(|(_, it)| (it.generation, it.epoch, it.voting()));
         let Some((asked, status)) = newest else {
@@ -203,22 +271,53 @@ impl Planner<'_> {
             };
         };
         let voters: Vec<_> = status.voters.iter().map(|voter| voter.name.clone()).collect();
-        if !voters.iter().any(|voter| voter == name) {
+        let stays = |name: &&String| self.keys.has_member(name) && !self.order.removes(name);
+        let mut next: Vec<_> = voters.iter().filter(stays).cloned().collect();
+        let (all_stay, wanted) = (next == voters, voters.len().max(3));
+        let spares = others().filter(|host| can_vote(host) && !voters.contains(&host.node.name));
+        next.extend(spares.map(|host| host.node.name.clone()));
+        next.truncate(wanted);
+        if all_stay && (next == voters || next.len() < wanted) {
             return Ok(None);
         }
-        let mut next: Vec<_> = voters.iter().filter(|it| *it != name).cloned().collect();
-        let is_spare = |host: &&Host<'_>| host.is_ready() && !voters.contains(&host.node.name);
-        if let Some(spare) = others().find(is_spare) {
-            next.push(spare.node.name.clone());
-        } else if let Some(node) = self.nodes().iter().find(|it| !voters.contains(&it.name)) {
+        let is_idle = |name: &String| {
+            !voters.contains(name) && !next.contains(name) && !self.order.removes(name)
+        };
+        if next.len() < voters.len()
+            && let Some(node) = self.nodes().iter().find(|it| is_idle(&it.name))
+        {
             return Err(format!("{}, which would take the vote, is not ready", node.name));
-        } else {
+        }
+        if next.len() < wanted {
             // An even number survives no more failures than one less.
             next.sort_by_key(|voter| *voter != asked.node.name);
             next.truncate(next.len().saturating_sub(1) | 1);
         }
-        let text = format!("take the vote of {name}; the voters become {}", next.join(", "));
+        let is_down = |name: &&String| {
+            asked.vote_of(name) == Some(VoterState::Absent)
+                && !self.hosts.iter().any(|host| host.node.name == **name && host.answers())
+        };
+        if 2 * voters.iter().filter(is_down).count() >= voters.len() {
+            return Err("most of them are down (see \"Strong keys have no majority\" in \
+                        deploy/docs/RUNBOOKS.md)"
+                .into());
+        }
+        if let Some(name) = next.iter().find(is_down) {
+            return Err(format!("the voter {name} is down"));
+        }
+        let text = format!("change the voters from {} to {}", voters.join(", "), next.join(", "));
         Ok(Some(Call::new(&asked.node.name, Action::SetVoters(next), text)))
+    }
+
+    fn hand_over_or_warn(&mut self) {
+        match self.handover(Host::is_ready) {
+            Ok(handover) => self.together(Vec::from_iter(handover)),
+            Err(why) => {
+                self.warn(format!(
+                    "the voters stay as they are until the next `up`, because {why}"
+                ));
+            }
+        }
     }
 
     /// Such a node has no keys to lock out.
@@ -244,20 +343,20 @@ impl Planner<'_> {
             return Ok(());
         }
         let Some(host) = self.hosts.iter().find(|host| host.node.name == name) else {
-            return Err(refused(format!(
-                "{name} cannot leave. If it is lost or stolen, run: \
-                 deploy/cluster.sh --force remove {name}"
-            )));
+            return Err(refused(format!("{name} cannot leave. {}", checks::if_gone(name))));
         };
         if !host.answers() && !host.facts.has_left {
             return Err(refused(format!(
-                "{name} is not running, so it cannot hand over its writes. \
-                 Start it with up, or give them up with: deploy/cluster.sh --force remove {name}"
+                "{name} is not running, so it cannot hand over its writes; first run: \
+                 deploy/cluster.sh up. {}",
+                checks::if_gone(name)
             )));
         }
-        let handover = self
-            .handover(name)
-            .map_err(|why| refused(format!("{name} cannot hand over its vote, because {why}")))?;
+        let handover = self.handover(Host::is_ready).map_err(|why| {
+            refused(format!(
+                "the voters cannot change, because {why}; first run: deploy/cluster.sh up"
+            ))
+        })?;
         self.claim();
         self.together(Vec::from_iter(handover));
         let leave = Call::new(name, Action::Leave, "leave the cluster and disable the service");
@@ -272,7 +371,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    pub(super) fn lock_out(&mut self) -> Result {
+    /// Removes a dead or stolen node.
+    pub(super) fn abandon(&mut self) -> Result {
         let name = self.argument();
         let is_listed = self.situation.inventory.node(name).is_some();
         if self.drop_if_never_installed() {
@@ -281,14 +381,31 @@ impl Planner<'_> {
         if !self.is_known(name) {
             return Err(self.no_such_node(name));
         }
-        if self.keys.has_node(name) || !self.keys.ledger.was_stolen(name) {
-            self.keys.report_theft(name, self.clock)?;
+        if self.order.declares_theft() {
+            self.warn_of_theft();
+            if !self.keys.ledger.bans(name) {
+                self.keys.report_theft(name, self.clock)?;
+            }
+            self.save("delete its certificate, and create the CA that will lock it out")?;
+        } else if self.situation.is_connected(name) {
+            return Err(refused(format!(
+                "{name} is still connected to the cluster. If it has only just died, retry in a \
+                 minute. Otherwise switch it off, or remove it without --dead"
+            )));
+        } else {
+            self.keys.remove_node(name);
+            self.save("delete its certificate")?;
         }
-        self.save("delete its certificate, and create the CA that will lock it out")?;
         self.steps.extend(is_listed.then(|| Step::Drop(name.to_owned())));
         self.publish("", "")?;
         self.finish(&format!("removed {name}"));
-        if !self.keys.stolen().is_empty() {
+        if self.order.dead {
+            self.say(format!(
+                "its key stays valid until the next rotate-certs. If somebody else may have its \
+                 disk, now or later, run: deploy/cluster.sh remove {name} --stolen"
+            ));
+            self.say("add any replacement to the inventory, and run: deploy/cluster.sh up");
+        } else if !self.keys.stolen().is_empty() {
             self.say(format!(
                 "its keys still work. To lock it out, give {}new/ca.pem to your HTTPS clients, and \
                  run: deploy/cluster.sh rotate-certs, and then rotate-gossip-key",
@@ -296,28 +413,48 @@ impl Planner<'_> {
             ));
         }
         // This comes last, because a thief can keep the voters from changing.
-        let mut views = self.hosts.iter().filter_map(Host::quorum);
-        let has_majority = views.any(|status| 2 * status.voting() > status.voters.len());
-        match self.handover(name) {
-            Ok(Some(_)) if !has_majority => self.warn(format!(
-                "{name} is still a voter, because there is no majority to replace it; see \"Strong \
-                 keys have no majority\" in deploy/docs/RUNBOOKS.md"
-            )),
-            Ok(handover) => self.together(Vec::from_iter(handover)),
-            Err(why) => self.fail(format!(
-                "{name} may still be a voter, because {why}; go on with the lockout, and then run \
-                 this command again"
-            )),
-        }
-        let forget = Action::Forget { member: name.to_owned(), seconds: 0 };
-        let asked = self.names(|host| host.lists(name)).into_iter().take(1);
-        self.together(asked.map(|asked| Call::new(&asked, forget.clone(), "")).collect());
+        self.hand_over_or_warn();
+        self.forget(name, if self.order.dead { DOWN_SECONDS } else { 0 });
         Ok(())
     }
 
+    /// A backup installs nothing, so the keys may be stale or lost. But a thief must not supply it.
+    fn admit_for_backup(&mut self) {
+        let mut hosts = Vec::new();
+        for node in self.nodes() {
+            match self.situation.facts.get(&node.name) {
+                Some(Ok(facts)) => hosts.push(Host::new(node, facts, &self.keys)),
+                Some(Err(why)) => self.skip(&node.name, &format!("cannot be reached: {why}")),
+                None => {}
+            }
+        }
+        for host in &hosts {
+            let (node, keys) = (host.node, &self.keys);
+            let accuses = |other: &&Host<'_>| {
+                other.node.name != node.name && other.record.ledger.suspects(node)
+            };
+            let is_foreign = keys.cluster().is_some() && !host.is_related_to(keys);
+            if let Some(witness) = hosts.iter().find(accuses) {
+                self.skip(
+                    &node.name,
+                    &format!("is skipped: {} calls it stolen", witness.node.name),
+                );
+            } else if host.may_be_stolen(keys) {
+                self.skip(&node.name, "is skipped: it may be stolen");
+            } else if is_foreign || host.has_other_data() || host.other_name().is_some() {
+                self.skip(&node.name, "is skipped: it is another node, or from another cluster");
+            } else {
+                self.hosts.push(host.clone());
+            }
+        }
+    }
+
     pub(super) fn backup(&mut self) -> Result {
+        self.admit_for_backup();
         let Some(from) = self.hosts.iter().find(|host| host.is_ready()).cloned() else {
-            return Err(refused("no node is ready"));
+            return Err(refused(
+                "no member is ready; start one, and delete any stolen host from the inventory",
+            ));
         };
         if !self.order.force {
             // A host that ssh has missed may be running all the same.
@@ -337,6 +474,7 @@ impl Planner<'_> {
         let (situation, backup) = (self.situation, PathBuf::from(self.argument()));
         self.require_hosts(|_| true)?;
         self.steps.push(Step::Verify(backup.clone()));
+        self.show_changes();
         let aside = format!("before-restore-{}", self.now().replace(':', ""));
         let with_data = self.names(|host| host.facts.has_data).join(", ");
         if !with_data.is_empty() {

@@ -1,5 +1,6 @@
 //! The planner against a model of the hosts, which checks the rules at every step.
 
+mod advice;
 mod world;
 
 use std::collections::BTreeMap;
@@ -8,9 +9,9 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use self::world::{Fault, Machine, Run, World};
-use super::checks::RECORD;
+use self::world::{Fault, Lines, Machine, Run, World};
 use super::step::Action;
+use super::{Keys, RECORD};
 use crate::offline::token::make_keys;
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::system::GossipKey;
@@ -28,12 +29,16 @@ fn pick<'a>(rng: &mut StdRng, from: &[&'a str]) -> &'a str {
 }
 
 fn draw_command(rng: &mut StdRng) -> String {
-    match rng.random_range(0..14) {
+    match rng.random_range(0..18) {
         0 => format!("remove {}", pick(rng, &NAMES)),
         1 => format!("--force remove {}", pick(rng, &NAMES[2..4])),
         2 => "--force rotate-certs".to_owned(),
         3..5 => format!("--overwrite {} up", NAMES[0]),
         5..7 => "up".to_owned(),
+        7 => format!("remove {} --dead", pick(rng, &NAMES[1..])),
+        8 => format!("remove {} --stolen", pick(rng, &NAMES[2..4])),
+        9 => "renew-certs --drop-old-names".to_owned(),
+        10 => OVERWRITE_ALL.to_owned(),
         _ => pick(rng, &ROUTINE).to_owned(),
     }
 }
@@ -42,9 +47,12 @@ fn draw_command(rng: &mut StdRng) -> String {
 fn draw_event(rng: &mut StdRng, world: &mut World) {
     let (name, at) = (pick(rng, &NAMES), rng.random_range(..2_usize));
     let latest = world.latest;
-    match rng.random_range(0..24) {
+    match rng.random_range(0..27) {
         0..2 => world.machine(name).is_off = true,
-        2..7 => world.machines.values_mut().for_each(|machine| machine.is_off = false),
+        2..7 => world
+            .machines
+            .values_mut()
+            .for_each(|it| (it.is_off, it.is_read_only) = (it.is_dead, false)),
         7..14 => world.operators[1 - latest] = world.operators[latest].clone(),
         14..17 => world.operators[1 - latest].keys = world.operators[latest].keys.clone(),
         17 => *world.machine(name) = Machine::default(),
@@ -52,10 +60,40 @@ fn draw_event(rng: &mut StdRng, world: &mut World) {
         19 => world.machine(NAMES[0]).edit("keys/ops.pub.pem", None),
         20 => world.operators[at].program.push('+'),
         21 => drop(world.operators[at].keys.insert("more.pub.pem".into(), make_keys().unwrap().1)),
-        22 if !world.operators[at].nodes.contains(&NAMES[4].to_owned()) => {
-            world.operators[at].nodes.push(NAMES[4].to_owned());
-        }
+        22 => world.machine(name).is_read_only = true,
+        23 => world.operators[at].keys.clear(),
+        24 => world.machine(name).reinstall(),
+        25 => world.machine("n2").die(),
         _ => {}
+    }
+}
+
+/// Edits an inventory, or replaces it with one of the `older` ones.
+fn draw_edit(rng: &mut StdRng, inventory: &mut Lines, older: &mut Vec<Lines>) {
+    older.push(inventory.clone());
+    let (nodes, new) = (&mut inventory.nodes, pick(rng, &["n3", "n5", "n5", "n6"]).to_owned());
+    let at = rng.random_range(..nodes.len());
+    match rng.random_range(0..16) {
+        0..2 if !nodes.contains(&new) => nodes.push(new),
+        2 if !nodes.contains(&new) && at > 0 => nodes[at] = new,
+        3 => inventory.network = rng.random_range(0..3),
+        4..6 => *inventory = older[rng.random_range(..older.len())].clone(),
+        _ => {}
+    }
+}
+
+/// A rotation that has succeeded must have reached every member that is connected to the cluster.
+fn check_revocation(world: &World, operator: usize) {
+    let key = &world.operators[operator].keys["ops.pub.pem"];
+    let has_key = |name: &String| world.machines[name].trusted().contains(key);
+    let is_stolen = |name: &String| {
+        let keys = Keys::new(String::new(), world.operators[operator].keys.clone());
+        keys.unwrap().ledger.was_stolen(name)
+    };
+    for name in world.machines.keys().filter(|name| has_key(name) && world.is_running(name)) {
+        for peer in world.reached_by(name) {
+            assert!(has_key(&peer) || is_stolen(&peer), "the old key still works on {peer}");
+        }
     }
 }
 
@@ -68,20 +106,32 @@ fn random_commands_from_two_copies_of_the_keys_keep_the_rules() {
     for seed in first..first + seeds {
         println!("seed {seed}");
         let (mut rng, mut world) = (StdRng::seed_from_u64(seed), World::new(seed));
+        let mut older = Vec::new();
         for _ in 0..16 {
             draw_event(&mut rng, &mut world);
             let first = rng.random_range(..2_usize);
+            draw_edit(&mut rng, &mut world.operators[first].inventory, &mut older);
             let operators = [first, 1 - first].into_iter().take(rng.random_range(1..=2));
             let mut runs: Vec<Run> = Vec::new();
             runs.extend(operators.map(|at| World::begin(at, &draw_command(&mut rng))));
-            let mut at = 0;
+            let (mut at, is_alone) = (0, runs.len() == 1);
             while !runs.is_empty() {
                 at = (at + usize::from(rng.random_ratio(1, 8))) % runs.len();
                 let faults =
                     [Fault::Before, Fault::Midway(rng.random_range(..4_usize)), Fault::After];
                 let fault = faults.get(rng.random_range(..240_usize)).copied();
                 let Some(has_succeeded) = world.advance(&mut runs[at], fault) else { continue };
-                let said = runs.remove(at).said;
+                let Run { operator, line, said, .. } = runs.remove(at);
+                if has_succeeded && is_alone && line == "rotate-token-key" {
+                    check_revocation(&world, operator);
+                } else if said.contains("nothing was changed") || said.contains("was missed") {
+                    let mut healed = world.clone();
+                    advice::follow(&mut healed, operator, &line, &said);
+                    // Otherwise the trouble piles up.
+                    if runs.is_empty() && rng.random_ratio(1, 2) {
+                        world = healed;
+                    }
+                }
                 let end =
                     ["is older", "by hand", "was removed"].into_iter().find(|it| said.contains(it));
                 let end = if has_succeeded { "success" } else { end.unwrap_or("other") };
@@ -98,7 +148,7 @@ fn random_commands_from_two_copies_of_the_keys_keep_the_rules() {
 fn a_command_that_fails_at_any_step_says_so_and_a_rerun_completes_it() {
     let mut start = World::new(1);
     start.operators[0].program.push('+');
-    let others = ["remove n1", "--force remove n1", "--force rotate-certs", "restore backup"];
+    let others = ["remove n1", "remove n1 --stolen", "--force rotate-certs", "restore backup"];
     for command in ROUTINE.into_iter().chain(others) {
         let mut clean = start.clone();
         clean.must(0, command);
@@ -115,7 +165,7 @@ fn a_command_that_fails_at_any_step_says_so_and_a_rerun_completes_it() {
                 let case = format!("{command}, {fault:?} step {step}: {}", run.said);
                 assert!(!has_succeeded || run.said.contains("cannot be reached"), "{case}");
                 // The last step of a plain removal takes the node out of the inventory.
-                if command != "remove n1" || world.operators[0].nodes.len() == 4 {
+                if command != "remove n1" || world.operators[0].inventory.nodes.len() == 4 {
                     world.run(0, command).expect(&case);
                 }
                 assert_eq!(world.voters, clean.voters, "{case}");
@@ -151,7 +201,8 @@ fn interrupt(mut world: World, mut run: Run, files: usize) {
     while rival.next_change().is_none() {
         assert_eq!(world.advance(&mut rival, None), None);
     }
-    assert_eq!(world.advance(&mut run, Some(Fault::Midway(files))), Some(false));
+    // A revocation would go on with the other hosts, but its operator is cut off too.
+    assert_ne!(world.advance(&mut run, Some(Fault::Midway(files))), Some(true));
     world.clone().finish(rival).expect_err("it has looked before the step");
     let mut completed = world.clone();
     completed.must(0, "up");
@@ -219,7 +270,7 @@ fn an_older_copy_that_retires_the_same_credentials_can_take_over() {
 
 #[test]
 #[ignore = "slow"]
-fn a_change_by_hand_stands_until_the_keys_follow_it_even_on_the_hosts_of_0_1_0() {
+fn a_change_by_hand_stands_until_the_keys_follow_it_even_on_hosts_without_a_record() {
     for has_record in [true, false] {
         let mut world = World::new(1);
         let second = make_keys().unwrap().1;
@@ -262,7 +313,11 @@ fn a_stolen_host_has_no_say_and_gets_nothing_more() {
     assert!(!world.must(0, "rotate-certs").contains("can return"), "the old CA must not vouch");
     world.must(0, "rotate-gossip-key");
     world.operators[1].keys = world.operators[0].keys.clone();
-    world.refuses(1, "up", "n3 was removed as lost or stolen");
+    for command in ["up", "up --overwrite n3", "renew-certs --overwrite n3"] {
+        world.refuses(1, command, "n3 was removed as stolen");
+    }
+    world.operators[1].inventory.nodes[2] = "N3".to_owned();
+    world.refuses(1, "up", "N3 was removed as stolen");
     assert!(world.machines["n3"].facts.files == stolen.facts.files);
     assert!(!world.machines["n1"].accepts(&stolen));
     assert_eq!(world.voters, ["n1", "n2", "n4"]);
@@ -274,36 +329,42 @@ fn a_dead_quorum_fails_up_but_blocks_nothing() {
     world.machine("n1").is_off = true;
     world.machine("n2").is_off = true;
     world.run(0, "up").unwrap_err();
-    for command in ["renew-certs", "--force rotate-token-key", "--force remove n1"] {
+    for command in ["renew-certs", "--force remove n1"] {
         assert!(world.must(0, command).contains("except for"));
     }
-    world.must(0, "--force rotate-certs");
+    for command in ["rotate-token-key", "rotate-certs", "rotate-gossip-key"] {
+        let before = world.machines["n3"].trusted();
+        assert!(world.run(0, command).unwrap_err().contains("n2 was missed"));
+        assert!(!before.is_subset(&world.machines["n3"].trusted()));
+    }
     *world.machine("n2") = Machine::default();
-    assert!(world.must(0, "up").contains("n1 is still a voter"));
-    world.must(0, "--force remove n1");
+    world.must(0, "up");
     assert_eq!(world.voters, ["n2", "n3", "n4"]);
 }
 
 #[test]
 fn the_keys_belong_to_one_cluster_and_a_host_to_one_member() {
     let mut world = World::new(1);
-    world.operators[1].nodes = vec!["n5".to_owned()];
+    world.operators[1].inventory.nodes = vec!["n5".to_owned()];
     for command in ["up", "restore backup"] {
         world.refuses(1, command, "For a drill");
     }
-    world.operators[1].nodes = vec!["n1".to_owned(), "n2".to_owned()];
-    for command in ROUTINE.into_iter().chain(["--force rotate-certs", "remove n1"]) {
+    world.operators[1].inventory.nodes = vec!["n1".to_owned(), "n2".to_owned()];
+    for command in ["up", "up --force", "renew-certs", "rotate-certs", "remove n1"] {
         world.refuses(1, command, "lacks the member n3");
     }
-    world.operators[1].nodes = vec!["n5".to_owned()];
+    for command in ["rotate-token-key", "rotate-gossip-key", "rotate-certs --stolen"] {
+        assert!(world.clone().run(1, command).unwrap_err().contains("n3 was missed"));
+    }
+    world.operators[1].inventory.nodes = vec!["n5".to_owned()];
     world.refuses(1, "renew-certs", "n5           is not installed");
     world.operators[1].keys.clear();
     world.machine("n5").facts.has_data = true;
-    world.refuses(1, "up", "has other data");
+    world.refuses(1, "up", "other data");
     world.must(1, "restore backup");
-    world.operators[0].nodes.push("n5".to_owned());
+    world.operators[0].inventory.nodes.push("n5".to_owned());
     world.refuses(0, "up", "another cluster");
-    world.operators[0].nodes.pop();
+    world.operators[0].inventory.nodes.pop();
     *world.machine("n4") = world.machines["n3"].clone();
     world.refuses(0, "up", "is the member n3");
 }
@@ -346,22 +407,112 @@ fn what_an_interrupted_command_has_begun_binds_the_next() {
 
     let mut world = World::new(1);
     world.must(0, "--force remove n4");
-    world.operators[1].nodes.pop();
+    world.operators[1].inventory.nodes.pop();
     let said = world.must(1, "--overwrite n1 --overwrite n2 --overwrite n3 up");
     assert!(said.contains("the keys of n4 still work"), "{said}");
     world.refuses(1, "rotate-gossip-key", "rotate-certs");
 }
 
 #[test]
-fn a_node_that_was_never_installed_is_just_dropped_and_a_sole_voter_is_named() {
+fn a_node_that_was_never_installed_is_just_dropped_and_a_sole_voter_becomes_three() {
     let mut world = World::new(1);
     for command in ["remove n5", "--force remove n5"] {
-        world.operators[0].nodes.push("n5".to_owned());
+        world.operators[0].inventory.nodes.push("n5".to_owned());
         world.must(0, command);
         assert!(world.operators[0].keys == world.operators[1].keys);
     }
     world.must(0, "remove n4");
     world.must(0, "remove n3");
-    world.operators[0].nodes.push("n5".to_owned());
-    assert!(world.must(0, "up").contains("kvs quorum set n1,n2,n5"));
+    world.operators[0].inventory.nodes.push("n5".to_owned());
+    world.must(0, "up");
+    world.voters.sort();
+    assert_eq!(world.voters, ["n1", "n2", "n5"]);
+}
+
+#[test]
+fn a_dead_host_is_replaced_with_two_commands_and_can_be_called_stolen_later() {
+    for commands in [["remove n3 --dead", "up"], ["up", "remove n3 --dead"]] {
+        let mut world = World::new(1);
+        world.must(0, "remove n4");
+        world.refuses(0, "remove n3 --dead", "still connected");
+        world.machine("n3").die();
+        world.refuses(0, "rotate-certs", "remove n3 --dead");
+        world.refuses(0, "remove n3 --dead --force", "contradicts");
+        world.operators[0].inventory.nodes.push("n5".to_owned());
+        let said = commands.map(|command| world.must(0, command)).concat();
+        assert!(said.contains("its key stays valid"), "{said}");
+        assert_eq!(world.voters, ["n1", "n2", "n5"]);
+        assert!(world.must(0, "rotate-certs").contains("can return"));
+        world.must(0, "remove n3 --stolen");
+        assert!(!world.must(0, "rotate-certs").contains("can return"));
+    }
+}
+
+#[test]
+fn overwriting_hides_neither_a_member_that_is_off_nor_a_theft() {
+    let mut world = World::new(1);
+    world.operators[0].inventory.nodes.push("n5".to_owned());
+    world.must(0, "up");
+    world.machine("n5").is_off = true;
+    world.refuses(1, OVERWRITE_ALL, "lacks the member n5");
+
+    world.machine("n5").is_off = false;
+    world.must(0, "remove n1 --stolen");
+    world.must(0, "rotate-certs");
+    assert!(world.must(1, "backup").contains("from n2"));
+    world.operators[0].keys.clear();
+    world.latest = 1;
+    let said = world.run(1, "up").unwrap_err();
+    advice::follow(&mut world, 1, "up", &said);
+    world.operators[1].inventory.nodes.push("n1".to_owned());
+    world.refuses(1, "up --overwrite n1", "n1 was removed as stolen");
+}
+
+#[test]
+fn a_stolen_name_that_0_2_0_has_reused_works_only_on_its_new_host() {
+    let mut world = World::new(1);
+    let stolen = world.machines["n3"].clone();
+    world.must(0, "remove n3 --stolen");
+    world.must(0, "rotate-certs");
+    world.machines.values_mut().for_each(|machine| machine.lockouts.clear());
+    let install_on = |world: &mut World, ssh: &str| {
+        let text = world.operators[0].keys.get_mut("ledger.json").unwrap();
+        let mut ledger: serde_json::Value = serde_json::from_str(text).unwrap();
+        ledger["hosts"]["n3"] = ssh.into();
+        *text = ledger.to_string();
+    };
+    install_on(&mut world, "n3");
+    *world.machine("n3") = Machine::default();
+    world.operators[0].inventory.nodes.push("n3".to_owned());
+    for command in ROUTINE {
+        world.must(0, command);
+    }
+    install_on(&mut world, "elsewhere");
+    world.clone().must(0, "up");
+    for machine in [stolen, Machine::default()] {
+        *world.machine("n3") = machine;
+        for command in ["up", "renew-certs", "up --overwrite n3"] {
+            world.refuses(0, command, "may be the host that was stolen");
+        }
+    }
+}
+
+#[test]
+fn a_lockout_can_be_completed_after_its_new_ca_was_overwritten() {
+    let mut world = World::new(1);
+    world.must(0, "remove n4 --stolen");
+    world.operators[1] = world.operators[0].clone();
+    let (mut run, before) = (World::begin(0, "rotate-certs"), world.machines["n1"].trusted());
+    while world.machines["n1"].trusted() == before {
+        assert_eq!(world.advance(&mut run, None), None);
+    }
+    world.must(1, "up --overwrite n1");
+    world.must(1, "rotate-certs");
+}
+
+#[test]
+fn a_cluster_of_0_1_0_is_refused() {
+    let mut world = World::new(1);
+    world.machine("n1").facts.version = "kvs 0.1.0".to_owned();
+    world.refuses(0, "up", "first upgrade it to 0.2.0");
 }

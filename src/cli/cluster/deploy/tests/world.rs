@@ -4,17 +4,18 @@
 //! does the same with the script and real nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::Path;
 use std::sync::Arc;
 
 use clap::Parser;
 use parking_lot::Mutex;
 
-use crate::cluster::deploy::checks::RECORD;
 use crate::cluster::deploy::facts::{Facts, NodeFacts, Quorum};
 use crate::cluster::deploy::step::{Action, Call, Step};
-use crate::cluster::deploy::{Changes, Command, Files, Keys, Order, Program, Situation, planner};
-use crate::cluster::inventory::Inventory;
+use crate::cluster::deploy::{
+    Changes, Files, Keys, Order, Program, RECORD, Situation, planner, script,
+};
+use crate::cluster::inventory::{Inventory, Node};
+use crate::offline::identity::hosts_in;
 use kvs_client::api::{QuorumStatus, VoterState};
 use kvs_core::model::status::NamedVoter;
 use kvs_core::proto::secret::Secret;
@@ -28,11 +29,14 @@ const NOW: u64 = 1_767_225_600_000_000;
 pub(super) struct Machine {
     pub facts: Facts,
     pub is_off: bool,
+    /// Whether it stays off for good.
+    pub is_dead: bool,
+    pub is_read_only: bool,
     /// What it has once trusted, and a command or its root has taken away.
     dropped: BTreeSet<String>,
     dropped_by_hand: BTreeSet<String>,
     /// The nodes whose lockout has been announced here.
-    lockouts: BTreeSet<String>,
+    pub lockouts: BTreeSet<String>,
 }
 
 impl Machine {
@@ -50,6 +54,16 @@ impl Machine {
 
     pub(super) fn accepts(&self, other: &Self) -> bool {
         self.cas().contains(&issuers(&other.facts.files["node.pem"])[0])
+    }
+
+    pub(super) fn die(&mut self) {
+        (self.is_off, self.is_dead) = (true, true);
+    }
+
+    /// Keeps only its data disk.
+    pub(super) fn reinstall(&mut self) {
+        let facts = Facts { has_data: self.facts.has_data, ..Facts::default() };
+        *self = Self { facts, ..Self::default() };
     }
 
     pub(super) fn edit(&mut self, name: &str, text: Option<String>) {
@@ -80,8 +94,16 @@ fn apply(files: &mut Files, changes: &[(String, Option<String>)]) {
 #[derive(Clone, Default)]
 pub(super) struct Operator {
     pub keys: Files,
-    pub nodes: Vec<String>,
+    pub inventory: Lines,
     pub program: String,
+}
+
+/// What an inventory says.
+#[derive(Clone, Default)]
+pub(super) struct Lines {
+    pub nodes: Vec<String>,
+    /// Is part of every address.
+    pub network: u8,
 }
 
 /// A command in progress.
@@ -93,6 +115,9 @@ pub(super) struct Run {
     facts: BTreeMap<String, Result<Facts, String>>,
     /// What each host trusted when this command last saw or changed it.
     seen: BTreeMap<String, BTreeSet<String>>,
+    skipped: BTreeSet<String>,
+    missed: BTreeSet<String>,
+    pub line: String,
     pub said: String,
 }
 
@@ -119,19 +144,23 @@ pub(super) struct World {
     /// The operator who has last changed a host.
     pub latest: usize,
     pub voters: Vec<String>,
+    /// Whether an operator has replaced the CA by hand, which cuts the nodes off for a moment.
+    pub has_new_ca: bool,
     pub time: Arc<Fixed>,
 }
 
 impl World {
-    /// The first operator has installed n1 to n4, and the second has a copy. n5 is bare.
+    /// The first operator has installed n1 to n4, and the second has a copy. The rest are bare.
     pub(super) fn new(seed: u64) -> Self {
-        let names: Vec<_> = (1..=5).map(|at| format!("n{at}")).collect();
-        let operator = Operator { nodes: names[..4].to_vec(), ..Operator::default() };
+        let names: Vec<_> = (1..=6).map(|at| format!("n{at}")).collect();
+        let inventory = Lines { nodes: names[..4].to_vec(), ..Lines::default() };
+        let operator = Operator { inventory, ..Operator::default() };
         let mut world = Self {
             machines: names.into_iter().map(|name| (name, Machine::default())).collect(),
             operators: [operator, Operator::default()],
             latest: 0,
             voters: Vec::new(),
+            has_new_ca: false,
             time: Fixed::new(NOW, seed),
         };
         world.must(0, "up");
@@ -157,6 +186,9 @@ impl World {
             steps,
             facts: BTreeMap::new(),
             seen: BTreeMap::new(),
+            skipped: BTreeSet::new(),
+            missed: BTreeSet::new(),
+            line: command.to_owned(),
             said: String::new(),
         }
     }
@@ -195,7 +227,15 @@ impl World {
 
     /// Takes one step or makes one call. Returns whether the command has succeeded, once it has ended.
     pub(super) fn advance(&mut self, run: &mut Run, fault: Option<Fault>) -> Option<bool> {
-        let Some(step) = run.steps.pop_front() else { return Some(true) };
+        let Some(step) = run.steps.pop_front() else {
+            for name in &run.missed {
+                run.said.extend([
+                    name,
+                    " was missed; once the cause is fixed, run: deploy/cluster.sh up\n",
+                ]);
+            }
+            return Some(run.missed.is_empty());
+        };
         let operator = &mut self.operators[run.operator];
         let mut has_failed = fault.is_some();
         match step {
@@ -209,7 +249,20 @@ impl World {
                     self.look(run, &call.node, has_failed);
                     return None;
                 }
+                if run.skipped.contains(&call.node) && (call.is_attempt || call.expected.is_some())
+                {
+                    return None;
+                }
+                let is_taken_over = self.is_taken_over(&call);
                 has_failed |= fault == Some(Fault::Before) || !self.call(run, &call, fault);
+                if has_failed && call.is_attempt && !is_taken_over {
+                    run.seen.remove(&call.node);
+                    run.skipped.insert(call.node.clone());
+                    run.missed.insert(call.node);
+                    return None;
+                } else if has_failed {
+                    run.said.extend(["failed on ", &call.node, "; ", script::advice(&call.action)]);
+                }
             }
             _ if fault == Some(Fault::Before) => {}
             Step::Then(command) => {
@@ -222,8 +275,11 @@ impl World {
                 }
             }
             Step::Save { changes, .. } => apply(&mut operator.keys, &changes),
-            Step::Drop(name) => operator.nodes.retain(|node| *node != name),
-            Step::Say(text) | Step::Warn(text) => run.said.extend([&text, "\n"]),
+            Step::Drop(name) => operator.inventory.nodes.retain(|node| *node != name),
+            Step::Miss(name) => drop(run.missed.insert(name)),
+            Step::Say(text) | Step::Warn(text) | Step::Detail { text, .. } => {
+                run.said.extend([&text, "\n"]);
+            }
             Step::Fail(text) => {
                 run.said += &text;
                 has_failed = true;
@@ -234,11 +290,18 @@ impl World {
     }
 
     fn plan(&self, run: &Run) -> crate::error::Result<Vec<Step>> {
-        let Operator { keys, nodes, program } = self.operators[run.operator].clone();
-        let lines = nodes.iter().map(|name| ["node ", name, " ", name, ".test\n"].concat());
+        let Operator { keys, inventory, program } = self.operators[run.operator].clone();
+        let Lines { nodes, network } = inventory;
+        let node = |name: &String| Node {
+            ssh: name.clone(),
+            ..Node::parse(&format!("{name}={name}.net{network}")).unwrap()
+        };
         let situation = Situation {
             order: run.order.clone(),
-            inventory: Inventory::parse(Path::new("cluster.conf"), &lines.collect::<String>())?,
+            inventory: Inventory {
+                nodes: nodes.iter().map(node).collect(),
+                ..Inventory::default()
+            },
             keys: Keys::new("keys/".to_owned(), keys)?,
             programs: [(
                 String::new(),
@@ -250,13 +313,13 @@ impl World {
         planner::plan(&situation, &Clock::from_source(self.time.clone()))
     }
 
-    fn is_running(&self, name: &str) -> bool {
+    pub(super) fn is_running(&self, name: &str) -> bool {
         let machine = &self.machines[name];
         machine.facts.is_active && !machine.is_off
     }
 
     /// Returns the running nodes that `name` can talk to, itself included.
-    fn reached_by(&self, name: &str) -> Vec<String> {
+    pub(super) fn reached_by(&self, name: &str) -> Vec<String> {
         let own = &self.machines[name];
         let running = self.machines.iter().filter(|(name, _)| self.is_running(name));
         running
@@ -273,7 +336,7 @@ impl World {
     fn look(&self, run: &mut Run, name: &str, has_failed: bool) {
         let machine = &self.machines[name];
         run.seen.remove(name);
-        if has_failed || machine.is_off {
+        if has_failed || machine.is_off || run.skipped.contains(name) {
             run.facts.insert(name.to_owned(), Err("no route to host".to_owned()));
             return;
         }
@@ -295,20 +358,32 @@ impl World {
                 Quorum::Known(QuorumStatus { generation: 1, epoch: 1, voters, votes_lost: false })
             };
             let cluster = Some(Secret::parse(&facts.files["gossip.key"]).unwrap().cluster_id());
-            facts.node =
-                Some(NodeFacts { cluster, is_ready: true, connected, ..NodeFacts::default() });
+            facts.node = Some(NodeFacts {
+                cluster,
+                is_ready: true,
+                members: connected.clone(),
+                connected,
+                ..NodeFacts::default()
+            });
             facts.sites = Some(Vec::new());
         }
         run.facts.insert(name.to_owned(), Ok(facts));
         run.seen.insert(name.to_owned(), machine.trusted());
     }
 
+    fn is_taken_over(&self, call: &Call) -> bool {
+        let record = || self.machines[&call.node].facts.record_checksum();
+        call.expected.as_ref().is_some_and(|expected| *expected != record())
+    }
+
     /// Returns whether the call has succeeded.
     fn call(&mut self, run: &mut Run, call: &Call, fault: Option<Fault>) -> bool {
         let Call { node, action, expected, changes, program, .. } = call;
         let machine = &self.machines[node];
-        let record = machine.facts.record_checksum();
-        if machine.is_off || expected.as_ref().is_some_and(|expected| *expected != record) {
+        if machine.is_off
+            || (machine.is_read_only && expected.is_some())
+            || self.is_taken_over(call)
+        {
             return false;
         }
         if let Some(Fault::Midway(files)) = fault {
@@ -370,6 +445,16 @@ impl World {
         }
         let was_whole = self.is_whole();
         let before = self.machines[name].trusted();
+        if let Some((_, Some(new))) = changes.iter().find(|(file, _)| file == "node.pem")
+            && let Some(settings) = self.machines[name].facts.files.get("kvs.toml")
+            && !self.has_new_ca
+        {
+            let is_in_use = |host: &String| settings.contains(&format!("\"{host}:8080"));
+            assert!(
+                hosts_in(new).iter().any(is_in_use),
+                "{name} has lost the address that it uses"
+            );
+        }
         apply(&mut self.machine(name).facts.files, changes);
         let after = self.machines[name].trusted();
         if call.action == Action::Claim {
@@ -389,7 +474,17 @@ impl World {
             }
             assert!(!witness.lockouts.contains(name), "{other} knows that {name} is stolen");
         }
-        assert!(run.order.force || !was_whole || self.is_whole(), "{name} has been cut off");
+        // A revocation goes on without the members that it misses.
+        let may_cut_off = call.is_attempt
+            && !(run.skipped.is_empty()
+                && self
+                    .machines
+                    .keys()
+                    .all(|it| !self.is_running(it) || run.seen.contains_key(it)));
+        assert!(
+            run.order.force || self.has_new_ca || may_cut_off || !was_whole || self.is_whole(),
+            "{name} has been cut off"
+        );
         let machine = self.machine(name);
         // A restore takes the secret away for a moment, without retiring it.
         if !matches!(call.action, Action::Clear(_)) {
@@ -398,19 +493,17 @@ impl World {
         // The record counts even if it is only staged.
         if call.changes.iter().any(|(name, _)| name == RECORD) {
             machine.dropped_by_hand.clear();
-            machine.lockouts.extend(
-                run.order
-                    .argument
-                    .clone()
-                    .filter(|_| run.order.force && run.order.command == Command::Remove),
-            );
+            machine
+                .lockouts
+                .extend(run.order.argument.clone().filter(|_| run.order.declares_theft()));
         }
     }
 
     /// Whether all running nodes trust each other.
     fn is_whole(&self) -> bool {
         let running = || self.machines.iter().filter(|(name, _)| self.is_running(name));
-        let listed = |name: &String| self.operators.iter().all(|it| it.nodes.contains(name));
+        let listed =
+            |name: &String| self.operators.iter().all(|it| it.inventory.nodes.contains(name));
         let mut members = running().filter(|(name, _)| listed(name));
         members.all(|(_, one)| running().all(|(name, other)| !listed(name) || one.accepts(other)))
     }
