@@ -51,6 +51,14 @@ groups:
           summary: "{{ $labels.instance }} cannot reach every voter"
           description: "Strong keys still work, but may not survive another failure. Start the voter, or replace it with `kvs quorum set`."
 
+      - alert: KvsTooFewVoters
+        expr: kvs_quorum_voters > 0 and kvs_quorum_voters < 3 and on (instance) sum by (instance) (kvs_members) >= 3
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster of {{ $labels.instance }} has enough members for three voters, but fewer vote"
+          description: "Strong keys stop if one voter fails. Run `deploy/cluster.sh up`, or name three voters with `kvs quorum set`."
+
       - alert: KvsNotConverged
         expr: kvs_converged == 0
         for: 15m

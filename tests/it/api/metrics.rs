@@ -70,6 +70,32 @@ fn named(text: &str) -> BTreeSet<String> {
     words.filter(is_ours).map(str::to_owned).collect()
 }
 
+#[test]
+#[ignore = "needs promtool"]
+fn too_few_voters_raise_an_alert_if_there_could_be_three() {
+    let Some(tool) = promtool() else { return };
+    let cases = [(1, 3, 1), (2, 4, 1), (1, 2, 0), (3, 3, 0), (0, 3, 0)];
+    let tests = cases.map(|(voters, members, alerts)| {
+        serde_json::json!({
+            "interval": "1m",
+            "input_series": [
+                {"series": "kvs_quorum_voters", "values": format!("{voters}+0x30")},
+                {"series": "kvs_members{state='alive'}", "values": format!("{members}+0x30")},
+            ],
+            "promql_expr_test": [{
+                "expr": "count(ALERTS{alertname='KvsTooFewVoters',alertstate='firing'}) or vector(0)",
+                "eval_time": "20m",
+                "exp_samples": [{"labels": "{}", "value": alerts}],
+            }],
+        })
+    });
+    let rules = fs::canonicalize("deploy/examples/grafana/alerts.yml").unwrap();
+    let file = serde_json::json!({"rule_files": [rules], "tests": tests}).to_string();
+    let mut command = Command::new(tool);
+    command.args(["test", "rules", "/dev/stdin"]);
+    finish(command, file.as_bytes()).expect(0);
+}
+
 #[tokio::test]
 #[ignore = "needs promtool"]
 async fn prometheus_and_the_dashboard_find_the_metrics_that_they_expect() {
