@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 use super::facts::Facts;
-use super::keys::Keys;
+use super::keys::{Keys, THIEF};
 use super::ledger::{self, Credentials, Difference, Record};
 use super::{Command, Files, IF_KEYS_ARE_LOST, RECORD, Situation};
 use crate::cluster::inventory::Node;
@@ -91,10 +91,22 @@ impl<'a> Host<'a> {
     /// member knows of the theft, and proves a move with its private key.
     pub(super) fn may_be_stolen(&self, keys: &Keys) -> bool {
         let (name, theirs) = (&self.node.name, &self.record.ledger);
-        let key = self.files().get("node-key.pem");
-        let has_key = key.is_some() && key == keys.files.get(&format!("{name}-key.pem"));
-        (keys.ledger.suspects(self.node) && !has_key)
+        (keys.ledger.suspects(self.node) && !self.has_current_key(keys))
             || (keys.ledger.was_stolen(name) && theirs.revision > 0 && !theirs.was_stolen(name))
+    }
+
+    fn has_current_key(&self, keys: &Keys) -> bool {
+        let key = self.files().get("node-key.pem");
+        key.is_some() && key == keys.files.get(&format!("{}-key.pem", self.node.name))
+    }
+
+    /// Whether it may be an earlier host of its name, and the subject of a theft that names no node.
+    fn may_be_unnamed_thief(&self, keys: &Keys) -> bool {
+        let Node { name, ssh, .. } = self.node;
+        keys.ledger.was_stolen(THIEF)
+            && keys.ledger.knows(name)
+            && keys.ledger.hosts.get(name) != Some(ssh)
+            && !self.has_current_key(keys)
     }
 
     /// Whether it runs a node, or has the data of one, that this cluster has not installed.
@@ -211,6 +223,14 @@ impl<'a> Host<'a> {
             format!(
                 "was removed, or {place} has lost its certificate. To keep it, add --overwrite \
                  {name}. Otherwise run: deploy/cluster.sh remove {name}{flag}"
+            )
+        } else if self.may_be_unnamed_thief(keys)
+            && (self.is_installed() || order.command == Command::Up)
+            && !(overwrites || replaces_data || order.removes(name))
+        {
+            format!(
+                "is not the host that last had this name, and the cluster has had a theft. Check \
+                 that the inventory is the latest. If you trust this host, add --overwrite {name}"
             )
         } else {
             return None;

@@ -259,6 +259,14 @@ impl<'a> Planner<'a> {
         for host in hosts.clone() {
             self.keys.overrule(&host.record.ledger, host.credentials(), &changed_by, self.clock)?;
         }
+        // Otherwise a host could lie about a theft, and so keep a revocation from an honest member.
+        if let Some(host) = self.hosts.iter().find(|it| self.keys.ledger.bans(&it.node.name)) {
+            return Err(refused(format!(
+                "a host that you overwrite says that {}. If there was no such theft, treat the \
+                 overwritten host as stolen instead",
+                checks::banned(&host.node.name)
+            )));
+        }
         // An expired CA can issue nothing, and must not block its own rotation.
         if self.keys.ca_end().is_none_or(|end| end <= self.clock.now()) {
             return Ok(());

@@ -383,7 +383,7 @@ impl<'a> Planner<'a> {
         }
         if self.order.declares_theft() {
             self.warn_of_theft();
-            if !self.keys.ledger.bans(name) {
+            if !self.keys.stolen().contains(&name) {
                 self.keys.report_theft(name, self.clock)?;
             }
             self.save("delete its certificate, and create the CA that will lock it out")?;

@@ -468,6 +468,39 @@ fn overwriting_hides_neither_a_member_that_is_off_nor_a_theft() {
     world.refuses(1, "up --overwrite n1", "n1 was removed as stolen");
 }
 
+/// Makes the ledger say where n3 was installed.
+fn install_on(world: &mut World, ssh: &str) {
+    let text = world.operators[0].keys.get_mut("ledger.json").unwrap();
+    let mut ledger: serde_json::Value = serde_json::from_str(text).unwrap();
+    ledger["hosts"]["n3"] = ssh.into();
+    *text = ledger.to_string();
+}
+
+#[test]
+fn an_older_inventory_does_not_undo_a_theft_that_names_no_node() {
+    let mut world = World::new(1);
+    let earlier = std::mem::take(world.machine("n3"));
+    world.must(0, "up");
+    world.must(0, "rotate-certs --stolen");
+    install_on(&mut world, "elsewhere");
+    *world.machine("n3") = earlier;
+    for command in ["up", "renew-certs"] {
+        world.refuses(0, command, "has had a theft");
+    }
+}
+
+#[test]
+fn a_host_cannot_hide_a_member_from_a_revocation_by_calling_it_stolen() {
+    let mut world = World::new(1);
+    let mut record: super::ledger::Record =
+        serde_json::from_str(&world.machines["n3"].facts.files[RECORD]).unwrap();
+    record
+        .ledger
+        .add_retired("lie".into(), super::ledger::Credential::Stolen { node: "n1".into() });
+    world.machine("n3").edit(RECORD, serde_json::to_string(&record).ok());
+    world.refuses(0, "rotate-token-key --overwrite n3", "no such theft");
+}
+
 #[test]
 fn a_stolen_name_that_0_2_0_has_reused_works_only_on_its_new_host() {
     let mut world = World::new(1);
@@ -475,18 +508,16 @@ fn a_stolen_name_that_0_2_0_has_reused_works_only_on_its_new_host() {
     world.must(0, "remove n3 --stolen");
     world.must(0, "rotate-certs");
     world.machines.values_mut().for_each(|machine| machine.lockouts.clear());
-    let install_on = |world: &mut World, ssh: &str| {
-        let text = world.operators[0].keys.get_mut("ledger.json").unwrap();
-        let mut ledger: serde_json::Value = serde_json::from_str(text).unwrap();
-        ledger["hosts"]["n3"] = ssh.into();
-        *text = ledger.to_string();
-    };
     install_on(&mut world, "n3");
     *world.machine("n3") = Machine::default();
     world.operators[0].inventory.nodes.push("n3".to_owned());
     for command in ROUTINE {
         world.must(0, command);
     }
+    let mut again = world.clone();
+    again.machine("n3").die();
+    again.must(0, "remove n3 --dead");
+    assert!(again.must(0, "remove n3 --stolen").contains("To lock it out"));
     install_on(&mut world, "elsewhere");
     world.clone().must(0, "up");
     for machine in [stolen, Machine::default()] {
