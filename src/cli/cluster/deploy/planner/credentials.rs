@@ -92,6 +92,8 @@ impl Planner<'_> {
     }
 
     pub(super) fn renew_certs(&mut self) -> Result {
+        // Only now is it known which hosts count.
+        self.is_revoking = self.has_revoked();
         let inventory = &self.situation.inventory;
         for node in self.members() {
             let (name, shared) = (&node.name, &inventory.balancers);
@@ -126,7 +128,7 @@ impl Planner<'_> {
         let others = self.keys.token_keys().filter(|name| *name != "ops");
         for name in others.map(str::to_owned).collect::<Vec<_>>() {
             self.say(format!(
-                "{name}.key still works; to revoke it, delete {name}.pub.pem, and run up"
+                "{name}.key still works; to revoke it, delete {name}.pub.pem, and run renew-certs"
             ));
         }
         self.finish_rotation();

@@ -90,9 +90,14 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Whether the keys have lost a CA or a token key since they were last saved.
+    /// Whether the keys have retired a CA or a token key just now, or one that a host still has.
     fn has_revoked(&self) -> bool {
+        let entries = &self.keys.ledger.entries;
+        let mut held = self.hosts.iter().flat_map(Host::credentials);
         self.keys.ledger.revokes_more_than(&self.saved.ledger)
+            || held.any(|(id, it)| {
+                it.is_shared() && entries.get(&id).is_some_and(|it| it.retired.is_some())
+            })
     }
 
     fn changed_by(&self) -> String {

@@ -547,3 +547,18 @@ fn a_cluster_of_0_1_0_is_refused() {
     world.machine("n1").facts.version = "kvs 0.1.0".to_owned();
     world.refuses(0, "up", "first upgrade it to 0.2.0");
 }
+
+#[test]
+fn a_member_that_returns_gets_a_revocation_although_another_is_still_broken() {
+    let mut world = World::new(1);
+    let leaked = world.operators[0].keys["ops.pub.pem"].clone();
+    world.machine("n1").is_read_only = true;
+    world.machine("n2").is_off = true;
+    world.run(0, "rotate-token-key").unwrap_err();
+    world.machine("n2").is_off = false;
+    for command in ["up", "renew-certs"] {
+        let mut world = world.clone();
+        world.run(0, command).unwrap_err();
+        assert!(!world.machines["n2"].trusted().contains(&leaked), "{command}");
+    }
+}
