@@ -178,7 +178,6 @@ impl<'a> Planner<'a> {
         // No voter can restart until the successor of a dead one has its vote.
         let new = self.names(|host| !host.facts.has_data);
         if !due.is_empty()
-            && !new.is_empty()
             && let Ok(Some(handover)) = self.handover(|it| it.is_ready() || !it.facts.has_data)
         {
             self.together(new.iter().map(|it| Call::new(it, Action::Sync(vec![]), "")).collect());
