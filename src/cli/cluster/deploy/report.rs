@@ -39,6 +39,10 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
         };
         let host = Host::new(node, facts, keys);
         let mut notes = host.objection(situation, keys).map(Objection::lines).unwrap_or_default();
+        // The option only has an effect on a command that changes the host.
+        for note in &mut notes {
+            *note = note.replace("add --overwrite", "run: deploy/cluster.sh up --overwrite");
+        }
         let found = host.credentials();
         if notes.is_empty() && found.keys().ne(keys.credentials_for(name).keys()) {
             notes.push(format!(

@@ -111,6 +111,7 @@ impl Reader<'_> {
         } else if has(&["run: deploy/cluster.sh rotate-certs"]) && !has(&["was missed"]) {
             self.todo.push("rotate-certs".to_owned());
         } else if has(&["run: deploy/cluster.sh up"]) {
+            self.overwrite.extend(self.named(said, "up --overwrite @"));
             self.todo.push("up".to_owned());
         } else {
             return has(&["run this command again", "cannot be reached"]);
