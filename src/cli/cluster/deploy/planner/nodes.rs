@@ -352,9 +352,10 @@ impl<'a> Planner<'a> {
             )));
         }
         let handover = self.handover(Host::is_ready).map_err(|why| {
-            refused(format!(
-                "the voters cannot change, because {why}; first run: deploy/cluster.sh up"
-            ))
+            let mut advice = vec!["first run: deploy/cluster.sh up".to_owned()];
+            let bring_back = |name: &&str| format!("That needs {name}. {}", checks::if_gone(name));
+            advice.extend(self.absent.iter().map(bring_back));
+            refused(format!("the voters cannot change, because {why}; {}", advice.join(". ")))
         })?;
         self.claim();
         self.together(Vec::from_iter(handover));

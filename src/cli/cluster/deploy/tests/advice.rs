@@ -20,6 +20,10 @@ pub(super) fn follow(world: &mut World, operator: usize, command: &str, said: &s
     loop {
         story.push(outcome.clone().unwrap_or_else(|said| said));
         match outcome {
+            // `status` only warns of the voters.
+            Ok(said) if reader.todo.len() == 1 && said.contains("run: deploy/cluster.sh up") => {
+                reader.todo.push("up".to_owned());
+            }
             Ok(_) => drop(reader.todo.pop()),
             Err(said) => assert!(reader.obey(&said), "no way on:\n{}", story.join("\n")),
         }

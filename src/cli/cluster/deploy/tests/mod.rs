@@ -122,6 +122,7 @@ fn random_commands_from_two_copies_of_the_keys_keep_the_rules() {
                 let fault = faults.get(rng.random_range(..240_usize)).copied();
                 let Some(has_succeeded) = world.advance(&mut runs[at], fault) else { continue };
                 let Run { operator, line, said, .. } = runs.remove(at);
+                println!("{operator}: {line}: {}", said.lines().last().unwrap_or_default());
                 if has_succeeded && is_alone && line == "rotate-token-key" {
                     check_revocation(&world, operator);
                 } else if said.contains("nothing was changed") || said.contains("was missed") {

@@ -483,7 +483,9 @@ impl World {
                     .all(|it| !self.is_running(it) || run.seen.contains_key(it)));
         assert!(
             run.order.force || self.has_new_ca || may_cut_off || !was_whole || self.is_whole(),
-            "{name} has been cut off"
+            "{name} has been cut off by `{}`: {}",
+            run.line,
+            run.said
         );
         let machine = self.machine(name);
         // A restore takes the secret away for a moment, without retiring it.
