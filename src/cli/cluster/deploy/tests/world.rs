@@ -474,13 +474,14 @@ impl World {
             }
             assert!(!witness.lockouts.contains(name), "{other} knows that {name} is stolen");
         }
-        // A revocation goes on without the members that it misses.
-        let may_cut_off = call.is_attempt
-            && !(run.skipped.is_empty()
-                && self
-                    .machines
-                    .keys()
-                    .all(|it| !self.is_running(it) || run.seen.contains_key(it)));
+        // A lockout goes on without the members that it misses, and so does a command that follows
+        // an interrupted one.
+        let misses = |name: &String| self.is_running(name) && !run.seen.contains_key(name);
+        let may_cut_off = if call.is_attempt {
+            self.machines.keys().any(misses)
+        } else {
+            self.operators[run.operator].keys.contains_key("new/trusted-at")
+        };
         assert!(
             run.order.force || self.has_new_ca || may_cut_off || !was_whole || self.is_whole(),
             "{name} has been cut off by `{}`: {}",
