@@ -37,10 +37,6 @@ const SHARE_USED: Error = Error::fixed(
      share of limits.waiting_max, waiting_bytes_max or connections_max); try \
      again, or omit `wait`",
 );
-const SCOPE_NARROWED: Error = Error::fixed(
-    Code::Syncing,
-    "the site's scope changed while the request was in progress; try again",
-);
 /// Sent to a client that has half-closed the connection and may still be reading.
 const CLIENT_LEFT: &str = "the waiting request was cancelled because the client closed its side of \
                            the connection; keep it open until the response arrives";
@@ -180,18 +176,17 @@ impl Ops {
         tokio::select! {
             biased;
             () = closed => Error::bad(CLIENT_LEFT),
-            () = self.scope_narrowed(caller) => SCOPE_NARROWED,
+            () = self.scope_narrowed(caller) => {
+                let detail = "the site's scope changed while the request was waiting; try again";
+                Error::fixed(Code::Syncing, detail)
+            }
             why = self.access.invalidated(caller) => invalidated(&why),
         }
     }
 
-    /// Fails if the caller has lost some of its rights since the request began.
+    /// Fails if the caller's token has become invalid since the request began.
     pub(crate) fn recheck(&self, caller: &Caller) -> Result<(), Error> {
-        self.access.recheck(caller).map_err(|why| invalidated(&why))?;
-        match caller.own_scope() {
-            Some(scope) if !self.store().served_scope().includes(scope) => Err(SCOPE_NARROWED),
-            _ => Ok(()),
-        }
+        self.access.recheck(caller).map_err(|why| invalidated(&why))
     }
 }
 
