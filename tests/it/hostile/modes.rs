@@ -8,16 +8,14 @@ use crate::support::Testbed;
 use crate::support::command::{binary, clean, finish, in_terminal, kvs};
 use crate::support::node::Surroundings;
 
-/// Lists `path` recursively with file modes.
+/// Lists `path` recursively with file modes. A running node may delete a file meanwhile.
 fn modes(path: &Path) -> Vec<(PathBuf, u32)> {
-    let found = fs::symlink_metadata(path).expect("it is there");
-    let mut all = vec![(path.to_owned(), found.permissions().mode() & 0o777)];
-    if found.is_dir() {
-        for entry in fs::read_dir(path).expect("a directory") {
-            all.extend(modes(&entry.expect("an entry").path()));
-        }
-    }
-    all
+    assert!(path.exists(), "{} is missing", path.display());
+    let with_mode = |entry: walkdir::DirEntry| {
+        let mode = entry.metadata().ok()?.permissions().mode();
+        Some((entry.into_path(), mode & 0o777))
+    };
+    walkdir::WalkDir::new(path).into_iter().flatten().filter_map(with_mode).collect()
 }
 
 /// Checks that no other user can access anything under `path`.
