@@ -244,7 +244,13 @@ impl<'a> Planner<'a> {
             return Err(refused("see above"));
         }
         if self.hosts.is_empty() {
-            return Err(refused("no member can be used; see above"));
+            let advice = match checks::unlisted(self.situation, &self.keys).first() {
+                Some(name) => checks::not_in_inventory(name),
+                None => "if all these hosts are gone for good, see \"All data is lost\" in \
+                         deploy/docs/RUNBOOKS.md"
+                    .to_owned(),
+            };
+            return Err(refused(format!("no member can be used (see above); {advice}")));
         }
         if !command.is_continuation() && command != Command::Uninstall {
             self.overrule()?;

@@ -25,6 +25,8 @@ pub(super) fn follow(world: &mut World, operator: usize, command: &str, said: &s
                 reader.todo.push("up".to_owned());
             }
             Ok(_) => drop(reader.todo.pop()),
+            // Only a backup helps now, and the model has none.
+            Err(said) if said.contains("\"All data is lost\"") && reader.has_no_member() => return,
             Err(said) => assert!(reader.obey(&said), "no way on:\n{}", story.join("\n")),
         }
         let Some(line) = reader.next_line() else { break };
@@ -56,6 +58,14 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn nodes(&mut self) -> &mut Vec<String> {
         &mut self.world.operators[self.operator].inventory.nodes
+    }
+
+    /// Whether every listed host is dead, or is the one that the command gives up.
+    fn has_no_member(&mut self) -> bool {
+        let command = self.todo.last().cloned().unwrap_or_default();
+        self.nodes().clone().iter().all(|name| {
+            self.world.machines[name].is_dead || command.contains(&format!("remove {name}"))
+        })
     }
 
     fn next_line(&mut self) -> Option<String> {
