@@ -173,7 +173,12 @@ impl WriteBatch<'_> {
         }
         let time = old.by_machine(clocks.rules, clocks.clock.machine_time().minus(clocks.uptime()));
         if time == old || !clocks.rules.is_plausible(time.started_at) {
-            self.forget_unchecked(old)?;
+            if old.has_met_hub {
+                self.forget_unchecked(old)?;
+            } else if !old.is_checked() {
+                // A clock that advances across a later stop can still lack the time of this one.
+                self.mark_unchecked(old.known);
+            }
             return Ok(true);
         }
         self.correct(time)

@@ -60,6 +60,8 @@ enum Rule {
     Agreed,
     /// An idle site saves its time, so that idle hours do not look like a stop.
     Save,
+    /// Once a site has run with an unchecked time, only a correction ends the doubt.
+    Doubt,
 }
 
 /// A fault, or else the documented exception that the schedule has met, if any.
@@ -110,9 +112,12 @@ struct World {
     has_met_hub: bool,
     ahead: i64,
     was_right: bool,
+    /// Some process has had an unchecked time since the last correction that was checked.
+    is_in_doubt: bool,
     values: Vec<Value>,
     // The rest is for the judge.
-    last_stop: i64,
+    /// There has been a short stop since the last contact with a hub.
+    had_short_stop: bool,
     /// How far the machine was ahead of the last hub, until NTP visibly corrects that.
     error_at_hub: i64,
     was_ever_wrong: bool,
@@ -160,28 +165,29 @@ impl World {
             end: self.now + ttl,
             is_confirmed: seems_connected && self.has_met_hub && self.now - self.known <= DRIFT,
             is_fresh: true,
-            is_unchecked: !self.is_checked(),
+            is_unchecked: self.is_in_doubt || !self.is_checked(),
             true_end: self.truth + ttl,
             left: ttl,
-            follows_short_stop: !self.has_met_hub && self.last_stop <= REBOOT_MAX,
+            follows_short_stop: self.had_short_stop,
             is_misdated_unseen: self.is_disturbed && self.now != self.truth,
             ..Value::default()
         });
     }
 
-    /// The site is stopped for `span`. The machine's clock may be set, with some `error`, before it
-    /// starts again.
-    fn restart(&mut self, span: i64, error: Option<i64>) {
+    /// The site is stopped for `span`, with or without its machine. The machine's clock may be set,
+    /// with some `error`, before the site starts again.
+    fn restart(&mut self, span: i64, has_power: bool, error: Option<i64>) {
         self.truth += span;
         match error {
             Some(error) => self.set_machine(error),
-            None if self.has_battery => self.machine += span,
+            None if self.has_battery || has_power => self.machine += span,
             None => self.machine -= self.machine % HOUR,
         }
         let before = self.now;
         self.known = if self.obeys(Rule::Known) { before } else { 0 };
         (self.now, self.has_met_hub) = (self.known.max(self.machine - self.ahead), false);
-        (self.last_stop, self.unsaved_at_stop) = (span, std::mem::take(&mut self.unsaved));
+        self.had_short_stop |= span <= REBOOT_MAX;
+        self.unsaved_at_stop = std::mem::take(&mut self.unsaved);
         let (reports, excess) = (self.obeys(Rule::Start), self.now - before - span);
         for value in &mut self.values {
             value.is_fresh = false;
@@ -198,7 +204,9 @@ impl World {
         let [keeps, keeps_small, keeps_future, reports] =
             [Rule::Keep, Rule::Small, Rule::Future, Rule::Report].map(|it| self.obeys(it));
         self.now = to;
-        let is_checked = self.is_checked();
+        let ends_doubt = self.has_met_hub || step != 0 || !self.obeys(Rule::Doubt);
+        self.is_in_doubt = !self.is_checked() || (self.is_in_doubt && !ends_doubt);
+        let is_checked = !self.is_in_doubt;
         for value in self.values.iter_mut().filter(|it| !it.is_sent) {
             value.is_unchecked &= !is_checked;
             if value.end <= from.min(to) {
@@ -265,7 +273,7 @@ impl World {
     }
 
     fn meet_hub(&mut self) {
-        self.has_met_hub = true;
+        (self.has_met_hub, self.had_short_stop) = (true, false);
         if self.obeys(Rule::Follow) || (self.truth - self.now).abs() > DRIFT / 2 {
             self.correct(self.truth);
         }
@@ -353,7 +361,9 @@ fn play(dropped: Option<Rule>, seed: u64) -> Verdict {
             1 => world.pass(span, false),
             2 if is_virtual && span > DRIFT => world.pause(span),
             2 => world.pass(span, true),
-            3 => world.restart(span, (pick(&[0, 0, 1]) == 1).then_some(error)),
+            3 => {
+                world.restart(span, pick(&[0, 0, 1]) == 1, (pick(&[0, 0, 1]) == 1).then_some(error))
+            }
             4 => world.step_machine(error),
             _ => world.meet_hub(),
         }
@@ -387,7 +397,7 @@ fn every_rule_is_needed() {
     use Rule::*;
 
     let for_time = [Known, Ahead, Shrink, Sleep, Follow, Machine, TakeBack, Certain, Loss];
-    let for_values = [Keep, Small, Future, Report, Start, Checked, Advanced, Agreed, Save];
+    let for_values = [Keep, Small, Future, Report, Start, Checked, Advanced, Agreed, Save, Doubt];
     for rule in for_time.into_iter().chain(for_values) {
         let fault = (0..100_000).find_map(|seed| Some((play(Some(rule), seed).err()?, seed)));
         let (fault, seed) = fault.unwrap_or_else(|| panic!("nothing goes wrong without {rule:?}"));

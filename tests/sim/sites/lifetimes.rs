@@ -385,8 +385,8 @@ fn a_fast_machine_that_is_corrected_offline_is_believed() {
 fn values_that_expire_while_a_van_is_parked_are_not_reported() {
     in_virtual_time(1, async {
         let mut shop = Shop::open(2, 0, true).await;
-        // A value that follows a short stop is the exception. It casts no doubt on later ones.
-        for (stop, reports) in [(14 * HOUR, 0), (600 * SECOND, 0), (SECOND, 1), (HOUR, 1)] {
+        // A short stop looks like a night without a battery, so it casts doubt on all later values.
+        for (stop, reports) in [(14 * HOUR, 0), (600 * SECOND, 0), (SECOND, 1), (HOUR, 2)] {
             shop.lose_power(stop, false).await;
             shop.write(12 * HOUR).await;
             shop.lose_power(14 * HOUR, false).await;
@@ -394,6 +394,22 @@ fn values_that_expire_while_a_van_is_parked_are_not_reported() {
             assert_eq!(shop.reports().await, reports, "{stop:?}");
         }
         shop.connect().await;
+        assert_eq!(shop.reports().await, 2);
+    });
+}
+
+#[test]
+fn a_board_that_stays_on_while_its_site_is_stopped_has_no_battery_for_that() {
+    in_virtual_time(1, async {
+        let mut shop = Shop::open(2, 0, false).await;
+        shop.lose_power(14 * HOUR, false).await;
+        shop.fleet.pass(SLACK).await;
+        // Its clock runs during this stop.
+        shop.has_battery = true;
+        shop.lose_power(3 * HOUR, false).await;
+        shop.write(12 * HOUR).await;
+        shop.lose_power(SECOND, true).await;
+        shop.judge().await;
         assert_eq!(shop.reports().await, 1);
     });
 }
