@@ -13,17 +13,27 @@ fi
 source=${*: -1}
 [[ $source == rocksdb/*.cc ]] || exec "${compiler[@]}" "$@"
 
-# Other projects share the crate's source, so patch a copy of the header.
-header=utilities/transactions/optimistic_transaction_db_impl.h
+# Other projects share the crate's source, so patch copies of its files.
 patch=$(dirname "${BASH_SOURCE[0]}")/rocksdb.patch
 patched=$OUT_DIR/patched
-mkdir -p "$patched/${header%/*}"
-patch --quiet --force --fuzz=0 --reject-file=- --output="$patched/$$" "rocksdb/$header" "$patch" >&2 || {
+copies=$(mktemp -d "$patched.XXXXXX")
+sed -n 's|^+++ b/||p' "$patch" | (cd rocksdb && xargs cp --parents -t "$copies")
+patch --quiet --force --fuzz=0 --strip=1 --directory="$copies" <"$patch" >&2 || {
     echo "unity.sh: cannot apply $patch; install \`patch\`, or update the file if RocksDB has changed" >&2
     exit 1
 }
-mv "$patched/$$" "$patched/$header"
-set -- -I "$patched" "$@"
+# Other calls may be reading the same files, so replace each in one step.
+sed -n 's|^+++ b/||p' "$patch" | while read -r file; do
+    mkdir -p "$patched/${file%/*}"
+    mv "$copies/$file" "$patched/$file"
+done
+rm -r "$copies"
+
+# Prints the path of a source file's patched copy, or else its own.
+as_patched() {
+    if [[ -f $patched/${1#rocksdb/} ]]; then echo "$patched/${1#rocksdb/}"; else echo "$1"; fi
+}
+set -- -I "$patched" "${@:1:$#-1}" "$(as_patched "$source")"
 
 sources=rocksdb_lib_sources.txt
 [[ -f $sources && -r /proc/meminfo ]] || exec "${compiler[@]}" "$@"
@@ -97,7 +107,7 @@ compile_unit() {
 if ! compile_unit; then
     echo "unity.sh: the unit that begins with $source failed; compiling its files one by one" >&2
     for file in "${files[@]}"; do
-        "${compiler[@]}" "${flags[@]}" -o "$work/${file//\//-}.o" -c "$file"
+        "${compiler[@]}" "${flags[@]}" -o "$work/${file//\//-}.o" -c "$(as_patched "$file")"
     done
     "${compiler[@]}" -r -nostdlib -o "$object" "$work"/*.o
 fi

@@ -6,5 +6,6 @@ mod disk_room;
 pub mod ext4;
 mod kill_audited;
 pub mod kill_writes;
+mod manifest;
 mod power_loss;
 mod torn_logs;
