@@ -80,6 +80,7 @@ impl Statuses {
         self.outages().forget(id);
         self.change(id, |status| {
             status.reach = Reach::Untried;
+            status.is_synced = false;
             status.error = None;
             status.clock_skew_ms = None;
         });
@@ -127,6 +128,7 @@ impl Statuses {
             replace_older(&mut status.summary, summary, &self.clock);
             status.last_sync_at = Some(self.clock.now());
             status.synced_from = Some(began);
+            status.is_synced = true;
         });
     }
 

@@ -268,6 +268,8 @@ pub struct PeerStatus {
     pub last_sync_at: Option<Timestamp>,
     /// When that session began. This node has since seen all that the peer had then.
     pub synced_from: Option<Instant>,
+    /// Whether a session has completed since the peer was last disconnected.
+    pub is_synced: bool,
     /// How far the peer's clock is ahead of ours, accurate to half a round trip. `None` while the
     /// peer is unreachable.
     pub clock_skew_ms: Option<i64>,

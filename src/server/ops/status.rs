@@ -13,7 +13,7 @@ use super::error::Error;
 use super::handles::Handles;
 use super::strong::NO_VOTERS_HERE;
 use kvs_client::api::code::Code;
-use kvs_client::api::{self, Cluster, Health, Node, Unready};
+use kvs_client::api::{self, Cluster, Health, Node, Replication, Unready};
 use kvs_cluster::site::{self, Site, Uplink};
 use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::status::{QuorumStatus, StorageRoom};
@@ -108,7 +108,25 @@ impl<'a> NodeStatus<'a> {
         self.ops.node.check_fitness(Duty::Read)?;
         // Reads fail while storage is being reopened.
         self.ops.store().disk().check_readable()?;
-        Ok(self.health("readable", self.unready()))
+        let replication = Some(self.replication());
+        Ok(Health { replication, ..self.health("readable", self.unready()) })
+    }
+
+    fn replication(self) -> Replication {
+        let Handles { site, members, seeds, peers, me, .. } = &self.ops.node;
+        if let Some(Uplink { is_connected, is_up_to_date, .. }) = site.as_ref().map(Site::status) {
+            let caught_up = is_connected && is_up_to_date;
+            return Replication { site: true, connected: is_connected, caught_up };
+        }
+        let has_seeds = !seeds.borrow().is_empty();
+        let is_alone = !has_seeds && members.borrow().iter().all(|(member, _)| member.id == me.id);
+        let peers = peers.borrow();
+        let reached = || peers.values().filter(|peer| peer.reach == Reach::Reached);
+        Replication {
+            site: false,
+            connected: is_alone || reached().next().is_some(),
+            caught_up: is_alone || reached().any(|peer| peer.is_synced),
+        }
     }
 
     fn unready(self) -> Option<Unready> {
@@ -121,7 +139,7 @@ impl<'a> NodeStatus<'a> {
     fn health(self, status: &str, unready: Option<Unready>) -> Health {
         let mode =
             Some(self.ops.store().admission().mode()).filter(|mode| *mode != NodeMode::Normal);
-        Health { status: status.to_owned(), unready, mode }
+        Health { status: status.to_owned(), unready, mode, replication: None }
     }
 
     pub(crate) async fn metrics_text(

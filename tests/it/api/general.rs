@@ -289,7 +289,8 @@ async fn health_and_metrics_are_served() {
     assert_eq!(client.get("/health/live").await.expect(200).json(), json!({ "status": "live" }));
     assert_eq!(client.get("/health/ready").await.expect(200).json(), json!({ "status": "ready" }));
     let readable = client.get("/health/readable").await.expect(200).json();
-    assert_eq!(readable, json!({ "status": "readable" }));
+    let replication = json!({ "site": false, "connected": true, "caught_up": true });
+    assert_eq!(readable, json!({ "status": "readable", "replication": replication }));
     let puts = [("method", "PUT"), ("route", "/kv/{key}"), ("status", "201")];
     assert_eq!(client.metric("kvs_http_requests_total", &puts).await, 0);
     client.put("/kv/a", "x").await.expect(201);

@@ -24,7 +24,7 @@ async fn health(node: &Node) -> [(u16, Value); 2] {
 async fn becomes_ready(node: &Node) {
     eventually(SOON, "it is ready again", async || {
         let [ready, readable] = health(node).await;
-        ensure(ready.0 == 200 && readable.1 == json!({"status": "readable"}), || {
+        ensure(ready.0 == 200 && readable.0 == 200 && readable.1.get("unready").is_none(), || {
             format!("{ready:?} {readable:?}")
         })
     })

@@ -40,6 +40,8 @@ use kvs_core::model::{Key, MemberState, Timestamp};
 
 /// How often an idle watch shows its client that the node is alive.
 pub const WATCH_HEARTBEAT: Duration = Duration::from_secs(3);
+/// A node that misses two heartbeats counts as dead.
+pub const WATCH_SILENCE_MAX: Duration = Duration::from_secs(2 * WATCH_HEARTBEAT.as_secs() + 1);
 
 /// Bytes that appear in JSON as a base64 string.
 #[derive(Debug)]
@@ -656,6 +658,22 @@ pub struct Health {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NodeMode")]
     pub mode: Option<NodeMode>,
+    /// Present in `/health/readable`, from 0.3.0 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Replication")]
+    pub replication: Option<Replication>,
+}
+
+/// Whether a node is receiving the writes of the other nodes.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Replication {
+    /// Whether the node is a site.
+    pub site: bool,
+    /// Whether a member is connected to another member, or a site to a hub. Always `true` on a
+    /// member that knows of no other member and has no seeds.
+    pub connected: bool,
+    /// Whether the node is connected, and has completed a sync since it connected.
+    pub caught_up: bool,
 }
 
 /// Why a node does not accept writes.

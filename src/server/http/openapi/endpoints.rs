@@ -584,7 +584,8 @@ static READABLE: ApiEndpoint = ApiEndpoint {
     summary: "Checks that this node can serve reads, even if it cannot accept writes.",
     replies: &[Success::json::<Health>("Reads work. If writes do not, `unready` explains why.")],
     errors: &[READ_ERRORS],
-    example: r#"{"status":"readable"}"#,
+    example: r#"{"status":"readable",
+        "replication":{"site":false,"connected":true,"caught_up":true}}"#,
     ..endpoint("health_readable", Right::Open)
 };
 

@@ -24,7 +24,7 @@ pub(in crate::http) async fn cluster(
 }
 
 pub(in crate::http) async fn live() -> Json<Health> {
-    Json(Health { status: "live".to_owned(), unready: None, mode: None })
+    Json(Health { status: "live".to_owned(), unready: None, mode: None, replication: None })
 }
 
 pub(in crate::http) async fn ready(State(ops): State<Arc<Ops>>) -> Result<Json<Health>, Error> {
