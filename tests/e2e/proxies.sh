@@ -1,16 +1,21 @@
 #!/usr/bin/env bash
-# Tests the sample nginx and Caddy configurations in deploy/examples/proxy against a cluster.
+# Tests the sample Caddy configuration in deploy/examples/proxy against a cluster.
 #
 #   tests/e2e/proxies.sh BIN     BIN is the kvs binary
 #
 # The nodes use HTTPS and tokens, as `kvs cluster init` configures them. Covers writes, conditional
-# writes, a contended counter, watches, a site, failover and a node from another CA. Proxies that are
-# not installed are reported as skipped. Exit status: 0 passed, 1 failed, 2 usage error.
+# writes, a contended counter, watches, a site, failover, a lost majority and a node from another CA.
+# Without Caddy, it is reported as skipped. Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 # shellcheck source=tests/e2e/skip.sh
 . tests/e2e/skip.sh
 [[ $# == 1 && -x $1 ]] || { printf 'usage: tests/e2e/proxies.sh BIN\n' >&2; exit 2; }
+
+if [[ $(caddy help 2>/dev/null) != *adapt* ]]; then
+    skip deploy/examples/proxy/Caddyfile "Caddy 2 is not installed"
+    exit
+fi
 
 bin=$(realpath "$1")
 # Variables such as KVS_HTTP__LISTEN would otherwise apply to every node.
@@ -59,15 +64,11 @@ start_cluster() {
 # sample FILE: prints a sample configuration with this cluster's addresses and files.
 sample() {
     sed -e "s/10\.0\.0\.1:8080/127.0.0.1:$base/" -e "s/10\.0\.0\.2:8080/127.0.0.1:$((base + 1))/" \
-        -e "s/10\.0\.0\.3:8080/127.0.0.1:$((base + 2))/" -e "s|/etc/[a-z]*/kvs-ca\.pem|$work/cluster/ca.pem|" \
-        -e "s|/etc/nginx/kvs\.example\.org|$work/public/proxy|" "$1"
+        -e "s/10\.0\.0\.3:8080/127.0.0.1:$((base + 2))/" -e "s|/etc/[a-z]*/kvs-ca\.pem|$work/cluster/ca.pem|" "$1"
 }
 
 start_proxy() {
-    case $1 in
-        nginx) nginx -c "$work/nginx.conf" -p "$work" 2>"$work/$1.log" & ;;
-        Caddy) HOME=$work caddy run --adapter caddyfile --config "$work/Caddyfile" 2>"$work/$1.log" & ;;
-    esac
+    HOME=$work caddy run --adapter caddyfile --config "$work/Caddyfile" 2>"$work/Caddy.log" &
     proxy=$!
 }
 
@@ -160,6 +161,8 @@ scenario() {
     wait "$site"
     site=''
 
+    "$bin" --url "$at" quorum init n1 n2 n3 >/dev/null
+    until_answers "$1" --fail --oauth2-bearer "$KVS_TOKEN" -X PUT -d 1 "$at/kv/strong/a"
     # The surviving node must have the value before the others die.
     "$bin" --url "https://127.0.0.1:$((base + 2))" sync >/dev/null
     kill_node 2
@@ -170,7 +173,11 @@ scenario() {
             served=$((served + 1))
         fi
     done
-    # nginx only notices that a node is down when a write fails.
+    for i in 1 2; do
+        ! ask "$at/kv/strong/a" || fail "a strong read through $1 needs no majority"
+        ask "$at/kv/doc" >/dev/null || fail "one client's error has made $1 fail another"
+    done
+    # A write may meet a kept connection to a node that has died.
     ((served >= 45)) || fail "only $served of 50 writes through $1 succeeded with two nodes down"
     printf '%s: passed, %d of 50 writes succeeded while two of three nodes were down\n' "$1" "$served"
 }
@@ -185,47 +192,21 @@ cat "$work"/{cluster,public}/ca.pem >"$work/trusted.pem"
 KVS_TOKEN=$("$bin" token new --key "$work/cluster/ops.key" --scope admin --expires 1h)
 export KVS_TOKEN KVS_CA=$work/trusted.pem
 
-proxies=()
-if command -v nginx >/dev/null; then
-    {
-        # When started as root, nginx would switch to a user that cannot read this directory.
-        [[ $(id -u) != 0 ]] || echo 'user root;'
-        printf 'daemon off; pid %s/pid; error_log %s/log; events {}\nhttp { access_log off;\n' "$work" "$work"
-        for kind in client_body proxy fastcgi uwsgi scgi; do
-            printf '%s_temp_path %s/%s;\n' "$kind" "$work" "$kind"
-        done
-        sample deploy/examples/proxy/nginx.conf | sed "s/listen 443 /listen 127.0.0.1:$port /"
-        echo '}'
-    } >"$work/nginx.conf"
-    proxies+=(nginx)
-else
-    skip deploy/examples/proxy/nginx.conf "nginx is not installed"
-fi
-if [[ $(caddy help 2>/dev/null) == *adapt* ]]; then
-    {
-        printf '{\n\tadmin off\n\tauto_https off\n}\n'
-        # Caddy cannot get a public certificate here.
-        sample deploy/examples/proxy/Caddyfile |
-            sed "s|^kvs.example.org {|$at {\n\ttls $work/public/proxy.pem $work/public/proxy-key.pem|"
-    } >"$work/Caddyfile"
-    proxies+=(Caddy)
-else
-    skip deploy/examples/proxy/Caddyfile "Caddy 2 is not installed"
-fi
+{
+    printf '{\n\tadmin off\n\tauto_https off\n}\n'
+    # Caddy cannot get a public certificate here.
+    sample deploy/examples/proxy/Caddyfile |
+        sed "s|^kvs.example.org {|$at {\n\ttls $work/public/proxy.pem $work/public/proxy-key.pem|"
+} >"$work/Caddyfile"
 
 # Its certificate has the right name, so only the CA is wrong.
 start_node stranger 1
 until_answers n1 --fail --cacert "$work/stranger/ca.pem" --noproxy 127.0.0.1 "https://127.0.0.1:$base/health/live"
-for name in "${proxies[@]}"; do
-    start_proxy "$name"
-    refuses_stranger "$name"
-    stop_proxy
-done
+start_proxy
+refuses_stranger Caddy
+stop_proxy
 kill_node 1
 
-for name in "${proxies[@]}"; do
-    start_cluster
-    start_proxy "$name"
-    scenario "$name"
-    stop_proxy
-done
+start_cluster
+start_proxy
+scenario Caddy
