@@ -419,7 +419,7 @@ farewell() {
     say "See them in a browser: $(url 1)/ui/"
     say ""
     say "Try:"
-    say "  curl $(url 3)/kv/demo/clients/go/kvs.go"
+    say "  curl $(url 3)/kv/demo/clients/go/client.go"
     say "  curl -X PUT -d hello $(url 1)/kv/greeting && curl $(url 2)/kv/greeting"
     say "  KVS_URL=$(url 1) $bin status"
     say "Continue with deploy/docs/TUTORIAL.md."

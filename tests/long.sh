@@ -66,6 +66,10 @@
 #               lists and watches with each. Also installs the Rust client into an empty project.
 #               Builds kvs unless BIN is given. Requires python3 with venv, Node 20, and access to
 #               PyPI and npm.
+#   services [BIN]
+#               Runs two processes of each client for KVS_TEST_MINUTES (20) under restarts, freezes,
+#               cuts, cancellations and proxy errors. KVS_CHAOS_SEED (random) repeats the faults.
+#               Requires python3 with venv, Node with npm, and Go.
 #   page [BIN]  Saves screenshots of the page at three widths in both themes under the target
 #               directory. Then measures its first view with KVS_PAGE_KEYS (1000000) keys, and its
 #               memory during KVS_PAGE_SECONDS (600) of 1,000 changes a second. Requires Chromium.
@@ -201,6 +205,15 @@ run_clients() {
     (($# > 0)) || build_debug || return 1
     prepare_pytest
     tests/e2e/generated/run.sh "${1:-$debug}" && tests/e2e/programs/rust.sh "${1:-$debug}"
+}
+
+run_services() {
+    (($# > 0)) || cargo build --locked --bin kvs --examples --test tidy || return 1
+    prepare_pytest
+    prepare_clients
+    KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} KVS_TEST_MINUTES=${KVS_TEST_MINUTES:-20} \
+        tests/e2e/pytest.sh "${1:-$debug}" programs/test_together.py -k generated -n 0 -s |
+        tee "$work/services" && grep -q '1 passed' "$work/services"
 }
 
 run_page() {

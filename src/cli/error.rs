@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::words::count;
+use kvs_client::Error;
 use kvs_client::api::Problem;
 use kvs_client::api::code::UUID_FORGOTTEN;
 use kvs_runtime::config::ConfigError;
@@ -36,26 +37,9 @@ pub(crate) enum CliError {
     /// The command ran but did not succeed, for example because it timed out.
     #[error("{message}")]
     Failed { code: &'static str, message: String },
-    /// No response arrived. If `connected` is true, the node may still have applied the request.
-    #[error(
-        "cannot reach {url}: {reason}; check that `kvs serve` is running there, or choose another \
-         node with --url or KVS_URL"
-    )]
-    Unreachable { url: String, reason: String, connected: bool },
-    /// The TLS handshake failed, so nothing was sent.
-    #[error("cannot connect securely to {url}: {problem}")]
-    Tls { url: String, problem: String },
-    /// The response ended early, so any output is incomplete.
-    #[error("the response from {url} was cut short after {so_far}: {reason}; try again")]
-    Cut { url: String, so_far: String, reason: String },
-    /// The response came from a proxy, a login page or some other service.
-    #[error(
-        "not a kvs node: {url} returned {response}; check --url or KVS_URL, and any proxy in \
-         between"
-    )]
-    NotANode { url: String, status: u16, response: String },
-    #[error("unexpected response from {url}: {problem}; check --url or KVS_URL")]
-    BadResponse { url: String, problem: String },
+    /// No usable response came from a node. The message has advice for the command line.
+    #[error("{message}")]
+    Transport { error: Box<Error>, message: String },
     #[error("cannot write to standard output: {0}")]
     Output(io::Error),
     /// Wraps `cause` in a more helpful message while keeping its code and exit status.
@@ -76,6 +60,7 @@ pub(crate) struct ErrorResponse {
     pub code: Option<String>,
     pub message: String,
     pub retry_after: Option<Duration>,
+    pub is_in_doubt: bool,
     /// The unmodified body, for `-o json`.
     pub body: Vec<u8>,
 }
@@ -88,6 +73,28 @@ impl CliError {
     /// Returns a `map_err` adapter that reports "cannot {verb} {path}".
     pub(crate) fn file(verb: &'static str, path: &Path) -> impl Fn(io::Error) -> Self {
         move |error| Self::File { verb, path: path.to_owned(), error }
+    }
+
+    pub(crate) fn transport(error: Error) -> Self {
+        let advice = match error {
+            Error::Unreachable { .. } => {
+                "check that `kvs serve` is running there, or choose another node with --url or KVS_URL"
+            }
+            Error::NotANode { .. } => "check --url or KVS_URL, and any proxy in between",
+            _ => "check --url or KVS_URL",
+        };
+        Self::Transport { message: format!("{error}; {advice}"), error: error.into() }
+    }
+
+    /// A response has ended early, so any output is incomplete.
+    pub(crate) fn cut(url: String, so_far: &str, reason: String) -> Self {
+        let message =
+            format!("the response from {url} was cut short after {so_far}: {reason}; try again");
+        Self::Transport { error: Error::Cut { url, reason }.into(), message }
+    }
+
+    pub(crate) fn as_transport(&self) -> Option<&Error> {
+        if let Self::Transport { error, .. } = self { Some(error) } else { None }
     }
 
     pub(crate) fn timed_out(waiting_for: &str) -> Self {
@@ -112,10 +119,10 @@ impl CliError {
     /// Whether a write that failed with this error may have happened all the same.
     pub(crate) fn is_in_doubt(&self) -> bool {
         match self {
-            Self::Unreachable { connected, .. } => *connected,
-            Self::Cut { .. } | Self::NotANode { status: 502..=504, .. } => true,
+            Self::Transport { error, .. } => error.is_in_doubt(),
+            Self::Rejected(rejection) => rejection.is_in_doubt,
             Self::Context { cause, .. } => cause.is_in_doubt(),
-            _ => self.code() == "outcome_unknown",
+            _ => false,
         }
     }
 
@@ -124,12 +131,12 @@ impl CliError {
         if !self.is_in_doubt() || self.is_uuid_forgotten() {
             return self;
         }
-        let what = match &self {
-            Self::Unreachable { url, reason, .. } => format!("cannot reach {url}: {reason}"),
-            Self::NotANode { url, response, .. } => {
-                format!("not a kvs node: {url} returned {response}")
+        let what = match (self.as_transport(), self.code()) {
+            (Some(error @ (Error::Unreachable { .. } | Error::NotANode { .. })), _) => {
+                error.to_string()
             }
-            _ => format!("{}: the write may or may not have happened", self.code()),
+            (_, "internal") => self.to_string(),
+            (_, code) => format!("{code}: the write may or may not have happened"),
         };
         self.context(|_| format!("{what}; to settle it, repeat the write with the uuid {uuid}"))
     }
@@ -171,11 +178,13 @@ impl CliError {
             Self::Config(_) | Self::Faults(_) => (2, "configuration"),
             Self::File { .. } => (2, "file"),
             Self::Output(_) => (2, "output"),
-            Self::Unreachable { .. } => (3, "unreachable"),
-            Self::Tls { .. } => (3, "tls"),
-            Self::Cut { .. } => (3, "cut"),
-            Self::NotANode { .. } => (3, "no_kvs_node"),
-            Self::BadResponse { .. } => (3, "unexpected_answer"),
+            Self::Transport { error, .. } => match **error {
+                Error::Unreachable { .. } => (3, "unreachable"),
+                Error::Tls { .. } => (3, "tls"),
+                Error::Cut { .. } => (3, "cut"),
+                Error::NotANode { .. } => (3, "no_kvs_node"),
+                _ => (3, "unexpected_answer"),
+            },
             Self::Context { cause, .. } => cause.exit_status_and_code(),
             Self::Exit(status) => (*status, "command_failed"),
             Self::Node(error) => (error.exit_code(), "node_failed"),
@@ -220,6 +229,7 @@ mod tests {
             code,
             message,
             retry_after: None,
+            is_in_doubt: false,
             body,
         }))
     }
@@ -227,13 +237,21 @@ mod tests {
     #[test]
     fn the_exit_status_follows_the_contract() {
         let io = |kind| io::Error::from(kind);
-        let unreachable =
-            CliError::Unreachable { url: "u".into(), reason: "r".into(), connected: false };
+        let unreachable = CliError::transport(Error::Unreachable {
+            url: "u".into(),
+            reason: "r".into(),
+            connected: false,
+        });
         let file =
             CliError::File { verb: "read", path: "f".into(), error: io(io::ErrorKind::NotFound) };
-        let cut = CliError::Cut { url: "u".into(), so_far: "1 B".into(), reason: "r".into() };
-        let response = CliError::BadResponse { url: "u".into(), problem: "p".into() };
-        let stranger = CliError::NotANode { url: "u".into(), status: 200, response: "a".into() };
+        let cut = CliError::cut("u".into(), "1 B", "r".into());
+        let response =
+            CliError::transport(Error::BadResponse { url: "u".into(), problem: "p".into() });
+        let stranger = CliError::transport(Error::NotANode {
+            url: "u".into(),
+            status: 200,
+            response: "a".into(),
+        });
         for (error, status) in [
             (rejected(), 1),
             (rejected().context(ToString::to_string), 1),

@@ -11,8 +11,8 @@ KVS_TEST_BIN=$(realpath "$1")
 export KVS_TEST_BIN PYTHONDONTWRITEBYTECODE=1 PATH=$HOME/.cache/kvs/tools/pytest/bin:$PATH
 cd "$(dirname "${BASH_SOURCE[0]}")"
 options=(-q -p no:cacheprovider --tb=short)
-# One process for each client, and one for the command line.
-if [[ $2 == programs* ]]; then options+=(--numprocesses 5 --dist loadgroup); fi
+# One process for each client, one for the command line, and one for all clients together.
+if [[ $2 == programs* ]]; then options+=(--numprocesses 6 --dist loadgroup); fi
 if [[ $2 == deploy* ]]; then
     options+=(--numprocesses 3 --maxschedchunk 1)
     # Each host syncs its own copy of the binary, which would stall every other test on that disk.

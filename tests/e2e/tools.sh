@@ -86,6 +86,8 @@ prepare_pytest() {
 # so that they need no network.
 prepare_clients() {
     local dir="$kvs_tools/wheels" wheels=(flit_core==4.2.0 urllib3==2.8.1 gunicorn==27.0.1)
+    wheels+=(fastapi==0.170.9 uvicorn==0.58.0)
+    install_optional uwsgi-plugin-python3 uwsgi_python3
     prepare_venv mypy mypy==2.5.0
     prepare_npm "$kvs_tools/node-types" @types/node 18.19.130
     if grep -qsxF "${wheels[*]}" "$dir/complete" || ((!prepare_install)); then return 0; fi

@@ -12,9 +12,9 @@ func main() {
 	db, err := kvs.FromEnv() // reads KVS_URL, KVS_CA and KVS_TOKEN
 	check(err)
 	var stage string
-	version, err := db.Read(ctx, "app/stage", &stage)
+	entry, err := db.Read(ctx, "strong/stage", &stage)
 	check(err)
-	swap, err := db.CAS(ctx, "app/stage", version, "blue", 0)
+	swap, err := db.CAS(ctx, "strong/stage", entry.Version, "blue", 0)
 	check(err)
 	if swap.Swapped {
 		fmt.Println("swapped: true")

@@ -20,7 +20,7 @@ use reqwest::{Method, Response};
 pub(crate) use self::options::ClientOptions;
 use self::rejection::read_rejection;
 pub(crate) use self::request::NodeRequest;
-use super::error::{CliError, Result};
+use super::error::{CliError, ErrorResponse, Result};
 use super::output::{self, Output};
 use kvs_client::Error;
 use kvs_client::transport::Endpoint;
@@ -157,15 +157,16 @@ impl Client {
             return Ok(());
         }
         let node = self.node();
-        let reason = match node.send(node.request(Method::GET, "/health/live"), wait_max).await {
-            Err(Error::Unreachable { reason, .. }) => reason,
-            Err(error @ Error::Tls { .. }) => return Err(self.explain(error, String::new)),
+        match node.send(node.request(Method::GET, "/health/live"), wait_max).await {
+            Err(Error::Unreachable { url, reason, .. }) => {
+                Err(CliError::transport(Error::Unreachable { url, reason, connected: false }))
+            }
+            Err(error @ Error::Tls { .. }) => Err(self.explain(error, String::new)),
             _ => {
                 self.has_responded.store(true, Relaxed);
-                return Ok(());
+                Ok(())
             }
-        };
-        Err(CliError::Unreachable { url: node.url().to_owned(), reason, connected: false })
+        }
     }
 
     async fn send_once(&self, request: &NodeRequest, wait_max: Duration) -> Result<Response> {
@@ -262,32 +263,27 @@ impl Client {
     }
 
     pub(crate) fn bad_response(&self, problem: &str) -> CliError {
-        CliError::BadResponse { url: self.url().to_owned(), problem: problem.to_owned() }
+        let (url, problem) = (self.url().to_owned(), problem.to_owned());
+        CliError::transport(Error::BadResponse { url, problem })
     }
 
     /// Adds the advice for the command line. `so_far` says how much of a body has arrived.
     fn explain(&self, error: Error, so_far: impl FnOnce() -> String) -> CliError {
+        let is_in_doubt = error.is_in_doubt();
         match error {
-            Error::Rejected(it) => CliError::Rejected(Box::new(read_rejection(
-                it.status,
-                it.retry_after,
-                it.challenge.as_deref(),
-                it.body,
-            ))),
-            Error::Unreachable { url, reason, connected } => {
-                CliError::Unreachable { url, reason, connected }
+            Error::Rejected(it) => {
+                let read =
+                    read_rejection(it.status, it.retry_after, it.challenge.as_deref(), it.body);
+                CliError::Rejected(Box::new(ErrorResponse { is_in_doubt, ..read }))
             }
-            Error::Tls { url, error } => {
-                CliError::Tls { url, problem: trust::problem(&error, self.ca.as_deref()) }
+            Error::Tls { ref url, error: ref cause } => {
+                let problem = trust::problem(cause, self.ca.as_deref());
+                let message = format!("cannot connect securely to {url}: {problem}");
+                CliError::Transport { error: error.into(), message }
             }
-            Error::Cut { url, reason } => CliError::Cut { url, so_far: so_far(), reason },
-            Error::NotANode { url, status, response } => {
-                CliError::NotANode { url, status, response }
-            }
-            Error::BadResponse { url, problem } => CliError::BadResponse { url, problem },
-            Error::Invalid(_) | Error::OutcomeUnknown(_) | Error::LockLost(_) => {
-                CliError::usage(error)
-            }
+            Error::Cut { url, reason } => CliError::cut(url, &so_far(), reason),
+            Error::Invalid(why) => CliError::Usage(why),
+            _ => CliError::transport(error),
         }
     }
 }
@@ -357,7 +353,7 @@ mod tests {
             text.contains(url) && text.contains("refused") && text.contains("KVS_URL"),
             "{text}"
         );
-        assert!(matches!(error, CliError::Unreachable { connected: false, .. }));
+        assert!(!error.is_in_doubt());
     }
 
     #[test]

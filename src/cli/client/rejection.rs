@@ -43,6 +43,7 @@ pub(super) fn read_rejection(
         code: problem.map(|problem| problem.code.into()),
         message,
         retry_after,
+        is_in_doubt: false,
         body,
     }
 }

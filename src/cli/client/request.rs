@@ -6,6 +6,7 @@ use reqwest::{Method, RequestBuilder};
 use uuid::Uuid;
 
 use crate::error::CliError;
+use kvs_client::Error;
 use kvs_client::transport::Endpoint;
 use kvs_core::model::Key;
 use kvs_runtime::clock::Clock;
@@ -152,8 +153,10 @@ impl NodeRequest {
     }
 
     pub(super) fn may_move_on(&self, error: &CliError) -> bool {
-        let is_unsent =
-            matches!(error, CliError::Unreachable { connected: false, .. } | CliError::Tls { .. });
+        let is_unsent = matches!(
+            error.as_transport(),
+            Some(Error::Unreachable { connected: false, .. } | Error::Tls { .. })
+        );
         let is_unwritten = is_unsent || error.status() == Some(503);
         match self.failover {
             Failover::Never => false,

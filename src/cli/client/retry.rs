@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::error::{CliError, Result};
+use kvs_client::Error;
 
 const RETRIES_MAX: u32 = 6;
 /// The initial backoff, which doubles after each attempt. A longer `Retry-After` takes precedence.
@@ -22,10 +23,13 @@ pub(crate) fn retry_after(error: &CliError, reached: bool, wait: Duration) -> Op
         CliError::Rejected(rejection) if matches!(rejection.status, 429 | 503) => {
             rejection.retry_after
         }
-        CliError::Unreachable { connected, .. } if *connected || reached => Some(wait),
-        // A proxy is reporting that the node is temporarily down.
-        CliError::NotANode { status: 502..=504, .. } if reached => Some(wait),
-        CliError::Cut { .. } => Some(wait),
+        CliError::Transport { error, .. } => match **error {
+            Error::Unreachable { connected, .. } if connected || reached => Some(wait),
+            // A proxy is reporting that the node is temporarily down.
+            Error::NotANode { status: 408 | 499.., .. } if reached => Some(wait),
+            Error::Cut { .. } => Some(wait),
+            _ => None,
+        },
         CliError::Rejected(_) if error.code() == "outcome_unknown" => Some(wait),
         CliError::Context { cause, .. } => retry_after(cause, reached, wait),
         _ => None,

@@ -194,11 +194,12 @@ pub(crate) async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_
     // A node cannot say why it has cut off a stream, but it would refuse a new request too.
     let probe =
         NodeRequest::for_this_node(Method::GET, &(prefix_path("scan", prefix) + "?limit=1"));
-    if let Err(CliError::Cut { reason, .. }) = &mut result
+    if let Err(CliError::Transport { error, message }) = &mut result
+        && let kvs_client::Error::Cut { reason, .. } = &**error
         && let Err(refusal) = client.fetch(probe, Duration::from_secs(5)).await
         && refusal.status() == Some(401)
     {
-        *reason = refusal.to_string();
+        *message = message.replace(reason, &refusal.to_string());
     }
     result
 }
@@ -240,7 +241,7 @@ async fn copy_export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> 
         None if line.is_empty() => "the end marker is missing".to_owned(),
         None => "the last line is truncated".to_owned(),
     };
-    Err(CliError::Cut { url: client.url().to_owned(), so_far: so_far(records), reason })
+    Err(CliError::cut(client.url().to_owned(), &so_far(records), reason))
 }
 
 #[cfg(test)]

@@ -190,7 +190,7 @@ async fn del_below(client: &Client, args: &Del, out: &mut Output<'_>) -> Result 
 
 const PATCH_HELP: &str = r#"Examples:
   kvs patch app/limits '{"max": 20, "old": null}'            set one field and remove another
-  kvs patch app/hits '[{"op": "increment", "path": "/n"}]'   increment a counter atomically
+  kvs patch strong/n '[{"op": "increment", "path": "/n"}]'   increment a counter atomically
   kvs patch app/list '[{"op": "add", "path": "/-", "value": 7}]'
 
 An object is applied as a JSON Merge Patch (RFC 7396). An array is applied as a JSON Patch (RFC

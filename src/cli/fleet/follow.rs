@@ -319,7 +319,7 @@ impl<'a> Follower<'a> {
             }
             self.check_files();
             let problem = match updated {
-                Err(error @ CliError::Unreachable { .. }) => Some(error),
+                Err(error) if error.code() == "unreachable" => Some(error),
                 updated => updated.and(self.send_report().await).err(),
             };
             let code = problem.as_ref().map(|error| error.code().to_owned());

@@ -1,193 +1,237 @@
-export type Version = {
-    uuid: string;
-    /**
-     * In microseconds since 1970.
-     */
-    timestamp: number;
-};
-export type Entry = {
-    value: any;
-    version: Version;
-};
-export type Swap = {
-    swapped: boolean;
-    /**
-     * If the swap won, the new version, unless only a lost response had
-     * it. If it lost, the current version, unless the key does not exist.
-     */
-    version?: Version;
-    /**
-     * If the swap lost, the current value, unless the token may not read it.
-     */
-    value?: any;
-};
-export type Txn = {
-    compare?: {
-        key: string;
-        expected: object;
-    }[];
-    success?: object[];
-    failure?: object[];
-};
-export type Mirror = {
-    /**
-     * Returns the value of `key`, which includes the prefix.
-     */
-    get: (key: string) => any;
-    /**
-     * Returns all keys and values.
-     */
-    all: () => Map<string, any>;
-    close: () => void;
-};
-export type Lease = {
-    token: number;
-    held: () => boolean;
-    signal: AbortSignal;
-};
-/**
- * @typedef {object} Version Identifies one write of a key.
- * @property {string} uuid
- * @property {number} timestamp In microseconds since 1970.
- */
-/** @typedef {{ value: any, version: Version }} Entry */
-/**
- * @typedef {object} Swap
- * @property {boolean} swapped
- * @property {Version} [version] If the swap won, the new version, unless only a lost response had
- *   it. If it lost, the current version, unless the key does not exist.
- * @property {any} [value] If the swap lost, the current value, unless the token may not read it.
- */
-/**
- * @typedef {object} Txn
- * @property {{ key: string, expected: object }[]} [compare]
- * @property {object[]} [success]
- * @property {object[]} [failure]
- */
-/**
- * @typedef {object} Mirror Keeps its last values while no node answers. After a permanent error,
- *   such as an expired token, reading it throws that error. With a token file, it waits for a new
- *   token instead.
- * @property {(key: string) => any} get Returns the value of `key`, which includes the prefix.
- * @property {() => Map<string, any>} all Returns all keys and values.
- * @property {() => void} close
- */
-/** @typedef {{ token: number, held: () => boolean, signal: AbortSignal }} Lease */
-/** `code` is the node's error code, `unavailable`, `outcome_unknown` or `lock_lost`. */
-export declare class KvsError extends Error {
-    code: string;
-    /**
-     * @param {string} code
-     * @param {string} detail
-     */
-    constructor(code: string, detail: string);
+// A client for kvs. All times are in seconds.
+
+export interface ClientOptions {
+  /** The nodes, separated by commas. The default is KVS_URL. */
+  url?: string;
+  /** The default is KVS_TOKEN. */
+  token?: string;
+  /** Used if there is no token, and read again for each request. The default is KVS_TOKEN_FILE. */
+  tokenFile?: string;
+  /** A PEM file. The default is KVS_CA, or else the trust store of Node.js. */
+  ca?: string;
+  /**
+   * How many seconds a node may be silent before it counts as failed. The default is 7, because a
+   * node can take 5 to find that it has no majority. An upload gets one more for every 10 kB.
+   */
+  timeout?: number;
+  /** For how many seconds a call starts new attempts. The default is 20, and 0 allows one. */
+  retryFor?: number;
 }
+
+export interface CallOptions {
+  /** Ends the call with the signal's reason, or with `outcome_unknown` if it may have written. */
+  signal?: AbortSignal;
+}
+
+export interface WriteOptions extends CallOptions {
+  /** The value expires after this many seconds. */
+  ttl?: number;
+}
+
+export interface LockOptions {
+  /** If this process dies, the lock is free after this many seconds. The default is 15. */
+  ttl?: number;
+  /**
+   * The wait fails with `lock_timeout` after this many seconds. With 0, the client asks once, and
+   * fails like any other call if there is no majority.
+   */
+  timeout?: number;
+  /** Ends the wait with the signal's reason. Later on, it aborts the lease's signal. */
+  signal?: AbortSignal;
+}
+
+/** Identifies one write of a key. */
+export interface Version {
+  uuid: string;
+  /** In microseconds since 1970. */
+  timestamp: number;
+}
+
+/** A version, its uuid or its timestamp. `undefined` or `null` expects that the key is absent. */
+export type Expected = Version | string | number | undefined | null;
+
+export interface Entry {
+  value: any;
+  version: Version;
+  /** `undefined` if the value never expires. */
+  expiresAt?: Date;
+}
+
+/** One write in a key's history. */
+export interface Revision {
+  /** `undefined` for a delete, and for a value that exceeds 64 KiB or is no longer stored. */
+  value: any;
+  version: Version;
+  deleted: boolean;
+}
+
+export interface Swap {
+  /** Whether the key was as expected. */
+  swapped: boolean;
+  /**
+   * If the swap won, the new version, or `undefined` if the first response was lost. If the swap
+   * lost, the current version, or `undefined` if the key does not exist.
+   */
+  version?: Version;
+  /** If the swap lost, the current value, unless the token may not read it. */
+  value?: any;
+}
+
+/** `kvs txn --help` describes the lists. */
+export interface Txn {
+  compare?: { key: string; expected: object }[];
+  success?: object[];
+  failure?: object[];
+}
+
+export interface Outcome {
+  succeeded: boolean;
+  /** The indexes of the comparisons that have failed. */
+  failed: number[];
+  results: any[];
+}
+
+export interface Change {
+  /**
+   * After a `reset`, changes may have been missed, for example because the watch has moved to
+   * another node. Read the keys again.
+   */
+  type: 'put' | 'delete' | 'expire' | 'reset';
+  /** Empty for a `reset`. */
+  key: string;
+  /** The value of a `put`, unless it exceeds 64 KiB or is no longer stored. */
+  value?: any;
+  /** The version of a `put`. */
+  version?: Version;
+}
+
 /**
- * Uses one node until it fails, and then the next.
- *
- * It reads its own writes on any node, or fails with `not_seen_yet`. A write that fails with
- * `outcome_unknown` may have taken effect.
+ * Keeps its last values while no node answers. After a permanent error, such as an expired token,
+ * reading it throws that error. With a token file, it waits for a new token instead.
  */
-export declare class Client {
-    #private;
-    /** @param {{ url?: string, token?: string, ca?: string, tokenFile?: string }} [options] */
-    constructor({ url, token, ca, tokenFile }?: {
-        url?: string;
-        token?: string;
-        ca?: string;
-        tokenFile?: string;
-    });
-    /**
-     * Returns the value of `key`, or `undefined` if it has none.
-     * @param {string} key
-     * @returns {Promise<any>}
-     */
-    get(key: string): Promise<any>;
-    /**
-     * Returns the value of `key` with its version, or `undefined` if it has none.
-     * @param {string} key
-     * @returns {Promise<Entry | undefined>}
-     */
-    read(key: string): Promise<Entry | undefined>;
-    /**
-     * Stores a value, which expires after `ttl` seconds if that is given.
-     * @param {string} key
-     * @param {unknown} value
-     * @param {{ ttl?: number }} [options]
-     */
-    put(key: string, value: unknown, { ttl }?: {
-        ttl?: number;
-    }): Promise<void>;
-    /**
-     * Deletes `key` if it exists.
-     * @param {string} key
-     */
-    delete(key: string): Promise<void>;
-    /**
-     * Stores a value if `key` has the expected version, uuid or timestamp. `undefined` or `null`
-     * expects that the key does not exist. Only a key under strong/ is safe from swaps on other
-     * nodes.
-     * @param {string} key
-     * @param {Version | string | number | undefined | null} expected
-     * @param {unknown} value
-     * @param {{ ttl?: number }} [options]
-     * @returns {Promise<Swap>}
-     */
-    cas(key: string, expected: Version | string | number | undefined | null, value: unknown, { ttl }?: {
-        ttl?: number;
-    }): Promise<Swap>;
-    /**
-     * Replaces the value with `change(value)`, keeps its expiry, and returns the new value.
-     *
-     * `change` runs again if another client writes first, but only one result is stored. After the
-     * error `outcome_unknown`, one may have been. Only a key under strong/ is safe from updates on
-     * other nodes.
-     * @template T
-     * @param {string} key
-     * @param {(value: any) => T | Promise<T>} change
-     * @returns {Promise<T>}
-     */
-    update<T>(key: string, change: (value: any) => T | Promise<T>): Promise<T>;
-    /**
-     * Returns a Map of the keys under `prefix` and their values. It is not a snapshot.
-     * @param {string} prefix
-     * @returns {Promise<Map<string, any>>}
-     */
-    list(prefix: string): Promise<Map<string, any>>;
-    /**
-     * Runs a transaction as `kvs txn --help` describes it. It never runs twice. After the error
-     * `outcome_unknown`, it may have run.
-     * @param {Txn} lists
-     * @returns {Promise<{ succeeded: boolean, failed: number[], results: any[] }>}
-     */
-    txn(lists: Txn): Promise<{
-        succeeded: boolean;
-        failed: number[];
-        results: any[];
-    }>;
-    /**
-     * Returns a complete copy of `prefix` and the keys under it, which stays current until it is
-     * closed. Calls `onChange(mirror)` once the copy is complete, and after each change. The copy
-     * never shows a part of a transaction that its node has committed.
-     * @param {string} prefix
-     * @param {(mirror: Mirror) => unknown} [onChange]
-     * @returns {Promise<Mirror>}
-     */
-    mirror(prefix: string, onChange?: (mirror: Mirror) => unknown): Promise<Mirror>;
-    /**
-     * Waits for the lock `key`, and holds it while `work({ token, held, signal })` runs. If this
-     * process dies, the lock is free after `ttl` seconds.
-     *
-     * `token` is the fencing token, which is greater than that of any earlier holder. If the lock
-     * cannot be renewed, `held()` turns false and `signal` aborts while a third of the lease is left,
-     * and the call ends with `lock_lost`.
-     * @template T
-     * @param {string} key
-     * @param {(lock: Lease) => T | Promise<T>} work
-     * @param {{ ttl?: number }} [options]
-     * @returns {Promise<T>}
-     */
-    lock<T>(key: string, work: (lock: Lease) => T | Promise<T>, { ttl }?: {
-        ttl?: number;
-    }): Promise<T>;
+export interface Mirror {
+  /** Returns the value of `key`, which includes the prefix. */
+  get(key: string): any;
+  /** Returns all keys and values. */
+  all(): Map<string, any>;
+  /**
+   * Like `Client.isConnected`, for the node that the copy comes from. If this is false, the copy
+   * may be out of date.
+   */
+  isConnected(options?: CallOptions): Promise<boolean>;
+  close(): void;
+}
+
+export interface Lease {
+  /** The fencing token, which is greater than that of any earlier holder. */
+  token: number;
+  /**
+   * Turns false when the work should stop: if your signal aborts, or if the lock cannot be renewed.
+   * In that case, a third of the lease is still left.
+   */
+  held(): boolean;
+  /** Aborts when `held()` turns false. */
+  signal: AbortSignal;
+}
+
+export class KvsError extends Error {
+  constructor(code: string, detail: string);
+  /**
+   * The node's error code, or one of these:
+   *
+   * - `unavailable`: no node has answered, and nothing was written.
+   * - `outcome_unknown`: a write may have taken effect.
+   * - `lock_timeout`: a lock could not be taken in time.
+   * - `lock_lost`: a lock was taken away, or could not be renewed in time.
+   */
+  code: string;
+}
+
+/**
+ * Uses the first node of its list that works.
+ *
+ * Anything that several processes count or claim belongs under `strong/`. Other keys are local:
+ * each node decides their swaps alone, so two nodes can both accept a swap of the same version.
+ *
+ * A string is stored as text, a Uint8Array as it is, and anything else as JSON. A value that JSON
+ * would change, such as a Map, a Date or NaN, is refused with a TypeError. An integer beyond
+ * `Number.MAX_SAFE_INTEGER` is read as a bigint.
+ */
+export class Client {
+  constructor(options?: ClientOptions);
+
+  /** Returns the value of `key`, or `undefined` if it has none. */
+  get(key: string, options?: CallOptions): Promise<any>;
+
+  /** Returns the value of `key` with its version and its expiry, or `undefined` if it has none. */
+  read(key: string, options?: CallOptions): Promise<Entry | undefined>;
+
+  /** Stores a value. Returns the new version, or `undefined` if the first response was lost. */
+  put(key: string, value: unknown, options?: WriteOptions): Promise<Version | undefined>;
+
+  /** Deletes `key` if it exists. */
+  delete(key: string, options?: CallOptions): Promise<void>;
+
+  /** Deletes `key` if it is as expected. */
+  deleteIf(key: string, expected: Expected, options?: CallOptions): Promise<Swap>;
+
+  /** Stores a value if `key` is as expected. */
+  cas(key: string, expected: Expected, value: unknown, options?: WriteOptions): Promise<Swap>;
+
+  /**
+   * Replaces the value with `change(value)`, and returns the new value. If this creates the key,
+   * the key expires after `ttl`. An existing key keeps its expiry.
+   *
+   * `change` runs again if another client writes first, but only one result is stored. If the value
+   * has a fraction that a number would round, this throws a TypeError.
+   */
+  update<T>(
+    key: string,
+    change: (value: any) => T | Promise<T>,
+    options?: WriteOptions,
+  ): Promise<T>;
+
+  /**
+   * Lets `key` expire `ttl` seconds from now, or never if that is `null`. This gives the key a new
+   * version. Returns whether the key exists.
+   */
+  touch(key: string, ttl: number | null, options?: CallOptions): Promise<boolean>;
+
+  /** Returns the revisions of `key` that the node has kept, newest first. */
+  history(key: string, options?: CallOptions): Promise<Revision[]>;
+
+  /** Returns the keys under `prefix` and their values. It is not a snapshot. */
+  list(prefix: string, options?: CallOptions): Promise<Map<string, any>>;
+
+  /** Runs a transaction. It never runs twice. */
+  txn(lists: Txn, options?: CallOptions): Promise<Outcome>;
+
+  /**
+   * Returns the changes that are made to `prefix`, and to the keys under it, from now on. The watch
+   * lasts until you leave the `for await` loop or the signal aborts, even while no node answers.
+   */
+  watch(prefix: string, options?: CallOptions): Promise<AsyncIterableIterator<Change>>;
+
+  /**
+   * Returns a complete copy of `prefix` and the keys under it, which stays current until you close
+   * it or the signal aborts. Calls `onChange(mirror)` once the copy is complete, and after each
+   * change. The copy never shows a part of a transaction that its node has committed.
+   */
+  mirror(
+    prefix: string,
+    onChange?: (mirror: Mirror) => unknown,
+    options?: CallOptions,
+  ): Promise<Mirror>;
+
+  /**
+   * Waits for the lock `key`, and holds it while `work` runs. The wait continues through outages.
+   * The call ends with `lock_lost` if the lock was lost.
+   */
+  lock<T>(key: string, work: (lease: Lease) => T | Promise<T>, options?: LockOptions): Promise<T>;
+
+  /**
+   * Whether the node that serves this client's local keys is connected to another member or, if it
+   * is a site, to a hub. This is false if no node answers.
+   */
+  isConnected(options?: CallOptions): Promise<boolean>;
 }

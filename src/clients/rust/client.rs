@@ -2,80 +2,34 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::Method;
-use serde::Serialize;
 use serde_json::json;
-use uuid::Uuid;
 
 use crate::api::code::Code;
-use crate::api::request::{OperationBody, TxnBody};
-use crate::api::{Base64, Envelope, ScanPage, TxnOutcome, Written};
+use crate::api::{Envelope, History, ScanPage, Written};
 use crate::error::{Error, Result};
 use crate::lock::Lock;
 use crate::mirror::Mirror;
+use crate::nodes::Nodes;
 use crate::options::Options;
-use crate::retry::{Nodes, Request, Retry};
+use crate::retry::{Kind, Request};
 use crate::transport::{key_path, prefix_path, query_value};
-use crate::value::Value;
-use kvs_core::model::{Key, Prefix, Timestamp, duration};
+use crate::txn::{Outcome, Txn};
+use crate::value::{Current, Entry, Expected, Fields, Revision, Swap, Value, Version, parse_key};
+use crate::watch::Watch;
+use kvs_core::model::{Key, Prefix, duration};
 
-/// Identifies one write of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Version {
-    /// Differs for each write of the key.
-    pub uuid: Uuid,
-    /// In microseconds since 1970.
-    pub timestamp: Timestamp,
-}
-
-/// A value with its version.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
-    /// The value.
-    pub value: Value,
-    /// Pass this to [`Client::cas`].
-    pub version: Version,
-}
-
-/// What a swap expects. A [`Version`], a [`Uuid`] and a [`Timestamp`] each convert to this.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expected {
-    /// The key has this uuid and this timestamp.
-    Version(Version),
-    /// The key has this uuid.
-    Uuid(Uuid),
-    /// The key has this timestamp.
-    Timestamp(Timestamp),
-    /// The key does not exist.
-    Absent,
-}
-
-/// The result of [`Client::cas`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use]
-pub enum Swap {
-    /// The value is stored. This has its version, unless only a lost response had that.
-    Won(Option<Version>),
-    /// Nothing was written. This has the key's state, or `None` if it does not exist.
-    Lost(Option<Current>),
-}
-
-/// What a lost swap has found.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Current {
-    /// `None` if the token may not read it.
-    pub value: Option<Value>,
-    /// Pass this to [`Client::cas`] to try again.
-    pub version: Version,
-}
-
-/// Uses one node until that fails, and then the next. Clones share their connections.
+/// Uses the first node of its list that works. Clones share their connections.
 ///
-/// It reads its own writes on any node, or fails with [`Code::NotSeenYet`]. A call keeps trying for
-/// 20 seconds. A write that fails with [`Error::OutcomeUnknown`] may have taken effect.
+/// Anything that several processes count or claim belongs under `strong/`. Other keys are *local*:
+/// each node decides their swaps alone, so two nodes can both accept a swap of the same version.
+///
+/// A write may have taken effect if it fails with [`Error::OutcomeUnknown`], or if you drop its
+/// future.
 #[derive(Clone)]
 pub struct Client {
     nodes: Arc<Nodes>,
@@ -98,48 +52,44 @@ impl Client {
         Ok(self.read(key).await?.map(|entry| entry.value))
     }
 
-    /// Returns the value of `key` with its version, if it has one.
+    /// Returns the value of `key` with its version and its expiry, if it has a value.
     pub async fn read(&self, key: &str) -> Result<Option<Entry>> {
         let key = parse_key(key)?;
         let path = key_path("kv", &key) + "?format=envelope&exact=true";
-        let request = Request::new(Method::GET, path, Retry::Read);
-        match self.nodes.send(request.after(self.nodes.seen.of([&key]))).await {
-            Ok(reply) => self.entry(reply.body?).map(Some),
-            Err(error) if error.is(Code::KeyNotFound) => Ok(None),
-            Err(error) => Err(error),
-        }
+        let reply = self.nodes.send(self.request(Method::GET, path, Kind::Read, &key)).await;
+        if_found(reply)?.map(|reply| self.entry(reply.body?)).transpose()
     }
 
-    /// Stores a value, which expires after `ttl` if that is given.
+    /// Stores a value, which expires after `ttl` if that is given. Returns the new version, or
+    /// `None` if the first response was lost.
     pub async fn put(
         &self,
         key: &str,
         value: impl Into<Value>,
         ttl: Option<Duration>,
-    ) -> Result<()> {
+    ) -> Result<Option<Version>> {
         let (key, value) = (parse_key(key)?, value.into());
         let query = ttl.map(|ttl| format!("?ttl={}", duration::format(ttl)));
         let path = key_path("kv", &key) + &query.unwrap_or_default();
-        let mut request = Request::new(Method::PUT, path, Retry::AnyNode.unless_strong(&key));
+        let mut request = Request::new(Method::PUT, path, Kind::Write, key.is_strong());
         request.body = Some((value.content_type, value.bytes));
-        self.write(&key, request).await.map(drop)
+        self.write(&key, request).await
     }
 
     /// Deletes `key` if it exists.
     pub async fn delete(&self, key: &str) -> Result<()> {
         let key = parse_key(key)?;
-        let retry = Retry::AnyNode.unless_strong(&key);
-        // A node that lacks our last write might find nothing to delete.
-        let seen = self.nodes.seen.of([&key]);
-        let request = Request::new(Method::DELETE, key_path("kv", &key), retry).after(seen);
-        match self.write(&key, request).await {
-            Err(error) if !error.is(Code::KeyNotFound) => Err(error),
-            _ => Ok(()),
-        }
+        let request = self.request(Method::DELETE, key_path("kv", &key), Kind::Write, &key);
+        if_found(self.write(&key, request).await).map(drop)
     }
 
-    /// Stores a value if `key` is as `expected`. Only a key under `strong/` is safe from swaps on
-    /// other nodes.
+    /// Deletes `key` if it is as `expected`.
+    pub async fn delete_if(&self, key: &str, expected: impl Into<Expected>) -> Result<Swap> {
+        let deleted = self.swap(key, "", &expected.into(), [("delete", true.into())].into()).await;
+        self.outcome(key, if_found(deleted).map(Option::flatten)).await
+    }
+
+    /// Stores a value if `key` is as `expected`.
     pub async fn cas(
         &self,
         key: &str,
@@ -147,52 +97,64 @@ impl Client {
         value: impl Into<Value>,
         ttl: Option<Duration>,
     ) -> Result<Swap> {
-        let ttl = ttl.map(duration::format);
-        let error = match self.swap(key, "", expected.into(), &value.into(), ttl.as_deref()).await {
-            Ok(version) => return Ok(Swap::Won(version)),
-            Err(error) => error,
-        };
-        let problem = error.problem().filter(|_| error.is(Code::PreconditionFailed));
-        let current = match problem.ok_or(error)?.current.flatten() {
-            // A large value is omitted. If the token may not read it, so is its size.
-            Some(large) if large.omitted && large.size.is_some() => {
-                let entry = self.read(key).await?;
-                entry.map(|Entry { value, version }| Current { value: Some(value), version })
-            }
-            found => found.map(|it| Current { version: version_of(&it), value: Value::of(it) }),
-        };
-        Ok(Swap::Lost(current))
+        let change = value.into().fields(ttl.map(duration::format));
+        self.outcome(key, self.swap(key, "", &expected.into(), change).await).await
     }
 
-    /// Replaces the value with `change(value)`, keeps its expiry, and returns the new value.
+    /// Replaces the value with `change(value)`, and returns the new value. If this creates the key,
+    /// the key expires after `ttl`. An existing key keeps its expiry.
     ///
-    /// `change` runs again if another client writes first, but only one result is stored. Only a
-    /// key under `strong/` is safe from updates on other nodes.
+    /// `change` runs again if another client writes first, but only one result is stored.
     pub async fn update(
         &self,
         key: &str,
+        ttl: Option<Duration>,
         mut change: impl FnMut(Option<Value>) -> Result<Value>,
     ) -> Result<Value> {
         loop {
             let old = self.read(key).await?;
-            let expected = old.as_ref().map_or(Expected::Absent, |old| old.version.into());
+            let (expected, ttl) = match &old {
+                Some(old) => (old.version.into(), Some("keep".to_owned())),
+                None => (Expected::Absent, ttl.map(duration::format)),
+            };
             let value = change(old.map(|old| old.value))?;
-            match self.swap(key, "&queue=true", expected, &value, Some("keep")).await {
+            match self.swap(key, "&queue=true", &expected, value.fields(ttl)).await {
                 Err(error) if error.is(Code::PreconditionFailed) => {}
                 swapped => return swapped.map(|_| value),
             }
         }
     }
 
+    /// Lets `key` expire `ttl` from now, or never. This gives the key a new version. Returns
+    /// whether the key exists.
+    pub async fn touch(&self, key: &str, ttl: Option<Duration>) -> Result<bool> {
+        let key = parse_key(key)?;
+        let ttl = ttl.map_or_else(|| "none".to_owned(), duration::format);
+        let path = format!("{}?ttl={ttl}", key_path("touch", &key));
+        let request = self.request(Method::POST, path, Kind::Conditional, &key);
+        Ok(if_found(self.write(&key, request).await)?.is_some())
+    }
+
+    /// Returns the revisions of `key` that the node has kept, newest first.
+    pub async fn history(&self, key: &str) -> Result<Vec<Revision>> {
+        let key = parse_key(key)?;
+        let path = key_path("history", &key) + "?exact=true";
+        let request = Request::new(Method::GET, path, Kind::Read, key.is_strong());
+        match if_found(self.nodes.send::<History<'_>>(request).await)? {
+            Some(reply) => Ok(reply.body?.revisions.into_iter().map(Revision::of).collect()),
+            None => Ok(Vec::new()),
+        }
+    }
+
     /// Returns the keys under `prefix` and their values. It is not a snapshot.
     pub async fn list(&self, prefix: &str) -> Result<BTreeMap<String, Value>> {
-        let prefix = Prefix::parse(prefix).map_err(Error::invalid)?;
+        let prefix = parse_prefix(prefix)?;
         let path = prefix_path("scan", &prefix) + "?values=true&exact=true&limit=1000&after=";
         let (mut values, mut next) = (BTreeMap::new(), Some(String::new()));
         let seen = self.nodes.seen.under(&prefix);
         while let Some(after) = next {
-            let request =
-                Request::new(Method::GET, format!("{path}{}", query_value(&after)), Retry::Read);
+            let path = format!("{path}{}", query_value(&after));
+            let request = Request::new(Method::GET, path, Kind::Read, prefix.is_strong());
             let page: ScanPage<'_> = self.nodes.send(request.after(seen.clone())).await?.body?;
             for item in page.items {
                 values.insert(item.key.to_string(), self.entry(item)?.value);
@@ -202,67 +164,91 @@ impl Client {
         Ok(values)
     }
 
-    /// Runs a transaction, which has the form that `kvs txn --help` describes. It never runs twice.
-    pub async fn txn(&self, txn: &serde_json::Value) -> Result<TxnOutcome<'static>> {
-        let text = txn.to_string();
-        let txn: TxnBody<'_> = serde_json::from_str(&text).map_err(Error::invalid)?;
-        let (success, failure) = (written_keys(&txn.success)?, written_keys(&txn.failure)?);
-        let gets = txn.success.iter().chain(&txn.failure).filter_map(|it| it.get.as_ref());
-        let read = txn.compare.iter().map(|it| &it.key).chain(gets.map(|it| &it.key));
-        let read = read.map(|key| parse_key(key)).collect::<Result<Vec<_>>>()?;
-        let seen = self.nodes.seen.of(read.iter().chain(&success).chain(&failure));
-        let written = success.iter().chain(&failure).next();
-        let retry = written.map_or(Retry::Read, |key| Retry::SameNode.unless_strong(key));
-        let request = Request::post("/txn".to_owned(), text.clone(), retry).after(seen);
-        let reply = self.nodes.send::<TxnOutcome<'_>>(request).await?;
-        let outcome = reply.body.map_err(|stored| Error::OutcomeUnknown(Box::new(stored)))?;
-        for key in if outcome.succeeded { &success } else { &failure } {
-            self.nodes.seen.remember(key, reply.seen.as_deref());
-        }
-        // As with a swap, an earlier attempt may be why the comparisons have failed.
-        if reply.was_in_doubt && retry == Retry::SameNode && !outcome.succeeded {
-            let last = Error::invalid("the comparisons of a retry have failed");
-            return Err(Error::OutcomeUnknown(Box::new(last)));
-        }
-        Ok(outcome)
+    /// Runs a transaction. It never runs twice.
+    pub async fn txn(&self, txn: &Txn) -> Result<Outcome> {
+        txn.run(&self.nodes).await
+    }
+
+    /// Returns the changes that are made to `prefix`, and to the keys under it, from now on.
+    pub async fn watch(&self, prefix: &str) -> Result<Watch> {
+        let mut watch = Watch::start(self.nodes.clone(), &parse_prefix(prefix)?, false);
+        watch.next_message().await?;
+        Ok(watch)
     }
 
     /// Returns a complete copy of `prefix` and the keys under it, which a task keeps current.
     pub async fn mirror(&self, prefix: &str) -> Result<Mirror> {
-        Mirror::start(self.nodes.clone(), &Prefix::parse(prefix).map_err(Error::invalid)?).await
+        Mirror::start(self.nodes.clone(), &parse_prefix(prefix)?).await
     }
 
     /// Waits for the lock `key`, which must be under `strong/`. If this process dies, the lock is
     /// free after `ttl`, which must be at least a second.
+    ///
+    /// The wait continues through outages. Drop the future to cancel it: if its last attempt still
+    /// wins, a task releases the lock again.
     pub async fn lock(&self, key: &str, ttl: Duration) -> Result<Lock> {
-        Lock::acquire(self.nodes.clone(), parse_key(key)?, ttl).await
+        self.try_lock(key, ttl, Duration::MAX).await
+    }
+
+    /// Like [`Self::lock`], but fails with [`Error::LockTimeout`] after `timeout`. With a timeout of
+    /// zero, it asks once, and fails like any other call if there is no majority.
+    pub async fn try_lock(&self, key: &str, ttl: Duration, timeout: Duration) -> Result<Lock> {
+        Lock::acquire(self.nodes.clone(), parse_key(key)?, ttl, timeout, pending())
+            .await?
+            .ok_or_else(|| Error::LockTimeout(key.to_owned()))
+    }
+
+    /// Like [`Self::lock`], but returns `None` if `cancel` completes first. Use this to stop waiting
+    /// when the program exits, because it gives the last attempt two seconds to be undone.
+    pub async fn lock_or_cancel(
+        &self,
+        key: &str,
+        ttl: Duration,
+        cancel: impl Future<Output = ()>,
+    ) -> Result<Option<Lock>> {
+        Lock::acquire(self.nodes.clone(), parse_key(key)?, ttl, Duration::MAX, cancel).await
+    }
+
+    /// Whether the node that serves this client's local keys is connected to another member or, if
+    /// it is a site, to a hub. This is false if no node answers.
+    pub async fn is_connected(&self) -> Result<bool> {
+        self.nodes.is_connected(self.nodes.starting_at(self.nodes.local())).await
+    }
+
+    /// Begins a request for which the node must have this client's last write of `key`.
+    fn request(&self, method: Method, path: String, kind: Kind, key: &Key) -> Request {
+        Request::new(method, path, kind, key.is_strong()).after(self.nodes.seen.of([key]))
     }
 
     async fn swap(
         &self,
         key: &str,
         query: &str,
-        expected: Expected,
-        value: &Value,
-        ttl: Option<&str>,
+        expected: &Expected,
+        mut change: Fields,
     ) -> Result<Option<Version>> {
         let key = parse_key(key)?;
-        let expected = match expected {
-            Expected::Version(version) => json!(version),
-            Expected::Uuid(uuid) => json!({ "uuid": uuid }),
-            Expected::Timestamp(timestamp) => json!({ "timestamp": timestamp }),
-            Expected::Absent => json!({ "absent": true }),
-        };
-        let mut body = BTreeMap::from([
-            ("expected", expected),
-            ("data_base64", json!(Base64(value.bytes.as_ref().into()))),
-            ("content_type", json!(value.content_type)),
-        ]);
-        body.extend(ttl.map(|ttl| ("ttl", json!(ttl))));
+        change.insert("expected", expected.json());
         let path = format!("{}?exact=true{query}", key_path("cas", &key));
-        let retry = Retry::SameNode.unless_strong(&key);
-        let request = Request::post(path, json!(body).to_string(), retry);
-        self.write(&key, request.after(self.nodes.seen.of([&key]))).await
+        let request = self.request(Method::POST, path, Kind::Conditional, &key);
+        self.write(&key, request.json(&json!(change))).await
+    }
+
+    async fn outcome(&self, key: &str, swapped: Result<Option<Version>>) -> Result<Swap> {
+        let error = match swapped {
+            Ok(version) => return Ok(Swap::Won(version)),
+            Err(error) => error,
+        };
+        let problem = error.problem().filter(|_| error.is(Code::PreconditionFailed));
+        let current = match problem.ok_or(error)?.current.flatten() {
+            // A large value is omitted. If the token may not read it, so is its size.
+            Some(large) if large.omitted && large.size.is_some() => {
+                let entry = self.read(key).await?;
+                entry.map(|it| Current { value: Some(it.value), version: it.version })
+            }
+            found => found.map(Current::of),
+        };
+        Ok(Swap::Lost(current))
     }
 
     async fn write(&self, key: &Key, request: Request) -> Result<Option<Version>> {
@@ -272,48 +258,24 @@ impl Client {
     }
 
     fn entry(&self, envelope: Envelope<'_>) -> Result<Entry> {
-        let version = version_of(&envelope);
-        let missing = || self.nodes.endpoint(self.nodes.current()).bad_response("it has no value");
-        Ok(Entry { value: Value::of(envelope).ok_or_else(missing)?, version })
+        let missing = || self.nodes.endpoint(self.nodes.local()).bad_response("it has no value");
+        Entry::of(envelope).ok_or_else(missing)
     }
 }
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Client").field(&self.nodes.endpoint(self.nodes.current()).url()).finish()
+        f.debug_tuple("Client").field(&self.nodes.endpoint(self.nodes.local()).url()).finish()
     }
 }
 
-impl From<Version> for Expected {
-    fn from(version: Version) -> Self {
-        Self::Version(version)
+fn parse_prefix(text: &str) -> Result<Prefix> {
+    Prefix::parse(text).map_err(Error::invalid)
+}
+
+fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.is(Code::KeyNotFound) => Ok(None),
+        result => result.map(Some),
     }
-}
-
-impl From<Uuid> for Expected {
-    fn from(uuid: Uuid) -> Self {
-        Self::Uuid(uuid)
-    }
-}
-
-impl From<Timestamp> for Expected {
-    fn from(timestamp: Timestamp) -> Self {
-        Self::Timestamp(timestamp)
-    }
-}
-
-fn parse_key(text: &str) -> Result<Key> {
-    Key::parse(text).map_err(Error::invalid)
-}
-
-fn version_of(envelope: &Envelope<'_>) -> Version {
-    Version { uuid: envelope.uuid, timestamp: envelope.timestamp }
-}
-
-fn written_keys(operations: &[OperationBody<'_>]) -> Result<Vec<Key>> {
-    let keys = operations.iter().filter_map(|OperationBody { put, patch, delete, .. }| {
-        let changed = put.as_ref().map(|it| &it.key).or(patch.as_ref().map(|it| &it.key));
-        changed.or(delete.as_ref().map(|it| &it.key))
-    });
-    keys.map(|key| parse_key(key)).collect()
 }

@@ -12,6 +12,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// A write of a [`Client`](crate::Client) that fails has had no effect, except with
 /// [`Self::OutcomeUnknown`].
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 #[expect(missing_docs, reason = "each variant explains its fields")]
 pub enum Error {
     /// An argument or a setting is invalid, so nothing was sent.
@@ -41,6 +42,9 @@ pub enum Error {
     /// This lock was taken away, or could not be renewed in time.
     #[error("the lock {0} was taken away or could not be renewed in time")]
     LockLost(String),
+    /// This lock could not be taken within the timeout.
+    #[error("the lock {0} could not be taken in time")]
+    LockTimeout(String),
 }
 
 /// An error response from a node.
@@ -110,15 +114,26 @@ impl Error {
 
     /// Whether a later attempt, or another node, may succeed.
     pub(crate) fn is_temporary(&self) -> bool {
-        matches!(self, Self::Unreachable { .. } | Self::Tls { .. } | Self::Cut { .. })
-            || matches!(self.status(), Some(408 | 429 | 502..=504))
+        match self {
+            Self::Unreachable { .. } | Self::Tls { .. } | Self::Cut { .. } => true,
+            Self::NotANode { .. } => self.is_in_doubt() || self.is_busy(),
+            _ => matches!(self.status(), Some(408 | 429 | 502..=504)),
+        }
     }
 
-    /// Whether the attempt that failed in this way may have written.
-    pub(crate) fn is_in_doubt(&self) -> bool {
+    /// Local keys are best written on one node, so a call waits for a node that is only busy.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.status() == Some(429) || self.is(Code::Overloaded)
+    }
+
+    /// Whether a write that has failed with this error may have taken effect all the same.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
         match self {
             Self::Unreachable { connected, .. } => *connected,
-            Self::Cut { .. } | Self::BadResponse { .. } => true,
+            Self::Cut { .. } | Self::BadResponse { .. } | Self::OutcomeUnknown(_) => true,
+            // A proxy can fail or time out after it has passed the request on.
+            Self::NotANode { status, .. } => matches!(status, ..300 | 408 | 499..),
             _ => matches!(self.status(), Some(500 | 502 | 504)) && !self.is(Code::NotSeenYet),
         }
     }

@@ -4,7 +4,7 @@
 #![doc = include_str!("swap.rs")]
 //! ```
 //!
-//! - [`Client`] reads, writes, swaps, mirrors and locks. It retries wherever that is safe.
+//! - [`Client`] reads, writes, swaps, watches and locks. It retries wherever that is safe.
 //! - [`api`] has the JSON types and error codes of every route.
 //! - [`transport`] sends a single request to any route.
 
@@ -15,18 +15,23 @@ mod client;
 mod error;
 mod lock;
 mod mirror;
+mod nodes;
 mod options;
 mod retry;
 mod seen;
 pub mod transport;
+mod txn;
 mod value;
+mod watch;
 
 pub use api::code::Code;
-pub use client::{Client, Current, Entry, Expected, Swap, Version};
+pub use client::Client;
 pub use error::{Error, Rejection, Result};
 pub use kvs_core::model::{Key, Prefix, Timestamp};
 pub use lock::Lock;
 pub use mirror::Mirror;
 pub use options::Options;
+pub use txn::{Operation, OperationResult, Outcome, Txn};
 pub use uuid::Uuid;
-pub use value::Value;
+pub use value::{Current, Entry, Expected, Revision, Swap, Value, Version};
+pub use watch::{Change, Watch};

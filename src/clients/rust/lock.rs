@@ -1,25 +1,36 @@
 //! A lock is a strong key with a lifetime, which its holder keeps renewing.
+//!
+//! A request for the lock can still win after its caller has given up. So a task makes the requests,
+//! sees the last one through, and releases a lock that nobody is waiting for.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use reqwest::Method;
 use serde_json::{Value as Json, json};
-use tokio::sync::watch;
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use uuid::Uuid;
 
 use crate::api::Written;
 use crate::api::code::Code;
 use crate::error::{Error, Result};
-use crate::retry::{Nodes, Request, Retry};
+use crate::nodes::Nodes;
+use crate::retry::{Kind, PAUSE, Request};
 use crate::transport::key_path;
 use kvs_core::model::{Key, Timestamp, duration};
 
 /// A shorter lease could not be renewed reliably.
 const TTL_MIN: Duration = Duration::from_secs(1);
+/// How long one request waits on the node.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a caller that gives up still waits for the last request.
+const GRACE: Duration = Duration::from_secs(2);
 
-/// A lock that a task renews. If it is dropped without [`Self::release`], it expires.
+/// A lock that a task renews. If it is dropped, a task releases it. Call [`Self::release`] before the
+/// program exits, or the lock may stay taken until it expires.
 #[must_use]
 pub struct Lock {
     lease: Arc<Lease>,
@@ -27,6 +38,7 @@ pub struct Lock {
     /// Until when the lock counts as held. The sender is dropped if it is lost.
     held_until: watch::Receiver<Instant>,
     task: JoinHandle<()>,
+    is_released: bool,
 }
 
 struct Lease {
@@ -38,7 +50,13 @@ struct Lease {
 }
 
 impl Lock {
-    pub(crate) async fn acquire(nodes: Arc<Nodes>, key: Key, ttl: Duration) -> Result<Self> {
+    pub(crate) async fn acquire(
+        nodes: Arc<Nodes>,
+        key: Key,
+        ttl: Duration,
+        timeout: Duration,
+        cancel: impl Future<Output = ()>,
+    ) -> Result<Option<Self>> {
         if !key.is_strong() {
             let why = format!("only a lock under strong/ holds on all nodes; use strong/{key}");
             return Err(Error::Invalid(why));
@@ -47,14 +65,25 @@ impl Lock {
             return Err(Error::invalid("`ttl` must be at least 1 s, so that it can be renewed"));
         }
         let lease = Arc::new(Lease { nodes, key, ttl, holder: Uuid::now_v7().to_string() });
-        let (began, token) = loop {
-            if let Some(acquired) = lease.acquire().await? {
-                break acquired;
+        let (caller, mut outcome) = oneshot::channel();
+        let task = tokio::spawn(async move {
+            let lock = lease.wait(timeout, || caller.is_closed()).await;
+            if let Err(Ok(Some(unwanted))) = caller.send(lock) {
+                let _ = unwanted.release().await;
             }
-        };
-        let (renewed, held_until) = watch::channel(began + ttl * 2 / 3);
-        let task = tokio::spawn(lease.clone().keep(began, renewed));
-        Ok(Self { lease, token, held_until, task })
+        });
+        let limit = if timeout.is_zero() { Duration::MAX } else { timeout.saturating_add(GRACE) };
+        tokio::select! {
+            biased;
+            lock = &mut outcome => return lock.unwrap_or(Ok(None)),
+            () = sleep(limit) => return Ok(None),
+            () = cancel => outcome.close(),
+        }
+        if let Ok(lock) = outcome.try_recv() {
+            return lock;
+        }
+        let _ = tokio::time::timeout(GRACE, task).await;
+        Ok(None)
     }
 
     /// The fencing token, which is greater than that of any earlier holder.
@@ -79,44 +108,85 @@ impl Lock {
     ///
     /// # Errors
     /// [`Error::LockLost`] if it was not held until now.
-    pub async fn release(self) -> Result<()> {
+    pub async fn release(mut self) -> Result<()> {
         let was_held = self.is_held();
         self.task.abort();
-        let body = json!({ "expected": { "text": self.lease.holder }, "delete": true });
-        let released = self.lease.swap_promptly(&body).await;
-        let was_taken = released.is_err_and(|error| error.is(Code::PreconditionFailed));
-        if was_held && !was_taken {
-            Ok(())
-        } else {
-            Err(Error::LockLost(self.lease.key.to_string()))
-        }
+        let was_ours = self.lease.clone().release().await;
+        self.is_released = true;
+        if was_held && was_ours { Ok(()) } else { Err(Error::LockLost(self.lease.key.to_string())) }
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
         self.task.abort();
+        if let (false, Ok(runtime)) = (self.is_released, Handle::try_current()) {
+            runtime.spawn(self.lease.clone().release());
+        }
     }
 }
 
 impl Lease {
-    /// Returns when the lease began and its token, or `None` if another client holds the lock.
-    async fn acquire(&self) -> Result<Option<(Instant, Timestamp)>> {
-        let create = self.request("?wait=2s", &self.write(&json!({ "absent": true })));
-        if let Err(error) = self.swap(create).await {
-            let problem = error.problem().filter(|_| error.is(Code::PreconditionFailed));
-            let holder = problem.ok_or(error)?.current.flatten().and_then(|it| it.text);
-            // An earlier attempt may have taken the lock.
-            if holder.as_deref() != Some(&self.holder) {
-                return Ok(None);
+    /// Returns `None` once the time is up or the caller is gone.
+    async fn wait(
+        self: Arc<Self>,
+        timeout: Duration,
+        is_abandoned: impl Fn() -> bool,
+    ) -> Result<Option<Lock>> {
+        let (began, mut may_hold) = (Instant::now(), false);
+        let ended = loop {
+            let wait = timeout.saturating_sub(began.elapsed()).min(WAIT_MAX);
+            let attempt = async {
+                may_hold = self.create(wait).await?;
+                if may_hold { self.begin().await } else { Ok(None) }
+            };
+            match attempt.await {
+                Ok(None) => {}
+                Ok(lock) => return Ok(lock),
+                Err(error) => {
+                    may_hold |= error.is_in_doubt();
+                    if timeout.is_zero() || !(error.is_in_doubt() || self.nodes.may_pass(&error)) {
+                        break Err(error);
+                    }
+                    tracing::warn!("still waiting for the lock {}: {error}", self.key);
+                    sleep(5 * PAUSE).await;
+                }
             }
+            if is_abandoned() || began.elapsed() >= timeout {
+                break Ok(None);
+            }
+        };
+        if may_hold {
+            self.release().await;
         }
-        // It is unknown when the lease began, so begin it again.
+        ended
+    }
+
+    /// Returns whether the key now names this holder.
+    async fn create(&self, wait: Duration) -> Result<bool> {
+        let mut request = self.request(&self.write(&json!({ "absent": true })));
+        if wait.as_millis() > 0 {
+            request.path = format!("{}?wait={}", request.path, duration::format(wait));
+            request.timeout = Some(self.nodes.timeout.saturating_add(wait));
+        }
+        let Err(error) = self.swap(request).await else { return Ok(true) };
+        let problem = error.problem().filter(|_| error.is(Code::PreconditionFailed));
+        let holder = problem.ok_or(error)?.current.flatten().and_then(|it| it.text);
+        // An earlier attempt may have taken the lock.
+        Ok(holder.as_deref() == Some(&self.holder))
+    }
+
+    /// It is unknown when a new lease began, so this begins it again.
+    async fn begin(self: &Arc<Self>) -> Result<Option<Lock>> {
         let began = Instant::now();
-        match self.swap(self.request("", &self.renewal())).await {
-            Ok(token) => Ok((began.elapsed() < self.ttl / 3).then_some((began, token))),
-            Err(error) if error.is(Code::PreconditionFailed) => Ok(None),
-            Err(error) => Err(error),
+        match self.swap(self.request(&self.renewal())).await {
+            Ok(token) if began.elapsed() < self.ttl / 3 => {
+                let (renewed, held_until) = watch::channel(began + self.ttl * 2 / 3);
+                let task = tokio::spawn(self.clone().keep(began, renewed));
+                Ok(Some(Lock { lease: self.clone(), token, held_until, task, is_released: false }))
+            }
+            Err(error) if !error.is(Code::PreconditionFailed) => Err(error),
+            _ => Ok(None),
         }
     }
 
@@ -125,7 +195,7 @@ impl Lease {
         loop {
             sleep_until(began + self.ttl / 3).await;
             let (sent, end) = (Instant::now(), began + self.ttl * 2 / 3);
-            let renewed = timeout_at(end, self.swap_promptly(&self.renewal())).await;
+            let renewed = timeout_at(end, self.swap_within(self.ttl / 3, &self.renewal())).await;
             // A process that was paused may get here late.
             if !matches!(renewed, Ok(Ok(_))) || Instant::now() >= end {
                 return;
@@ -133,6 +203,13 @@ impl Lease {
             began = sent;
             held_until.send_replace(began + self.ttl * 2 / 3);
         }
+    }
+
+    /// Returns false if the lock was gone.
+    async fn release(self: Arc<Self>) -> bool {
+        let body = json!({ "expected": { "text": self.holder }, "delete": true });
+        let limit = (self.ttl / 3).min(self.nodes.retry_for.max(self.nodes.timeout));
+        !self.swap_within(limit, &body).await.is_err_and(|it| it.is(Code::PreconditionFailed))
     }
 
     fn write(&self, expected: &Json) -> Json {
@@ -143,15 +220,14 @@ impl Lease {
         self.write(&json!({ "text": self.holder }))
     }
 
-    fn request(&self, query: &str, body: &Json) -> Request {
-        Request::post(key_path("cas", &self.key) + query, body.to_string(), Retry::Strong)
+    fn request(&self, body: &Json) -> Request {
+        Request::new(Method::POST, key_path("cas", &self.key), Kind::Conditional, true).json(body)
     }
 
-    async fn swap_promptly(&self, body: &Json) -> Result<Timestamp> {
+    async fn swap_within(&self, limit: Duration, body: &Json) -> Result<Timestamp> {
         // Each node gets its share of the time, in case one of them hangs.
-        let patience = self.ttl / 3;
-        let silence_max = patience / u32::try_from(self.nodes.count()).unwrap_or(u32::MAX);
-        self.swap(Request { silence_max, patience, ..self.request("", body) }).await
+        let timeout = Some(limit / u32::try_from(self.nodes.count()).unwrap_or(u32::MAX));
+        self.swap(Request { timeout, retry_for: Some(limit), ..self.request(body) }).await
     }
 
     async fn swap(&self, request: Request) -> Result<Timestamp> {

@@ -1,6 +1,7 @@
-//! Which nodes a client uses, and with which token.
+//! A client's settings: its nodes, its token and its timeouts.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
@@ -10,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::transport::DEFAULT_URL;
 
 /// The settings of a [`Client`](crate::Client).
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Options {
     /// The nodes, separated by commas. The default is `http://127.0.0.1:8080`.
     pub url: Option<String>,
@@ -20,6 +21,18 @@ pub struct Options {
     pub token: Option<String>,
     /// A file with the token, if `token` is not set. It is read again for each request.
     pub token_file: Option<PathBuf>,
+    /// How long a node may be silent before it counts as failed. The default is 7 s, because a node
+    /// can take 5 s to find that it has no majority. An upload gets another second for every 10 kB.
+    pub timeout: Duration,
+    /// For how long a call starts new attempts. The default is 20 s, and zero allows one attempt.
+    pub retry_for: Duration,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        let (timeout, retry_for) = (Duration::from_secs(7), Duration::from_secs(20));
+        Self { url: None, ca: None, token: None, token_file: None, timeout, retry_for }
+    }
 }
 
 impl Options {
@@ -32,6 +45,7 @@ impl Options {
             ca: variable("KVS_CA").map(PathBuf::from),
             token: variable("KVS_TOKEN"),
             token_file: variable("KVS_TOKEN_FILE").map(PathBuf::from),
+            ..Self::default()
         }
     }
 

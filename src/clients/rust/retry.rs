@@ -1,85 +1,76 @@
 //! Decides where a request may be repeated, and what the client knows in the end. The clients in the
 //! other languages follow the same rules, which `tests/models/retries` checks.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
-use reqwest::{Method, RequestBuilder};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::api::code::Code;
 use crate::error::{Error, Result};
-use crate::options::{Options, Token};
-use crate::seen::SeenWrites;
-use crate::transport::{Endpoint, KVS_SEEN, header};
-use kvs_core::model::Key;
+use crate::nodes::Nodes;
+use crate::seen::Tokens;
+use crate::transport::{KVS_SEEN, header};
 
-/// A node answers within 5 s, and a watch has a heartbeat every 3 s.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(7);
-/// How long a request keeps trying.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
+/// Buffers hide the progress of an upload, so a body gets the time that it needs at this rate.
+const UPLOAD_BYTES_PER_SECOND: u32 = 10_000;
 
-/// Where a request may be repeated after an attempt that may have taken effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Retry {
-    /// Anywhere, because it has no effect.
+pub(crate) enum Kind {
     Read,
-    /// Anywhere, because the voters know its uuid.
-    Strong,
-    /// A local put or delete, which has no condition that could pass twice.
-    AnyNode,
-    /// Any other local write, because only that node has its receipt.
-    SameNode,
-}
-
-impl Retry {
-    pub(crate) fn unless_strong(self, key: &Key) -> Self {
-        if key.is_strong() { Self::Strong } else { self }
-    }
-
-    /// Whether `error` also tells that the earlier attempts had no effect that is still wanted.
-    fn is_settled_by(self, error: &Error) -> bool {
-        match error.code() {
-            Some(Code::KeyNotFound) => true,
-            // The voters give every attempt the same one of these answers.
-            Some(Code::PreconditionFailed | Code::PatchFailed | Code::NotJson) => {
-                self == Self::Strong
-            }
-            _ => false,
-        }
-    }
+    /// A put or a delete, which has no condition that could pass twice.
+    Write,
+    /// Any other write. If its key is local, only the node that got it knows whether it has run.
+    Conditional,
 }
 
 pub(crate) struct Request {
     pub(crate) method: Method,
     pub(crate) path: String,
+    pub(crate) kind: Kind,
+    pub(crate) is_strong: bool,
     /// The content type and the bytes.
     pub(crate) body: Option<(String, Bytes)>,
-    pub(crate) retry: Retry,
     /// The writes that the node must have.
-    pub(crate) seen: Vec<String>,
-    pub(crate) silence_max: Duration,
-    pub(crate) patience: Duration,
+    pub(crate) seen: Tokens,
+    /// These two replace the client's settings.
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) retry_for: Option<Duration>,
 }
 
 impl Request {
-    pub(crate) fn new(method: Method, path: String, retry: Retry) -> Self {
-        let (silence_max, patience) = (SILENCE_MAX, PATIENCE);
-        Self { method, path, body: None, retry, seen: Vec::new(), silence_max, patience }
+    pub(crate) fn new(method: Method, path: String, kind: Kind, is_strong: bool) -> Self {
+        let seen = Tokens::default();
+        Self { method, path, kind, is_strong, body: None, seen, timeout: None, retry_for: None }
     }
 
-    pub(crate) fn post(path: String, json: String, retry: Retry) -> Self {
-        let body = Some(("application/json".to_owned(), json.into()));
-        Self { body, ..Self::new(Method::POST, path, retry) }
+    pub(crate) fn json(self, body: &serde_json::Value) -> Self {
+        Self { body: Some(("application/json".to_owned(), body.to_string().into())), ..self }
     }
 
-    pub(crate) fn after(self, seen: Vec<String>) -> Self {
+    pub(crate) fn after(self, seen: Tokens) -> Self {
         Self { seen, ..self }
+    }
+
+    fn upload_time(&self) -> Duration {
+        let bytes = self.body.as_ref().map_or(0, |(_, bytes)| bytes.len());
+        Duration::from_secs(bytes as u64) / UPLOAD_BYTES_PER_SECOND
+    }
+
+    /// Whether `error` also tells that the earlier attempts had no effect that is still wanted.
+    fn is_settled_by(&self, error: &Error) -> bool {
+        match error.code() {
+            Some(Code::KeyNotFound) => true,
+            // The voters give every attempt the same one of these answers.
+            Some(Code::PreconditionFailed | Code::PatchFailed | Code::NotJson) => self.is_strong,
+            _ => false,
+        }
     }
 }
 
@@ -91,66 +82,37 @@ pub(crate) struct Reply<T> {
     pub(crate) was_in_doubt: bool,
 }
 
-/// The nodes of a client, which uses one until that fails.
-pub(crate) struct Nodes {
-    first: Endpoint,
-    others: Vec<Endpoint>,
-    current: AtomicUsize,
-    pub(crate) token: Token,
-    pub(crate) seen: SeenWrites,
+/// Notices if the caller drops a call during an attempt. Otherwise a caller with a short deadline
+/// would never leave a frozen node.
+struct Unfinished<'a> {
+    nodes: &'a Arc<Nodes>,
+    node: usize,
+    is_strong: bool,
+}
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        self.nodes.suspect(self.node, self.is_strong);
+    }
 }
 
 impl Nodes {
-    pub(crate) fn new(options: &Options) -> Result<Self> {
-        let roots = options.roots()?;
-        let urls = options.urls();
-        let mut all = urls.iter().map(|url| Endpoint::new(url, roots.as_deref()));
-        Ok(Self {
-            first: all.next().ok_or_else(|| Error::invalid("there is no URL"))??,
-            others: all.collect::<Result<_>>()?,
-            current: AtomicUsize::new(0),
-            token: Token::new(options)?,
-            seen: SeenWrites::default(),
-        })
-    }
-
-    pub(crate) fn count(&self) -> usize {
-        1 + self.others.len()
-    }
-
-    pub(crate) fn current(&self) -> usize {
-        self.current.load(Relaxed)
-    }
-
-    pub(crate) fn endpoint(&self, node: usize) -> &Endpoint {
-        node.checked_sub(1).and_then(|at| self.others.get(at)).unwrap_or(&self.first)
-    }
-
-    fn leave(&self, node: usize) -> usize {
-        let next = (node + 1) % self.count();
-        // Another request may have moved on already.
-        let _ = self.current.compare_exchange(node, next, Relaxed, Relaxed);
-        next
-    }
-
-    pub(crate) async fn begin(&self, node: usize, method: Method, path: &str) -> RequestBuilder {
-        let request = self.endpoint(node).request(method, path);
-        match self.token.current().await {
-            Some(token) => request.bearer_auth(token),
-            None => request,
-        }
-    }
-
-    /// Repeats a request until a node answers, as far as its [`Retry`] allows.
-    pub(crate) async fn send<T: DeserializeOwned>(&self, request: Request) -> Result<Reply<T>> {
-        let deadline = Instant::now() + request.patience;
+    /// Repeats a request until a node answers, as far as that is safe.
+    pub(crate) async fn send<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        request: Request,
+    ) -> Result<Reply<T>> {
+        let Request { kind, is_strong, .. } = request;
+        let began = Instant::now();
         // The date in this kind of uuid lets the voters refuse a retry that they have forgotten.
-        let mut uuid = (request.retry != Retry::Read).then(Uuid::now_v7);
-        let (mut node, mut in_doubt) = (self.current(), false);
-        // Once a node has lacked our writes, each of the others gets one attempt.
-        let (mut unseen, mut untried) = (None, self.count());
+        let mut uuid = (kind != Kind::Read).then(Uuid::now_v7);
+        let mut node = if is_strong { self.strong() } else { self.local() };
+        let (mut in_doubt, mut is_redated) = (false, false);
         let error = loop {
-            let error = match self.attempt(node, &request, uuid, in_doubt).await {
+            let unfinished = Unfinished { nodes: self, node, is_strong };
+            let attempt = self.attempt(node, &request, uuid, in_doubt).await;
+            std::mem::forget(unfinished);
+            let error = match attempt {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
@@ -160,42 +122,39 @@ impl Nodes {
                 let seen = rejection.seen.clone();
                 return Ok(Reply { body: Err(error), seen, was_in_doubt: true });
             }
-            let mut is_over = Instant::now() > deadline;
+            let is_over = began.elapsed() >= request.retry_for.unwrap_or(self.retry_for);
             let fresh_uuid = error.problem().and_then(|problem| problem.fresh_uuid);
-            if fresh_uuid.is_some() && !in_doubt && !is_over {
-                uuid = fresh_uuid;
+            if fresh_uuid.is_some() && !in_doubt && !(is_over && is_redated) {
+                (uuid, is_redated) = (fresh_uuid, true);
                 continue;
             }
-            in_doubt |= uuid.is_some() && error.is_in_doubt();
-            let must_stay = in_doubt && request.retry == Retry::SameNode;
-            // A proxy that has lost its node would send the retry to another.
-            if !error.is_temporary() || (must_stay && matches!(error, Error::NotANode { .. })) {
+            in_doubt |= kind != Kind::Read && error.is_in_doubt();
+            if !error.is_temporary() {
                 break error;
             }
-            if let Error::Rejected(rejection) = &error
-                && error.is(Code::NotSeenYet)
-            {
-                unseen = Some(rejection.clone());
-            }
-            // Local keys are best written on one node, so wait for one that is only busy.
-            let is_busy = error.is(Code::RateLimited) || error.is(Code::Overloaded);
-            if !is_busy && (is_over || !must_stay) {
-                node = self.leave(node);
-                if unseen.is_some() && !must_stay {
-                    (untried, is_over) = (untried - 1, false);
+            if in_doubt && kind == Kind::Conditional && !is_strong {
+                if is_over {
+                    self.leave(node, false)
+                } else {
+                    self.suspect(node, false)
                 }
-            }
-            if let Some(rejection) = unseen.take_if(|_| untried == 0) {
-                // The writes may have died with their node.
-                self.seen.forget(&request.seen);
-                break Error::Rejected(rejection);
+                // A proxy that has lost its node would send the retry to another.
+                if matches!(error, Error::NotANode { .. }) {
+                    break error;
+                }
+            } else if !error.is_busy() {
+                // A node that lacks one of our writes is still right for the other keys.
+                if !error.is(Code::NotSeenYet) {
+                    self.leave(node, is_strong);
+                }
+                node = self.after(node);
             }
             if is_over {
                 break error;
             }
             sleep(PAUSE).await;
         };
-        if in_doubt && !request.retry.is_settled_by(&error) {
+        if in_doubt && !request.is_settled_by(&error) {
             return Err(Error::OutcomeUnknown(Box::new(error)));
         }
         Err(error)
@@ -208,6 +167,13 @@ impl Nodes {
         uuid: Option<Uuid>,
         in_doubt: bool,
     ) -> Result<Reply<T>> {
+        let (endpoint, timeout) = (self.endpoint(node), request.timeout.unwrap_or(self.timeout));
+        // A frozen node would otherwise look like a slow upload.
+        if request.upload_time() > timeout
+            && let Err(Error::Unreachable { url, reason, .. }) = self.health(node, timeout).await
+        {
+            return Err(Error::Unreachable { url, reason, connected: false });
+        }
         let mut built = self.begin(node, request.method.clone(), &request.path).await;
         if let Some(uuid) = uuid {
             built = built.header("idempotency-key", uuid.to_string());
@@ -215,17 +181,22 @@ impl Nodes {
         if in_doubt {
             built = built.header("kvs-retry", "true");
         }
-        if !request.seen.is_empty() {
-            built = built.header(KVS_SEEN, request.seen.join(","));
+        if let Some(tokens) = request.seen.header() {
+            built = built.header(KVS_SEEN, tokens);
         }
         if let Some((content_type, bytes)) = &request.body {
             built = built.header(CONTENT_TYPE, content_type).body(bytes.clone());
         }
-        let endpoint = self.endpoint(node);
-        let response = endpoint.send(built, request.silence_max).await?;
+        let response = endpoint.send(built, timeout.saturating_add(request.upload_time())).await;
+        let response = response.map_err(|error| match &error {
+            Error::Rejected(it) if it.code.is_none() && it.problem().is_none() => {
+                Error::Cut { url: endpoint.url().to_owned(), reason: error.to_string() }
+            }
+            _ => error,
+        })?;
         let seen = header(&response, KVS_SEEN).map(str::to_owned);
         let mut body = Vec::new();
-        endpoint.read(response, request.silence_max, &mut body).await?;
+        endpoint.read(response, timeout, &mut body).await?;
         Ok(Reply { body: Ok(endpoint.parse(&body)?), seen, was_in_doubt: in_doubt })
     }
 }

@@ -1,11 +1,15 @@
 //! The `Kvs-Seen` tokens with which a client reads its own writes on any node.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use kvs_core::model::{Key, Prefix};
 
+/// A write may have been lost with its node's disk, so no call waits for an older one.
+const LIFETIME: Duration = Duration::from_secs(30);
 /// How many of the keys that were written last are remembered.
 const KEYS_MAX: usize = 10_000;
 /// A node accepts no more in one request.
@@ -18,17 +22,37 @@ pub(crate) struct SeenWrites(Mutex<Writes>);
 /// The writes are numbered in order.
 #[derive(Default)]
 struct Writes {
-    by_key: BTreeMap<Key, (u64, String)>,
+    by_key: BTreeMap<Key, (u64, Token)>,
     by_number: BTreeMap<u64, Key>,
+}
+
+#[derive(Clone)]
+struct Token {
+    text: String,
+    received: Instant,
+}
+
+/// The tokens for one request.
+#[derive(Clone, Default)]
+pub(crate) struct Tokens(Vec<Token>);
+
+impl Tokens {
+    /// Lists the tokens that have not expired by now.
+    pub(crate) fn header(&self) -> Option<String> {
+        let live = self.0.iter().filter(|token| token.received.elapsed() < LIFETIME);
+        let texts: Vec<_> = live.map(|token| token.text.as_str()).collect();
+        (!texts.is_empty()).then(|| texts.join(","))
+    }
 }
 
 impl SeenWrites {
     pub(crate) fn remember(&self, key: &Key, token: Option<&str>) {
         let Some(token) = token.filter(|_| !key.is_strong()) else { return };
+        let token = Token { text: token.to_owned(), received: Instant::now() };
         let Writes { by_key, by_number } = &mut *self.0.lock();
         let number = by_number.last_key_value().map_or(0, |(last, _)| last + 1);
         by_number.insert(number, key.clone());
-        if let Some((earlier, _)) = by_key.insert(key.clone(), (number, token.to_owned())) {
+        if let Some((earlier, _)) = by_key.insert(key.clone(), (number, token)) {
             by_number.remove(&earlier);
         } else if by_key.len() > KEYS_MAX
             && let Some((_, oldest)) = by_number.pop_first()
@@ -37,27 +61,21 @@ impl SeenWrites {
         }
     }
 
-    pub(crate) fn of<'a>(&self, keys: impl IntoIterator<Item = &'a Key>) -> Vec<String> {
+    pub(crate) fn of<'a>(&self, keys: impl IntoIterator<Item = &'a Key>) -> Tokens {
         let writes = self.0.lock();
         latest(keys.into_iter().filter_map(|key| writes.by_key.get(key)).collect())
     }
 
-    pub(crate) fn under(&self, prefix: &Prefix) -> Vec<String> {
+    pub(crate) fn under(&self, prefix: &Prefix) -> Tokens {
         let writes = self.0.lock();
         let covered = writes.by_key.iter().filter(|(key, _)| prefix.names_or_covers(key));
         latest(covered.map(|(_, write)| write).collect())
     }
-
-    pub(crate) fn forget(&self, tokens: &[String]) {
-        let Writes { by_key, by_number } = &mut *self.0.lock();
-        by_key.retain(|_, (_, token)| !tokens.contains(token));
-        by_number.retain(|_, key| by_key.contains_key(key));
-    }
 }
 
 /// Returns the latest tokens that fit into a request.
-fn latest(mut writes: Vec<&(u64, String)>) -> Vec<String> {
-    writes.sort_unstable();
-    writes.dedup_by_key(|(_, token)| token);
-    writes.into_iter().rev().take(TOKENS_MAX).map(|(_, token)| token.clone()).collect()
+fn latest(mut writes: Vec<&(u64, Token)>) -> Tokens {
+    writes.sort_unstable_by_key(|(number, _)| *number);
+    writes.dedup_by(|(_, one), (_, other)| one.text == other.text);
+    Tokens(writes.into_iter().rev().take(TOKENS_MAX).map(|(_, token)| token.clone()).collect())
 }

@@ -100,6 +100,14 @@ impl Endpoint {
     /// # Errors
     /// [`Error::Invalid`] if the URL or a certificate is.
     pub fn new(url: &str, roots: Option<&[CertificateDer<'static>]>) -> Result<Self> {
+        Self::connecting_within(CONNECT_TIMEOUT, url, roots)
+    }
+
+    pub(crate) fn connecting_within(
+        limit: Duration,
+        url: &str,
+        roots: Option<&[CertificateDer<'static>]>,
+    ) -> Result<Self> {
         let url = check_url(url)?;
         // Loading the system's CAs is slow, so skip it for plain HTTP.
         let roots = if url.starts_with("https:") { roots } else { Some([].as_slice()) };
@@ -112,7 +120,7 @@ impl Endpoint {
         let http = http
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT)
+            .connect_timeout(limit)
             .pool_idle_timeout(IDLE_MAX)
             .tls_backend_preconfigured(tls)
             .build()
@@ -233,6 +241,53 @@ impl Endpoint {
     }
 }
 
+/// One Server-Sent Event of `/watch` (HTML standard, section 9.2).
+#[derive(Debug, PartialEq, Eq)]
+pub struct Event {
+    /// The position from which a watch can resume.
+    pub id: String,
+    /// Empty for a heartbeat.
+    pub name: String,
+    /// JSON, or empty for a heartbeat.
+    pub data: String,
+}
+
+/// Splits the body of one response into events.
+#[derive(Debug, Default)]
+pub struct EventParser {
+    unfinished: Vec<u8>,
+}
+
+impl EventParser {
+    /// Returns the events that the next `chunk` completes.
+    ///
+    /// # Errors
+    /// Fails if an event is larger than [`RESPONSE_BYTES_MAX`].
+    pub fn push(&mut self, chunk: &[u8]) -> Result<Vec<Event>, &'static str> {
+        let mut events = Vec::new();
+        for line in chunk.split_inclusive(|byte| *byte == b'\n') {
+            self.unfinished.extend_from_slice(line);
+            if self.unfinished.ends_with(b"\n\n") {
+                events.extend(parse_event(&String::from_utf8_lossy(&self.unfinished)));
+                self.unfinished.clear();
+            }
+        }
+        if self.unfinished.len() > RESPONSE_BYTES_MAX {
+            return Err("an event is too large");
+        }
+        Ok(events)
+    }
+}
+
+fn parse_event(text: &str) -> Option<Event> {
+    let field = |name| text.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
+    Some(Event {
+        id: field("id: ")?,
+        name: field("event: ").unwrap_or_default(),
+        data: field("data: ").unwrap_or_default(),
+    })
+}
+
 fn trusting(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =
@@ -296,4 +351,20 @@ pub fn header_text(response: &Response, name: HeaderName) -> Option<String> {
 
 fn silence(waited: Duration) -> String {
     format!("no response within {:.0} s", waited.as_secs_f64().ceil())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_are_the_same_wherever_the_stream_is_split() {
+        let stream = "id: e-1\n\nretry: 1000\n\nevent: put\nid: e-2\ndata: \"ü: \"\n\nid: e-3\n";
+        for size in 1..=stream.len() {
+            let mut parser = EventParser::default();
+            let events = stream.as_bytes().chunks(size).flat_map(|it| parser.push(it).unwrap());
+            let events: Vec<_> = events.map(|it| [it.id, it.name, it.data]).collect();
+            assert_eq!(events, [["e-1", "", ""], ["e-2", "put", "\"ü: \""]]);
+        }
+    }
 }

@@ -1,17 +1,60 @@
-"""Gives the drivers and the command line one interface. driver.py describes the calls."""
+"""Runs programs. The drivers and the command line get one interface, which driver.py describes."""
 
 import itertools
 import json
+import re
 import subprocess
 import threading
 from concurrent.futures import Future
 
-from rig import ENVIRONMENT, PATIENCE
+from projects import SUFFIXES, rust_example
+from rig import ENVIRONMENT, PATIENCE, eventually
+
+LIBRARIES = [*SUFFIXES, "rust"]
+
+
+def start_caller(language, cluster, project_for, **variables):
+    if language == "cli":
+        return CommandLine(cluster)
+    command = rust_example("driver") if language == "rust" else project_for(language)["driver"]
+    return Driver(cluster, command, variables)
+
+
+class Program:
+    def __init__(self, nodes, command, *arguments, **variables):
+        cluster = nodes[0].cluster
+        usual = {
+            "KVS_URL": ",".join(node.url for node in nodes),
+            "KVS_TOKEN": cluster.token("read:", "write:"),
+            "KVS_CA": "ca.pem",
+        }
+        self.log = cluster.home / f"program-{len(cluster.processes)}.log"
+        with open(self.log, "w") as log:
+            self.process = cluster.spawn([*command, *arguments], usual | variables, stdout=log)
+
+    def lines(self):
+        return self.log.read_text().split("\n")[:-1]
+
+    def prints(self, pattern):
+        def matches():
+            assert self.process.poll() is None, self.lines()
+            return [line for line in self.lines() if re.fullmatch(pattern, line)]
+
+        return eventually(f"it prints {pattern}", matches)[0]
+
+    def finish(self):
+        assert self.process.wait(PATIENCE) == 0
+        return self.lines()
+
+    def stop(self):
+        self.process.terminate()
+        return self.finish()
 
 
 class Driver:
-    def __init__(self, cluster, command):
-        self.process = cluster.spawn(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    def __init__(self, cluster, command, variables):
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        self.process = cluster.spawn(command, variables, **pipes)
         self.ids = itertools.count()
         self.answers = {}
         self.sending = threading.Lock()

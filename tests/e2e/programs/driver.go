@@ -1,65 +1,167 @@
-// Makes the calls of test_table.py with the Go client. driver.py describes the protocol.
+// Makes the calls of the tests with the Go client. driver.py describes the protocol.
 package main
 
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
+	"time"
 
 	kvs "kvs-client"
 )
 
 type object = map[string]any
 
+type seconds float64
+
+func (s seconds) span() time.Duration { return time.Duration(s * 1e9) }
+
 type request struct {
 	ID                            int
 	Client, URL, Call, Key, Value string
+	TTL, Hold, Deadline           seconds
+	Wait, Timeout                 *seconds
+	RetryFor                      *seconds `json:"retry_for"`
 	Expected                      kvs.Version
 	Txn                           json.RawMessage
 }
 
-func run(ctx context.Context, db *kvs.Client, r request) (any, error) {
-	switch r.Call {
+type session struct {
+	db     *kvs.Client
+	mirror *kvs.Mirror
+	watch  *kvs.Watch
+}
+
+// orNull returns nil for the zero value.
+func orNull[T comparable](value T) any {
+	if value == *new(T) {
+		return nil
+	}
+	return value
+}
+
+func unix(at time.Time) any {
+	if at.IsZero() {
+		return nil
+	}
+	return float64(at.UnixMicro()) / 1e6
+}
+
+func text(value []byte) any {
+	if value == nil {
+		return nil
+	}
+	return string(value)
+}
+
+func texts(all map[string][]byte, err error) (any, error) {
+	found := object{}
+	for key, value := range all {
+		found[key] = text(value)
+	}
+	return found, err
+}
+
+func swapped(swap kvs.Swap, err error) (any, error) {
+	return object{"swapped": swap.Swapped, "version": orNull(swap.Version), "value": text(swap.Value)}, err
+}
+
+func holdLock(ctx context.Context, db *kvs.Client, r request) (held any, err error) {
+	work := func(ctx context.Context, token int64) error {
+		began := time.Now()
+		select {
+		case <-ctx.Done():
+		case <-time.After(r.Hold.span()):
+		}
+		held = []any{unix(began), unix(time.Now()), token}
+		return nil
+	}
+	if r.Wait == nil {
+		err = db.Lock(ctx, r.Key, r.TTL.span(), work)
+	} else {
+		err = db.TryLock(ctx, r.Key, r.TTL.span(), r.Wait.span(), work)
+	}
+	if held != nil {
+		return held, nil
+	}
+	return nil, err
+}
+
+func run(ctx context.Context, s *session, r request) (_ any, err error) {
+	switch db := s.db; r.Call {
 	case "read":
 		var value string
-		version, err := db.Read(ctx, r.Key, &value)
-		if version.UUID == "" {
+		entry, err := db.Read(ctx, r.Key, &value)
+		if entry.Version.UUID == "" {
 			return nil, err
 		}
-		return object{"value": value, "version": version}, err
+		return object{"value": value, "version": entry.Version}, err
+	case "expiry":
+		entry, err := db.Read(ctx, r.Key, new(string))
+		return unix(entry.ExpiresAt), err
 	case "list":
-		all, err := db.List(ctx, r.Key)
-		texts := object{}
-		for key, value := range all {
-			texts[key] = string(value)
-		}
-		return texts, err
+		return texts(db.List(ctx, r.Key))
 	case "put":
-		return nil, db.Put(ctx, r.Key, r.Value, 0)
+		version, err := db.Put(ctx, r.Key, r.Value, r.TTL.span())
+		return orNull(version), err
 	case "delete":
 		return nil, db.Delete(ctx, r.Key)
 	case "cas":
-		swap, err := db.CAS(ctx, r.Key, r.Expected, r.Value, 0)
-		result := object{"swapped": swap.Swapped, "version": nil, "value": nil}
-		if swap.Version.UUID != "" {
-			result["version"] = swap.Version
-		}
-		if swap.Value != nil {
-			result["value"] = string(swap.Value)
-		}
-		return result, err
+		return swapped(db.CAS(ctx, r.Key, r.Expected, r.Value, 0))
+	case "delete_if":
+		return swapped(db.DeleteIf(ctx, r.Key, r.Expected))
 	case "update":
-		return kvs.Update(ctx, db, r.Key, func(old string) string { return old + r.Value })
+		return kvs.Update(ctx, db, r.Key, r.TTL.span(), func(old string) string { return old + r.Value })
+	case "touch":
+		return db.Touch(ctx, r.Key, r.TTL.span())
+	case "history":
+		all, err := db.History(ctx, r.Key)
+		rows := []any{}
+		for _, one := range all {
+			rows = append(rows, []any{text(one.Value), one.Version, one.Deleted})
+		}
+		return rows, err
+	case "lock":
+		return holdLock(ctx, db, r)
+	case "watch":
+		if s.watch == nil {
+			s.watch, err = db.Watch(ctx, r.Key)
+			return nil, err
+		}
+		change := <-s.watch.Changes
+		if change.Type == "put" {
+			return []any{change.Type, change.Key, text(change.Value), change.Version}, nil
+		}
+		return []any{change.Type, change.Key}, s.watch.Err()
+	case "mirror":
+		if s.mirror == nil {
+			s.mirror, _ = db.Mirror(ctx, r.Key, nil)
+		}
+		return texts(s.mirror.All())
+	case "connected":
+		return db.IsConnected(ctx)
+	case "mirror_connected":
+		return s.mirror.IsConnected(ctx)
 	}
-	outcome, err := db.Txn(ctx, r.Txn)
+	outcome, err := s.db.Txn(ctx, r.Txn)
 	return outcome.Succeeded, err
 }
 
-func answer(db *kvs.Client, r request) {
-	result, err := run(context.Background(), db, r)
-	outcome := object{"id": r.ID, "result": result}
-	if code := kvs.Code(err); code != "" {
+func answer(s *session, r request) {
+	ctx := context.Background()
+	if r.Deadline != 0 {
+		limited, cancel := context.WithTimeout(ctx, r.Deadline.span())
+		defer cancel()
+		ctx = limited
+	}
+	result, err := run(ctx, s, r)
+	outcome, code := object{"id": r.ID, "result": result}, kvs.Code(err)
+	if errors.Is(err, context.DeadlineExceeded) && code != "outcome_unknown" {
+		code = "cancelled"
+	}
+	if code != "" {
 		outcome = object{"id": r.ID, "error": code}
 	} else if err != nil {
 		panic(err)
@@ -69,16 +171,24 @@ func answer(db *kvs.Client, r request) {
 }
 
 func main() {
-	clients := map[string]*kvs.Client{}
+	sessions := map[string]*session{}
 	for input := json.NewDecoder(os.Stdin); input.More(); {
 		var r request
 		err := input.Decode(&r)
-		if err == nil && clients[r.Client] == nil {
-			clients[r.Client], err = kvs.New(r.URL, "", "")
+		if err == nil && sessions[r.Client] == nil {
+			var options []kvs.Option
+			if r.Timeout != nil {
+				options = append(options, kvs.WithTimeout(r.Timeout.span()))
+			}
+			if r.RetryFor != nil {
+				options = append(options, kvs.WithRetryFor(r.RetryFor.span()))
+			}
+			sessions[r.Client] = &session{}
+			sessions[r.Client].db, err = kvs.New(r.URL, os.Getenv("KVS_TOKEN"), "", options...)
 		}
 		if err != nil {
 			panic(err)
 		}
-		go answer(clients[r.Client], r)
+		go answer(sessions[r.Client], r)
 	}
 }

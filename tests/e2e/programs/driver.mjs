@@ -1,33 +1,65 @@
-// Makes the calls of test_table.py with the JavaScript client. driver.py describes the protocol.
+// Makes the calls of the tests with the JavaScript client. driver.py describes the protocol.
 
 import { createInterface } from 'node:readline';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { Client, KvsError } from 'kvs-client';
 
-async function run(db, { call, key, value, expected, txn }) {
-  if (call === 'read') return db.read(key);
-  if (call === 'list') return Object.fromEntries(await db.list(key));
-  if (call === 'put') return db.put(key, value);
-  if (call === 'delete') return db.delete(key);
-  if (call === 'cas') {
-    const fields = Object.values(expected ?? {});
-    const swap = await db.cas(key, fields.length === 2 ? expected : fields[0], value);
-    return { swapped: swap.swapped, version: swap.version ?? null, value: swap.value ?? null };
-  }
-  if (call === 'update') return db.update(key, (old = '') => old + value);
-  return (await db.txn(txn)).succeeded;
+async function holdLock(db, { key, ttl, wait, hold = 0 }, signal) {
+  let held;
+  const work = async (lease) => {
+    const began = Date.now();
+    await sleep(hold * 1000, null, lease).catch(() => {});
+    held = [began / 1000, Date.now() / 1000, lease.token];
+  };
+  await db.lock(key, work, { ttl, timeout: wait, signal }).catch((error) => {
+    if (!held) throw error;
+  });
+  return held;
 }
 
-async function answer(db, request) {
+function run(session, request) {
+  const { db } = session;
+  const { call, key, value, ttl, deadline } = request;
+  const signal = deadline ? AbortSignal.timeout(Math.ceil(deadline * 1000)) : undefined;
+  const fields = Object.values(request.expected ?? {});
+  const expected = fields.length === 2 ? request.expected : fields[0];
+  const swapped = ({ swapped, version = null, value = null }) => ({ swapped, version, value });
+  return {
+    read: () => db.read(key, { signal }).then((it) => it && { ...it, expiresAt: undefined }),
+    expiry: () => db.read(key).then(({ expiresAt }) => expiresAt && expiresAt / 1000),
+    list: () => db.list(key, { signal }).then(Object.fromEntries),
+    put: () => db.put(key, value, { ttl, signal }),
+    delete: () => db.delete(key, { signal }),
+    cas: () => db.cas(key, expected, value, { signal }).then(swapped),
+    delete_if: () => db.deleteIf(key, expected, { signal }).then(swapped),
+    update: () => db.update(key, (old = '') => old + value, { ttl, signal }),
+    touch: () => db.touch(key, ttl ?? null, { signal }),
+    history: async () => (await db.history(key)).map((it) => [it.value, it.version, it.deleted]),
+    txn: async () => (await db.txn(request.txn, { signal })).succeeded,
+    lock: () => holdLock(db, request, signal),
+    async watch() {
+      if (session.watch) return Object.values((await session.watch.next()).value);
+      session.watch = await db.watch(key);
+    },
+    mirror: async () => Object.fromEntries((session.mirror ??= await db.mirror(key)).all()),
+    connected: () => db.isConnected(),
+    mirror_connected: () => session.mirror.isConnected(),
+  }[call]();
+}
+
+async function answer(session, request) {
   try {
-    console.log(JSON.stringify({ id: request.id, result: (await run(db, request)) ?? null }));
+    console.log(JSON.stringify({ id: request.id, result: (await run(session, request)) ?? null }));
   } catch (error) {
-    if (!(error instanceof KvsError)) throw error;
-    console.log(JSON.stringify({ id: request.id, error: error.code }));
+    const isCancelled = error.name === 'TimeoutError';
+    if (!isCancelled && !(error instanceof KvsError)) throw error;
+    console.log(JSON.stringify({ id: request.id, error: isCancelled ? 'cancelled' : error.code }));
   }
 }
 
-const clients = {};
+const sessions = {};
 for await (const line of createInterface({ input: process.stdin })) {
   const request = JSON.parse(line);
-  answer((clients[request.client] ??= new Client({ url: request.url })), request);
+  const { client, url, timeout, retry_for: retryFor } = request;
+  answer((sessions[client] ??= { db: new Client({ url, timeout, retryFor }) }), request);
 }

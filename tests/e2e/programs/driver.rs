@@ -1,11 +1,19 @@
-//! Makes the calls of `test_table.py` with the Rust client. `driver.py` describes the protocol.
+//! Makes the calls of the tests with the Rust client. `driver.py` describes the protocol.
+
+#![expect(clippy::disallowed_methods, reason = "the test compares the times of several processes")]
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
-use kvs_client::{Client, Error, Expected, Options, Swap, Timestamp, Uuid, Value, Version};
+use kvs_client::{
+    Change, Client, Error, Expected, Mirror, Operation, Options, Swap, Timestamp, Txn, Uuid, Value,
+    Version, Watch,
+};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
-use tokio::task::JoinSet;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -13,9 +21,15 @@ struct Request {
     id: u64,
     client: String,
     url: String,
+    timeout: Option<f64>,
+    retry_for: Option<f64>,
+    deadline: Option<f64>,
     call: String,
     key: String,
     value: Option<String>,
+    ttl: Option<f64>,
+    wait: Option<f64>,
+    hold: f64,
     expected: Option<Wanted>,
     txn: Json,
 }
@@ -37,54 +51,147 @@ impl From<Wanted> for Expected {
     }
 }
 
-async fn run(db: Client, request: Request) -> Result<Json, Error> {
-    let (key, value) = (&request.key, request.value.unwrap_or_default());
+struct Session {
+    db: Client,
+    mirror: Mutex<Option<Mirror>>,
+    watch: Mutex<Option<Watch>>,
+}
+
+fn seconds(time: SystemTime) -> f64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+}
+
+fn texts(values: &BTreeMap<String, Value>) -> Json {
+    values.iter().map(|(key, it)| (key, it.text())).collect()
+}
+
+fn swapped(swap: Swap) -> Json {
+    match swap {
+        Swap::Won(version) => json!({ "swapped": true, "version": version, "value": null }),
+        Swap::Lost(current) => {
+            let version = current.as_ref().map(|it| it.version);
+            let value = current.as_ref().and_then(|it| it.value.as_ref()?.text());
+            json!({ "swapped": false, "version": version, "value": value })
+        }
+    }
+}
+
+/// The tests only compare texts, and only put or patch.
+fn txn_of(body: &Json) -> Txn {
+    let list = |name| body.get(name).and_then(Json::as_array).into_iter().flatten();
+    let text = |it: &Json, at| it.pointer(at).and_then(Json::as_str).unwrap_or("").to_owned();
+    let txn = list("compare").fold(Txn::new(), |txn, it| {
+        txn.when(&text(it, "/key"), Expected::Bytes(text(it, "/expected/text").into()))
+    });
+    list("success").fold(txn, |txn, it| {
+        txn.then(match it.pointer("/patch/patch") {
+            Some(patch) => Operation::patch(&text(it, "/patch/key"), patch.clone()),
+            None => Operation::put(&text(it, "/put/key"), text(it, "/put/text"), None),
+        })
+    })
+}
+
+async fn hold(db: &Client, request: &Request, ttl: Duration) -> Result<Json, Error> {
+    let lock = match request.wait {
+        Some(wait) => db.try_lock(&request.key, ttl, Duration::from_secs_f64(wait)).await?,
+        None => db.lock(&request.key, ttl).await?,
+    };
+    let (token, began) = (lock.token(), seconds(SystemTime::now()));
+    let _ = timeout(Duration::from_secs_f64(request.hold), lock.lost()).await;
+    let ended = seconds(SystemTime::now());
+    let _ = lock.release().await;
+    Ok(json!([began, ended, token]))
+}
+
+async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
+    let (db, key, value) = (&session.db, &request.key, request.value.clone().unwrap_or_default());
+    let ttl = request.ttl.map(Duration::from_secs_f64);
+    let expected = request.expected.unwrap_or_default();
     Ok(match request.call.as_str() {
-        "read" => json!(
-            db.read(key)
-                .await?
-                .map(|it| json!({ "value": it.value.text(), "version": it.version }))
-        ),
-        "list" => db.list(key).await?.iter().map(|(key, it)| (key, it.text())).collect(),
-        "put" => db.put(key, value, None).await?.into(),
+        "read" => {
+            let entry = db.read(key).await?;
+            entry.map(|it| json!({ "value": it.value.text(), "version": it.version })).into()
+        }
+        "expiry" => db.read(key).await?.and_then(|it| it.expires_at).map(seconds).into(),
+        "list" => texts(&db.list(key).await?),
+        "put" => json!(db.put(key, value, ttl).await?),
         "delete" => db.delete(key).await?.into(),
-        "cas" => match db.cas(key, request.expected.unwrap_or_default(), value, None).await? {
-            Swap::Won(version) => json!({ "swapped": true, "version": version, "value": null }),
-            Swap::Lost(current) => {
-                let version = current.as_ref().map(|it| it.version);
-                let value = current.as_ref().and_then(|it| it.value.as_ref()?.text());
-                json!({ "swapped": false, "version": version, "value": value })
-            }
-        },
+        "delete_if" => swapped(db.delete_if(key, expected).await?),
+        "cas" => swapped(db.cas(key, expected, value, ttl).await?),
         "update" => {
             let append = |old: Option<Value>| {
                 Ok(format!("{}{value}", old.as_ref().and_then(Value::text).unwrap_or("")).into())
             };
-            db.update(key, append).await?.text().into()
+            db.update(key, ttl, append).await?.text().into()
         }
-        _ => db.txn(&request.txn).await?.succeeded.into(),
+        "touch" => db.touch(key, ttl).await?.into(),
+        "history" => {
+            let all = db.history(key).await?.into_iter();
+            all.map(|it| json!([it.value.as_ref().map(Value::text), it.version, it.deleted]))
+                .collect()
+        }
+        "connected" => db.is_connected().await?.into(),
+        "lock" => hold(db, request, ttl.unwrap_or_default()).await?,
+        "mirror" | "mirror_connected" => {
+            let mut slot = session.mirror.lock().await;
+            let mirror = match &mut *slot {
+                Some(mirror) => mirror,
+                slot => slot.insert(db.mirror(key).await?),
+            };
+            if request.call == "mirror" {
+                texts(&*mirror.all()?)
+            } else {
+                mirror.is_connected().await?.into()
+            }
+        }
+        "watch" => match &mut *session.watch.lock().await {
+            Some(watch) => match watch.next().await? {
+                Change::Put { key, value, version } => {
+                    json!(["put", key, value.as_ref().map(Value::text), version])
+                }
+                Change::Delete { key } => json!(["delete", key]),
+                Change::Expire { key } => json!(["expire", key]),
+                _ => json!(["reset", ""]),
+            },
+            slot => {
+                *slot = Some(db.watch(key).await?);
+                Json::Null
+            }
+        },
+        _ => db.txn(&txn_of(&request.txn)).await?.succeeded.into(),
     })
+}
+
+async fn answer(session: Arc<Session>, request: Request) {
+    let deadline = request.deadline.map_or(Duration::MAX, Duration::from_secs_f64);
+    let code = match timeout(deadline, run(&session, &request)).await {
+        Ok(Ok(result)) => return println!("{}", json!({ "id": request.id, "result": result })),
+        Ok(Err(Error::LockTimeout(_))) => "lock_timeout",
+        Ok(Err(error)) => error.code().map_or("unavailable", |code| code.info().name),
+        Err(_) => "cancelled",
+    };
+    println!("{}", json!({ "id": request.id, "error": code }));
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let (mut clients, mut calls) = (BTreeMap::new(), JoinSet::new());
+    let mut sessions = BTreeMap::<_, Arc<Session>>::new();
     for line in std::io::stdin().lines() {
         let request: Request = serde_json::from_str(&line?)?;
-        let fresh = Client::new(&Options { url: Some(request.url.clone()), ..Options::default() })?;
-        let db = clients.entry(request.client.clone()).or_insert(fresh).clone();
-        calls.spawn(async move {
-            let id = request.id;
-            let line = match run(db, request).await {
-                Ok(result) => json!({ "id": id, "result": result }),
-                Err(error) => {
-                    let code = error.code().map_or("unavailable", |code| code.info().name);
-                    json!({ "id": id, "error": code })
-                }
-            };
-            println!("{line}");
-        });
+        let session = if let Some(session) = sessions.get(&request.client) {
+            session.clone()
+        } else {
+            let usual = Options::from_env();
+            let db = Client::new(&Options {
+                url: Some(request.url.clone()),
+                timeout: request.timeout.map_or(usual.timeout, Duration::from_secs_f64),
+                retry_for: request.retry_for.map_or(usual.retry_for, Duration::from_secs_f64),
+                ..usual
+            })?;
+            Arc::new(Session { db, mirror: Mutex::default(), watch: Mutex::default() })
+        };
+        sessions.insert(request.client.clone(), session.clone());
+        tokio::spawn(answer(session, request));
     }
-    calls.join_all().await;
     Ok(())
 }

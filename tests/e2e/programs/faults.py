@@ -3,8 +3,14 @@
 import select
 import socket
 import threading
+import time
 from contextlib import suppress
+from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler
+
+from rig.nodes import Response
+
+RESERVED = []
 
 
 class Exchange(BaseHTTPRequestHandler):
@@ -15,7 +21,12 @@ class Exchange(BaseHTTPRequestHandler):
 
     def serve(self):
         proxy = self.server
-        body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        length, body = int(self.headers.get("content-length", 0)), b""
+        while piece := self.rfile.read(min(length - len(body), 16384)):
+            body += piece
+            time.sleep(len(piece) / proxy.upload_bytes_per_second)
+        if len(body) < length:
+            raise ConnectionResetError
         headers = {name.lower(): value for name, value in self.headers.items()}
         request = Request(proxy, self.command, self.path, body, headers, self.connection)
         with proxy.gate:
@@ -23,6 +34,7 @@ class Exchange(BaseHTTPRequestHandler):
             fault = proxy.fault if proxy.fault and proxy.is_target(request) else None
             if fault:
                 proxy.fault = None
+        fault = fault or proxy.lasting_fault
         response = fault(request) if fault else request.forward()
         self.close_connection = not (response and proxy.keeps_connections)
         if response:
@@ -47,8 +59,20 @@ class Request:
 
     def forward(self):
         node, token = self.proxy.node, self.proxy.token
-        self.response = node.request(self.method, self.path, self.body, self.headers, token)
+        if self.path.startswith("/watch/"):
+            return self.stream()
+        response = node.request(self.method, self.path, self.body, self.headers, token)
+        self.response = response if response.status else Response(502, b"", {})
         return self.response
+
+    def stream(self):
+        """Passes a response on as it arrives, until either side hangs up."""
+        headers = {**self.headers, "connection": "close"}.items()
+        lines = [f"GET {self.path} HTTP/1.1", *(f"{name}: {it}" for name, it in headers), "\r\n"]
+        with socket.create_connection(("127.0.0.1", self.proxy.node.port)) as node:
+            node.sendall("\r\n".join(lines).encode())
+            while piece := node.recv(65536):
+                self.connection.sendall(piece)
 
     def wait_for_hangup(self, seconds):
         poll = select.poll()
@@ -65,6 +89,8 @@ class Proxy:
         self.keeps_connections = keeps_connections
         self.token = None  # the admin's
         self.fault = None
+        self.lasting_fault = None  # for every request
+        self.upload_bytes_per_second = float("inf")
         self.requests = []
         self.connections = []
         # The first socket keeps the port, so that no other test gets it after `stop`.
@@ -90,12 +116,17 @@ class Proxy:
                 threading.Thread(target=self.serve, args=[connection], daemon=True).start()
 
     def serve(self, connection):
-        with connection, suppress(ConnectionError):
+        with connection, suppress(ConnectionError, HTTPException):
             Exchange(connection, None, self)
 
     def stop(self, but=None):
         """Refuses new connections, and closes the others."""
-        for one in [self.sockets[1], *self.connections]:
+        with suppress(OSError):
+            self.sockets[1].shutdown(socket.SHUT_RDWR)
+        self.hang_up(but)
+
+    def hang_up(self, but=None):
+        for one in [*self.connections]:
             if one is not but:
                 with suppress(OSError):
                     one.shutdown(socket.SHUT_RDWR)
@@ -105,5 +136,6 @@ class Proxy:
 
     def __exit__(self, *_):
         self.stop()
-        for one in self.sockets:
-            one.close()
+        self.sockets[1].close()
+        # A client goes on probing this port, which must not disturb another test.
+        RESERVED.append(self.sockets[0])

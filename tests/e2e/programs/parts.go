@@ -6,9 +6,11 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
+	"os/signal"
 	"reflect"
 	"sort"
 	"strings"
+	"syscall"
 	"time"
 
 	kvs "kvs-client"
@@ -43,8 +45,21 @@ func main() {
 		check(err)
 		fmt.Println(len(all))
 	case "append":
-		_, err = kvs.Update(ctx, db, key, func(text string) string { return text + "x" })
+		_, err = kvs.Update(ctx, db, key, 0, func(text string) string { return text + "x" })
+	case "add":
+		type partial struct{ N int }
+		if _, err := kvs.Update(ctx, db, key, 0, func(old partial) partial { return old }); err == nil {
+			panic("fields were dropped")
+		}
+		add := func(old map[string]any) map[string]any {
+			old["n"] = old["n"].(float64) + 1
+			return old
+		}
+		if _, err := kvs.Update(ctx, db, key, 0, add); err != nil {
+			fmt.Println("refused")
+		}
 	case "hold":
+		ctx, _ = signal.NotifyContext(ctx, syscall.SIGTERM)
 		err = db.Lock(ctx, key, 15*time.Second, func(held context.Context, token int64) error {
 			fmt.Println(token)
 			<-held.Done()
@@ -61,7 +76,8 @@ func main() {
 }
 
 func roundTrip(db *kvs.Client, key string, value any) {
-	check(db.Put(ctx, key, value, 10*time.Minute))
+	_, err := db.Put(ctx, key, value, 10*time.Minute)
+	check(err)
 	mirror, err := db.Mirror(ctx, key, nil)
 	check(err)
 	read, mirrored := reflect.New(reflect.TypeOf(value)), reflect.New(reflect.TypeOf(value))
@@ -86,6 +102,9 @@ func printKeys(mirror *kvs.Mirror) {
 }
 
 func check(err error) {
+	if err == context.Canceled {
+		err = &kvs.Error{Code: "cancelled"}
+	}
 	if code := kvs.Code(err); code != "" {
 		fmt.Println(code)
 		os.Exit(0)

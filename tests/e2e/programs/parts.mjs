@@ -18,6 +18,13 @@ try {
     const mirror = await db.mirror(key);
     assert.deepEqual([...mirror.all().values()], values);
     mirror.close();
+    const numbers = [2n ** 64n + 1n, 2 ** 64, -0, 0.1];
+    await db.put('numbers', numbers);
+    assert.deepEqual(await db.get('numbers'), numbers);
+    const others = [new Map([[1, 2]]), new Set([1]), new Date(), new Int16Array(1), NaN, () => {}];
+    for (const bad of [...others, ...others.map((it) => ({ it })), [undefined], bytes, '\ud800']) {
+      await assert.rejects(db.put(key, bad), TypeError);
+    }
     assert.equal(await db.get(key), undefined);
     await db.delete(`${key}/0`);
     await db.delete(`${key}/0`);
@@ -28,11 +35,16 @@ try {
     console.log((await db.list(key)).size);
   } else if (action === 'append') {
     await db.update(key, (text = '') => `${text}x`);
+  } else if (action === 'add') {
+    await db.update(key, (old) => ({ ...old, n: old.n + 1 })).catch(() => console.log('refused'));
   } else if (action === 'hold') {
-    await db.lock(key, ({ token, signal }) => {
+    const stop = new AbortController();
+    process.on('SIGTERM', () => stop.abort(new KvsError('cancelled', 'by a signal')));
+    const work = ({ token, signal }) => {
       console.log(token);
       return once(signal, 'abort');
-    });
+    };
+    await db.lock(key, work, { signal: stop.signal });
   } else if (action === 'follow') {
     const mirror = await db.mirror(key, (it) => {
       console.log(...[...it.all().keys()].sort());

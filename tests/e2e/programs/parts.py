@@ -1,8 +1,11 @@
 """Uses one part of the Python client for test_clients.py."""
 
 import json
+import signal
 import sys
+import threading
 import time
+from contextlib import suppress
 
 import kvs_client
 
@@ -21,6 +24,8 @@ try:
             db.put(f"{key}/{number}", value, ttl=600)
             assert db.get(f"{key}/{number}") == value
         assert list(db.mirror(key).all().values()) == values
+        with suppress(TypeError):
+            db.put(key, [{1: "JSON has no such key"}])
         assert db.get(key) is None
         db.delete(f"{key}/0")
         db.delete(f"{key}/0")
@@ -31,8 +36,15 @@ try:
         print(len(db.list(key)))
     elif action == "append":
         db.update(key, lambda text: text + "x", "")
+    elif action == "add":
+        try:
+            db.update(key, lambda old: {**old, "n": old["n"] + 1})
+        except ValueError:
+            print("refused")
     elif action == "hold":
-        with db.lock(key) as lock:
+        stop = threading.Event()
+        signal.signal(signal.SIGTERM, lambda *_: stop.set())
+        with db.lock(key, cancel=stop) as lock:
             print(lock.token, flush=True)
             while lock.held:
                 time.sleep(0.05)

@@ -61,17 +61,24 @@ class Project:
             (self.home / "package.json").write_text("{}")
         else:
             self.run("go", "mod", "init", "example")
-        [install] = re.findall(rf"`([^`]*\.\./kvs/{source})`", GUIDE)
-        self.run(*install.split())
+        [install] = re.findall(rf"`([^`]*\.\./kvs/{source}[^`]*)`", GUIDE)
+        self.run("sh", "-c", install)
+        if language == "javascript":
+            self.run("npm", "ci")
         for name, program in re.findall(rf"```\w+ (\w+\.{self.suffix})\n(.*?)```", GUIDE, re.S):
             (self.home / name).write_text(program)
-        for program in [HERE / "driver", HERE / "parts", ROOT / "deploy/examples/swap/swap"]:
+        examples = ROOT / "deploy/examples/swap"
+        for program in [HERE / "driver", HERE / "parts", HERE / "worker", examples / "swap"]:
             shutil.copy(f"{program}.{self.suffix}", self.home)
 
     def run(self, *command):
         path = f"{self.home}/venv/bin:{ENVIRONMENT['PATH']}"
         variables = {**ENVIRONMENT, **OFFLINE, "PATH": path}
         subprocess.run(command, cwd=self.home, env=variables, stdin=subprocess.DEVNULL, check=True)
+
+    def site_packages(self):
+        [folder] = self.home.glob("venv/lib/*/site-packages")
+        return folder
 
     def __getitem__(self, name):
         """Returns the command that runs a program."""

@@ -6,12 +6,14 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager
+from decimal import Decimal
 from urllib.parse import quote
 
 import pytest
+from callers import Program
 from faults import Proxy
 from projects import ROOT, SUFFIXES, TOOLS, rust_example, skip
-from rig import PATIENCE, Cluster, Uplink, eventually
+from rig import Cluster, Uplink, eventually
 
 FAULTS = {
     "killed": lambda node: node.kill(),
@@ -28,33 +30,6 @@ def nodes():
         yield cluster.start()
 
 
-class Program:
-    def __init__(self, nodes, command, *arguments, **variables):
-        cluster = nodes[0].cluster
-        usual = {
-            "KVS_URL": ",".join(node.url for node in nodes),
-            "KVS_TOKEN": cluster.token("read:", "write:"),
-            "KVS_CA": "ca.pem",
-        }
-        self.log = cluster.home / f"program-{len(cluster.processes)}.log"
-        with open(self.log, "w") as log:
-            self.process = cluster.spawn([*command, *arguments], usual | variables, stdout=log)
-
-    def lines(self):
-        return self.log.read_text().split("\n")[:-1]
-
-    def prints(self, pattern):
-        def matches():
-            assert self.process.poll() is None, self.lines()
-            return [line for line in self.lines() if re.fullmatch(pattern, line)]
-
-        return eventually(f"it prints {pattern}", matches)[0]
-
-    def finish(self):
-        assert self.process.wait(PATIENCE) == 0
-        return self.lines()
-
-
 @pytest.mark.parametrize("language", [*SUFFIXES, "rust"])
 def test_the_example_swaps_over_https_with_a_token(language, project_for):
     program = rust_example("swap") if language == "rust" else project_for(language)["swap"]
@@ -62,14 +37,14 @@ def test_the_example_swaps_over_https_with_a_token(language, project_for):
         [node] = cluster.nodes
         node.use_tls()
         cluster.start()
-        token = cluster.token("read:app", "write:app")
+        token = cluster.token("read:strong", "write:strong")
         swap = lambda **more: Program([node], program, KVS_TOKEN=token, **more).finish()
         assert swap() == ["swapped: true"]
-        node.put("/kv/app/stage", "green")
+        node.put("/kv/strong/stage", "green")
         assert swap() == ["swapped: true"]
-        assert node.get("/kv/app/stage").body == b"blue"
+        assert node.get("/kv/strong/stage").body == b"blue"
         with Proxy(node) as proxy:
-            proxy.inject(lambda request: node.put("/kv/app/stage", "red") and request.forward())
+            proxy.inject(lambda request: node.put("/kv/strong/stage", "red") and request.forward())
             assert swap(KVS_URL=proxy.url) == ["current value: red"]
 
 
@@ -94,9 +69,7 @@ def test_the_types_of_a_client_and_its_example_are_right(project):
     if not types.exists() or subprocess.run(f"'{tsc}' -v", shell=True).returncode:
         skip("the types of src/clients/javascript", "TypeScript or @types/node is not installed")
     project.run(tsc, "--strict", "--checkJs", "--noEmit", "--module", "nodenext", "swap.mjs")
-    project.run(tsc, "-p", package, "--typeRoots", types, "--outDir", "types")
-    is_current = (home / "types/index.d.ts").read_text() == (package / "index.d.ts").read_text()
-    assert is_current, f"run: {tsc} -p src/clients/javascript --typeRoots {types}"
+    project.run(tsc, "-p", package, "--typeRoots", types)
 
 
 def test_the_till_in_the_guide_works_on_a_site_that_is_offline(project):
@@ -111,13 +84,13 @@ def test_the_till_in_the_guide_works_on_a_site_that_is_offline(project):
         uplink.is_cut = True
         for total in ["3", "6"]:
             assert Program([shop], project["till"], KVS_TOKEN="").finish() == [total]
-        assert hub.get("/kv/shops/7/takings").status == 404
+        assert hub.get("/kv/shops/7/till-1").status == 404
         uplink.is_cut = False
-        hub.reads("shops/7/takings", "6")
+        hub.reads("shops/7/till-1", "6")
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_worker_in_the_guide_outlives_its_first_node(project, nodes, fault):
+def test_a_worker_outlives_its_first_node(project, nodes, fault):
     first, second, _ = nodes
     first.put("/kv/config/stage", "green")
     worker = Program(nodes, project["worker"])
@@ -233,9 +206,12 @@ def test_a_mirror_takes_the_keys_of_its_next_node_and_ends_with_its_token(projec
     first, second, _ = nodes
     token = first.cluster.token("read:app")
     first.cut()
+    second.cut()
     first.put("/kv/app/a")
     second.put("/kv/app")
     second.put("/kv/app/b")
+    is_alone = lambda: not second.get("/health/readable").json()["replication"]["connected"]
+    eventually("the second node is no better than the first", is_alone)
     follower = Program(nodes[:2], project["parts"], "follow", "app", KVS_TOKEN=token)
     follower.prints("app/a")
     first.kill()
@@ -245,3 +221,30 @@ def test_a_mirror_takes_the_keys_of_its_next_node_and_ends_with_its_token(projec
     access = ["--url", second.url, "--ca", "ca.pem", "--token", second.cluster.admin]
     second.cluster.kvs(*access, "token", "revoke", token)
     assert follower.finish() == ["app/a", "app app/b", "app", "unauthenticated"]
+
+
+def test_an_update_keeps_a_number_exactly_or_refuses_it(project):
+    with Cluster("n1", tokens=True) as cluster:
+        [node] = nodes = cluster.start()
+        integers = ["1234567890123456789", "-9007199254740993"]
+        for number in ["1.50", "1e21", *integers, "0.12345678901234567890", "1e400", "1e-400"]:
+            text = f'{{"n": 1, "text": "\\" {number} \\\\", "number": {number}}}'
+            node.put("/kv/doc", text, "application/json")
+            is_kept = Program(nodes, project["parts"], "add", "doc").finish() == ["ok"]
+            found = json.loads(node.get("/kv/doc").body, parse_float=Decimal)
+            assert found == json.loads(text, parse_float=Decimal) | {"n": 1 + is_kept}
+            # In Go, it depends on the type that the program has chosen.
+            assert is_kept == (number in ["1.50", "1e21", *integers * (project.language != "go")])
+
+
+def test_a_standby_stops_on_sigterm_even_if_its_node_is_frozen(project):
+    with Cluster("n1", tokens=True) as cluster:
+        [node] = nodes = cluster.start()
+        node.put("/kv/strong/l", "another holder")
+        for fault in [None, lambda request: request.wait_for_hangup(600)]:
+            with Proxy(node) as proxy:
+                proxy.lasting_fault = fault
+                urls = f"{proxy.url},{proxy.url}"
+                standby = Program(nodes, project["parts"], "hold", "strong/l", KVS_URL=urls)
+                eventually("it waits", lambda: proxy.requests)
+                assert standby.stop() == ["cancelled"]

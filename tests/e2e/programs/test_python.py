@@ -1,12 +1,15 @@
 """What only the Python client has to cope with: forks and pickling."""
 
 import json
+import os
+import shutil
 import socket
 import subprocess
 
 import pytest
 from faults import Proxy
-from rig import PATIENCE, Cluster, eventually, request
+from projects import skip
+from rig import PATIENCE, Cluster, eventually, free_port, request
 
 APP = """
 import json, kvs_client
@@ -94,6 +97,24 @@ def test_a_mirror_stays_current_under_gunicorn_with_preload(project_for, node):
         assert served() == ["green", "green"]
         node.put("/kv/config/stage", "blue")
         eventually("the worker has the new value", lambda: served() == ["blue", "blue"])
+
+
+@pytest.mark.parametrize("options", ["--lazy-apps", "--enable-threads", "both"])
+def test_a_mirror_under_uwsgi_stays_current_or_says_what_it_needs(project_for, node, options):
+    if not shutil.which("uwsgi_python3"):
+        skip("the Python client under uWSGI", "uwsgi-plugin-python3 is not installed")
+    project, port, log = project_for("python"), free_port(), node.cluster.home / f"{options}.log"
+    (project.home / "app.py").write_text(APP)
+    node.put("/kv/config/stage", "green")
+    command = ["uwsgi_python3", "--master", "--module", "app:app", "--logto", log]
+    command += ["--http-socket", f"127.0.0.1:{port}", "--pythonpath", project.site_packages()]
+    command += ["--lazy-apps", "--enable-threads"] if options == "both" else [options]
+    node.cluster.spawn(command, {"KVS_URL": node.url, "PATH": os.defpath}, cwd=project.home)
+    if eventually("it listens", lambda: request(port, "GET", "/").status) != 200:
+        assert options != "both" and "--enable-threads and --lazy-apps" in log.read_text()
+        return
+    node.put("/kv/config/stage", "blue")
+    eventually("it has the new value", lambda: request(port, "GET", "/").json() == ["blue", "blue"])
 
 
 def test_forked_processes_do_not_share_a_connection(run):

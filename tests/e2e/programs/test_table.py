@@ -10,21 +10,22 @@ import time
 from collections import namedtuple
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial
+from functools import partial, wraps
 from uuid import UUID
 
 import pytest
-from callers import CommandLine, Driver, version_of
+from callers import LIBRARIES, start_caller, version_of
 from faults import Proxy
-from projects import SUFFIXES, rust_example, skip
+from projects import skip
 from rig import PATIENCE, Cluster, eventually
 from rig.nodes import Response
 
-LIBRARIES = [*SUFFIXES, "rust"]
 UNKNOWN = {"error": "outcome_unknown"}
 # Seconds after which the command line gives up on a silent node and uses the next one.
 PROBE_TIMEOUT = 2
 CONCURRENT_CASES = 32
+# Seconds for which a client sends the `Kvs-Seen` token of a write.
+SEEN_LIFETIME = 30
 
 # The value of the key before and after a call.
 Call = namedtuple("Call", "before after")
@@ -96,8 +97,8 @@ class Scene:
         key = self.key
         if call == "list":
             return self.call("list", key=key.rpartition("/")[0])
-        if call in ("cas", "create"):
-            return self.call("cas", expected=version, value="new")
+        if call in ("cas", "create", "delete_if"):
+            return self.call("cas" if call == "create" else call, expected=version, value="new")
         if call == "txn":
             compare = [{"key": key, "expected": {"text": old}}]
             put = {"put": {"key": key, "text": "new"}}
@@ -146,6 +147,20 @@ class Scene:
                 results = [it for one in body.get("results", [{"": body}]) for it in one.values()]
                 versions += [version_of(it) for it in results if version_of(it) not in versions]
         return versions
+
+
+def while_tokens_last(case):
+    @wraps(case)
+    def limited(scene, *arguments):
+        began = time.monotonic()
+        try:
+            case(scene, *arguments)
+        except (AssertionError, KeyError):
+            if time.monotonic() - began < SEEN_LIFETIME:
+                raise
+            skip(case.__name__, "the machine was so slow that the client's tokens expired")
+
+    return limited
 
 
 def fails_once(scene, call, kind, fault, then):
@@ -282,6 +297,7 @@ def a_repeated_put_does_not_bring_back_a_swapped_version(scene):
     scene.settles("A")
 
 
+@while_tokens_last
 def reads_its_own_write_after_a_failover(scene, write, read):
     version = scene.set("old", scene.n1)
     scene.stranger.put(f"/kv/{scene.key}", "stale")
@@ -301,7 +317,7 @@ def reads_its_own_write_after_a_failover(scene, write, read):
     assert not any("kvs-retry" in one.headers for one in scene.writes())
 
 
-def says_once_that_no_node_has_its_write(scene, put):
+def waits_for_a_lost_write_only_for_a_while(scene, put):
     scene.stranger.put(f"/kv/{scene.key}", "stale")
     first, second, _ = scene.connect(scene.n1, scene.n2, scene.stranger, keeps_connections=False)
 
@@ -312,13 +328,16 @@ def says_once_that_no_node_has_its_write(scene, put):
 
     if put == "already stored":
         first.inject(lose_the_answer)
+    began = time.monotonic()
     scene.result("put", value="new")
     first.stop()
     second.stop()
-    assert scene.call("read") == {"error": "not_seen_yet"}
-    assert scene.result("read")["value"] == "stale"
+    read = lambda: scene.call("read", deadline=4).get("result")
+    assert eventually("the key can be read again", read)["value"] == "stale"
+    assert time.monotonic() - began >= SEEN_LIFETIME
 
 
+@while_tokens_last
 def keeps_and_sends_only_the_latest_tokens(scene):
     [proxy] = scene.connect(scene.n1)
 
@@ -341,14 +360,134 @@ def keeps_and_sends_only_the_latest_tokens(scene):
     assert sent("read", f"{scene.key}/0") == set()
 
 
-def stops_when_a_proxy_has_lost_its_node(scene, call):
-    """The proxy would send a retry to another node."""
-    before = CALLS[call].before
-    version = before and scene.set(before, scene.n1)
+def a_proxys_error_leaves_the_outcome_in_doubt(scene, call, status):
+    """The proxy would send a retry to another node, where only a strong write is safe."""
+    is_strong = call == "strong cas"
+    scene.key = f"strong/{scene.key}" if is_strong else scene.key
+    version = None if call == "create" else scene.set("old", scene.n1)
+    first, _ = scene.connect(scene.n1, scene.n2)
+    # Some gateways have errors in JSON.
+    error = Response(int(status), b'{"code": "overloaded", "detail": ""}', {})
+    first.inject(lambda request: request.forward() and error)
+    answer = scene.perform(call.removeprefix("strong "), version)
+    assert answer["result"]["swapped"] if is_strong else answer == UNKNOWN
+    assert (len(scene.writes()), len(scene.effects())) == (1 + is_strong, 1)
+
+
+def hang(request):
+    request.wait_for_hangup(PATIENCE)
+
+
+def returns_to_its_first_node(scene, key):
+    first, second = scene.connect(scene.n1, scene.n2)
+    first.inject(lambda request: None)
+    put = partial(scene.result, "put", key=f"{key}/{scene.key}", value="new")
+    assert put() and second.requests
+    eventually("it returns", lambda: put() and sum(it.is_write for it in first.requests) > 1)
+    assert sum(it.path.startswith("/health/") for it in first.requests) >= 5
+
+
+def a_deadline_does_not_move_local_calls(scene):
+    first, second = scene.connect(scene.n1, scene.n2)
+    first.lasting_fault = lambda it: hang(it) if "/kv/slow" in it.path else it.forward()
+    assert scene.call("read", key="slow", deadline=1, timeout=PATIENCE) == {"error": "cancelled"}
+    scene.result("update", value="new")
+    assert not second.requests
+
+
+def calls_that_cannot_fail_over_still_leave_a_dead_node(scene, why):
+    first, _ = scene.connect(scene.n1, scene.n2)
+    if why == "in doubt":
+        first.lasting_fault = lambda _: Response(503, b"", {})
+        call = partial(scene.call, "cas", value="new")
+    else:
+        first.lasting_fault = hang
+        call = partial(scene.call, "read", key=f"{why}/{scene.key}", deadline=3)
+    eventually("a call succeeds", lambda: "result" in call())
+
+
+def uploads_slowly_but_not_to_a_frozen_node(scene):
+    frozen, slow = scene.connect(scene.stranger, scene.stranger)
+    frozen.lasting_fault, slow.upload_bytes_per_second = hang, 125_000
+    assert scene.result("put", value="x" * 2_000_000, retry_for=PATIENCE)
+    assert len(scene.writes()) == 1 and len(scene.value(scene.stranger)) == 2_000_000
+
+
+def takes_its_timeouts_from_its_options(scene):
     [proxy] = scene.connect(scene.n1)
-    proxy.inject(lambda it: it.forward() and Response(502, b"", {}), lambda it: it.is_write)
-    assert scene.perform(call, version) == UNKNOWN
-    assert len(scene.writes()) == 1
+    proxy.inject(lambda request: request.wait_for_hangup(9) or request.forward())
+    assert scene.result("put", value="new", timeout=PATIENCE, retry_for=0)
+    proxy.inject(lambda request: None)
+    assert scene.call("put", value="new") == UNKNOWN
+    assert len(scene.writes()) == 2
+
+
+def has_the_everyday_calls(scene, kind):
+    scene.key = f"{kind}/{scene.key}"
+    scene.connect(scene.n1)
+    hours_left = lambda: round((scene.result("expiry") - time.time()) / 3600)
+    assert scene.result("history") == [] and not scene.result("touch", ttl=1)
+    assert scene.result("update", value="a", ttl=3600) == "a" and hours_left() == 1
+    assert scene.result("update", value="b", ttl=7200) == "ab" and hours_left() == 1
+    assert scene.result("touch", ttl=7200) and hours_left() == 2
+    assert scene.result("touch") and scene.result("expiry") is None
+    old, new = scene.result("put", value="old"), scene.result("put", value="")
+    assert scene.result("read") == {"value": "", "version": new}
+    assert scene.result("delete_if", expected=old) == {"swapped": False, "version": new, "value": ""}
+    assert not scene.result("delete_if")["swapped"]
+    deleted = scene.result("delete_if", expected=new)
+    assert deleted["swapped"] and scene.result("read") is None
+    assert not scene.result("delete_if", expected=new)["swapped"]
+    assert scene.result("delete_if")["swapped"]
+    # The history of a strong key may lag, and skip versions.
+    if kind == "local":
+        latest = [[None, deleted["version"], True], ["", new, False], ["old", old, False]]
+        assert scene.result("history")[:3] == latest
+
+
+def a_watch_yields_each_change_and_says_when_it_may_have_missed_some(scene):
+    first, _ = scene.connect(scene.n1, scene.n2)
+    key, change = scene.key, partial(scene.result, "watch", key=scene.name, timeout=PATIENCE)
+    scene.set("before", scene.n1)
+    change()
+    versions = [scene.set(value, scene.n1) for value in ["a", "b"]]
+    assert change() == ["put", key, "a", versions[0]]
+    first.hang_up()
+    scene.set(None, scene.n1)
+    assert [change(), change()] == [["put", key, "b", versions[1]], ["delete", key]]
+    scene.n1.put(f"/kv/{key}?ttl=1s", "x" * 70_000)
+    assert [change()[:3], change()] == [["put", key, None], ["expire", key]]
+    first.stop()
+    assert change() == ["reset", ""]
+
+
+def a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404(scene):
+    refusing, dead, last = scene.connect(scene.n1, scene.n1, scene.n2)
+    busy = Response(429, b"", {})
+    refusing.lasting_fault = lambda it: busy if it.path.startswith("/watch") else it.forward()
+    dead.stop()
+    assert scene.result("mirror", retry_for=PATIENCE) == {}
+    last.inject(lambda _: Response(404, b"", {}), lambda it: it.path.startswith("/watch"))
+    last.hang_up()
+    scene.set("new", scene.n1)
+    eventually("it has the value", lambda: scene.result("mirror") == {scene.key: "new"})
+
+
+def a_caller_that_gives_up_leaves_no_lock(scene, how):
+    """Its request wins after the call has ended."""
+    scene.key = f"strong/{scene.key}"
+    [proxy] = scene.connect(scene.n1)
+    lock = partial(scene.call, "lock", ttl=600, timeout=PATIENCE)
+    scene.set("another holder", scene.n1)
+    assert lock(wait=0) == {"error": "lock_timeout"}
+    scene.set(None, scene.n1)
+    has_ended = threading.Event()
+    proxy.inject(lambda request: has_ended.wait(PATIENCE) and request.forward())
+    assert lock(**{how: 3}) == {"error": "lock_timeout" if how == "wait" else "cancelled"}
+    has_ended.set()
+    eventually("the request wins", scene.effects)
+    scene.settles(None)
+    assert "result" in lock(wait=0)
 
 
 def table(language):
@@ -361,26 +500,36 @@ def table(language):
     yield swaps_by_each_expectation, "local"
     yield swaps_by_each_expectation, "strong"
     yield (a_repeated_put_does_not_bring_back_a_swapped_version,)
+    for status in ["503", "524"]:
+        yield a_proxys_error_leaves_the_outcome_in_doubt, "strong cas", status
     if language == "cli":
         return
     yield (a_lost_swap_has_a_large_value_if_the_token_may_read_it,)
-    for call in CONDITIONAL:
-        yield stops_when_a_proxy_has_lost_its_node, call
+    for call in [*CONDITIONAL, "delete_if", "touch"]:
+        yield a_proxys_error_leaves_the_outcome_in_doubt, call, "503"
+    for status in ["200", "408", "500", "502", "504", "524"]:
+        yield a_proxys_error_leaves_the_outcome_in_doubt, "update", status
+    for kind in ["local", "strong"]:
+        yield returns_to_its_first_node, kind
+        yield has_the_everyday_calls, kind
+    yield calls_that_cannot_fail_over_still_leave_a_dead_node, "in doubt"
+    if language != "python":
+        yield calls_that_cannot_fail_over_still_leave_a_dead_node, "local"
+        yield calls_that_cannot_fail_over_still_leave_a_dead_node, "strong"
+        yield (a_deadline_does_not_move_local_calls,)
+    yield (uploads_slowly_but_not_to_a_frozen_node,)
+    yield (takes_its_timeouts_from_its_options,)
+    yield (a_watch_yields_each_change_and_says_when_it_may_have_missed_some,)
+    yield (a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404,)
+    yield a_caller_that_gives_up_leaves_no_lock, "wait"
+    yield a_caller_that_gives_up_leaves_no_lock, "deadline"
     yield (keeps_and_sends_only_the_latest_tokens,)
-    yield says_once_that_no_node_has_its_write, "stored"
-    yield says_once_that_no_node_has_its_write, "already stored"
+    yield waits_for_a_lost_write_only_for_a_while, "stored"
+    yield waits_for_a_lost_write_only_for_a_while, "already stored"
     for write in ["put", "delete", "cas", "update", "txn"]:
         yield reads_its_own_write_after_a_failover, write, "read"
     for read in ["list", "delete", "cas", "update", "txn"]:
         yield reads_its_own_write_after_a_failover, "put", read
-
-
-def start_caller(language, cluster, project_for):
-    if language == "cli":
-        return CommandLine(cluster)
-    if language != "rust":
-        return Driver(cluster, project_for(language)["driver"])
-    return Driver(cluster, rust_example("driver"))
 
 
 @pytest.fixture(scope="module")

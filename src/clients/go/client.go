@@ -1,0 +1,207 @@
+// Package kvs is a client for kvs.
+//
+// Anything that several processes count or claim belongs under strong/. Other keys are local: each
+// node decides their swaps alone, so two nodes can both accept a swap of the same version.
+//
+// A string is stored as text, a []byte as it is, and anything else as JSON.
+package kvs
+
+import (
+	"context"
+	"net/url"
+	"time"
+)
+
+// Client uses the first node of its list that works. Goroutines can share it.
+//
+// If a call ends because of its context, errors.Is finds the context's error. A write that may have
+// taken effect always has the code "outcome_unknown".
+type Client struct {
+	nodes *nodes
+	seen  seenWrites
+}
+
+// Get reads the value of key into a pointer, or fails with "key_not_found".
+func (c *Client) Get(ctx context.Context, key string, into any) error {
+	found, err := c.read(ctx, key)
+	if err != nil {
+		return err
+	}
+	return found.decode(into)
+}
+
+// Read reads the value of key into a pointer, and returns its version and its expiry. If the key
+// does not exist, it returns the zero Entry and no error.
+func (c *Client) Read(ctx context.Context, key string, into any) (Entry, error) {
+	found, err := c.read(ctx, key)
+	if err != nil {
+		return Entry{}, ignoring("key_not_found", err)
+	}
+	return Entry{found.Version, found.ExpiresAt}, found.decode(into)
+}
+
+// Put stores a value, which expires after ttl unless that is 0. It returns the new version, or the
+// zero Version if the first response was lost.
+func (c *Client) Put(ctx context.Context, key string, value any, ttl time.Duration) (Version, error) {
+	content, err := encode(value, envelope{})
+	if err != nil {
+		return Version{}, err
+	}
+	r := c.request("PUT", "kv", key, write)
+	r.body, r.seen = content, nil
+	if ttl != 0 {
+		r.path += "?ttl=" + duration(ttl)
+	}
+	return c.write(ctx, key, r)
+}
+
+// Delete deletes key if it exists.
+func (c *Client) Delete(ctx context.Context, key string) error {
+	_, err := c.write(ctx, key, c.request("DELETE", "kv", key, write))
+	return ignoring("key_not_found", err)
+}
+
+// DeleteIf deletes key if it has the expected version, as in CAS.
+func (c *Client) DeleteIf(ctx context.Context, key string, expected Version) (Swap, error) {
+	swap, err := c.trySwap(ctx, key, expected, object{"delete": true})
+	if Code(err) == "key_not_found" {
+		return Swap{Swapped: true}, nil
+	}
+	return swap, err
+}
+
+// CAS stores a value if key has the expected version. Set only UUID or Timestamp to expect just
+// that, or neither to expect that the key does not exist. The value expires after ttl unless that
+// is 0. A lost swap is not an error.
+func (c *Client) CAS(
+	ctx context.Context, key string, expected Version, value any, ttl time.Duration,
+) (Swap, error) {
+	content, err := encode(value, envelope{})
+	if err != nil {
+		return Swap{}, err
+	}
+	return c.trySwap(ctx, key, expected, content.fields(duration(ttl)))
+}
+
+// Update replaces the value with change(value), and returns the new value. An existing key keeps its
+// expiry. A missing key begins as T's zero value, and expires after ttl unless that is 0.
+//
+// change runs again if another client writes first, but only one result is stored. Update fails if T
+// would drop a field of the value or round one of its numbers. json.RawMessage holds any JSON.
+func Update[T any](
+	ctx context.Context, c *Client, key string, ttl time.Duration, change func(T) T,
+) (T, error) {
+	for {
+		var value T
+		lifetime := duration(ttl)
+		old, err := c.read(ctx, key)
+		if err == nil {
+			lifetime, err = "keep", old.decodeExactly(&value)
+		}
+		if ignoring("key_not_found", err) != nil {
+			return value, err
+		}
+		value = change(value)
+		content, err := encode(value, old)
+		if err == nil {
+			_, err = c.swap(ctx, key, old.Version, content.fields(lifetime), "?queue=true")
+		}
+		if Code(err) != "precondition_failed" {
+			return value, err
+		}
+	}
+}
+
+// Touch lets key expire ttl from now, or never if ttl is 0. This gives the key a new version. It
+// returns whether the key exists.
+func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (bool, error) {
+	r := c.request("POST", "touch", key, conditional)
+	r.path += "?ttl=" + or(duration(ttl), "none")
+	_, err := c.write(ctx, key, r)
+	return err == nil, ignoring("key_not_found", err)
+}
+
+// History returns the revisions of key that the node has kept, newest first.
+func (c *Client) History(ctx context.Context, key string) (all []Revision, err error) {
+	r := request{method: "GET", path: "/history/" + quote(key), isStrong: isStrong(key)}
+	var history struct{ Revisions []envelope }
+	_, err = c.nodes.send(ctx, r, &history)
+	for _, one := range history.Revisions {
+		all = append(all, Revision{one.bytes(), one.Version, one.Deleted})
+	}
+	return all, ignoring("key_not_found", err)
+}
+
+// List returns the keys under prefix with the bytes of their values. It is not a snapshot.
+func (c *Client) List(ctx context.Context, prefix string) (map[string][]byte, error) {
+	r := request{method: "GET", isStrong: isStrong(prefix + "/"), seen: c.seen.under(prefix)}
+	all := map[string][]byte{}
+	for after := ""; ; {
+		var page struct {
+			Items []envelope
+			Next  string
+		}
+		r.path = "/scan/" + quote(prefix) + "?values=true&limit=1000&after=" + url.QueryEscape(after)
+		if _, err := c.nodes.send(ctx, r, &page); err != nil {
+			return nil, err
+		}
+		for _, item := range page.Items {
+			all[item.Key] = item.bytes()
+		}
+		if after = page.Next; after == "" {
+			return all, nil
+		}
+	}
+}
+
+// IsConnected reports whether the node that serves this client's local keys is connected to another
+// member or, if it is a site, to a hub. It is false if no node answers.
+func (c *Client) IsConnected(ctx context.Context) (bool, error) {
+	return c.nodes.isConnected(ctx, c.nodes.current(false), len(c.nodes.endpoints))
+}
+
+// request begins a request for which the node must have this client's last write of key.
+func (c *Client) request(method, route, key string, kind kind) request {
+	path := "/" + route + "/" + quote(key)
+	return request{method: method, path: path, kind: kind, isStrong: isStrong(key), seen: c.seen.of(key)}
+}
+
+func (c *Client) read(ctx context.Context, key string) (found envelope, err error) {
+	r := c.request("GET", "kv", key, read)
+	r.path += "?format=envelope"
+	_, err = c.nodes.send(ctx, r, &found)
+	return found, err
+}
+
+func (c *Client) write(ctx context.Context, key string, r request) (written Version, err error) {
+	got, err := c.nodes.send(ctx, r, &written)
+	c.seen.remember(got.seen, key)
+	return written, err
+}
+
+func (c *Client) swap(
+	ctx context.Context, key string, expected Version, change object, query string,
+) (Version, error) {
+	if change["expected"] = expected; expected == (Version{}) {
+		change["expected"] = object{"absent": true}
+	}
+	r := c.request("POST", "cas", key, conditional)
+	r.path += query
+	r.body, _ = asJSON(change) // strings and numbers cannot fail
+	return c.write(ctx, key, r)
+}
+
+func (c *Client) trySwap(ctx context.Context, key string, expected Version, change object) (Swap, error) {
+	written, err := c.swap(ctx, key, expected, change, "")
+	if Code(err) != "precondition_failed" {
+		return Swap{Swapped: err == nil, Version: written}, err
+	}
+	current := details(err).current
+	// A large value is omitted. If the token may not read it, so is its size.
+	if current.Omitted && current.Size != nil {
+		if current, err = c.read(ctx, key); err != nil {
+			return Swap{}, ignoring("key_not_found", err)
+		}
+	}
+	return Swap{Version: current.Version, Value: current.bytes()}, nil
+}

@@ -1,0 +1,118 @@
+package kvs
+
+import (
+	"context"
+	"log"
+	"sync"
+)
+
+// Mirror keeps its last values while no node answers. After a permanent error, such as an expired
+// token, reading it returns that error. With a token file, it waits for a new token instead.
+type Mirror struct {
+	stream  *stream
+	changes map[string]*envelope // since the last "ready"; nil stands for a delete
+	isReset bool                 // whether they replace all values
+
+	mutex  sync.RWMutex
+	values map[string]envelope
+	err    error
+}
+
+// Mirror returns a complete copy of prefix and the keys under it, which stays current until ctx
+// ends. Unless onChange is nil, it is called once the copy is complete, and after each change. The
+// copy never shows a part of a transaction that its node has committed.
+func (c *Client) Mirror(ctx context.Context, prefix string, onChange func(*Mirror)) (*Mirror, error) {
+	m := &Mirror{changes: map[string]*envelope{}}
+	begun := make(chan error, 1)
+	var once sync.Once
+	m.stream = &stream{client: c, prefix: prefix, isMirror: true, onChange: m.gather}
+	m.stream.onReady = func() {
+		defer func() {
+			// The next change may be the correction.
+			if problem := recover(); problem != nil {
+				log.Println("the callback of a kvs mirror has panicked:", problem)
+			}
+			once.Do(func() { begun <- nil })
+		}()
+		if m.publish() && onChange != nil {
+			onChange(m)
+		}
+	}
+	go func() {
+		err := m.stream.follow(ctx)
+		if m.values != nil && ctx.Err() == nil {
+			log.Println("a kvs mirror has stopped:", err)
+		}
+		m.mutex.Lock()
+		m.err = err
+		m.mutex.Unlock()
+		once.Do(func() { begun <- err })
+	}()
+	return m, <-begun
+}
+
+// Get reads the value of key, which includes the prefix, or fails with "key_not_found".
+func (m *Mirror) Get(key string, into any) error {
+	m.mutex.RLock()
+	defer m.mutex.RUnlock()
+	if m.err != nil {
+		return m.err
+	}
+	if found, exists := m.values[key]; exists {
+		return found.decode(into)
+	}
+	return &Error{Code: "key_not_found", Detail: "no such key: " + key}
+}
+
+// All returns every key with the bytes of its value.
+func (m *Mirror) All() (map[string][]byte, error) {
+	m.mutex.RLock()
+	defer m.mutex.RUnlock()
+	all := make(map[string][]byte, len(m.values))
+	for key, found := range m.values {
+		all[key] = found.bytes()
+	}
+	return all, m.err
+}
+
+// IsConnected is like Client.IsConnected, for the node that the copy comes from. If it is false, the
+// copy may be out of date.
+func (m *Mirror) IsConnected(ctx context.Context) (bool, error) {
+	m.mutex.RLock()
+	err := m.err
+	m.mutex.RUnlock()
+	if err != nil {
+		return false, err
+	}
+	return m.stream.client.nodes.isConnected(ctx, int(m.stream.node.Load()), 1)
+}
+
+func (m *Mirror) gather(name string, data envelope) {
+	switch name {
+	case "reset":
+		m.changes, m.isReset = map[string]*envelope{}, true
+	case "put":
+		m.changes[data.Key] = &data
+	default:
+		m.changes[data.Key] = nil
+	}
+}
+
+// publish shows the gathered changes to readers, and returns whether there were any.
+func (m *Mirror) publish() bool {
+	m.mutex.Lock()
+	defer m.mutex.Unlock()
+	hasChanged := m.isReset || len(m.changes) > 0
+	if m.isReset {
+		m.values = map[string]envelope{}
+	}
+	for key, found := range m.changes {
+		if found != nil {
+			m.values[key] = *found
+		} else {
+			delete(m.values, key)
+		}
+	}
+	m.changes, m.isReset = map[string]*envelope{}, false
+	return hasChanged
+}

@@ -1,0 +1,92 @@
+package kvs
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+// Option changes a setting of a Client.
+type Option func(*nodes)
+
+// WithTimeout sets how long a node may be silent before it counts as failed. The default is 7 s,
+// because a node can take 5 s to find that it has no majority. An upload gets another second for
+// every 10 kB.
+func WithTimeout(timeout time.Duration) Option { return func(n *nodes) { n.timeout = timeout } }
+
+// WithRetryFor sets for how long a call starts new attempts. The default is 20 s, and 0 allows one
+// attempt.
+func WithRetryFor(span time.Duration) Option { return func(n *nodes) { n.retryFor = span } }
+
+// FromEnv calls New with KVS_URL, KVS_TOKEN and KVS_CA. Without a token, it uses KVS_TOKEN_FILE.
+func FromEnv(options ...Option) (*Client, error) {
+	token := os.Getenv("KVS_TOKEN")
+	c, err := New(os.Getenv("KVS_URL"), token, os.Getenv("KVS_CA"), options...)
+	if file := os.Getenv("KVS_TOKEN_FILE"); err == nil && file != "" && token == "" {
+		err = c.UseTokenFile(file)
+	}
+	return c, err
+}
+
+// New takes the nodes, separated by commas, a token and a PEM file. Each may be empty.
+func New(urls, token, ca string, options ...Option) (*Client, error) {
+	n := &nodes{timeout: 7 * time.Second, retryFor: 20 * time.Second}
+	for _, option := range options {
+		option(n)
+	}
+	if n.timeout <= 0 {
+		return nil, errors.New("the timeout must be more than zero")
+	}
+	n.token.text.Store(token)
+	connections, err := newHTTPClient(ca, n.timeout)
+	if err != nil {
+		return nil, err
+	}
+	for _, one := range strings.Split(or(urls, "http://127.0.0.1:8080"), ",") {
+		one = strings.TrimRight(strings.TrimSpace(one), "/")
+		if !strings.HasPrefix(one, "http://") && !strings.HasPrefix(one, "https://") {
+			return nil, fmt.Errorf("each URL must start with http:// or https://: %s", urls)
+		}
+		n.endpoints = append(n.endpoints, endpoint{one, connections, &n.token})
+	}
+	c := &Client{nodes: n}
+	// The probes end with their client, which therefore needs no Close.
+	lifetime, end := context.WithCancel(context.Background())
+	n.lifetime = lifetime
+	runtime.SetFinalizer(c, func(*Client) { end() })
+	return c, nil
+}
+
+// UseTokenFile makes each request read the token from a file. Call it before the first request.
+func (c *Client) UseTokenFile(path string) error {
+	c.nodes.token.file = path
+	_, err := os.ReadFile(path)
+	return err
+}
+
+type accessToken struct {
+	text atomic.Value // a string
+	file string
+}
+
+func (t *accessToken) current() string {
+	if t.file != "" {
+		// The file may be empty or missing for a moment while it is replaced.
+		if text, _ := os.ReadFile(t.file); len(text) > 0 {
+			t.text.Store(string(text))
+		}
+	}
+	return strings.TrimSpace(t.text.Load().(string))
+}
+
+func or[T comparable](value, otherwise T) T {
+	if value == *new(T) {
+		return otherwise
+	}
+	return value
+}

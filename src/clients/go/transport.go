@@ -1,0 +1,185 @@
+// Sends one request to one node, and checks that the response really comes from a node.
+
+package kvs
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptrace"
+	"net/url"
+	"os"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+func newHTTPClient(ca string, timeout time.Duration) (*http.Client, error) {
+	transport := &http.Transport{
+		// Since Go 1.23, a dial can outlive its request.
+		DialContext:         (&net.Dialer{Timeout: timeout}).DialContext,
+		TLSHandshakeTimeout: timeout,
+		IdleConnTimeout:     30 * time.Second,
+		MaxIdleConnsPerHost: 64,
+	}
+	if ca != "" {
+		pem, err := os.ReadFile(ca)
+		if err != nil {
+			return nil, err
+		}
+		transport.TLSClientConfig = &tls.Config{RootCAs: x509.NewCertPool()}
+		if !transport.TLSClientConfig.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, fmt.Errorf("%s has no certificate", ca)
+		}
+	}
+	// Following a redirect would turn a write into a read that succeeds.
+	stay := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	return &http.Client{Transport: transport, CheckRedirect: stay}, nil
+}
+
+// endpoint is one node.
+type endpoint struct {
+	url   string
+	http  *http.Client
+	token *accessToken
+}
+
+type message struct {
+	method, path string
+	headers      map[string]string // empty ones are left out
+	data         []byte
+	timeout      time.Duration
+}
+
+// fetch parses a successful response, and returns its Kvs-Seen token.
+func (e endpoint) fetch(ctx context.Context, m message, into any) (seen string, failed *Error) {
+	failed = e.send(ctx, m, func(header http.Header, body io.Reader) error {
+		seen = header.Get("Kvs-Seen")
+		all, err := io.ReadAll(body)
+		if err != nil {
+			return err
+		}
+		return json.Unmarshal(all, into)
+	})
+	return seen, failed
+}
+
+// send passes a successful response to consume.
+func (e endpoint) send(ctx context.Context, m message, consume func(http.Header, io.Reader) error) *Error {
+	var isSent atomic.Bool
+	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { isSent.Store(true) }}
+	attempt, cancel := context.WithCancel(httptrace.WithClientTrace(ctx, trace))
+	defer cancel()
+	timer := time.AfterFunc(m.timeout, cancel)
+	defer timer.Stop()
+	unavailable := func(err error) *Error {
+		if attempt.Err() != nil {
+			return e.unavailable("no response", isSent.Load())
+		}
+		return e.unavailable(err.Error(), isSent.Load())
+	}
+	r, err := http.NewRequestWithContext(attempt, m.method, e.url+m.path, bytes.NewReader(m.data))
+	if err != nil {
+		return &Error{Code: "bad_request", Detail: err.Error()}
+	}
+	if token := e.token.current(); token != "" {
+		r.Header.Set("Authorization", "Bearer "+token)
+	}
+	for name, value := range m.headers {
+		if value != "" {
+			r.Header[name] = []string{value}
+		}
+	}
+	response, err := e.http.Do(r)
+	if err != nil {
+		return unavailable(err)
+	}
+	defer response.Body.Close()
+	if response.Header.Get("Kvs-Node") == "" {
+		return e.fromProxy(response.StatusCode)
+	}
+	body := timedReader{response.Body, timer, m.timeout}
+	if response.StatusCode >= 300 {
+		problem, err := io.ReadAll(body)
+		if err != nil {
+			return unavailable(err)
+		}
+		return e.rejection(response, problem)
+	}
+	if err := consume(response.Header, body); err != nil {
+		return unavailable(err)
+	}
+	return nil
+}
+
+func (e endpoint) unavailable(reason string, inDoubt bool) *Error {
+	if strings.Contains(reason, "certificate") {
+		reason += "; check KVS_CA"
+	}
+	return &Error{Code: "unavailable", Detail: e.url + ": " + reason, temporary: true, inDoubt: inDoubt}
+}
+
+func (e endpoint) fromProxy(status int) *Error {
+	// A proxy can fail or time out after it has passed the request on.
+	inDoubt := status < 300 || status == 408 || status >= 499
+	failed := e.unavailable(fmt.Sprintf("status %d from a server that is not kvs", status), inDoubt)
+	failed.status, failed.temporary = status, inDoubt || status == 429
+	return failed
+}
+
+func (e endpoint) rejection(response *http.Response, body []byte) *Error {
+	status := response.StatusCode
+	var problem struct {
+		Code, Detail string
+		Current      envelope
+		FreshUUID    string `json:"fresh_uuid"`
+	}
+	if json.Unmarshal(body, &problem) != nil || problem.Code == "" {
+		return e.fromProxy(status)
+	}
+	return &Error{
+		Code:      problem.Code,
+		Detail:    problem.Detail,
+		current:   problem.Current,
+		freshUUID: problem.FreshUUID,
+		seen:      response.Header.Get("Kvs-Seen"),
+		status:    status,
+		temporary: status == 408 || status == 429 || (502 <= status && status <= 504),
+		inDoubt:   (status == 500 || status == 502 || status == 504) && problem.Code != "not_seen_yet",
+	}
+}
+
+// timedReader runs a timer while it waits for data.
+type timedReader struct {
+	body  io.Reader
+	timer *time.Timer
+	limit time.Duration
+}
+
+func (r timedReader) Read(into []byte) (int, error) {
+	r.timer.Reset(r.limit)
+	defer r.timer.Stop()
+	return r.body.Read(into)
+}
+
+// readEvent reads one Server-Sent Event, and fails if it is cut off.
+func readEvent(lines *bufio.Reader) (map[string]string, error) {
+	event := map[string]string{}
+	for {
+		line, err := lines.ReadString('\n')
+		if err != nil || line == "\n" {
+			return event, err
+		}
+		name, value, _ := strings.Cut(strings.TrimSuffix(line, "\n"), ": ")
+		event[name] = value
+	}
+}
+
+func quote(key string) string { return strings.ReplaceAll(url.PathEscape(key), "%2F", "/") }

@@ -1,0 +1,153 @@
+package kvs
+
+import (
+	"bytes"
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"strings"
+	"time"
+)
+
+// Version identifies one write of a key. The zero Version stands for a key that does not exist.
+type Version struct {
+	UUID      string `json:"uuid,omitempty"`
+	Timestamp int64  `json:"timestamp,omitempty"` // in microseconds since 1970
+}
+
+// Entry describes the value that Read has read.
+type Entry struct {
+	Version   Version
+	ExpiresAt time.Time // zero if the value never expires
+}
+
+// Revision is one write in a key's history.
+type Revision struct {
+	Value   []byte // nil for a delete, and for a value that exceeds 64 KiB or is no longer stored
+	Version Version
+	Deleted bool
+}
+
+// Swap is the result of CAS or DeleteIf.
+//
+// If the key was as expected, Version is the new version, or zero if the first response was lost.
+// Otherwise Value and Version are the current ones, or zero if the key does not exist. Value is also
+// nil if the token may not read it.
+type Swap struct {
+	Swapped bool
+	Version Version
+	Value   []byte
+}
+
+type object = map[string]any
+
+type envelope struct {
+	Version
+	Key              string
+	Size             *int64
+	Omitted, Deleted bool
+	ExpiresAt        time.Time `json:"expires_at"`
+	ContentType      string    `json:"content_type"`
+	Data             json.RawMessage
+	Text             string
+	Binary           []byte `json:"data_base64"`
+}
+
+// bytes returns a copy of the value, or nil if there is none. Only one of its three forms is set.
+func (e envelope) bytes() []byte {
+	if e.Omitted || e.Deleted || e.UUID == "" {
+		return nil
+	}
+	return append(append([]byte(e.Text), e.Data...), e.Binary...)
+}
+
+func (e envelope) decode(into any) error {
+	if raw, isRaw := into.(*[]byte); isRaw {
+		*raw = e.bytes()
+	} else if text, isText := into.(*string); isText && e.Data == nil {
+		*text = string(e.bytes())
+	} else if err := json.Unmarshal(e.bytes(), into); err != nil {
+		return fmt.Errorf("the value of %s: %w", e.Key, err)
+	}
+	return nil
+}
+
+// decodeExactly fails if writing the decoded value back would drop a field or round a number.
+func (e envelope) decodeExactly(into any) error {
+	switch into.(type) {
+	case *[]byte, *string:
+		return e.decode(into)
+	}
+	strict := json.NewDecoder(bytes.NewReader(e.bytes()))
+	strict.DisallowUnknownFields()
+	if !json.Valid(e.bytes()) {
+		return e.decode(into)
+	} else if err := strict.Decode(into); err != nil {
+		return fmt.Errorf("the value of %s does not fit its type: %w", e.Key, err)
+	}
+	again, err := json.Marshal(into)
+	kept := numbers(again)
+	for digits, old := range numbers(e.bytes()) {
+		// A zero has no such digits, and may have been left out.
+		if err == nil && digits != "" && len(kept[digits]) < len(old) {
+			err = fmt.Errorf("an update of %s would round a number of %s; use json.Number", e.Key, old)
+		}
+	}
+	return err
+}
+
+// numbers returns the numbers in a JSON text by their significant digits.
+func numbers(text []byte) map[string][]json.Number {
+	all, tokens := map[string][]json.Number{}, json.NewDecoder(bytes.NewReader(text))
+	tokens.UseNumber()
+	for token, err := tokens.Token(); err == nil; token, err = tokens.Token() {
+		if number, isNumber := token.(json.Number); isNumber {
+			mantissa, _, _ := strings.Cut(strings.ToLower(number.String()), "e")
+			digits := strings.Trim(strings.ReplaceAll(mantissa, ".", ""), "-0")
+			all[digits] = append(all[digits], number)
+		}
+	}
+	return all
+}
+
+type body struct {
+	data        []byte
+	contentType string
+}
+
+// fields describes a write of this value for a swap.
+func (b body) fields(ttl string) object {
+	content := base64.StdEncoding.EncodeToString(b.data)
+	fields := object{"data_base64": content, "content_type": b.contentType}
+	if ttl != "" {
+		fields["ttl"] = ttl
+	}
+	return fields
+}
+
+// encode keeps the content type of old, if there is one.
+func encode(value any, old envelope) (body, error) {
+	if raw, isRaw := value.([]byte); isRaw {
+		return body{raw, or(old.ContentType, "application/octet-stream")}, nil
+	}
+	if text, isText := value.(string); isText && old.Data == nil {
+		return body{[]byte(text), or(old.ContentType, "text/plain; charset=utf-8")}, nil
+	}
+	content, err := asJSON(value)
+	return body{content.data, or(old.ContentType, content.contentType)}, err
+}
+
+func asJSON(value any) (body, error) {
+	data, err := json.Marshal(value)
+	return body{data, "application/json"}, err
+}
+
+// duration returns "" for 0.
+func duration(span time.Duration) string {
+	if span == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%dms", span.Milliseconds())
+}
+
+func isStrong(key string) bool { return strings.HasPrefix(key, "strong/") }

@@ -1,0 +1,149 @@
+// Follows a node's /watch, reconnects, and moves to another node if that is better.
+
+package kvs
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"log"
+	"net/http"
+	"sync/atomic"
+	"time"
+)
+
+const silenceMax = 7 * time.Second // a node that misses two heartbeats counts as dead
+
+// Change is what a Watch yields.
+type Change struct {
+	// Type is "put", "delete", "expire" or "reset". After a reset, changes may have been missed, for
+	// example because the watch has moved to another node. Read the keys again.
+	Type    string
+	Key     string
+	Value   []byte  // of a put; nil if it exceeds 64 KiB or is no longer stored
+	Version Version // of a put
+}
+
+// Watch has the changes under a prefix, in the order in which a node has stored them.
+type Watch struct {
+	// Changes stays open while no node answers. It is closed when the context ends, or after a
+	// permanent error, such as an expired token. With a token file, it waits for a new token instead.
+	Changes <-chan Change
+	err     atomic.Pointer[error]
+}
+
+// Err says why Changes was closed.
+func (w *Watch) Err() error { return *or(w.err.Load(), new(error)) }
+
+// Watch returns the changes that are made to prefix, and to the keys under it, from now until ctx
+// ends.
+func (c *Client) Watch(ctx context.Context, prefix string) (*Watch, error) {
+	changes, begun := make(chan Change), make(chan error, 2)
+	w := &Watch{Changes: changes}
+	s := &stream{client: c, prefix: prefix, onReady: func() { begun <- nil }}
+	s.onChange = func(name string, data envelope) {
+		change := Change{Type: name, Key: data.Key}
+		if name == "put" {
+			change.Value, change.Version = data.bytes(), data.Version
+		}
+		select {
+		case changes <- change:
+		case <-ctx.Done():
+		}
+	}
+	go func() {
+		err := s.follow(ctx)
+		w.err.Store(&err)
+		close(changes)
+		begun <- err
+	}()
+	return w, <-begun
+}
+
+type stream struct {
+	client   *Client
+	prefix   string
+	isMirror bool
+	onChange func(name string, data envelope)
+	onReady  func() // whenever a mirror has whole transactions, or once a watch has begun
+
+	node      atomic.Int64
+	position  string // the id of the last event
+	wasReady  bool   // until then, the stream gives up like any other call
+	hasWorked bool   // whether the last connection has been ready
+}
+
+func (s *stream) follow(ctx context.Context) error {
+	n, began := s.client.nodes, time.Now()
+	for node := n.bestForWatch(ctx, n.current(false)); ; {
+		best, failed := s.connect(ctx, node)
+		switch {
+		case ctx.Err() != nil:
+			return ctx.Err()
+		case best != node:
+			node = best
+			continue
+		case s.wasReady && n.mayPass(failed) && !failed.temporary:
+			log.Println("a kvs watch is interrupted:", failed)
+			sleep(ctx, 20*pause)
+		case !failed.temporary || (!s.wasReady && time.Since(began) > n.retryFor):
+			return failed
+		}
+		sleep(ctx, 5*pause)
+		// Only the same node can resume the stream. The client's calls stay where they are.
+		if !s.hasWorked || !n.state(ctx, node).hasAnswered {
+			node = n.after(node)
+		}
+		node = n.bestForWatch(ctx, node)
+	}
+}
+
+// connect reads from node until that fails, or until it can return a better node.
+func (s *stream) connect(ctx context.Context, node int) (int, *Error) {
+	n := s.client.nodes
+	s.node.Store(int64(node))
+	s.hasWorked = false
+	connection, disconnect := context.WithCancel(ctx)
+	found := make(chan int, 1)
+	go func() {
+		best := node
+		for best == node && sleep(connection, 2*probeInterval) {
+			best = n.bestForWatch(connection, node)
+		}
+		found <- best
+		disconnect()
+	}()
+	failed := n.endpoints[node].send(connection, message{
+		method:  "GET",
+		path:    fmt.Sprintf("/watch/%s?mirror=%t", quote(s.prefix), s.isMirror),
+		headers: map[string]string{"Last-Event-ID": s.position},
+		timeout: longer(n.timeout, silenceMax),
+	}, func(_ http.Header, body io.Reader) error { return s.read(ctx, bufio.NewReader(body)) })
+	disconnect()
+	return <-found, failed
+}
+
+func (s *stream) read(ctx context.Context, lines *bufio.Reader) error {
+	for ctx.Err() == nil {
+		event, err := readEvent(lines)
+		if err != nil {
+			return err
+		}
+		switch name := event["event"]; {
+		case name == "put" || name == "delete" || name == "expire" || name == "reset":
+			var data envelope
+			if err := json.Unmarshal([]byte(event["data"]), &data); err != nil {
+				return err
+			}
+			s.onChange(name, data)
+		case name == "ready" || !(s.isMirror || s.wasReady):
+			s.wasReady = true
+			s.onReady()
+		}
+		s.position = or(event["id"], s.position)
+		s.hasWorked = s.hasWorked || !s.isMirror || event["event"] == "ready"
+	}
+	return ctx.Err()
+}

@@ -1,0 +1,89 @@
+// A copy of a prefix in memory, which follows the node's `/watch`.
+
+import { childOf } from './transport.js';
+import { Stream } from './watch.js';
+
+export class Mirror {
+  /** @type {Map<string, any> | undefined} */
+  #values;
+  #nodes;
+  #stream;
+  #end;
+
+  /**
+   * @param {import('./nodes.js').Nodes} nodes
+   * @param {string} prefix
+   * @param {AbortSignal} [signal]
+   */
+  constructor(nodes, prefix, signal) {
+    this.#nodes = nodes;
+    this.#end = childOf(signal);
+    this.#stream = new Stream(nodes, prefix, true, this.#end.signal);
+  }
+
+  /**
+   * Resolves once the copy is complete.
+   * @param {(mirror: Mirror) => unknown} [onChange]
+   * @returns {Promise<Mirror>}
+   */
+  start(onChange) {
+    return new Promise((resolve, reject) => {
+      this.#follow(async () => {
+        try {
+          await onChange?.(this);
+        } catch (error) {
+          // The next change may be the correction.
+          console.error('the callback of a kvs mirror has failed:', error);
+        }
+        resolve(this);
+      }).catch((error) => {
+        if (this.#values && !this.#end.signal.aborted) console.error('a kvs mirror stopped:', error);
+        this.#end.abort(error);
+        reject(error);
+      });
+    });
+  }
+
+  /** @param {string} key */
+  get(key) {
+    this.#end.signal.throwIfAborted();
+    return this.#values?.get(key);
+  }
+
+  all() {
+    this.#end.signal.throwIfAborted();
+    return new Map(this.#values);
+  }
+
+  /** @param {import('./index.js').CallOptions} [options] */
+  async isConnected({ signal } = {}) {
+    this.#end.signal.throwIfAborted();
+    return this.#nodes.isConnected([this.#stream.node], signal);
+  }
+
+  close() {
+    this.#end.abort(new Error('the mirror is closed'));
+  }
+
+  /** @param {() => Promise<void>} onChange */
+  async #follow(onChange) {
+    let values = new Map();
+    const changes = new Map();
+    for await (const change of this.#stream.changes()) {
+      if (change?.type === 'reset') {
+        values = new Map();
+        changes.clear();
+      } else if (change) {
+        changes.set(change.key, change);
+      } else if (changes.size > 0 || values !== this.#values) {
+        for (const { type, key, value } of changes.values()) {
+          if (type === 'put') values.set(key, value);
+          else values.delete(key);
+        }
+        changes.clear();
+        this.#values = values;
+        await onChange();
+      }
+    }
+  }
+}

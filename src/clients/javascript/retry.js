@@ -1,0 +1,117 @@
+// Decides where a request may be repeated, and what the client knows in the end.
+
+import { randomUUID } from 'node:crypto';
+
+import { KvsError, only } from './error.js';
+import { seenHeader } from './seen.js';
+import { sleep } from './transport.js';
+
+export const PAUSE_MS = 100;
+// Buffers hide the progress of an upload, so a body gets the time that it needs at this rate.
+const UPLOAD_BYTES_PER_MS = 10;
+// The voters give every attempt of a strong write the same one of these answers.
+const FINAL = ['precondition_failed', 'patch_failed', 'not_json'];
+
+/**
+ * @typedef {object} Request
+ * @property {string} method
+ * @property {string} path
+ * @property {'read' | 'write' | 'conditional'} kind A put or a delete is a plain `write`. If the
+ *   key of a `conditional` one is local, only the node that got it knows whether it has run.
+ * @property {boolean} isStrong
+ * @property {import('./value.js').Body} [body]
+ * @property {import('./seen.js').SeenToken[]} [seen] The writes that the node must have.
+ * @property {boolean} [isExact]
+ * @property {number} [timeoutMs] Replaces the client's setting.
+ * @property {number} [retryForMs] Replaces the client's setting.
+ * @property {AbortSignal} [signal]
+ * @property {boolean} [ref]
+ */
+
+/**
+ * Repeats a request until a node answers, as far as that is safe. The reply has no `body` if an
+ * earlier attempt has stored the write, and is `inDoubt` if one may have.
+ * @param {import('./nodes.js').Nodes} nodes
+ * @param {Request} request
+ * @returns {Promise<{ body?: any, seen?: string, inDoubt: boolean }>}
+ */
+export async function send(nodes, request) {
+  const { kind, isStrong, signal, retryForMs = nodes.retryForMs } = request;
+  signal?.throwIfAborted();
+  const deadline = performance.now() + retryForMs;
+  let uuid = kind === 'read' ? '' : uuid7();
+  let node = isStrong ? nodes.strong : nodes.local;
+  let inDoubt = false;
+  let isRedated = false;
+  let error;
+  for (;;) {
+    try {
+      return { ...(await attempt(nodes, node, request, uuid, inDoubt)), inDoubt };
+    } catch (failure) {
+      error = only(failure);
+    }
+    if (error.code === 'already_stored') return { seen: error.seen, inDoubt: true };
+    const isOver = performance.now() >= deadline;
+    if (error.freshUuid && !inDoubt && !(isOver && isRedated)) {
+      uuid = error.freshUuid;
+      isRedated = true;
+      continue;
+    }
+    inDoubt ||= kind !== 'read' && error.inDoubt;
+    if (!error.isTemporary) break;
+    if (signal?.aborted || (inDoubt && kind === 'conditional' && !isStrong)) {
+      if (isOver && !signal?.aborted) nodes.leave(node, isStrong);
+      else nodes.suspect(node, isStrong);
+      // A proxy that has lost its node would send the retry to another.
+      if (error.code === 'unavailable' && error.status) break;
+    } else if (!error.isBusy) {
+      // A node that lacks one of our writes is still right for the other keys.
+      if (error.code !== 'not_seen_yet') nodes.leave(node, isStrong);
+      node = nodes.after(node);
+    }
+    if (isOver || !(await sleep(PAUSE_MS, request))) break;
+  }
+  const isSettled = error.code === 'key_not_found' || (isStrong && FINAL.includes(error.code));
+  if (inDoubt && !isSettled) {
+    throw new KvsError('outcome_unknown', `the write may have taken effect (${error.message})`);
+  }
+  signal?.throwIfAborted();
+  throw error;
+}
+
+/**
+ * @param {import('./nodes.js').Nodes} nodes
+ * @param {number} node
+ * @param {Request} request
+ * @param {string} uuid
+ * @param {boolean} inDoubt
+ */
+async function attempt(nodes, node, request, uuid, inDoubt) {
+  const { body, seen = [], isExact, signal, ref, timeoutMs = nodes.timeoutMs } = request;
+  const uploadMs = Buffer.byteLength(body?.data ?? '') / UPLOAD_BYTES_PER_MS;
+  if (uploadMs > timeoutMs) {
+    // A frozen node would otherwise look like a slow upload.
+    await nodes.health(node, timeoutMs, { signal, ref }).catch((error) => {
+      if (!error.status) throw Object.assign(error, { inDoubt: false });
+    });
+  }
+  return nodes.endpoints[node].fetch(request.method, request.path, {
+    data: body?.data,
+    headers: {
+      'content-type': body?.type,
+      'idempotency-key': uuid,
+      'kvs-retry': inDoubt ? 'true' : '',
+      'kvs-seen': seenHeader(seen),
+    },
+    timeoutMs: timeoutMs + uploadMs,
+    isExact,
+    signal,
+    ref,
+  });
+}
+
+/** The date in this kind of uuid lets the voters refuse a retry that they have forgotten. */
+export function uuid7() {
+  const date = Date.now().toString(16).padStart(12, '0');
+  return `${date.slice(0, 8)}-${date.slice(8)}-7${randomUUID().slice(15)}`;
+}

@@ -1,0 +1,223 @@
+// Sends one request to one node, and checks that the response really comes from a node.
+
+import http from 'node:http';
+import https from 'node:https';
+import { text } from 'node:stream/consumers';
+import { setTimeout as delay } from 'node:timers/promises';
+import { urlToHttpOptions } from 'node:url';
+
+import { Failure } from './error.js';
+import { parse } from './value.js';
+
+const CONNECT_MS_MIN = 2000;
+const TIMER_MS_MAX = 2 ** 31 - 1; // a longer timer would fire at once
+
+/**
+ * @typedef {object} Context
+ * @property {AbortSignal} [signal]
+ * @property {boolean} [ref] If false, the process may exit without waiting for this.
+ */
+
+/**
+ * @typedef {object} Message
+ * @property {number} timeoutMs
+ * @property {string | Uint8Array} [data]
+ * @property {Record<string, string | undefined>} [headers] Empty ones are left out.
+ * @property {boolean} [isExact] Whether to refuse a response that has to be rounded.
+ */
+
+/** One node. `fetch` is not used, because it cannot be given a CA. */
+export class Endpoint {
+  #url;
+  #token;
+  #ca;
+
+  /**
+   * @param {URL} url
+   * @param {import('./options.js').Token} token
+   * @param {Buffer} [ca]
+   */
+  constructor(url, token, ca) {
+    this.#url = url;
+    this.#token = token;
+    this.#ca = ca;
+  }
+
+  /**
+   * Returns the body of a successful response.
+   * @param {string} method
+   * @param {string} path
+   * @param {Message & Context} message
+   */
+  async fetch(method, path, message) {
+    const { pieces, seen } = await this.send(method, path, message);
+    try {
+      return { body: parse(await text(pieces), message.isExact), seen };
+    } catch (cause) {
+      throw cause instanceof SyntaxError ? this.unavailable(cause.message, true) : cause;
+    }
+  }
+
+  /**
+   * Returns a successful response, whose `pieces` must be read.
+   * @param {string} method
+   * @param {string} path
+   * @param {Message & Context} message
+   */
+  async send(method, path, { data, headers, timeoutMs, signal, ref = true }) {
+    if (signal?.aborted) throw this.unavailable('aborted', false);
+    const isTls = this.#url.protocol === 'https:';
+    // Given a URL, Node.js 18 would ignore `path` for HTTPS.
+    const { hostname, port, auth } = urlToHttpOptions(this.#url);
+    const allHeaders = Object.entries({ authorization: this.#token.header(), ...headers });
+    const request = (isTls ? https : http).request({
+      hostname,
+      port,
+      auth,
+      method,
+      path: this.#url.pathname.replace(/\/$/, '') + path,
+      headers: Object.fromEntries(allHeaders.filter(([, value]) => value)),
+      ca: this.#ca,
+    });
+    const abort = () => request.destroy(new Error('no response'));
+    const startTimer = () => setTimeout(abort, Math.min(timeoutMs, TIMER_MS_MAX)).unref();
+    let timer = startTimer();
+    // As an option, the signal would stay with the socket, which later requests reuse.
+    signal?.addEventListener('abort', abort);
+    request.on('close', () => signal?.removeEventListener('abort', abort));
+    let isSent = false;
+    request.on('socket', (socket) => {
+      if (!ref) {
+        socket.unref();
+        // A socket that is still connecting keeps the process alive anyway.
+        const limitMs = Math.max(timeoutMs / 3, CONNECT_MS_MIN);
+        sleep(limitMs, { ref }).then(() => socket.connecting && abort());
+      }
+      if (request.reusedSocket) isSent = true;
+      else socket.once(isTls ? 'secureConnect' : 'connect', () => (isSent = true));
+    });
+    /** @param {any} cause */
+    const fail = (cause) => {
+      clearTimeout(timer);
+      throw this.unavailable(cause.message || cause.code, isSent);
+    };
+    /** @type {http.IncomingMessage} */
+    const response = await new Promise((resolve, reject) => {
+      request.on('response', resolve).on('error', reject).end(data);
+    }).catch(fail);
+    /** @returns {AsyncGenerator<string>} */
+    async function* pieces() {
+      try {
+        for await (const piece of response.setEncoding('utf8')) {
+          // A slow reader is not a silent node.
+          clearTimeout(timer);
+          yield piece;
+          timer = startTimer();
+        }
+      } catch (cause) {
+        fail(cause);
+      } finally {
+        clearTimeout(timer);
+      }
+    }
+    const status = response.statusCode ?? 0;
+    const seen = response.headers['kvs-seen']?.toString();
+    if (!response.headers['kvs-node']) {
+      clearTimeout(timer);
+      response.destroy();
+      throw this.#fromProxy(status);
+    }
+    if (status >= 300) throw Object.assign(this.#rejection(status, await text(pieces())), { seen });
+    return { pieces: pieces(), seen };
+  }
+
+  /**
+   * @param {string} reason
+   * @param {boolean} inDoubt
+   */
+  unavailable(reason, inDoubt) {
+    const advice = /certificate/.test(reason) ? '; check KVS_CA' : '';
+    const failure = new Failure('unavailable', `${this.#url.origin}: ${reason}${advice}`);
+    return Object.assign(failure, { isTemporary: true, inDoubt });
+  }
+
+  /** @param {number} status */
+  #fromProxy(status) {
+    // A proxy can fail or time out after it has passed the request on.
+    const inDoubt = status < 300 || status === 408 || status >= 499;
+    const failure = this.unavailable(`status ${status} from a server that is not kvs`, inDoubt);
+    return Object.assign(failure, { status, isTemporary: inDoubt || status === 429 });
+  }
+
+  /**
+   * @param {number} status
+   * @param {string} body
+   */
+  #rejection(status, body) {
+    let problem;
+    try {
+      problem = parse(body);
+    } catch {
+      // A proxy has replaced the body.
+    }
+    if (!problem?.code) return this.#fromProxy(status);
+    return Object.assign(new Failure(problem.code, problem.detail), {
+      current: problem.current,
+      freshUuid: problem.fresh_uuid,
+      status,
+      isTemporary: [408, 429, 502, 503, 504].includes(status),
+      inDoubt: [500, 502, 504].includes(status) && problem.code !== 'not_seen_yet',
+    });
+  }
+}
+
+/**
+ * Parses Server-Sent Events, and drops one that is cut off.
+ * @param {AsyncIterable<string>} pieces
+ */
+export async function* parseEvents(pieces) {
+  /** @type {Record<string, string>} */
+  let event = {};
+  let rest = '';
+  for await (const piece of pieces) {
+    const lines = piece.split('\n');
+    lines[0] = rest + lines[0];
+    rest = lines.pop() ?? '';
+    for (const line of lines) {
+      if (line) {
+        const colon = line.indexOf(': ');
+        event[line.slice(0, colon)] = line.slice(colon + 2);
+      } else {
+        yield event;
+        event = {};
+      }
+    }
+  }
+}
+
+/**
+ * Resolves to false if the signal aborts first.
+ * @param {number} ms
+ * @param {Context} [context]
+ * @returns {Promise<boolean>}
+ */
+export async function sleep(ms, { signal, ref } = {}) {
+  const hasSlept = await delay(Math.min(ms, TIMER_MS_MAX), true, { signal, ref }).catch(() => false);
+  return hasSlept && (ms <= TIMER_MS_MAX || sleep(ms - TIMER_MS_MAX, { signal, ref }));
+}
+
+/**
+ * Returns a controller that also aborts with `signal`. Abort it when you are done.
+ * @param {AbortSignal} [signal]
+ */
+export function childOf(signal) {
+  const child = new AbortController();
+  const abort = () => child.abort(signal?.reason);
+  signal?.addEventListener('abort', abort);
+  child.signal.addEventListener('abort', () => signal?.removeEventListener('abort', abort));
+  if (signal?.aborted) abort();
+  return child;
+}
+
+/** @type {(key: string) => string} */
+export const quote = (key) => key.split('/').map(encodeURIComponent).join('/');

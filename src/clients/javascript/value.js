@@ -1,0 +1,109 @@
+// Values and their versions. JSON.stringify and JSON.parse change some values without saying so.
+
+import { randomUUID } from 'node:crypto';
+import { inspect, types } from 'node:util';
+
+/** @typedef {{ data: string | Uint8Array, type: string }} Body */
+/** @typedef {Record<string, any>} Fields */
+
+/**
+ * A value keeps the content type of `old` if it fits.
+ * @param {unknown} value
+ * @param {Fields} old
+ * @returns {Body}
+ */
+export function encode(value, old = {}) {
+  const wasJson = 'data' in old;
+  const kept = wasJson ? undefined : old.content_type;
+  if (types.isUint8Array(value)) return { data: value, type: kept ?? 'application/octet-stream' };
+  if (typeof value === 'string' && !wasJson) {
+    if (/\p{Surrogate}/u.test(value)) throw new TypeError('cannot store half of a surrogate pair');
+    return { data: value, type: kept ?? 'text/plain; charset=utf-8' };
+  }
+  return wasJson ? { ...json(value), type: old.content_type } : json(value);
+}
+
+/**
+ * Returns `undefined` if the envelope has no value.
+ * @param {Fields} envelope
+ */
+export function decode(envelope) {
+  if ('data_base64' in envelope) return Buffer.from(envelope.data_base64, 'base64');
+  if (!('text' in envelope)) return envelope.data;
+  const isBytes = envelope.content_type === 'application/octet-stream';
+  return isBytes ? Buffer.from(envelope.text) : envelope.text;
+}
+
+/** @type {(value: unknown) => Body} */
+export const json = (value) => ({ data: stringify(value), type: 'application/json' });
+
+/** @type {(value: any) => string} */
+function stringify(value) {
+  if (value === null || ['string', 'boolean'].includes(typeof value)) return JSON.stringify(value);
+  if (Object.is(value, -0)) return '-0';
+  // In full, it would be read as a bigint.
+  if (Number.isInteger(value) && !Number.isSafeInteger(value)) return value.toExponential();
+  if (Number.isFinite(value) || typeof value === 'bigint') return String(value);
+  if (Array.isArray(value)) return `[${Array.from(value, stringify)}]`;
+  // This also accepts the plain objects of another realm, as in Jest.
+  if (typeof value === 'object' && !Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value)) {
+    const fields = Object.entries(value).filter(([, field]) => field !== undefined);
+    return `{${fields.map(([name, field]) => `${stringify(name)}:${stringify(field)}`)}}`;
+  }
+  const shown = types.isDate(value) ? 'a Date' : inspect(value, { depth: -1 });
+  throw new TypeError(`JSON cannot hold ${shown}; use plain objects, arrays, strings and numbers`);
+}
+
+/**
+ * Parses JSON, with a bigint for each integer that a number cannot hold.
+ * @param {string} text
+ * @param {boolean} isExact Whether to refuse any other number that would be rounded.
+ */
+export function parse(text, isExact = false) {
+  if (!isExact && !/\d{17}|9\d{15}/.test(text)) return JSON.parse(text);
+  // Before Node.js 21, a reviver cannot see the text of a number.
+  const mark = randomUUID();
+  let inString = false;
+  const marked = text.replace(/\\.|"|-?\d[\d.e+-]*/gi, (token) => {
+    if (token === '"') inString = !inString;
+    if (inString || token === '"') return token;
+    if (/^-?\d+$/.test(token)) return Number.isSafeInteger(+token) ? token : `"${mark}${token}"`;
+    if (isExact && digits(token) !== digits(String(+token))) {
+      throw new TypeError(`an update would round the number ${token}; store it as a string`);
+    }
+    return token;
+  });
+  return JSON.parse(marked, (_, value) =>
+    typeof value === 'string' && value.startsWith(mark) ? BigInt(value.slice(mark.length)) : value,
+  );
+}
+
+/** @type {(number: string) => string | undefined} the significant ones */
+const digits = (number) => number.replace(/e.*|\./gi, '').match(/[1-9](\d*[1-9])?/)?.[0];
+
+/**
+ * Describes a write of a value for a swap.
+ * @type {(value: Body, ttl?: string) => Fields}
+ */
+export function fieldsOf({ data, type }, ttl) {
+  return { data_base64: Buffer.from(data).toString('base64'), content_type: type, ttl };
+}
+
+/** @param {import('./index.js').Expected} expected */
+export function expectation(expected) {
+  if (expected === undefined || expected === null) return { absent: true };
+  if (typeof expected === 'string') return { uuid: expected };
+  if (typeof expected === 'number') return { timestamp: expected };
+  return versionOf(expected);
+}
+
+/** @type {(fields: Fields) => import('./index.js').Version} */
+export const versionOf = ({ uuid, timestamp }) => ({ uuid, timestamp });
+
+/** @param {number} [seconds] */
+export function duration(seconds) {
+  return seconds === undefined ? undefined : `${Math.round(seconds * 1000)}ms`;
+}
+
+/** @type {(key: string) => boolean} */
+export const isStrong = (key) => key.startsWith('strong/');

@@ -1,0 +1,107 @@
+// Follows a node's `/watch`, reconnects, and moves to another node if that is better.
+
+import { only } from './error.js';
+import { PROBE_INTERVAL_MS } from './nodes.js';
+import { PAUSE_MS } from './retry.js';
+import { childOf, parseEvents, quote, sleep } from './transport.js';
+import { decode, parse, versionOf } from './value.js';
+
+const SILENCE_MS_MAX = 7000; // a node that misses two heartbeats counts as dead
+
+export class Stream {
+  #nodes;
+  #path;
+  #isMirror;
+  #signal;
+  #position = ''; // the id of the last event
+
+  /**
+   * @param {import('./nodes.js').Nodes} nodes
+   * @param {string} prefix
+   * @param {boolean} isMirror
+   * @param {AbortSignal} [signal]
+   */
+  constructor(nodes, prefix, isMirror, signal) {
+    this.#nodes = nodes;
+    this.#path = `/watch/${quote(prefix)}?mirror=${isMirror}`;
+    this.#isMirror = isMirror;
+    this.#signal = signal;
+    this.node = nodes.local;
+  }
+
+  /**
+   * Also yields `null` whenever a mirror has whole transactions, or once a watch has begun.
+   * @returns {AsyncGenerator<import('./index.js').Change | null>}
+   */
+  async *changes() {
+    const [nodes, signal] = [this.#nodes, this.#signal];
+    const deadline = performance.now() + nodes.retryForMs;
+    let wasReady = false; // until then, the stream gives up like any other call
+    this.node = await nodes.bestForWatch(this.node, { signal });
+    for (;;) {
+      let hasWorked = false;
+      try {
+        for await (const { id, event: type, data } of this.#events(this.node)) {
+          signal?.throwIfAborted();
+          hasWorked ||= type === 'ready' || !this.#isMirror;
+          this.#position = id ?? this.#position;
+          if (type === 'put') {
+            const put = parse(data);
+            yield { type, key: put.key, value: decode(put), version: versionOf(put) };
+          } else if (type === 'delete' || type === 'expire' || type === 'reset') {
+            yield { type, key: parse(data).key ?? '' };
+          } else if (type === 'ready' || !(this.#isMirror || wasReady)) {
+            wasReady = true;
+            yield null;
+          }
+        }
+        continue;
+      } catch (failure) {
+        signal?.throwIfAborted();
+        const error = only(failure);
+        const isRetried = error.isTemporary && performance.now() < deadline;
+        if (!(wasReady ? nodes.mayPass(error) : isRetried)) throw error;
+        if (!error.isTemporary) {
+          console.error('a kvs watch is interrupted:', error.message);
+          await sleep(20 * PAUSE_MS, { signal });
+        }
+      }
+      await sleep(5 * PAUSE_MS, { signal });
+      // Only the same node can resume the stream. The client's calls stay where they are.
+      const canResume = hasWorked && (await nodes.state(this.node, { signal }));
+      const next = canResume ? this.node : nodes.after(this.node);
+      this.node = await nodes.bestForWatch(next, { signal });
+    }
+  }
+
+  /**
+   * Yields the events of one connection, until the stream has moved.
+   * @param {number} node
+   */
+  async *#events(node) {
+    const nodes = this.#nodes;
+    const connection = childOf(this.#signal);
+    const { signal } = connection;
+    let best = node;
+    (async () => {
+      while (best === node && (await sleep(2 * PROBE_INTERVAL_MS, { signal }))) {
+        best = await nodes.bestForWatch(node, { signal });
+      }
+      connection.abort();
+    })();
+    try {
+      const { pieces } = await nodes.endpoints[node].send('GET', this.#path, {
+        headers: { 'last-event-id': this.#position },
+        timeoutMs: Math.max(nodes.timeoutMs, SILENCE_MS_MAX),
+        signal,
+      });
+      yield* parseEvents(pieces);
+      throw nodes.endpoints[node].unavailable('the stream ended', false);
+    } catch (error) {
+      if (best === node) throw error;
+      this.node = best;
+    } finally {
+      connection.abort();
+    }
+  }
+}

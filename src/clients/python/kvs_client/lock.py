@@ -1,0 +1,164 @@
+"""A lock is a strong key with a lifetime, which its holder keeps renewing.
+
+A request for the lock can still win after its caller has given up. So a thread makes the requests,
+sees the last one through, and releases a lock that nobody is waiting for.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from urllib.parse import quote
+
+from .error import LOG, Error, ignoring
+from .nodes import Nodes
+from .retry import PAUSE, Kind, Request, send, uuid7
+from .value import Object, as_json, duration, is_strong
+
+WAIT_MAX = 1  # how long one request waits on the node
+GRACE = 2  # how long a caller that gives up still waits for the last request
+
+
+class Lock:
+    """`token` is the fencing token, which is greater than that of any earlier holder."""
+
+    token: int
+
+    def __init__(self, nodes: Nodes, key: str, ttl: float) -> None:
+        if not is_strong(key):
+            raise ValueError(f"only a lock under strong/ holds on all nodes; use strong/{key}")
+        if ttl < 1:
+            raise ValueError("ttl must be at least 1 second, so that the lock can be renewed")
+        self._nodes, self._key, self._ttl = nodes, key, ttl
+        self._mine = {"text": uuid7()}
+        self._lease = {**self._mine, "ttl": duration(ttl)}
+        self._pid = os.getpid()
+        self._renewed = -math.inf
+        self._may_hold = self._was_taken = False
+        # Why the lock is not held yet.
+        self._error: Exception | None = Error("lock_timeout", f"{key} could not be taken in time")
+        self._is_decided = threading.Event()
+        self._is_lost = threading.Event()
+        self._is_unwanted = threading.Event()
+
+    @property
+    def held(self) -> bool:
+        """Turns false while a third of the lease is left, so that there is time to stop."""
+        if self._pid != os.getpid():
+            return False
+        if time.monotonic() > self._renewed + self._ttl * 2 / 3:
+            self._is_lost.set()
+        return not (self._is_lost.is_set() or self._is_unwanted.is_set())
+
+    @contextmanager
+    def _holding(self, timeout: float, cancel: threading.Event) -> Iterator[Lock]:
+        thread = threading.Thread(target=self._run, args=[timeout], daemon=True)
+        deadline = time.monotonic() + (timeout or math.inf) + GRACE
+        grace: float | None = GRACE
+        # A signal handler can raise an exception anywhere in here.
+        try:
+            if not cancel.is_set():
+                thread.start()
+            while not (cancel.is_set() or self._is_decided.wait(PAUSE)):
+                if time.monotonic() > deadline:
+                    grace = 0
+                    break
+            if cancel.is_set():
+                raise Error("cancelled", f"the wait for {self._key} was cancelled")
+            if error := self._error:
+                raise error
+            grace = None
+            yield self
+            was_held = self.held
+        finally:
+            if self._pid == os.getpid():
+                self._is_unwanted.set()
+                if thread.is_alive():
+                    thread.join(grace)
+        if self._pid == os.getpid() and (self._was_taken or not was_held):
+            raise Error("lock_lost", f"{self._key} was taken away or could not be renewed in time")
+
+    def _run(self, timeout: float) -> None:
+        try:
+            if self._wait(timeout):
+                self._error = None
+        except Exception as error:
+            self._error = error
+        self._is_decided.set()
+        if not self._error:
+            threading.Thread(target=self._keep, daemon=True).start()
+            # A holder that has lost the lock needs the rest of the lease to stop.
+            self._is_unwanted.wait()
+        if self._may_hold:
+            self._release()
+
+    def _wait(self, timeout: float) -> bool:
+        deadline = time.monotonic() + timeout
+        while True:
+            try:
+                self._may_hold = self._create(min(deadline - time.monotonic(), WAIT_MAX))
+                if self._may_hold and self._begin():
+                    return True
+            except Error as error:
+                in_doubt = error.code == "outcome_unknown"
+                self._may_hold |= in_doubt
+                if not timeout or not (in_doubt or self._nodes.may_pass(error)):
+                    raise
+                LOG.warning("still waiting for the lock %s: %s", self._key, error)
+                self._is_unwanted.wait(5 * PAUSE)
+            if self._is_unwanted.is_set() or time.monotonic() >= deadline:
+                return False
+
+    def _create(self, wait: float) -> bool:
+        """Returns whether the key now names this holder."""
+        request = self._request({"absent": True}, self._lease)
+        if wait >= 0.001:
+            request.path += f"?wait={duration(wait)}"
+            request.timeout = self._nodes.timeout + wait
+        try:
+            send(self._nodes, request)
+        except Error as error:
+            if error.code != "precondition_failed":
+                raise
+            # An earlier attempt may have taken the lock.
+            return bool((error.current or {}).get("text") == self._mine["text"])
+        return True
+
+    def _begin(self) -> bool:
+        """It is unknown when a new lease began, so this begins it again."""
+        self._renewed = time.monotonic()
+        with ignoring("precondition_failed"):
+            self.token = send(self._nodes, self._request(self._mine, self._lease)).body["timestamp"]
+            return time.monotonic() < self._renewed + self._ttl / 3
+        return False
+
+    def _keep(self) -> None:
+        with suppress(Error):
+            while not self._is_unwanted.wait(self._renewed + self._ttl / 3 - time.monotonic()):
+                sent = time.monotonic()
+                self._swap_within(self._ttl / 3, self._lease)
+                if not self.held:
+                    break
+                self._renewed = sent
+        self._is_lost.set()
+
+    def _release(self) -> None:
+        limit = min(self._ttl / 3, max(self._nodes.retry_for, self._nodes.timeout))
+        try:
+            self._swap_within(limit, {"delete": True})
+        except Error as error:  # if no node answers, the lock expires
+            self._was_taken = error.code == "precondition_failed"
+
+    def _swap_within(self, limit: float, change: Object) -> None:
+        request = self._request(self._mine, change)
+        # Each node gets its share of the time, in case one of them hangs.
+        request.timeout, request.retry_for = limit / self._nodes.count, limit
+        send(self._nodes, request)
+
+    def _request(self, expected: Object, change: Object) -> Request:
+        body = as_json({"expected": expected, **change})
+        return Request("POST", f"/cas/{quote(self._key)}", Kind.CONDITIONAL, True, body)

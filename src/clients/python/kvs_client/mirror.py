@@ -1,0 +1,117 @@
+"""A copy of a prefix in memory, which a thread keeps current."""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from .error import LOG
+from .fork import GUARD, check_uwsgi
+from .nodes import Nodes
+from .value import Object
+from .watch import Change, Stream
+
+_MIRRORS: weakref.WeakSet[Mirror] = weakref.WeakSet()
+
+
+class Mirror:
+    """Reading a mirror never waits for the network. It keeps its last values while no node answers.
+
+    After a permanent error, such as an expired token, reading it raises that error. With a token
+    file, it waits for a new token instead.
+    """
+
+    def __init__(
+        self, nodes: Nodes, prefix: str, on_change: Callable[[Mirror], object] | None
+    ) -> None:
+        check_uwsgi()
+        self._nodes, self._prefix, self._on_change = nodes, prefix, on_change
+        self._values: Object = {}
+        self._position = ""  # of `_values`, once they are complete
+        self._error: Exception | None = None
+        self._start()
+        self._begun.wait()
+        with GUARD:
+            self._check()
+            _MIRRORS.add(self)
+
+    def get(self, key: str, default: Any = None) -> Any:
+        """Returns the value of `key`, which includes the prefix."""
+        self._check()
+        with GUARD:
+            return self._values.get(key, default)
+
+    def all(self) -> dict[str, Any]:
+        """Returns a dict of all keys and values."""
+        self._check()
+        with GUARD:
+            return dict(self._values)
+
+    def is_connected(self) -> bool:
+        """Like `Client.is_connected`, for the node that the copy comes from. If this is false, the
+        copy may be out of date. It makes a request.
+        """
+        self._check()
+        return self._nodes.is_connected([self._stream.node])
+
+    def close(self) -> None:
+        self._error = ValueError("the mirror is closed")
+        self._stream.is_closed = True
+
+    def _check(self) -> None:
+        if self._error:
+            raise self._error.with_traceback(None)
+        if self._pid != os.getpid():
+            raise RuntimeError("this kvs mirror has lost its thread; create it after the fork")
+
+    def _start(self) -> None:
+        self._pid = os.getpid()
+        self._stream = Stream(self._nodes, self._prefix, True, self._position)
+        self._begun = threading.Event()
+        threading.Thread(target=self._follow, daemon=True).start()
+
+    def _follow(self) -> None:
+        values = self._values
+        changes: dict[str, Change] = {}
+        try:
+            for change in self._stream.changes():
+                if change and change.type == "reset":
+                    values, changes = {}, {}
+                elif change:
+                    changes[change.key] = change
+                elif changes or values is not self._values:
+                    self._publish(values, changes)
+                    changes = {}
+        except Exception as error:
+            if self._position and not self._error:
+                LOG.exception("a kvs mirror has stopped")
+            self._error = error
+        self._begun.set()
+
+    def _publish(self, values: Object, changes: dict[str, Change]) -> None:
+        with GUARD:
+            for key, change in changes.items():
+                if change.type == "put":
+                    values[key] = change.value
+                else:
+                    values.pop(key, None)
+            self._values, self._position = values, self._stream.position
+        try:
+            if self._on_change:
+                self._on_change(self)
+        except Exception:  # the next change may be the correction
+            LOG.exception("the callback of a kvs mirror has failed")
+        self._begun.set()
+
+
+def _resume_in_child() -> None:
+    for mirror in _MIRRORS:
+        if not mirror._error:
+            mirror._start()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_resume_in_child)

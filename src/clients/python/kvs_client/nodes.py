@@ -1,0 +1,174 @@
+"""Chooses the node for each call.
+
+Swaps of a local key are only atomic on one node, so all processes should use the same one: the
+first node of the list that works. A client leaves a node when that node fails a call. From then on
+it probes the earlier nodes in the background, and returns to the first that has recovered.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import ssl
+import threading
+import time
+import weakref
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, NamedTuple
+from urllib.parse import SplitResult
+
+from .error import Error
+from .fork import GUARD
+from .options import Token
+from .seen import SeenWrites
+from .transport import Endpoint
+
+PROBE_INTERVAL = 1
+PROBES_TO_RETURN = 5  # a node has recovered once it has passed this many probes in a row
+
+
+class _State(NamedTuple):
+    """What a probe has found. Everything is false if the probe has failed."""
+
+    has_answered: bool = False
+    is_usable: bool = False  # calls may return to the node
+    is_connected: bool = False
+    is_current: bool = False  # a watch may move to the node
+    is_behind: bool = False  # a watch should leave the node
+
+
+class Nodes:
+    """What all the calls, locks and watches of one client share."""
+
+    def __init__(
+        self,
+        urls: list[SplitResult],
+        token: Token,
+        ca: str | os.PathLike[str] | None,
+        timeout: float,
+        retry_for: float,
+    ) -> None:
+        if not (0 < timeout < float("inf") and retry_for >= 0):
+            raise ValueError("timeout must be finite and positive, and retry_for at least zero")
+        needs_tls = ca or any(url.scheme == "https" for url in urls)
+        tls = ssl.create_default_context(cafile=ca) if needs_tls else None
+        self.endpoints = [Endpoint(url, token, tls) for url in urls]
+        self.count = len(urls)
+        self.token, self.timeout, self.retry_for = token, timeout, retry_for
+        self.seen = SeenWrites()
+        # They move separately, because a node that has lost its majority still serves local keys.
+        self._local = self._strong = 0
+        self._is_local_suspected = False
+        self._prober_pid = 0
+
+    def current(self, is_strong: bool = False) -> int:
+        if self._prober_pid:
+            self._start_probing()  # in case this process was forked
+        return self._strong if is_strong else self._local
+
+    def after(self, node: int) -> int:
+        return (node + 1) % self.count
+
+    def starting_at(self, node: int) -> list[int]:
+        return [*range(node, self.count), *range(node)]
+
+    def leave(self, node: int, is_strong: bool) -> None:
+        """Sends new calls to the next node, unless another call has moved them already."""
+        with GUARD:
+            if self._strong == node:
+                self._strong = self.after(node)
+            if self._local == node and not is_strong:
+                self._local = self.after(node)
+        self._start_probing()
+
+    def suspect(self, node: int, is_strong: bool) -> None:
+        """A call has ended without showing whether its node works. Local calls only move if a probe
+        fails too. Strong calls move at once, which is safe.
+        """
+        if is_strong:
+            return self.leave(node, True)
+        self._is_local_suspected = True
+        self._start_probing()
+
+    def best_for_watch(self, node: int) -> int:
+        """Returns the node to which a watch on `node` should move, which may be the same one."""
+        if self.count > 1 and self.state(node).is_behind:
+            others = self.starting_at(node)[1:]
+            return next((other for other in others if self.state(other).is_current), node)
+        return node
+
+    def may_pass(self, error: Error) -> bool:
+        """Whether a watch, or a wait for a lock, should outlast this error."""
+        awaits_token = error.code == "unauthenticated" and bool(self.token.file)
+        return error._is_temporary or error.code == "unavailable" or awaits_token
+
+    def is_connected(self, nodes: Iterable[int]) -> bool:
+        """Whether the first of `nodes` that answers is connected."""
+        for node in nodes:
+            try:
+                return bool(self.health(node, self.timeout)["replication"]["connected"])
+            except KeyError:
+                raise Error("feature_disabled", "upgrade the node to kvs 0.3.0") from None
+            except Error as error:
+                if not error._is_temporary:
+                    raise
+        return False
+
+    def health(self, node: int, timeout: float) -> Any:
+        with self.endpoints[node].send("GET", "/health/readable", timeout) as response:
+            return json.loads(response.read())
+
+    def _start_probing(self) -> None:
+        # An interpreter that is exiting starts no threads.
+        with GUARD, suppress(RuntimeError):
+            if self.count > 1 and self._prober_pid != os.getpid():
+                threading.Thread(target=_probe, args=[weakref.ref(self)], daemon=True).start()
+                self._prober_pid = os.getpid()
+
+    def _probe_once(self) -> None:
+        if self._is_local_suspected:
+            local, self._is_local_suspected = self._local, False
+            try:
+                has_failed = "unready" in self.health(local, self.timeout)
+            except Error as error:
+                has_failed = error._is_temporary and not error._is_busy()
+            if has_failed:
+                self.leave(local, False)
+        for node in range(self.count):
+            if node < max(self._local, self._strong) and (state := self._steady_state(node)):
+                with GUARD:
+                    self._local = min(self._local, node)
+                    if state.is_connected:
+                        self._strong = min(self._strong, node)
+
+    def _steady_state(self, node: int) -> _State | None:
+        for number in range(PROBES_TO_RETURN):
+            time.sleep(PROBE_INTERVAL if number else 0)
+            if not (state := self.state(node)).is_usable:
+                return None
+        return state
+
+    def state(self, node: int) -> _State:
+        try:
+            health = self.health(node, self.timeout / 3)
+        except Error:
+            return _State()
+        # Releases before 0.3.0 do not say.
+        said = health.get("replication", {"site": False, "connected": True, "caught_up": True})
+        is_ready = "unready" not in health
+        # A site is meant to work offline.
+        return _State(
+            has_answered=True,
+            is_usable=is_ready and "mode" not in health and (said["site"] or said["caught_up"]),
+            is_connected=said["connected"],
+            is_current=is_ready and said["caught_up"],
+            is_behind=not is_ready or not (said["site"] or said["connected"]),
+        )
+
+
+def _probe(reference: weakref.ref[Nodes]) -> None:
+    while nodes := reference():
+        nodes._probe_once()
+        del nodes  # so that the thread ends with its client
+        time.sleep(PROBE_INTERVAL)

@@ -1,0 +1,31 @@
+"""A client's settings: its nodes and its token."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import SplitResult, urlsplit
+
+
+def parse_urls(text: str | None) -> list[SplitResult]:
+    text = text or os.environ.get("KVS_URL") or "http://127.0.0.1:8080"
+    urls = [urlsplit(one.strip().rstrip("/")) for one in text.split(",")]
+    if any(url.scheme not in ("http", "https") for url in urls):
+        raise ValueError(f"each URL must start with http:// or https://: {text}")
+    return urls
+
+
+class Token:
+    def __init__(self, text: str | None, file: str | os.PathLike[str] | None) -> None:
+        if not file:
+            text = text or os.environ.get("KVS_TOKEN")
+        self.file = None if text else file or os.environ.get("KVS_TOKEN_FILE")
+        self._text = (Path(self.file).read_text() if self.file else text or "").strip()
+
+    def header(self) -> dict[str, str]:
+        if self.file:
+            # The file may be empty or missing for a moment while it is replaced.
+            with suppress(OSError):
+                self._text = Path(self.file).read_text().strip() or self._text
+        return {"Authorization": f"Bearer {self._text}"} if self._text else {}

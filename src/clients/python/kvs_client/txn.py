@@ -1,0 +1,33 @@
+"""Transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from .error import Error
+from .nodes import Nodes
+from .retry import Kind, Request, send
+from .value import Object, as_json, is_strong
+
+Steps = Sequence[Mapping[str, Any]]
+
+
+def run_txn(nodes: Nodes, compare: Steps, success: Steps, failure: Steps) -> Object:
+    operations = [*success, *failure]
+    keys = [one.get("key", "") for one in compare] + _keys(operations)
+    kind = Kind.READ if all("get" in one for one in operations) else Kind.CONDITIONAL
+    body = as_json({"compare": compare, "success": success, "failure": failure})
+    request = Request("POST", "/txn", kind, any(map(is_strong, keys)), body, nodes.seen.of(keys))
+    reply = send(nodes, request)
+    has_succeeded = reply.body.get("succeeded")
+    ran = success if has_succeeded else failure
+    nodes.seen.remember(_keys(one for one in ran if "get" not in one), reply.seen)
+    # As with a swap, an earlier attempt may be why the comparisons have failed.
+    if reply.in_doubt and not request.is_strong and not has_succeeded:
+        raise Error("outcome_unknown", "an earlier attempt of the transaction may have succeeded")
+    return reply.body
+
+
+def _keys(operations: Iterable[Mapping[str, Any]]) -> list[str]:
+    return [fields.get("key", "") for one in operations for fields in one.values()]

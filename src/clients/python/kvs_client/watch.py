@@ -1,0 +1,136 @@
+"""Follows a node's `/watch`, reconnects, and moves to another node if that is better."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Generator, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Literal, cast
+from urllib.parse import quote
+
+from .error import LOG, Error
+from .nodes import PROBE_INTERVAL, Nodes
+from .retry import PAUSE
+from .transport import parse_events
+from .value import Version, decode, version_of
+
+SILENCE_MAX = 7  # a node that misses two heartbeats counts as dead
+
+
+@dataclass(frozen=True)
+class Change:
+    """Only a "put" has a value and a version. Its value is `omitted`, and None, if it exceeds 64 KiB
+    or is no longer stored.
+
+    After a "reset", changes may have been missed, for example because the watch has moved to
+    another node. Read the keys again.
+    """
+
+    type: Literal["put", "delete", "expire", "reset"]
+    key: str = ""
+    value: Any = None
+    version: Version | None = None
+    omitted: bool = False
+
+
+class Watch:
+    """Iterates over changes, and waits while no node answers. A permanent error, such as an expired
+    token, is raised. With a token file, the watch waits for a new token instead.
+    """
+
+    def __init__(self, nodes: Nodes, prefix: str) -> None:
+        self._stream = Stream(nodes, prefix, is_mirror=False)
+        self._changes = self._stream.changes()
+        next(self._changes)
+
+    def __iter__(self) -> Watch:
+        return self
+
+    def __next__(self) -> Change:
+        return next(filter(None, self._changes))
+
+    def close(self) -> None:
+        """Another thread or a signal handler may call this. An iteration that is waiting then ends
+        with the node's next heartbeat, which takes up to 3 seconds.
+        """
+        self._stream.is_closed = True
+        with suppress(ValueError):  # it is running
+            self._changes.close()
+
+    def __enter__(self) -> Watch:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Stream:
+    def __init__(self, nodes: Nodes, prefix: str, is_mirror: bool, position: str = "") -> None:
+        self._nodes, self._is_mirror = nodes, is_mirror
+        self._path = f"/watch/{quote(prefix)}?mirror={json.dumps(is_mirror)}"
+        self.node = nodes.current()
+        self.position = position  # the id of the last event
+        self.is_closed = False
+        # Until the stream has been ready once, it gives up like any other call.
+        self._was_ready = bool(position)
+
+    def changes(self) -> Generator[Change | None, None, None]:
+        """Also yields None whenever a mirror has whole transactions, or once a watch has begun."""
+        nodes = self._nodes
+        deadline = time.monotonic() + nodes.retry_for
+        self.node = nodes.best_for_watch(self.node)
+        while not self.is_closed:
+            has_worked = False
+            try:
+                for event in self._events(self.node):
+                    self.position, name = event.get("id", self.position), event.get("event")
+                    has_worked |= name == "ready" or not self._is_mirror
+                    if name in ("put", "delete", "expire", "reset"):
+                        yield _change(name, json.loads(event["data"]))
+                    elif name == "ready" or not (self._is_mirror or self._was_ready):
+                        self._was_ready = True
+                        yield None
+                continue
+            except Error as error:
+                is_retried = error._is_temporary and time.monotonic() < deadline
+                if not (nodes.may_pass(error) if self._was_ready else is_retried):
+                    raise
+                if not error._is_temporary:
+                    LOG.warning("a kvs watch is interrupted: %s", error)
+                    time.sleep(20 * PAUSE)
+            time.sleep(5 * PAUSE)
+            # Only the same node can resume the stream. The client's calls stay where they are.
+            can_resume = has_worked and nodes.state(self.node).has_answered
+            self.node = nodes.best_for_watch(self.node if can_resume else nodes.after(self.node))
+
+    def _events(self, node: int) -> Iterator[dict[str, str]]:
+        """Yields the events of one connection, until the stream is closed or has moved."""
+        nodes, best, has_ended = self._nodes, node, threading.Event()
+
+        def look_around() -> None:
+            nonlocal best
+            while not has_ended.wait(2 * PROBE_INTERVAL):
+                best = nodes.best_for_watch(node)
+
+        if nodes.count > 1:
+            threading.Thread(target=look_around, daemon=True).start()
+        endpoint, timeout = nodes.endpoints[node], max(nodes.timeout, SILENCE_MAX)
+        try:
+            with endpoint.send("GET", self._path, timeout, {"Last-Event-ID": self.position}) as got:
+                for event in parse_events(got):
+                    if self.is_closed or best != node:
+                        self.node = best
+                        return
+                    yield event
+            raise endpoint.unavailable("the stream ended")
+        finally:
+            has_ended.set()
+
+
+def _change(name: str, data: dict[str, Any]) -> Change:
+    if name == "put":
+        return Change("put", data["key"], decode(data), version_of(data), "omitted" in data)
+    return Change(cast(Any, name), data.get("key", ""))

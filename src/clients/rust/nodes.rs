@@ -1,0 +1,232 @@
+//! Chooses the node for each call.
+//!
+//! Swaps of a local key are only atomic on one node, so all processes should use the same one: the
+//! first node of the list that works. A client leaves a node when that node fails a call. From then
+//! on it probes the earlier nodes in the background, and returns to the first that has recovered.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use reqwest::{Method, RequestBuilder};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use crate::api::code::Code;
+use crate::api::{Health, Replication};
+use crate::error::{Error, Result};
+use crate::options::{Options, Token};
+use crate::seen::SeenWrites;
+use crate::transport::Endpoint;
+
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node has recovered once it has passed this many probes in a row.
+const PROBES_TO_RETURN: usize = 5;
+
+/// What all the calls, locks and watches of one client share.
+pub(crate) struct Nodes {
+    first: Endpoint,
+    others: Vec<Endpoint>,
+    /// The node for local keys.
+    local: AtomicUsize,
+    /// The node for strong keys. It moves separately, because a node that has lost its majority
+    /// still serves local keys.
+    strong: AtomicUsize,
+    is_local_suspected: AtomicBool,
+    prober: Mutex<Option<JoinHandle<()>>>,
+    pub(crate) token: Token,
+    pub(crate) seen: SeenWrites,
+    pub(crate) timeout: Duration,
+    pub(crate) retry_for: Duration,
+}
+
+impl Nodes {
+    pub(crate) fn new(options: &Options) -> Result<Self> {
+        if options.timeout.is_zero() {
+            return Err(Error::invalid("`timeout` must be more than zero"));
+        }
+        let roots = options.roots()?;
+        let urls = options.urls();
+        // It must end first, or a request that was never sent would be in doubt.
+        let connect_timeout = options.timeout / 4 * 3;
+        let mut all = urls
+            .iter()
+            .map(|url| Endpoint::connecting_within(connect_timeout, url, roots.as_deref()));
+        Ok(Self {
+            first: all.next().ok_or_else(|| Error::invalid("there is no URL"))??,
+            others: all.collect::<Result<_>>()?,
+            local: AtomicUsize::new(0),
+            strong: AtomicUsize::new(0),
+            is_local_suspected: AtomicBool::new(false),
+            prober: Mutex::new(None),
+            token: Token::new(options)?,
+            seen: SeenWrites::default(),
+            timeout: options.timeout,
+            retry_for: options.retry_for,
+        })
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        1 + self.others.len()
+    }
+
+    pub(crate) fn local(&self) -> usize {
+        self.local.load(Relaxed)
+    }
+
+    pub(crate) fn strong(&self) -> usize {
+        self.strong.load(Relaxed)
+    }
+
+    pub(crate) fn after(&self, node: usize) -> usize {
+        (node + 1) % self.count()
+    }
+
+    pub(crate) fn starting_at(&self, node: usize) -> impl Iterator<Item = usize> + use<> {
+        (node..self.count()).chain(0..node)
+    }
+
+    pub(crate) fn endpoint(&self, node: usize) -> &Endpoint {
+        node.checked_sub(1).and_then(|at| self.others.get(at)).unwrap_or(&self.first)
+    }
+
+    pub(crate) async fn begin(&self, node: usize, method: Method, path: &str) -> RequestBuilder {
+        let request = self.endpoint(node).request(method, path);
+        match self.token.current().await {
+            Some(token) => request.bearer_auth(token),
+            None => request,
+        }
+    }
+
+    /// Sends new calls to the next node, unless another call has moved them already.
+    pub(crate) fn leave(self: &Arc<Self>, node: usize, is_strong: bool) {
+        let _ = self.strong.compare_exchange(node, self.after(node), Relaxed, Relaxed);
+        if !is_strong {
+            let _ = self.local.compare_exchange(node, self.after(node), Relaxed, Relaxed);
+        }
+        self.start_probing();
+    }
+
+    /// A call has ended without showing whether its node works. Local calls only move if a probe
+    /// fails too. Strong calls move at once, which is safe.
+    pub(crate) fn suspect(self: &Arc<Self>, node: usize, is_strong: bool) {
+        self.is_local_suspected.fetch_or(!is_strong, Relaxed);
+        if is_strong { self.leave(node, true) } else { self.start_probing() }
+    }
+
+    fn start_probing(self: &Arc<Self>) {
+        let mut prober = self.prober.lock();
+        if self.count() > 1
+            && prober.as_ref().is_none_or(JoinHandle::is_finished)
+            && let Ok(runtime) = Handle::try_current()
+        {
+            *prober = Some(runtime.spawn(keep_probing(Arc::downgrade(self))));
+        }
+    }
+
+    async fn probe_once(self: Arc<Self>) {
+        let local = self.local();
+        if self.is_local_suspected.swap(false, Relaxed) {
+            let has_failed = match self.health(local, self.timeout).await {
+                Ok(health) => health.unready.is_some(),
+                Err(error) => error.is_temporary() && !error.is_busy(),
+            };
+            if has_failed {
+                self.leave(local, false);
+            }
+        }
+        for node in 0..self.count() {
+            if node < self.local().max(self.strong())
+                && let Some(state) = self.steady_state(node).await
+            {
+                self.local.fetch_min(node, Relaxed);
+                if state.is_connected {
+                    self.strong.fetch_min(node, Relaxed);
+                }
+            }
+        }
+    }
+
+    async fn steady_state(&self, node: usize) -> Option<State> {
+        for _ in 1..PROBES_TO_RETURN {
+            self.state(node).await.filter(|it| it.is_usable)?;
+            sleep(PROBE_INTERVAL).await;
+        }
+        self.state(node).await.filter(|it| it.is_usable)
+    }
+
+    /// Whether a watch, or a wait for a lock, should outlast this error.
+    pub(crate) fn may_pass(&self, error: &Error) -> bool {
+        error.is_temporary()
+            || matches!(error, Error::NotANode { .. })
+            || (error.is(Code::Unauthenticated) && self.token.can_change())
+    }
+
+    /// Returns the node to which a watch on `node` should move, which may be the same one.
+    pub(crate) async fn best_for_watch(&self, node: usize) -> usize {
+        if self.count() > 1 && self.state(node).await.is_some_and(|it| it.is_behind) {
+            for other in self.starting_at(node).skip(1) {
+                if self.state(other).await.is_some_and(|it| it.is_current) {
+                    return other;
+                }
+            }
+        }
+        node
+    }
+
+    /// Whether the first of `nodes` that answers is connected.
+    pub(crate) async fn is_connected(&self, nodes: impl Iterator<Item = usize>) -> Result<bool> {
+        for node in nodes {
+            match self.health(node, self.timeout).await {
+                Ok(Health { replication: Some(it), .. }) => return Ok(it.connected),
+                Ok(_) => return Err(self.endpoint(node).bad_response("upgrade it to kvs 0.3.0")),
+                Err(error) if error.is_temporary() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns `None` if the probe fails.
+    pub(crate) async fn state(&self, node: usize) -> Option<State> {
+        let health = self.health(node, self.timeout / 3).await.ok()?;
+        // Releases before 0.3.0 do not say.
+        let assumed = Replication { site: false, connected: true, caught_up: true };
+        let Replication { site, connected, caught_up } = health.replication.unwrap_or(assumed);
+        let is_ready = health.unready.is_none();
+        // A site is meant to work offline.
+        Some(State {
+            is_usable: is_ready && health.mode.is_none() && (site || caught_up),
+            is_connected: connected,
+            is_current: is_ready && caught_up,
+            is_behind: !is_ready || !(site || connected),
+        })
+    }
+
+    pub(crate) async fn health(&self, node: usize, timeout: Duration) -> Result<Health> {
+        let (endpoint, mut body) = (self.endpoint(node), Vec::new());
+        let request = self.begin(node, Method::GET, "/health/readable").await;
+        endpoint.read(endpoint.send(request, timeout).await?, timeout, &mut body).await?;
+        endpoint.parse(&body)
+    }
+}
+
+async fn keep_probing(nodes: Weak<Nodes>) {
+    while let Some(nodes) = nodes.upgrade() {
+        nodes.probe_once().await;
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+#[expect(clippy::struct_excessive_bools, reason = "each answers another question")]
+pub(crate) struct State {
+    /// Calls may return to the node.
+    is_usable: bool,
+    is_connected: bool,
+    /// A watch may move to the node.
+    is_current: bool,
+    /// A watch should leave the node.
+    is_behind: bool,
+}

@@ -1,0 +1,78 @@
+"""The services in deploy/docs/CLIENTS.md do their job, and stop cleanly on SIGTERM."""
+
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from callers import Program
+from faults import Proxy
+from rig import ENVIRONMENT, PATIENCE, Cluster, binary, eventually, free_port, request
+
+
+@pytest.fixture
+def node():
+    with Cluster("n1", tokens=True) as cluster:
+        yield cluster.start()[0]
+
+
+def written_in(language):
+    return pytest.mark.parametrize("project", [language], indirect=True)
+
+
+@written_in("python")
+def test_the_feature_flags_are_served_while_a_write_hangs(project, node):
+    project.run("pip", "install", "--no-compile", "fastapi", "uvicorn")
+    port = free_port()
+    command = [project.home / "venv/bin/uvicorn", "--app-dir", project.home, "--port", str(port)]
+    flag = lambda: request(port, "GET", "/flags/dark").body
+    with Proxy(node) as proxy:
+        server = Program([node], command, "flags:app", KVS_URL=proxy.url)
+        eventually("it serves", lambda: flag() == b"false")
+        meanwhile = []
+        proxy.inject(lambda write: meanwhile.append(flag()) or write.forward())
+        assert request(port, "PUT", "/flags/dark?on=true").status == 200
+        assert meanwhile == [b"false"]
+        eventually("the flag is on", lambda: flag() == b"true")
+        server.process.terminate()
+        # After a clean shutdown, uvicorn raises the signal again.
+        assert server.process.wait(PATIENCE) in (0, -signal.SIGTERM)
+        assert server.lines()[-1] == "stopped"
+
+
+@written_in("go")
+def test_a_leader_hands_over_and_a_standby_stops(project, node):
+    leader = Program([node], project["leader"])
+    token = leader.prints(r"leading with token \d+")
+    standby, successor = [Program([node], project["leader"]) for _ in range(2)]
+    standby.prints("standing by")
+    assert standby.stop() == ["standing by"]
+    leader.stop()
+    assert successor.prints(r"leading with token \d+") > token
+    successor.stop()
+    assert node.get("/kv/strong/leader").status == 404
+
+
+@written_in("javascript")
+def test_two_rate_limiters_share_one_limit_in_each_window(project, node):
+    servers = [Program([node], project["limiter"], PORT="0") for _ in range(2)]
+    ports = [int(it.prints(r"listening on \d+").split()[-1]) for it in servers]
+    counter = "strong/rate/127.0.0.1"
+    for _ in range(2):
+        with ThreadPoolExecutor(2) as pool:
+            statuses = pool.map(lambda port: request(port, "GET", "/").status, ports * 4)
+        assert sorted(statuses) == [200] * 5 + [429] * 3
+        assert node.get(f"/cas/{counter}").json()["expires_at"]
+        node.request("POST", f"/touch/{counter}?ttl=1ms")
+        eventually("the window ends", lambda: node.get(f"/kv/{counter}").status == 404)
+    for server in servers:
+        server.stop()
+
+
+@written_in("python")
+def test_the_fixture_gives_a_test_its_own_node(project, tmp_path):
+    (tmp_path / "kvs").symlink_to(binary())
+    variables = {"PATH": str(tmp_path), "PYTHONPATH": str(project.site_packages())}
+    command = [sys.executable, "-m", "pytest", "-q", "test_visits.py"]
+    subprocess.run(command, cwd=project.home, env=ENVIRONMENT | variables, check=True)

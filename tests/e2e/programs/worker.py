@@ -1,0 +1,12 @@
+"""Follows its configuration, waits for a lock and counts its runs, for test_clients.py."""
+
+import time
+import kvs_client
+
+db = kvs_client.Client()
+config = db.mirror("config")
+with db.lock("strong/leader") as lock:
+    while lock.held and (stage := config.get("config/stage")) != "done":
+        runs = db.update("strong/runs", lambda n: int(n) + 1, default=0)
+        print(lock.token, runs, stage, flush=True)
+        time.sleep(0.1)
