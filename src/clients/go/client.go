@@ -87,7 +87,7 @@ func (c *Client) CAS(
 // expiry. A missing key begins as T's zero value, and expires after ttl unless that is 0.
 //
 // change runs again if another client writes first, but only one result is stored. Update fails if T
-// would drop a field of the value or round one of its numbers. json.RawMessage holds any JSON.
+// would drop or rename a field, or round a number. json.RawMessage holds any JSON.
 func Update[T any](
 	ctx context.Context, c *Client, key string, ttl time.Duration, change func(T) T,
 ) (T, error) {

@@ -117,9 +117,10 @@ func (l *lock) timedOut() error {
 func (l *lock) wait(wanted context.Context, timeout time.Duration) error {
 	deadline := time.Now().Add(timeout)
 	callersDeadline, _ := wanted.Deadline()
+	total := time.Until(callersDeadline)
 	for {
 		wait := shorter(time.Until(deadline), time.Until(callersDeadline))
-		hasWon, err := l.attempt(shorter(wait, waitMax))
+		hasWon, err := l.attempt(shorter(wait, waitMax), shorter(timeout, total))
 		if hasWon {
 			return nil
 		}
@@ -138,11 +139,13 @@ func (l *lock) wait(wanted context.Context, timeout time.Duration) error {
 	}
 }
 
-func (l *lock) attempt(wait time.Duration) (hasWon bool, err error) {
+func (l *lock) attempt(wait, total time.Duration) (hasWon bool, err error) {
 	n, create := l.client.nodes, l.lease(object{"absent": true})
 	if wait >= time.Millisecond {
 		create.path += "?wait=" + duration(wait)
-		create.timeout = n.timeout + wait
+		// A frozen node must not use up the whole wait.
+		share := longer(total/time.Duration(len(n.endpoints)), waitMax)
+		create.timeout = shorter(n.timeout, share) + wait
 	}
 	var written Version
 	_, err = n.send(context.Background(), create, &written)

@@ -78,11 +78,8 @@ func (m *Mirror) All() (map[string][]byte, error) {
 // IsConnected is like Client.IsConnected, for the node that the copy comes from. If it is false, the
 // copy may be out of date.
 func (m *Mirror) IsConnected(ctx context.Context) (bool, error) {
-	m.mutex.RLock()
-	err := m.err
-	m.mutex.RUnlock()
-	if err != nil {
-		return false, err
+	if !m.stream.isLive.Load() {
+		return false, nil
 	}
 	return m.stream.client.nodes.isConnected(ctx, int(m.stream.node.Load()), 1)
 }

@@ -17,7 +17,9 @@ type Option func(*nodes)
 // WithTimeout sets how long a node may be silent before it counts as failed. The default is 7 s,
 // because a node can take 5 s to find that it has no majority. An upload gets another second for
 // every 10 kB.
-func WithTimeout(timeout time.Duration) Option { return func(n *nodes) { n.timeout = timeout } }
+func WithTimeout(timeout time.Duration) Option {
+	return func(n *nodes) { n.timeout = shorter(timeout, forever) }
+}
 
 // WithRetryFor sets for how long a call starts new attempts. The default is 20 s, and 0 allows one
 // attempt.

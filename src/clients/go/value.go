@@ -72,7 +72,7 @@ func (e envelope) decode(into any) error {
 	return nil
 }
 
-// decodeExactly fails if writing the decoded value back would drop a field or round a number.
+// decodeExactly fails if writing the decoded value back would change it.
 func (e envelope) decodeExactly(into any) error {
 	switch into.(type) {
 	case *[]byte, *string:
@@ -86,28 +86,55 @@ func (e envelope) decodeExactly(into any) error {
 		return fmt.Errorf("the value of %s does not fit its type: %w", e.Key, err)
 	}
 	again, err := json.Marshal(into)
-	kept := numbers(again)
-	for digits, old := range numbers(e.bytes()) {
-		// A zero has no such digits, and may have been left out.
-		if err == nil && digits != "" && len(kept[digits]) < len(old) {
-			err = fmt.Errorf("an update of %s would round a number of %s; use json.Number", e.Key, old)
-		}
+	if err != nil {
+		return err
 	}
-	return err
+	return checkKept("value of "+e.Key+" at $", tree(e.bytes()), tree(again))
 }
 
-// numbers returns the numbers in a JSON text by their significant digits.
-func numbers(text []byte) map[string][]json.Number {
-	all, tokens := map[string][]json.Number{}, json.NewDecoder(bytes.NewReader(text))
-	tokens.UseNumber()
-	for token, err := tokens.Token(); err == nil; token, err = tokens.Token() {
-		if number, isNumber := token.(json.Number); isNumber {
-			mantissa, _, _ := strings.Cut(strings.ToLower(number.String()), "e")
-			digits := strings.Trim(strings.ReplaceAll(mantissa, ".", ""), "-0")
-			all[digits] = append(all[digits], number)
+func tree(validJSON []byte) (root any) {
+	decoder := json.NewDecoder(bytes.NewReader(validJSON))
+	decoder.UseNumber()
+	_ = decoder.Decode(&root)
+	return root
+}
+
+// checkKept fails if a part of the old JSON is missing from the new, or has another value there.
+// An empty part may be missing, as with omitempty, and a string may have a new format, as times do.
+func checkKept(path string, old, again any) error {
+	isKept := old == nil && again == nil
+	switch old := old.(type) {
+	case object:
+		fields, _ := again.(object)
+		for name, field := range old {
+			if err := checkKept(path+"."+name, field, fields[name]); err != nil {
+				return err
+			}
 		}
+		return nil
+	case []any:
+		items, _ := again.([]any)
+		isKept = len(items) == len(old)
+		for at := 0; isKept && at < len(old); at++ {
+			if err := checkKept(fmt.Sprintf("%s[%d]", path, at), old[at], items[at]); err != nil {
+				return err
+			}
+		}
+	case json.Number:
+		number, _ := again.(json.Number)
+		isKept = significantDigits(old) == significantDigits(number)
+	case string, bool:
+		isKept = again != nil || old == "" || old == false
 	}
-	return all
+	if !isKept {
+		return fmt.Errorf("an update would change the %s; check that field's type and tag", path)
+	}
+	return nil
+}
+
+func significantDigits(number json.Number) string {
+	mantissa, _, _ := strings.Cut(strings.ToLower(number.String()), "e")
+	return strings.Trim(strings.ReplaceAll(mantissa, ".", ""), "-0")
 }
 
 type body struct {

@@ -69,16 +69,17 @@ type stream struct {
 	onChange func(name string, data envelope)
 	onReady  func() // whenever a mirror has whole transactions, or once a watch has begun
 
-	node      atomic.Int64
-	position  string // the id of the last event
-	wasReady  bool   // until then, the stream gives up like any other call
-	hasWorked bool   // whether the last connection has been ready
+	node     atomic.Int64
+	position string      // the id of the last event
+	wasReady bool        // until then, the stream gives up like any other call
+	isLive   atomic.Bool // whether the current connection has been ready
 }
 
 func (s *stream) follow(ctx context.Context) error {
 	n, began := s.client.nodes, time.Now()
 	for node := n.bestForWatch(ctx, n.current(false)); ; {
 		best, failed := s.connect(ctx, node)
+		hasWorked := s.isLive.Swap(false)
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()
@@ -93,7 +94,7 @@ func (s *stream) follow(ctx context.Context) error {
 		}
 		sleep(ctx, 5*pause)
 		// Only the same node can resume the stream. The client's calls stay where they are.
-		if !s.hasWorked || !n.state(ctx, node).hasAnswered {
+		if !hasWorked || !n.state(ctx, node).hasAnswered {
 			node = n.after(node)
 		}
 		node = n.bestForWatch(ctx, node)
@@ -104,7 +105,6 @@ func (s *stream) follow(ctx context.Context) error {
 func (s *stream) connect(ctx context.Context, node int) (int, *Error) {
 	n := s.client.nodes
 	s.node.Store(int64(node))
-	s.hasWorked = false
 	connection, disconnect := context.WithCancel(ctx)
 	found := make(chan int, 1)
 	go func() {
@@ -131,6 +131,9 @@ func (s *stream) read(ctx context.Context, lines *bufio.Reader) error {
 		if err != nil {
 			return err
 		}
+		if !s.isMirror || event["event"] == "ready" {
+			s.isLive.Store(true)
+		}
 		switch name := event["event"]; {
 		case name == "put" || name == "delete" || name == "expire" || name == "reset":
 			var data envelope
@@ -143,7 +146,6 @@ func (s *stream) read(ctx context.Context, lines *bufio.Reader) error {
 			s.onReady()
 		}
 		s.position = or(event["id"], s.position)
-		s.hasWorked = s.hasWorked || !s.isMirror || event["event"] == "ready"
 	}
 	return ctx.Err()
 }

@@ -110,7 +110,7 @@ export interface Change {
  * reading it throws that error. With a token file, it waits for a new token instead.
  */
 export interface Mirror {
-  /** Returns the value of `key`, which includes the prefix. */
+  /** Returns the value of `key`, which includes the prefix. Do not modify the value. */
   get(key: string): any;
   /** Returns all keys and values. */
   all(): Map<string, any>;

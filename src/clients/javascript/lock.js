@@ -91,7 +91,8 @@ export class Lock {
     let fatal;
     do {
       try {
-        mayHold = await this.#create(Math.min(deadline - performance.now(), WAIT_MS_MAX));
+        const waitMs = Math.min(deadline - performance.now(), WAIT_MS_MAX);
+        mayHold = await this.#create(waitMs, timeoutMs);
         if (mayHold && (await this.#begin())) return true;
       } catch (error) {
         const inDoubt = error instanceof KvsError && error.code === 'outcome_unknown';
@@ -112,12 +113,15 @@ export class Lock {
   /**
    * Returns whether the key now names this holder.
    * @param {number} waitMs
+   * @param {number} timeoutMs
    */
-  async #create(waitMs) {
+  async #create(waitMs, timeoutMs) {
     const request = this.#request({ absent: true }, this.#lease);
     if (waitMs >= 1) {
       request.path += `?wait=${duration(waitMs / 1000)}`;
-      request.timeoutMs = this.#nodes.timeoutMs + waitMs;
+      // A frozen node must not use up the whole wait.
+      const shareMs = Math.max(timeoutMs / this.#nodes.count, WAIT_MS_MAX);
+      request.timeoutMs = Math.min(this.#nodes.timeoutMs, shareMs) + waitMs;
     }
     try {
       await send(this.#nodes, request);

@@ -58,7 +58,7 @@ export class Mirror {
   /** @param {import('./index.js').CallOptions} [options] */
   async isConnected({ signal } = {}) {
     this.#end.signal.throwIfAborted();
-    return this.#nodes.isConnected([this.#stream.node], signal);
+    return this.#stream.isLive && this.#nodes.isConnected([this.#stream.node], signal);
   }
 
   close() {

@@ -80,7 +80,10 @@ export class Endpoint {
       ca: this.#ca,
     });
     const abort = () => request.destroy(new Error('no response'));
-    const startTimer = () => setTimeout(abort, Math.min(timeoutMs, TIMER_MS_MAX)).unref();
+    // In two halves, so that the node still has time after this process has blocked its event loop.
+    const halfMs = Math.min(timeoutMs / 2, TIMER_MS_MAX);
+    const secondHalf = () => void (timer = setTimeout(abort, halfMs).unref());
+    const startTimer = () => setTimeout(secondHalf, halfMs).unref();
     let timer = startTimer();
     // As an option, the signal would stay with the socket, which later requests reuse.
     signal?.addEventListener('abort', abort);

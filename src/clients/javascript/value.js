@@ -3,6 +3,8 @@
 import { randomUUID } from 'node:crypto';
 import { inspect, types } from 'node:util';
 
+const DEPTH_MAX = 128; // a node would return deeper JSON as text
+
 /** @typedef {{ data: string | Uint8Array, type: string }} Body */
 /** @typedef {Record<string, any>} Fields */
 
@@ -17,8 +19,7 @@ export function encode(value, old = {}) {
   const kept = wasJson ? undefined : old.content_type;
   if (types.isUint8Array(value)) return { data: value, type: kept ?? 'application/octet-stream' };
   if (typeof value === 'string' && !wasJson) {
-    if (/\p{Surrogate}/u.test(value)) throw new TypeError('cannot store half of a surrogate pair');
-    return { data: value, type: kept ?? 'text/plain; charset=utf-8' };
+    return { data: wellFormed(value), type: kept ?? 'text/plain; charset=utf-8' };
   }
   return wasJson ? { ...json(value), type: old.content_type } : json(value);
 }
@@ -37,18 +38,27 @@ export function decode(envelope) {
 /** @type {(value: unknown) => Body} */
 export const json = (value) => ({ data: stringify(value), type: 'application/json' });
 
-/** @type {(value: any) => string} */
-function stringify(value) {
-  if (value === null || ['string', 'boolean'].includes(typeof value)) return JSON.stringify(value);
+/** @param {string} text */
+function wellFormed(text) {
+  if (/\p{Surrogate}/u.test(text)) throw new TypeError('cannot store half of a surrogate pair');
+  return text;
+}
+
+/** @type {(value: any, depth?: number) => string} */
+function stringify(value, depth = 0) {
+  if (value === null || typeof value === 'boolean') return String(value);
+  if (typeof value === 'string') return JSON.stringify(wellFormed(value));
   if (Object.is(value, -0)) return '-0';
   // In full, it would be read as a bigint.
   if (Number.isInteger(value) && !Number.isSafeInteger(value)) return value.toExponential();
   if (Number.isFinite(value) || typeof value === 'bigint') return String(value);
-  if (Array.isArray(value)) return `[${Array.from(value, stringify)}]`;
+  if (depth === DEPTH_MAX) throw new TypeError(`JSON may be nested at most ${DEPTH_MAX} levels deep`);
+  const inner = (/** @type {unknown} */ part) => stringify(part, depth + 1);
+  if (Array.isArray(value)) return `[${Array.from(value, inner)}]`;
   // This also accepts the plain objects of another realm, as in Jest.
   if (typeof value === 'object' && !Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value)) {
     const fields = Object.entries(value).filter(([, field]) => field !== undefined);
-    return `{${fields.map(([name, field]) => `${stringify(name)}:${stringify(field)}`)}}`;
+    return `{${fields.map(([name, field]) => `${inner(name)}:${inner(field)}`)}}`;
   }
   const shown = types.isDate(value) ? 'a Date' : inspect(value, { depth: -1 });
   throw new TypeError(`JSON cannot hold ${shown}; use plain objects, arrays, strings and numbers`);

@@ -14,6 +14,7 @@ export class Stream {
   #isMirror;
   #signal;
   #position = ''; // the id of the last event
+  isLive = false; // whether the current connection has been ready
 
   /**
    * @param {import('./nodes.js').Nodes} nodes
@@ -39,11 +40,12 @@ export class Stream {
     let wasReady = false; // until then, the stream gives up like any other call
     this.node = await nodes.bestForWatch(this.node, { signal });
     for (;;) {
-      let hasWorked = false;
+      this.isLive = false;
+      let hasWorked;
       try {
         for await (const { id, event: type, data } of this.#events(this.node)) {
           signal?.throwIfAborted();
-          hasWorked ||= type === 'ready' || !this.#isMirror;
+          this.isLive ||= type === 'ready' || !this.#isMirror;
           this.#position = id ?? this.#position;
           if (type === 'put') {
             const put = parse(data);
@@ -57,6 +59,7 @@ export class Stream {
         }
         continue;
       } catch (failure) {
+        [hasWorked, this.isLive] = [this.isLive, false];
         signal?.throwIfAborted();
         const error = only(failure);
         const isRetried = error.isTemporary && performance.now() < deadline;

@@ -137,7 +137,7 @@ impl Lease {
         let ended = loop {
             let wait = timeout.saturating_sub(began.elapsed()).min(WAIT_MAX);
             let attempt = async {
-                may_hold = self.create(wait).await?;
+                may_hold = self.create(wait, timeout).await?;
                 if may_hold { self.begin().await } else { Ok(None) }
             };
             match attempt.await {
@@ -163,11 +163,13 @@ impl Lease {
     }
 
     /// Returns whether the key now names this holder.
-    async fn create(&self, wait: Duration) -> Result<bool> {
+    async fn create(&self, wait: Duration, timeout: Duration) -> Result<bool> {
         let mut request = self.request(&self.write(&json!({ "absent": true })));
         if wait.as_millis() > 0 {
             request.path = format!("{}?wait={}", request.path, duration::format(wait));
-            request.timeout = Some(self.nodes.timeout.saturating_add(wait));
+            // A frozen node must not use up the whole wait.
+            let silence = self.nodes.timeout.min(self.share_of(timeout).max(WAIT_MAX));
+            request.timeout = Some(silence.saturating_add(wait));
         }
         let Err(error) = self.swap(request).await else { return Ok(true) };
         let problem = error.problem().filter(|_| error.is(Code::PreconditionFailed));
@@ -224,9 +226,13 @@ impl Lease {
         Request::new(Method::POST, key_path("cas", &self.key), Kind::Conditional, true).json(body)
     }
 
+    /// Each node gets its share of the time, in case one of them hangs.
+    fn share_of(&self, time: Duration) -> Duration {
+        time / u32::try_from(self.nodes.count()).unwrap_or(u32::MAX)
+    }
+
     async fn swap_within(&self, limit: Duration, body: &Json) -> Result<Timestamp> {
-        // Each node gets its share of the time, in case one of them hangs.
-        let timeout = Some(limit / u32::try_from(self.nodes.count()).unwrap_or(u32::MAX));
+        let timeout = Some(self.share_of(limit));
         self.swap(Request { timeout, retry_for: Some(limit), ..self.request(body) }).await
     }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -11,7 +10,7 @@ use tokio::task::JoinHandle;
 use crate::error::{Error, Result};
 use crate::nodes::Nodes;
 use crate::value::Value;
-use crate::watch::{Change, Message, Watch};
+use crate::watch::{Change, LiveNode, Message, Watch};
 use kvs_core::model::Prefix;
 
 type Values = Arc<BTreeMap<String, Value>>;
@@ -22,7 +21,7 @@ type Values = Arc<BTreeMap<String, Value>>;
 pub struct Mirror {
     nodes: Arc<Nodes>,
     /// The node that the copy comes from.
-    node: Arc<AtomicUsize>,
+    node: LiveNode,
     values: watch::Receiver<Values>,
     /// `None` once its error has been returned.
     task: Option<JoinHandle<Error>>,
@@ -63,7 +62,8 @@ impl Mirror {
     /// # Errors
     /// Fails if the node is older than 0.3.0.
     pub async fn is_connected(&self) -> Result<bool> {
-        self.nodes.is_connected([self.node.load(Relaxed)].into_iter()).await
+        let node = *self.node.lock();
+        self.nodes.is_connected(node.into_iter()).await
     }
 
     /// Waits until the copy has changed since the last call.

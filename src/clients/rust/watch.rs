@@ -2,8 +2,8 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use parking_lot::Mutex;
 use reqwest::Method;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -33,6 +33,9 @@ pub enum Change {
     Reset,
 }
 
+/// The node that a watch is connected to, once that connection has been ready.
+pub(crate) type LiveNode = Arc<Mutex<Option<usize>>>;
+
 pub(crate) enum Message {
     Change(Change),
     /// A mirror has whole transactions, or a plain watch has begun.
@@ -44,15 +47,14 @@ pub(crate) enum Message {
 #[derive(Debug)]
 pub struct Watch {
     messages: mpsc::Receiver<Result<Message>>,
-    /// The node that the watch is on.
-    pub(crate) node: Arc<AtomicUsize>,
+    pub(crate) node: LiveNode,
     task: JoinHandle<()>,
 }
 
 impl Watch {
     pub(crate) fn start(nodes: Arc<Nodes>, prefix: &Prefix, is_mirror: bool) -> Self {
         let (sender, messages) = mpsc::channel(16);
-        let node = Arc::new(AtomicUsize::new(nodes.local()));
+        let node = LiveNode::default();
         let mut stream = Stream {
             nodes,
             path: format!("{}?mirror={is_mirror}", prefix_path("watch", prefix)),
@@ -60,7 +62,6 @@ impl Watch {
             node: node.clone(),
             position: String::new(),
             was_ready: false,
-            has_worked: false,
             sender,
         };
         let task = tokio::spawn(async move {
@@ -99,13 +100,11 @@ struct Stream {
     nodes: Arc<Nodes>,
     path: String,
     is_mirror: bool,
-    node: Arc<AtomicUsize>,
+    node: LiveNode,
     /// The id of the last event.
     position: String,
     /// Until the stream has been ready once, it gives up like any other call.
     was_ready: bool,
-    /// Whether the last connection has been ready.
-    has_worked: bool,
     sender: mpsc::Sender<Result<Message>>,
 }
 
@@ -114,16 +113,15 @@ impl Stream {
         let (nodes, began) = (self.nodes.clone(), Instant::now());
         let mut node = nodes.best_for_watch(nodes.local()).await;
         loop {
-            self.node.store(node, Relaxed);
-            self.has_worked = false;
             let error = tokio::select! {
                 biased;
                 better = better_node(&nodes, node) => {
-                    node = better;
+                    (node, *self.node.lock()) = (better, None);
                     continue;
                 }
                 Err(error) = self.read(node) => error,
             };
+            let has_worked = self.node.lock().take().is_some();
             let is_new = began.elapsed() < nodes.retry_for;
             if !(self.was_ready && nodes.may_pass(&error) || is_new && error.is_temporary()) {
                 return error;
@@ -134,7 +132,7 @@ impl Stream {
             }
             sleep(5 * PAUSE).await;
             // Only the same node can resume the stream. The client's calls stay where they are.
-            let can_resume = self.has_worked && nodes.state(node).await.is_some();
+            let can_resume = has_worked && nodes.state(node).await.is_some();
             node = nodes.best_for_watch(if can_resume { node } else { nodes.after(node) }).await;
         }
     }
@@ -148,13 +146,15 @@ impl Stream {
         let mut parser = EventParser::default();
         while let Some(chunk) = endpoint.chunk(&mut response, timeout).await? {
             for event in parser.push(&chunk).map_err(|why| endpoint.bad_response(why))? {
+                if !self.is_mirror || event.name == "ready" {
+                    *self.node.lock() = Some(node);
+                }
                 let message = self.message(&event);
                 let message = message.map_err(|why| endpoint.bad_response(&why.to_string()))?;
                 if let Some(message) = message {
                     self.was_ready |= matches!(message, Message::Ready);
                     let _ = self.sender.send(Ok(message)).await;
                 }
-                self.has_worked |= !self.is_mirror || event.name == "ready";
                 self.position = event.id;
             }
         }

@@ -51,6 +51,10 @@ func main() {
 		if _, err := kvs.Update(ctx, db, key, 0, func(old partial) partial { return old }); err == nil {
 			panic("fields were dropped")
 		}
+		type untagged struct{ N, Text, Number json.RawMessage }
+		if _, err := kvs.Update(ctx, db, key, 0, func(old untagged) untagged { return old }); err == nil {
+			panic("fields were renamed")
+		}
 		add := func(old map[string]any) map[string]any {
 			old["n"] = old["n"].(float64) + 1
 			return old

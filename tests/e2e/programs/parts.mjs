@@ -21,8 +21,8 @@ try {
     const numbers = [2n ** 64n + 1n, 2 ** 64, -0, 0.1];
     await db.put('numbers', numbers);
     assert.deepEqual(await db.get('numbers'), numbers);
-    const others = [new Map([[1, 2]]), new Set([1]), new Date(), new Int16Array(1), NaN, () => {}];
-    for (const bad of [...others, ...others.map((it) => ({ it })), [undefined], bytes, '\ud800']) {
+    const others = [new Map([[1, 2]]), new Set([1]), new Date(), new Int16Array(1), NaN, '\ud800'];
+    for (const bad of [...others, ...others.map((it) => ({ it })), [undefined], bytes, () => {}]) {
       await assert.rejects(db.put(key, bad), TypeError);
     }
     assert.equal(await db.get(key), undefined);

@@ -12,7 +12,8 @@ import kvs_client
 
 def print_keys(mirror):
     print(*sorted(mirror.all()), flush=True)
-    assert "app/bad" not in mirror.all()
+    if "app/bad" in mirror.all():
+        raise ValueError if "app/good" in mirror.all() else SystemExit
 
 
 db = kvs_client.Client()
@@ -24,8 +25,11 @@ try:
             db.put(f"{key}/{number}", value, ttl=600)
             assert db.get(f"{key}/{number}") == value
         assert list(db.mirror(key).all().values()) == values
-        with suppress(TypeError):
-            db.put(key, [{1: "JSON has no such key"}])
+        deepest = json.loads("[" * 128 + "]" * 128)
+        assert db.put("deep", deepest) and db.get("deep") == deepest
+        for bad in [[{1: "JSON has no such key"}], ["\ud800"], [deepest]]:
+            with suppress(TypeError, ValueError):
+                db.put(key, bad)
         assert db.get(key) is None
         db.delete(f"{key}/0")
         db.delete(f"{key}/0")

@@ -467,10 +467,21 @@ def a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404(scene):
     refusing.lasting_fault = lambda it: busy if it.path.startswith("/watch") else it.forward()
     dead.stop()
     assert scene.result("mirror", retry_for=PATIENCE) == {}
-    last.inject(lambda _: Response(404, b"", {}), lambda it: it.path.startswith("/watch"))
+    missing = Response(404, b"", {})
+    last.lasting_fault = lambda it: missing if it.path.startswith("/watch") else it.forward()
     last.hang_up()
+    eventually("it tries again", lambda: sum("/watch" in it.path for it in last.requests) > 2)
+    assert not scene.result("mirror_connected")
+    last.lasting_fault = None
     scene.set("new", scene.n1)
     eventually("it has the value", lambda: scene.result("mirror") == {scene.key: "new"})
+
+
+def a_frozen_node_does_not_use_up_a_wait_for_a_lock(scene):
+    frozen, _ = scene.connect(scene.n1, scene.n2)
+    frozen.lasting_fault = hang
+    limits = {"wait": 40, "timeout": PATIENCE, "retry_for": PATIENCE}
+    assert scene.result("lock", key=f"strong/{scene.key}", ttl=600, **limits)
 
 
 def a_caller_that_gives_up_leaves_no_lock(scene, how):
@@ -482,7 +493,7 @@ def a_caller_that_gives_up_leaves_no_lock(scene, how):
     assert lock(wait=0) == {"error": "lock_timeout"}
     scene.set(None, scene.n1)
     has_ended = threading.Event()
-    proxy.inject(lambda request: has_ended.wait(PATIENCE) and request.forward())
+    proxy.lasting_fault = lambda request: has_ended.wait(PATIENCE) and request.forward()
     assert lock(**{how: 3}) == {"error": "lock_timeout" if how == "wait" else "cancelled"}
     has_ended.set()
     eventually("the request wins", scene.effects)
@@ -521,6 +532,7 @@ def table(language):
     yield (takes_its_timeouts_from_its_options,)
     yield (a_watch_yields_each_change_and_says_when_it_may_have_missed_some,)
     yield (a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404,)
+    yield (a_frozen_node_does_not_use_up_a_wait_for_a_lock,)
     yield a_caller_that_gives_up_leaves_no_lock, "wait"
     yield a_caller_that_gives_up_leaves_no_lock, "deadline"
     yield (keeps_and_sends_only_the_latest_tokens,)

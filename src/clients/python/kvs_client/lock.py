@@ -100,7 +100,7 @@ class Lock:
         deadline = time.monotonic() + timeout
         while True:
             try:
-                self._may_hold = self._create(min(deadline - time.monotonic(), WAIT_MAX))
+                self._may_hold = self._create(min(deadline - time.monotonic(), WAIT_MAX), timeout)
                 if self._may_hold and self._begin():
                     return True
             except Error as error:
@@ -113,12 +113,14 @@ class Lock:
             if self._is_unwanted.is_set() or time.monotonic() >= deadline:
                 return False
 
-    def _create(self, wait: float) -> bool:
+    def _create(self, wait: float, timeout: float) -> bool:
         """Returns whether the key now names this holder."""
         request = self._request({"absent": True}, self._lease)
         if wait >= 0.001:
             request.path += f"?wait={duration(wait)}"
-            request.timeout = self._nodes.timeout + wait
+            # A frozen node must not use up the whole wait.
+            share = max(timeout / self._nodes.count, WAIT_MAX)
+            request.timeout = min(self._nodes.timeout, share) + wait
         try:
             send(self._nodes, request)
         except Error as error:

@@ -39,7 +39,7 @@ class Mirror:
             _MIRRORS.add(self)
 
     def get(self, key: str, default: Any = None) -> Any:
-        """Returns the value of `key`, which includes the prefix."""
+        """Returns the value of `key`, which includes the prefix. Do not modify the value."""
         self._check()
         with GUARD:
             return self._values.get(key, default)
@@ -55,7 +55,7 @@ class Mirror:
         copy may be out of date. It makes a request.
         """
         self._check()
-        return self._nodes.is_connected([self._stream.node])
+        return self._stream.is_live and self._nodes.is_connected([self._stream.node])
 
     def close(self) -> None:
         self._error = ValueError("the mirror is closed")
@@ -102,7 +102,7 @@ class Mirror:
         try:
             if self._on_change:
                 self._on_change(self)
-        except Exception:  # the next change may be the correction
+        except (Exception, SystemExit):  # the next change may be the correction
             LOG.exception("the callback of a kvs mirror has failed")
         self._begun.set()
 

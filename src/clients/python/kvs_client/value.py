@@ -10,6 +10,8 @@ from decimal import Decimal
 from typing import Any, NamedTuple, Union
 from uuid import UUID
 
+DEPTH_MAX = 128  # a node would return deeper JSON as text
+
 Object = dict[str, Any]
 
 
@@ -72,19 +74,21 @@ class Body(NamedTuple):
 
 
 def as_json(value: Any) -> Body:
-    text = json.dumps(value, allow_nan=False)
-    _check_names(value)
-    return Body(text.encode(), "application/json")
+    _check_structure(value, 0)
+    # Without escapes, half of a surrogate pair fails here. A node would not take it for JSON.
+    return Body(json.dumps(value, allow_nan=False, ensure_ascii=False).encode(), "application/json")
 
 
-def _check_names(value: Any) -> None:
+def _check_structure(value: Any, depth: int) -> None:
     if isinstance(value, dict):
         if not all(isinstance(name, str) for name in value):
             raise TypeError("JSON would turn the keys of this dict into strings; use strings")
         value = [*value.values()]
     if isinstance(value, (list, tuple)):
+        if depth == DEPTH_MAX:
+            raise ValueError(f"JSON may be nested at most {DEPTH_MAX} levels deep")
         for item in value:
-            _check_names(item)
+            _check_structure(item, depth + 1)
 
 
 def exact_float(text: str) -> float:

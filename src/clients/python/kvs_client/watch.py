@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import threading
 import time
 from collections.abc import Generator, Iterator
@@ -44,13 +45,21 @@ class Watch:
     def __init__(self, nodes: Nodes, prefix: str) -> None:
         self._stream = Stream(nodes, prefix, is_mirror=False)
         self._changes = self._stream.changes()
+        self._pid = os.getpid()
         next(self._changes)
 
     def __iter__(self) -> Watch:
         return self
 
     def __next__(self) -> Change:
-        return next(filter(None, self._changes))
+        if self._pid != os.getpid():
+            raise RuntimeError("processes cannot share a kvs watch; create it after the fork")
+        while not self._stream.is_closed:
+            if change := next(filter(None, self._changes), None):
+                return change
+            # An exception, such as a KeyboardInterrupt, has ended the generator.
+            self._changes = self._stream.changes()
+        raise StopIteration
 
     def close(self) -> None:
         """Another thread or a signal handler may call this. An iteration that is waiting then ends
@@ -73,6 +82,7 @@ class Stream:
         self._path = f"/watch/{quote(prefix)}?mirror={json.dumps(is_mirror)}"
         self.node = nodes.current()
         self.position = position  # the id of the last event
+        self.is_live = False  # whether the current connection has been ready
         self.is_closed = False
         # Until the stream has been ready once, it gives up like any other call.
         self._was_ready = bool(position)
@@ -83,11 +93,11 @@ class Stream:
         deadline = time.monotonic() + nodes.retry_for
         self.node = nodes.best_for_watch(self.node)
         while not self.is_closed:
-            has_worked = False
+            self.is_live = False
             try:
                 for event in self._events(self.node):
                     self.position, name = event.get("id", self.position), event.get("event")
-                    has_worked |= name == "ready" or not self._is_mirror
+                    self.is_live |= name == "ready" or not self._is_mirror
                     if name in ("put", "delete", "expire", "reset"):
                         yield _change(name, json.loads(event["data"]))
                     elif name == "ready" or not (self._is_mirror or self._was_ready):
@@ -95,6 +105,7 @@ class Stream:
                         yield None
                 continue
             except Error as error:
+                has_worked, self.is_live = self.is_live, False
                 is_retried = error._is_temporary and time.monotonic() < deadline
                 if not (nodes.may_pass(error) if self._was_ready else is_retried):
                     raise
