@@ -205,8 +205,8 @@ pub(super) fn advice(action: &Action) -> &'static str {
              deploy/docs/RUNBOOKS.md"
         }
         Action::SetVoters(_) => {
-            "the vote has not been handed over, so run this command again. After a theft, run \
-             rotate-certs first"
+            "the vote has not been handed over. To reconnect the members, run: deploy/cluster.sh up \
+             (after a theft, rotate-certs first). Then run this command again"
         }
         _ => "once the cause is fixed, run this command again",
     }

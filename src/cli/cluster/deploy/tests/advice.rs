@@ -101,7 +101,8 @@ impl Reader<'_> {
         if has(&["has no node", "is the last node", "is still connected"]) {
             // The command itself was the mistake.
             self.todo.pop();
-        } else if has(&["cannot be reached", "cause is fixed", "unreached"]) && self.repair_hosts()
+        } else if has(&["cannot be reached", "cause is fixed", "unreached", "cluster.sh logs"])
+            && self.repair_hosts()
         {
         } else if !stolen.is_empty() {
             self.nodes().retain(|name| !stolen.contains(name));
