@@ -444,6 +444,7 @@ impl World {
             self.machine(name).facts.is_active = false;
         }
         let was_whole = self.is_whole();
+        let had_cas = self.machines[name].cas();
         let before = self.machines[name].trusted();
         if let Some((_, Some(new))) = changes.iter().find(|(file, _)| file == "node.pem")
             && let Some(settings) = self.machines[name].facts.files.get("kvs.toml")
@@ -478,7 +479,9 @@ impl World {
         // an interrupted one.
         let misses = |name: &String| self.is_running(name) && !run.seen.contains_key(name);
         let may_cut_off = if call.is_attempt {
-            self.machines.keys().any(misses)
+            // The members that it has missed later drop the retired CA in a single step.
+            let drops_ca = had_cas.iter().any(|ca| !self.machines[name].cas().contains(ca));
+            self.machines.keys().any(misses) || (drops_ca && !run.line.contains("rotate-certs"))
         } else {
             self.operators[run.operator].keys.contains_key("new/trusted-at")
         };
