@@ -134,9 +134,9 @@ impl Nodes {
             }
             if in_doubt && kind == Kind::Conditional && !is_strong {
                 if is_over {
-                    self.leave(node, false)
+                    self.leave(node, false);
                 } else {
-                    self.suspect(node, false)
+                    self.suspect(node, false);
                 }
                 // A proxy that has lost its node would send the retry to another.
                 if matches!(error, Error::NotANode { .. }) {
