@@ -55,13 +55,18 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
         if let Some(lacking) = names.find(|it| notes.is_empty() && !keys.covers(name, it)) {
             notes.push(format!("has no certificate for {lacking}; run: deploy/cluster.sh up"));
         }
+        if notes.is_empty() && facts.node.is_none() {
+            notes.push(format!(
+                "to see why, use `deploy/cluster.sh logs {name}`; then run: deploy/cluster.sh up"
+            ));
+        }
         let state = match &facts.node {
             None if facts.is_active => "not answering".to_owned(),
             None => "not running".to_owned(),
             Some(_) if facts.failures.is_empty() => "ready and in sync".to_owned(),
             Some(_) => facts.failures.join("; "),
         };
-        if facts.node.is_none() || !facts.failures.is_empty() || !notes.is_empty() {
+        if !facts.failures.is_empty() || !notes.is_empty() {
             troubled.push(name);
         }
         let service = if facts.is_active { "active" } else { "inactive" };

@@ -470,7 +470,8 @@ impl World {
                 let by_hand = witness.dropped_by_hand.contains(added) && !is_overruled;
                 assert!(
                     !witness.dropped.contains(added) && !by_hand,
-                    "{name} trusts {added} again"
+                    "`{}` makes {name} trust what {other} has dropped (by hand: {by_hand}): {added}",
+                    run.line
                 );
             }
             assert!(!witness.lockouts.contains(name), "{other} knows that {name} is stolen");
