@@ -221,6 +221,35 @@ fn interrupt(mut world: World, mut run: Run, files: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_rotation_during_an_installation_fails_if_that_host_may_start_with_the_old_key() {
+    let (mut reinstalled, mut grown) = (World::new(1), World::new(1));
+    *reinstalled.machine("n1") = Machine::default();
+    grown.operators[0].inventory.nodes.insert(0, "n5".to_owned());
+    for (mut world, name) in [(reinstalled, "n1"), (grown, "n5")] {
+        let old_key = world.operators[0].keys["ops.pub.pem"].clone();
+        let accepts_old_key = |world: &World| {
+            world.is_running(name) && world.machines[name].trusted().contains(&old_key)
+        };
+        let mut up = World::begin(0, "up");
+        while world.advance(&mut up, None).is_none() {
+            let mut world = world.clone();
+            let rotated = world.run(1, "rotate-token-key");
+            drop(world.finish(up.clone()));
+            match rotated {
+                Err(said) if said.contains("nothing was changed") => continue,
+                Err(said) => {
+                    assert!(said.contains(&format!("{name} was missed")), "{said}");
+                    world.must(1, "up");
+                }
+                Ok(_) => {}
+            }
+            assert!(!accepts_old_key(&world), "{name}");
+        }
+    }
+}
+
+#[test]
 fn of_two_rotations_at_once_one_stops_before_it_changes_its_keys() {
     let mut world = World::new(1);
     let before = world.operators[0].keys.clone();

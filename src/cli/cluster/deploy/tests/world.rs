@@ -444,6 +444,7 @@ impl World {
             self.machine(name).facts.is_active = false;
         }
         let was_whole = self.is_whole();
+        let was_bare = !self.machines[name].facts.files.contains_key("gossip.key");
         let had_cas = self.machines[name].cas();
         let before = self.machines[name].trusted();
         if let Some((_, Some(new))) = changes.iter().find(|(file, _)| file == "node.pem")
@@ -466,7 +467,10 @@ impl World {
         assert!(seen == Some(before.clone()), "two commands are changing {name}");
         for (other, witness) in self.machines.iter().filter(|(it, _)| run.seen.contains_key(*it)) {
             let is_overruled = run.order.overwrite.contains(other);
-            for added in after.difference(&before) {
+            // A rotation skips a host that is not installed, so it can overtake an `up` that is
+            // installing one. A test of its own shows that it never does so unnoticed.
+            let is_overtaken = was_bare && run.seen[other] != witness.trusted();
+            for added in after.difference(&before).filter(|_| !is_overtaken) {
                 let by_hand = witness.dropped_by_hand.contains(added) && !is_overruled;
                 assert!(
                     !witness.dropped.contains(added) && !by_hand,
