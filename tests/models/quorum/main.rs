@@ -5,7 +5,7 @@
 //!
 //! There are five nodes, three keys and two registers. Messages are lost, late and repeated. Nodes
 //! are cut off, crash and lose their disks, voters change and clocks jump. Then everything heals.
-//! Sessions, foundings and reading a clock are atomic. Groups, lists, limits on size, retries
+//! Sessions, foundings and reading a clock are atomic. Groups, limits on size, retries
 //! across a recovery and two quorums that meet are left to the other tests.
 //!
 //! - `KVS_SIM_SEEDS` (2000): the number of schedules that must pass with all rules
@@ -15,6 +15,7 @@ mod attempt;
 mod copies;
 #[path = "../../support/history.rs"]
 mod history;
+mod list;
 mod operator;
 mod proposer;
 mod schedule;
@@ -98,6 +99,15 @@ rules! {
     Settle,
     /// A register overwrites what an earlier generation has left in the replicas.
     Orphans,
+
+    /// A list learns what a majority of the voters has accepted.
+    ListMajority,
+    /// It uses the replica only if that has seen every write up to the highest of their counts.
+    ListCovered,
+    /// It asks the register about a value that seems to have expired.
+    ListExpiry,
+    /// It also asks the register about a record from an earlier generation.
+    ListOrphans,
 
     /// A node that may have lost a vote takes a new id.
     NewId,

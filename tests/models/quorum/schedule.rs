@@ -200,7 +200,11 @@ impl World {
         let again = again.map(|it| it.request).filter(|_| self.percent(20));
         let request = again.unwrap_or_else(|| self.draw_request(weather));
         if self.history.iter().filter(|it| it.request.key == request.key).count() < TRIES_MAX {
-            self.submit(node, request);
+            if request.operation == Operation::Get && self.percent(40) {
+                self.list(node, request.key);
+            } else {
+                self.submit(node, request);
+            }
         }
     }
 

@@ -191,6 +191,9 @@ fn return_with_an_orphan(world: &mut World) {
     world.publish_alone(1);
     world.forget();
     world.found(2, &[]);
+    world.drain();
+    world.list(1, 0);
+    world.drain();
 }
 
 fn recover_after_a_collection(world: &mut World) {

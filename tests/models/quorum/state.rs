@@ -198,6 +198,9 @@ pub enum Body {
     Accepted,
     Refused(Ballot),
     Behind,
+    /// Asks how many writes the voter has accepted, for the list with this index in the history.
+    Count(usize),
+    Counted(usize, u64),
     Fetch,
     /// The voter's `ready`, and its vote.
     Page(u64, Vote),

@@ -45,6 +45,7 @@ impl World {
         let vote = &mut self.nodes[node].disk.votes[request.register];
         let reply = match &request.body {
             Body::Read => Body::Shown(vote.clone(), seen),
+            Body::Count(list) => Body::Counted(*list, vote.state.head.count),
             Body::Prepare(ballot) if *ballot > vote.promised => {
                 vote.promised = *ballot;
                 Body::Shown(vote.clone(), seen)

@@ -11,6 +11,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::Rule;
 use crate::copies::Decided;
 use crate::history::{Call, Operation, Response, is_linearizable};
+use crate::list::List;
 use crate::proposer::Queue;
 use crate::state::{
     Body, DRIFT, Disk, Dot, KEYS, Message, NODES, REGISTERS, Record, Request, Voter, VoterConfig,
@@ -24,6 +25,8 @@ pub struct Process {
     /// How far off each node's clock was at its last message.
     pub offsets: [Option<i64>; NODES],
     pub unpublished: Vec<Decided>,
+    /// By their indexes in the history.
+    pub lists: BTreeMap<usize, List>,
     /// For each register, who has handed it over, and whether that voter was ready in this epoch.
     pub fetched: [BTreeMap<usize, bool>; REGISTERS],
 }
@@ -168,7 +171,8 @@ impl World {
         self.nodes[node].process.offsets[message.from] = Some(message.offset);
         let has_config = self.config(node) == message.config;
         match &message.body {
-            Body::Read | Body::Prepare(_) | Body::Accept(_) => self.vote(message),
+            Body::Read | Body::Count(_) | Body::Prepare(_) | Body::Accept(_) => self.vote(message),
+            Body::Counted(list, count) => self.take_count(message, *list, *count),
             Body::Shown(..) | Body::Accepted | Body::Refused(_) => self.hear(message),
             Body::Behind if has_config => self.repeat_vote(message),
             Body::Fetch if has_config => {
@@ -192,6 +196,12 @@ impl World {
 
     /// Has a client send a request to a node. Returns its index in the history.
     pub fn submit(&mut self, node: usize, request: Request) -> usize {
+        let at = self.begin_try(node, request);
+        self.ask_register(node, at);
+        at
+    }
+
+    pub fn begin_try(&mut self, node: usize, request: Request) -> usize {
         self.now += 1;
         let (config, at) = (self.config(node), self.history.len());
         self.history.push(Try {
@@ -203,6 +213,11 @@ impl World {
             outcome: None,
             was_proposed: false,
         });
+        at
+    }
+
+    pub fn ask_register(&mut self, node: usize, at: usize) {
+        let config = self.config(node);
         if self.has_seat(node) {
             self.enqueue(node, at);
         } else if config.voters.is_empty() {
@@ -213,7 +228,6 @@ impl World {
                 self.send((node, voter), 0, 0, Body::Relay(at));
             }
         }
-        at
     }
 
     /// Answers a client, unless that has happened.
