@@ -31,6 +31,26 @@ pub enum Speaker {
     Etcd(SendRequest<Bytes>),
 }
 
+/// How clients connect. Only gRPC can carry concurrent requests on one connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Connections {
+    Separate,
+    /// The clients of each member share a connection.
+    Shared,
+}
+
+impl Connections {
+    /// Takes the speakers of all clients, in the order of their numbers.
+    pub fn apply<'a>(self, server: &Server, speakers: impl Iterator<Item = &'a mut Speaker>) {
+        let mut shared = vec![None; server.addresses.len()];
+        for (client, speaker) in speakers.enumerate() {
+            if let (Self::Shared, Speaker::Etcd(own)) = (self, speaker) {
+                *own = shared[client % server.addresses.len()].get_or_insert(own.clone()).clone();
+            }
+        }
+    }
+}
+
 /// A connection using a line-based protocol.
 pub struct Text {
     stream: TcpStream,
@@ -66,7 +86,11 @@ impl Speaker {
         let mut stream = TcpStream::connect(target.address).await.expect("the server listens");
         stream.set_nodelay(true).expect("an option");
         if server.protocol == Protocol::Etcd {
-            let (send, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
+            // gRPC's own clients enlarge these windows as needed. With HTTP/2's default of 64 kB,
+            // a long list would have to wait for acknowledgements.
+            let mut builder = h2::client::Builder::new();
+            builder.initial_window_size(16 << 20).initial_connection_window_size(16 << 20);
+            let (send, connection) = builder.handshake(stream).await.expect("HTTP/2");
             tokio::spawn(connection);
             return Self::Etcd(send);
         }
@@ -125,6 +149,37 @@ impl Speaker {
 
     pub async fn put(&mut self, key: &str) -> bool {
         self.put_value(key, VALUE).await
+    }
+
+    /// Like [`Self::put`], with an idempotency key if the server knows those.
+    pub async fn put_once(&mut self, key: &str) -> bool {
+        let Self::Http(line) = self else { return self.put(key).await };
+        let header = format!("idempotency-key: {}\r\n", uuid::Uuid::now_v7());
+        let status = ask(line, "PUT", key, &header, VALUE).await;
+        assert!(status < 300 || status == 503, "{status}");
+        status < 300
+    }
+
+    /// Makes a linearizable list of the `count` keys under a prefix, with their values.
+    pub async fn list(&mut self, prefix: &str, count: u64) -> bool {
+        let bytes = match self {
+            Self::Http(line) => {
+                let path = format!("/scan/{prefix}?values=true&consistency=quorum");
+                if line.ask("GET", &path, "", b"").await == 503 {
+                    return false;
+                }
+                line.body().len()
+            }
+            Self::Etcd(send) => {
+                // RangeRequest: key = 1, end = 2. The character after `/` is `0`.
+                let [from, end] = ["/", "0"].map(|last| [prefix, last].concat().into_bytes());
+                let range = [field(1, &from), field(2, &end)].concat();
+                ask_etcd(send, "KV/Range", &range).await.expect("a range").len()
+            }
+            _ => unreachable!("only kvs and etcd are asked for lists"),
+        };
+        assert!(bytes > count as usize * VALUE.len(), "the list has only {bytes} bytes");
+        true
     }
 
     pub async fn put_value(&mut self, key: &str, value: &[u8]) -> bool {

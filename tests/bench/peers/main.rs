@@ -13,12 +13,15 @@
 //! - `KVS_BENCH_DOCUMENTS` (400000): number of documents with which a new member is filled
 //! - `KVS_BENCH_REVERSE` (0): 1 reverses the order in which the servers take their turns
 //! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
-//!   and `strong,ycsb,consul,fill`
+//!   and `strong,latency,ycsb,consul,fill`
 //! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,redis,nats,etcd,history`
 //! - `KVS_TEST_BIN` (this build): the kvs binary to measure
 //! - `KVS_TEST_OLD_BIN` (none): the binary of the previous release
 //!
 //! Only kvs and Consul check credentials. The bare server receives the same token, and ignores it.
+//!
+//! etcd is measured twice: with a gRPC connection for each client, and with one shared connection
+//! to each member, as a single program would have. Its better result counts.
 //!
 //! kvs is warmed up until every key has a full history. The other stores get a sixth of the time
 //! and at least one write per key, so they are measured with less accumulated data.
@@ -49,7 +52,7 @@ use std::time::{Duration, Instant};
 use figure::figure;
 use futures_util::future::join_all;
 use kvs_support as support;
-use lines::{Seen, Speaker};
+use lines::{Connections, Seen, Speaker};
 use load::Caller;
 use servers::{KVS, OLD, Protocol, Server};
 use settings::number;
@@ -61,6 +64,12 @@ enum Work {
     Fill,
     Get,
     Put,
+    /// Like `Put`, with an idempotency key for kvs, as its clients send one.
+    KeyedPut,
+    /// Like `Put`, with eight times as many clients.
+    CrowdedPut,
+    /// Lists this many keys with their values.
+    List(u64),
     /// Each client swaps its own keys, without contention.
     Swap,
     /// All clients swap the same key. With kvs, they take turns.
@@ -98,7 +107,10 @@ fn main() {
             compare("Get on three nodes", &servers, Work::Get, keys).await;
         }
         if wanted("strong") {
-            strong::run().await;
+            strong::throughput().await;
+        }
+        if wanted("latency") {
+            strong::latency().await;
         }
         if wanted("ycsb") {
             ycsb::run().await;
@@ -123,8 +135,10 @@ async fn single_nodes(keys: u64) {
         let own = u64::from(load::clients()) * OWN_KEYS;
         let mut swaps = Vec::new();
         for _ in 0..rounds() {
-            let put = measure(&servers[0], Work::Put, own).await.rate;
-            swaps.push(measure(&servers[0], Work::Swap, own).await.rate / put);
+            let put = measure(&servers[0], Connections::Separate, Work::Put, own).await.rate;
+            swaps.push(
+                measure(&servers[0], Connections::Separate, Work::Swap, own).await.rate / put,
+            );
         }
         figure("Uncontended swap / put", swaps);
     }
@@ -177,29 +191,33 @@ async fn warm_up(servers: &[Server], keys: u64) {
 /// Measures the servers in turn and prints how kvs compares with each.
 async fn compare(name: &str, servers: &[Server], work: Work, keys: u64) {
     let able = in_order(servers).into_iter().filter(|server| server.does(work));
-    let mut all: Vec<_> = able.map(|server| (server, Vec::new())).collect();
-    for (server, _) in &all {
+    let mut all = Vec::new();
+    for server in able {
+        all.extend(server.ways_to_connect().iter().map(|way| (server, *way, Vec::new())));
         server.turn(load::settle(&server.processes)).await;
     }
     for _ in 0..rounds() {
-        for (server, rounds) in &mut all {
-            rounds.push(measure(server, work, keys).await);
+        for (server, way, rounds) in &mut all {
+            rounds.push(measure(server, *way, work, keys).await);
         }
     }
     println!("{name}");
-    let (_, ours) = all.iter().find(|(server, _)| server.name == KVS).expect("kvs does everything");
-    for (server, rounds) in &all {
+    let (.., ours) = all.iter().find(|it| it.0.name == KVS).expect("kvs does everything");
+    let rate =
+        |rounds: &[Round]| figure::spread(&Vec::from_iter(rounds.iter().map(|it| it.rate))).0;
+    for (server, way, rounds) in &all {
         let spread = |of: fn(&Round) -> f64| figure::spread(&Vec::from_iter(rounds.iter().map(of)));
         let (median, least, most) = spread(|round| round.rate);
         println!(
             "  {:<20} {median:>7.0}/s ({least:.0} to {most:.0}); CPU per success: server {:.1} µs, \
              client {:.1} µs; p99 {:.1} ms",
-            server.name,
+            format!("{}{}", server.name, if *way == Connections::Shared { ", shared" } else { "" }),
             spread(|round| round.server_micros).0,
             spread(|round| round.client_micros).0,
             spread(|round| round.p99_millis).0
         );
-        if server.name != KVS {
+        let is_best = all.iter().all(|it| it.0.name != server.name || rate(&it.2) <= median);
+        if server.name != KVS && is_best {
             let ratios = ours.iter().zip(rounds).map(|(ours, theirs)| ours.rate / theirs.rate);
             figure(&format!("{name} / {}", server.name), ratios);
             let tails = ours.iter().zip(rounds).map(|(a, b)| a.p99_millis / b.p99_millis);
@@ -227,16 +245,17 @@ struct Round {
     unfairness: f64,
 }
 
-async fn measure(server: &Server, work: Work, keys: u64) -> Round {
+async fn measure(server: &Server, way: Connections, work: Work, keys: u64) -> Round {
     let span = load::span(2.0).mul_f64(match work {
         // Long enough to include flushes and compactions.
-        Work::Put => 1.5,
+        Work::Put | Work::KeyedPut | Work::CrowdedPut => 1.5,
         Work::Get | Work::Hot => 1.0,
         _ => 0.5,
     });
     let cpu = || [load::cpu(&server.processes), load::cpu(&[std::process::id()])];
     let run = async {
         let mut clients = connect(server, work, keys).await;
+        way.apply(server, clients.iter_mut().map(|client| &mut client.speaker));
         // A client's first swap of a key is unconditional, so it must not count.
         for _ in 0..if work == Work::Swap { OWN_KEYS } else { 1 } {
             load::run(&mut clients, Duration::ZERO, None).await;
@@ -271,7 +290,8 @@ struct Client {
 }
 
 async fn connect(server: &Server, work: Work, keys: u64) -> Vec<Client> {
-    join_all((0..load::clients()).map(|number| Client::open(server, number, work, keys))).await
+    let clients = load::clients() * if work == Work::CrowdedPut { 8 } else { 1 };
+    join_all((0..clients).map(|number| Client::open(server, number, work, keys))).await
 }
 
 impl Client {
@@ -294,7 +314,9 @@ impl Caller for Client {
                 true
             }
             Work::Get => speaker.get(&any_key()).await,
-            Work::Put => speaker.put(&any_key()).await,
+            Work::Put | Work::CrowdedPut => speaker.put(&any_key()).await,
+            Work::KeyedPut => speaker.put_once(&any_key()).await,
+            Work::List(count) => speaker.list(&format!("{prefix}list/{count}"), count).await,
             Work::Swap => {
                 let own = (self.successes % OWN_KEYS) as usize;
                 speaker.swap(&format!("{prefix}own/{}/{own}", self.number), &mut seen[own]).await

@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::net::TcpStream;
 
+use super::lines::Connections;
 use super::load::{self, Target, VALUE};
 use super::support::command::old_binary;
 use super::support::proxy::{Addresses, Link, Proxy};
@@ -98,6 +99,13 @@ impl Server {
     fn signal(&self, node: usize, signal: Signal) {
         let process = Pid::from_raw(self.processes[node].cast_signed()).expect("a process");
         kill_process(process, signal).expect("the server runs");
+    }
+
+    pub fn ways_to_connect(&self) -> &'static [Connections] {
+        match self.protocol {
+            Protocol::Etcd => &[Connections::Separate, Connections::Shared],
+            _ => &[Connections::Separate],
+        }
     }
 
     /// Returns whether this workload is measured on this server.

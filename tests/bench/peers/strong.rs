@@ -38,17 +38,30 @@ pub async fn fill(servers: &mut [Server], keys: u64) {
     }
 }
 
-pub async fn run() {
+pub async fn throughput() {
     let mut servers = servers::clusters(Duration::ZERO).await;
     servers.extend(servers::old_cluster().await);
     fill(&mut servers, KEYS).await;
     compare("Strong put", &servers, Work::Put, KEYS).await;
+    compare("Strong put with an idempotency key", &servers, Work::KeyedPut, KEYS).await;
+    compare("Strong put with many clients", &servers, Work::CrowdedPut, KEYS).await;
     compare("Strong swap", &servers, Work::Swap, KEYS).await;
     compare("Strong increment of one counter", &servers, Work::Increment, KEYS).await;
     compare("Strong get", &servers, Work::Get, KEYS).await;
-    print_latencies("on loopback", &servers).await;
+    for count in [20, 1000] {
+        for server in &servers {
+            let mut speaker = Speaker::open(server, 0).await;
+            for key in 0..count {
+                assert!(speaker.put(&format!("strong/list/{count}/{key}")).await);
+            }
+        }
+        compare(&format!("Strong list of {count} keys"), &servers, Work::List(count), KEYS).await;
+    }
     print_traffic(&servers[0]).await;
-    drop(servers);
+}
+
+pub async fn latency() {
+    print_latencies("on loopback", &start(Duration::ZERO, KEYS).await).await;
     print_latencies("with round trips of 10 ms", &start(ONE_WAY, KEYS).await).await;
 
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::figure::{figure, point};
-use super::lines::Speaker;
+use super::lines::{Connections, Speaker};
 use super::load::{self, Caller};
 use super::servers::{self, Protocol, Server};
 use super::settings::number;
@@ -53,7 +53,14 @@ pub async fn run() {
             let mut peaks = vec![0.0; servers.len()];
             for clients in CLIENTS {
                 for (server, peak) in servers.iter().zip(&mut peaks) {
-                    let done = server.turn(measure(server, &keys, workload, clients)).await;
+                    let mut runs = Vec::new();
+                    for way in server.ways_to_connect() {
+                        runs.push(
+                            server.turn(measure(server, *way, &keys, workload, clients)).await,
+                        );
+                    }
+                    let done =
+                        runs.iter().max_by_key(|it| it.rate() as u64).expect("there is a way");
                     point(
                         &name,
                         server.name,
@@ -100,6 +107,7 @@ async fn fill(server: &Server, keys: &Keys) {
 
 async fn measure(
     server: &Server,
+    way: Connections,
     keys: &Arc<Keys>,
     workload: Workload,
     clients: u32,
@@ -110,6 +118,7 @@ async fn measure(
         workload,
     };
     let mut clients = join_all((0..clients).map(open)).await;
+    way.apply(server, clients.iter_mut().map(|client| &mut client.speaker));
     load::run(&mut clients, load::span(2.0) / 4, None).await;
     load::run(&mut clients, 3 * load::span(2.0) / 2, None).await
 }
