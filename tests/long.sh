@@ -14,6 +14,7 @@
 #   decade      Plays ten years of two vans and three members in virtual time.
 #   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
 #               killed, then 10,000 strong increments while each voter in turn is emptied.
+#   restarts    Makes 20 rolling restarts of four nodes under load. No strong request may fail.
 #   rollouts    Makes 200 applies under cuts, slow links and `kill -9`, and cuts a follower's power 80
 #               times. KVS_CHAOS_SEED (random) repeats the faults.
 #   sentinel    Runs a real Redis Sentinel under a follower for KVS_TEST_SCALE (5) minutes, with the
@@ -188,6 +189,10 @@ run_locks() {
     count_tests chaos::strong::the_lock && count_tests cluster::strong::no_increment &&
         KVS_TEST_SCALE=25 slow_tests chaos::strong::the_lock &&
         KVS_TEST_SCALE=5 slow_tests cluster::strong::no_increment
+}
+
+run_restarts() {
+    count_tests cluster::strong::rolling && KVS_TEST_SCALE=20 slow_tests cluster::strong::rolling
 }
 
 run_limits() {

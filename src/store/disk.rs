@@ -14,11 +14,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::engine::Family;
 use super::families::meta;
-use super::{Maintenance, Shared, StorageError, Store, WriteError};
+use super::{Maintenance, Shared, StorageError, Store, Unfit, WriteError};
 use kvs_core::model::status::StorageRoom;
 use kvs_runtime::telemetry::{EngineStats, Metrics};
 
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A disk that answered its last probe read gets the next one after this many checks.
+const CHECKS_PER_PROBE: u32 = 3;
+/// A node is unready once this many probe reads in a row have failed.
+const FAILED_PROBES_MAX: u32 = 3;
 /// The writer also checks the disk after writing this much.
 pub(super) const CHECK_AFTER_BYTES: usize = 4 << 20;
 
@@ -93,6 +97,10 @@ pub(super) struct DiskState {
     pub postpones_repair: bool,
     /// When the writer began the batch that it is working on.
     pub busy_since: Option<Instant>,
+    /// How long the last batch took that had something to commit.
+    commit_time: Duration,
+    /// How many probe reads in a row have failed.
+    failed_probes: u32,
     metrics: Arc<Metrics>,
 }
 
@@ -108,6 +116,8 @@ impl DiskState {
             may_lose_records: false,
             postpones_repair: false,
             busy_since: None,
+            commit_time: Duration::ZERO,
+            failed_probes: 0,
             metrics,
         }
     }
@@ -146,6 +156,28 @@ impl DiskState {
         let is_damaged = self.postpones_repair || self.recovering == Some(Obstacle::Damaged);
         self.metrics.storage_damaged.set(is_damaged.into());
         self.metrics.storage_writable.set(self.obstacle().is_none().into());
+    }
+
+    pub(crate) fn end_batch(&mut self, has_written: bool, now: Instant) {
+        if let Some(since) = self.busy_since.take().filter(|_| has_written) {
+            self.commit_time = now - since;
+        }
+    }
+
+    pub(crate) fn fails_reads(&self) -> bool {
+        self.failed_probes >= FAILED_PROBES_MAX
+    }
+
+    fn note_probe(&mut self, probe: Result<(), StorageError>) {
+        let was_failing = self.fails_reads();
+        self.failed_probes = if probe.is_ok() { 0 } else { self.failed_probes.saturating_add(1) };
+        match probe {
+            Err(error) if self.failed_probes == FAILED_PROBES_MAX => {
+                tracing::error!(%error, "the disk fails its reads; this node is unready until it recovers");
+            }
+            Ok(()) if was_failing => tracing::info!("the disk answers reads again"),
+            _ => {}
+        }
     }
 
     /// Records the result of a disk check.
@@ -231,6 +263,13 @@ impl Disk<'_> {
         since.map_or(Duration::ZERO, |since| self.store.shared.clock.instant() - since)
     }
 
+    /// Estimates how long a commit takes at present.
+    #[must_use]
+    pub fn commit_time(self) -> Duration {
+        let last = self.store.shared.disk().commit_time;
+        last.max(self.busy_for())
+    }
+
     /// Returns the reason if merges are paused for lack of space. A later session catches up on the
     /// missed records.
     #[must_use]
@@ -260,6 +299,9 @@ impl Disk<'_> {
     /// # Errors
     /// Fails on a storage error or while storage is being reopened.
     pub fn check_readable(self) -> Result<(), StorageError> {
+        if self.store.shared.disk().fails_reads() {
+            return Err(StorageError::Engine(Unfit::Unreadable.to_string()));
+        }
         self.store.shared.engine.get(Family::Meta, meta::IDENTITY.as_bytes())?;
         Ok(())
     }
@@ -274,8 +316,14 @@ impl Disk<'_> {
 impl Maintenance {
     /// Checks the disk periodically until `stop` is cancelled.
     pub async fn watch_disk(self, stop: CancellationToken) {
+        let mut checks = 0;
         while stop.run_until_cancelled(self.store.shared.clock.tick(CHECK_EVERY)).await.is_some() {
-            let checked = self.store.blocking(|store| {
+            checks = (checks + 1) % CHECKS_PER_PROBE;
+            let checked = self.store.blocking(move |store| {
+                if checks == 0 || store.shared.disk().failed_probes > 0 {
+                    let probe = store.shared.engine.probe_reads();
+                    store.shared.disk().note_probe(probe);
+                }
                 store.shared.engine.fit_to_disk();
                 store.shared.check_disk()
             });

@@ -40,6 +40,9 @@ pub enum Unfit {
     /// A commit has not returned.
     #[error("this node's disk is not responding; check the device and the system's log")]
     Hanging,
+    /// Its probe reads keep failing.
+    #[error("this node's disk fails its reads; check the device and the system's log")]
+    Unreadable,
     /// Its clock is wrong, in the way described.
     #[error("{0}")]
     Clock(String),
@@ -73,6 +76,10 @@ impl Store {
         });
         if let Some(failure) = failure {
             return Err(Unfit::Storage(failure));
+        }
+        // A client's read may still find its key in a cache.
+        if duty != Read && self.shared.disk().fails_reads() {
+            return Err(Unfit::Unreadable);
         }
         let hang_max = match duty {
             Read => Duration::MAX,

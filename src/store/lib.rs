@@ -126,8 +126,8 @@ pub use types::{
 };
 use votes::VoteState;
 pub use votes::{
-    Answer, Decision, NewRecords, Selection, StrongAttempt, StrongBatch, StrongRefusal,
-    StrongRequest, Task, Verdict, Votes,
+    Answer, Decision, NewRecords, ReplicaPage, Selection, StrongAttempt, StrongBatch,
+    StrongRefusal, StrongRequest, Task, Verdict, Votes,
 };
 use write::job::Job;
 pub use write::shedding::OverloadDetector;
@@ -155,9 +155,7 @@ struct Shared {
     causal_state: Mutex<CausalState>,
     cached_meta: Mutex<CachedMeta>,
     recent: Recent,
-    /// The two differ from the start of a commit until the Merkle tree shows it.
-    commits_begun: AtomicU64,
-    commits_published: AtomicU64,
+    scans: Mutex<read::changed::RunningScans>,
     /// The number of reopenings. Each one ends all sessions.
     reopenings: AtomicU64,
 
@@ -238,8 +236,7 @@ impl Store {
             causal_state: causal_state.into(),
             cached_meta: Mutex::default(),
             recent: Recent::new(settings.recent_bytes_max, &clock),
-            commits_begun: 0.into(),
-            commits_published: 0.into(),
+            scans: Mutex::default(),
             reopenings: 0.into(),
             audit: settings.audit.as_ref().map(AuditLog::open),
             disk: DiskState::new(settings.free_bytes_min, metrics.clone()).into(),

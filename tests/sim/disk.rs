@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{ControlFlow, Range};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvs_core::model::{Header, Key, NodeId, SiteScope, Timestamp};
@@ -78,6 +79,8 @@ struct State {
     /// If set, the next commit fails. `true` means that it is applied anyway.
     commit_fails: Option<bool>,
     unreadable: bool,
+    /// What each commit takes, on top of the node's random latency.
+    sync_time: Duration,
     /// `None` if there is plenty.
     free_bytes: Option<u64>,
     /// What every write fails with from now on.
@@ -177,6 +180,14 @@ impl Disk {
 
     pub fn set_free_bytes(&self, free_bytes: u64) {
         self.state().free_bytes = Some(free_bytes);
+    }
+
+    pub fn set_sync_time(&self, sync_time: Duration) {
+        self.state().sync_time = sync_time;
+    }
+
+    pub fn sync_time(&self) -> Duration {
+        self.state().sync_time
     }
 
     pub fn set_readable(&self, readable: bool) {

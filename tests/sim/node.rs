@@ -354,13 +354,18 @@ impl Node {
         let between = Arc::new(AtomicBool::new(false));
         let (settling, ms_max, own) = (between.clone(), self.disk_ms_max.clone(), self.slot);
         let mut rng = StdRng::from_rng(rng);
+        let (disk, mut commits) = (self.disk.clone(), self.disk.commits());
         let hold = async move |moment| {
             settling.store(moment == Moment::AfterCommit, Ordering::Relaxed);
             if moment == Moment::Published {
                 return;
             }
             let ms_max = ms_max.load(Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_millis(rng.random_range(0..=ms_max))).await;
+            let mut pause = Duration::from_millis(rng.random_range(0..=ms_max));
+            if std::mem::replace(&mut commits, disk.commits()) != commits {
+                pause += disk.sync_time();
+            }
+            tokio::time::sleep(pause).await;
             while network.is_paused(own) {
                 tokio::time::sleep(LOOK_AGAIN).await;
             }

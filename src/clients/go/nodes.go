@@ -98,7 +98,7 @@ func (n *nodes) returnIfSteady(ctx context.Context, node int) {
 	if found.isUsable && node < n.local {
 		n.local = node
 	}
-	if found.isUsable && found.isConnected && node < n.strong {
+	if found.isUsable && found.hasQuorum && node < n.strong {
 		n.strong = node
 	}
 }
@@ -141,8 +141,8 @@ type health struct {
 }
 
 type replication struct {
-	Site, Connected bool
-	CaughtUp        bool `json:"caught_up"`
+	Site, Connected, Strong bool
+	CaughtUp                bool `json:"caught_up"`
 }
 
 func (n *nodes) health(ctx context.Context, node int, timeout time.Duration) (health, *Error) {
@@ -156,7 +156,7 @@ func (n *nodes) health(ctx context.Context, node int, timeout time.Duration) (he
 type state struct {
 	hasAnswered bool
 	isUsable    bool // calls may return to the node
-	isConnected bool
+	hasQuorum   bool // calls for strong keys may return too
 	isCurrent   bool // a watch may move to the node
 	isBehind    bool // a watch should leave the node
 }
@@ -167,12 +167,12 @@ func (n *nodes) state(ctx context.Context, node int) state {
 		return state{}
 	}
 	// Releases before 0.3.0 do not say.
-	r := or(said.Replication, &replication{Connected: true, CaughtUp: true})
+	r := or(said.Replication, &replication{Connected: true, CaughtUp: true, Strong: true})
 	// A site is meant to work offline.
 	return state{
 		hasAnswered: true,
 		isUsable:    said.Unready == nil && said.Mode == nil && (r.Site || r.CaughtUp),
-		isConnected: r.Connected,
+		hasQuorum:   r.Strong,
 		isCurrent:   said.Unready == nil && r.CaughtUp,
 		isBehind:    said.Unready != nil || !(r.Site || r.Connected),
 	}

@@ -132,7 +132,7 @@ export class Nodes {
     for (let node = 0; node < Math.max(this.local, this.strong); node++) {
       const state = await this.#steadyState(node);
       if (state) this.local = Math.min(this.local, node);
-      if (state?.isConnected) this.strong = Math.min(this.strong, node);
+      if (state?.hasQuorum) this.strong = Math.min(this.strong, node);
     }
   }
 
@@ -160,11 +160,12 @@ export class Nodes {
     const health = await this.health(node, this.timeoutMs / 3, context).catch(() => undefined);
     if (!health) return undefined;
     // Releases before 0.3.0 do not say.
-    const { site = false, connected = true, caught_up = true } = health.replication ?? {};
+    const said = health.replication ?? {};
+    const { site = false, connected = true, caught_up = true, strong = true } = said;
     // A site is meant to work offline.
     return {
       isUsable: !health.unready && !health.mode && (site || caught_up), // calls may return to it
-      isConnected: connected,
+      hasQuorum: strong, // calls for strong keys may return too
       isCurrent: !health.unready && caught_up, // a watch may move to it
       isBehind: health.unready || !(site || connected), // a watch should leave it
     };

@@ -142,7 +142,7 @@ impl Nodes {
                 && let Some(state) = self.steady_state(node).await
             {
                 self.local.fetch_min(node, Relaxed);
-                if state.is_connected {
+                if state.has_quorum {
                     self.strong.fetch_min(node, Relaxed);
                 }
             }
@@ -193,13 +193,14 @@ impl Nodes {
     pub(crate) async fn state(&self, node: usize) -> Option<State> {
         let health = self.health(node, self.timeout / 3).await.ok()?;
         // Releases before 0.3.0 do not say.
-        let assumed = Replication { site: false, connected: true, caught_up: true };
-        let Replication { site, connected, caught_up } = health.replication.unwrap_or(assumed);
+        let assumed = Replication { site: false, connected: true, caught_up: true, strong: true };
+        let Replication { site, connected, caught_up, strong } =
+            health.replication.unwrap_or(assumed);
         let is_ready = health.unready.is_none();
         // A site is meant to work offline.
         Some(State {
             is_usable: is_ready && health.mode.is_none() && (site || caught_up),
-            is_connected: connected,
+            has_quorum: strong,
             is_current: is_ready && caught_up,
             is_behind: !is_ready || !(site || connected),
         })
@@ -224,7 +225,8 @@ async fn keep_probing(nodes: Weak<Nodes>) {
 pub(crate) struct State {
     /// Calls may return to the node.
     is_usable: bool,
-    is_connected: bool,
+    /// Calls for strong keys may return too.
+    has_quorum: bool,
     /// A watch may move to the node.
     is_current: bool,
     /// A watch should leave the node.

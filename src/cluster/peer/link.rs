@@ -55,7 +55,7 @@ impl QuicLink {
 
     fn framed(&self, kind: StreamKind, writer: SendStream, reader: RecvStream) -> Stream {
         // A new write must not wait behind a session. This only fails if the stream is closed.
-        let _ = writer.set_priority(i32::from(kind != StreamKind::Session));
+        let _ = writer.set_priority(i32::from(!kind.is_bulk()));
         let counters = Counters::new(&self.shared.metrics, kind.label());
         Stream::new(reader, writer, &counters).with_budget(self.budget.clone())
     }

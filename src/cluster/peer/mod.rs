@@ -49,6 +49,8 @@ pub enum StreamKind {
     Quorum,
     /// Requests for strong keys from the side that opened the stream, and its answers to the other's.
     Forward,
+    /// The state of one register, for the voter that opened the stream. Needs protocol 11.
+    CatchUp,
 }
 
 impl StreamKind {
@@ -61,7 +63,14 @@ impl StreamKind {
             Self::System => "system",
             Self::Quorum => "quorum",
             Self::Forward => "forward",
+            Self::CatchUp => "catch_up",
         }
+    }
+
+    /// Whether it can carry so much that it has to yield to the other streams.
+    #[must_use]
+    pub fn is_bulk(self) -> bool {
+        matches!(self, Self::Session | Self::CatchUp)
     }
 
     /// The first byte of a stream.
@@ -72,11 +81,12 @@ impl StreamKind {
             Self::System => 3,
             Self::Quorum => 4,
             Self::Forward => 5,
+            Self::CatchUp => 6,
         }
     }
 
     fn from_code(code: u8) -> Option<Self> {
-        [Self::Push, Self::Session, Self::System, Self::Quorum, Self::Forward]
+        [Self::Push, Self::Session, Self::System, Self::Quorum, Self::Forward, Self::CatchUp]
             .into_iter()
             .find(|kind| kind.code() == code)
     }

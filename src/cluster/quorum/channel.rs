@@ -8,13 +8,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::QuorumShared;
+use super::forward::RpcMessage;
+use super::{Peer, QuorumShared};
 use crate::peer::{Link, PeerError, Stream, StreamKind};
 use kvs_core::model::{NodeId, Timestamp};
 use kvs_core::proto::quorum::{
@@ -52,10 +54,18 @@ pub enum ChannelError {
     Write(#[from] WriteError),
 }
 
+impl ChannelError {
+    pub(super) fn closed() -> Self {
+        PeerError::Unreachable("the peer closed the stream".to_owned()).into()
+    }
+}
+
 /// The way to one node, for as long as a connection lasts.
 pub(super) struct Channel {
     pub(super) id: NodeId,
     pub(super) name: String,
+    /// Whether the peer lacks protocol 11, which came with 0.3.0.
+    pub(super) is_legacy: bool,
     /// The peer's view, once the peer has sent it and this node has stored its configuration.
     pub(super) view: watch::Sender<Option<QuorumView>>,
     requests: mpsc::UnboundedSender<PendingRequest>,
@@ -73,6 +83,9 @@ struct Heard {
     is_unfit: bool,
     /// When this node first asked for something since the last frame arrived.
     asked_at: Option<Instant>,
+    /// How long the last frame with a vote took, and when the unanswered one was sent.
+    voted_in: Duration,
+    voting_since: Option<Instant>,
 }
 
 struct PendingRequest {
@@ -96,6 +109,7 @@ impl Channel {
         let channel = Self {
             id: link.peer().id,
             name: link.peer().name.clone(),
+            is_legacy: link.protocol() < 11,
             view: watch::Sender::new(None),
             requests,
             budget: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
@@ -109,7 +123,12 @@ impl Channel {
     }
 
     /// Asks once. Without a reply, this waits for as long as the connection lasts.
-    pub(super) async fn ask(&self, request: VoterRequest) -> VoterReply {
+    pub(super) async fn ask(&self, mut request: VoterRequest) -> VoterReply {
+        if self.is_legacy
+            && let RequestKind::BoundedPrepare { register, ballot, known } = request.kind
+        {
+            request.kind = RequestKind::Prepare { register, ballot, known };
+        }
         let Some(permit) = self.reserve(size_of::<PendingRequest>() + request.size()) else {
             return VoterReply::Unable;
         };
@@ -146,6 +165,21 @@ impl Channel {
     pub(super) fn delay(&self, now: Instant) -> Duration {
         let heard = self.heard.lock();
         heard.round_trip.max(heard.asked_at.map_or(Duration::ZERO, |at| now - at))
+    }
+
+    /// Estimates how long the peer's disk needs to store a vote.
+    pub(super) fn vote_time(&self, now: Instant) -> Duration {
+        let heard = self.heard.lock();
+        let waited = heard.voting_since.map_or(Duration::ZERO, |since| now - since);
+        heard.voted_in.max(waited).saturating_sub(heard.round_trip)
+    }
+
+    fn note_replies(&self, clock: Timestamp, now: Instant) {
+        let heard = &mut *self.heard.lock();
+        heard.clock = Some((clock, now));
+        if let Some(since) = heard.voting_since.take() {
+            heard.voted_in = now - since;
+        }
     }
 
     /// Whether the peer has said that it cannot decide requests.
@@ -220,17 +254,22 @@ impl RequestBacklog {
     }
 }
 
+fn is_vote(request: &VoterRequest) -> bool {
+    use RequestKind::{Accept, BoundedPrepare, Prepare};
+    matches!(request.kind, Accept(..) | BoundedPrepare { .. } | Prepare { .. })
+}
+
 impl QuorumShared {
     /// Sends this node's requests and view to a peer.
     pub(super) async fn run_request_sender(
         &self,
         link: &dyn Link,
-        channel: &Channel,
+        peer: &Peer,
         mut backlog: RequestBacklog,
     ) -> Infallible {
         loop {
-            let Err(error) = self.send_requests(link, channel, &mut backlog).await;
-            tracing::debug!(peer = %channel.name, %error, "cannot reach a voter; trying again");
+            let Err(error) = self.send_requests(link, peer, &mut backlog).await;
+            tracing::debug!(peer = %peer.channel.name, %error, "cannot reach a voter; trying again");
             // The callers get `Unable`, and decide for themselves whether to ask again.
             backlog.next.clear();
             sleep(RETRY_DELAY).await;
@@ -240,9 +279,10 @@ impl QuorumShared {
     async fn send_requests(
         &self,
         link: &dyn Link,
-        channel: &Channel,
+        peer: &Peer,
         backlog: &mut RequestBacklog,
     ) -> Result<Infallible, ChannelError> {
+        let channel = &peer.channel;
         let mut stream = link.open(StreamKind::Quorum).await?;
         let mut told = None;
         let mut was_unfit = false;
@@ -254,7 +294,7 @@ impl QuorumShared {
                 _ = self.store.votes().await_view(|view| summary(view) != told) => {}
                 () = self.clock.tick(FITNESS_TOLD_EVERY) => {}
             }
-            self.add_whole_states(backlog).await?;
+            self.add_whole_states(peer, backlog).await?;
             let requests = backlog.frame();
             let is_empty = requests.is_empty();
             // Taken after the requests, so that it is at least as new as theirs.
@@ -262,20 +302,20 @@ impl QuorumShared {
             let view =
                 if summary(&now) == told { None } else { Some(((*now.config).clone(), now.ready)) };
             told = summary(&now);
-            let is_unfit = self.fitness().is_err();
+            let is_unfit = self.fitness().is_err() || self.is_stopping.load(Relaxed);
             if std::mem::replace(&mut was_unfit, is_unfit) == is_unfit && is_empty && view.is_none()
             {
                 continue;
             }
-            channel.note_asked(self.clock.instant());
+            let sent_at = self.clock.instant();
+            channel.note_asked(sent_at);
+            channel.heard.lock().voting_since = requests.iter().any(is_vote).then_some(sent_at);
             stream.send(&wire::encode(&VoterRequests { view, is_unfit, requests })).await?;
 
-            let Some(frame) = stream.receive().await? else {
-                return Err(PeerError::Unreachable("the peer closed the stream".to_owned()).into());
-            };
+            let frame = stream.receive().await?.ok_or_else(ChannelError::closed)?;
             let VoterReplies { clock, uptime, replies } = wire::decode(&frame)?;
             let now = self.clock.instant();
-            channel.heard.lock().clock = Some((clock, now));
+            channel.note_replies(clock, now);
             channel.note_heard(uptime, now);
             channel.note_round_trip(link);
             if replies.is_empty() && !is_empty {
@@ -287,12 +327,29 @@ impl QuorumShared {
 
     /// Repeats this node's own votes to a voter that is behind. To that voter they are only accepts
     /// that come late, and the changes that follow can build on them.
-    async fn add_whole_states(&self, backlog: &mut RequestBacklog) -> Result<(), WriteError> {
+    async fn add_whole_states(
+        &self,
+        peer: &Peer,
+        backlog: &mut RequestBacklog,
+    ) -> Result<(), WriteError> {
         let mut bytes = backlog.bytes();
         while bytes < FRAME_BYTES
             && let Some((register, config)) = backlog.behind.pop_first()
         {
-            let Some(state) = self.store.votes().accepted(register).await? else { continue };
+            let votes = self.store.votes();
+            let state = if peer.channel.is_legacy {
+                votes.accepted(register).await?
+            } else {
+                votes.accepted_if_small(register).await?
+            };
+            let Some(state) = state else {
+                if let Some(ballot) =
+                    self.accepted_ballot(register).filter(|_| !peer.channel.is_legacy)
+                {
+                    peer.enqueue(&RpcMessage::CatchUp(register, ballot));
+                }
+                continue;
+            };
             let request =
                 VoterRequest { config, kind: RequestKind::Accept(register, Box::new(state)) };
             bytes += request.size();
@@ -308,7 +365,7 @@ impl QuorumShared {
         stream: &mut Stream,
     ) -> Result<(), ChannelError> {
         while let Some(frame) = stream.receive().await? {
-            let VoterRequests { view, is_unfit, requests } = wire::decode(&frame)?;
+            let VoterRequests { view, is_unfit, mut requests } = wire::decode(&frame)?;
             channel.heard.lock().is_unfit = is_unfit;
             if let Some((config, ready)) = view {
                 // This comes first: the requests may be for this configuration, and whoever waits
@@ -326,6 +383,7 @@ impl QuorumShared {
                     }
                 }
             }
+            self.supply_bases(&mut requests);
             let replies = self.store.votes().answer(requests).await;
             let replies = VoterReplies { clock: self.clock.now(), uptime: self.uptime(), replies };
             stream.send(&wire::encode(&replies)).await?;

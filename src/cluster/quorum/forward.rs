@@ -15,25 +15,24 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::task::TaskTracker;
 
-use super::channel::{
-    ASK_AGAIN_MAX, ASK_AGAIN_MIN, ChannelError, FRAME_BYTES, FRAME_MESSAGES_MAX, RETRY_DELAY,
-};
-use super::{FETCH_WAIT, Peer, QuorumError, QuorumShared, TIME_LEFT_DIVISOR};
-use crate::peer::{Link, Stream, StreamKind, printable};
-use kvs_core::model::{NodeId, TextPrefix};
-use kvs_core::proto::quorum::{ConfigId, Register, RequestKind, Voter, VoterRequest};
+use super::channel::{ChannelError, FRAME_BYTES, FRAME_MESSAGES_MAX, RETRY_DELAY};
+use super::relay::WriteId;
+use super::route::VoterHealth;
+use super::{FETCH_WAIT, Peer, QuorumError, QuorumShared};
+use crate::peer::{Link, Stream, StreamKind};
+use kvs_core::model::TextPrefix;
+use kvs_core::proto::quorum::{Ballot, ConfigId, Register, RequestKind, Voter, VoterRequest};
 use kvs_core::proto::wire;
-use kvs_store::{Answer, QuorumView, StrongBatch, StrongRefusal, StrongRequest, Verdict};
+use kvs_store::{Answer, StrongBatch, StrongRequest};
 
 /// How many RPCs a node runs for one peer at a time.
 const RPCS_MAX: usize = 8192;
 /// A voter gives up on a request early by this share of the timeout, so that its reply arrives in
 /// time.
-const MARGIN_DIVISOR: u32 = 10;
-/// A write can only be sent to one voter, which must have shown this recently that it is running.
-const HEARD_WITHIN: Duration = Duration::from_secs(1);
+pub(super) const MARGIN_DIVISOR: u32 = 10;
 
 /// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -48,10 +47,24 @@ pub(super) enum Rpc {
     Reach(Vec<Voter>),
     /// To fetch the registers ahead of a change of voters.
     Fetch,
+    /// Like [`Self::Request`], but the voter keeps the reply. This and the following variants need
+    /// protocol 11.
+    Write {
+        id: WriteId,
+        register: Register,
+        request: Box<StrongRequest>,
+        /// Earlier writes whose replies have arrived.
+        answered: Vec<WriteId>,
+    },
+    /// For the reply to a write. If the voter has not received the write yet, it will decline it.
+    Outcome(WriteId),
+    /// From a voter that is stopping. The receiver sends it no more requests, and replies once the
+    /// earlier ones are answered.
+    Drain,
 }
 
 /// Its format is frozen.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum RpcReply {
     /// The node has done nothing that could still take effect, unless the RPC was a batch.
     Declined,
@@ -61,6 +74,9 @@ pub(super) enum RpcReply {
     Done,
     NoQuorum(String),
     OutcomeUnknown,
+    /// Answers [`Rpc::Outcome`] for a write that was declined. [`Self::Declined`] would only be about
+    /// the question.
+    NoEffect,
 }
 
 impl From<QuorumError> for RpcReply {
@@ -84,6 +100,11 @@ pub(super) enum RpcMessage {
         rpc: Rpc,
     },
     Reply(u64, RpcReply),
+    /// Needs protocol 11.
+    Health(VoterHealth),
+    /// The receiver lacks the state with this ballot, which is so large that it has to
+    /// [fetch](super::catch_up) it. Needs protocol 11.
+    CatchUp(Register, Ballot),
 }
 
 /// An encoded [`RpcMessage`], and the memory that it takes.
@@ -97,17 +118,22 @@ pub(super) struct RpcFrame {
     messages: Vec<bytes::Bytes>,
 }
 
-/// The RPCs that this node has sent on one connection.
+/// The RPCs that are under way on one connection.
 pub(super) struct PendingRpcs {
     outbox: mpsc::UnboundedSender<Encoded>,
     awaited: Mutex<BTreeMap<u64, oneshot::Sender<RpcReply>>>,
     count: AtomicU64,
+    /// This node's calls. It is closed once the peer has said that it is stopping.
+    sent: TaskTracker,
+    /// The peer's calls.
+    pub(super) served: TaskTracker,
 }
 
 impl PendingRpcs {
     pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<Encoded>) {
         let (outbox, messages) = mpsc::unbounded_channel();
-        (Self { outbox, awaited: Mutex::default(), count: 0.into() }, messages)
+        let (awaited, sent, served) = Default::default();
+        (Self { outbox, awaited, count: 0.into(), sent, served }, messages)
     }
 
     /// Ends all waits, because the connection has ended.
@@ -127,7 +153,7 @@ impl Drop for Awaited<'_> {
 
 impl Peer {
     /// Returns `false` if the message will never leave.
-    fn enqueue(&self, message: &RpcMessage) -> bool {
+    pub(super) fn enqueue(&self, message: &RpcMessage) -> bool {
         let message = wire::encode(message);
         let Some(permit) = self.channel.reserve(size_of::<Encoded>() + message.len()) else {
             return false;
@@ -145,6 +171,11 @@ impl QuorumShared {
         rpc: Rpc,
         deadline: Instant,
     ) -> Option<RpcReply> {
+        // Two nodes that stop together must not wait for each other's drain.
+        let _call = (!matches!(rpc, Rpc::Drain)).then(|| to.rpcs.sent.token());
+        if to.rpcs.sent.is_closed() && !matches!(rpc, Rpc::Drain | Rpc::Outcome(_)) {
+            return Some(RpcReply::Declined);
+        }
         let slack = self.timeout / MARGIN_DIVISOR + (deadline - self.clock.instant()) / 100;
         if to.channel.uptime_by(deadline, slack).is_none() {
             // Any reply brings a reading of its monotonic clock.
@@ -161,90 +192,6 @@ impl QuorumShared {
         }
         to.channel.note_asked(self.clock.instant());
         replied.await.ok()
-    }
-
-    /// Returns the connected voter that is likely to answer first.
-    pub(super) fn nearest_voter(&self, view: &QuorumView, but: &[NodeId]) -> Option<Arc<Peer>> {
-        let now = self.clock.instant();
-        let voters = view.config.voters.iter().filter(|voter| !but.contains(&voter.id));
-        voters
-            .filter_map(|voter| self.peer(voter.id))
-            .min_by_key(|peer| (peer.channel.is_unfit(), peer.channel.delay(now)))
-    }
-
-    /// Returns once another voter is likely to answer before `voter`. It checks after each `pause`.
-    async fn await_nearer(&self, voter: &Peer, view: &QuorumView, but: &[NodeId], pause: Duration) {
-        loop {
-            sleep(pause).await;
-            let nearest = self.nearest_voter(view, but);
-            if nearest.is_some_and(|nearest| nearest.channel.id != voter.channel.id) {
-                return;
-            }
-        }
-    }
-
-    /// Sends an RPC to the nearest voter that is willing to run it. Returns `None` if nothing has
-    /// happened, and the configuration has changed or this node has recovered. An RPC that
-    /// `has_effect` is only ever accepted by one voter.
-    pub(super) async fn relay(
-        &self,
-        view: &QuorumView,
-        rpc: &Rpc,
-        has_effect: bool,
-        deadline: Instant,
-    ) -> Result<Option<RpcReply>, QuorumError> {
-        debug_assert!(!matches!(rpc, Rpc::Batch(..)), "a declined batch may still take effect");
-        let their_deadline = deadline - self.timeout / MARGIN_DIVISOR;
-        let mut declined = Vec::new();
-        let mut pause = ASK_AGAIN_MIN;
-        let mut patience = self.patience(&view.config);
-        while self.store.votes().view().config_id == view.config_id && !self.may_propose(view) {
-            if self.clock.instant() + self.timeout / TIME_LEFT_DIVISOR > their_deadline {
-                return Err(self.no_quorum());
-            }
-            let Some(voter) = self.nearest_voter(view, &declined) else {
-                declined.clear();
-                sleep(pause).await;
-                pause = ASK_AGAIN_MAX.min(2 * pause);
-                continue;
-            };
-            // A silent voter may only be slow. Each one gets longer than the last, or none might finish.
-            let wait = patience;
-            patience = self.timeout.min(2 * patience);
-
-            if has_effect && !voter.channel.was_heard_within(HEARD_WITHIN, self.clock.instant()) {
-                let status = VoterRequest { config: view.config_id, kind: RequestKind::Status };
-                tokio::select! {
-                    biased;
-                    _ = voter.channel.ask(status) => {}
-                    () = self.await_nearer(&voter, view, &declined, wait) => continue,
-                    () = sleep_until(their_deadline) => continue,
-                }
-            }
-            // A write stays with its voter. A second one would put it in another batch, and no
-            // dedup entry would show that the two are the same.
-            let reply = tokio::select! {
-                biased;
-                it = self.send(&voter, view.config_id, rpc.clone(), their_deadline) => it,
-                () = self.await_nearer(&voter, view, &declined, wait), if !has_effect => continue,
-                () = sleep_until(deadline) => None,
-            };
-            match reply {
-                Some(RpcReply::NoQuorum(why)) => {
-                    return Err(QuorumError::NoQuorum(printable(&why)));
-                }
-                Some(RpcReply::OutcomeUnknown) | None if has_effect => {
-                    // Until then it may still be proposed, after a write that the client makes next.
-                    sleep_until(deadline).await;
-                    return Err(QuorumError::OutcomeUnknown);
-                }
-                Some(RpcReply::Declined | RpcReply::OutcomeUnknown) | None => {
-                    declined.push(voter.channel.id);
-                }
-                reply => return Ok(reply),
-            }
-        }
-        Ok(None)
     }
 
     /// Sends this node's messages to a peer. Those on a stream that fails are lost.
@@ -303,6 +250,10 @@ impl QuorumShared {
                             let _ = awaited.send(reply);
                         }
                     }
+                    RpcMessage::Health(health) => *peer.health.lock() = health,
+                    RpcMessage::CatchUp(register, ballot) => {
+                        self.catch_up_with(peer, register, ballot)
+                    }
                     RpcMessage::Call { number, .. } if running.len() >= RPCS_MAX => {
                         peer.enqueue(&RpcMessage::Reply(number, RpcReply::Declined));
                     }
@@ -315,7 +266,8 @@ impl QuorumShared {
                         let shared = Arc::clone(self);
                         let peer = Arc::clone(peer);
                         running.spawn(async move {
-                            let reply = shared.run_rpc(config, rpc, deadline).await;
+                            let _call = peer.rpcs.served.token();
+                            let reply = shared.run_peers_rpc(&peer, config, rpc, deadline).await;
                             peer.enqueue(&RpcMessage::Reply(number, reply));
                         });
                     }
@@ -325,38 +277,41 @@ impl QuorumShared {
         Ok(())
     }
 
-    async fn decide_relayed(
-        &self,
-        view: &QuorumView,
-        register: Register,
-        mut request: StrongRequest,
+    async fn run_peers_rpc(
+        self: Arc<Self>,
+        peer: &Peer,
+        config: ConfigId,
+        rpc: Rpc,
         deadline: Instant,
     ) -> RpcReply {
-        // Without room, no fitter voter is left. Nobody could publish a new write, so no watcher or
-        // backup would get it. A retry is still answered.
-        let no_room =
-            self.store.votes().check_room(&request.task).err().filter(|_| request.is_admitted);
-        request.is_admitted &= no_room.is_none();
-        let start_by = self.latest_start(deadline);
-        match (self.decide_here(view, register, &request, start_by, deadline).await, no_room) {
-            (
-                Ok(Some(Answer {
-                    verdict: Verdict::Refused(_, StrongRefusal::NotAdmitted), ..
-                })),
-                Some(why),
-            ) => RpcReply::NoQuorum(format!("no voter has room; on {}, {why}", self.name)),
-            (Ok(Some(answer)), _) => RpcReply::Answers(vec![Some(answer)]),
-            (Ok(None), _) => RpcReply::Declined,
-            (Err(error), _) => error.into(),
+        match rpc {
+            Rpc::Write { id, register, request, answered } => {
+                self.outcomes.forget(&answered);
+                let (shared, rpc) = (self.clone(), Rpc::Request(register, request));
+                let write = async move { shared.run_rpc(config, rpc, deadline).await };
+                self.outcomes.get_or(id, Box::pin(write)).await
+            }
+            Rpc::Outcome(id) => {
+                match self.outcomes.get_or(id, async { RpcReply::Declined }).await {
+                    RpcReply::Declined => RpcReply::NoEffect,
+                    reply => reply,
+                }
+            }
+            Rpc::Drain => {
+                peer.rpcs.sent.close();
+                peer.rpcs.sent.wait().await;
+                RpcReply::Done
+            }
+            rpc => self.run_rpc(config, rpc, deadline).await,
         }
     }
 
     pub(super) async fn run_rpc(&self, config: ConfigId, rpc: Rpc, deadline: Instant) -> RpcReply {
         let view = self.store.votes().view();
         let has_config = view.config_id == config;
-        let may_propose = has_config && self.may_propose(&view);
+        let may_propose = has_config && self.may_propose(&view) && !self.is_stopping.load(Relaxed);
         // Another voter may be better connected.
-        let may_decide = may_propose && self.voters_in_reach(&view.config) >= view.config.needed();
+        let may_decide = may_propose && self.has_majority(&view.config, |_| true);
         match rpc {
             Rpc::Request(register, request) if may_decide => {
                 self.decide_relayed(&view, register, *request, deadline).await

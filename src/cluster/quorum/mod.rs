@@ -4,13 +4,21 @@
 //! - `queue` gathers a voter's requests for each register into batches.
 //! - `round` takes the batches of one register to a decision.
 //! - `channel` carries requests to the voters, and theirs to this node's store.
-//! - `forward` has another node do the work. A node that does not vote sends every request that way.
+//! - `forward` carries calls that have another node do the work.
+//! - `relay` uses those for the requests of a node that does not vote.
+//! - `list` reads the keys under a prefix, mostly from this node's replica.
+//! - `catch_up` fetches the large states that this voter has missed.
+//! - `route` knows whether a majority is in reach.
 //! - `voters` founds the quorum, changes its configuration and keeps this node's vote in order.
 
+mod catch_up;
 mod channel;
 mod forward;
+mod list;
 mod queue;
+mod relay;
 mod round;
+mod route;
 #[cfg(test)]
 mod tests;
 mod voters;
@@ -18,20 +26,21 @@ mod voters;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use futures_util::stream::{BoxStream, FuturesUnordered};
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::peer::{Link, Stream};
+use catch_up::{Staging, Wanted};
 use channel::Channel;
 pub use channel::ChannelError;
 use forward::{PendingRpcs, Rpc, RpcReply};
-use kvs_core::model::{Key, Member, NodeId, Receipt, Record, TextPrefix, Timestamp};
+use kvs_core::model::{Key, Member, NodeId, Receipt, Record, Timestamp};
 use kvs_core::proto::quorum::{
     Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, is_chosen,
 };
@@ -43,9 +52,13 @@ use kvs_store::{
     Answer, Duty, Entry, Obstacle, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task,
     Txn, TxnDone, Unfit, Verdict, Write, WriteError,
 };
+pub use list::Pages;
+use list::Unseen;
 pub use queue::QuorumRunner;
 use queue::RoundInput;
+use relay::{Outcomes, WriteId};
 use round::{Answers, ForwardedBatch, OwnRequest};
+use route::VoterHealth;
 
 /// How many registers one request works on at a time.
 const REGISTERS_AT_ONCE: usize = 128;
@@ -60,12 +73,12 @@ const REQUEST_BYTES_MAX: usize = 4 << 20;
 const TIME_LEFT_DIVISOR: u32 = 5;
 /// A voter steps aside once a commit has taken this share of the timeout.
 const HANG_DIVISOR: u32 = 5;
-const FITNESS_POLL: Duration = Duration::from_millis(100);
+/// It only steps aside for voters that vote this many times faster. Even on equal disks, one commit
+/// can have to wait for another.
+const FASTER_BY: u32 = 4;
+const POLL_EVERY: Duration = Duration::from_millis(100);
 /// How long a node may take to fetch the registers.
 const FETCH_WAIT: Duration = Duration::from_secs(120);
-
-/// See [`Quorum::pages`].
-pub type Pages<'a> = BoxStream<'a, Result<Vec<(Key, Entry)>, QuorumError>>;
 
 /// Why a strong request failed.
 #[derive(Debug, thiserror::Error)]
@@ -119,12 +132,26 @@ struct QuorumShared {
     batches: AtomicU64,
     /// How long an accept has recently taken, in microseconds.
     accept_micros: AtomicU64,
+    staging: Staging,
+    outcomes: Outcomes,
+    unseen: Mutex<Unseen>,
+    without_route_since: Mutex<Option<Instant>>,
+    is_stopping: AtomicBool,
 }
 
 /// A node that this one is connected to.
 struct Peer {
     channel: Channel,
     rpcs: PendingRpcs,
+    /// Tells this process from the others that have had its id.
+    started_at: Timestamp,
+    /// Whether a heartbeat has gone unanswered.
+    is_silent: AtomicBool,
+    health: Mutex<VoterHealth>,
+    wanted: Wanted,
+    unseen: Mutex<Unseen>,
+    /// The relayed writes whose replies the peer need not keep any longer.
+    answered: Mutex<Vec<WriteId>>,
 }
 
 /// Lists a peer for as long as its connection is in use.
@@ -160,6 +187,19 @@ impl QuorumLink {
     /// See [`ChannelError`].
     pub async fn serve_forwards(&self, stream: &mut Stream) -> Result<(), ChannelError> {
         self.shared.serve_rpcs(&self.peer, stream).await
+    }
+
+    /// Serves a stream on which the peer catches up with a register.
+    ///
+    /// # Errors
+    /// See [`ChannelError`].
+    pub async fn serve_catch_up(&self, stream: &mut Stream) -> Result<(), ChannelError> {
+        self.shared.serve_catch_up(stream).await
+    }
+
+    /// Notes whether a heartbeat has gone unanswered. A silent peer is no route to a majority.
+    pub fn set_silent(&self, is_silent: bool) {
+        self.peer.is_silent.store(is_silent, Relaxed);
     }
 
     /// Runs `exchange`, which takes data from the peer, for as long as the peer is not known to belong
@@ -216,6 +256,11 @@ impl Quorum {
             start: OnceCell::new(),
             batches: 0.into(),
             accept_micros: 0.into(),
+            staging: Staging::default(),
+            outcomes: Outcomes::default(),
+            unseen: Mutex::default(),
+            without_route_since: Mutex::default(),
+            is_stopping: false.into(),
         });
         (Self(shared.clone()), QuorumRunner { shared, queued })
     }
@@ -227,7 +272,17 @@ impl Quorum {
     ) -> (QuorumLink, impl Future<Output = Infallible> + use<>) {
         let (channel, backlog) = Channel::new(&*link);
         let (rpcs, outbox) = PendingRpcs::new();
-        let handle = QuorumLink { shared: self.0.clone(), peer: Arc::new(Peer { channel, rpcs }) };
+        let peer = Peer {
+            channel,
+            rpcs,
+            started_at: link.peer().started_at,
+            is_silent: false.into(),
+            health: VoterHealth::ASSUMED.into(),
+            wanted: Wanted::default(),
+            unseen: Mutex::default(),
+            answered: Mutex::default(),
+        };
+        let handle = QuorumLink { shared: self.0.clone(), peer: Arc::new(peer) };
         self.0.peers.lock().push(handle.peer.clone());
         // The guard is made outside the future, which may be dropped before it is ever polled.
         let guard = PeerGuard(handle.clone());
@@ -236,8 +291,10 @@ impl Quorum {
             let QuorumLink { shared, peer } = &guard.0;
             tokio::select! {
                 biased;
-                never = shared.run_request_sender(&*link, &peer.channel, backlog) => never,
+                never = shared.run_request_sender(&*link, peer, backlog) => never,
                 never = shared.run_rpc_sender(&*link, peer, outbox) => never,
+                never = shared.run_health_sender(peer) => never,
+                never = shared.run_catch_ups(&*link, peer) => never,
             }
         };
         (handle, run)
@@ -368,25 +425,17 @@ impl Quorum {
         };
         self.0.counted("write", result)
     }
-
-    /// Returns the values under a strong prefix, one register at a time and in no order. They
-    /// reflect every write that was acknowledged before the call. Those of a group are a snapshot.
-    ///
-    /// # Errors
-    /// See [`QuorumError`].
-    pub async fn pages(&self, prefix: TextPrefix) -> Result<Pages<'_>, QuorumError> {
-        let registers = self.0.counted("list", self.0.find_registers(&prefix).await)?;
-        let reads = stream::iter(registers).map(move |register| {
-            self.0.read(move |_| register, Selection::Starting(prefix.clone()))
-        });
-        Ok(reads.buffer_unordered(REGISTERS_AT_ONCE).boxed())
-    }
 }
 
 impl QuorumShared {
     /// Returns the newest connection to a node.
     fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
         self.peers.lock().iter().rfind(|peer| peer.channel.id == id).cloned()
+    }
+
+    /// Returns the connections to the other voters.
+    fn voter_peers(&self, config: &VoterConfig) -> impl Iterator<Item = Arc<Peer>> {
+        config.voters.iter().filter_map(|voter| self.peer(voter.id))
     }
 
     fn peer_named(&self, name: &str) -> Option<Arc<Peer>> {
@@ -426,23 +475,37 @@ impl QuorumShared {
 
     /// Whether this node should decide requests, rather than leave them to another voter.
     fn is_willing(&self, config: &VoterConfig) -> bool {
+        let are_all_unfit = || self.voter_peers(config).all(|it| it.channel.is_unfit());
         match self.fitness() {
+            _ if self.needs_detour(config) => false,
             Ok(()) => true,
             // If no voter is better off, a slow disk may yet finish, a read needs no clock, and a
             // delete needs no room.
-            Err(Unfit::Hanging | Unfit::Clock(_) | Unfit::Storage(Obstacle::Low { .. })) => config
-                .voters
-                .iter()
-                .filter_map(|it| self.peer(it.id))
-                .all(|it| it.channel.is_unfit()),
+            Err(Unfit::Hanging) => are_all_unfit() || !self.is_outpaced(config),
+            Err(Unfit::Clock(_) | Unfit::Storage(Obstacle::Low { .. })) => are_all_unfit(),
             Err(_) => false,
         }
     }
 
-    /// Waits until `holds`, which depends on this node's fitness. Nothing announces that a disk hangs.
-    async fn await_fitness(&self, holds: impl Fn() -> bool) {
+    /// Whether another voter reaches a working majority, while this node does not.
+    fn needs_detour(&self, config: &VoterConfig) -> bool {
+        !self.has_majority(config, |it| it.can_vote)
+            && self.count_peers(config, |it| it.can_decide) > 0
+    }
+
+    /// Whether a majority would be much faster without this node's disk. If all disks are slow,
+    /// stepping aside would only throw away the work that has been done.
+    fn is_outpaced(&self, config: &VoterConfig) -> bool {
+        let (own, now) = (self.store.disk().busy_for(), self.clock.instant());
+        let faster =
+            self.voter_peers(config).filter(|it| FASTER_BY * it.channel.vote_time(now) < own);
+        own > self.timeout || faster.count() >= config.needed()
+    }
+
+    /// Waits for a condition that nothing announces, such as a disk that hangs.
+    async fn poll_until(&self, holds: impl Fn() -> bool) {
         loop {
-            self.clock.tick(FITNESS_POLL).await;
+            self.clock.tick(POLL_EVERY).await;
             if holds() {
                 return;
             }
@@ -458,7 +521,7 @@ impl QuorumShared {
         tokio::select! {
             biased;
             done = work => Some(done),
-            () = self.await_fitness(steps_aside) => None,
+            () = self.poll_until(steps_aside) => None,
         }
     }
 
@@ -466,15 +529,15 @@ impl QuorumShared {
         view.votes(self.id) && self.is_willing(&view.config)
     }
 
-    /// Counts the voters that this node is connected to, itself included.
-    fn voters_in_reach(&self, config: &VoterConfig) -> usize {
-        config.voters.iter().filter(|it| it.id == self.id || self.peer(it.id).is_some()).count()
-    }
-
     /// Returns the clocks of the other voters that are connected.
     fn voter_clocks(&self, config: &VoterConfig) -> Vec<Timestamp> {
         let now = self.clock.instant();
-        config.voters.iter().filter_map(|voter| self.peer(voter.id)?.channel.clock(now)).collect()
+        self.voter_peers(config).filter_map(|peer| peer.channel.clock(now)).collect()
+    }
+
+    /// Only an attempt can expire a value, but one clock is enough to ask for that.
+    fn latest_clock(&self, config: &VoterConfig) -> Timestamp {
+        self.voter_clocks(config).into_iter().fold(self.clock.now(), Ord::max)
     }
 
     /// Waits until all connected peers have sent their configurations.
@@ -485,7 +548,8 @@ impl QuorumShared {
         }
     }
 
-    /// Waits until the quorum has been founded, unless nobody is known to be founding it.
+    /// Waits until the quorum has been founded, unless nobody is known to be founding it. Fails at
+    /// once on a node that has long been cut off.
     async fn founded(&self, deadline: Instant) -> Result<QuorumView, QuorumError> {
         if let Err(Unfit::Foreign(why)) = self.fitness() {
             return Err(QuorumError::NoQuorum(why));
@@ -498,7 +562,11 @@ impl QuorumShared {
             }
         }
         let founded = self.store.votes().await_view(|view| view.config.is_founded());
-        timeout_at(deadline, founded).await.map_err(|_| self.no_quorum())
+        let view = timeout_at(deadline, founded).await.map_err(|_| self.no_quorum())?;
+        if self.is_cut_off(&view.config) {
+            return Err(self.explain_no_quorum("has been reachable for quorum.timeout"));
+        }
+        Ok(view)
     }
 
     async fn read(
@@ -531,6 +599,29 @@ impl QuorumShared {
         request: &StrongRequest,
     ) -> Result<Answer, QuorumError> {
         let deadline = self.clock.instant() + self.timeout;
+        match self.decide_once(&register, request, deadline).await {
+            Err(QuorumError::OutcomeUnknown) => {}
+            known => return known,
+        }
+        // This is the retry that the client would make. Only a final verdict also stops the first try.
+        if request.task.is_idempotent()
+            && let retry = Box::pin(self.decide_once(&register, request, deadline))
+            && let Ok(Ok(answer)) = timeout_at(deadline, retry).await
+            && answer.verdict.is_final()
+        {
+            return Ok(answer);
+        }
+        // Until then it may still be proposed, after a write that the client makes next.
+        sleep_until(deadline).await;
+        Err(QuorumError::OutcomeUnknown)
+    }
+
+    async fn decide_once(
+        &self,
+        register: impl Fn(&VoterConfig) -> Register,
+        request: &StrongRequest,
+        deadline: Instant,
+    ) -> Result<Answer, QuorumError> {
         let start_by = self.latest_start(deadline);
         loop {
             let view = self.founded(deadline).await?;
@@ -541,7 +632,7 @@ impl QuorumShared {
                 self.decide_here(&view, register, request, start_by, deadline).await?
             } else {
                 let rpc = Rpc::Request(register, Box::new(request.clone()));
-                match self.relay(&view, &rpc, request.task.has_effect(), deadline).await? {
+                match self.relay(&view, &rpc, deadline).await? {
                     Some(RpcReply::Answers(mut answers)) => {
                         Some(answers.pop().flatten().ok_or(QuorumError::OutcomeUnknown)?)
                     }
@@ -618,8 +709,7 @@ impl QuorumShared {
             let VoterReply::Shown(summary, _) = reply else { return None };
             showings.push(summary);
         }
-        // Only an attempt can expire a value. One clock is enough to ask for that.
-        let now = self.voter_clocks(config).into_iter().fold(self.clock.now(), Ord::max);
+        let now = self.latest_clock(config);
         let are_live = values.iter().all(|(_, record)| record.header.is_live(now));
         (is_chosen(config, &showings) && are_live).then_some(values)
     }
@@ -639,48 +729,6 @@ impl QuorumShared {
         }
     }
 
-    /// Returns every register that may have a key under `prefix`.
-    async fn find_registers(&self, prefix: &TextPrefix) -> Result<Vec<Register>, QuorumError> {
-        let deadline = self.clock.instant() + self.timeout;
-        loop {
-            let view = self.founded(deadline).await?;
-            if let Some(group) = prefix.group() {
-                return Ok(vec![view.config.register_named(group)]);
-            }
-            let found = if view.votes(self.id) {
-                let asked = timeout_at(deadline, self.ask_for_registers(&view, prefix));
-                asked.await.map_err(|_| self.no_quorum())?
-            } else {
-                let rpc = Rpc::Registers(prefix.clone());
-                match self.relay(&view, &rpc, false, deadline).await? {
-                    Some(RpcReply::Registers(registers)) => Some(registers),
-                    _ => None,
-                }
-            };
-            if let Some(registers) = found {
-                return Ok(registers);
-            }
-        }
-    }
-
-    /// For each acknowledged write, one voter of any majority has either published it or knows that it
-    /// has not. Returns `None` if this node's view has changed.
-    async fn ask_for_registers(
-        &self,
-        view: &QuorumView,
-        prefix: &TextPrefix,
-    ) -> Option<Vec<Register>> {
-        let kind = RequestKind::Registers(prefix.clone());
-        let own = self.ask(self.id, VoterRequest { config: view.config_id, kind: kind.clone() });
-        let (own, others) = tokio::join!(own, self.ask_others(view, kind));
-        let mut registers = BTreeSet::new();
-        for reply in others?.into_iter().chain([own]) {
-            let VoterReply::Registers(named) = reply else { return None };
-            registers.extend(named);
-        }
-        Some(registers.into_iter().collect())
-    }
-
     /// Whether a node with the voter's name is in reach, but is no longer that voter.
     fn has_new_id(&self, voter: &Voter) -> bool {
         let has_namesake = voter.name == self.name || self.peer_named(&voter.name).is_some();
@@ -689,6 +737,11 @@ impl QuorumShared {
 
     /// Explains why the voters did not answer in time.
     fn no_quorum(&self) -> QuorumError {
+        self.explain_no_quorum("answered within quorum.timeout")
+    }
+
+    /// Says that no majority of the voters `does` something, unless there is a deeper cause.
+    fn explain_no_quorum(&self, does: &str) -> QuorumError {
         let config = self.store.votes().view().config;
         let names: Vec<_> = config.voters.iter().map(|voter| voter.name.as_str()).collect();
         let names = names.join(", ");
@@ -704,9 +757,9 @@ impl QuorumShared {
                  their votes; see `kvs quorum recover --help`"
             )
         } else if let Err(unfit) = self.fitness() {
-            format!("{unfit}; and no majority of the other voters answered within quorum.timeout")
+            format!("{unfit}; and no majority of the other voters {does}")
         } else {
-            format!("no majority of the voters ({names}) answered within quorum.timeout")
+            format!("no majority of the voters ({names}) {does}")
         })
     }
 

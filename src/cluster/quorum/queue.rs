@@ -43,6 +43,7 @@ impl QuorumRunner {
             () = stop.cancelled() => {}
             () = queues.serve(queued) => {}
             never = shared.run_voter() => match never {},
+            never = shared.run_timers() => match never {},
         }
     }
 }

@@ -5,6 +5,7 @@
 //! that fails may still have reached a voter, and so may a forwarded copy. The register's dedup
 //! entries make sure that a batch takes effect only once.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -12,14 +13,14 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::channel::{ASK_AGAIN_MAX, ASK_AGAIN_MIN};
-use super::forward::{Rpc, RpcReply};
-use super::{Peer, QuorumError, QuorumShared};
+use super::forward::{MARGIN_DIVISOR, Rpc, RpcReply};
+use super::{POLL_EVERY, Peer, QuorumError, QuorumShared};
 use kvs_core::proto::quorum::{
     Ballot, Base, Proposer, ProposerStep, Register, RequestKind, Seat, Situation, VoterConfig,
-    VoterRequest,
+    VoterReply, VoterRequest,
 };
 use kvs_store::{
     Answer, Decision, QuorumView, StrongAttempt, StrongBatch, StrongRequest, VoterTime, WriteError,
@@ -32,6 +33,9 @@ const ATTEMPTS_PER_TIMEOUT_MIN: u32 = 12;
 /// for a moment.
 const PATIENCE_ATTEMPTS: u32 = 3;
 const PATIENCE_MIN: Duration = Duration::from_millis(25);
+/// It also allows for this many commits like its own: an accept and the publishing, each of which may
+/// have to wait for another.
+const PATIENCE_COMMITS: u32 = 4;
 
 const VOTES_LOST: &str = "the voters have lost strong writes that were acknowledged, probably because \
                           a disk was set back; start any absent voter, or run `kvs quorum recover \
@@ -112,14 +116,12 @@ impl Round {
         let forwarded_deadline = self.forwarded.iter().map(|pending| pending.deadline).max();
         let deadline = self.own.as_ref().map(|(_, deadline)| *deadline).or(forwarded_deadline)?;
         loop {
-            let was_willing = shared.is_willing(&view.config);
             let outcome = tokio::select! {
                 biased;
                 // Nothing may be proposed after the deadline, so that comes first.
                 () = sleep_until(deadline) => return None,
                 outcome = self.reach_consensus(&view) => outcome,
                 _ = shared.store.votes().await_view(|now| *now != view) => None,
-                () = shared.await_fitness(|| shared.is_willing(&view.config) != was_willing) => None,
             };
             match outcome {
                 Some(RoundOutcome::Chosen(decision)) => return Some(self.finish(*decision).await),
@@ -140,7 +142,8 @@ impl Round {
         }
     }
 
-    /// Returns `None` if only forwarded batches were left, and they have been declined.
+    /// Returns `None` if only forwarded batches were left and they have been declined, or if this node
+    /// has become willing or unwilling to propose.
     async fn reach_consensus(&mut self, view: &QuorumView) -> Option<RoundOutcome> {
         let shared = Arc::clone(&self.shared);
         let config = &*view.config;
@@ -175,16 +178,27 @@ impl Round {
                     sleep(shared.attempt_time(config).mul_f64(attempts)).await;
                     None
                 }
+                ProposerStep::Prepare(_) if !shared.is_willing(config) => return None,
                 ProposerStep::Prepare(ballot) => {
-                    let known = shared.store.votes().vote(config, self.register).0.accepted;
-                    let kind = RequestKind::Prepare { register: self.register, ballot, known };
-                    let step = self.ask(view, kind, &mut proposer).await;
+                    // A prepare that lacks the state would only interrupt the voters that have it.
+                    if shared.is_catching_up(self.register) {
+                        if let Some(answers) = self.offer_to_each(view).await {
+                            return Some(RoundOutcome::Answered(answers));
+                        }
+                        self.own.as_ref()?;
+                    }
+                    let known = shared.accepted_ballot(self.register);
+                    let kind =
+                        RequestKind::BoundedPrepare { register: self.register, ballot, known };
+                    let prepare = self.ask(view, (kind, None), &mut proposer);
+                    let step = shared.while_willing(config, pin!(prepare)).await?;
                     // The promises have brought fresh readings of the voters' clocks.
                     time = shared.voter_time(config, self.register);
                     Some(step)
                 }
                 ProposerStep::Propose(ballot, base) => {
-                    match self.attempt(view, (ballot, base), &time, &mut proposer).await {
+                    let attempt = self.attempt(view, (ballot, base), &time, &mut proposer);
+                    match shared.while_willing(config, pin!(attempt)).await? {
                         Some(decision) => return Some(RoundOutcome::Chosen(Box::new(decision))),
                         None => Some(ProposerStep::Yield),
                     }
@@ -233,45 +247,84 @@ impl Round {
         self.shared.count_attempt("forwarded");
         let rpc = Rpc::Batch(self.register, batch);
         let reply = self.shared.send(to, view.config_id, rpc, deadline);
-        match timeout(self.shared.patience(&view.config), reply).await {
-            Ok(Some(RpcReply::Answers(answers))) => Some(answers),
-            _ => None,
+        let (shared, began) = (&self.shared, self.shared.clock.instant());
+        // The patience grows if the disks turn out to be slow.
+        let limit = || began + shared.patience_with_proposer(&view.config);
+        let impatience = async {
+            while shared.clock.instant() < limit() {
+                sleep_until(limit().min(shared.clock.instant() + POLL_EVERY)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            reply = reply => match reply? {
+                RpcReply::Answers(answers) => Some(answers),
+                _ => None,
+            },
+            () = impatience => None,
         }
     }
 
     /// Has other voters decide the batch of a node that cannot vote at present.
     async fn hand_over(&mut self, view: &QuorumView) -> Option<RoundOutcome> {
+        while !self.shared.may_propose(view) {
+            if let Some(answers) = self.offer_to_each(view).await {
+                return Some(RoundOutcome::Answered(answers));
+            }
+            self.own.as_ref()?;
+            sleep(10 * ASK_AGAIN_MIN).await;
+        }
+        None
+    }
+
+    /// Declines the forwarded batches, and forwards this node's batch to one voter after another.
+    async fn offer_to_each(&mut self, view: &QuorumView) -> Option<Answers> {
         self.forwarded.clear();
-        self.own.as_ref()?;
         let mut tried = Vec::new();
         loop {
-            let Some(voter) = self.shared.nearest_voter(view, &tried) else {
-                tried.clear();
-                sleep(10 * ASK_AGAIN_MIN).await;
-                continue;
-            };
+            let voter = self.shared.nearest_voter(view, &tried)?;
             tried.push(voter.channel.id);
             if let Some(answers) = self.forward(&voter, view).await {
-                return Some(RoundOutcome::Answered(answers));
+                return Some(answers);
             }
         }
     }
 
-    /// Asks all voters, until the proposer has heard enough.
+    /// Asks all voters, until the proposer has heard enough. The others may get a `shorter` form of
+    /// the request.
     async fn ask(
         &mut self,
         view: &QuorumView,
-        kind: RequestKind,
+        (kind, shorter): (RequestKind, Option<RequestKind>),
         proposer: &mut Proposer<'_>,
     ) -> ProposerStep {
-        let shared = &*self.shared;
-        let request = &VoterRequest { config: view.config_id, kind };
-        let calls = view
-            .config
-            .seats()
-            .map(|(seat, voter)| shared.call(voter.id, request).map(move |reply| (seat, reply)));
+        let (shared, register, config) = (&*self.shared, self.register, view.config_id);
+        let request = &VoterRequest { config, kind };
+        let shorter = shorter.map(|kind| VoterRequest { config, kind });
+        let calls = view.config.seats().map(|(seat, voter)| {
+            let request = shorter.as_ref().filter(|_| voter.id != shared.id).unwrap_or(request);
+            shared.call(voter.id, request).map(move |reply| (seat, voter.id, reply))
+        });
         let mut calls: FuturesUnordered<_> = calls.collect();
-        while let Some((seat, reply)) = calls.next().await {
+        // A voter whose state this node lacks, and how long to hope for a majority without it.
+        let mut ahead = None;
+        while let Some((seat, id, mut reply)) = match ahead {
+            Some((_, _, until)) => timeout_at(until, calls.next()).await.ok().flatten(),
+            None => calls.next().await,
+        } {
+            if let RequestKind::BoundedPrepare { known, .. } = request.kind
+                && let VoterReply::Shown(summary, state @ None) = &mut reply
+                && let Some(ballot) =
+                    summary.accepted.filter(|it| id != shared.id && Some(*it) > known)
+            {
+                *state = shared.staging.state(config, register, ballot);
+                if state.is_none() {
+                    // Leaving a promise out is as safe as losing it.
+                    let until = shared.clock.instant() + shared.attempt_time(&view.config);
+                    ahead.get_or_insert((id, ballot, until));
+                    continue;
+                }
+            }
             let step = proposer.hear(seat, reply);
             if proposer.has_missed_writes() {
                 self.obstacle = Some(VOTES_LOST.to_owned());
@@ -284,7 +337,11 @@ impl Round {
             }
         }
         // Only a faulty voter gives a reply that does not fit the request.
-        ProposerStep::Lost
+        let Some((id, ballot, _)) = ahead else { return ProposerStep::Lost };
+        if let Some(peer) = shared.peer(id) {
+            shared.catch_up_with(&peer, register, ballot);
+        }
+        ProposerStep::Yield
     }
 
     /// Returns the decision if it has been chosen.
@@ -302,6 +359,11 @@ impl Round {
         );
         let shared = Arc::clone(&self.shared);
         let register = self.register;
+        // Building on another voter's state gives a whole one, but that voter only needs the changes.
+        let large_base = match &base {
+            Base::Sent(state) if state.is_large() => Some(state.clone()),
+            _ => None,
+        };
         let decided = match time.clone() {
             Ok(time) => {
                 let config = view.config.clone();
@@ -325,8 +387,10 @@ impl Round {
         self.obstacle = None;
         self.is_in_doubt = true;
         let began = shared.clock.instant();
-        let kind = RequestKind::Accept(register, Box::new(decision.proposal.clone()));
-        let ProposerStep::Chosen(chosen) = self.ask(view, kind, proposer).await else {
+        let accept = |proposal| RequestKind::Accept(register, Box::new(proposal));
+        let changes = large_base.map(|base| accept(decision.proposal.changes_since(&base)));
+        let kinds = (accept(decision.proposal.clone()), changes);
+        let ProposerStep::Chosen(chosen) = self.ask(view, kinds, proposer).await else {
             return None;
         };
         debug_assert_eq!(chosen, decision.proposal.ballot);
@@ -334,6 +398,16 @@ impl Round {
         shared.note_accept_time(shared.clock.instant() - began);
         self.kept = Some(chosen);
         Some(decision)
+    }
+
+    /// Whether another node is about to give up on one of the requests. It would then have to report
+    /// an unknown outcome, only because the publishing is slow.
+    fn is_answer_due(&self) -> bool {
+        let QuorumShared { clock, id, timeout, .. } = &*self.shared;
+        let relayed =
+            self.own.iter().filter(|(it, _)| it.requests.iter().any(|it| it.origin != *id));
+        let deadlines = self.forwarded.iter().map(|it| it.deadline).chain(relayed.map(|it| it.1));
+        deadlines.min().is_some_and(|at| at <= clock.instant() + *timeout / MARGIN_DIVISOR)
     }
 
     /// Publishes a chosen state and answers the forwarded batches. Returns the answers to this
@@ -348,7 +422,11 @@ impl Round {
         } else {
             let publish =
                 store.votes().publish(self.register, proposal.ballot, proposal.head, made);
-            self.shared.unless_hanging(publish).await.unwrap_or(Ok(false))
+            tokio::select! {
+                biased;
+                published = self.shared.unless_hanging(publish) => published.unwrap_or(Ok(false)),
+                () = self.shared.poll_until(|| self.is_answer_due()) => Ok(false),
+            }
         };
         if !matches!(published, Ok(true)) {
             // No replica may have a record that its publisher lacks.
@@ -381,13 +459,29 @@ impl QuorumShared {
         if requests.is_empty() || !config.is_founded() || config.seat(self.id).is_none() {
             return None;
         }
-        let start = self.start.get_or_try_init(|| self.store.votes().count_start());
-        let Ok(start) = self.unless_hanging(start).await? else {
+        let Ok(start) = self.unless_hanging(self.count_start()).await? else {
             sleep(ASK_AGAIN_MAX).await;
             return None;
         };
         let number = (*start, self.batches.fetch_add(1, Relaxed));
         Some(StrongBatch { voter: self.id, number, made_in: (config.seed, config.epoch), requests })
+    }
+
+    /// Runs a step that needs this node's own vote, until the node steps aside.
+    async fn while_willing<T>(
+        &self,
+        config: &VoterConfig,
+        step: Pin<&mut impl Future<Output = T>>,
+    ) -> Option<T> {
+        tokio::select! {
+            biased;
+            done = step => Some(done),
+            () = self.poll_until(|| !self.is_willing(config)) => None,
+        }
+    }
+
+    pub(super) async fn count_start(&self) -> Result<&u64, WriteError> {
+        self.start.get_or_try_init(|| self.store.votes().count_start()).await
     }
 
     fn count_attempt(&self, outcome: &'static str) {
@@ -396,7 +490,7 @@ impl QuorumShared {
 
     /// Estimates how long this node needs for a prepare and an accept.
     fn attempt_time(&self, config: &VoterConfig) -> Duration {
-        let peers = config.voters.iter().filter_map(|voter| self.peer(voter.id));
+        let peers = self.voter_peers(config);
         let mut round_trips: Vec<_> = peers.map(|peer| peer.channel.round_trip()).collect();
         // Only the nearest majority has to answer, and this node is part of it.
         round_trips.push(Duration::ZERO);
@@ -419,9 +513,16 @@ impl QuorumShared {
         PATIENCE_MIN.max(PATIENCE_ATTEMPTS * self.attempt_time(config))
     }
 
+    /// Taking over from a proposer gains nothing while this node's disk is just as slow.
+    fn patience_with_proposer(&self, config: &VoterConfig) -> Duration {
+        let (patience, disk) = (self.patience(config), self.store.disk());
+        let commits = PATIENCE_COMMITS * disk.commit_time();
+        if commits > patience && disk.busy_for() < self.timeout / 2 { commits } else { patience }
+    }
+
     fn prompt_voters(&self, config: &VoterConfig) -> Vec<Seat> {
         let now = self.clock.instant();
-        let patience = self.patience(config);
+        let patience = self.patience_with_proposer(config);
         let mut prompt = Vec::new();
         for (seat, voter) in config.seats() {
             if self.peer(voter.id).is_some_and(|peer| peer.channel.delay(now) < patience) {

@@ -30,6 +30,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Two nodes with one name would otherwise take the vote from each other all the time.
 const REGAIN_EVERY: Duration = Duration::from_secs(60);
+/// How many registers a voter settles at a time. Their states share a stream with all requests.
+const SETTLED_AT_ONCE: usize = 16;
 /// How many orphans a voter corrects in one interval.
 const ORPHANS_MAX: usize = 1024;
 
@@ -502,7 +504,14 @@ impl QuorumShared {
             sleep_until(may_regain_at).await;
             return self.regain(view).await;
         }
-        if view.votes(self.id) { self.run_settler().await } else { Ok(self.fetch(view).await?) }
+        if !view.votes(self.id) {
+            return Ok(self.fetch(view).await?);
+        }
+        if config.voters.len() > 1 {
+            // On slow disks, the first request could not afford this commit.
+            self.count_start().await?;
+        }
+        self.run_settler().await
     }
 
     /// Takes the place of the voter that had this node's name before its disk was lost.
@@ -621,7 +630,7 @@ impl QuorumShared {
             }
             // One register that fails must not hold up the others.
             stream::iter(tasks)
-                .for_each_concurrent(REGISTERS_AT_ONCE, |(register, task)| async move {
+                .for_each_concurrent(SETTLED_AT_ONCE, |(register, task)| async move {
                     if self.perform(move |_| register, task).await.is_ok() {
                         let _ = self.store.votes().note_lost(register, false);
                     }
@@ -633,7 +642,7 @@ impl QuorumShared {
     }
 
     /// Makes an attempt that changes nothing.
-    async fn settle(&self, register: Register) -> Result<(), QuorumError> {
+    pub(super) async fn settle(&self, register: Register) -> Result<(), QuorumError> {
         self.perform(|_| register, Task::Settle).await.map(drop)
     }
 }

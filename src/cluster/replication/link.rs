@@ -29,7 +29,7 @@ pub(super) async fn run(shared: Arc<Shared>, connection: Arc<PeerConnection>) {
     tokio::select! {
         biased;
         () = serve_streams(&shared, &connection, &quorum) => {}
-        () = watch_silence(&shared, &connection) => {}
+        () = watch_silence(&shared, &connection, &quorum) => {}
         // These only end with a panic. The next connection starts them again.
         Some(ended) = tasks.join_next() => log_panic(ended),
     }
@@ -53,7 +53,7 @@ async fn serve_streams(
 }
 
 /// Sends heartbeats while nothing arrives, and returns when it is time to give up.
-async fn watch_silence(shared: &Shared, connection: &PeerConnection) {
+async fn watch_silence(shared: &Shared, connection: &PeerConnection, quorum: &QuorumLink) {
     let interval = connection.pacer().tick_interval();
     let mut previous = Liveness::Heard;
     loop {
@@ -66,6 +66,7 @@ async fn watch_silence(shared: &Shared, connection: &PeerConnection) {
             Liveness::Lost => return,
         }
         if (liveness == Liveness::Silent) != (previous == Liveness::Silent) {
+            quorum.set_silent(liveness == Liveness::Silent);
             shared.connections_changed.notify_one();
             connection.schedule_changed.notify_one();
         }
@@ -112,6 +113,7 @@ async fn serve(
         StreamKind::System => system::learn(&shared, from, &mut stream).await,
         StreamKind::Quorum => quorum.answer(&mut stream).await.map_err(StreamError::from),
         StreamKind::Forward => quorum.serve_forwards(&mut stream).await.map_err(StreamError::from),
+        StreamKind::CatchUp => quorum.serve_catch_up(&mut stream).await.map_err(StreamError::from),
         StreamKind::Session => {
             let respond = session::respond(&shared, &connection, &mut stream);
             quorum

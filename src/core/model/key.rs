@@ -127,6 +127,12 @@ impl Key {
     }
 }
 
+impl std::borrow::Borrow<str> for Key {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
@@ -276,6 +282,13 @@ impl TextPrefix {
     #[must_use]
     pub fn group(&self) -> Option<&str> {
         group_of(&self.0)
+    }
+
+    /// Whether the key of some [group](Key::group) could start with this text.
+    #[must_use]
+    pub fn may_cover_groups(&self) -> bool {
+        let groups = format!("{STRONG}/@");
+        groups.starts_with(self.as_str()) || self.0.starts_with(&groups)
     }
 
     /// Whether `key` starts with this text.

@@ -76,7 +76,9 @@ fn the_schema_of_the_voters_is_pinned() {
     let config = VoterConfig { secret: [1; 32], seed: 2, ..VoterConfig::default() };
     let register = |key| config.register(&Key::parse(key).unwrap());
     Schema::default()
+        .bincode::<quorum::DiffRequest>()
         .bincode::<quorum::RequestKind>()
+        .bincode::<quorum::StateDiff>()
         .bincode::<quorum::Vote>()
         .bincode::<quorum::VoterReplies>()
         .bincode::<quorum::VoterReply>()

@@ -73,6 +73,7 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .route("/health/live", get(cluster::live))
         .route("/health/ready", get(cluster::ready))
         .route("/health/readable", get(cluster::readable))
+        .route("/health/strong", get(cluster::strong))
         .route("/metrics", get(cluster::metrics))
         .route("/openapi.json", get(openapi::serve))
         .merge(under("/ui", get(ui::file)))

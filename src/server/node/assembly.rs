@@ -37,8 +37,9 @@ const SYNC_REQUESTS_MAX: usize = 16;
 /// The capacity of the queue of requests that sites have forwarded.
 const FORWARDED_MAX: usize = 1024;
 /// These parts are told to stop at once. Gossip then announces the departure before the last request,
-/// and the sites' requests drain at the same time as the clients'.
+/// and the requests of sites and members drain at the same time as the clients'.
 const GOSSIP: &str = "gossip";
+const MEMBER_REQUESTS: &str = "the members' strong requests";
 const SITE_REQUESTS: &str = "the sites' requests";
 
 /// What a node is made from.
@@ -204,7 +205,9 @@ impl Node {
         if let Some(hub) = &ops.handles().hub {
             hub.clone().hand_over().await;
         }
-        let first = tasks.iter().filter(|part| [GOSSIP, SITE_REQUESTS].contains(&part.name));
+        let first = tasks
+            .iter()
+            .filter(|part| [GOSSIP, MEMBER_REQUESTS, SITE_REQUESTS].contains(&part.name));
         first.for_each(|part| part.stop.cancel());
         while let Some(part) = tasks.pop() {
             part.stop.cancel();
@@ -354,6 +357,11 @@ fn start_member(
         replication.run(stop).await;
         // Replication would end if the channel closed with gossip, which stops first.
         drop(members);
+    });
+    let (voter, within) = (quorum.clone(), state.config.limits.shutdown_wait);
+    tasks.start(MEMBER_REQUESTS, |stop| async move {
+        stop.cancelled().await;
+        voter.drain(within).await;
     });
     tasks.start("the member table", |stop| members::persist(store.clone(), known, stop));
     tasks.start("the leave handler", |stop| {

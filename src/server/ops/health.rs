@@ -61,7 +61,9 @@ impl Ops {
                 Err(Unfit::Storage(Obstacle::Full | Obstacle::Low { .. })) => {
                     Some(SiteFault::DiskFull)
                 }
-                Err(Unfit::Storage(_) | Unfit::Hanging) => Some(SiteFault::DiskFailing),
+                Err(Unfit::Storage(_) | Unfit::Hanging | Unfit::Unreadable) => {
+                    Some(SiteFault::DiskFailing)
+                }
                 _ => None,
             };
             let faults: Vec<_> = stored.iter().cloned().chain(of_disk).collect();

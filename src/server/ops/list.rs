@@ -195,8 +195,8 @@ impl<'a> Lists<'a> {
             match check_wait(conditions.wait)? {
                 Some(wait) => {
                     let scope = Scope::Below(prefix.clone());
-                    let until = self.ops.clock().instant() + wait;
-                    long_poll(self.ops, scope, until, self.ops.hold_wait_slot(self.caller), look)
+                    let limits = (self.ops.clock().instant() + wait, self.ops.route_wait(by));
+                    long_poll(self.ops, scope, limits, self.ops.hold_wait_slot(self.caller), look)
                         .await?
                 }
                 None => look().await?.now(),
@@ -370,7 +370,7 @@ fn includes(tags: &Tags, tag: Option<Uuid>) -> bool {
 }
 
 fn listed_page(listed: &BTreeMap<Key, Entry>, after: Option<&Key>, limit: usize) -> Page {
-    let rest = listed.range((after.map_or(Unbounded, Excluded), Unbounded));
+    let rest = listed.range::<Key, _>((after.map_or(Unbounded, Excluded), Unbounded));
     let mut rest = rest.map(|(key, entry)| (key.clone(), entry.clone()));
     let items: Vec<_> = rest.by_ref().take(limit).collect();
     let next = rest.next().and(items.last()).map(|(key, _)| key.clone());

@@ -133,8 +133,8 @@ impl Ops {
             };
             Ok(Look::NotYet(answer, wake))
         };
-        let until = self.clock().instant() + wait;
-        long_poll(self, Scope::Key(read.key.clone()), until, self.hold_wait_slot(caller), look)
+        let limits = (self.clock().instant() + wait, self.route_wait(by));
+        long_poll(self, Scope::Key(read.key.clone()), limits, self.hold_wait_slot(caller), look)
             .await?
     }
 

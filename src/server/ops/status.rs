@@ -92,6 +92,28 @@ impl<'a> NodeStatus<'a> {
         Ok(self.health("ready", None))
     }
 
+    /// Fails unless this node is ready, and can also serve strong keys.
+    pub(crate) fn strong(self) -> Result<Health, Error> {
+        let ready = self.ready()?;
+        self.check_quorum()?;
+        Ok(ready)
+    }
+
+    fn check_quorum(self) -> Result<(), Error> {
+        // A balancer expects 503, whatever the cause.
+        let unavailable = |detail| Error::new(Code::NoQuorum, detail);
+        match &self.ops.node.site {
+            Some(site) if site.status().is_connected => Ok(()),
+            Some(_) => Err(unavailable("this site is not connected to a hub".into())),
+            None => self
+                .ops
+                .node
+                .quorum
+                .check_health()
+                .map_err(|it| unavailable(Error::from(it).detail)),
+        }
+    }
+
     /// Whether this member is below its reserve, and none that it reaches is fit. Equal disks fill
     /// together, and a balancer must not block the deletes that cure that.
     fn is_last_resort(self) -> bool {
@@ -114,9 +136,10 @@ impl<'a> NodeStatus<'a> {
 
     fn replication(self) -> Replication {
         let Handles { site, members, seeds, peers, me, .. } = &self.ops.node;
+        let strong = self.check_quorum().is_ok();
         if let Some(Uplink { is_connected, is_up_to_date, .. }) = site.as_ref().map(Site::status) {
             let caught_up = is_connected && is_up_to_date;
-            return Replication { site: true, connected: is_connected, caught_up };
+            return Replication { site: true, connected: is_connected, caught_up, strong };
         }
         let has_seeds = !seeds.borrow().is_empty();
         let is_alone = !has_seeds && members.borrow().iter().all(|(member, _)| member.id == me.id);
@@ -126,6 +149,7 @@ impl<'a> NodeStatus<'a> {
             site: false,
             connected: is_alone || reached().next().is_some(),
             caught_up: is_alone || reached().any(|peer| peer.is_synced),
+            strong,
         }
     }
 
@@ -392,7 +416,7 @@ impl Handles {
         let Some(unfit) = verdict.err().or_else(of_hub) else { return Ok(()) };
         let code = match unfit {
             Unfit::Storage(Obstacle::Full | Obstacle::Low { .. }) => Code::StorageFull,
-            Unfit::Storage(_) | Unfit::Hanging => Code::Overloaded,
+            Unfit::Storage(_) | Unfit::Hanging | Unfit::Unreadable => Code::Overloaded,
             Unfit::Syncing | Unfit::Foreign(_) | Unfit::Clock(_) => Code::Syncing,
             Unfit::Leaving => Code::ShuttingDown,
         };

@@ -52,6 +52,12 @@ impl Consistency {
 }
 
 impl Ops {
+    /// Returns how long a waiting request may wait for a route to the majority, if it needs one. Any
+    /// longer would keep its client from trying another node.
+    pub(super) fn route_wait(&self, by: Option<Consistency>) -> Option<Duration> {
+        (by == Some(Consistency::Quorum)).then_some(self.config().quorum.timeout)
+    }
+
     /// Limits a read from the majority to half of `quorum.timeout`.
     ///
     /// A failed read is all that tells a holder on a cut-off node to stop, and Consul's clients try

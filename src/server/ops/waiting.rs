@@ -75,10 +75,13 @@ impl Wake {
 ///
 /// `abort` ends the waiting with its error. It is only polled between looks, so it never cuts off a
 /// write, and it does not start unless the request has to wait.
+///
+/// A node that has long been cut off refuses strong requests at once. A look that needs the quorum
+/// therefore gives the route `route_wait` to come back first.
 pub(super) async fn long_poll<T, E, F: Future<Output = Result<Look<T>, E>>>(
     ops: &Ops,
     scope: Scope,
-    until: Instant,
+    (until, route_wait): (Instant, Option<Duration>),
     abort: impl Future<Output = E>,
     mut look: impl FnMut() -> F,
 ) -> Result<T, E> {
@@ -87,6 +90,14 @@ pub(super) async fn long_poll<T, E, F: Future<Output = Result<Look<T>, E>>>(
     let mut followed: BTreeMap<Key, Subscription> = BTreeMap::new();
     let mut abort = pin!(abort);
     loop {
+        if let Some(wait) = route_wait {
+            let until = until.min(ops.clock().instant() + wait);
+            tokio::select! {
+                biased;
+                _ = tokio::time::timeout_at(until, ops.node.quorum.await_route()) => {}
+                why = &mut abort => return Err(why),
+            }
+        }
         let (unchanged, wake) = match look().await? {
             Look::Done(value) => return Ok(value),
             Look::NotYet(value, wake) => (value, wake),

@@ -209,7 +209,19 @@ impl FromIterator<EngineEntry> for Changes {
 /// Reads an entry of [`Family::Values`].
 pub type ValueLookup<'a> = dyn Fn(&[u8]) -> Result<Option<Bytes>, StorageError> + 'a;
 /// See [`Engine::scan_with_values`].
-pub type RecordVisitor<'a> = dyn FnMut(&[u8], &[u8], &ValueLookup<'_>) -> ControlFlow<()> + 'a;
+pub type RecordVisitor<'a> = dyn FnMut(&[u8], &[u8], &ValueLookup<'_>) -> ScanStep + 'a;
+
+/// How a scan goes on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ScanStep {
+    /// With the next entry.
+    Next,
+    /// With the first entry from this key on, in the same snapshot. The key must be after the
+    /// current one.
+    Seek(Vec<u8>),
+    /// Not at all.
+    Stop,
+}
 
 /// A transactional, ordered key-value engine.
 pub trait Engine: Send + Sync + 'static {
@@ -243,7 +255,22 @@ pub trait Engine: Send + Sync + 'static {
         visit: &mut RecordVisitor<'_>,
     ) -> Result<(), StorageError> {
         let values = |at: &[u8]| self.get(Family::Values, at);
-        self.scan(Family::Records, from, to, &mut |key, record| visit(key, record, &values))
+        let mut step = ScanStep::Next;
+        self.scan(Family::Records, from, to, &mut |key, record| {
+            if !matches!(&step, ScanStep::Seek(sought) if key < sought.as_slice()) {
+                step = visit(key, record, &values);
+            }
+            if step == ScanStep::Stop { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })
+    }
+
+    /// Checks that the disk answers reads, which a cache could hide. Damage to one file does not
+    /// fail this check.
+    ///
+    /// # Errors
+    /// Fails if nothing could be read.
+    fn probe_reads(&self) -> Result<(), StorageError> {
+        self.get(LAST_COMMIT.0, LAST_COMMIT.1).map(drop)
     }
 
     /// Returns keys that split a family into roughly equal parts for a parallel scan. The list is

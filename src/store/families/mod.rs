@@ -252,7 +252,7 @@ impl<'a> WriteBatch<'a> {
             self.finish_commit();
             self.shared.disk().note_values(self.overlay.value_bytes);
             // Readers can see the changes before the engine returns, so warn them first.
-            self.shared.commits_begun.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+            self.shared.scans.lock().announce(self.pending.records.keys().cloned().collect());
             self.shared.recent.begin_change(self.pending.records.keys());
             self.overlay.commit().map_err(|error| match (&error, self.pending.feed.first()) {
                 (StorageError::NoDescriptor(_), Some(first)) => {

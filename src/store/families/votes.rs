@@ -235,15 +235,10 @@ impl Acceptor<'_, '_> {
         }
     }
 
-    fn drop_rows(&mut self, register: Register) -> Result<(), StorageError> {
+    pub(crate) fn drop_vote(&mut self, register: Register) -> Result<(), StorageError> {
         for (name, _) in self.accepted(register)?.map(|state| state.rows).unwrap_or_default() {
             self.overlay.delete(Family::Meta, row_name(register, &name).as_bytes());
         }
-        Ok(())
-    }
-
-    pub(crate) fn drop_vote(&mut self, register: Register) -> Result<(), StorageError> {
-        self.drop_rows(register)?;
         self.overlay.delete(Family::Meta, vote_name(register).as_bytes());
         self.pending.votes.insert(register, None);
         Ok(())
@@ -255,10 +250,13 @@ impl Acceptor<'_, '_> {
         vote: Vote,
         proposal: &Proposal,
     ) -> Result<(), StorageError> {
-        if proposal.base.is_none() {
-            self.drop_rows(register)?;
+        if proposal.base.is_none()
+            && let Some(old) = self.accepted(register)?
+        {
+            self.store_rows(register, &proposal.changes_since(&old).rows);
+        } else {
+            self.store_rows(register, &proposal.rows);
         }
-        self.store_rows(register, &proposal.rows);
         self.store_vote(register, vote);
         Ok(())
     }

@@ -3,6 +3,7 @@
 //!
 //! Reads go straight to the engine and never wait for the writer.
 
+pub(super) mod changed;
 pub(super) mod children;
 pub(super) mod large;
 pub(super) mod merkle;
@@ -11,11 +12,9 @@ mod replica;
 mod scan;
 pub(super) mod site_reports;
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 
-use super::engine::{Family, ValueLookup};
+use super::engine::{Family, ScanStep, ValueLookup};
 use super::families::records::blob_key;
 use super::families::stored::{Body, Stored};
 use super::{Entry, Shared, StorageError, Store, missing_value};
@@ -153,17 +152,17 @@ impl Shared {
         Ok(())
     }
 
-    /// Scans the encoded records in `[from, to)` until `visit` breaks or fails.
+    /// Scans the encoded records in `[from, to)` until `visit` stops or fails.
     fn scan_with_values(
         &self,
         from: &[u8],
         to: Option<&[u8]>,
-        mut visit: impl FnMut(&[u8], &[u8], &ValueLookup<'_>) -> Result<ControlFlow<()>, StorageError>,
+        mut visit: impl FnMut(&[u8], &[u8], &ValueLookup<'_>) -> Result<ScanStep, StorageError>,
     ) -> Result<(), StorageError> {
-        let mut last = Ok(ControlFlow::Continue(()));
+        let mut last = Ok(ScanStep::Next);
         self.engine.scan_with_values(from, to, &mut |key, bytes, values| {
             last = visit(key, bytes, values);
-            *last.as_ref().unwrap_or(&ControlFlow::Break(()))
+            last.clone().unwrap_or(ScanStep::Stop)
         })?;
         last.map(drop)
     }

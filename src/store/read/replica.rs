@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::merkle;
+use crate::engine::ScanStep;
 use crate::families::stored::{Body, Stored};
 use crate::{StorageError, SyncSessions, checked_key};
 use kvs_core::model::{Header, Key, Record, Timestamp};
@@ -84,10 +85,10 @@ impl Replica for SyncSessions<'_> {
             if let Body::Inline(body) = stored.body.clone()
                 && take(key, Record { header: sendable(stored, high_water)?, body })
             {
-                return Ok(ControlFlow::Continue(()));
+                return Ok(ScanStep::Next);
             }
             rest = Some(at.to_vec());
-            Ok(ControlFlow::Break(()))
+            Ok(ScanStep::Stop)
         })?;
         Ok(rest)
     }

@@ -1,12 +1,13 @@
 //! Range reads for clients.
 
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering::SeqCst;
 
 use bytes::Bytes;
 use uuid::Uuid;
 
+use super::changed::ChangedKeys;
 use super::merkle::{self, RangeSums};
+use crate::engine::ScanStep;
 use crate::families::stored::{Body, Stored};
 use crate::feed::Scope;
 use crate::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
@@ -16,19 +17,11 @@ use kvs_core::proto::merkle::Sum;
 use kvs_core::proto::wire;
 
 /// After this many dead records in a row, a scan asks the Merkle tree where to continue.
-const DEAD_RUN_MAX: usize = 128;
-
-#[derive(Clone, Copy)]
-struct ScanOptions {
-    /// Whether the scan may leave its snapshot to skip dead records.
-    may_skip: bool,
-    /// Whether to make all small values inline.
-    with_values: bool,
-}
+const DEAD_RUN_MAX: usize = 32;
 
 impl Shared {
-    /// Visits the records from `from` up to `end` that are live at `now`, in key order.
-    /// After a long run of dead records, it continues in a newer snapshot.
+    /// Visits the records from `from` up to `end` that are live at `now`, in key order and from
+    /// one snapshot.
     ///
     /// Every list and prefix delete comes through here, so this is where internal keys are hidden,
     /// and a site's writes that wait outside its scope.
@@ -39,65 +32,59 @@ impl Shared {
         now: Timestamp,
         visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        let options = ScanOptions { may_skip: true, with_values: false };
-        self.visit_live_with((from, end), now, options, visit).map(drop)
+        self.visit_live_with((from, end), now, false, visit)
     }
 
-    /// Like [`Self::visit_live`], and returns whether it has left the first snapshot.
+    /// Like [`Self::visit_live`]. `with_values`, it makes all small values inline.
     fn visit_live_with(
         &self,
         (from, end): merkle::KeyBounds<'_>,
         now: Timestamp,
-        ScanOptions { may_skip, with_values }: ScanOptions,
+        with_values: bool,
         mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
-    ) -> Result<bool, StorageError> {
+    ) -> Result<(), StorageError> {
+        let changed = self.scans.lock().register();
         // The Merkle tree counts a value as dead until the sweep notices that the clock has gone
         // back.
-        let may_skip = may_skip && !self.may_revive(now);
+        let may_skip = !self.may_revive(now);
         let scope = self.sites.scope();
-        let mut has_skipped = false;
-        let mut next = Some(from.to_vec());
-        while let Some(from) = next.take() {
-            let mut dead_run = 0;
-            let mut stopped_at = None;
-            self.scan_with_values(&from, end, |key, bytes, values| {
-                if may_skip && dead_run == DEAD_RUN_MAX {
-                    stopped_at = Some(key.to_vec());
-                    return Ok(ControlFlow::Break(()));
-                }
-                if Key::names_internal(key) {
-                    dead_run += 1;
-                    return Ok(ControlFlow::Continue(()));
-                }
-                let mut stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
-                let key = checked_key(key)?;
-                if !stored.is_live(now) {
-                    dead_run += 1;
-                    return Ok(ControlFlow::Continue(()));
-                }
-                dead_run = 0;
-                if scope.as_ref().is_some_and(|scope| !scope.reads(&key)) {
-                    return Ok(ControlFlow::Continue(()));
-                }
-                if with_values {
-                    self.inline_small(&key, &mut stored, values)?;
-                }
-                Ok(visit(key, stored))
-            })?;
-            if let Some(mut key) = stopped_at {
-                if key.starts_with(b".kvs/") {
-                    key = merkle::AFTER_INTERNAL.to_vec();
-                }
-                if end.is_some_and(|end| end <= key.as_slice()) {
-                    break;
-                }
-                let tree = self.tree.read();
-                let found = tree.merkle.seek(&key, end, |sums| sums.live.count > 0);
-                next = found.map(<[u8]>::to_vec);
-                has_skipped = true;
+        let mut dead_run = 0;
+        self.scan_with_values(from, end, |key, bytes, values| {
+            if key.starts_with(b".kvs/") {
+                return Ok(ScanStep::Seek(merkle::AFTER_INTERNAL.to_vec()));
+            } else if Key::names_internal(key) {
+                return Ok(ScanStep::Next);
             }
+            let mut stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
+            if !stored.is_live(now) {
+                dead_run = (dead_run + 1) % DEAD_RUN_MAX;
+                let skips = may_skip && dead_run == 0;
+                return Ok(if skips { self.skip_dead(key, end, &changed) } else { ScanStep::Next });
+            }
+            dead_run = 0;
+            let key = checked_key(key)?;
+            if scope.as_ref().is_some_and(|scope| !scope.reads(&key)) {
+                return Ok(ScanStep::Next);
+            }
+            if with_values {
+                self.inline_small(&key, &mut stored, values)?;
+            }
+            Ok(if visit(key, stored).is_break() { ScanStep::Stop } else { ScanStep::Next })
+        })
+    }
+
+    /// Finds the first place from `key` on where a scan's snapshot may have a live record.
+    fn skip_dead(&self, key: &[u8], end: Option<&[u8]>, changed: &ChangedKeys) -> ScanStep {
+        let tree = self.tree.read();
+        let live = tree.merkle.seek(key, end, |sums| sums.live.count > 0);
+        // Without this, a page could show only one half of a transaction.
+        let changed = changed.first_from(key);
+        let next = live.into_iter().chain(changed.as_ref().map(Key::as_bytes)).min();
+        match next.filter(|next| end.is_none_or(|end| *next < end)) {
+            Some(next) if next <= key => ScanStep::Next,
+            Some(next) => ScanStep::Seek(next.to_vec()),
+            None => ScanStep::Stop,
         }
-        Ok(has_skipped)
     }
 }
 
@@ -143,7 +130,7 @@ impl Store {
             shared.visit_live_with(
                 (&from, end.as_deref()),
                 shared.now(),
-                ScanOptions { may_skip: false, with_values },
+                with_values,
                 |key, stored: Stored| visit(&mut state, key, stored.into_entry()),
             )?;
             Ok(state)
@@ -234,35 +221,19 @@ impl Store {
         let from = successor.unwrap_or_default().max(prefix.first());
         let mut found = Vec::new();
         let mut more = false;
-        // A page must not show half of a transaction, so skipping dead records only counts if
-        // nothing was committed in the meantime.
-        let published = self.shared.commits_published.load(SeqCst);
-        let is_unchanged = || self.shared.commits_begun.load(SeqCst) == published;
-        loop {
-            let mut size = 0;
-            let visit = |key, stored: Stored| {
-                size += stored.header.content.size();
-                let is_full = content_bytes_max.is_some_and(|max| size > max as u64);
-                more = found.len() >= limit || (is_full && !found.is_empty());
-                if more {
-                    return ControlFlow::Break(());
-                }
-                found.push((key, stored));
-                ControlFlow::Continue(())
-            };
-            let now = self.shared.now();
-            let has_skipped = self.shared.visit_live_with(
-                (&from, prefix.end().as_deref()),
-                now,
-                ScanOptions { may_skip: is_unchanged(), with_values: content_bytes_max.is_some() },
-                visit,
-            )?;
-            if !has_skipped || is_unchanged() {
-                break;
+        let mut size = 0;
+        let visit = |key, stored: Stored| {
+            size += stored.header.content.size();
+            let is_full = content_bytes_max.is_some_and(|max| size > max as u64);
+            more = found.len() >= limit || (is_full && !found.is_empty());
+            if more {
+                return ControlFlow::Break(());
             }
-            found.clear();
-            more = false;
-        }
+            found.push((key, stored));
+            ControlFlow::Continue(())
+        };
+        let (now, with_values) = (self.shared.now(), content_bytes_max.is_some());
+        self.shared.visit_live_with((&from, prefix.end().as_deref()), now, with_values, visit)?;
 
         // Large values need a second read and may have grown or expired since the scan, so the
         // size limit is applied again.

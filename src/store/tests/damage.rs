@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt as _;
 
 use super::*;
 use crate::damage::{all_keys, survey};
-use crate::engine::{Changes, ScanVisitor};
+use crate::engine::{Changes, RecordVisitor, ScanVisitor};
 use crate::repair::{Kept, heal, repair};
 use kvs_core::model::{NodeId, Prefix};
 use kvs_core::proto::context::{CausalContext, RUNS_STORED_MAX, Run};
@@ -32,6 +32,18 @@ impl Engine for Recording {
         self.memory.scan(family, from, to, &mut |key, value| {
             self.visited.fetch_add(1, Ordering::Relaxed);
             visit(key, value)
+        })
+    }
+
+    fn scan_with_values(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: &mut RecordVisitor<'_>,
+    ) -> Result<(), StorageError> {
+        self.memory.scan_with_values(from, to, &mut |key, record, values| {
+            self.visited.fetch_add(1, Ordering::Relaxed);
+            visit(key, record, values)
         })
     }
 

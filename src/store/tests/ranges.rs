@@ -155,3 +155,35 @@ async fn reads_skip_long_runs_of_dead_records_and_miss_no_live_one() {
     assert_eq!(shown(store, &prefix).await.len() as u64, KEYS);
     opened.close();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_skips_tombstones_and_keeps_its_snapshot_while_keys_change() {
+    const KEYS: u64 = 5000;
+    let (dir, recording) = (tempfile::tempdir().unwrap(), Arc::new(Recording::default()));
+    for engine in [recording.clone(), rocks(dir.path())] {
+        let opened = Opened::new(engine, &Fixed::still(START, 1));
+        let store = opened.store.clone();
+        for name in (0..KEYS).map(|n| format!("d/{n:04}")) {
+            store.write(put(&name, b"x")).await.unwrap();
+            if !["d/0000", "d/2500"].contains(&name.as_str()) {
+                store.write(delete(&name)).await.unwrap();
+            }
+        }
+        // A value moves after the scan has begun, so the Merkle tree no longer leads to it.
+        let visit = move |found: &mut Vec<String>, key: Key, _| {
+            for write in
+                [delete("d/2500"), put("d/4000", b"x")].into_iter().filter(|_| found.is_empty())
+            {
+                tokio::runtime::Handle::current().block_on(store.write(write)).unwrap();
+            }
+            found.push(key.to_string());
+            std::ops::ControlFlow::Continue(())
+        };
+        recording.visited.store(0, Ordering::Relaxed);
+        let scope = crate::feed::Scope::Below(Prefix::parse("d").unwrap());
+        let found = opened.store.fold(scope, true, Vec::new(), visit).await.unwrap();
+        assert_eq!(found, ["d/0000", "d/2500"]);
+        assert!(recording.visited.load(Ordering::Relaxed) < KEYS / 2);
+        opened.close();
+    }
+}

@@ -23,6 +23,7 @@ use super::families::records::has_value;
 use super::families::votes::{QuorumView, read_votes};
 use super::{StorageError, Store};
 pub use attempt::NewRecords;
+pub use index::ReplicaPage;
 use index::StrongKeys;
 pub(super) use index::visit_strong;
 use kvs_core::model::{Header, Key, NodeId};
@@ -47,13 +48,19 @@ impl<'a> Votes<'a> {
 struct CommittedVotes {
     view: QuorumView,
     all: BTreeMap<Register, Vote>,
+    /// The number of changes to votes that this process has made, counting each load as one.
+    position: u64,
+    /// For each register, the position of its latest change.
+    changed_at: Vec<u64>,
     /// The registers that lack writes which were chosen. Not stored.
     lost: BTreeSet<Register>,
 }
 
 impl CommittedVotes {
-    fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+    fn load(engine: &dyn Engine, position: u64) -> Result<Self, StorageError> {
         Ok(Self {
+            position,
+            changed_at: Register::for_keys().map(|_| position).collect(),
             view: QuorumView::load(engine)?,
             all: read_votes(engine)?,
             lost: BTreeSet::new(),
@@ -62,6 +69,23 @@ impl CommittedVotes {
 
     fn get(&self, register: Register) -> Vote {
         self.all.get(&register).copied().unwrap_or_default()
+    }
+
+    fn set(&mut self, register: Register, vote: Option<Vote>) {
+        self.position += 1;
+        if let Some(changed_at) = self.changed_at.get_mut(usize::from(register.number())) {
+            *changed_at = self.position;
+        }
+        match vote {
+            Some(vote) => self.all.insert(register, vote),
+            None => self.all.remove(&register),
+        };
+    }
+
+    /// Returns the number of accepted writes in each register that has changed `since` a position.
+    fn counts(&self, since: u64) -> Vec<(Register, u64)> {
+        let changed = Register::for_keys().zip(&self.changed_at).filter(|(_, at)| **at > since);
+        changed.filter_map(|(it, _)| Some((it, self.all.get(&it)?.head.count()))).collect()
     }
 
     fn serves(&self, config: ConfigId, me: NodeId) -> bool {
@@ -80,7 +104,7 @@ pub(super) struct VoteState {
 
 impl VoteState {
     pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
-        let committed = CommittedVotes::load(engine)?;
+        let committed = CommittedVotes::load(engine, 1)?;
         let keys = StrongKeys::load(engine, &committed.view.config)?;
         Ok(Self {
             committed: committed.into(),
@@ -91,7 +115,8 @@ impl VoteState {
     }
 
     pub(crate) fn reload(&self, engine: &dyn Engine) -> Result<(), StorageError> {
-        let committed = CommittedVotes::load(engine)?;
+        let position = self.committed.lock().position + 1;
+        let committed = CommittedVotes::load(engine, position)?;
         self.keys.follow(engine, &committed.view.config)?;
         *self.committed.lock() = committed;
         self.view_changed.notify_waiters();
@@ -129,10 +154,7 @@ impl VoteState {
         };
         let mut votes = self.committed.lock();
         for (register, vote) in std::mem::take(&mut batch.quorum.votes) {
-            match vote {
-                Some(vote) => votes.all.insert(register, vote),
-                None => votes.all.remove(&register),
-            };
+            votes.set(register, vote);
         }
         if let Some(view) = batch.quorum.view.take() {
             if view.config.seed != votes.view.config.seed {

@@ -148,10 +148,21 @@ impl Task {
     /// Whether it has a client's uuid, and so may be a retry.
     #[must_use]
     pub fn has_uuid(&self) -> bool {
+        self.uuid().is_some()
+    }
+
+    /// Whether no retry can make it write twice. The register refuses a version 7 uuid that it may
+    /// have forgotten, but cannot tell that of other kinds.
+    #[must_use]
+    pub fn is_idempotent(&self) -> bool {
+        self.uuid().is_some_and(|uuid| uuid.get_version() == Some(uuid::Version::SortRand))
+    }
+
+    fn uuid(&self) -> Option<Uuid> {
         match self {
-            Self::Write(write) => write.uuid.is_some(),
-            Self::Txn(txn) => txn.uuid.is_some(),
-            Self::Read(_) | Self::Settle | Self::Correct(..) | Self::Elect(..) => false,
+            Self::Write(write) => write.uuid,
+            Self::Txn(txn) => txn.uuid,
+            Self::Read(_) | Self::Settle | Self::Correct(..) | Self::Elect(..) => None,
         }
     }
 
@@ -271,7 +282,8 @@ impl Verdict {
     }
 
     /// Whether every other try of the request has to get it too. A limit or a wait can pass.
-    pub(super) fn is_final(&self) -> bool {
+    #[must_use]
+    pub fn is_final(&self) -> bool {
         use StrongRefusal::{NotFound, Patch, PreconditionFailed, TestFailed, ValueTooLarge};
         let Self::Refused(_, why) = self else { return true };
         matches!(

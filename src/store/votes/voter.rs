@@ -143,6 +143,17 @@ impl Votes<'_> {
         self.store.run(None, move |batch| Ok(batch.acceptor().accepted(register)?)).await
     }
 
+    /// Like [`Self::accepted`], but returns `None` for a [large](Proposal::is_large) state.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn accepted_if_small(
+        self,
+        register: Register,
+    ) -> Result<Option<Proposal>, WriteError> {
+        self.store.run(None, move |batch| Ok(batch.acceptor().accepted_if_small(register)?)).await
+    }
+
     /// Returns the ballot that this node has accepted for each register.
     #[must_use]
     pub fn accepted_ballots(self) -> BTreeMap<Register, Ballot> {
@@ -261,6 +272,11 @@ impl Votes<'_> {
                 registers.extend(self.state().keys.registers(prefix));
                 Some(VoterReply::Registers(registers.into_iter().collect()))
             }
+            RequestKind::Counts { since } => {
+                let votes = self.state().committed.lock();
+                let counts = VoterReply::Counts(votes.position, votes.counts(*since));
+                Some(if votes.serves(request.config, me) { counts } else { VoterReply::Unable })
+            }
             _ => None,
         }
     }
@@ -288,12 +304,19 @@ impl Acceptor<'_, '_> {
         match &request.kind {
             RequestKind::Fetch { from, known } => self.page(*from, known).map(VoterReply::Page),
             _ if !view.votes(self.shared.identity.node) => Ok(VoterReply::Unable),
-            RequestKind::Prepare { register, ballot, known } if config.has_made(*ballot) => {
+            RequestKind::Prepare { register, ballot, known }
+            | RequestKind::BoundedPrepare { register, ballot, known }
+                if config.has_made(*ballot) =>
+            {
                 let mut vote = self.load_vote(*register);
                 if !vote.promise(*ballot) {
                     return Ok(VoterReply::Refused(vote.promised));
                 }
-                let state = if vote.accepted > *known { self.accepted(*register)? } else { None };
+                let state = match request.kind {
+                    _ if vote.accepted <= *known => None,
+                    RequestKind::Prepare { .. } => self.accepted(*register)?,
+                    _ => self.accepted_if_small(*register)?,
+                };
                 self.store_vote(*register, vote);
                 let seen = self.context.last(config.actor(*register));
                 Ok(VoterReply::Shown(vote.show(seen), state.map(Box::new)))
@@ -309,6 +332,13 @@ impl Acceptor<'_, '_> {
             }
             _ => Ok(VoterReply::Unable),
         }
+    }
+
+    fn accepted_if_small(&mut self, register: Register) -> Result<Option<Proposal>, StorageError> {
+        if self.load_vote(register).head.is_large() {
+            return Ok(None);
+        }
+        Ok(self.accepted(register)?.filter(|state| !state.is_large()))
     }
 
     fn page(

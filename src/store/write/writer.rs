@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -58,6 +57,8 @@ pub struct Writer {
     pub(super) can_commit: bool,
     /// Responses that are waiting for the current batch's commit.
     responses: Vec<HeldResponse>,
+    /// Whether the current batch has had anything to commit.
+    has_written: bool,
     shedder: WriteShedder,
     /// Counters by kind and outcome, cached because registry lookups are slow.
     counters: BTreeMap<[&'static str; 2], Counter>,
@@ -79,6 +80,7 @@ impl Writer {
             recovered_at: None,
             can_commit: false,
             responses: Vec::new(),
+            has_written: false,
             shedder: WriteShedder::default(),
             counters: BTreeMap::new(),
             bytes_since_check: 0,
@@ -185,10 +187,10 @@ impl Writer {
         let size = u32::try_from(self.responses.len()).unwrap_or(u32::MAX);
         metrics.store_group_writes.observe(f64::from(size));
         let began = clock.instant();
-        let has_changes = batch.has_changes();
+        self.has_written = batch.has_changes();
         let result = batch.commit();
         let ended = clock.instant();
-        if has_changes {
+        if self.has_written {
             metrics.store_commit_seconds.observe((ended - began).as_secs_f64());
         }
         if self.shedder.end_batch((taken, left), now, ended) {
@@ -211,7 +213,8 @@ impl Writer {
 
     /// Updates in-memory state and sends the responses. After an error, storage must be reopened.
     fn publish(&mut self, committed: Result<Pending, CommitError>) -> Result<(), StorageError> {
-        self.shared.disk().busy_since = None;
+        let has_written = std::mem::take(&mut self.has_written);
+        self.shared.disk().end_batch(has_written, self.shared.clock.instant());
         let mut batch = match committed.map_err(|error| self.resolve(error)) {
             Ok(batch) => batch,
             Err(failure) => {
@@ -242,7 +245,6 @@ impl Writer {
         // This must happen under the lock: a session must never see sums that are older than its
         // copy of the context.
         shared.causal_state.lock().publish(&batch);
-        shared.commits_published.store(shared.commits_begun.load(SeqCst), SeqCst);
         shared.feed.window().publish(&batch);
         shared.saved_tree.lock().publish(&mut batch.spans);
         shared.feed.broadcast(batch.feed);

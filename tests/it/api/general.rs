@@ -112,6 +112,7 @@ async fn unknown_paths_and_methods_are_told_apart() {
         ("/health/live", "GET,HEAD"),
         ("/health/ready", "GET,HEAD"),
         ("/health/readable", "GET,HEAD"),
+        ("/health/strong", "GET,HEAD"),
         ("/metrics", "GET,HEAD"),
     ] {
         for method in ["GET", "PUT", "POST", "DELETE", "PATCH", "OPTIONS", "BREW"] {
@@ -288,8 +289,12 @@ async fn health_and_metrics_are_served() {
     let client = &node.client;
     assert_eq!(client.get("/health/live").await.expect(200).json(), json!({ "status": "live" }));
     assert_eq!(client.get("/health/ready").await.expect(200).json(), json!({ "status": "ready" }));
+    // This waits until the node has founded its quorum.
+    client.get("/kv/strong/a").await.expect(404);
+    assert_eq!(client.get("/health/strong").await.expect(200).json(), json!({ "status": "ready" }));
     let readable = client.get("/health/readable").await.expect(200).json();
-    let replication = json!({ "site": false, "connected": true, "caught_up": true });
+    let replication =
+        json!({ "site": false, "connected": true, "caught_up": true, "strong": true });
     assert_eq!(readable, json!({ "status": "readable", "replication": replication }));
     let puts = [("method", "PUT"), ("route", "/kv/{key}"), ("status", "201")];
     assert_eq!(client.metric("kvs_http_requests_total", &puts).await, 0);

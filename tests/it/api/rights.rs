@@ -50,7 +50,11 @@ fn opening(
 ) -> Option<(&'static [&'static str], &'static [&'static str])> {
     let same = |scopes: &'static [&'static str]| Some((scopes, scopes));
     match (method, route) {
-        ("get", "/health/live" | "/health/ready" | "/health/readable" | "/openapi.json") => None,
+        (
+            "get",
+            "/health/live" | "/health/ready" | "/health/readable" | "/health/strong"
+            | "/openapi.json",
+        ) => None,
         ("get", "/kv/{key}" | "/cas/{key}" | "/history/{key}" | "/rollout/{prefix}") => same(&READ),
         ("post", "/rollout/{prefix}") => same(&READ),
         ("get", "/ls/{prefix}" | "/scan/{prefix}" | "/watch/{prefix}" | "/superseded/{prefix}") => {

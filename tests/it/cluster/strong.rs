@@ -1,11 +1,11 @@
 //! The life of a quorum, and the level between local and strong keys.
 
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
 use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::json;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 
 use crate::support::command::{kvs, on};
 use crate::support::{Client, Cluster, Node, SOON, Testbed, counts_to, ensure, eventually, scale};
@@ -78,6 +78,46 @@ async fn no_increment_is_lost_or_counted_twice_while_each_voter_is_emptied() {
     cluster.converged().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn rolling_restarts_fail_no_request_through_a_running_node() {
+    // The short run may share its machine. The long one uses the default timeouts.
+    let timeout = if scale() == 1 { "30s" } else { "5s" };
+    let testbed = Testbed::clustered().set("gossip.probe_period", "1s");
+    let testbed = testbed.set("quorum.timeout", timeout).set("limits.shutdown_wait", timeout);
+    let mut cluster = founded(testbed, 4).await;
+    let targets: Vec<_> = cluster.nodes.iter().map(|it| RwLock::new(it.client.clone())).collect();
+    let (counted, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let work = async |target: &RwLock<Client>| {
+        while !is_over.load(SeqCst) {
+            let client = target.read().await;
+            let patch = [("content-type", "application/json-patch+json")];
+            let body = r#"[{"op":"increment","path":""}]"#;
+            let answer = client.send(Method::PATCH, "/kv/strong/a/counter", &patch, body).await;
+            assert!(answer.status < 300, "{}", answer.text());
+            counted.fetch_add(1, SeqCst);
+            client.get("/kv/strong/a/counter").await.expect(200);
+            client.get("/scan/strong/a?consistency=quorum").await.expect(200);
+        }
+    };
+    let restart = async {
+        for (at, target) in targets.iter().enumerate().cycle().take(4 * scale()) {
+            counts_to("increments are under way", &counted, counted.load(SeqCst) + 50).await;
+            // Only this node's own clients pause.
+            let mut client = target.write().await;
+            cluster.nodes[at].stop().await;
+            cluster.replace(at, Node::restart).await;
+            cluster.nodes[at].sees_all_vote().await;
+            *client = cluster.nodes[at].client.clone();
+        }
+        is_over.store(true, SeqCst);
+    };
+    tokio::join!(join_all(targets.iter().cycle().take(16).map(work)), restart);
+    let stored = cluster.nodes[0].client.get("/kv/strong/a/counter").await.expect(200).json();
+    assert_eq!(stored, counted.into_inner());
+    eprintln!("{} restarts, with {stored} increments and as many reads and lists", 4 * scale());
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_voters_can_be_replaced_and_recovered() {
@@ -109,6 +149,8 @@ async fn the_voters_can_be_replaced_and_recovered() {
         ensure(last.client.metric("kvs_quorum_voters_voting", &[]).await == 1, String::new)
     })
     .await;
+    last.client.get("/health/strong").await.refused(503, "no_quorum");
+    last.client.get("/health/ready").await.expect(200);
 
     on(last, &["quorum", "recover", "n4"]).failed(1, &["sees no other member"]);
     on(last, &["quorum", "recover", "n4", "--force"]).expect(0);

@@ -178,6 +178,7 @@ pub const NODE_FORMS: &[(Who, &str, &str)] = &[
     (Who::Anyone, "GET /health/live", ""),
     (Who::Anyone, "GET /health/ready", ""),
     (Who::Anyone, "GET /health/readable", ""),
+    (Who::Anyone, "GET /health/strong", ""),
     (Who::Anyone, "GET /openapi.json", ""),
     (Who::Anyone, "GET /ui/", ""),
     (Who::Anyone, "GET /tunnel", ""),

@@ -22,14 +22,14 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const ATTEMPTS: usize = 3;
 
 #[derive(Debug)]
-struct Response {
+pub(super) struct Response {
     /// 0 if there was none.
-    status: u16,
+    pub status: u16,
     text: String,
 }
 
 impl Response {
-    fn is_success(&self) -> bool {
+    pub fn is_success(&self) -> bool {
         (200..300).contains(&self.status)
     }
 
@@ -41,8 +41,18 @@ impl Response {
     }
 }
 
+fn body_for(method: &str) -> &'static str {
+    if method == "PUT" { "new" } else { "" }
+}
+
 impl Run {
-    async fn send(&mut self, slot: usize, method: &str, path: &str, body: &str) -> Response {
+    pub(super) async fn send(
+        &mut self,
+        slot: usize,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> Response {
         let mut response = Response { status: 0, text: String::new() };
         let Some(api) = self.world.nodes[slot].up.as_ref().map(|up| up.api()) else {
             return response;
@@ -81,6 +91,57 @@ impl Run {
         self.violated(&format!("node {slot} is healthy, but cannot answer {method} {path}"))
     }
 
+    /// Like [`Self::demand`], but the first attempt has to succeed.
+    pub(super) async fn demand_at_once(&mut self, slot: usize, method: &str, path: &str) {
+        self.count("requests without a retry");
+        let response = self.send(slot, method, path, body_for(method)).await;
+        if !response.is_success() {
+            self.violated(&format!("node {slot} has failed {method} {path}: {response:?}"));
+        }
+    }
+
+    /// Requires that a single client's requests succeed although most voters are slow.
+    pub(super) async fn check_slow_progress(&mut self, strong: &[String]) {
+        self.count("slow majorities");
+        for (number, key) in strong.iter().enumerate() {
+            // Some of these members have proposed the key's last write, and some have not.
+            let slot = number / 2 % self.members();
+            self.demand_at_once(slot, "PUT", &format!("/kv/{key}")).await;
+            self.demand_at_once(slot, "GET", &format!("/kv/{key}")).await;
+        }
+    }
+
+    /// Requires that a member which passes a health check serves what that check stands for.
+    pub(super) async fn check_health_checks(&mut self, key: &str) {
+        let (key, list) = (format!("/kv/{key}"), "/scan/strong/probes?consistency=quorum");
+        let checks: [(_, &[_]); 3] = [
+            ("/health/readable", &[("GET", "/scan/local")]),
+            ("/health/ready", &[("PUT", "/kv/local/a"), ("GET", "/scan/local")]),
+            ("/health/strong", &[("PUT", &key), ("GET", &key), ("GET", list)]),
+        ];
+        let timeout = self.world.common.config.quorum.timeout;
+        // No check can foresee a crash, or how long the next request will take.
+        let is_unsteady = |it: &Fault| it.comes_and_goes() || it.round_fits(timeout) == Some(false);
+        let is_shared = self.faults.range(..self.voters).count() > self.voters / 2;
+        for slot in 0..self.members() {
+            let mut faults = self.faults.iter().filter(|(at, _)| is_shared || **at == slot);
+            if faults.any(|(_, it)| is_unsteady(it) || *it == Fault::Frozen) {
+                continue;
+            }
+            for (check, requests) in checks {
+                let health = self.send(slot, "GET", check, "").await;
+                // A cluster whose disks are all low passes, and says that it only takes deletes.
+                if !health.is_success() || (health.says_why() && check != "/health/readable") {
+                    continue;
+                }
+                self.count("passed health checks");
+                for (method, path) in requests {
+                    self.demand(slot, method, path, body_for(method)).await;
+                }
+            }
+        }
+    }
+
     /// Makes each voter the distinguished proposer of some keys, and returns those.
     pub(super) async fn write_through_each_member(&mut self) -> Vec<String> {
         let mut keys = Vec::new();
@@ -107,8 +168,10 @@ impl Run {
             self.demand(writer, "PUT", &format!("/kv/local/{number}"), "new").await;
             keys.push(format!("local/{number}"));
         }
-        self.has_clients = false;
-        self.world.up().for_each(|up| up.no_more.cancel());
+        for slot in self.core() {
+            self.demand(slot, "GET", "/health/strong", "").await;
+        }
+        self.stop_clients();
         let keys: Vec<_> = keys.iter().map(|key| Key::parse(key).expect("a key")).collect();
         let flaw = |run: &Self| healthy.iter().find_map(|slot| run.flaw(*slot, &keys));
         self.until("the healthy nodes have all writes", flaw).await;

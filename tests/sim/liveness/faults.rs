@@ -29,8 +29,12 @@ pub enum Fault {
     DamagedDisk,
     /// Every call to its disk fails.
     DeadDisk,
+    /// Its disk takes writes, but fails every read.
+    UnreadableDisk,
     /// Each commit takes up to twice this long.
     SlowDisk(Duration),
+    /// Each sync takes exactly this long.
+    SlowSync(Duration),
     WrongClock {
         by_us: i64,
     },
@@ -62,7 +66,7 @@ impl Fault {
     pub fn draw(rng: &mut StdRng) -> Self {
         let delay =
             Duration::from_millis(*pick(rng, &TIMEOUTS_MS)).mul_f64(*pick(rng, &[0.8, 1.2]));
-        match rng.random_range(0..22) {
+        match rng.random_range(0..26) {
             0..3 => Self::LowDisk,
             3 => Self::FullDisk,
             4 => Self::BrokenDisk,
@@ -87,8 +91,30 @@ impl Fault {
             17 => Self::Flapping { each: delay.max(SECOND / 2) },
             18 => Self::Blocked,
             19 | 20 => Self::Far(delay),
+            21 => Self::UnreadableDisk,
+            22..25 => Self::SlowSync(Duration::from_millis(rng.random_range(600..1_200))),
             _ => Self::NarrowLink { kbit: *pick(rng, &[16, 128]) },
         }
+    }
+
+    /// Whether a strong write fits into `timeout` if all voters have this fault. Returns `None` if
+    /// the fault does more than slow them down.
+    pub fn round_fits(self, timeout: Duration) -> Option<bool> {
+        // A relayed write takes four steps: the relay, the prepare, the accept and the publishing.
+        let step = match self {
+            Self::SlowSync(sync) => sync,
+            // Even a batch that writes nothing is slow, so a step may have to wait for one.
+            Self::SlowDisk(delay) => 4 * delay,
+            Self::Far(delay) => 3 * delay,
+            Self::NarrowLink { kbit } => 64 * SECOND / kbit,
+            _ => return None,
+        };
+        Some(4 * step < timeout)
+    }
+
+    /// Whether a node can be well at one moment, and fail a request at the next.
+    pub fn comes_and_goes(self) -> bool {
+        matches!(self, Self::Crashing { .. } | Self::Flapping { .. })
     }
 
     pub fn kind(self) -> String {
@@ -114,6 +140,8 @@ impl Run {
                 fail(StorageError::Engine);
                 node.disk.set_readable(false);
             }
+            Fault::UnreadableDisk => node.disk.set_readable(false),
+            Fault::SlowSync(sync) => node.disk.set_sync_time(sync),
             Fault::SlowDisk(delay) => {
                 node.disk_ms_max.store(delay.as_millis() as u64, Ordering::Relaxed);
             }

@@ -5,10 +5,15 @@
 //! other member gets a lasting fault, and whatever exits is restarted. The core and a site must then
 //! serve, agree with the quorum, notify their watchers and have all the data for a backup.
 //!
-//! In one run of four, most members share a fault instead. A node may then fail, but has to say why.
-//! In every run, the strong keys must be linearizable. Replay a seed with
+//! In one run of four, most members share a fault instead. If that only slows them down, and a round
+//! fits into the timeout, they must go on serving. Otherwise a node may fail, but has to say why.
+//! In one run of eight, a voter has to [catch up](catch_up) over a poor link.
+//!
+//! A node that passes a health check must serve what the check stands for, and the strong keys must
+//! always be linearizable. Replay a seed with
 //! `KVS_SIM_SEED=N cargo test --test sim liveness::one_seed -- --ignored`.
 
+mod catch_up;
 mod checks;
 mod faults;
 
@@ -81,15 +86,16 @@ fn play(seed: u64) -> (Counts, String) {
             sick.truncate(*pick(&mut run.rng, &[run.voters / 2 + 1, run.voters]));
             sick.extend(run.voters..run.members());
             let fault = Fault::draw(&mut run.rng);
-            run.book().may_expire_early = matches!(fault, Fault::WrongClock { .. });
-            sick.into_iter().for_each(|slot| run.inject(slot, fault));
-            run.pass(GRACE).await;
-            run.check_excuses(&keys).await;
+            run.share_fault(sick, fault, &keys).await;
+        } else if seed % 8 == 7 {
+            let absence = catch_up::Absence::draw(&mut run.rng);
+            run.check_catch_up(absence, &keys).await;
         } else {
             sick.truncate(run.voters / 2);
             sick.extend((run.voters..run.members()).filter(|_| run.rng.random_bool(0.3)));
             run.lasting_faults(sick).await;
             run.check_progress(&keys).await;
+            run.check_health_checks(&keys[1]).await;
         }
         if let Some((key, what)) = run.book().find_violation() {
             lock(&run.world.audit).violated(Some(&key), &what);
@@ -261,6 +267,36 @@ impl Run {
         self.pass(GRACE).await;
     }
 
+    /// Gives most members the same fault, and judges them.
+    async fn share_fault(&mut self, sick: Vec<usize>, fault: Fault, keys: &[String]) {
+        self.book().may_expire_early = matches!(fault, Fault::WrongClock { .. });
+        let fits = fault.round_fits(self.world.common.config.quorum.timeout) == Some(true);
+        let is_sudden = fits && matches!(fault, Fault::SlowSync(_)) && self.rng.random_bool(0.8);
+        if is_sudden {
+            self.stop_clients();
+            self.pass(10 * SECOND).await;
+        }
+        sick.into_iter().for_each(|slot| self.inject(slot, fault));
+        if is_sudden {
+            // The voters have had no time to measure each other.
+            self.check_slow_progress(keys).await;
+        }
+        self.pass(GRACE).await;
+        self.check_excuses(keys).await;
+        // A request that waits behind others needs more than one round.
+        self.stop_clients();
+        self.pass(GRACE).await;
+        if fits {
+            self.check_slow_progress(keys).await;
+        }
+        self.check_health_checks(&keys[1]).await;
+    }
+
+    fn stop_clients(&mut self) {
+        self.has_clients = false;
+        self.world.up().for_each(|up| up.no_more.cancel());
+    }
+
     fn start_at(&mut self, slot: usize, pause: Duration) {
         self.starts.insert(slot, Instant::now() + pause);
     }
@@ -355,6 +391,53 @@ fn a_site_leaves_a_hub_that_is_too_far_from_the_voters() {
             run.check_progress(&keys).await;
         });
     }
+}
+
+fn play_shared(fault: Fault) {
+    in_virtual_time(1, async {
+        let mut run = Run::found(1).await;
+        let keys = run.write_through_each_member().await;
+        run.share_fault((0..run.members()).collect(), fault, &keys).await;
+    });
+}
+
+#[test]
+fn slow_disks_on_all_voters_only_make_writes_slow() {
+    play_shared(Fault::SlowSync(11 * SECOND / 10));
+}
+
+#[test]
+fn a_node_that_cannot_read_passes_no_health_check() {
+    play_shared(Fault::UnreadableDisk);
+}
+
+#[test]
+fn a_node_is_ready_again_once_its_disk_can_be_read() {
+    in_virtual_time(1, async {
+        let mut run = Run::found(1).await;
+        for is_readable in [false, true] {
+            run.world.nodes[0].disk.set_readable(is_readable);
+            run.pass(10 * SECOND).await;
+            assert_eq!(run.send(0, "GET", "/health/ready", "").await.is_success(), is_readable);
+        }
+    });
+}
+
+#[test]
+fn only_a_request_that_waits_gives_a_lost_route_time_to_return() {
+    in_virtual_time(1, async {
+        let mut run = Run::found(1).await;
+        run.inject(0, Fault::Blocked);
+        run.pass(15 * SECOND).await;
+        for (path, seconds) in
+            [("/health/strong", 0), ("/kv/strong/a", 0), ("/kv/strong/a?wait=9s", 5)]
+        {
+            let began = Instant::now();
+            assert_eq!(run.send(0, "GET", path, "").await.status, 503);
+            assert_eq!(began.elapsed().as_secs(), seconds, "{path}");
+        }
+        run.demand_at_once(0, "GET", "/health/ready").await;
+    });
 }
 
 #[test]

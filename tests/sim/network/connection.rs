@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvs_cluster::peer::{Closed, Counters, Link, PeerError, Stream, StreamKind};
+use kvs_core::proto::release::PROTOCOLS;
 use rand::RngExt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
@@ -148,8 +149,8 @@ impl EndState {
         }
         let waiting = self.pipes.iter_mut().filter(|(_, pipe)| pipe.has_unsent());
         let (stream, pipe) = waiting.min_by_key(|(stream, pipe)| match order {
-            Order::SessionsLast => pipe.kind == StreamKind::Session,
-            Order::InTurn => **stream <= self.turn,
+            Order::SessionsLast if !pipe.kind.is_bulk() => None,
+            Order::SessionsLast | Order::InTurn => Some(**stream <= self.turn),
         })?;
         self.turn = *stream;
         let chunk = pipe.take_chunk(bytes_max);
@@ -344,6 +345,12 @@ impl<Peer> Drop for SimLink<Peer> {
 impl<Peer: Send + Sync + 'static> Link<Peer> for SimLink<Peer> {
     fn peer(&self) -> &Peer {
         &self.peer
+    }
+
+    fn protocol(&self) -> u32 {
+        let state = self.side.connection.network.state();
+        let is_older = self.side.connection.ends.iter().any(|end| state.hosts[end.slot].is_older);
+        PROTOCOLS.newest - u32::from(is_older)
     }
 
     fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>> {

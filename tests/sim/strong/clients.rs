@@ -361,7 +361,8 @@ fn twins(key: &Key) -> [Key; 2] {
 impl Request {
     fn to_txn(&self) -> Txn {
         let Write { key, change, conditions, uuid } = self.to_write();
-        let number = self.number.to_string();
+        // Every other time, this makes the state so large that a voter which is behind fetches it.
+        let number = self.number.to_string() + &" ".repeat(self.number as usize % 2 * 9_000);
         let twin = Change::put(ContentType::json(), number.into(), Lifetime::Unbounded);
         let mut success = vec![kvs_store::Operation::Write(key.clone(), change)];
         success.extend(twins(&key).map(|key| kvs_store::Operation::Write(key, twin.clone())));

@@ -1,6 +1,7 @@
 //! Strong keys in the situations that an operator meets: distance, poor links, a wrong clock, a
 //! power cut and a voter that was away.
 
+use std::cell::Cell;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::clock::EPOCH_US;
 use crate::node::{Node, Up};
-use crate::plan::{DAY, HOUR_US, Plan};
+use crate::plan::{DAY, HOUR_US, Noise, Plan};
 use crate::topology::{Location, Topology};
 use crate::world::{World, in_virtual_time};
 
@@ -78,6 +79,12 @@ impl Cluster {
 
     async fn put(&self, slot: usize, name: &str, bytes: usize) -> Result<Receipt, QuorumError> {
         self.write(slot, put(name, bytes, Lifetime::Unbounded)).await
+    }
+
+    async fn list(&self, slot: usize, prefix: &str) -> Vec<uuid::Uuid> {
+        let pages = self.node(slot).quorum.pages(prefix.into()).await.expect("a majority");
+        let listed = futures_util::TryStreamExt::try_concat(pages).await.expect("a majority");
+        listed.iter().map(|(_, entry)| entry.header.version.uuid).collect()
     }
 
     fn cut(&self, is_cut: impl Fn(usize, usize) -> bool) -> u64 {
@@ -157,6 +164,131 @@ fn a_write_avoids_a_voter_that_has_just_fallen_silent() {
             cluster.put(3, "strong/a", 1).await.expect("a majority is left");
         });
     }
+}
+
+/// Has node 3, which does not vote, write without uuids during `disturb`. Every write has to succeed,
+/// and to take effect once.
+fn relayed_writes_survive(disturb: impl AsyncFnOnce(&mut Cluster)) {
+    with_quorum(3, calm(), async |cluster| {
+        let (quorum, is_over) = (cluster.node(3).quorum.clone(), Cell::new(false));
+        let write = async |_| {
+            let mut count = 0;
+            while !is_over.get() {
+                let write = put(LOCK, 1, Lifetime::Unbounded);
+                quorum.write(write, None).await.expect("a majority is up");
+                count += 1;
+            }
+            count
+        };
+        let (counts, ()) = tokio::join!(futures_util::future::join_all((0..3).map(write)), async {
+            sleep(SECOND / 10).await;
+            disturb(cluster).await;
+            is_over.set(true);
+        });
+        let voted = (0..3).map(|slot| cluster.voted(slot, LOCK)).max();
+        assert_eq!(voted, Some(counts.into_iter().sum()));
+    });
+}
+
+#[test]
+fn a_voter_that_stops_in_good_order_fails_no_relayed_write() {
+    relayed_writes_survive(async |cluster| {
+        for slot in 0..3 {
+            cluster.0.nodes[slot].up.take().expect("it is up").stop().await;
+            sleep(SECOND / 10).await;
+            cluster.0.take_down(slot);
+            cluster.0.start(slot);
+            sleep(SECOND).await;
+        }
+    });
+}
+
+#[test]
+fn a_connection_that_is_replaced_fails_no_relayed_write() {
+    relayed_writes_survive(async |cluster| {
+        for _ in 0..4 {
+            cluster.0.network().set_noise(Noise { broken: 0.5, ..Noise::quiet() });
+            sleep(SECOND / 20).await;
+            cluster.0.network().heal();
+            sleep(3 * SECOND).await;
+        }
+    });
+}
+
+#[test]
+fn a_member_that_has_long_been_cut_off_refuses_at_once() {
+    with_quorum(3, calm(), async |cluster| {
+        // Node 3 still reaches a voter, but that voter has no majority.
+        let cut = cluster.cut(|a, b| a < 2 && b >= 2);
+        sleep(12 * SECOND).await;
+        let began = Instant::now();
+        for slot in [2, 3] {
+            let quorum = &cluster.node(slot).quorum;
+            assert!(matches!(quorum.read(&key(LOCK)).await, Err(QuorumError::NoQuorum(_))));
+            assert!(matches!(cluster.put(slot, LOCK, 1).await, Err(QuorumError::NoQuorum(_))));
+            assert!(quorum.pages("strong/a/".into()).await.is_err());
+        }
+        assert_eq!(began.elapsed(), Duration::ZERO);
+        cluster.0.network().uncut(cut);
+        sleep(10 * SECOND).await;
+        for slot in [2, 3] {
+            cluster.put(slot, LOCK, 1).await.expect("the route is back");
+        }
+    });
+}
+
+#[test]
+fn a_list_shows_what_its_replica_lacks_or_takes_for_expired() {
+    with_quorum(3, Plan { push: false, ..calm() }, async |cluster| {
+        for round in 0..3 {
+            // The later lists only ask what has changed since the first.
+            let write = put("strong/a/lease", 1, Lifetime::For(60 * SECOND));
+            let written = cluster.write(0, write).await.expect("all are up").uuid;
+            for slot in 1..4 {
+                assert_eq!(cluster.list(slot, "strong/a/").await, [written], "round {round}");
+            }
+        }
+        sleep(58 * SECOND).await;
+        cluster.0.nodes[3].clock.step(4_000_000);
+        assert_eq!(cluster.list(3, "strong/a/").await.len(), 1);
+        sleep(8 * SECOND).await;
+        assert_eq!(cluster.list(3, "strong/a/").await.len(), 0);
+    });
+}
+
+#[test]
+fn a_long_list_takes_one_small_round() {
+    with_quorum(3, calm(), async |cluster| {
+        let names: Vec<_> = (0..1100).map(|number| format!("strong/a/{number}")).collect();
+        let puts = names.iter().map(|name| cluster.put(0, name, 1));
+        futures_util::future::try_join_all(puts).await.expect("all are up");
+        sleep(5 * SECOND).await;
+        for slot in [1, 3] {
+            // The first list learns all the counts, from each voter once it has been the quickest.
+            let mut least = u64::MAX;
+            for _ in 0..5 {
+                cluster.0.network().take_traffic(slot);
+                assert_eq!(cluster.list(slot, "strong/a/").await.len(), names.len());
+                sleep(SECOND / 20).await;
+                least = least.min(cluster.0.network().take_traffic(slot).1.stream_bytes);
+            }
+            assert!(least < 1000, "node {slot} has received {least} bytes");
+        }
+    });
+}
+
+#[test]
+fn a_list_does_not_show_a_value_that_a_recovery_has_left_behind() {
+    with_quorum(1, calm(), async |cluster| {
+        let cut = cluster.cut(|a, _| a == 0);
+        sleep(30 * SECOND).await;
+        cluster.put(0, "strong/a/orphan", 1).await.expect("it is the only voter");
+        let quorum = &cluster.node(1).quorum;
+        quorum.recover(&names([1]), true, || async { Ok(()) }).await.expect("it is forced");
+        cluster.0.network().uncut(cut);
+        cluster.node(0).store.votes().await_view(|it| it.config.generation == 2).await;
+        assert_eq!(cluster.list(0, "strong/a/").await.len(), 0);
+    });
 }
 
 #[test]

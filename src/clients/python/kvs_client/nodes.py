@@ -33,7 +33,7 @@ class _State(NamedTuple):
 
     has_answered: bool = False
     is_usable: bool = False  # calls may return to the node
-    is_connected: bool = False
+    has_quorum: bool = False  # calls for strong keys may return too
     is_current: bool = False  # a watch may move to the node
     is_behind: bool = False  # a watch should leave the node
 
@@ -139,7 +139,7 @@ class Nodes:
             if node < max(self._local, self._strong) and (state := self._steady_state(node)):
                 with GUARD:
                     self._local = min(self._local, node)
-                    if state.is_connected:
+                    if state.has_quorum:
                         self._strong = min(self._strong, node)
 
     def _steady_state(self, node: int) -> _State | None:
@@ -161,7 +161,7 @@ class Nodes:
         return _State(
             has_answered=True,
             is_usable=is_ready and "mode" not in health and (said["site"] or said["caught_up"]),
-            is_connected=said["connected"],
+            has_quorum=said.get("strong", True),
             is_current=is_ready and said["caught_up"],
             is_behind=not is_ready or not (said["site"] or said["connected"]),
         )

@@ -666,6 +666,7 @@ pub struct Health {
 
 /// Whether a node is receiving the writes of the other nodes.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a field of the response")]
 pub struct Replication {
     /// Whether the node is a site.
     pub site: bool,
@@ -674,6 +675,8 @@ pub struct Replication {
     pub connected: bool,
     /// Whether the node is connected, and has completed a sync since it connected.
     pub caught_up: bool,
+    /// Whether a member reaches a working majority of the voters, or a site is connected.
+    pub strong: bool,
 }
 
 /// Why a node does not accept writes.

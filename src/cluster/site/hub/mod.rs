@@ -222,7 +222,9 @@ impl Hub {
             Ok(()) if !self.directory().is_stale => return Ok(()),
             Err(Unfit::Syncing | Unfit::Foreign(_)) => "it is still syncing",
             Err(Unfit::Storage(Obstacle::Full | Obstacle::Low { .. })) => "its disk is full",
-            Ok(()) | Err(Unfit::Storage(_) | Unfit::Hanging) => "its storage has failed",
+            Ok(()) | Err(Unfit::Storage(_) | Unfit::Hanging | Unfit::Unreadable) => {
+                "its storage has failed"
+            }
             Err(Unfit::Clock(_)) => "its clock is in doubt",
             Err(Unfit::Leaving) => "it is leaving the cluster",
         };

@@ -77,6 +77,22 @@ pub enum RequestKind {
         #[serde(deserialize_with = "list")]
         known: Vec<(Register, Ballot)>,
     },
+    /// Like [`Self::Prepare`], but the voter does not send a [large](Proposal::is_large) state.
+    /// Needs protocol 11.
+    BoundedPrepare {
+        /// The register.
+        register: Register,
+        /// The ballot to promise.
+        ballot: Ballot,
+        /// The ballot that the sender has accepted.
+        known: Option<Ballot>,
+    },
+    /// How many writes it has accepted in each register. Needs protocol 11.
+    Counts {
+        /// The position in an earlier reply of the same process, or 0. The voter leaves out the
+        /// registers that have not changed since.
+        since: u64,
+    },
 }
 
 /// A voter's reply.
@@ -101,6 +117,8 @@ pub enum VoterReply {
     Status(VoterStatus),
     /// Answers [`RequestKind::Fetch`].
     Page(StatePage),
+    /// Answers [`RequestKind::Counts`] with the present position, and the counts.
+    Counts(u64, #[serde(deserialize_with = "list")] Vec<(Register, u64)>),
 }
 
 /// How far a voter has come with a register.
@@ -150,7 +168,11 @@ impl VoterRequest {
             RequestKind::Accept(_, proposal) => proposal.size(),
             RequestKind::Registers(prefix) => prefix.as_str().len(),
             RequestKind::Fetch { known, .. } => 40 * known.len(),
-            RequestKind::Read(_) | RequestKind::Prepare { .. } | RequestKind::Status => 0,
+            RequestKind::Read(_)
+            | RequestKind::Prepare { .. }
+            | RequestKind::BoundedPrepare { .. }
+            | RequestKind::Counts { .. }
+            | RequestKind::Status => 0,
         }
     }
 }
@@ -163,6 +185,7 @@ impl VoterReply {
         64 + match self {
             Self::Shown(_, proposal) => proposal.as_deref().map_or(0, Proposal::size),
             Self::Registers(registers) => 256 * registers.len(),
+            Self::Counts(_, counts) => 256 * counts.len(),
             Self::Page(page) => page.proposals.iter().map(|(_, proposal)| proposal.size()).sum(),
             Self::Unable | Self::Refused(_) | Self::Behind | Self::Accepted | Self::Status(_) => 0,
         }

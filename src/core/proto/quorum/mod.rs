@@ -10,6 +10,7 @@
 //! needed.
 
 mod config;
+mod diff;
 mod message;
 mod proposer;
 #[cfg(test)]
@@ -22,6 +23,7 @@ use super::context::Run;
 use super::list::long_list;
 use crate::model::{Dot, Invalid, Timestamp};
 pub use config::{ConfigId, Voter, VoterConfig, majority_of};
+pub use diff::{DiffRequest, StateDiff};
 pub use message::{
     RequestKind, StatePage, VoteSummary, VoterReplies, VoterReply, VoterRequest, VoterRequests,
     VoterStatus,
@@ -30,6 +32,7 @@ pub use proposer::{Base, Proposer, ProposerStep, Situation, is_chosen};
 
 /// The number of registers for keys.
 const REGISTERS: u16 = 4096;
+const SMALL_STATE_BYTES_MAX: usize = 16 << 10;
 /// The maximum size of a strong key's value.
 pub const STRONG_VALUE_BYTES_MAX: usize = 512 << 10;
 
@@ -118,6 +121,13 @@ impl Head {
         self.last.map_or(0, |last| last.counter.get())
     }
 
+    /// Whether the head alone shows that the state is [large](Proposal::is_large).
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.bytes.saturating_add(self.remembered.saturating_mul(128))
+            > SMALL_STATE_BYTES_MAX as u64
+    }
+
     /// The dots of those writes.
     #[must_use]
     pub fn writes(&self) -> Option<Run> {
@@ -142,16 +152,22 @@ pub struct Proposal {
 }
 
 impl Proposal {
+    /// Whether sending this whole state could hold up the requests for other registers.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.head.is_large() || self.size() > SMALL_STATE_BYTES_MAX
+    }
+
     /// Estimates the encoded size. A row counts for enough that a frame also stays within the limit
     /// on items.
     #[must_use]
     pub fn size(&self) -> usize {
-        let mut size = 256;
-        for (name, value) in &self.rows {
-            size += 128 + name.len() + value.as_ref().map_or(0, Bytes::len);
-        }
-        size
+        256 + self.rows.iter().map(row_size).sum::<usize>()
     }
+}
+
+fn row_size((name, value): &Row) -> usize {
+    128 + name.len() + value.as_ref().map_or(0, Bytes::len)
 }
 
 /// What a voter has said about one register, without the rows.

@@ -46,6 +46,7 @@ pub(in crate::http) static ROUTES: &[Route] = &[
     route("/health/live", &[("GET", &LIVE)]),
     route("/health/ready", &[("GET", &READY)]),
     route("/health/readable", &[("GET", &READABLE)]),
+    route("/health/strong", &[("GET", &STRONG_READY)]),
     route("/metrics", &[("GET", &METRICS)]),
     route("/openapi.json", &[("GET", &OPENAPI)]),
 ];
@@ -585,8 +586,18 @@ static READABLE: ApiEndpoint = ApiEndpoint {
     replies: &[Success::json::<Health>("Reads work. If writes do not, `unready` explains why.")],
     errors: &[READ_ERRORS],
     example: r#"{"status":"readable",
-        "replication":{"site":false,"connected":true,"caught_up":true}}"#,
+        "replication":{"site":false,"connected":true,"caught_up":true,"strong":true}}"#,
     ..endpoint("health_readable", Right::Open)
+};
+
+static STRONG_READY: ApiEndpoint = ApiEndpoint {
+    summary: "Checks that this node is ready, and can also serve keys under `strong/`.",
+    replies: &[Success::json::<Health>(
+        "A member reaches a working majority of the voters, or a site is connected to a hub.",
+    )],
+    errors: &[READ_ERRORS, &[Code::NoQuorum]],
+    example: r#"{"status":"ready"}"#,
+    ..endpoint("health_strong", Right::Open)
 };
 
 static METRICS: ApiEndpoint = ApiEndpoint {

@@ -31,6 +31,10 @@ pub(in crate::http) async fn ready(State(ops): State<Arc<Ops>>) -> Result<Json<H
     NodeStatus::new(&ops).ready().map(Json)
 }
 
+pub(in crate::http) async fn strong(State(ops): State<Arc<Ops>>) -> Result<Json<Health>, Error> {
+    NodeStatus::new(&ops).strong().map(Json)
+}
+
 pub(in crate::http) async fn readable(State(ops): State<Arc<Ops>>) -> Result<Json<Health>, Error> {
     NodeStatus::new(&ops).readable().map(Json)
 }

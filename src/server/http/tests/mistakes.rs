@@ -102,7 +102,7 @@ const ROUTES: &[Mistake] = &[
          `/watch/{prefix}`, `/rollout/{prefix}`, `/rollouts`, `/cluster`, `/cluster/sync`, \
          `/cluster/mode`, `/cluster/leave`, \
          `/quorum`, `/sites`, `/sites/{name}`, `/admin/backup`, `/access/revocations`, `/tunnel`, \
-         `/health/live`, `/health/ready`, `/health/readable`, `/metrics`, `/openapi.json`",
+         `/health/live`, `/health/ready`, `/health/readable`, `/health/strong`, `/metrics`, `/openapi.json`",
     ),
     (
         "POST",

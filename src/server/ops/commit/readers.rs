@@ -310,6 +310,14 @@ impl QuorumReader {
         self.0.status().await
     }
 
+    pub(in crate::ops) fn check_health(&self) -> Result<(), QuorumError> {
+        self.0.check_health()
+    }
+
+    pub(in crate::ops) async fn await_route(&self) {
+        self.0.await_route().await;
+    }
+
     pub(in crate::ops) fn has_fit_peer(&self, syncing: &BTreeSet<NodeId>) -> bool {
         self.0.has_fit_peer(syncing)
     }

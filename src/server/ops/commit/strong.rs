@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::ops::Ops;
 use crate::ops::strong::until_next_look;
 use crate::ops::waiting::{Look, Wake, long_poll};
+use crate::ops::{Consistency, Ops};
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::condition::Current;
 use kvs_core::model::{Condition, Header, Key, Prefix, Receipt};
@@ -31,7 +31,8 @@ pub(super) async fn write(
         let mut has_failed = false;
         let look = || waiting.look(std::mem::replace(&mut has_failed, true));
         let scope = Scope::Key(write.key.clone());
-        if let Some(receipt) = long_poll(ops, scope, wait.until, stopped(&wait), look).await? {
+        let limits = (wait.until, ops.route_wait(Some(Consistency::Quorum)));
+        if let Some(receipt) = long_poll(ops, scope, limits, stopped(&wait), look).await? {
             return Ok(receipt);
         }
         check_stop(&wait)?;
@@ -96,7 +97,8 @@ pub(super) async fn txn(
             Ok(Look::NotYet(None, Wake::after(TXN_AGAIN_EVERY)))
         };
         let scope = Scope::Below(group);
-        if let Some(done) = long_poll(ops, scope, wait.until, stopped(&wait), look).await? {
+        let limits = (wait.until, ops.route_wait(Some(Consistency::Quorum)));
+        if let Some(done) = long_poll(ops, scope, limits, stopped(&wait), look).await? {
             return Ok(done);
         }
         check_stop(&wait)?;

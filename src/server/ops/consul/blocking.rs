@@ -111,7 +111,9 @@ pub(super) async fn hold<T: QueryItem, F: Future<Output = Result<Indexed<T>, Err
         Ok(Look::NotYet(None, wake))
     };
     let until = ops.clock().instant() + wait;
-    match long_poll(ops, scope, until, ops.hold_wait_slot(caller), look).await? {
+    // `Ops::promptly` says why it is only half.
+    let route_wait = ops.route_wait(Some(consistency)).map(|wait| wait / 2);
+    match long_poll(ops, scope, (until, route_wait), ops.hold_wait_slot(caller), look).await? {
         Some(changed) => Ok(changed),
         None => read().await,
     }

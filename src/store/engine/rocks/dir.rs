@@ -2,9 +2,13 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::num::NonZeroU64;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use rustix::fs::{Advice, fadvise};
+use rustix::io::Errno;
 
 use super::StorageError;
 use crate::pinned::unpin;
@@ -16,6 +20,10 @@ const DATABASE_FILE: &str = "CURRENT";
 const OPENING_BYTES: u64 = 1 << 20;
 /// The headroom needed to resume writes, which is several times the largest write.
 const SPARE_BYTES: u64 = 32 << 20;
+
+/// One unreadable file is damage. This many are a failing disk.
+const PROBED_FILES: usize = 3;
+const PAGE_BYTES_MAX: u64 = 64 << 10;
 
 /// Retry for one second, because a forked child shares its parent's locks until it calls `exec`.
 const LOCK_TRIES: usize = 100;
@@ -50,6 +58,29 @@ pub(super) fn probe_space(dir: &Path) -> Result<(), StorageError> {
             _ => StorageError::Engine(text),
         }
     })
+}
+
+/// Fails unless the first page of one of a few files can be read from the disk itself.
+pub(super) fn probe_reads(dir: &Path) -> Result<(), StorageError> {
+    let tables = numbered(dir, ".sst").map(|(_, path)| path);
+    let mut result = Ok(());
+    for path in tables.chain([dir.join(DATABASE_FILE)]).take(PROBED_FILES) {
+        let Err(error) = read_uncached(&path) else { return Ok(()) };
+        // RocksDB may just have deleted the file, and a lack of descriptors is not the disk's fault.
+        if !matches!(Errno::from_io_error(&error), Some(Errno::NOENT | Errno::MFILE | Errno::NFILE))
+        {
+            result = Err(failed(&path)(error));
+        }
+    }
+    result
+}
+
+fn read_uncached(path: &Path) -> io::Result<usize> {
+    let file = File::open(path)?;
+    // This is only advice, so the kernel may still answer from its cache.
+    let _ = fadvise(&file, 0, NonZeroU64::new(PAGE_BYTES_MAX), Advice::DontNeed);
+    let _ = fadvise(&file, 0, None, Advice::Random);
+    file.read_at(&mut [0], 0)
 }
 
 /// A cheap estimate of whether there is space to open the database. Used at startup.
@@ -140,4 +171,21 @@ pub(super) fn check_space_to_compact(dir: &Path) -> Result<(), StorageError> {
         return Ok(());
     };
     Err(StorageError::Full(why.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_probe_fails_for_an_unreadable_disk_but_not_for_one_file() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(DATABASE_FILE), "MANIFEST-1").unwrap();
+        for number in 1..=PROBED_FILES {
+            probe_reads(dir.path()).unwrap();
+            // A directory can be opened, but every read of it fails.
+            fs::create_dir(dir.path().join(format!("{number}.sst"))).unwrap();
+        }
+        probe_reads(dir.path()).unwrap_err();
+    }
 }

@@ -14,6 +14,7 @@ mod tail;
 mod watermark;
 
 use std::fs::File;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +29,8 @@ use rocksdb::{
 use tempfile::TempDir;
 
 use crate::engine::{
-    Changes, Engine, Family, Fill, KeyFilter, LAST_COMMIT, RecordVisitor, ScanVisitor, StorageError,
+    Changes, Engine, Family, Fill, KeyFilter, LAST_COMMIT, RecordVisitor, ScanStep, ScanVisitor,
+    StorageError,
 };
 use crate::identity::OpenError;
 use crate::pinned::{Pinned, unpin};
@@ -485,16 +487,37 @@ impl Engine for Rocks {
         let database = self.database()?;
         // A read-only database does not change.
         let snapshot = database.writable().ok().map(OptimisticTransactionDB::snapshot);
-        let [of_records, of_values] = [(); 2].map(|()| {
+        let options = || {
             let mut options = ReadOptions::default();
             if let Some(snapshot) = &snapshot {
                 options.set_snapshot(snapshot);
             }
             options
-        });
+        };
+        let of_values = options();
         let values = |at: &[u8]| self.noting(database.get(Family::Values, at, &of_values));
-        let visit = &mut |key: &[u8], record: &[u8]| visit(key, record, &values);
-        self.noting(database.scan(Family::Records, from, to, of_records, visit))
+        let mut step = ScanStep::Seek(from.to_vec());
+        while let ScanStep::Seek(from) = std::mem::replace(&mut step, ScanStep::Stop) {
+            self.noting(database.scan(
+                Family::Records,
+                &from,
+                to,
+                options(),
+                &mut |key, record| {
+                    step = visit(key, record, &values);
+                    if step == ScanStep::Next {
+                        ControlFlow::Continue(())
+                    } else {
+                        ControlFlow::Break(())
+                    }
+                },
+            ))?;
+        }
+        Ok(())
+    }
+
+    fn probe_reads(&self) -> Result<(), StorageError> {
+        dir::probe_reads(&self.dir())
     }
 
     fn cuts(&self, family: Family, parts: usize) -> Vec<Vec<u8>> {

@@ -256,7 +256,7 @@ fn a_scan_finds_the_values_of_its_own_snapshot() {
     let scanned = rocks.scan_with_values(b"", None, &mut |key, _, values| {
         set(None).unwrap();
         found = values(key).unwrap();
-        ControlFlow::Continue(())
+        ScanStep::Next
     });
     scanned.unwrap();
     assert_eq!(found, Some("old".into()));

@@ -1,0 +1,198 @@
+//! Lists of strong keys.
+//!
+//! A replica only has chosen writes, and every chosen write has been accepted by one voter of any
+//! majority. So a list asks a majority how many writes they have accepted in each register, much as
+//! Raft's ReadIndex does. It then uses this node's replica wherever that has seen as many writes,
+//! and reads the other registers from the quorum.
+//!
+//! If that is not possible, the list asks which registers have keys under the prefix, and reads all
+//! of those.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures_util::stream::{BoxStream, FuturesUnordered};
+use futures_util::{StreamExt as _, stream};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::forward::{Rpc, RpcReply};
+use super::{HANG_DIVISOR, Peer, Quorum, QuorumError, QuorumShared, REGISTERS_AT_ONCE};
+use kvs_core::model::{Key, TextPrefix};
+use kvs_core::proto::quorum::{
+    ConfigId, Register, RequestKind, VoterConfig, VoterReply, VoterRequest,
+};
+use kvs_store::{Duty, Entry, QuorumView, ReplicaPage, Selection, Store};
+
+/// A replica that is behind in more registers is not worth using. Most of those would be read in
+/// vain, because they have no key under the prefix.
+const UNSEEN_MAX: usize = 256;
+
+/// See [`Quorum::pages`].
+pub type Pages<'a> = BoxStream<'a, Result<Vec<(Key, Entry)>, QuorumError>>;
+
+/// What one voter has accepted and this node's replica had not seen, as of the last list. The next
+/// list only has to ask what has changed since.
+#[derive(Default)]
+pub(super) struct Unseen {
+    /// The configuration, and the number of reopenings of this node's storage.
+    valid_for: (ConfigId, u64),
+    position: u64,
+    counts: BTreeMap<Register, u64>,
+}
+
+impl Quorum {
+    /// Returns the values under a strong prefix, a few at a time and in no order. They reflect every
+    /// write that was acknowledged before the call. Those of a group are a snapshot, on one page.
+    ///
+    /// # Errors
+    /// See [`QuorumError`].
+    pub async fn pages(&self, prefix: TextPrefix) -> Result<Pages<'_>, QuorumError> {
+        self.0.counted("list", self.0.list(prefix).await)
+    }
+}
+
+impl QuorumShared {
+    async fn list(&self, prefix: TextPrefix) -> Result<Pages<'_>, QuorumError> {
+        let deadline = self.clock.instant() + self.timeout;
+        let view = self.founded(deadline).await?;
+        let select = Selection::Starting(prefix.clone());
+        let select = move |register| (register, select.clone());
+        // A replica can have one half of a transaction.
+        if !prefix.may_cover_groups()
+            && self.store.check_fitness(Duty::Hold, *self.syncing.borrow()).is_ok()
+            && let Ok(Some(unseen)) =
+                timeout(self.timeout / HANG_DIVISOR, self.find_unseen(&view)).await
+            && unseen.len() <= UNSEEN_MAX
+        {
+            let reads = self.read_all(unseen.iter().copied().map(select).collect());
+            return Ok(self.read_replica(view.config, prefix, unseen).chain(reads).boxed());
+        }
+        let registers = self.find_registers(&prefix, deadline).await?;
+        Ok(self.read_all(registers.into_iter().map(select).collect()))
+    }
+
+    fn read_all(&self, reads: Vec<(Register, Selection)>) -> Pages<'_> {
+        let read = |(register, selection)| self.read(move |_| register, selection);
+        stream::iter(reads).map(read).buffer_unordered(REGISTERS_AT_ONCE).boxed()
+    }
+
+    fn read_replica(
+        &self,
+        config: Arc<VoterConfig>,
+        prefix: TextPrefix,
+        skipped: BTreeSet<Register>,
+    ) -> Pages<'_> {
+        let pages = stream::unfold(Some(None), move |after: Option<Option<Key>>| {
+            let (config, prefix, skipped) = (config.clone(), prefix.clone(), skipped.clone());
+            async move {
+                let (after, now) = (after?, self.latest_clock(&config));
+                let read = move |store: &Store| {
+                    let range = (&prefix, after.as_ref());
+                    (store.votes().list_replica(&config, range, &skipped, now), config)
+                };
+                let (ReplicaPage { values, doubtful, next }, config) =
+                    self.store.blocking(read).await;
+                let select = |key| (config.register(&key), Selection::Key(key));
+                let reads = self.read_all(doubtful.into_iter().map(select).collect());
+                Some((stream::iter([Ok(values)]).chain(reads), next.map(Some)))
+            }
+        });
+        pages.flatten().boxed()
+    }
+
+    /// Returns the registers in which a majority shows more writes than this node's replica has seen,
+    /// or `None` if no majority can be asked directly.
+    async fn find_unseen(&self, view: &QuorumView) -> Option<BTreeSet<Register>> {
+        let peers = self.voter_peers(&view.config).filter(|peer| !peer.channel.is_legacy);
+        let voters = view.votes(self.id).then_some(None).into_iter().chain(peers.map(Some));
+        let mut replies: FuturesUnordered<_> = voters.map(|it| self.ask_unseen(view, it)).collect();
+        let (mut unseen, mut needed) = (BTreeSet::new(), view.config.needed());
+        while (1..=replies.len()).contains(&needed) {
+            if let Some(registers) = replies.next().await? {
+                unseen.extend(registers);
+                needed -= 1;
+            }
+        }
+        (needed == 0).then_some(unseen)
+    }
+
+    /// Asks a peer, or else this node.
+    async fn ask_unseen(
+        &self,
+        view: &QuorumView,
+        peer: Option<Arc<Peer>>,
+    ) -> Option<Vec<Register>> {
+        let known = peer.as_ref().map_or(&self.unseen, |peer| &peer.unseen);
+        let valid_for = (view.config_id, self.store.votes().reopenings());
+        let since = {
+            let mut known = known.lock();
+            if known.valid_for != valid_for {
+                *known = Unseen { valid_for, ..Unseen::default() };
+            }
+            known.position
+        };
+        let request = VoterRequest { config: view.config_id, kind: RequestKind::Counts { since } };
+        let reply = match &peer {
+            // A position only has a meaning for the process at the end of this connection.
+            Some(peer) => peer.channel.ask(request).await,
+            None => self.ask(self.id, request).await,
+        };
+        let VoterReply::Counts(position, counts) = reply else { return None };
+        let mut known = known.lock();
+        if known.valid_for != valid_for || known.position < since {
+            return None;
+        }
+        // Another list may have brought a later reply, which serves just as well.
+        if position > known.position {
+            known.position = position;
+            known.counts.extend(counts);
+        }
+        self.store.votes().retain_unseen(&view.config, &mut known.counts);
+        Some(known.counts.keys().copied().collect())
+    }
+
+    /// Returns every register that may have a key under `prefix`.
+    async fn find_registers(
+        &self,
+        prefix: &TextPrefix,
+        deadline: Instant,
+    ) -> Result<Vec<Register>, QuorumError> {
+        loop {
+            let view = self.founded(deadline).await?;
+            if let Some(group) = prefix.group() {
+                return Ok(vec![view.config.register_named(group)]);
+            }
+            let found = if view.votes(self.id) && !self.needs_detour(&view.config) {
+                let asked = timeout_at(deadline, self.ask_for_registers(&view, prefix));
+                asked.await.map_err(|_| self.no_quorum())?
+            } else {
+                let rpc = Rpc::Registers(prefix.clone());
+                match self.relay(&view, &rpc, deadline).await? {
+                    Some(RpcReply::Registers(registers)) => Some(registers),
+                    _ => None,
+                }
+            };
+            if let Some(registers) = found {
+                return Ok(registers);
+            }
+        }
+    }
+
+    /// For each acknowledged write, one voter of any majority has either published it or knows that it
+    /// has not. Returns `None` if this node's view has changed.
+    pub(super) async fn ask_for_registers(
+        &self,
+        view: &QuorumView,
+        prefix: &TextPrefix,
+    ) -> Option<Vec<Register>> {
+        let kind = RequestKind::Registers(prefix.clone());
+        let own = self.ask(self.id, VoterRequest { config: view.config_id, kind: kind.clone() });
+        let (own, others) = tokio::join!(own, self.ask_others(view, kind));
+        let mut registers = BTreeSet::new();
+        for reply in others?.into_iter().chain([own]) {
+            let VoterReply::Registers(named) = reply else { return None };
+            registers.extend(named);
+        }
+        Some(registers.into_iter().collect())
+    }
+}

@@ -1,0 +1,138 @@
+//! Whether this node can reach a majority of the voters, directly or through one of them.
+//!
+//! Each voter tells its peers when its [`VoterHealth`] changes. A node can therefore refuse a
+//! hopeless request, or answer a health check, without sending a message. None of this affects
+//! safety.
+
+use std::convert::Infallible;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::forward::RpcMessage;
+use super::{Peer, Quorum, QuorumError, QuorumShared};
+use kvs_core::proto::quorum::VoterConfig;
+use kvs_store::{Duty, Obstacle, QuorumView, Unfit};
+
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// What a voter can do for strong requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct VoterHealth {
+    /// It has the registers, a working disk and a good clock.
+    pub(super) can_vote: bool,
+    /// It is connected to a majority of the voters.
+    pub(super) reaches_majority: bool,
+    /// It is connected to a majority that can vote, and has room to publish writes.
+    pub(super) can_decide: bool,
+}
+
+impl VoterHealth {
+    /// This holds until a voter says otherwise, which one of 0.2.0 never does.
+    pub(super) const ASSUMED: Self =
+        Self { can_vote: true, reaches_majority: true, can_decide: true };
+}
+
+impl Quorum {
+    /// Checks that strong reads and writes through this node can be expected to succeed.
+    ///
+    /// # Errors
+    /// Fails if there are no voters, or if no working majority is in reach.
+    pub fn check_health(&self) -> Result<(), QuorumError> {
+        let view = self.0.store.votes().view();
+        if view.config.voters.is_empty() {
+            return Err(QuorumError::Disabled);
+        }
+        if self.0.health(&view).can_decide
+            || self.0.count_peers(&view.config, |it| it.can_decide) > 0
+        {
+            return Ok(());
+        }
+        Err(self.0.explain_no_quorum("is reachable and fit"))
+    }
+
+    /// Waits for as long as this node would refuse strong requests at once.
+    pub async fn await_route(&self) {
+        let is_cut_off = || self.0.is_cut_off(&self.0.store.votes().view().config);
+        if is_cut_off() {
+            self.0.poll_until(|| !is_cut_off()).await;
+        }
+    }
+}
+
+impl QuorumShared {
+    /// Counts the other voters that are connected and answering, and whose health `matches`.
+    pub(super) fn count_peers(
+        &self,
+        config: &VoterConfig,
+        matches: fn(VoterHealth) -> bool,
+    ) -> usize {
+        let answering = self.voter_peers(config).filter(|peer| !peer.is_silent.load(Relaxed));
+        answering.filter(|peer| matches(*peer.health.lock())).count()
+    }
+
+    /// Whether this node is a voter, and makes a majority with the peers whose health `matches`.
+    pub(super) fn has_majority(
+        &self,
+        config: &VoterConfig,
+        matches: fn(VoterHealth) -> bool,
+    ) -> bool {
+        config.seat(self.id).is_some() && 1 + self.count_peers(config, matches) >= config.needed()
+    }
+
+    fn health(&self, view: &QuorumView) -> VoterHealth {
+        // A disk that is merely slow still counts, or a balancer would lose all nodes at once.
+        let fitness = self.store.check_fitness(Duty::Propose(self.timeout), false);
+        let can_vote = view.votes(self.id)
+            && matches!(fitness, Ok(()) | Err(Unfit::Storage(Obstacle::Low { .. })));
+        VoterHealth {
+            can_vote,
+            reaches_majority: self.has_majority(&view.config, |_| true),
+            can_decide: can_vote
+                && fitness.is_ok()
+                && self.has_majority(&view.config, |it| it.can_vote),
+        }
+    }
+
+    fn has_route(&self, config: &VoterConfig) -> bool {
+        self.has_majority(config, |_| true)
+            || self.count_peers(config, |it| it.reaches_majority) > 0
+    }
+
+    /// Whether this node has had no route to a majority for a whole `quorum.timeout`.
+    pub(super) fn is_cut_off(&self, config: &VoterConfig) -> bool {
+        let since = *self.without_route_since.lock();
+        since.is_some_and(|since| self.clock.instant() - since >= self.timeout)
+            && !self.has_route(config)
+    }
+
+    /// Notes when the route was lost, and forgets the relayed writes that have had their time.
+    pub(super) async fn run_timers(&self) -> Infallible {
+        loop {
+            self.clock.tick(CHECK_EVERY).await;
+            self.outcomes.expire(self.uptime());
+            let config = self.store.votes().view().config;
+            let is_lost = config.is_founded() && !self.has_route(&config);
+            let mut since = self.without_route_since.lock();
+            *since = is_lost.then(|| since.unwrap_or(self.clock.instant()));
+        }
+    }
+
+    /// Tells a peer of each change in this voter's health.
+    pub(super) async fn run_health_sender(&self, peer: &Peer) -> Infallible {
+        let mut told = VoterHealth::ASSUMED;
+        while !peer.channel.is_legacy {
+            let view = self.store.votes().view();
+            let health = self.health(&view);
+            let is_news = health != told && view.config.seat(self.id).is_some();
+            if is_news && peer.enqueue(&RpcMessage::Health(health)) {
+                told = health;
+            }
+            // A node that has just started, or has new voters, is about to be well.
+            let pause = if told == VoterHealth::ASSUMED { CHECK_EVERY } else { CHECK_EVERY / 4 };
+            self.clock.tick(pause).await;
+        }
+        std::future::pending().await
+    }
+}
